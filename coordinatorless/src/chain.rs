@@ -17,6 +17,7 @@ pub mod speed_tests;
 pub mod statements;
 pub mod trace_proof;
 pub mod verify;
+pub mod weights;
 
 mod apply;
 mod cache;

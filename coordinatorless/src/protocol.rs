@@ -608,7 +608,10 @@ impl State {
         };
         // A silent member can speak just before the proposal arrives, and others then refuse the record. So this may cost
         // one view at most.
-        let evicted = self.peers.member_to_evict(ctx).filter(|_| view == 0);
+        let evicted = match view {
+            0 => self.peers.members_to_evict(ctx),
+            _ => Vec::new(),
+        };
         let draft = Draft {
             parent_view: ctx.parent_view,
             changes: self.pool.changes(ctx, evicted),

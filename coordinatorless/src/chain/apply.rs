@@ -299,6 +299,7 @@ impl ChainState {
             genesis_tokens: 0,
             weightless_until: Round(0),
             work: Vec::new(),
+            confirmed_tokens: 0,
             speed: MEAN_SPEED,
             missed_rounds: 0,
             accumulator: zero,

@@ -433,6 +433,12 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
     if let Some(claim) = claim.filter(|_| matches && !is_published) {
         state.ledger.bounty(&config.rewards, auditor, now, claim.tokens);
         state.ledger.prove(member);
+        // Members on probation could otherwise confirm each other's invented work.
+        if !state.is_on_probation(&auditor)
+            && let Some(member) = state.member_mut(&member)
+        {
+            member.confirmed_tokens = member.confirmed_tokens.max(claim.tokens);
+        }
     }
     let mut disputes = state.agreed.disputes.iter_mut();
     if let Some(open) = disputes.find(|one| (one.round, one.member) == (round, member)) {
@@ -475,7 +481,10 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
             Finding::Mismatch => {
                 let why = "more than a third of the weight found that it did not do the work it claimed";
                 state.slash_and_ban(member, round, why, notices);
-                state.ledger.open(member).convicted = round;
+                let account = state.ledger.open(member);
+                if account.convicted == Round(0) {
+                    account.convicted = round;
+                }
             }
             Finding::Match if open.required_replay() => {
                 let why = "more than a third of the weight refuted three of its accusations";

@@ -1,4 +1,4 @@
-//! The members of a run: their voting weights (R5), and their quotas of work (R7, R15).
+//! The members of a run: their recent work, and their quotas of work (R7, R15).
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -36,6 +36,9 @@ pub struct Member {
     /// Tokens that records counted for the member, by round, oldest first. Rounds are dropped once they neither give
     /// weight nor can be audited.
     pub work: Vec<(Round, u64)>,
+    /// Tokens of the member's largest round that an audit has confirmed ([`super::weights`]); 0 before the first. The
+    /// first members of a run need no audit, and have `u64::MAX`.
+    pub confirmed_tokens: u64,
     /// Estimate of how much work the member does in a round, relative to the others. The mean over active members is
     /// [`MEAN_SPEED`].
     pub speed: u64,
@@ -51,6 +54,11 @@ pub struct Member {
 }
 
 impl Member {
+    /// Whether an audit has confirmed any of the member's work, or it is one of the run's first members.
+    pub fn is_confirmed(&self) -> bool {
+        self.confirmed_tokens > 0
+    }
+
     /// Whether the member's work in this round was counted. Always false for old rounds, which are forgotten once they
     /// neither give weight nor can be audited.
     pub fn worked_in(&self, round: Round) -> bool {
@@ -71,108 +79,54 @@ pub fn founder(keys: &Keys) -> GenesisMember {
 
 /// The speed of an average member. Speeds are relative and have no unit.
 pub const MEAN_SPEED: u64 = 1 << 20;
-/// Maximum number of members that vote. All others may still train (R5).
-pub const MAX_VOTERS: usize = 128;
 /// Maximum number of active members of a run.
 pub const MAX_MEMBERS: usize = 1024;
-/// The largest sum of weights (R5). Larger sums are scaled down, because the agreement engine computes three times the
-/// sum in 64 bits.
-const MAX_TOTAL_WEIGHT: u128 = 1 << 32;
-
-/// Voting weights for `round`, sorted by id: those of the 128 active members with the most weight, without weights of 0
-/// (R5).
-pub fn weights(config: &RunConfig, members: &[Member], round: Round) -> Vec<(PeerId, u64)> {
-    let window = config.membership.weight_window;
-    let newest = round.0.saturating_sub(config.membership.weight_delay);
-    let oldest = newest.saturating_sub(window);
-    let fading = window.saturating_sub(newest);
-    let mut raw: Vec<(PeerId, u128)> = members
-        .iter()
-        .filter(|member| member.status == MemberStatus::Active)
-        .map(|member| {
-            let after = oldest.max(member.weightless_until.0);
-            let worked = member.work.iter().filter(|(at, _)| at.0 > after && at.0 <= newest);
-            let worked: u128 = worked.map(|(_, tokens)| u128::from(*tokens)).sum();
-            (
-                member.id,
-                worked + u128::from(member.genesis_tokens) * u128::from(fading),
-            )
-        })
-        .filter(|(_, weight)| *weight > 0)
-        .collect();
-    raw.sort_by(|a, b| b.1.cmp(&a.1).then(a.0.cmp(&b.0)));
-    raw.truncate(MAX_VOTERS);
-    cap(&mut raw);
-    let total: u128 = raw.iter().map(|(_, weight)| weight).sum();
-    let mut scaled: Vec<(PeerId, u64)> = raw
-        .into_iter()
-        .map(|(id, weight)| {
-            let weight = if total > MAX_TOTAL_WEIGHT - MAX_VOTERS as u128 {
-                (weight * (MAX_TOTAL_WEIGHT - MAX_VOTERS as u128) / total).max(1)
-            } else {
-                weight
-            };
-            (id, u64::try_from(weight).unwrap_or(u64::MAX))
-        })
-        .collect();
-    scaled.sort();
-    scaled
-}
-
-/// Caps each weight at a quarter of the total if there are at least five voters (R5). `raw` is sorted, heaviest first.
-/// If the `k` heaviest weights are capped at `c`, and all others add up to `rest`, the total is `k*c + rest`. A quarter
-/// of it is `c = rest / (4 - k)`. The right `k` is the smallest that leaves no weight above `c`.
-fn cap(raw: &mut [(PeerId, u128)]) {
-    if raw.len() < 5 {
-        return;
-    }
-    let total: u128 = raw.iter().map(|(_, weight)| weight).sum();
-    let mut rest = total;
-    for k in 0..4usize {
-        let limit = rest / (4 - k as u128);
-        if raw[k].1 <= limit {
-            if k > 0 {
-                raw[..k].iter_mut().for_each(|(_, weight)| *weight = limit);
-            }
-            return;
-        }
-        rest -= raw[k].1;
-    }
-    // Never reached: with `k = 3` the limit is `rest`, which includes `raw[3]`.
-    let limit = raw[4].1.max(1);
-    raw[..4].iter_mut().for_each(|(_, weight)| *weight = limit);
-}
 
 /// The number of batches for each member that trains in `round`, in the order of assignment. Members that missed the
 /// fewest rounds come first, so they get the batches that others did not deliver in earlier rounds.
-pub fn quotas(config: &RunConfig, members: &[Member], round: Round) -> Vec<(PeerId, u64)> {
+/// `has_probation` says whether the run limits members without confirmed work ([`super::weights`]).
+pub fn quotas(config: &RunConfig, members: &[Member], round: Round, has_probation: bool) -> Vec<(PeerId, u64)> {
     let mut ready: Vec<&Member> = members
         .iter()
         .filter(|member| member.status == MemberStatus::Active && member.joined <= round)
         .collect();
     ready.sort_by_key(|member| (member.missed_rounds, member.id));
+    let mut speeds: Vec<(&Member, u128)> = ready.into_iter().map(|member| (member, member.speed.into())).collect();
     // Joining costs nothing. So all members without counted work together get at most the share of one member of
     // average speed.
     let is_new = |member: &Member| member.work.is_empty() && member.joined > Round(0);
-    let new: u128 = ready
-        .iter()
-        .filter(|member| is_new(member))
-        .map(|member| u128::from(member.speed))
-        .sum();
-    let speed = |member: &Member| match is_new(member) && new > u128::from(MEAN_SPEED) {
-        true => u128::from(member.speed) * u128::from(MEAN_SPEED) / new,
-        false => u128::from(member.speed),
-    };
-    let total: u128 = ready.iter().map(|member| speed(member)).sum::<u128>().max(1);
+    limit_group(&mut speeds, is_new, MEAN_SPEED.into());
+    if has_probation {
+        // Invented work costs nothing either. So all members without confirmed work together get a quarter of the
+        // batches, or as many as the fastest of them would get alone.
+        let group = |is_confirmed: bool| {
+            let group = speeds
+                .iter()
+                .filter(move |(member, _)| member.is_confirmed() == is_confirmed);
+            group.map(|(_, speed)| *speed)
+        };
+        let limit = group(false).fold(group(true).sum::<u128>() / 3, u128::max);
+        limit_group(&mut speeds, |member| !member.is_confirmed(), limit);
+    }
+    let total = speeds.iter().map(|(_, speed)| speed).sum::<u128>().max(1);
     let batches = u128::from(config.membership.round_batches);
-    ready
+    speeds
         .into_iter()
-        .map(|member| {
-            let share = (batches * speed(member) + total / 2) / total;
+        .map(|(member, speed)| {
+            let share = (batches * speed + total / 2) / total;
             let share = u64::try_from(share).unwrap_or(u64::MAX);
             (member.id, share.clamp(1, config.membership.max_quota))
         })
         .collect()
+}
+
+/// Scales the speeds of a group of members by one factor, so that their sum is at most `limit`.
+fn limit_group(speeds: &mut [(&Member, u128)], belongs: impl Fn(&Member) -> bool, limit: u128) {
+    let group: Vec<_> = speeds.iter_mut().filter(|(member, _)| belongs(member)).collect();
+    let total: u128 = group.iter().map(|(_, speed)| speed).sum();
+    if total > limit {
+        group.into_iter().for_each(|(_, speed)| *speed = *speed * limit / total);
+    }
 }
 
 /// Returns a member's speed after a round in which `done` of `quota` batches were counted. A member that does all its
@@ -208,28 +162,6 @@ pub fn normalise_speeds(members: &mut [Member]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn nobody_of_five_has_more_than_a_quarter() {
-        for weights in [
-            [900u128, 40, 30, 20, 10],
-            [50, 50, 50, 50, 1],
-            [1, 1, 1, 1, 1],
-            [400, 390, 5, 5, 5],
-        ] {
-            let mut raw: Vec<_> = weights
-                .iter()
-                .enumerate()
-                .map(|(i, w)| (PeerId([i as u8; 32]), *w))
-                .collect();
-            cap(&mut raw);
-            let total: u128 = raw.iter().map(|(_, w)| w).sum();
-            assert!(
-                raw.iter().all(|(_, w)| *w > 0 && w * 4 <= total + 4),
-                "{weights:?} -> {raw:?}"
-            );
-        }
-    }
 
     #[test]
     fn a_member_that_delivers_nothing_soon_gets_little() {

@@ -10,6 +10,7 @@ use super::ledger::Ledger;
 use super::members::{self, MEAN_SPEED, Member, MemberStatus};
 use super::speed_tests::SpeedTest;
 use super::statements::Statements;
+use super::weights::{MAX_VOTERS, weights};
 use crate::config::RunConfig;
 use crate::types::*;
 use crate::voters::Voters;
@@ -43,6 +44,9 @@ pub struct Agreed {
     /// Voting weights for the next round, sorted by id. If no member has recent counted work, the last weights stay
     /// (R5).
     pub weights: Vec<(PeerId, u64)>,
+    /// Whether the weight and the work of members are limited until an audit has confirmed their work
+    /// ([`super::weights`]).
+    pub has_probation: bool,
     /// Members that recently failed as proposers, each with the last round in which it comes last in the order of
     /// proposers (R10).
     pub failed_proposers: Vec<(PeerId, Round)>,
@@ -130,6 +134,7 @@ impl ChainState {
                 genesis_tokens: u64::try_from(share).unwrap_or(u64::MAX),
                 weightless_until: Round(0),
                 work: Vec::new(),
+                confirmed_tokens: u64::MAX,
                 speed: MEAN_SPEED,
                 missed_rounds: 0,
                 accumulator: config.verification.accumulator_zero,
@@ -149,6 +154,7 @@ impl ChainState {
             tokens: 0,
             members,
             weights: Vec::new(),
+            has_probation: false,
             failed_proposers: Vec::new(),
             proposers: [Vec::new(), Vec::new()],
             auditable_rounds: Vec::new(),
@@ -253,6 +259,18 @@ impl ChainState {
             .is_some_and(|member| member.status == MemberStatus::Active)
     }
 
+    /// Whether the run limits this member because no audit has confirmed its work yet ([`super::weights`]).
+    pub fn is_on_probation(&self, id: &PeerId) -> bool {
+        self.agreed.has_probation && !self.member(id).is_some_and(Member::is_confirmed)
+    }
+
+    /// Whether a member votes and is not on probation. Anybody can become a member at no cost, so peers rely on
+    /// established members wherever a single member could do harm.
+    pub fn is_established(&self, id: &PeerId) -> bool {
+        let votes = self.agreed.weights.binary_search_by_key(id, |(id, _)| *id).is_ok();
+        votes && !self.is_on_probation(id)
+    }
+
     /// Whether a member's work was counted in all but at most one of the last [`STEADY_ROUNDS`] rounds. In a younger
     /// run, only the rounds so far count.
     pub fn is_steady(&self, id: &PeerId) -> bool {
@@ -264,7 +282,8 @@ impl ChainState {
 
     /// The batches of every member in the next round (data assignment, R7).
     pub fn assignment(&self, config: &RunConfig) -> Assignment {
-        let quotas = members::quotas(config, &self.agreed.members, self.agreed.round.next());
+        let agreed = &self.agreed;
+        let quotas = members::quotas(config, &agreed.members, agreed.round.next(), agreed.has_probation);
         Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
     }
 
@@ -295,16 +314,21 @@ impl ChainState {
 
     /// Sets weights and proposers for the next round.
     pub(super) fn update_voters(&mut self, config: &RunConfig) {
-        let fresh = members::weights(config, &self.agreed.members, self.agreed.round.next());
-        if fresh.is_empty() {
+        let agreed = &self.agreed;
+        let fresh = weights(config, &agreed.members, agreed.round.next(), agreed.has_probation);
+        self.agreed.has_probation = fresh.has_probation;
+        if fresh.voters.is_empty() {
             // No member has recent counted work: the last weights stay (R5), except those of members that left.
-            let active: Vec<PeerId> = self.active().collect();
+            let mut active: Vec<PeerId> = self.active().collect();
             self.agreed.weights.retain(|(id, _)| active.contains(id));
             if self.agreed.weights.is_empty() {
-                self.agreed.weights = active.into_iter().take(members::MAX_VOTERS).map(|id| (id, 1)).collect();
+                if !active.iter().all(|id| self.is_on_probation(id)) {
+                    active.retain(|id| !self.is_on_probation(id));
+                }
+                self.agreed.weights = active.into_iter().take(MAX_VOTERS).map(|id| (id, 1)).collect();
             }
         } else {
-            self.agreed.weights = fresh;
+            self.agreed.weights = fresh.voters;
         }
         let (voters, round) = (self.voters(), self.agreed.round.next());
         let views = REMEMBERED_VIEWS.min(u32::try_from(self.agreed.weights.len()).unwrap_or(REMEMBERED_VIEWS));

@@ -363,10 +363,10 @@ impl Peers {
         !Self::is_idle(ctx, id) && self.is_heard_recently(ctx, id)
     }
 
-    /// Returns a member to evict in the next record: one that more than 2/3 of the weight have not heard for some
-    /// rounds, or one that sends heartbeats but delivers no work (eviction, R15). This peer proposes at most one
-    /// eviction in each record, though the rule allows more in large runs.
-    pub fn member_to_evict(&self, ctx: &Context) -> Option<PeerId> {
+    /// Returns the members to evict in the next record: those that more than 2/3 of the weight have not heard for some
+    /// rounds, and those that send heartbeats but deliver no work (eviction, R15). A voter is evicted alone. Members
+    /// without a vote take up to half of a record's changes, so that idle keys cannot join faster than they go.
+    pub fn members_to_evict(&self, ctx: &Context) -> Vec<PeerId> {
         let slot = ctx.slot();
         let may_be_evicted = |id: &PeerId| {
             let change = Change::Evict(*id);
@@ -384,9 +384,14 @@ impl Peers {
             voters.map(|(_, weight)| weight).sum()
         };
         let members = ctx.chain.agreed.members.iter().map(|member| member.id);
-        members
+        let (voters, others): (Vec<PeerId>, Vec<PeerId>) = members
             .filter(may_be_evicted)
-            .find(|id| Self::is_idle(ctx, id) || ctx.voters.quorum(weight_without_it(id)))
+            .filter(|id| Self::is_idle(ctx, id) || ctx.voters.quorum(weight_without_it(id)))
+            .partition(|id| ctx.voters.weight_of(id) > 0);
+        match voters.first() {
+            Some(voter) => vec![*voter],
+            None => others.into_iter().take(MAX_CHANGES / 2).collect(),
+        }
     }
 
     /// The size of the collections that grow with messages from other peers. The simulator checks that it stays

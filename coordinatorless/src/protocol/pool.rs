@@ -196,8 +196,8 @@ impl Pool {
     /// Keys cost nothing, so anybody can flood a run with requests to join. These come after all other changes, so that
     /// members can still leave, be evicted and come back. Nobody else can know their order, so nobody can choose keys
     /// that come first.
-    pub fn changes(&self, ctx: &Context, evicted: Option<PeerId>) -> Vec<Change> {
-        let evicted = evicted.filter(|id| !self.requests.contains_key(id));
+    pub fn changes(&self, ctx: &Context, evicted: Vec<PeerId>) -> Vec<Change> {
+        let evicted = evicted.into_iter().filter(|id| !self.requests.contains_key(id));
         let requested = self.requests.values().cloned();
         let mut changes: Vec<Change> = requested.chain(evicted.map(Change::Evict)).collect();
         if changes.len() > MAX_CHANGES {

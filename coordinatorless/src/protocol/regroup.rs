@@ -10,6 +10,9 @@
 //! - **Unanimity.** A peer starts a branch when all survivors that its statement names have signed the same statement.
 //!   It never returns to an attempt below the one with which it began its current branch. It writes the statements to
 //!   the log before it signs anything on the branch, so that a crash leaves it on that branch.
+//! - **New members cannot block it.** Anybody can join, and could then prevent unanimity for ever. So an established
+//!   member ([`ChainState::is_established`]) follows only the statements of other established members. It names the
+//!   remaining members in the first two attempts. If those fail, it leaves them out, and they join the new branch later.
 //! - **Lock carry-over.** In the round that lost its quorum, a record may have had a polka (prevotes of more than 2/3
 //!   of the voting weight), and may even have been decided. So each statement contains the latest polka that its signer
 //!   saw. The first record of the branch must recover an old record with the latest of these polkas, or with a later
@@ -206,7 +209,7 @@ impl Regrouping {
         };
         let overdue = micros(time.collect_secs + time.fetch_secs + membership.regroup_secs * factor);
         // If others have already signed statements for a new attempt, this peer waits half as long.
-        let is_asked = self.statements.keys().any(|(attempt, _)| *attempt > self.acted);
+        let is_asked = self.followed(ctx).keys().any(|(attempt, _)| *attempt > self.acted);
         let patience = if is_asked { overdue / 2 } else { overdue };
         if ctx.now < ctx.round_began + patience {
             return false;
@@ -215,10 +218,20 @@ impl Regrouping {
         true
     }
 
+    /// The statements of others that determine this peer's next statement.
+    fn followed(&self, ctx: &Context) -> Statements {
+        let fork = ctx.chain.certified();
+        let mut statements = self.statements.clone();
+        if fork.is_established(&ctx.me()) {
+            statements.retain(|(_, signer), _| fork.is_established(signer));
+        }
+        statements
+    }
+
     /// Sends this peer's last statement again. If that statement is older than [`ATTEMPT`], or if another member has
     /// signed for a higher attempt, signs a new statement.
     fn state_survivors(&mut self, ctx: &Context, proposals: &Proposals, alive: Vec<PeerId>, out: &mut Outbox) {
-        let highest = highest_attempt(self.acted, &alive, &self.statements);
+        let highest = highest_attempt(self.acted, &alive, &self.followed(ctx));
         match self.own.last_key_value() {
             Some((attempt, message)) if *attempt >= highest && ctx.now < self.since + ATTEMPT => {
                 out.push(Effect::Broadcast(message.clone()));
@@ -250,7 +263,7 @@ impl Regrouping {
             attempt,
             tip: ctx.chain.agreed.record,
             polka: self.seen_polka(ctx, proposals).map(|(polka, _)| polka),
-            survivors: surviving(&me, attempt, alive, before, &self.statements),
+            survivors: surviving(&me, attempt, alive, before, &self.followed(ctx)),
         };
         let message = ctx.keys.sign(&Body::Regroup(statement.clone()));
         // The statement must be on disk before it is sent.

@@ -331,6 +331,9 @@ pub struct Status {
     /// Speed of the run over the last rounds.
     pub tokens_per_sec: f64,
     pub members: Vec<MemberStatus>,
+    /// Whether new members have limited votes and work until an audit has confirmed their work.
+    #[serde(default)]
+    pub has_probation: bool,
     pub me: OwnStatus,
     /// Ticket for others to join with; absent without a network.
     pub ticket: Option<String>,
@@ -594,6 +597,7 @@ mod tests {
             tokens: 0,
             tokens_per_sec: 0.0,
             members: Vec::new(),
+            has_probation: false,
             me: OwnStatus {
                 id: PeerId::default(),
                 points: 0,

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
+use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::{RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
@@ -15,7 +16,7 @@ use coordinatorless::net::Net;
 use coordinatorless::node::join::{self, JoinError};
 use coordinatorless::store::{Store, StoreError};
 use coordinatorless::ticket::Ticket;
-use coordinatorless::types::PeerId;
+use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Keys;
 use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, usage};

@@ -428,6 +428,7 @@ impl Reporter {
             tokens: agreed.tokens,
             tokens_per_sec,
             members: members(node),
+            has_probation: agreed.has_probation,
             me: OwnStatus {
                 id: self.me,
                 points: u64::try_from(own).unwrap_or(u64::MAX),

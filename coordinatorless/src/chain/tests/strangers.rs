@@ -78,7 +78,7 @@ fn many_new_members_get_no_more_work_than_one() {
             speed: MEAN_SPEED,
             ..founders[0].clone()
         }));
-        let quotas = quotas(&run.config, &members, Round(1));
+        let quotas = quotas(&run.config, &members, Round(1), false);
         let sum = |is_new: bool| -> u64 {
             let some = quotas.iter().filter(|(id, _)| run.chain.member(id).is_none() == is_new);
             some.map(|(_, quota)| quota).sum()

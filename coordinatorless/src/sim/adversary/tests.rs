@@ -178,6 +178,8 @@ fn a_chain_certified_by_a_minority_replaces_nothing() {
 fn a_flood_of_joins_stops_nobody_and_keeps_memory_bounded() {
     for report in survives(LiarKind::JoinFlooder) {
         assert!(report.noticed["joined"] > 100);
+        // Five honest peers report each eviction, so one eviction in each of the 15 records would give 75.
+        assert!(report.noticed["lapsed"] > 75, "{:?}", report.noticed);
     }
 }
 

@@ -403,3 +403,48 @@ fn points_earned_after_a_minority_regroup_are_contested() {
     let both = |bench: &Bench| [0, 2].iter().all(|peer| is_contested(bench, *peer));
     assert!(bench.until(3600, both), "{}", bench.tell());
 }
+
+#[test]
+fn a_member_without_weight_neither_blocks_nor_splits_a_regroup() {
+    const LIAR: usize = 4;
+    for names_the_receiver in [false, true] {
+        let mut bench = Bench::new(Scenario {
+            peers: 5,
+            faults: vec![super::fault(0.0, &[LIAR], crate::sim::FaultKind::Join)],
+            ..Scenario::default()
+        });
+        // The liar joins and sends heartbeats, but neither work nor honest statements.
+        bench.lost = |from, _, message| from == LIAR && matches!(message.body, Body::Commit(_) | Body::Regroup(_));
+        assert!(bench.until(60, |bench| all(bench, 4)), "{}", bench.tell());
+        (2..4).for_each(|peer| bench.crash(peer));
+        let liar = bench.peers[LIAR].keys.clone();
+        let fork = bench.peers[0].state.as_ref().unwrap().chain().clone();
+        assert!(fork.is_active(&liar.id()));
+        for _ in 0..120 {
+            let attempt = bench.statements.iter().map(|one| one.2).max().unwrap_or(1);
+            for to in 0..2 {
+                let mut survivors = vec![liar.id()];
+                survivors.extend(names_the_receiver.then(|| bench.peers[to].keys.id()));
+                survivors.sort();
+                let statement = Regroup {
+                    slot: fork.next_slot(),
+                    attempt,
+                    tip: fork.agreed.record,
+                    polka: None,
+                    survivors,
+                };
+                let (from, message) = (liar.id(), liar.sign(&Body::Regroup(statement)).into());
+                bench.event(to, Event::Message { from, message });
+            }
+            if bench.until(1, |bench| bench.branch(0) != 0 && bench.branch(1) != 0) {
+                break;
+            }
+        }
+        assert!(
+            bench.branch(0) != 0 && bench.branch(0) == bench.branch(1),
+            "{}",
+            bench.tell()
+        );
+        assert!(bench.until(120, |bench| bench.round(0) >= Round(8)), "{}", bench.tell());
+    }
+}

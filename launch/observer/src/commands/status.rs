@@ -88,6 +88,15 @@ fn print_status(status: &Status, live: bool) {
             status.me.text.waited_secs
         );
     }
+    match (&status.ticket, status.has_probation) {
+        (None, _) => {}
+        (Some(_), true) => {
+            println!("ticket   new members share a quarter of the votes until audits confirm their work")
+        }
+        (Some(_), false) => {
+            println!("ticket   give it only to people that you trust: new members still vote without an audit")
+        }
+    }
     println!("members");
     status.members.iter().for_each(print_member);
 }

@@ -383,6 +383,7 @@ mod tests {
                 member(2, 0.35, "silent"),
                 member(3, 0.25, "training"),
             ],
+            has_probation: false,
             me: OwnStatus {
                 id: PeerId([3; 32]),
                 points: 12_345,
