@@ -9,6 +9,9 @@
 //! although this process has sent nothing, another process uses the key. After a crash the number stands still, so a
 //! peer may start again at once. Heartbeats are signed, so members cannot make them up.
 //!
+//! Anybody that has been a member can answer with two recorded heartbeats in turn, though. So a heartbeat counts only if
+//! it comes from an established member, or names a record that this peer has not reached.
+//!
 //! These requests come from an endpoint with a random key, so that they do not disturb the connections of a process
 //! that uses the peer's key.
 
@@ -21,8 +24,9 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::context::NodeError;
+use crate::chain::ChainState;
 use crate::net::{NetConfig, Request, Response, Visitor};
-use crate::types::PeerId;
+use crate::types::{Branch, PeerId, Round};
 use crate::wire::{Body, Scheme, Signed};
 
 /// Time between this peer's two requests for the newest heartbeat of its key. In this time, a running process sends at
@@ -36,23 +40,24 @@ const OTHERS: Duration = Duration::from_millis(500);
 const MAX_ASKED: usize = 32;
 
 /// Checks that no other process uses the key of `me`. Asks the peers that `config` names. If none answers, the key
-/// counts as free.
+/// counts as free. `chain` is the state after the last record that this peer has stored.
 ///
 /// # Errors
 /// [`NodeError::KeyInUse`], or the network cannot be opened.
-pub fn must_be_free(config: NetConfig, me: PeerId) -> BoxFuture<'static, Result<(), NodeError>> {
+pub fn must_be_free(config: NetConfig, me: PeerId, chain: ChainState) -> BoxFuture<'static, Result<(), NodeError>> {
     async move {
         let known = config.known.iter().map(|addr| PeerId(*addr.id.as_bytes()));
         let mut members: Vec<PeerId> = known.filter(|id| *id != me).collect();
         members.sort_unstable();
         members.dedup();
         members.shuffle(&mut rand::rng());
+        members.sort_by_key(|id| !chain.is_established(id));
         members.truncate(MAX_ASKED);
         if members.is_empty() {
             return Ok(());
         }
         let visitor = Visitor::start(config).await?;
-        let is_in_use = is_in_use(&visitor, me, &members).await;
+        let is_in_use = is_in_use(&visitor, me, &chain, &members).await;
         visitor.close().await;
         match is_in_use {
             true => Err(NodeError::KeyInUse),
@@ -62,28 +67,33 @@ pub fn must_be_free(config: NetConfig, me: PeerId) -> BoxFuture<'static, Result<
     .boxed()
 }
 
-async fn is_in_use(visitor: &Visitor, me: PeerId, members: &[PeerId]) -> bool {
-    let Some(first) = newest_heartbeat(visitor, me, members).await else {
+async fn is_in_use(visitor: &Visitor, me: PeerId, chain: &ChainState, members: &[PeerId]) -> bool {
+    let Some(first) = newest_heartbeat(visitor, me, chain, members).await else {
         return false;
     };
     sleep(LISTEN).await;
-    newest_heartbeat(visitor, me, members).await > Some(first)
+    newest_heartbeat(visitor, me, chain, members).await > Some(first)
 }
 
 /// The highest number of a heartbeat of `me` that a member knows. `None`: no member that answered has heard `me`
 /// lately.
-async fn newest_heartbeat(visitor: &Visitor, me: PeerId, members: &[PeerId]) -> Option<u64> {
-    let ask = |member: &PeerId| visitor.request(*member, Request::Heartbeat(me), ANSWER);
+async fn newest_heartbeat(visitor: &Visitor, me: PeerId, chain: &ChainState, members: &[PeerId]) -> Option<u64> {
+    let ask = |&member: &PeerId| {
+        visitor
+            .request(member, Request::Heartbeat(me), ANSWER)
+            .map(move |answer| (member, answer))
+    };
     let mut answers: FuturesUnordered<_> = members.iter().map(ask).collect();
     let (mut newest, mut deadline) = (None, Instant::now() + ANSWER);
     loop {
         tokio::select! {
             answer = answers.next() => match answer {
-                Some(Ok(response)) => {
+                Some((member, Ok(response))) => {
                     deadline = deadline.min(Instant::now() + OTHERS);
-                    newest = newest.max(number_of(&response, me));
+                    let own_tip = (!chain.is_established(&member)).then_some((chain.agreed.branch, chain.agreed.round));
+                    newest = newest.max(number_of(&response, me, own_tip));
                 }
-                Some(Err(_)) => {}
+                Some((_, Err(_))) => {}
                 None => return newest,
             },
             () = sleep_until(deadline) => return newest,
@@ -91,8 +101,9 @@ async fn newest_heartbeat(visitor: &Visitor, me: PeerId, members: &[PeerId]) -> 
     }
 }
 
-/// The number of the heartbeat in an answer, if `me` signed it.
-fn number_of(response: &Response, me: PeerId) -> Option<u64> {
+/// The number of the heartbeat in an answer, if `me` signed it. With `after`, the heartbeat must also name a later
+/// record of this branch.
+fn number_of(response: &Response, me: PeerId, after: Option<(Branch, Round)>) -> Option<u64> {
     let Response::Heartbeat(frame) = response else {
         return None;
     };
@@ -101,7 +112,11 @@ fn number_of(response: &Response, me: PeerId) -> Option<u64> {
             signer,
             body: Body::Heartbeat(heartbeat),
             ..
-        } if signer == me => Some(heartbeat.sequence),
+        } if signer == me => {
+            let is_new =
+                after.is_none_or(|(branch, round)| heartbeat.slot.branch == branch && heartbeat.tip_round > round);
+            is_new.then_some(heartbeat.sequence)
+        }
         _ => None,
     }
 }
@@ -109,31 +124,33 @@ fn number_of(response: &Response, me: PeerId) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Hash, Heartbeat, MemberSet, Round, Slot};
+    use crate::types::{Hash, Heartbeat, MemberSet, Slot};
     use crate::wire::Keys;
 
     #[test]
-    fn only_heartbeats_with_the_own_signature_count() {
+    fn forged_and_recorded_heartbeats_do_not_count() {
         let (own, other) = (Keys::new([1; 32], Scheme::Ed25519), Keys::new([2; 32], Scheme::Ed25519));
         let nobody = MemberSet::new(0, |_| false);
         let heartbeat = Body::Heartbeat(Heartbeat {
             slot: Slot::default(),
             sequence: 7,
             tip: Hash::default(),
-            tip_round: Round(0),
+            tip_round: Round(5),
             held: nobody.clone(),
             alive: nobody.clone(),
             heard: nobody,
             speeds: 0,
         });
         let answer = |keys: &Keys| Response::Heartbeat(keys.sign(&heartbeat).to_frame());
-        assert_eq!(number_of(&answer(&own), own.id()), Some(7));
-        assert_eq!(number_of(&answer(&other), own.id()), None);
+        assert_eq!(number_of(&answer(&own), own.id(), None), Some(7));
+        assert_eq!(number_of(&answer(&other), own.id(), None), None);
+        let after = |branch, round| number_of(&answer(&own), own.id(), Some((branch, Round(round))));
+        assert_eq!([after(0, 4), after(0, 5), after(1, 4)], [Some(7), None, None]);
         let Response::Heartbeat(mut frame) = answer(&own) else {
             return;
         };
         frame[40] ^= 1;
-        assert_eq!(number_of(&Response::Heartbeat(frame), own.id()), None);
-        assert_eq!(number_of(&Response::Unknown, own.id()), None);
+        assert_eq!(number_of(&Response::Heartbeat(frame), own.id(), None), None);
+        assert_eq!(number_of(&Response::Unknown, own.id(), None), None);
     }
 }

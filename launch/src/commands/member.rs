@@ -477,8 +477,11 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
             reachable.dht = None;
         }
         // A peer without records has signed nothing yet, so its key cannot be in use elsewhere.
-        if !options.alone && store.tip()?.is_some() {
-            network::must_have_own_key(&dir, &keys, run_id, &reachable, ticket.as_ref()).await?;
+        if !options.alone
+            && let Some((_, state)) = store.state_at_or_below(Round(u64::MAX))?
+        {
+            let chain = ChainState::from_bytes(&state).context("the state after the last record cannot be read")?;
+            network::must_have_own_key(&dir, &keys, chain, &reachable, ticket.as_ref()).await?;
         }
         let (net, events) = network::start(&dir, &keys, run_id, &reachable, ticket.as_ref()).await?;
         if let Some(ticket) = ticket.filter(|_| options.has_new_ticket) {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::net::{Net, NetConfig, NetEvent, Relay, stored_addresses};
 use coordinatorless::node::key_use;
@@ -51,20 +52,20 @@ pub fn relay(text: Option<&str>) -> Result<Relay> {
     }
 }
 
-/// Asks the members whether another process uses this peer's key.
+/// Asks the members whether another process uses this peer's key. `chain` is the peer's last stored state.
 ///
 /// # Errors
 /// Another process uses the key, or the network cannot be opened.
 pub async fn must_have_own_key(
     dir: &PeerDir,
     keys: &Keys,
-    run: RunId,
+    chain: ChainState,
     local: &PeerFile,
     ticket: Option<&Ticket>,
 ) -> Result<()> {
     let known = [known(local, ticket), stored_addresses(dir.path())].concat();
-    let config = config(dir.path(), run, keys.secret(), local, &known)?;
-    Ok(key_use::must_be_free(config, keys.id()).await?)
+    let config = config(dir.path(), chain.agreed.run, keys.secret(), local, &known)?;
+    Ok(key_use::must_be_free(config, keys.id(), chain).await?)
 }
 
 /// Opens the peer's port, through which it connects to others and they to it.
