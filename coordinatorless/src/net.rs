@@ -320,9 +320,15 @@ impl Net {
         self.inner.book.known()
     }
 
-    /// Sets the members of the run, and keeps a link to each of them.
+    /// Sets the members of the run, all of them established, and keeps a link to each of them.
     pub fn set_members(&self, members: Vec<PeerId>) {
         self.set_peers(&members, &members, &[]);
+        self.set_established(members.into_iter().collect());
+    }
+
+    /// Names the members that have earned their vote. Other members cannot keep them from fetching.
+    pub fn set_established(&self, members: HashSet<PeerId>) {
+        self.inner.gate.set_established(members);
     }
 
     /// Sets the members of the run, which are exempt from the limits for strangers. Keeps a link to each of `neighbors`

@@ -48,6 +48,16 @@ const MEMBER_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum of [`Shares::credit`], in bytes.
 const MAX_CREDIT: u64 = 1 << 20;
 
+/// How far this peer prefers another one that fetches from it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Rank {
+    /// A member that has earned its vote. Most auditors are such members.
+    Established,
+    /// Any other member. Anybody can become one, with any number of keys.
+    Member,
+    Stranger,
+}
+
 /// Divides this peer's upload between members and strangers. Anybody may fetch, but this peer loses points if it cannot
 /// send its data to an auditor in time. So while members fetch, strangers together get about half of the upload at
 /// most.
@@ -56,6 +66,8 @@ pub(super) struct Upload {
     limit: Option<Rate>,
     /// Strangers take turns, so a member waits for one of them at most.
     turn: tokio::sync::Mutex<()>,
+    /// Members that are not established take turns in the same way.
+    members_turn: tokio::sync::Mutex<()>,
     least: Rate,
     shares: Mutex<Shares>,
 }
@@ -74,17 +86,20 @@ impl Upload {
         Self {
             limit: limit.map(Rate::new),
             turn: tokio::sync::Mutex::default(),
+            members_turn: tokio::sync::Mutex::default(),
             least: Rate::new(STRANGERS_LEAST),
             shares: Mutex::default(),
         }
     }
 
-    /// Waits until `bytes` may be sent to a member, or to a stranger if `is_member` is false.
-    pub async fn take(&self, bytes: u64, is_member: bool) {
-        let _turn = match is_member {
-            true => None,
-            false => Some(self.turn.lock().await),
+    /// Waits until `bytes` may be sent to a peer of this rank.
+    pub async fn take(&self, bytes: u64, rank: Rank) {
+        let _turn = match rank {
+            Rank::Established => None,
+            Rank::Member => Some(self.members_turn.lock().await),
+            Rank::Stranger => Some(self.turn.lock().await),
         };
+        let is_member = rank != Rank::Stranger;
         match &self.limit {
             Some(limit) => limit.take(bytes).await,
             None if is_member || self.is_matched(bytes) => {}

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use iroh::Endpoint;
 use iroh_blobs::api::blobs::{AddPathOptions, ImportMode};
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
-use iroh_blobs::provider::events::{ConnectMode, EventMask, EventSender, ProviderMessage, ThrottleMode};
+use iroh_blobs::provider::events::{AbortReason, ConnectMode, EventMask, EventSender, ProviderMessage, ThrottleMode};
 use iroh_blobs::store::fs::FsStore;
 use iroh_blobs::store::fs::options::Options;
 use iroh_blobs::store::{GcConfig, ProtectCb, ProtectOutcome};
@@ -28,7 +28,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::NetError;
-use super::bandwidth::{Rate, Upload};
+use super::bandwidth::{Rank, Rate, Upload};
 use super::endpoint::{Gate, peer_id};
 use super::links::Pool;
 use crate::types::{Hash, PeerId};
@@ -38,6 +38,9 @@ pub use fetch::{FetchCounters, FetchError};
 
 /// Maximum number of whole blobs that are fetched at once.
 const MAX_TRANSFERS: usize = 32;
+/// Maximum number of uploads that wait for bandwidth, for each [`Rank`]. Each holds data in memory, so further ones are
+/// refused.
+const MAX_WAITING: [usize; 3] = [1024, 256, 128];
 /// Interval of garbage collection, which runs for [`FRESH`] after each [`Blobs::retain`].
 const COLLECT: Duration = Duration::from_secs(2);
 /// A blob that arrived within this time is not garbage, since the last caller of [`Blobs::retain`] may not have known
@@ -109,6 +112,7 @@ impl Blobs {
         let (events, mut messages) = EventSender::channel(256, mask);
         tokio::spawn(async move {
             let mut peers: HashMap<u64, PeerId> = HashMap::new();
+            let places = MAX_WAITING.map(|places| Arc::new(Semaphore::new(places)));
             while let Some(message) = messages.recv().await {
                 match message {
                     ProviderMessage::ClientConnectedNotify(message) => {
@@ -118,12 +122,18 @@ impl Blobs {
                     ProviderMessage::ConnectionClosed(message) => drop(peers.remove(&message.connection_id)),
                     ProviderMessage::Throttle(message) => {
                         let peer = peers.get(&message.connection_id);
-                        let is_member = peer.is_some_and(|peer| gate.is_member(peer));
-                        let upload = upload.clone();
+                        let rank = peer.map_or(Rank::Stranger, |peer| gate.rank(peer));
+                        let (upload, place) = (upload.clone(), places[rank as usize].clone().try_acquire_owned());
                         tokio::spawn(async move {
-                            upload.take(message.size, is_member).await;
+                            let answer = match place {
+                                Ok(_place) => {
+                                    upload.take(message.size, rank).await;
+                                    Ok(())
+                                }
+                                Err(_) => Err(AbortReason::RateLimited),
+                            };
                             // Fails only if the transfer has ended.
-                            let _ = message.tx.send(Ok(())).await;
+                            let _ = message.tx.send(answer).await;
                         });
                     }
                     _ => {}

@@ -17,14 +17,14 @@ use iroh::protocol::{AcceptError, ProtocolHandler};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::bandwidth::{Rate, Upload};
+use super::bandwidth::{Rank, Rate, Upload};
 use super::endpoint::{Gate, peer_id};
 use super::links::Pool;
 use super::{NetError, text_of};
 use crate::types::PeerId;
 
-/// Maximum number of blocks that this peer sends to members at once, and therefore has in memory. Further requests
-/// wait.
+/// Maximum number of blocks that this peer sends at once to established members, and as many to other members. They
+/// are in memory meanwhile. Further requests wait.
 const MEMBERS: usize = 32;
 /// Maximum number of blocks that this peer sends to strangers (peers that are not members) at once.
 const STRANGERS: usize = 4;
@@ -53,6 +53,7 @@ struct Inner {
     read: OnceLock<ReadBlock>,
     gate: Gate,
     upload: Arc<Upload>,
+    established: Semaphore,
     members: Semaphore,
     strangers: Semaphore,
 }
@@ -69,6 +70,7 @@ impl DataServer {
             read: OnceLock::new(),
             gate,
             upload,
+            established: Semaphore::new(MEMBERS),
             members: Semaphore::new(MEMBERS),
             strangers: Semaphore::new(STRANGERS),
         }))
@@ -83,8 +85,12 @@ impl DataServer {
         let mut index = [0; 4];
         let asked = timeout(ASKING, receive.read_exact(&mut index)).await;
         asked.map_err(text_of)?.map_err(text_of)?;
-        let is_member = self.0.gate.is_member(&peer);
-        let places = if is_member { &self.0.members } else { &self.0.strangers };
+        let rank = self.0.gate.rank(&peer);
+        let places = match rank {
+            Rank::Established => &self.0.established,
+            Rank::Member => &self.0.members,
+            Rank::Stranger => &self.0.strangers,
+        };
         // This fails only if the semaphore is closed, which never happens.
         let _place = places.acquire().await.map_err(text_of)?;
         let inner = self.0.clone();
@@ -93,7 +99,7 @@ impl DataServer {
         let block = block.unwrap_or_default();
         let header = (block.len() as u32).to_le_bytes();
         for chunk in std::iter::once(&header[..]).chain(block.chunks(CHUNK)) {
-            self.0.upload.take(chunk.len() as u64, is_member).await;
+            self.0.upload.take(chunk.len() as u64, rank).await;
             let sent = timeout(STALL, send.write_all(chunk)).await;
             sent.map_err(text_of)?.map_err(text_of)?;
         }

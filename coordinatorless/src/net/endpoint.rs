@@ -33,7 +33,7 @@ use iroh::{Endpoint, EndpointAddr, PublicKey, RelayConfig, RelayMode, RelayUrl, 
 use iroh_relay::RelayQuicConfig;
 use tokio::time::{Instant, timeout};
 
-use super::bandwidth::Meter;
+use super::bandwidth::{Meter, Rank};
 use super::{LINK, NetConfig, NetError, Relay};
 use crate::types::{PeerId, RunId};
 use crate::wire::MAX_FRAME;
@@ -243,6 +243,7 @@ pub(super) struct Gate {
 #[derive(Debug, Default)]
 struct Admitted {
     members: HashSet<PeerId>,
+    established: HashSet<PeerId>,
     /// All connections that other peers opened.
     incoming: BTreeMap<u64, Incoming>,
     next: u64,
@@ -332,6 +333,19 @@ impl Gate {
             if is_member != before.contains(&one.peer) {
                 one.become_members(is_member);
             }
+        }
+    }
+
+    pub fn set_established(&self, members: HashSet<PeerId>) {
+        self.inner().established = members;
+    }
+
+    pub fn rank(&self, peer: &PeerId) -> Rank {
+        let inner = self.inner();
+        match (inner.members.contains(peer), inner.established.contains(peer)) {
+            (true, true) => Rank::Established,
+            (true, false) => Rank::Member,
+            (false, _) => Rank::Stranger,
         }
     }
 

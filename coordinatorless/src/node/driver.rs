@@ -543,6 +543,8 @@ impl Driver {
         let members: Vec<PeerId> = self.state.chain().active().collect();
         let (neighbors, joiners) = (&self.context.members, self.joiners.ids());
         self.context.net.set_peers(&members, neighbors, &joiners);
+        let established = members.into_iter().filter(|id| self.state.chain().is_established(id));
+        self.context.net.set_established(established.collect());
     }
 
     /// Tells the other members that this peer leaves, and stops soon.

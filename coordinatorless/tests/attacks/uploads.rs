@@ -5,15 +5,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use iroh_blobs::get::request::get_blob;
 
 use crate::net::{Bare, RUN};
 use crate::stranger::Stranger;
 use crate::swarm::until;
 
-/// Eight strangers fetch as fast as they can while a member fetches data for an audit.
+/// Eight strangers fetch as fast as they can while a member fetches data for an audit. They may join the run first,
+/// which costs nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_get_at_most_half_of_the_upload_while_a_member_fetches() {
-    for (limit, len) in [(Some(4_000_000), 2 << 20), (None, 16 << 20)] {
+    let limited = Some(4_000_000);
+    for (limit, len, join) in [
+        (limited, 2 << 20, false),
+        (limited, 2 << 20, true),
+        (None, 16 << 20, false),
+    ] {
         let victim = Bare::start(1, |config| config.max_upload = limit).await;
         let member = Bare::start(2, |_| ()).await;
         victim.net.set_members(vec![member.net.id()]);
@@ -24,6 +31,10 @@ async fn strangers_get_at_most_half_of_the_upload_while_a_member_fetches() {
         for seed in 10..18 {
             let stranger = Bare::start(seed, |_| ()).await;
             stranger.net.know(victim.addr.clone());
+            if join {
+                let members = [victim.net.members(), vec![stranger.net.id()]].concat();
+                victim.net.set_peers(&members, &[member.net.id()], &[]);
+            }
             let (net, from) = (stranger.net.clone(), victim.net.id());
             tokio::spawn(async move { net.fetch(bait, 48 << 20, vec![from], Duration::from_secs(60)).await });
             strangers.push(stranger);
@@ -78,4 +89,20 @@ async fn strangers_that_do_not_read_keep_no_member_from_the_text() {
     assert_eq!(block.unwrap().len(), 1 << 20);
     let read = read.load(Ordering::Relaxed);
     assert!(read <= 8, "{read} blocks in memory");
+}
+
+/// A stranger asks a peer with a slow upload for one blob 300 times at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_of_strangers_do_not_pile_up_behind_a_slow_upload() {
+    let victim = Bare::start(1, |config| config.max_upload = Some(20_000)).await;
+    let bait = victim.net.put(Bytes::from(vec![1; 4 << 20])).await.unwrap();
+    let stranger = Stranger::new(10, RUN).await;
+    let mut requests = Vec::new();
+    for _ in 0..5 {
+        let connection = stranger.connect_to(&victim.addr, iroh_blobs::ALPN).await.unwrap();
+        requests.extend((0..60).map(|_| tokio::spawn(get_blob(connection.clone(), bait.0.into()).bytes())));
+    }
+    let open = || requests.iter().filter(|request| !request.is_finished()).count();
+    until("most requests are refused", || open() <= 130).await;
+    assert!(open() > 0, "the others are served");
 }
