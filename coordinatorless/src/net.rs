@@ -55,7 +55,7 @@ mod lookup;
 mod relay;
 mod requests;
 
-pub use blobs::{BlobsAtRest, FetchCounters, FetchError};
+pub use blobs::{BlobsAtRest, Excerpt, FetchCounters, FetchError, HashedFile};
 pub use book::stored_addresses;
 pub use data::ReadBlock;
 pub use dial::DialError;
@@ -435,6 +435,11 @@ impl Net {
     /// not change while [`Net::retain`] names it.
     pub fn put_file<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, Result<Hash, NetError>> {
         self.inner.blobs.put_file(path).boxed()
+    }
+
+    /// Stores some chunks of a file, which other peers can then fetch with [`Net::fetch_ranges`].
+    pub fn put_excerpt(&self, excerpt: Excerpt) -> BoxFuture<'_, Result<(), NetError>> {
+        self.inner.blobs.put_excerpt(excerpt).boxed()
     }
 
     /// Waits until all blobs stored so far would survive a crash of this process. Call it before telling other peers

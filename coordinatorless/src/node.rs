@@ -9,6 +9,7 @@
 //! - `context`: what the driver's parts share.
 //! - `trainer`: commands to the trainer and its answers.
 //! - `audits`: requests between auditors and audited members. `retry`: when a member's silence counts as a refusal.
+//! - `openings`: the parts of this peer's large accumulators that auditors may ask for.
 //! - `speed_tests`: the data with which members prove their results in speed tests.
 //! - `fetch`: contributions fetched from others. `providers`: which peers to ask first.
 //! - `model_sync`: keeps the trainer's model up to date with the decided records. `snapshots`: the list of snapshots.
@@ -29,6 +30,7 @@ pub mod join;
 mod joiners;
 pub mod key_use;
 mod model_sync;
+mod openings;
 mod providers;
 mod refusals;
 mod restore;

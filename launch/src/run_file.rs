@@ -10,6 +10,7 @@ mod table;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use coordinatorless::chain::audits::is_sampled;
 use coordinatorless::config::{DataConfig, GenesisMember, PROTOCOL, RunConfig};
 use coordinatorless::economics::{Assumptions, Economics};
 use coordinatorless::types::Hash;
@@ -17,7 +18,7 @@ use datasets::{PrepareOptions, Reading, Vocabulary};
 use observer::output::{Bytes, thousands, usage};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
-use trainer::codec::{AnyCodec, Codec, accumulator_zero_root};
+use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
 use trainer::config::{ModelConfig, Precision, TrainingConfig};
 use trainer::memory::MemoryEstimate;
 
@@ -341,6 +342,15 @@ impl RunPlan {
     }
 }
 
+/// Returns whether audits check only a sample of each accumulator (what a member has learned but not sent yet).
+///
+/// # Errors
+/// See [`codec`].
+pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
+    let has_leaves = matches!(codec(model, training)?, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF);
+    Ok(has_leaves && is_sampled(model.param_count().div_ceil(ACCUMULATOR_LEAF) as u64))
+}
+
 /// Reads the tables that become part of the shared configuration, with defaults that follow from other settings.
 fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) -> Result<Shared> {
     let [mut timing, mut membership, mut verification, mut rewards, mut storage] = tables;
@@ -390,6 +400,10 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         "accumulator_zero".to_owned(),
         Value::String(Hash(accumulator_zero_root(kept)).to_string()),
     );
+    // An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more make up for that.
+    if samples_accumulators(model, training)? {
+        verification.entry("verdict_rounds").or_insert(Value::Integer(10));
+    }
     let longest = codec(model, training)?.max_total_bytes();
     storage.entry("max_contribution_bytes").or_insert(integer(longest));
     let tables = [

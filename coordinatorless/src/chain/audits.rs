@@ -34,7 +34,7 @@
 //! is by weight: ten ids of one machine are selected as often as one.
 //!
 //! **A bad verdict starts a dispute.** All other voters then audit that round, and check the same parts of the
-//! accumulators as the accuser. If the member is only accused of withholding its trace (loss and gradient norm of each
+//! accumulators ([`leaf_seed`]). If the member is only accused of withholding its trace (loss and gradient norm of each
 //! training step, [`super::trace_proof`]), they ask it for the trace instead. More than a third of the weight decides,
 //! so at least one honest voter agrees: liars with less can neither convict an honest member, nor clear a cheat, nor
 //! refute an honest accuser. It takes at least two voters, so that neither of two members can convict the other. A
@@ -172,9 +172,6 @@ pub struct Dispute {
     pub claim: Claim,
     /// The round whose record contains the accusation.
     pub since: Round,
-    /// The VRF output that selected the accuser. It determines which leaves (parts) of the member's accumulators all
-    /// voters check.
-    pub leaf_seed: [u8; 32],
     /// Findings of voters, the accuser included, sorted by voter.
     pub votes: Vec<(PeerId, Finding)>,
 }
@@ -237,7 +234,7 @@ pub struct AuditTask {
     /// The accusation to be confirmed or cleared, in a dispute.
     pub accusation: Option<Accusation>,
     /// The random bytes that determine which leaves (parts) of the member's accumulators are checked
-    /// ([`AuditTask::leaves`]).
+    /// ([`leaf_seed`]). They follow from a later record, so the node sets them before the audit begins.
     pub leaf_seed: [u8; 32],
 }
 
@@ -254,25 +251,44 @@ pub struct Accusation {
 }
 
 impl AuditTask {
-    /// Returns the leaves (parts of 16 KiB) that this audit checks of an accumulator with `count` leaves, in ascending
-    /// order; `None` for all of them, if there are few. Only the selected auditor can compute the choice until it shows
-    /// its VRF output; afterwards anyone can. The last leaf is always chosen, because it proves the accumulator's
-    /// length, without which peers could not pass the chosen leaves on.
+    /// Returns the leaves that this audit checks of an accumulator with `count` leaves; see [`opened_leaves`].
     pub fn leaves(&self, count: u64) -> Option<Vec<u64>> {
-        if count <= 4 * OPENED_LEAVES as u64 {
-            return None;
-        }
-        let mut hasher = blake3::Hasher::new_derive_key("murmur/v1/audit-leaves");
-        let mut random = hasher.update(&self.leaf_seed).finalize_xof();
-        let mut chosen = std::collections::BTreeSet::from([count - 1]);
-        // At most a quarter of all leaves is chosen, so few random numbers repeat and the loop ends soon.
-        while chosen.len() < OPENED_LEAVES {
-            let mut bytes = [0; 8];
-            random.fill(&mut bytes);
-            chosen.insert(u64::from_le_bytes(bytes) % count);
-        }
-        Some(chosen.into_iter().collect())
+        opened_leaves(&self.leaf_seed, count)
     }
+}
+
+/// Returns the random bytes that select the leaves (parts of 16 KiB) which a member must open of its accumulators.
+/// `next` is the record *after* the audited round. The round's own record will not do, since its proposer knows its
+/// random value before it trains.
+///
+/// All auditors check the same leaves, so the member can delete the rest. A member foresees its leaves only if it, or
+/// its accomplices, propose both records. Even then it must train the whole round to get these leaves right.
+pub fn leaf_seed(next: &Record, member: &PeerId) -> [u8; 32] {
+    blake3::derive_key("murmur/v1/leaf-seed", &[next.beacon.output, member.0].concat())
+}
+
+/// Whether audits check only a sample of an accumulator with `count` leaves. Shorter ones are checked whole.
+pub fn is_sampled(count: u64) -> bool {
+    count > 4 * OPENED_LEAVES as u64
+}
+
+/// Returns the leaves that audits check of an accumulator with `count` leaves, in ascending order; `None` for all of
+/// them. The last leaf is always chosen, because it proves the accumulator's length, without which peers could not pass
+/// the chosen leaves on.
+pub fn opened_leaves(seed: &[u8; 32], count: u64) -> Option<Vec<u64>> {
+    if !is_sampled(count) {
+        return None;
+    }
+    let mut hasher = blake3::Hasher::new_derive_key("murmur/v1/audit-leaves");
+    let mut random = hasher.update(seed).finalize_xof();
+    let mut chosen = std::collections::BTreeSet::from([count - 1]);
+    // At most a quarter of all leaves is chosen, so few random numbers repeat and the loop ends soon.
+    while chosen.len() < OPENED_LEAVES {
+        let mut bytes = [0; 8];
+        random.fill(&mut bytes);
+        chosen.insert(u64::from_le_bytes(bytes) % count);
+    }
+    Some(chosen.into_iter().collect())
 }
 
 /// Identifies a verdict within a branch: the audited round and member, the draw (0 for an audit by a selected auditor,
@@ -452,7 +468,6 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
             has_replay_proof: verdict.replay_proof.is_some(),
             claim,
             since: now,
-            leaf_seed: verdict.selection.as_ref().map_or([0; 32], |selection| selection.output),
             votes: vec![(auditor, verdict.finding)],
         }));
     }

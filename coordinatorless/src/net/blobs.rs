@@ -3,14 +3,17 @@
 //!
 //! - This file: the store, the serving side, and garbage collection. [`Blobs::retain`] names the blobs to keep; the
 //!   others are deleted.
+//! - `excerpt`: stores only some chunks of a long file.
 //! - `fetch`: fetches a blob from one provider after the other.
 //! - `pieces`: fetches a long blob from several providers at once.
 
+mod excerpt;
 mod fetch;
 mod pieces;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -33,6 +36,7 @@ use super::endpoint::{Gate, peer_id};
 use super::links::Pool;
 use crate::types::{Hash, PeerId};
 
+pub use excerpt::{Excerpt, HashedFile};
 use fetch::Counters;
 pub use fetch::{FetchCounters, FetchError};
 
@@ -287,7 +291,8 @@ fn folder_bytes(folder: &Path) -> u64 {
     };
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => folder_bytes(&entry.path()),
-        Ok(metadata) => metadata.len(),
+        // The file of an incomplete blob has holes, which take no space.
+        Ok(metadata) => metadata.len().min(metadata.blocks() * 512),
         Err(_) => 0,
     };
     entries.flatten().map(size).sum()

@@ -18,7 +18,7 @@ use super::model_sync::model_source;
 use super::retry::{OPENING_TIMEOUT, RetryDecision, RetryState};
 use super::trainer::{AccumulatorOpening, ModelSource, TrainerCommand, leaf_count, leaf_ranges};
 use crate::chain::ChainState;
-use crate::chain::audits::AuditTask;
+use crate::chain::audits::{AuditTask, leaf_seed};
 use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceRequest, TraceResponse,
     Traces, request_deadline,
@@ -51,6 +51,8 @@ pub(super) type IsReady<'a> = &'a dyn Fn(&PeerId, &Slot) -> bool;
 
 /// The outcome of a request to an audited member.
 pub(super) enum AuditOutcome {
+    /// The record that selects the leaves of this audit is decided, so the first request can be sent.
+    Due(Box<AuditTask>),
     /// The member opened its accumulators (sent them to the auditor), or did not.
     Opening(Box<OpenAudit>),
     /// The member sent its trace, or did not.
@@ -127,12 +129,26 @@ impl Audits {
 
     /// Begins an audit: asks the member to open its accumulators. If another auditor accuses the member only of
     /// withholding its trace, asks for the trace instead.
-    pub fn begin(&self, context: &Context, chain: &ChainState, task: AuditTask) -> Next<AuditOutcome> {
+    pub fn begin(&self, context: &Context, chain: &ChainState, mut task: AuditTask) -> Next<AuditOutcome> {
         if task.accusation.is_some_and(|accused| !accused.replay) {
             let verdict = trace_proof::matching(&task);
             return query_trace(context, chain, verdict, Trace::default());
         }
         let member = task.contribution.member;
+        if context.config.samples_accumulators() {
+            let (next, mut decided) = (task.work.round.next(), self.decided.clone());
+            match context.store.record(next) {
+                Ok(Some(next)) => task.leaf_seed = leaf_seed(&next.record, &member),
+                Ok(None) => {
+                    return Next::spawn(async move {
+                        // Fails only when the node stops.
+                        let _ = decided.wait_for(|round| *round >= next).await;
+                        AuditOutcome::Due(Box::new(task))
+                    });
+                }
+                Err(error) => return Next::warn(format!("an audit could not be done: {error}")),
+            }
+        }
         // The accuser may have fetched the accumulators from the member. In a dispute (after an accusation) all voters
         // fetch them, so other voters may have them as well, and the member need not serve everyone.
         let others = context.others();
@@ -190,6 +206,9 @@ impl Audits {
         outcome: AuditOutcome,
     ) -> Vec<Next<AuditOutcome>> {
         match outcome {
+            // Audits end with their branch.
+            AuditOutcome::Due(task) if task.work.branch != chain.agreed.branch => Vec::new(),
+            AuditOutcome::Due(task) => vec![self.begin(context, chain, *task)],
             AuditOutcome::Opening(audit) => vec![self.on_opening(context, chain, is_ready, audit)],
             AuditOutcome::Trace(query, answer) => on_trace(context, chain, is_ready, *query, answer),
         }
@@ -235,8 +254,16 @@ impl Audits {
         mut audit: Box<OpenAudit>,
     ) -> Next<AuditOutcome> {
         let (member, slot) = (audit.task.contribution.member, audit.task.contribution.commit.slot);
+        // A member learns only from the next record which leaves it must open.
+        let needed = match context.config.samples_accumulators() {
+            true => Slot {
+                round: slot.round.next(),
+                ..slot
+            },
+            false => slot,
+        };
         let (able, now) = (
-            could_respond(chain, is_ready, &member, &slot, &audit.retry),
+            could_respond(chain, is_ready, &member, &needed, &audit.retry),
             Instant::now(),
         );
         audit.retry.failed(able, now);

@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
 
 use super::providers::connected_first;
-use super::trainer::TrainerCommand;
+use super::trainer::{TrainerCommand, leaf_count};
+use crate::chain::audits::is_sampled;
 use crate::config::RunConfig;
 use crate::net::{Net, NetError};
 use crate::notice::Notice;
@@ -45,6 +46,13 @@ pub struct NodeConfig {
     /// The peer warns when its blobs take more bytes on disk than this. It still deletes nothing that other peers may
     /// need (snapshots, R17).
     pub disk_budget: Option<u64>,
+}
+
+impl NodeConfig {
+    /// Whether audits check only a sample of each accumulator.
+    pub(super) fn samples_accumulators(&self) -> bool {
+        self.opens_leaves && is_sampled(leaf_count(self.accumulator_bytes))
+    }
 }
 
 /// Why a node stopped.

@@ -16,6 +16,7 @@ use super::fetch::{FetchOutcome, Fetcher};
 use super::forks::{ForkOutcome, ForkSearch};
 use super::joiners::Joiners;
 use super::model_sync::{ModelSync, SyncOutcome};
+use super::openings::AccumulatorFile;
 use super::refusals::Refusals;
 use super::restore::{read_chain, restore_files};
 use super::serve::Reader;
@@ -191,7 +192,7 @@ impl Driver {
             last_round: config.last_round,
             cache: None,
         });
-        let storage = Storage::open(&config, &net, round).await?;
+        let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
         tasks.spawn(lost.map(|()| TaskOutcome::Nothing));
@@ -284,6 +285,7 @@ impl Driver {
             }
             self.clock.read(self.elapsed());
             self.fire_timers()?;
+            self.storage.follow(self.state.chain());
             if self.is_over() {
                 return Ok(());
             }
@@ -611,8 +613,14 @@ impl Driver {
     /// Stores the result of a training task, which other peers will fetch. This must be done before this peer sends its
     /// commit, the signed description of the result.
     async fn keep_trained(&mut self, at: (Branch, Round), trained: TrainedRound) -> Result<EncodedUpdate, NodeError> {
+        let accumulator = AccumulatorFile {
+            root: trained.update.accumulator_after,
+            branch: at.0,
+            round: at.1,
+            path: trained.accumulator,
+        };
         self.storage
-            .keep_contribution(&self.context, at, trained.shards, &trained.accumulator)
+            .keep_contribution(&self.context, trained.shards, accumulator)
             .await?;
         self.audits.keep_trace(&self.context, at, trained.trace)?;
         Ok(trained.update)

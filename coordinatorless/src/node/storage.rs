@@ -3,12 +3,16 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::context::{Context, NodeConfig, NodeError};
+use super::openings::{self, AccumulatorFile, News, commit_of};
 use super::snapshots::{SnapshotEntry, set_snapshots, snapshots};
+use crate::chain::ChainState;
 use crate::net::Net;
 use crate::notice::Notice;
 use crate::protocol::history_window;
@@ -32,43 +36,79 @@ pub(super) struct Storage {
     shared: HashSet<Hash>,
     /// Root hashes of this peer's accumulators in the last rounds of each branch, oldest first.
     accumulators: VecDeque<(Branch, Round, Hash)>,
+    /// The thread that keeps samples of large accumulators. `None` if they are small, and kept whole.
+    openings: Option<Sender<News>>,
+    /// The last record that this thread knows of.
+    followed: Hash,
 }
 
 impl Storage {
     /// Offers the shared files to new peers. `last` is the round of the last decided record.
-    pub async fn open(config: &NodeConfig, net: &Net, last: Round) -> Result<Self, NodeError> {
+    pub async fn open(config: &NodeConfig, net: &Net, store: &Arc<Store>, last: Round) -> Result<Self, NodeError> {
         let mut shared = HashSet::new();
         for file in &config.shared_files {
             shared.insert(net.put_file(file).await?);
         }
+        let start = || openings::start(net.clone(), store.clone(), config.accumulator_bytes);
+        let (openings, mut accumulators) = (config.samples_accumulators().then(start), VecDeque::new());
+        if openings.is_some() {
+            // Only the blob store has the samples of earlier rounds, so the records must name them.
+            for round in (last.0.saturating_sub(kept_rounds(config))..=last.0).map(Round) {
+                let commit = store.record(round)?.and_then(|decided| commit_of(decided, &net.id()));
+                accumulators.extend(commit.map(|commit| (commit.slot.branch, round, commit.accumulator_after)));
+            }
+        }
         // The names of the accumulator files do not contain their rounds, so this peer keeps each as if it were of the
         // newest round.
-        let newest = last.next();
-        let named = config
-            .accumulators
-            .iter()
-            .filter_map(|(branch, file)| Some((*branch, newest, hash_in_name(file)?)));
+        let round = last.next();
+        for (branch, path) in config.accumulators.iter().cloned() {
+            let Some(root) = hash_in_name(&path) else { continue };
+            accumulators.push_back((branch, round, root));
+            if let Some(openings) = &openings {
+                let _gone = openings.send(News::Written(AccumulatorFile {
+                    root,
+                    branch,
+                    round,
+                    path,
+                }));
+            }
+        }
         Ok(Self {
             shared,
-            accumulators: named.collect(),
+            accumulators,
+            openings,
+            followed: Hash::default(),
         })
     }
 
+    /// Takes the state after the last stored record, which may select leaves of this peer's accumulators.
+    pub fn follow(&mut self, chain: &Arc<ChainState>) {
+        let is_new = std::mem::replace(&mut self.followed, chain.agreed.record) != chain.agreed.record;
+        if let Some(openings) = self.openings.as_ref().filter(|_| is_new) {
+            let _gone = openings.send(News::Decided(chain.clone()));
+        }
+    }
+
     /// Stores this peer's contribution to a round, and its accumulator after the round. When this returns, both are on
-    /// disk and others can fetch them.
+    /// disk, and others can fetch the contribution.
     pub async fn keep_contribution(
         &mut self,
         context: &Context,
-        (branch, round): (Branch, Round),
         shards: Vec<Bytes>,
-        accumulator: &Path,
+        accumulator: AccumulatorFile,
     ) -> Result<(), NodeError> {
         for shard in shards {
             context.net.put(shard).await?;
         }
-        let root = context.net.put_file(accumulator).await?;
+        let AccumulatorFile {
+            root, branch, round, ..
+        } = accumulator;
+        match &self.openings {
+            Some(openings) => drop(openings.send(News::Written(accumulator))),
+            None => drop(context.net.put_file(&accumulator.path).await?),
+        }
         context.net.flush_blobs().await?;
-        let keep = context.config.run.verification.verdict_rounds * 2 + SPARE_ACCUMULATORS;
+        let keep = kept_rounds(&context.config);
         let oldest = Round(round.0.saturating_sub(keep));
         // Accumulators of another branch are kept whatever their age, since the peer may go back to that branch.
         self.accumulators.retain(|(of, at, _)| *of != branch || *at >= oldest);
@@ -156,10 +196,19 @@ impl Storage {
     }
 }
 
-/// The files that this peer wrote itself and others may fetch, each with its hash. Accumulators come first, since
+/// The number of rounds for which this peer answers auditors' requests for an accumulator.
+fn kept_rounds(config: &NodeConfig) -> u64 {
+    config.run.verification.verdict_rounds * 2 + SPARE_ACCUMULATORS
+}
+
+/// The files that this peer wrote itself and others may fetch whole, each with its hash. Accumulators come first, since
 /// nobody else has them; the newest comes before older ones.
 pub(super) fn own_files(config: &NodeConfig, store: &Store) -> Vec<(Hash, PathBuf)> {
-    let accumulators = config.accumulators.iter().rev();
+    let accumulators = config
+        .accumulators
+        .iter()
+        .rev()
+        .filter(|_| !config.samples_accumulators());
     let accumulators = accumulators.filter_map(|(_, file)| Some((hash_in_name(file)?, file.clone())));
     let held = snapshots(store).into_iter().rev();
     let held = held.map(|entry| (entry.model_root, snapshot_file(&config.snapshots, &entry)));

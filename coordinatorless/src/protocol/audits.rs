@@ -98,7 +98,6 @@ impl Audits {
             open.filter_map(move |(member, lot)| {
                 let task = audit_task(ctx, *round, member)?;
                 let task = AuditTask {
-                    leaf_seed: lot.output,
                     selection: Some(lot.clone()),
                     ..task
                 };
@@ -131,7 +130,6 @@ fn disputes(ctx: &Context) -> impl Iterator<Item = (Key, AuditTask)> {
         let task = audit_task(ctx, open.round, &open.member)?;
         let task = AuditTask {
             draw: 1,
-            leaf_seed: open.leaf_seed,
             accusation: Some(open.accusation()),
             ..task
         };

@@ -5,6 +5,7 @@
 //! (rule R17 in `coordinatorless/README.md`), so [`crate::peer::reporter`] only warns if they grow beyond the limit
 //! later.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Result;
@@ -19,7 +20,7 @@ use trainer::outer_step::agreed_layout;
 
 use super::memory::{self, Free};
 use crate::device::devices;
-use crate::run_file::codec;
+use crate::run_file::{codec, samples_accumulators};
 use crate::trainer_config::{start_root, trainer_of};
 
 /// Number of models on disk: the last two snapshots, the next one while it is written, and the current model.
@@ -27,6 +28,10 @@ const MODELS: u64 = 4;
 /// Number of accumulators (what a peer has learned but not sent yet) that a peer keeps besides those that auditors may
 /// still request.
 const SPARE_ACCUMULATORS: u64 = 6;
+/// Number of large accumulators that a peer keeps whole. It keeps only samples of older ones.
+const WHOLE_ACCUMULATORS: u64 = 3;
+/// Bytes of the samples for one round.
+const SAMPLE_BYTES: u64 = 4 << 20;
 
 /// Returns how many bytes a run's text takes on the disk of a peer: those that are there already, or those that the
 /// peer will fetch and keep, whichever is more.
@@ -49,7 +54,13 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     let kept = (model.param_count() + training.carried(&model)) as u64;
     let start = u64::from(start_root(config)?.is_some());
     let models = agreed.saturating_mul(4).saturating_mul(MODELS + start);
-    let accumulators = kept.saturating_mul(4).saturating_mul(kept_accumulators(config) as u64);
+    let rounds = kept_accumulators(config) as u64;
+    let accumulators = match samples_accumulators(&model, &training)? {
+        true => kept
+            .saturating_mul(4 * WHOLE_ACCUMULATORS)
+            .saturating_add(rounds.max(2 * config.storage.snapshot_rounds) * SAMPLE_BYTES),
+        false => kept.saturating_mul(4).saturating_mul(rounds),
+    };
     let contribution = codec(&model, &training)?.max_total_bytes();
     let contributions = contribution
         .saturating_mul(config.genesis.len() as u64)
@@ -141,7 +152,8 @@ fn bytes_in(path: &Path) -> u64 {
             let entries = path.read_dir().into_iter().flatten().flatten();
             entries.map(|entry| bytes_in(&entry.path())).sum()
         }
-        found => found.map_or(0, |found| found.len()),
+        // The file of an incomplete blob has holes, which take no space.
+        found => found.map_or(0, |found| found.len().min(found.blocks() * 512)),
     }
 }
 

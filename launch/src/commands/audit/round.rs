@@ -16,7 +16,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::audits::AuditTask;
+use coordinatorless::chain::audits::{AuditTask, leaf_seed};
 use coordinatorless::chain::branches::{branch_base, verify_next};
 use coordinatorless::chain::trace_proof;
 use coordinatorless::config::RunConfig;
@@ -66,7 +66,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     })?;
     let context = RunContext::open(config, dir, threads(compute.threads)?)?;
     data.provide_text(&context)?;
-    let opened = data.accumulators(&context, &mut found.order, &found.leaf_seeds)?;
+    let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
     let agreed = context.rebuild(&source)?;
     let mut model = Model::new(&context.model, device)?;
     let began = Instant::now();
@@ -101,8 +101,8 @@ struct Found {
     order: AuditTask,
     /// The auditors' verdicts on this work, each with the round of the record that contains it.
     verdicts: Vec<(Round, SignedVerdict)>,
-    /// Seeds by which auditors chose parts of the accumulators. An auditor's copies contain only the parts that it chose.
-    leaf_seeds: Vec<[u8; 32]>,
+    /// The seed that selects the audited parts of large accumulators; `None` until the next record is decided.
+    leaf_seed: Option<[u8; 32]>,
     /// The run's current members.
     members: Vec<PeerId>,
 }
@@ -126,7 +126,7 @@ impl Found {
 /// which later records contain.
 fn find(config: &RunConfig, store: &Store, round: Round, member: &str) -> Result<Found> {
     let (mut state, mut order, mut verdicts) = (ChainState::genesis(config), None, Vec::new());
-    let mut leaf_seeds = std::collections::BTreeSet::new();
+    let mut seed = None;
     loop {
         let next = state.agreed.round.next();
         let Some(decided) = store.records(next, 1, usize::MAX)?.into_iter().next() else {
@@ -140,12 +140,9 @@ fn find(config: &RunConfig, store: &Store, round: Round, member: &str) -> Result
                 |one: &&SignedVerdict| (one.verdict.slot.round, one.verdict.member) == (round, contribution.member);
             let said = decided.record.verdicts.iter().filter(about);
             verdicts.extend(said.map(|one| (next, one.clone())));
-            leaf_seeds.extend(
-                verdicts
-                    .iter()
-                    .filter_map(|(_, one)| one.verdict.selection.as_ref())
-                    .map(|lot| lot.output),
-            );
+            if next == round.next() {
+                seed = Some(leaf_seed(&decided.record, &contribution.member));
+            }
         }
         state = verify_next(&state, config, &decided, Scheme::Ed25519)
             .map_err(|why| anyhow!("record {next} is wrong: {why}; `murmur ledger verify` shows details"))?
@@ -160,7 +157,7 @@ fn find(config: &RunConfig, store: &Store, round: Round, member: &str) -> Result
     Ok(Found {
         order,
         verdicts,
-        leaf_seeds: leaf_seeds.into_iter().collect(),
+        leaf_seed: seed,
         members: state.active().collect(),
     })
 }

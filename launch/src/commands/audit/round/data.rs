@@ -215,13 +215,13 @@ impl<'a> RoundData<'a> {
         Ok(())
     }
 
-    /// Returns the member's accumulators before and after the round: both in full, or the parts that an auditor had
-    /// chosen. For parts, also sets the seed in `order` that determines them.
+    /// Returns the member's accumulators before and after the round: both in full, or the parts that auditors
+    /// check. For parts, also sets the seed in `order` that determines them.
     pub(super) fn accumulators(
         &self,
         context: &RunContext,
         order: &mut AuditTask,
-        leaf_seeds: &[[u8; 32]],
+        leaf_seed: Option<[u8; 32]>,
     ) -> Result<AccumulatorOpening> {
         let commit = order.contribution.commit.clone();
         let zero = context.config.verification.accumulator_zero;
@@ -237,11 +237,13 @@ impl<'a> RoundData<'a> {
             return Ok(AccumulatorOpening::Whole(before, after));
         }
         let bytes = 4 * context.layout.total as u64;
-        for seed in leaf_seeds.iter().filter(|_| context.opens_leaves()) {
-            order.leaf_seed = *seed;
-            let Some(leaves) = order.leaves(leaf_count(bytes)) else {
-                break;
-            };
+        order.leaf_seed = leaf_seed.unwrap_or_default();
+        if let Some(leaves) = order.leaves(leaf_count(bytes)).filter(|_| context.opens_leaves()) {
+            if leaf_seed.is_none() {
+                bail!(
+                    "the next record selects which parts of this work are checked; try again once this directory has it"
+                );
+            }
             let ranges = leaf_ranges(&leaves, bytes);
             if let Some((before, after)) = both(&|root| self.ranges(root, bytes, &ranges)) {
                 return Ok(AccumulatorOpening::Leaves(before, after));
@@ -361,7 +363,14 @@ fn copy_folder(from: &Path, to: &Path) -> Result<()> {
             continue;
         }
         let is_read_only = path.extension().is_some_and(|ending| ending == "data");
-        if is_read_only && std::fs::hard_link(&path, &target).is_ok() {
+        // A copy would fill the holes of incomplete blobs, each of which may be as long as the model.
+        let link = || match std::fs::hard_link(&path, &target) {
+            Err(error) if error.kind() == std::io::ErrorKind::CrossesDevices => {
+                std::os::unix::fs::symlink(std::path::absolute(&path)?, &target)
+            }
+            linked => linked,
+        };
+        if is_read_only && link().is_ok() {
             continue;
         }
         match std::fs::copy(&path, &target) {
