@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # tools.sh sets `forge`; the script that sources this one sets `place` and `program`
-# A chain of this machine alone, with a coin and the directory of offers. Sourced by pay.sh and work.sh after tools.sh.
+# A chain of this machine alone, with a coin, the directory of offers, and runs to pay. Sourced by pay.sh and work.sh after tools.sh.
 anvil=$(tool anvil) cast=$(tool cast)
 
 fail() {
@@ -33,4 +33,38 @@ begin_chain() {
 # offer PRICE AMOUNT OPTIONS...: offers money to the members of a run.
 offer() {
   "$program" offer --offers "$offers" --token "$coin" --price "$1" --amount "$2" --sponsor "$sponsor" --send --key-file "$place/key" "${@:3}"
+}
+
+readonly LOCAL=(--relay none --bind 127.0.0.1:0 --threads 1 --device cpu)
+
+# found NAME OPTIONS...: creates a run with short rounds, whose points are final soon.
+found() {
+  seq -f "line %g: the quick brown fox jumps over the lazy dogs" 4000 >"$place/$1.txt"
+  cat >"$place/$1.toml" <<TOML
+name = "$1"
+text = ["$1.txt"]
+[model]
+dim = 32
+layers = 1
+heads = 2
+ffn = 64
+[training]
+seq_len = 32
+batch_sequences = 2
+max_inner_steps = 100
+[timing]
+train_secs = 1.0
+[membership]
+round_batches = 1000
+finality_rounds = 2
+[verification]
+audit_permille = 0
+verdict_rounds = 2
+[rewards]
+vesting_rounds = 2
+flops_per_token = 1000000
+statement_rounds = 2
+TOML
+  (cd "$place" && exec "$program" new "$1.toml" --unsafe-economics --dir "$1" "${LOCAL[@]}" "${@:2}") >"$place/$1.log" 2>&1 9>&- &
+  "$program" wait --dir "$place/$1" --until 'round>=1' --timeout 120 >/dev/null
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Lets a run pay its members. Four peers train, and one of them cheats. On a chain of this machine alone, two sponsors pay the others at
-# different prices, and the cheat's operator loses its money at stake. Usage: pay.sh MURMUR, where MURMUR is the built program. Exits with 3
-# if the tools cannot be installed.
+# different prices, and the cheat's operator loses its money at stake. In a second run, all members are replaced.
+# Usage: pay.sh MURMUR, where MURMUR is the built program. Exits with 3 if the tools cannot be installed.
 program=$(readlink -f "$1")
 source "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
 source "$source/chain.sh"
@@ -86,13 +86,46 @@ stake=$(created "$sponsor" "$("$cast" nonce "$sponsor")")
   'registerOperator(address,address,uint32[],bytes)' "$sponsor" "$stake" '[0]' "0x$cheat" >/dev/null
 send payout slash "$stake" "$sponsor"
 
-# ---- the run has ended, so the sponsors get the rest back
+# ---- a contract follows a second run while all its members are replaced
+
+# All members can do their whole share of a round, so they have the same weight.
+found old-1 --set membership.round_batches=7 --set training.max_inner_steps=1 --set rewards.flops_per_token=1000000000 \
+  --set membership.weight_delay=1 --set membership.weight_window=4 --set timing.train_secs=4.0
+peers=($!) dir=$place/old-1
+offer "${PRICES[0]}" "$MONEY" --since 0 --ticket none --dir "$dir"
+lasting=$(created "$offers" 3)
+for name in old-2 old-3 new-1 new-2 new-3 new-4; do
+  "$program" join "$(murmur ticket)" --dir "$place/$name" "${LOCAL[@]}" >"$place/$name.log" 2>&1 9>&- &
+  peers+=($!)
+done
+dir=$place/new-1
+murmur wait --until 'members>=7' --timeout 120
+now() { murmur status --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["round"])'; }
+# Waits until the present members have signed a statement that names them as voters.
+settle() { murmur wait --until "round>=$(($(now) + 20))" --timeout 120; }
+settle
+for at in 0 1 2; do
+  kill "${peers[at]}"
+  wait "${peers[at]}"
+  murmur wait --until "members<=$((6 - at))" --timeout 120
+  gone=$(now)
+  settle
+done
+kill "${peers[@]:3}"
+wait "${peers[@]:3}"
+statements=$(send payout state "$lasting" | grep -c State)
+((statements >= 3 && $(known "$lasting") > gone)) || fail "the contract knows round $(known "$lasting"); the last old member left in $gone"
+send payout claim "$lasting" --all
+check "$(known "$lasting")" "${PRICES[0]}" "$gone" 0 7
+echo "over $statements statements, the contract has followed the run to four new members"
+
+# ---- the runs have ended, so the sponsors get the rest back
 
 "$cast" rpc evm_increaseTime $((4 * 7 * 86400)) >/dev/null
 "$cast" rpc evm_mine >/dev/null
-for contract in "$early" "$late"; do
+for contract in "$early" "$late" "$lasting"; do
   rest=$("$cast" call "$contract" 'unearned()(uint256)' | cut -d' ' -f1) before=$(balance "$sponsor")
   "$cast" send --private-key "$(<"$place/key")" "$contract" 'refund()' >/dev/null
   [[ "$(balance "$sponsor")" == "$(python3 -c "print($before + $rest)")" ]] || fail "the sponsor did not get $rest back"
 done
-echo "both sponsors have the rest of their money back"
+echo "the sponsors have the rest of their money back"
