@@ -3,12 +3,11 @@
 //! **Probation.** Records count work before an audit (another member's recomputation) has checked it, and keys cost
 //! nothing. So an attacker could invent work under new keys faster than audits ban them, and take over the vote. To
 //! prevent that, audits must *back* a member's weight: one confirmed round backs the weight that rounds of up to twice
-//! its size give. All weight that is not backed is scaled down to at most a quarter of the total, which can neither
-//! stop nor decide anything.
+//! its size give. All weight that is not backed is scaled down to at most a tenth of the total.
 //!
 //! A new run has no probation, because its founder would otherwise decide everything alone until the first audits are
-//! done. Probation begins once it changes nothing: at least three voters have confirmed work, and three quarters of the
-//! weight are backed. It ends only if no voter with confirmed work is left.
+//! done. Probation begins once audits back nine tenths of the weight, that of at least three voters; at the latest,
+//! once they back sixteen voters. It ends only if no voter with confirmed work is left.
 
 use std::cmp::Reverse;
 
@@ -23,6 +22,10 @@ pub const MAX_VOTERS: usize = 128;
 const MAX_TOTAL_WEIGHT: u128 = 1 << 32;
 /// Probation begins only with this many voters whose work is confirmed, since it takes two voters to convict a third.
 const MIN_CONFIRMED: usize = 3;
+/// With this many such voters probation begins in any case, even if new members keep coming.
+const ENOUGH_CONFIRMED: usize = 16;
+/// Under probation, the backed weight is at least this many times the other weight.
+const BACKED_TIMES: u128 = 9;
 
 /// The voting weights for one round.
 pub struct Weights {
@@ -34,46 +37,63 @@ pub struct Weights {
 
 /// Computes the voting weights for `round`. `had_probation` says whether the run had probation in the round before.
 pub fn weights(config: &RunConfig, members: &[Member], round: Round, had_probation: bool) -> Weights {
-    let backed = |(member, weight): &(&Member, u128)| {
-        let most = 2 * u128::from(member.confirmed_tokens) * u128::from(config.membership.weight_window);
-        most.min(*weight)
-    };
     let active = members.iter().filter(|member| member.status == MemberStatus::Active);
-    let claimed = active.map(|member| (member, recent_tokens(config, member, round)));
-    let mut voters: Vec<(&Member, u128)> = claimed.filter(|(_, weight)| *weight > 0).collect();
-    if had_probation {
-        // Invented work must not push members with confirmed work out of the vote.
-        voters.sort_by_key(|voter| (Reverse((backed(voter), voter.1)), voter.0.id));
-        voters.truncate(MAX_VOTERS);
-    }
-    voters.sort_by_key(|(member, weight)| (Reverse(*weight), member.id));
-    voters.truncate(MAX_VOTERS);
-    cap(&mut voters);
-
-    // Each voter's weight, as its backed part and the rest.
-    let (mut sure, mut rest): (Vec<u128>, Vec<u128>) = voters
-        .iter()
-        .map(|voter| (backed(voter), voter.1 - backed(voter)))
-        .unzip();
-    let allowed = sure.iter().sum::<u128>() / 3;
-    let confirmed = sure.iter().filter(|weight| **weight > 0).count();
-    let has_probation = match had_probation {
-        true => confirmed > 0 || voters.is_empty(),
-        false => {
-            config.verification.audit_permille > 0 && confirmed >= MIN_CONFIRMED && rest.iter().sum::<u128>() <= allowed
-        }
+    let claims = active.map(|member| Claim::of(config, member, round));
+    let mut claims: Vec<Claim> = claims.filter(|claim| claim.backed + claim.rest > 0).collect();
+    let confirmed = claims.iter().filter(|claim| claim.backed > 0).count();
+    let sum = |part: fn(&Claim) -> u128| claims.iter().map(part).sum::<u128>();
+    let is_mostly_backed = sum(|claim| claim.backed) >= BACKED_TIMES * sum(|claim| claim.rest);
+    let needed = if is_mostly_backed {
+        MIN_CONFIRMED
+    } else {
+        ENOUGH_CONFIRMED
     };
-    if has_probation {
-        scale_down(&mut rest, allowed);
+    let has_probation = match had_probation {
+        true => confirmed > 0 || claims.is_empty(),
+        false => confirmed >= needed && config.verification.audit_permille > 0,
+    };
+    if !has_probation {
+        for claim in &mut claims {
+            claim.backed += std::mem::take(&mut claim.rest);
+        }
     }
-    sure.iter_mut().zip(rest).for_each(|(weight, rest)| *weight += rest);
-    scale_down(&mut sure, MAX_TOTAL_WEIGHT);
 
-    let weights = sure.into_iter().map(|weight| u64::try_from(weight).unwrap_or(u64::MAX));
-    let ids = voters.iter().map(|(member, _)| member.id);
+    // Invented work must neither push a member out of the vote, nor move the cap on a single voter.
+    claims.sort_by_key(|claim| (Reverse((claim.backed, claim.rest)), claim.id));
+    claims.truncate(MAX_VOTERS);
+    let (mut weights, mut rest): (Vec<u128>, Vec<u128>) = claims.iter().map(|claim| (claim.backed, claim.rest)).unzip();
+    let backed = weights.partition_point(|weight| *weight > 0);
+    cap(&mut weights[..backed]);
+    scale_down(&mut rest, weights.iter().sum::<u128>() / BACKED_TIMES);
+    weights.iter_mut().zip(rest).for_each(|(weight, rest)| *weight += rest);
+    scale_down(&mut weights, MAX_TOTAL_WEIGHT);
+
+    let weights = weights
+        .into_iter()
+        .map(|weight| u64::try_from(weight).unwrap_or(u64::MAX));
+    let ids = claims.iter().map(|claim| claim.id);
     let mut voters: Vec<(PeerId, u64)> = ids.zip(weights).filter(|(_, weight)| *weight > 0).collect();
     voters.sort();
     Weights { voters, has_probation }
+}
+
+/// A member's recent tokens, as the part that audits back and the rest.
+struct Claim {
+    id: PeerId,
+    backed: u128,
+    rest: u128,
+}
+
+impl Claim {
+    fn of(config: &RunConfig, member: &Member, round: Round) -> Self {
+        let all = recent_tokens(config, member, round);
+        let backed = all.min(2 * u128::from(member.confirmed_tokens) * u128::from(config.membership.weight_window));
+        Self {
+            id: member.id,
+            backed,
+            rest: all - backed,
+        }
+    }
 }
 
 /// The tokens that give a member weight in `round`: those of `weight_window` rounds, which end `weight_delay` rounds
@@ -97,28 +117,22 @@ fn scale_down(weights: &mut [u128], limit: u128) {
     }
 }
 
-/// Caps each weight at a quarter of the total if there are at least five voters. `raw` is sorted, heaviest first.
+/// Caps each weight at a quarter of the total if there are at least five voters. The heaviest comes first.
 /// If the `k` heaviest weights are capped at `c`, and all others add up to `rest`, the total is `k*c + rest`. A quarter
 /// of it is `c = rest / (4 - k)`. The right `k` is the smallest that leaves no weight above `c`.
-fn cap<T>(raw: &mut [(T, u128)]) {
-    if raw.len() < 5 {
+fn cap(weights: &mut [u128]) {
+    if weights.len() < 5 {
         return;
     }
-    let total: u128 = raw.iter().map(|(_, weight)| weight).sum();
-    let mut rest = total;
-    for k in 0..4usize {
+    let mut rest: u128 = weights.iter().sum();
+    // With `k = 3` the limit is `rest`, which includes `weights[3]`, so the loop always returns.
+    for k in 0..4 {
         let limit = rest / (4 - k as u128);
-        if raw[k].1 <= limit {
-            if k > 0 {
-                raw[..k].iter_mut().for_each(|(_, weight)| *weight = limit);
-            }
-            return;
+        if weights[k] <= limit {
+            return weights[..k].fill(limit);
         }
-        rest -= raw[k].1;
+        rest -= weights[k];
     }
-    // Never reached: with `k = 3` the limit is `rest`, which includes `raw[3]`.
-    let limit = raw[4].1.max(1);
-    raw[..4].iter_mut().for_each(|(_, weight)| *weight = limit);
 }
 
 #[cfg(test)]
@@ -127,22 +141,12 @@ mod tests {
 
     #[test]
     fn nobody_of_five_has_more_than_a_quarter() {
-        for weights in [
-            [900u128, 40, 30, 20, 10],
-            [50, 50, 50, 50, 1],
-            [1, 1, 1, 1, 1],
-            [400, 390, 5, 5, 5],
-        ] {
-            let mut raw: Vec<_> = weights
-                .iter()
-                .enumerate()
-                .map(|(i, w)| (PeerId([i as u8; 32]), *w))
-                .collect();
-            cap(&mut raw);
-            let total: u128 = raw.iter().map(|(_, w)| w).sum();
+        for mut weights in [[900, 40, 30, 20, 10], [50, 50, 50, 50, 1], [1; 5], [400, 390, 5, 5, 5]] {
+            cap(&mut weights);
+            let total: u128 = weights.iter().sum();
             assert!(
-                raw.iter().all(|(_, w)| *w > 0 && w * 4 <= total + 4),
-                "{weights:?} -> {raw:?}"
+                weights.iter().all(|one| *one > 0 && one * 4 <= total + 4),
+                "{weights:?}"
             );
         }
     }

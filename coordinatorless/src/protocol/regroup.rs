@@ -211,6 +211,11 @@ impl Regrouping {
         // If others have already signed statements for a new attempt, this peer waits half as long.
         let is_asked = self.followed(ctx).keys().any(|(attempt, _)| *attempt > self.acted);
         let patience = if is_asked { overdue / 2 } else { overdue };
+        // Established members do not follow other members, so the others give them time to begin.
+        let leads = |id: &PeerId| ctx.chain.certified().is_established(id);
+        let has_begun = |(attempt, id): &(u32, PeerId)| *attempt > self.acted && leads(id);
+        let waits = !leads(&ctx.me()) && alive.iter().any(leads) && !self.statements.keys().any(has_begun);
+        let patience = if waits { 2 * overdue } else { patience };
         if ctx.now < ctx.round_began + patience {
             return false;
         }

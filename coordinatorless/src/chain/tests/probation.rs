@@ -22,7 +22,7 @@ fn members(run: &Run, groups: &[(u8, u64, u64)]) -> Vec<Member> {
     all
 }
 
-fn share_of_second_group(amounts: &[(PeerId, u64)]) -> f64 {
+fn share_after_first_group(amounts: &[(PeerId, u64)]) -> f64 {
     let sum = |from| {
         amounts
             .iter()
@@ -36,14 +36,14 @@ fn share_of_second_group(amounts: &[(PeerId, u64)]) -> f64 {
 #[test]
 fn invented_work_never_has_a_third_of_the_weight() {
     let run = Run::new();
-    // One key, many keys, more keys than there are voters, and keys whose one honest round was tiny.
-    for attackers in [(1, 1 << 30, 0), (8, 5000, 0), (200, 9000, 0), (8, 5000, 16)] {
+    // One key, many keys, more keys than there are voters, and a key whose one honest round was tiny.
+    for attackers in [(1, 1 << 30, 0), (8, 5000, 0), (200, 9000, 0), (1, 1 << 30, 16)] {
         for honest in [1, 3] {
             let members = members(&run, &[(honest, 5000, 5000), attackers]);
             let share =
-                |has_probation| share_of_second_group(&weights(&run.config, &members, NOW, has_probation).voters);
+                |has_probation| share_after_first_group(&weights(&run.config, &members, NOW, has_probation).voters);
             assert!(
-                share(false) > 0.7 && share(true) < 0.3,
+                share(false) > 0.7 && share(true) < 0.11,
                 "{honest} against {attackers:?}"
             );
         }
@@ -51,25 +51,32 @@ fn invented_work_never_has_a_third_of_the_weight() {
 }
 
 #[test]
+fn invented_work_does_not_lift_the_cap_on_the_heaviest_voter() {
+    let run = Run::new();
+    let members = members(&run, &[(4, 25, 25), (1, 900, 900), (3, 111, 0)]);
+    assert!(share_after_first_group(&weights(&run.config, &members, NOW, true).voters) < 1.0 / 3.0);
+}
+
+#[test]
 fn many_unconfirmed_members_get_a_quarter_of_the_batches() {
     let mut run = Run::new();
     run.config.membership.round_batches = 160;
     let members = members(&run, &[(3, 5000, 5000), (20, 5000, 0)]);
-    assert_eq!(share_of_second_group(&quotas(&run.config, &members, NOW, true)), 0.25);
+    assert_eq!(share_after_first_group(&quotas(&run.config, &members, NOW, true)), 0.25);
 }
 
 #[test]
-fn probation_begins_when_it_changes_nothing_and_ends_with_the_last_confirmed_voter() {
+fn probation_begins_with_enough_confirmed_work_and_ends_with_the_last_confirmed_voter() {
     let mut run = Run::new();
     let has_probation = |run: &Run, confirmed, others, before| {
         let members = members(run, &[(confirmed, 5000, 5000), (others, 5000, 0)]);
         weights(&run.config, &members, NOW, before).has_probation
     };
-    assert!(!has_probation(&run, 2, 0, false) && !has_probation(&run, 3, 2, false));
-    assert!(has_probation(&run, 3, 1, false) && has_probation(&run, 1, 9, true));
+    assert!(!has_probation(&run, 2, 0, false) && !has_probation(&run, 3, 1, false));
+    assert!(has_probation(&run, 3, 0, false) && has_probation(&run, 16, 99, false) && has_probation(&run, 1, 9, true));
     assert!(!has_probation(&run, 0, 9, true));
     run.config.verification.audit_permille = 0;
-    assert!(!has_probation(&run, 3, 1, false), "no audit would ever end it");
+    assert!(!has_probation(&run, 3, 0, false), "no audit would ever end it");
 }
 
 #[test]

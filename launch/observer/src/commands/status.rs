@@ -91,7 +91,7 @@ fn print_status(status: &Status, live: bool) {
     match (&status.ticket, status.has_probation) {
         (None, _) => {}
         (Some(_), true) => {
-            println!("ticket   new members share a quarter of the votes until audits confirm their work")
+            println!("ticket   new members share a tenth of the votes until audits confirm their work")
         }
         (Some(_), false) => {
             println!("ticket   give it only to people that you trust: new members still vote without an audit")
