@@ -55,7 +55,7 @@ mod lookup;
 mod relay;
 mod requests;
 
-pub use blobs::{BlobsAtRest, Excerpt, FetchCounters, FetchError, HashedFile};
+pub use blobs::{BlobsAtRest, FetchCounters, FetchError, HashedFile};
 pub use book::stored_addresses;
 pub use data::ReadBlock;
 pub use dial::DialError;
@@ -437,9 +437,14 @@ impl Net {
         self.inner.blobs.put_file(path).boxed()
     }
 
-    /// Stores some chunks of a file, which other peers can then fetch with [`Net::fetch_ranges`].
-    pub fn put_excerpt(&self, excerpt: Excerpt) -> BoxFuture<'_, Result<(), NetError>> {
-        self.inner.blobs.put_excerpt(excerpt).boxed()
+    /// Checks and stores a [`HashedFile::excerpt`]. Other peers can then fetch it with [`Net::fetch_ranges`].
+    pub fn put_excerpt<'a>(
+        &'a self,
+        hash: Hash,
+        ranges: &'a [std::ops::Range<u64>],
+        excerpt: Vec<u8>,
+    ) -> BoxFuture<'a, Result<(), NetError>> {
+        self.inner.blobs.put_excerpt(hash, ranges, excerpt).boxed()
     }
 
     /// Waits until all blobs stored so far would survive a crash of this process. Call it before telling other peers

@@ -401,7 +401,8 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         Value::String(Hash(accumulator_zero_root(kept)).to_string()),
     );
     // An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more make up for that.
-    if samples_accumulators(model, training)? {
+    let samples = samples_accumulators(model, training)?;
+    if samples && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 10.0) {
         verification.entry("verdict_rounds").or_insert(Value::Integer(10));
     }
     let longest = codec(model, training)?.max_total_bytes();
@@ -416,6 +417,12 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     let table = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
     let shared: Shared = table.try_into().map_err(|error| usage(plain(&error)))?;
     must_be_auditable(training, shared.verification.audit_permille)?;
+    let rounds = shared.verification.verdict_rounds;
+    if samples && shared.verification.audit_permille > 0 && rounds < 4 {
+        return Err(usage(format!(
+            "verification.verdict_rounds = {rounds}: no audit of a model of this size could end in time; leave it out, or set at least 4"
+        )));
+    }
     let (quota, steps) = (shared.membership.max_quota, u64::from(training.max_inner_steps));
     if quota > steps {
         return Err(usage(format!(

@@ -40,7 +40,8 @@ fn a_member_keeps_few_accumulators_and_can_still_be_audited_after_a_crash() {
     let audits = events(home, "a", "audit");
     assert!(audits.iter().all(|one| one["verdict"] == "match"), "{audits:?}");
     drop(a); // kills the process
-    leave(home, "b", b);
+    // The blob store is lost too, so the samples must come from their own files.
+    std::fs::remove_dir_all(home.join("a/blobs")).unwrap();
 
     // Three files are needed. The thread that deletes the others may be some rounds behind.
     let files = std::fs::read_dir(home.join("a/accumulator/0")).unwrap().count();
@@ -50,10 +51,16 @@ fn a_member_keeps_few_accumulators_and_can_still_be_audited_after_a_crash() {
     counted.retain(|round| round["contributors"].as_array().unwrap().contains(&me));
     let old = counted[counted.len() - 8]["round"].to_string();
     let me = me.as_str().unwrap();
+    let a = up(home, "a", &["join"]);
+    wait_for_rounds(home, "a", 2);
+    drop(a);
     let output = murmur(
         home,
-        &["audit", "--dir", "a", "--round", &old, "--member", me, "--json"],
+        &[
+            "audit", "--dir", "a", "--round", &old, "--member", me, "--json", "--fetch",
+        ],
     );
     assert!(output.status.success(), "{}", stderr(&output));
     assert_eq!(json(&output)["verdict"], "match");
+    leave(home, "b", b);
 }

@@ -29,21 +29,22 @@ use iroh_blobs::store::{GcConfig, ProtectCb, ProtectOutcome};
 use iroh_blobs::{BlobFormat, BlobsProtocol};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::NetError;
-use super::bandwidth::{Rank, Rate, Upload};
+use super::bandwidth::{Rate, Upload};
 use super::endpoint::{Gate, peer_id};
 use super::links::Pool;
 use crate::types::{Hash, PeerId};
 
-pub use excerpt::{Excerpt, HashedFile};
+pub use excerpt::HashedFile;
 use fetch::Counters;
 pub use fetch::{FetchCounters, FetchError};
 
 /// Maximum number of whole blobs that are fetched at once.
 const MAX_TRANSFERS: usize = 32;
-/// Maximum number of uploads that wait for bandwidth, for each [`Rank`]. Each holds data in memory, so further ones are
-/// refused.
+/// Maximum number of uploads that wait for bandwidth, to established members, other members and strangers. Each holds
+/// data in memory, so further ones are refused.
 const MAX_WAITING: [usize; 3] = [1024, 256, 128];
 /// Interval of garbage collection, which runs for [`FRESH`] after each [`Blobs::retain`].
 const COLLECT: Duration = Duration::from_secs(2);
@@ -61,6 +62,14 @@ struct Keep {
     fresh: HashMap<iroh_blobs::Hash, Instant>,
     /// The collector deletes garbage only until this time.
     due_until: Option<Instant>,
+}
+
+/// A connection over which another peer fetches blobs.
+struct Client {
+    peer: PeerId,
+    /// One upload of each connection may wait beyond [`MAX_WAITING`], so that a flood locks nobody out.
+    place: Arc<Semaphore>,
+    closed: CancellationToken,
 }
 
 /// The blobs of this peer.
@@ -115,27 +124,34 @@ impl Blobs {
         };
         let (events, mut messages) = EventSender::channel(256, mask);
         tokio::spawn(async move {
-            let mut peers: HashMap<u64, PeerId> = HashMap::new();
+            let mut clients: HashMap<u64, Client> = HashMap::new();
             let places = MAX_WAITING.map(|places| Arc::new(Semaphore::new(places)));
             while let Some(message) = messages.recv().await {
                 match message {
                     ProviderMessage::ClientConnectedNotify(message) => {
                         let peer = message.endpoint_id.map(peer_id).unwrap_or_default();
-                        peers.insert(message.connection_id, peer);
+                        let (place, closed) = (Arc::new(Semaphore::new(1)), CancellationToken::new());
+                        clients.insert(message.connection_id, Client { peer, place, closed });
                     }
-                    ProviderMessage::ConnectionClosed(message) => drop(peers.remove(&message.connection_id)),
+                    ProviderMessage::ConnectionClosed(message) => {
+                        if let Some(client) = clients.remove(&message.connection_id) {
+                            client.closed.cancel();
+                        }
+                    }
                     ProviderMessage::Throttle(message) => {
-                        let peer = peers.get(&message.connection_id);
-                        let rank = peer.map_or(Rank::Stranger, |peer| gate.rank(peer));
-                        let (upload, place) = (upload.clone(), places[rank as usize].clone().try_acquire_owned());
+                        // Without an entry the connection is closed. Dropping the message ends its upload.
+                        let Some(client) = clients.get(&message.connection_id) else {
+                            continue;
+                        };
+                        let (rank, upload, closed) = (gate.rank(&client.peer), upload.clone(), client.closed.clone());
+                        let mut places = [&client.place, &places[rank as usize]].into_iter();
+                        let place = places.find_map(|places| places.clone().try_acquire_owned().ok());
                         tokio::spawn(async move {
-                            let answer = match place {
-                                Ok(_place) => {
-                                    upload.take(message.size, rank).await;
-                                    Ok(())
-                                }
-                                Err(_) => Err(AbortReason::RateLimited),
+                            let allowed = match place {
+                                Some(_place) => closed.run_until_cancelled(upload.take(message.size, rank)).await,
+                                None => None,
                             };
+                            let answer = allowed.ok_or(AbortReason::RateLimited);
                             // Fails only if the transfer has ended.
                             let _ = message.tx.send(answer).await;
                         });

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::context::{Context, NodeConfig, NodeError};
-use super::openings::{self, AccumulatorFile, News, commit_of};
+use super::openings::{self, AccumulatorFile, News};
 use super::snapshots::{SnapshotEntry, set_snapshots, snapshots};
 use crate::chain::ChainState;
 use crate::net::Net;
@@ -49,15 +49,15 @@ impl Storage {
         for file in &config.shared_files {
             shared.insert(net.put_file(file).await?);
         }
-        let start = || openings::start(net.clone(), store.clone(), config.accumulator_bytes);
+        let start = || {
+            openings::start(
+                net.clone(),
+                store.clone(),
+                config.accumulator_bytes,
+                kept_rounds(config),
+            )
+        };
         let (openings, mut accumulators) = (config.samples_accumulators().then(start), VecDeque::new());
-        if openings.is_some() {
-            // Only the blob store has the samples of earlier rounds, so the records must name them.
-            for round in (last.0.saturating_sub(kept_rounds(config))..=last.0).map(Round) {
-                let commit = store.record(round)?.and_then(|decided| commit_of(decided, &net.id()));
-                accumulators.extend(commit.map(|commit| (commit.slot.branch, round, commit.accumulator_after)));
-            }
-        }
         // The names of the accumulator files do not contain their rounds, so this peer keeps each as if it were of the
         // newest round.
         let round = last.next();
@@ -171,6 +171,7 @@ impl Storage {
         let held = snapshots(&context.store);
         keep.extend(held.iter().map(|entry| entry.model_root));
         keep.extend(self.accumulators.iter().map(|(_, _, root)| root));
+        keep.extend(openings::samples(&context.net).map(|sample| sample.root));
         let least = MIN_SNAPSHOTS;
         let bases = bases(&held, least, context.config.run.storage.snapshot_rounds);
         for (i, (branch, base)) in bases.iter().enumerate() {

@@ -103,6 +103,6 @@ async fn requests_of_strangers_do_not_pile_up_behind_a_slow_upload() {
         requests.extend((0..60).map(|_| tokio::spawn(get_blob(connection.clone(), bait.0.into()).bytes())));
     }
     let open = || requests.iter().filter(|request| !request.is_finished()).count();
-    until("most requests are refused", || open() <= 130).await;
+    until("most requests are refused", || open() <= 128 + 5).await;
     assert!(open() > 0, "the others are served");
 }

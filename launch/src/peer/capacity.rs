@@ -58,7 +58,7 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     let accumulators = match samples_accumulators(&model, &training)? {
         true => kept
             .saturating_mul(4 * WHOLE_ACCUMULATORS)
-            .saturating_add(rounds.max(2 * config.storage.snapshot_rounds) * SAMPLE_BYTES),
+            .saturating_add((2 * rounds + 2 * config.storage.snapshot_rounds) * SAMPLE_BYTES),
         false => kept.saturating_mul(4).saturating_mul(rounds),
     };
     let contribution = codec(&model, &training)?.max_total_bytes();
@@ -125,6 +125,7 @@ pub fn must_fit_on_disk(config: &RunConfig, data: u64, dir: &PeerDir, limit: Opt
         "accumulator",
         "blobs",
         "data",
+        "samples",
         "snapshots",
         "start.safetensors",
         UNFINISHED,

@@ -8,7 +8,6 @@ use std::path::Path;
 
 use bao_tree::io::outboard::PreOrderOutboard;
 use bao_tree::io::sync::{CreateOutboard, encode_ranges_validated};
-use iroh_blobs::protocol::ChunkRanges;
 use iroh_blobs::store::IROH_BLOCK_SIZE;
 
 use super::{Blobs, NetError, chunks, iroh};
@@ -20,13 +19,6 @@ pub struct HashedFile {
     hashes: PreOrderOutboard<Vec<u8>>,
 }
 
-/// Chunks of a file, with the hashes that prove their place in it.
-pub struct Excerpt {
-    hash: Hash,
-    ranges: ChunkRanges,
-    proof: Vec<u8>,
-}
-
 impl HashedFile {
     /// Reads and hashes a whole file. Blocks the thread meanwhile.
     pub fn open(path: &Path) -> io::Result<Self> {
@@ -35,22 +27,21 @@ impl HashedFile {
         Ok(Self { file, hashes })
     }
 
-    /// Reads ranges of chunks (1024 bytes each).
+    /// Reads ranges of chunks (1024 bytes each), with the hashes that prove their place in the file.
     ///
     /// # Errors
     /// The file cannot be read, or has changed since it was hashed.
-    pub fn excerpt(&self, ranges: &[Range<u64>]) -> io::Result<Excerpt> {
-        let (hash, ranges) = (Hash(*self.hashes.root.as_bytes()), chunks(ranges));
+    pub fn excerpt(&self, ranges: &[Range<u64>]) -> io::Result<Vec<u8>> {
         let mut proof = self.hashes.tree.size().to_le_bytes().to_vec();
-        encode_ranges_validated(&self.file, &self.hashes, &ranges, &mut proof).map_err(io::Error::other)?;
-        Ok(Excerpt { hash, ranges, proof })
+        encode_ranges_validated(&self.file, &self.hashes, &chunks(ranges), &mut proof).map_err(io::Error::other)?;
+        Ok(proof)
     }
 }
 
 impl Blobs {
-    pub async fn put_excerpt(&self, Excerpt { hash, ranges, proof }: Excerpt) -> Result<(), NetError> {
+    pub async fn put_excerpt(&self, hash: Hash, ranges: &[Range<u64>], excerpt: Vec<u8>) -> Result<(), NetError> {
         self.protect(hash);
-        let stored = self.store.import_bao_bytes(iroh(hash), ranges, proof).await;
+        let stored = self.store.import_bao_bytes(iroh(hash), chunks(ranges), excerpt).await;
         stored.map_err(|error| self.failed(error))
     }
 }
