@@ -89,7 +89,7 @@ fn become_compute(words: &[OsString]) -> Result<()> {
     let error = Command::new(&program).arg0("murmur").args(words).exec();
     Err(error).with_context(|| {
         format!(
-            "cannot start {}, a part of Murmur; install Murmur again",
+            "cannot start {}. Murmur consists of two files, murmur and murmur-compute: copy both into one folder, or install Murmur again",
             program.display()
         )
     })

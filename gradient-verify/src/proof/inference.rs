@@ -51,7 +51,7 @@ const SCORES_AT_ONCE: usize = 64;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Inference {
-    /// The sampling settings. `max_tokens` is the length of the answer.
+    /// The sampling settings. Here `max_tokens` is the exact length of the answer, not a limit.
     pub options: GenerateOptions,
     /// At least one token.
     pub prompt: Vec<u32>,

@@ -33,11 +33,11 @@ pub struct ScriptArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Kill {
-    /// One of the first peers.
+    /// Kill one of the first peers.
     Random,
-    /// The peer that created the run.
+    /// Kill the peer that created the run.
     Founder,
-    /// No peer.
+    /// Kill no peer.
     None,
 }
 

@@ -333,8 +333,8 @@ impl<N: Number> CpuBackward<N> {
         product(&gate_up, &self.normed.view(&dim), &w_gate_up.tr(), false)
     }
 
-    /// Runs the rest of the feed-forward layer. Writes the next block's input to `inputs`, and the next norm's output
-    /// to `normed`.
+    /// Runs the second half of a feed-forward layer: the activation and the down projection. Writes the next block's
+    /// input to `self.inputs`, and the next norm's output to `self.normed`.
     fn feed(&mut self, model: &Model, layer: usize) -> Result<(), TchError> {
         let (s, slot) = (self.s, layer % self.activations.len());
         let w_down = self.weight(model, self.blocks[layer].down);
