@@ -12,7 +12,7 @@
 //! | `.bin` of nanoGPT, llm.c and Megatron | tokens, which must come from the run's own vocabulary |
 //!
 //! All but Parquet and `.bin` files may be compressed with gzip or zstd, and text may be in UTF-8 or UTF-16. Files may
-//! lie on this machine, on a web server, or in a data set on the Hugging Face Hub; see [`hub`].
+//! lie on this machine, on a web server, in S3, or in a data set on the Hugging Face Hub; see [`hub`].
 
 mod arrow;
 mod columns;
@@ -20,6 +20,7 @@ mod documents;
 mod file;
 pub mod hub;
 mod records;
+mod s3;
 mod shards;
 mod signatures;
 mod tokens;

@@ -56,7 +56,13 @@ fn answer(mut stream: TcpStream, url: &str, files: &[(&str, Vec<u8>)], asked: &m
             .write_all(head.as_bytes())
             .and_then(|()| stream.write_all(&body[..sent]));
     };
-    if let Some(page) = path.strip_prefix("/api/datasets/acme/plays/tree/") {
+    if is_new && path.ends_with("&page=1") {
+        reply("429 Too Many Requests", "Retry-After: 0\r\n", b"", 0);
+    } else if path.starts_with("/api/datasets/acme/gated/") {
+        reply("403 Forbidden", "", b"", 0);
+    } else if path == "/torn.txt" {
+        reply("200 OK", "", b"This download always breaks off.", 9);
+    } else if let Some(page) = path.strip_prefix("/api/datasets/acme/plays/tree/") {
         // Each page of the list has one file.
         let (revision, number) = page.split_once("?recursive=true").unwrap();
         let number: usize = number
@@ -160,8 +166,14 @@ fn a_run_takes_a_data_set_by_its_name_and_anyone_can_check_that() {
         "{said}"
     );
 
-    let unknown = murmur(&["data", "prepare", "hf://datasets/acme/poems", "--out", "b"]);
-    let said = stderr(&unknown);
-    assert_eq!(unknown.status.code(), Some(2), "{said}");
-    assert!(said.contains("there is no acme/poems"), "{said}");
+    for (source, words) in [
+        ("hf://datasets/acme/poems", "there is no acme/poems"),
+        ("hf://datasets/acme/gated", "then set HF_TOKEN"),
+        (&format!("{url}/torn.txt"), "breaks off again and again"),
+    ] {
+        let refused = murmur(&["data", "prepare", source, "--out", "b"]);
+        let said = stderr(&refused);
+        assert_eq!(refused.status.code(), Some(2), "{said}");
+        assert!(said.contains(words), "{said}");
+    }
 }

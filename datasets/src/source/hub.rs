@@ -1,10 +1,11 @@
-//! Lists and downloads files from web servers and the Hugging Face Hub.
+//! Lists and downloads files from web servers, S3 and the Hugging Face Hub.
 //!
 //! | name | files |
 //! |---|---|
 //! | `hf://datasets/ORG/NAME` | the training part of a data set, in one of its formats |
 //! | `hf://datasets/ORG/NAME@REVISION/PATH` | the file or folder at this path, in this branch or commit |
 //! | `https://…` | one file |
+//! | `s3://BUCKET/PATH` | the file or folder at this path; see [`s3`] |
 //!
 //! The environment variables of Hugging Face's tools work here, too: `HF_ENDPOINT` (another server), `HF_TOKEN`,
 //! `HF_HOME` and `HF_HUB_CACHE`. Files that these tools have downloaded are not fetched again. The name of each listed
@@ -25,6 +26,7 @@ use reqwest::redirect::Policy;
 use serde::Deserialize;
 
 use super::file::{Found, Place, SourceError, SourceFile, extension};
+use super::s3;
 
 /// Timeout for a connection, and for each part of an answer.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -34,6 +36,8 @@ const ATTEMPTS: u32 = 5;
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// The largest number of files that a repository may have.
 const MAX_FILES: usize = 1 << 17;
+/// The largest size of one page of a list of files, in bytes.
+const MAX_PAGE_BYTES: u64 = 64 << 20;
 const BUFFER: usize = 1 << 20;
 
 /// The formats of a data set, best first. Many repositories have the same texts in several formats, so only the files
@@ -148,14 +152,16 @@ impl Repository {
         ));
         let failed = |reason: String| remote(&shown, reason);
         let (mut all, mut next): (Vec<Entry>, _) = (Vec::new(), Some(self.api()));
+        let mut pages = 0;
         while let Some(page) = next {
-            let answer = get(client, &page, 0).map_err(|reason| failed(reason.explain(&self.name)))?;
+            pages += 1;
+            let answer = get_patiently(client, &page, 0).map_err(|reason| failed(reason.explain(&self.name)))?;
             next = next_page(&answer);
-            let text = answer.text().map_err(|error| failed(error.to_string()))?;
+            let text = page_text(answer).map_err(failed)?;
             let page: Vec<Entry> = serde_json::from_str(&text)
                 .map_err(|error| failed(format!("the list of its files is not valid: {error}")))?;
             all.extend(page.into_iter().filter(|entry| entry.kind == "file"));
-            if all.len() > MAX_FILES {
+            if all.len().max(pages) > MAX_FILES {
                 return Err(failed(format!(
                     "it has more than {MAX_FILES} files; name a folder in it"
                 )));
@@ -186,7 +192,12 @@ pub(super) fn list(url: &str, found: &mut Found) -> Result<(), SourceError> {
         });
         return Ok(());
     }
-    let expected = "expected hf://datasets/ORGANIZATION/NAME, or https:// and the address of a file";
+    if let Some(rest) = url.strip_prefix(s3::SCHEME) {
+        let client = client(&name)?;
+        let fetch = |page: &str| page_text(get_patiently(&client, page, 0).map_err(|reason| reason.explain(url))?);
+        return s3::list(rest, found, fetch).map_err(|reason| remote(&name, reason));
+    }
+    let expected = "expected hf://datasets/ORGANIZATION/NAME, s3://BUCKET/PATH, or https:// and the address of a file";
     let repository = Repository::parse(url).filter(|repository| repository.kind == "datasets");
     let mut repository = repository.ok_or_else(|| remote(&name, expected.to_owned()))?;
     let files = repository.files(&client(&name)?)?;
@@ -278,20 +289,14 @@ pub fn model(name: &str, wanted: impl Fn(&str) -> bool, cache: &Path) -> Result<
 pub fn download(name: &Path, url: &str, limit: u64, to: &Path) -> Result<(), SourceError> {
     let client = client(name)?;
     let mut file = File::create(to).map_err(|error| SourceError::io(to, error))?;
-    let (mut received, mut attempts) = (0, 0);
+    let (mut received, mut furthest, mut attempts) = (0, 0, 0);
     let mut buffer = vec![0; BUFFER];
     loop {
         attempts += 1;
-        let reason = match get(&client, url, received) {
+        let reason = match get_patiently(&client, url, received) {
             // The connection broke off after the last byte, so the file is complete.
             Err(Refusal::Status(StatusCode::RANGE_NOT_SATISFIABLE, _)) if received > 0 => return Ok(()),
-            Err(refusal) if !refusal.is_passing() || attempts > ATTEMPTS => {
-                return Err(remote(name, refusal.explain(&name.display().to_string())));
-            }
-            Err(refusal) => {
-                thread::sleep(refusal.pause(attempts));
-                continue;
-            }
+            Err(refusal) => return Err(remote(name, refusal.explain(&name.display().to_string()))),
             Ok(mut answer) => {
                 if received > 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
                     // The server does not continue, but sends the whole file again.
@@ -305,7 +310,9 @@ pub fn download(name: &Path, url: &str, limit: u64, to: &Path) -> Result<(), Sou
                             file.write_all(&buffer[..count])
                                 .map_err(|error| SourceError::io(to, error))?;
                             received += count as u64;
-                            attempts = 0;
+                            if received > furthest {
+                                (furthest, attempts) = (received, 0);
+                            }
                             if received > limit {
                                 return Err(remote(
                                     name,
@@ -385,6 +392,10 @@ impl Refusal {
 
     fn explain(&self, name: &str) -> String {
         match self {
+            Self::Status(status, _) if name.starts_with(s3::SCHEME) && (300..=403).contains(&status.as_u16()) => {
+                format!("the server answers {status}: {}", s3::ADVICE)
+            }
+            Self::Status(StatusCode::PRECONDITION_FAILED, _) => "it has changed meanwhile: start again".to_owned(),
             Self::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => format!(
                 "{name} does not exist, or is open only to those who have accepted its terms: accept them on its page, then set HF_TOKEN"
             ),
@@ -409,13 +420,35 @@ fn is_below(url: &str, endpoint: &str) -> bool {
     url.strip_prefix(endpoint).is_some_and(|rest| rest.starts_with('/'))
 }
 
+/// Like [`get`], but asks again while the server is busy or cannot be reached.
+fn get_patiently(client: &Client, url: &str, from: u64) -> Result<Response, Refusal> {
+    for attempt in 1..=ATTEMPTS {
+        match get(client, url, from) {
+            Err(refusal) if refusal.is_passing() => {
+                let pause = refusal.pause(attempt);
+                tracing::warn!("{}; asking again in {pause:?}", refusal.explain(url));
+                thread::sleep(pause);
+            }
+            answer => return answer,
+        }
+    }
+    get(client, url, from)
+}
+
+/// Reads one page of a list of files.
+fn page_text(answer: Response) -> Result<String, String> {
+    std::io::read_to_string(answer.take(MAX_PAGE_BYTES)).map_err(|error| error.to_string())
+}
+
 /// Requests a URL, beginning at the byte `from`.
 fn get(client: &Client, url: &str, from: u64) -> Result<Response, Refusal> {
-    let mut request = client.get(url);
+    let mut request = match url.strip_prefix(s3::SCHEME) {
+        Some(rest) => s3::request(client, rest),
+        None => authorized(client.get(url), url),
+    };
     if from > 0 {
         request = request.header(RANGE, format!("bytes={from}-"));
     }
-    request = authorized(request, url);
     let causes = |error: reqwest::Error| {
         let error = error.without_url();
         let cause = std::error::Error::source(&error).map(ToString::to_string);
@@ -436,7 +469,9 @@ fn get(client: &Client, url: &str, from: u64) -> Result<Response, Refusal> {
 fn next_page(answer: &Response) -> Option<String> {
     let links = answer.headers().get(LINK)?.to_str().ok()?;
     let next = links.split(',').find(|link| link.contains("rel=\"next\""))?;
-    Some(next.split_once('<')?.1.split_once('>')?.0.to_owned())
+    let url = next.split_once('<')?.1.split_once('>')?.0;
+    // An `s3://` URL would let the server direct a request that is signed with the user's keys.
+    url.starts_with("http").then(|| url.to_owned())
 }
 
 /// Asks the Hub which commit a file comes from.

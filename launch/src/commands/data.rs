@@ -23,8 +23,8 @@ pub enum DataCommand {
     /// Turns text into the tokens that a run trains on. A run file can name the folder as its text.
     #[command(after_help = "Example:\n  murmur data prepare ./texts --out ./data --tokenizer gpt2 --seq-len 512")]
     Prepare {
-        /// Files and folders with text, conversations or tables, also compressed, or hf://datasets/ORG/NAME, or URLs of
-        /// files.
+        /// Files and folders with text, conversations or tables, also compressed, or hf://datasets/ORG/NAME,
+        /// s3://BUCKET/PATH, or URLs of files.
         #[arg(required = true, value_name = "PATH")]
         sources: Vec<PathBuf>,
         /// Folder to write, new or empty.

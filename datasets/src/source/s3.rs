@@ -1,0 +1,216 @@
+//! Lists and requests files in S3, and in other stores with its interface. `s3://BUCKET/PATH` names a file or a folder.
+//!
+//! The environment variables of Amazon's tools work here, too: `AWS_ENDPOINT_URL` (another server), `AWS_REGION`,
+//! `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`. Public buckets need no keys.
+//!
+//! Reading takes only two kinds of request, so this module signs them itself. The library `object_store` would make
+//! every build longer.
+
+use std::env;
+use std::path::{Path, PathBuf};
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use reqwest::Url;
+use reqwest::blocking::{Client, RequestBuilder};
+use reqwest::header::IF_MATCH;
+use ring::{digest, hmac};
+
+use super::file::{EXTENSIONS, Found, Place, SourceFile, extension, kind};
+
+pub(super) const SCHEME: &str = "s3://";
+/// The advice for a user whose request the server refuses.
+pub(super) const ADVICE: &str = "check AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. If you log in with Amazon's tools, `aws configure export-credentials --format env` prints the keys";
+/// The largest number of pages in a list. A page has up to 1,000 files.
+const MAX_PAGES: usize = 1000;
+/// The characters that a signed request must escape in a query, and in a path.
+const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
+
+/// Adds to `found` the files that `BUCKET/PATH` names. `fetch` returns the server's answer for an `s3://` URL.
+pub(super) fn list(
+    name: &str,
+    found: &mut Found,
+    fetch: impl Fn(&str) -> Result<String, String>,
+) -> Result<(), String> {
+    let (bucket, path) = name.split_once('/').unwrap_or((name, ""));
+    if bucket.is_empty() || !bucket.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
+        return Err("expected s3://BUCKET/PATH".to_owned());
+    }
+    let (before, mut next) = (found.files.len(), String::new());
+    for _ in 0..MAX_PAGES {
+        // A signature needs the parameters in alphabetical order.
+        let prefix = utf8_percent_encode(path, IN_QUERY);
+        let page = fetch(&format!(
+            "{SCHEME}{bucket}?{next}encoding-type=url&list-type=2&prefix={prefix}"
+        ))?;
+        add_files(&page, bucket, path, found).ok_or("the list of its files is not valid: check AWS_ENDPOINT_URL")?;
+        match element(&page, "NextContinuationToken").filter(|token| !token.is_empty()) {
+            Some(token) => next = format!("continuation-token={}&", utf8_percent_encode(&token, IN_QUERY)),
+            None if found.files.len() > before => return Ok(()),
+            None => return Err("there is no such file, and no such folder with text: check the name".to_owned()),
+        }
+    }
+    Err("it has too many files; name a folder in it".to_owned())
+}
+
+/// Adds the files of one page of a list, by the rules for a folder on this machine. Returns `None` for a damaged page.
+fn add_files(page: &str, bucket: &str, path: &str, found: &mut Found) -> Option<()> {
+    let (page, _) = page.split_once("</ListBucketResult>")?;
+    let is_escaped = element(page, "EncodingType").is_some_and(|encoding| encoding == "url");
+    for entry in page.split("<Contents>").skip(1) {
+        let mut key = element(entry, "Key")?;
+        if is_escaped {
+            key = percent_decode_str(&key.replace('+', " "))
+                .decode_utf8()
+                .ok()?
+                .into_owned();
+        }
+        // The list for the folder `a` also has the files of the folder `ab`.
+        let rest = key.strip_prefix(path)?;
+        let is_below = path.is_empty() || path.ends_with('/') || rest.is_empty() || rest.starts_with('/');
+        if !is_below || key.ends_with('/') {
+            continue;
+        }
+        if rest.split('/').any(|part| part.starts_with('.')) {
+            found.skipped.add("hidden");
+        } else if rest.is_empty() || EXTENSIONS.contains(&extension(Path::new(&key)).as_str()) {
+            let (escaped, version) = (utf8_percent_encode(&key, IN_PATH), element(entry, "ETag")?);
+            found.files.push(SourceFile {
+                name: PathBuf::from(format!("{SCHEME}{bucket}/{key}")),
+                bytes: Some(element(entry, "Size")?.parse().ok()?),
+                place: Place::There(format!("{SCHEME}{bucket}/{escaped}#{version}")),
+            });
+        } else {
+            found.skipped.add(kind(Path::new(&key)));
+        }
+    }
+    Some(())
+}
+
+/// Returns the text of the first XML element with this name.
+fn element(xml: &str, name: &str) -> Option<String> {
+    let (text, _) = xml.split_once(&format!("<{name}>"))?.1.split_once('<')?;
+    let text = text.replace("&quot;", "\"").replace("&#34;", "\"");
+    let text = text.replace("&apos;", "'").replace("&#39;", "'");
+    Some(text.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&"))
+}
+
+/// Returns the request for `BUCKET?QUERY` or `BUCKET/KEY#VERSION`. The server refuses the second if the file has
+/// changed since it was listed.
+pub(super) fn request(client: &Client, name: &str) -> RequestBuilder {
+    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+    let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
+    let region = region.as_deref().unwrap_or("us-east-1");
+    let server = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
+    let server = server.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+    let (name, version) = name.split_once('#').unwrap_or((name, ""));
+    let url = format!("{}/{name}", server.trim_end_matches('/'));
+    let mut request = client.get(&url);
+    if !version.is_empty() {
+        request = request.header(IF_MATCH, version);
+    }
+    let keys = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"));
+    // An invalid URL gives its error when the request is sent.
+    if let (Some((id, secret)), Ok(url)) = (keys, Url::parse(&url)) {
+        let keys = Keys {
+            id,
+            secret,
+            session: variable("AWS_SESSION_TOKEN"),
+        };
+        let now = chrono::Utc::now().format("%Y%m%dT%H%M%SZ").to_string();
+        for (name, value) in keys.sign(&url, region, &now) {
+            request = request.header(name, value);
+        }
+    }
+    request
+}
+
+struct Keys {
+    id: String,
+    secret: String,
+    session: Option<String>,
+}
+
+impl Keys {
+    /// Returns the headers of a signed GET request ("AWS Signature Version 4"). `time` is like `20130524T000000Z`.
+    fn sign(&self, url: &Url, region: &str, time: &str) -> Vec<(&'static str, String)> {
+        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hash = |text: &str| hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
+        let mac = |key: Vec<u8>, text: &str| {
+            let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
+            hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
+        };
+        let mut headers = vec![("x-amz-content-sha256", hash("")), ("x-amz-date", time.to_owned())];
+        headers.extend(self.session.clone().map(|token| ("x-amz-security-token", token)));
+        let names: String = headers.iter().map(|(name, _)| format!(";{name}")).collect();
+        let lines: String = headers
+            .iter()
+            .map(|(name, value)| format!("{name}:{value}\n"))
+            .collect();
+        let (host, path, query) = (url.authority(), url.path(), url.query().unwrap_or_default());
+        let request = format!("GET\n{path}\n{query}\nhost:{host}\n{lines}\nhost{names}\n{}", hash(""));
+
+        let scope = format!("{}/{region}/s3/aws4_request", &time[..8]);
+        let key = scope.split('/').fold(format!("AWS4{}", self.secret).into_bytes(), mac);
+        let signed = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(&request));
+        let (id, signature) = (&self.id, hex(&mac(key, &signed)));
+        let value = format!("AWS4-HMAC-SHA256 Credential={id}/{scope},SignedHeaders=host{names},Signature={signature}");
+        headers.push(("authorization", value));
+        headers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_signature_is_that_of_the_example_in_amazons_documentation() {
+        let keys = Keys {
+            id: "example".to_owned(),
+            secret: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
+            session: None,
+        };
+        let url = Url::parse("https://examplebucket.s3.amazonaws.com/?max-keys=2&prefix=J").unwrap();
+        let (_, found) = keys.sign(&url, "us-east-1", "20130524T000000Z").pop().unwrap();
+        assert!(found.ends_with("=34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7"));
+    }
+
+    fn page(keys: &[&str], next: &str) -> String {
+        let entry = |key| format!("<Contents><Key>{key}</Key><ETag>&quot;7&quot;</ETag><Size>5</Size></Contents>");
+        let entries: String = keys.iter().map(entry).collect();
+        let next = format!("<NextContinuationToken>{next}</NextContinuationToken>");
+        format!("<ListBucketResult><EncodingType>url</EncodingType>{next}{entries}</ListBucketResult>")
+    }
+
+    #[test]
+    fn a_folder_gives_the_text_files_of_all_pages_and_names_the_rest() {
+        let mut found = Found::default();
+        let fetch = |url: &str| match url.contains("?continuation-token=x%3D&") {
+            false => Ok(page(&["a/", "a/.git/x.txt", "a/1+%2B+1.txt"], "x=")),
+            true => Ok(page(&["a/b.png", "a/c.jsonl.gz", "ab/d.txt"], "")),
+        };
+        list("b/a", &mut found, fetch).unwrap();
+        let names: Vec<_> = found.files.iter().map(|file| file.name.to_str().unwrap()).collect();
+        assert_eq!(names, ["s3://b/a/1 + 1.txt", "s3://b/a/c.jsonl.gz"]);
+        assert_eq!(
+            found.files[0].place,
+            Place::There("s3://b/a/1%20%2B%201.txt#\"7\"".into())
+        );
+        assert_eq!(found.skipped.to_string(), "1 .png, 1 hidden");
+        let endless = list("b/a", &mut found, |_| Ok(page(&[], "x")));
+        assert!(endless.unwrap_err().contains("too many"));
+    }
+
+    proptest! {
+        #[test]
+        fn a_damaged_list_gives_no_file_outside_the_folder(at in 0..180_usize, len in 0..9_usize, other in "[<>&%+/.aö0-9]{0,4}") {
+            let (mut text, mut found) = (page(&["a/b.txt", "a/c.txt"], ""), Found::default());
+            text.replace_range(at..at + len, &other);
+            add_files(&text, "b", "a", &mut found);
+            prop_assert!(found.files.iter().all(|file| file.name.starts_with("s3://b/a")));
+        }
+    }
+}
