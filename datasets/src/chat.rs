@@ -5,7 +5,8 @@
 //! answer, and so on.
 //!
 //! Templates may come from untrusted authors. A template can read nothing but the messages and the special tokens, and
-//! the number of its steps is limited.
+//! the number of its steps is limited. Its memory is not: the library has no such limit. Peers that join a run never run
+//! its template, because they get tokens.
 
 use minijinja::{Environment, Error, ErrorKind, Value as Jinja, context};
 use minijinja_contrib::pycompat::unknown_method_callback;

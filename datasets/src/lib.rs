@@ -42,6 +42,8 @@ pub mod chat;
 pub mod dataset;
 pub mod demo;
 mod estimate;
+#[cfg(test)]
+mod fuzz;
 pub mod manifest;
 pub mod order;
 pub mod prepare;

@@ -131,7 +131,8 @@ impl Inner {
             .get(TOKENIZER)
             .ok_or_else(|| malformed("it is missing".to_owned()))?;
         let mut value: Value = serde_json::from_str(text).map_err(|error| malformed(error.to_string()))?;
-        let ids = Ids::of(&value).ok_or_else(|| malformed("it has no vocabulary".to_owned()))?;
+        let ids = Ids::of(&value)
+            .ok_or_else(|| malformed(format!("it has no vocabulary with ids below {MAX_VOCABULARY}")))?;
         let most = ids.0.values().map(|(id, _)| *id as usize + 1).max().unwrap_or(0);
         if !(1..=MAX_VOCABULARY).contains(&most) {
             return Err(malformed(format!(
@@ -200,7 +201,13 @@ struct Ids(BTreeMap<String, (u32, bool)>);
 
 impl Ids {
     fn of(tokenizer: &Value) -> Option<Self> {
-        let id = |value: &Value| value.as_u64().and_then(|id| u32::try_from(id).ok());
+        // The library takes memory for the largest id, even if a later entry gives its token another id.
+        let id = |value: &Value| {
+            value
+                .as_u64()
+                .filter(|id| *id < MAX_VOCABULARY as u64)
+                .map(|id| id as u32)
+        };
         let mut all = BTreeMap::new();
         match &tokenizer["model"]["vocab"] {
             Value::Object(vocabulary) => {
@@ -435,7 +442,7 @@ impl Vocabulary {
                 done.push((at, self.encode_with(piece, &options)));
             }
         };
-        let threads = thread::available_parallelism().map_or(1, usize::from).min(all.len());
+        let threads = threads().min(all.len());
         let mut done: Vec<_> = thread::scope(|scope| {
             let running: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
             let join = |thread: thread::ScopedJoinHandle<'_, Vec<_>>| {
@@ -493,6 +500,17 @@ impl Vocabulary {
         let length = |id: u32| self.0.lengths.get(id as usize).copied().unwrap_or(0);
         ids.into_iter().map(|id| usize::from(length(id))).sum()
     }
+}
+
+/// Returns the number of threads that tokenize: one for each core, unless the variable that Hugging Face's tools use
+/// for this has another number.
+fn threads() -> usize {
+    let given = std::env::var("RAYON_NUM_THREADS")
+        .ok()
+        .and_then(|count| count.parse().ok());
+    given
+        .or_else(|| thread::available_parallelism().ok())
+        .map_or(1, usize::from)
 }
 
 /// Returns the path of the vocabulary in a data folder. Built-in vocabularies have no such file.

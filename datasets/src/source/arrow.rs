@@ -22,6 +22,12 @@ pub(super) const FILE: &[u8] = b"ARROW1\0\0";
 pub(super) const STREAM: &[u8] = b"\xff\xff\xff\xff";
 /// The largest depth of columns within columns.
 const MAX_DEPTH: usize = 16;
+/// The largest number of columns, including those within columns, and the largest size of a column's name in bytes.
+const MAX_FIELDS: usize = 1 << 16;
+const MAX_NAME_BYTES: usize = 1 << 10;
+/// How many times larger than its batch a column may become in memory. A hostile file can describe any number of values
+/// with the same few bytes.
+const MAX_GROWTH: usize = 64;
 
 /// Reads one column, batch by batch.
 pub(super) fn arrow(name: &Path, mut reader: Reader, column: Option<&str>) -> Result<Documents, SourceError> {
@@ -36,10 +42,13 @@ pub(super) fn arrow(name: &Path, mut reader: Reader, column: Option<&str>) -> Re
     if reader.fill_buf().map_err(failed)?.starts_with(FILE) {
         reader.consume(FILE.len());
     }
+    if !reader.fill_buf().map_err(failed)?.starts_with(STREAM) {
+        return Err(damaged());
+    }
     let schema = message(&mut reader).map_err(failed)?.ok_or_else(damaged)?;
     let fields = schema
         .header(1)
-        .and_then(|schema| fields(schema, 1, 0))
+        .and_then(|schema| fields(schema, 1, 0, &mut 0))
         .ok_or_else(damaged)?;
     let names: Vec<&str> = fields.iter().map(|field| field.name.as_str()).collect();
     let at = column_of(&names, column).map_err(|fault| record(name, "its header".to_owned(), fault))?;
@@ -64,10 +73,10 @@ pub(super) fn arrow(name: &Path, mut reader: Reader, column: Option<&str>) -> Re
                 .header(3)
                 .map(|header| column_values(header, &batch.body, &fields, at))
             {
-                // The message is not a batch of rows but a dictionary, for example. It is skipped.
-                None => {}
+                // A dictionary has no rows.
+                None if batch.header(2).is_some() => {}
                 Some(Some(values)) => rows = values.into_iter(),
-                Some(None) => {
+                _ => {
                     reader = None;
                     let place = format!("after row {number}");
                     return Some(Err(record(&name, place, "damaged, or not text".to_owned())));
@@ -83,7 +92,7 @@ struct Message {
 }
 
 impl Message {
-    /// Returns the header of the message, if the message is of this kind: 1 for a schema, 3 for a batch of rows.
+    /// Returns the header of the message, if the message is of this kind: 1 schema, 2 dictionary, 3 batch of rows.
     fn header(&self, kind: u8) -> Option<Table<'_>> {
         let message = Table::root(&self.table)?;
         (message.byte(1) == Some(kind)).then(|| message.table(2))?
@@ -92,13 +101,15 @@ impl Message {
 
 /// Reads the next message, or returns `None` at the end.
 fn message(reader: &mut Reader) -> io::Result<Option<Message>> {
-    let mut start = [0; 8];
-    match reader.read_exact(&mut start) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        read => read?,
+    if reader.fill_buf()?.is_empty() {
+        return Ok(None);
+    }
+    let start = take(reader, 8)?;
+    if !start.starts_with(STREAM) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged"));
     }
     let length = u32::from_le_bytes([start[4], start[5], start[6], start[7]]);
-    if length == 0 || !start.starts_with(STREAM) {
+    if length == 0 {
         return Ok(None);
     }
     let table = take(reader, length.into())?;
@@ -217,9 +228,14 @@ enum Kind {
 }
 
 /// Reads the list of fields that a schema or a field has at `index`. `depth` is the number of columns that contain
-/// them.
-fn fields(table: Table<'_>, index: usize, depth: usize) -> Option<Vec<Field>> {
+/// them. `count` counts all fields of the file.
+fn fields(table: Table<'_>, index: usize, depth: usize, count: &mut usize) -> Option<Vec<Field>> {
     let read = |field: Table<'_>| {
+        *count += 1;
+        let name = field.text(0).unwrap_or_default().to_owned();
+        if *count > MAX_FIELDS || name.len() > MAX_NAME_BYTES {
+            return None;
+        }
         let is_dictionary = field.field(4).is_some();
         // The numbers are those of the specification's `Type`.
         let kind = match field.byte(2)? {
@@ -236,9 +252,8 @@ fn fields(table: Table<'_>, index: usize, depth: usize) -> Option<Vec<Field>> {
         };
         let parts = match is_dictionary || field.field(5).is_none() {
             true => Vec::new(),
-            false => fields(field, 5, depth + 1)?,
+            false => fields(field, 5, depth + 1, count)?,
         };
-        let name = field.text(0).unwrap_or_default().to_owned();
         Some(Field { name, kind, parts })
     };
     (depth < MAX_DEPTH).then(|| table.tables(index)?.into_iter().map(read).collect())?
@@ -311,22 +326,28 @@ impl<'a> Buffers<'a> {
 }
 
 impl Values<'_> {
-    fn at(&self, i: usize) -> Option<Value> {
+    /// Returns a value, and subtracts its size in bytes from `room`. Returns `None` if it is damaged or too large.
+    fn at(&self, i: usize, room: &mut usize) -> Option<Value> {
+        *room = room.checked_sub(size_of::<Value>())?;
         let range = |offsets: &[u8], width: usize| {
-            Some(number(offsets, i * width, width)?..number(offsets, (i + 1) * width, width)?)
+            let offsets = offsets.get(i.checked_mul(width)?..)?;
+            Some(number(offsets, 0, width)?..number(offsets, width, width)?)
         };
         Some(match self {
             Self::Text { offsets, width, bytes } => {
-                Value::from(std::str::from_utf8(bytes.get(range(offsets, *width)?)?).ok()?)
+                let text = bytes.get(range(offsets, *width)?)?;
+                *room = room.checked_sub(text.len())?;
+                Value::from(std::str::from_utf8(text).ok()?)
             }
             Self::List { offsets, width, items } => {
                 let range = range(offsets, *width)?;
-                Value::Array(range.map(|item| items.at(item)).collect::<Option<_>>()?)
+                Value::Array(range.map(|item| items.at(item, room)).collect::<Option<_>>()?)
             }
             Self::Struct(parts) => {
-                let each = parts
-                    .iter()
-                    .map(|(name, values)| Some(((*name).to_owned(), values.at(i)?)));
+                let each = parts.iter().map(|(name, values)| {
+                    *room = room.checked_sub(name.len())?;
+                    Some(((*name).to_owned(), values.at(i, room)?))
+                });
                 Value::Object(each.collect::<Option<Map<_, _>>>()?)
             }
             Self::Other => Value::Null,
@@ -351,9 +372,24 @@ fn column_values(batch: Table<'_>, body: &[u8], fields: &[Field], column: usize)
     for field in &fields[..=column] {
         values = buffers.values(field)?;
     }
+    let mut room = MAX_GROWTH * body.len();
     match values {
         Values::Other => None,
-        // Each row takes at least a byte, for its offset. If there are more rows than bytes, the file is damaged.
-        values => (rows <= body.len()).then(|| (0..rows).map(|row| values.at(row)).collect())?,
+        values => (0..rows).map(|row| values.at(row, &mut room)).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eight_bytes_do_not_become_millions_of_values() {
+        let list = Values::List {
+            offsets: &[0, 0, 0, 0, 0, 0, 32, 0],
+            width: 4,
+            items: Box::new(Values::Other),
+        };
+        assert!(list.at(0, &mut (8 * MAX_GROWTH)).is_none());
     }
 }

@@ -31,7 +31,7 @@ pub fn documents(name: &Path, path: &Path, how: &Reading) -> Documents {
 fn of_stream(name: &Path, reader: Reader, how: &Reading) -> Result<Documents, SourceError> {
     let reader = unpacked(name, reader)?;
     match extension(name).as_str() {
-        "tar" | "tgz" => Ok(shards::tar(name, reader, how, of_stream)),
+        "tar" | "tgz" => Ok(shards::tar(name, reader, how, of_member)),
         "mds" => shards::mds(name, reader, how.column.as_deref()),
         "arrow" | "feather" => arrow::arrow(name, reader, how.column.as_deref()),
         kind => {
@@ -43,6 +43,17 @@ fn of_stream(name: &Path, reader: Reader, how: &Reading) -> Result<Documents, So
                 _ => text(name, reader, &how.separator),
             }
         }
+    }
+}
+
+/// Returns the documents of a file in a tar archive. Refuses another archive, since archives can be nested without end.
+fn of_member(name: &Path, reader: Reader, how: &Reading) -> Result<Documents, SourceError> {
+    match extension(name).as_str() {
+        "tar" | "tgz" => Err(SourceError::NotText {
+            path: name.to_owned(),
+            kind: "an archive within an archive: unpack the outer one",
+        }),
+        _ => of_stream(name, reader, how),
     }
 }
 
@@ -272,6 +283,22 @@ mod tests {
         refuses("a.json", b"{\"text\":\"a\"}\n}", &["line 2", "not JSON"]);
         refuses("a.csv", b"id,body\n1,a\n", &["line 1", "no column text", "id, body"]);
         refuses("a.csv", b"id,text\n1,a\n2,\xff\n", &["line 3"]);
+    }
+
+    #[test]
+    fn an_archive_within_an_archive_is_refused() {
+        let (mut outer, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+        header.set_size(0);
+        outer.append_data(&mut header, "b.tar", &[][..]).unwrap();
+        refuses("a.tar", &outer.into_inner().unwrap(), &["b.tar", "unpack"]);
+    }
+
+    #[test]
+    fn a_damaged_batch_does_not_end_an_arrow_file_in_silence() {
+        let mut bytes = include_bytes!("../../tests/data/stream.arrow").to_vec();
+        let second_message = 8 + u32::from_le_bytes(bytes[4..8].try_into().unwrap()) as usize;
+        bytes[second_message] = 0;
+        refuses("a.arrow", &bytes, &["damaged"]);
     }
 
     #[test]
