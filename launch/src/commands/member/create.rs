@@ -43,7 +43,7 @@ pub fn create(plan: &RunPlan, dir: Option<&Path>, local: &PeerFile) -> Result<(P
         Text::Demo => datasets::demo::iambic(&cache_home())?,
         Text::Paths(paths) => paths.clone(),
     };
-    capacity::must_fit(&plan.draft()?, text_size(&sources, plan)?, &place, local)?;
+    capacity::must_fit(&plan.draft()?, text_size(&sources, plan, place.path())?, &place, local)?;
     let was_there = place.path().exists();
     let aside = PeerDir::new(place.path().join(UNFINISHED));
     let _lock = clear(&aside)?;
@@ -86,13 +86,26 @@ fn must_be_free(dir: &PeerDir) -> Result<()> {
     must_be_new(path, "--dir")
 }
 
-/// Returns how many bytes a text takes as tokens. Estimates it if the text is not prepared yet.
-fn text_size(sources: &[PathBuf], plan: &RunPlan) -> Result<u64> {
+/// Returns how many bytes the tokens of a text add to the disk of `dir`. Estimates it if the text is not prepared yet.
+fn text_size(sources: &[PathBuf], plan: &RunPlan, dir: &Path) -> Result<u64> {
     if let Some(folder) = data::prepared(sources) {
-        return Ok(data::manifest_of(folder)?.total_bytes());
+        let bytes = data::manifest_of(folder)?.total_bytes();
+        return Ok(if can_link(&datasets::manifest_path(folder), dir) {
+            0
+        } else {
+            bytes
+        });
     }
     let found = datasets::source::list(sources).map_err(usage)?;
     Ok(datasets::estimate(&found.files, &plan.prepare_options()))
+}
+
+/// Returns whether `dir`, which need not exist yet, can have a hard link to `file`. Such a link takes no room.
+fn can_link(file: &Path, dir: &Path) -> bool {
+    let existing = dir.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("."));
+    tempfile::Builder::new()
+        .make_in(existing, |link| fs::hard_link(file, link))
+        .is_ok()
 }
 
 /// Creates a folder, or deletes what a killed process left in it, except for the unfinished text: its preparation continues. The returned lock keeps
