@@ -74,6 +74,13 @@ fn an_exported_model_reads_and_speaks_as_the_peers_own() {
             (report["text"].clone(), report["ids"].clone())
         };
         assert_eq!(speak(["--dir", "peer"]), speak(["--model", "out"]), "{family}");
+        let config: Value = serde_json::from_slice(&std::fs::read(home.join("out/config.json")).unwrap()).unwrap();
+        assert_eq!(
+            config["eos_token_id"].to_string().contains("50256"),
+            tokenizer == "tokenizer=gpt2",
+            "{config}"
+        );
+
         // Exporting the exported model again gives the same files.
         assert!(murmur(home, &["export", "--model", "out", "again"]).status.success());
         for file in ["config.json", "model.safetensors", "tokenizer.json"] {

@@ -148,6 +148,7 @@ pub fn export(args: &ExportArgs) -> Result<()> {
         Some(_) => Dtype::F32,
     };
     export_hf_as(dtype, &args.out, &loaded.config, &layout, &loaded.params, &files)?;
+    name_end_tokens(&args.out)?;
     let which = match loaded.version {
         Some(version) => format!("The model of round {}", version.round),
         None => "The model".to_owned(),
@@ -164,6 +165,17 @@ pub fn export(args: &ExportArgs) -> Result<()> {
         Some(version) => write_contributors(&args.source.dir.find()?, Round(version.round), &args.out),
         None => Ok(()),
     }
+}
+
+/// Copies the tokens that begin and end a text from an export's `generation_config.json` to its `config.json`. Some
+/// programs look for them only there.
+fn name_end_tokens(folder: &Path) -> Result<()> {
+    let read = |name| -> Result<serde_json::Value> { Ok(serde_json::from_slice(&std::fs::read(folder.join(name))?)?) };
+    let (mut config, generation) = (read("config.json")?, read("generation_config.json")?);
+    for name in ["bos_token_id", "eos_token_id"] {
+        config[name] = generation[name].clone();
+    }
+    write_whole(&folder.join("config.json"), format!("{config:#}\n").as_bytes())
 }
 
 /// Writes `contributors.csv`, which lists the members with points after `round`, and a model card (`README.md`) that
