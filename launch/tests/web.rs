@@ -147,8 +147,21 @@ impl Browser {
             session: String::new(),
         };
         let size = format!("--window-size={width},1400");
-        let options =
-            json!({"args": ["--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--hide-scrollbars", size]});
+        let mut args = vec![
+            "--headless=new",
+            "--disable-dev-shm-usage",
+            "--disable-gpu",
+            "--hide-scrollbars",
+            &size,
+        ];
+        // The browser can reach only this machine, so the page must work without a network.
+        args.extend([
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            "--disable-component-update",
+        ]);
+        // Chromium refuses to start as root with its sandbox.
+        args.extend(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
+        let options = json!({"args": args});
         let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}});
         browser.session = browser.call("", &wanted)["sessionId"].as_str().unwrap().to_owned();
         Some(browser)

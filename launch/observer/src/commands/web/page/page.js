@@ -12,7 +12,7 @@ const clock = new Intl.DateTimeFormat([], { hour: "2-digit", minute: "2-digit" }
 const day = new Intl.DateTimeFormat([], { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit" });
 const nats = (loss) => (loss == null ? "–" : loss.toFixed(3));
 const bytes = (count) => `${short.format(count).replace("K", "k").replace("B", "G")}B`;
-const name = (id) => id.slice(0, 8);
+const name = (id) => id.slice(0, 10);
 const when = (t) => (Date.now() / 1000 - t < 80000 ? clock : day).format(t * 1000);
 
 // An element with text and children. Text is never read as HTML, since strangers write some of it.
@@ -74,7 +74,10 @@ function draw(update) {
   else health("stopped", all.is_live ? "This peer has just started." : `This peer has stopped. Its last state is of ${day.format(status.updated * 1000)}.`);
   at("round").textContent = whole.format(status.round);
   at("loss").textContent = nats(status.loss);
-  at("held-out").textContent = status.val_loss == null ? "not evaluated yet" : `${nats(status.val_loss)} on held-out text`;
+  // Members take turns to evaluate, so this peer's last result may be many rounds old.
+  const evaluated = all.rounds.findLast((point) => point.held_out != null);
+  const age = evaluated ? ` in round ${whole.format(evaluated.round)}` : "";
+  at("held-out").textContent = status.val_loss == null ? "not evaluated yet" : `${nats(status.val_loss)} on held-out text${age}`;
   at("tokens").textContent = short.format(status.tokens);
   at("speed").textContent = `${short.format(status.tokens_per_sec)} per second`;
   at("members").textContent = whole.format(status.members.length);
@@ -111,7 +114,7 @@ function stage() {
 setInterval(stage, 1000);
 
 function members(status) {
-  const rows = status.members.map((member) => {
+  const rows = status.members.toSorted((a, b) => b.points - a.points).map((member) => {
     const share = Math.round(1000 * member.weight) / 10;
     return make("tr", {},
       make("td", { class: "id", title: member.id }, name(member.id), member.id === status.me.id ? make("b", {}, "this peer") : null),
@@ -172,7 +175,7 @@ async function ledger() {
   const answer = await fetch("ledger").catch(() => null);
   if (!answer?.ok) return;
   const found = await answer.json();
-  accounts = found.members;
+  accounts = found.members.toSorted((a, b) => b.provisional + b.vested - a.provisional - a.vested);
   at("issued").textContent = `Every member keeps the same ledger. ${whole.format(found.issued)} points were issued up to round ${whole.format(found.round)}. They become final when the work behind them can no longer be disputed.`;
   list();
 }
@@ -225,14 +228,14 @@ function plot(id, time, data, series) {
   const look = { stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false }, font: "12px system-ui" };
   const lines = series.map(([label, variable, show], i) => ({
     label, stroke: colour(variable), width: 2, value: (_, value) => (value == null ? "–" : show(value)),
-    ...(i === 1 ? { paths: () => null, points: { show: true, size: 7, fill: colour(variable) } } : { points: { show: data[0].length < 2 } }),
+    ...(i === 1 ? { paths: () => null, points: { show: true, size: 7, fill: colour(variable) } } : { fill: `${colour(variable)}1f`, points: { show: data[0].length < 2 } }),
   }));
   const show = series[0][2], tick = show === nats ? (loss) => String(+loss.toFixed(2)) : show;
   const options = {
-    width: place.clientWidth, height: place.clientHeight - 28, cursor: { drag: { x: false, y: false } }, legend: { live: true },
-    scales: { x: { time } },
+    width: place.clientWidth, height: place.clientHeight - 28, cursor: { drag: { x: false, y: false } }, legend: { markers: { width: 0, fill: (_, i) => lines[i - 1]?.stroke } },
+    scales: { x: { time }, y: show === nats ? {} : { range: (_, low, high) => [0, 1.1 * high || 1] } },
     axes: [
-      { ...look, space: 70, ...(time ? {} : { values: (_, ticks) => ticks.map((tick) => short.format(tick)) }) },
+      { ...look, size: 28, space: 70, ...(time ? {} : { values: (_, ticks) => ticks.map((tick) => short.format(tick)) }) },
       { ...look, size: 56, values: (_, ticks) => ticks.map(tick) },
     ],
     series: [{ label: time ? "time" : "tokens", value: (_, value) => (value == null ? "–" : time ? when(value) : short.format(value)) }, ...lines],
