@@ -1,6 +1,4 @@
-"""Writes a peer's loss for TensorBoard: python log_to_tensorboard.py DIR. Needs `tensorboardX`.
-
-For wandb, replace the writer: wandb.init(project="murmur") and wandb.log({"loss": event["loss"]}, step=event["round"])."""
+"""Writes a peer's loss for TensorBoard: python log_to_tensorboard.py DIR. Needs `tensorboardX`."""
 
 import sys
 

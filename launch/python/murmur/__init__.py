@@ -12,10 +12,11 @@
         model, tokenizer = run.load()
 
 A peer is a process of its own, the program `murmur`. This package starts it and reads the files that it writes, so it can
-also follow a peer that somebody else started: `murmur.open(directory)`.
+also follow a peer that somebody else started: `murmur.open(directory)`. `murmur.data` prepares and checks text.
 """
 
+from . import data
 from ._run import Failed, Run, join, new, open, train
 from .events import Event
 
-__all__ = ["Event", "Failed", "Run", "join", "new", "open", "train"]
+__all__ = ["Event", "Failed", "Run", "data", "join", "new", "open", "train"]

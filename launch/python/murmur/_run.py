@@ -33,6 +33,17 @@ def _call(*args: str) -> str:
     return done.stdout
 
 
+def _words(options: Mapping[str, Any]) -> Iterator[str]:
+    """Writes keyword arguments as options of a command. A list or a mapping repeats its option."""
+    for name, value in options.items():
+        option = f"--{name.replace('_', '-')}"
+        if isinstance(value, Mapping):
+            value = [f"{key}={json.dumps(new, default=os.fspath, ensure_ascii=False)}" for key, new in value.items()]
+        for one in value if isinstance(value, (list, tuple)) else [value]:
+            if one is not None and one is not False:
+                yield option if one is True else f"{option}={one}"
+
+
 class Run:
     """A peer of a run. Used as `with … as run`, it leaves the run at the end of the block; else it goes on until `stop`."""
 
@@ -103,9 +114,26 @@ class Run:
             time.sleep(0.2)
 
     def wait(self, *until: str, timeout: float = 3600) -> dict[str, Any]:
-        """Waits until all conditions hold, such as `round>=10`, `loss<2.5` or `members>=3`, and returns the status."""
+        """Waits until all conditions hold, such as `round>=10`, `loss<2.5` or `members>=3`, and returns the status.
+
+        Raises `Failed` if the time is over or the peer ends first."""
         conditions = [word for condition in until for word in ("--until", condition)]
-        _call("wait", "--dir", str(self.dir), "--timeout", str(timeout), *conditions)
+        args = [binary(), "wait", "--dir", str(self.dir), "--timeout", str(timeout), *conditions]
+        with subprocess.Popen(args, stderr=subprocess.PIPE, text=True) as waiting:
+            try:
+                while True:
+                    has_ended = self._process is not None and not self.is_running()
+                    try:
+                        _, message = waiting.communicate(timeout=2)
+                        break
+                    except subprocess.TimeoutExpired:
+                        pass
+                    if has_ended:
+                        self._must_run()
+            finally:
+                waiting.kill()
+        if waiting.returncode:
+            raise Failed(waiting.returncode, message)
         return self.status()
 
     def stop(self, timeout: float = 60) -> None:
@@ -114,13 +142,17 @@ class Run:
             self._process.send_signal(signal.SIGINT)
             self._process.wait(timeout)
 
+    def eval(self, **options: Any) -> dict[str, Any]:
+        """Measures the last saved model on held-out text, and returns what `murmur eval --json` prints."""
+        return cast("dict[str, Any]", json.loads(_call("eval", "--json", "--dir", str(self.dir), *_words(options))))
+
     def export(self, out: AnyPath) -> Path:
-        """Writes the model of the last round as a Hugging Face folder."""
+        """Writes the last saved model as a Hugging Face folder."""
         _call("export", "--dir", str(self.dir), str(out))
         return Path(out)
 
     def load(self, **options: Any) -> tuple[Any, Any]:
-        """Returns the model of the last round and its tokenizer, loaded with transformers (`murmur-train[hf]`)."""
+        """Returns the last saved model and its tokenizer, loaded with transformers (`murmur-train[hf]`)."""
         from transformers import AutoModelForCausalLM, AutoTokenizer
 
         with tempfile.TemporaryDirectory() as folder:
@@ -140,15 +172,7 @@ def _log(dir: Path) -> Path:
 def _start(command: str, what: str | None, dir: AnyPath | None, options: Mapping[str, Any]) -> Run:
     place = Path(dir) if dir is not None else Path(tempfile.mkdtemp(prefix="murmur-", dir=Path.home())) / "peer"
     place.parent.mkdir(parents=True, exist_ok=True)
-    args = [binary(), command, *([what] if what else []), "--dir", str(place)]
-    for name, value in options.items():
-        option = f"--{name.replace('_', '-')}"
-        if isinstance(value, Mapping):
-            args += [word for key, new in value.items() for word in (option, f"{key}={json.dumps(new)}")]
-        elif value is True:
-            args.append(option)
-        elif value is not None and value is not False:
-            args += [option, str(value)]
+    args = [binary(), command, *([what] if what else []), "--dir", str(place), *_words(options)]
     with _log(place).open("ab") as log:
         # The peer gets a session of its own. Otherwise Ctrl-C would reach it twice: from the terminal and from `stop`.
         return Run(place, subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True))

@@ -1,0 +1,37 @@
+"""Prepares, shows and checks training data. Each function returns what its command of `murmur data` prints with `--json`."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from ._run import AnyPath, _call, _words
+
+__all__ = ["batches", "check", "inspect", "prepare"]
+
+
+def _report(command: str, *paths: AnyPath, **options: Any) -> list[dict[str, Any]]:
+    printed = _call("data", command, "--json", *_words(options), "--", *map(str, paths))
+    return [json.loads(line) for line in printed.split("\n") if line]
+
+
+def prepare(*sources: AnyPath, out: AnyPath, **options: Any) -> dict[str, Any]:
+    """Turns files, folders and URLs into tokens in the new folder `out`, which a run can name as its `text`.
+
+    Options are those of the command, with underscores: `tokenizer="gpt2"`, `seq_len=512`, `skip_bad=True`."""
+    return _report("prepare", *sources, out=out, **options)[0]
+
+
+def inspect(dir: AnyPath) -> dict[str, Any]:
+    """Returns the hash and the numbers of documents, tokens and blocks of a data folder or a peer's directory."""
+    return _report("inspect", dir)[0]
+
+
+def check(dir: AnyPath, *originals: AnyPath, **options: Any) -> dict[str, Any]:
+    """Draws one of the files that a data set names, and compares their tokens. Raises `Failed` if they differ."""
+    return _report("check", dir, *originals, **options)[0]
+
+
+def batches(dir: AnyPath, first: int = 0, count: int = 1) -> list[dict[str, Any]]:
+    """Returns batches of a peer's run, in the run's order. `tokens` has the shape [batch_sequences, seq_len + 1]."""
+    return _report("batches", dir, count=count, tokens=True, **{"from": first})
