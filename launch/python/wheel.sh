@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# shellcheck disable=SC2154 # root, binary and cache are launch/murmur's
+# shellcheck disable=SC2154 # root, release, binary, link and cache are launch/murmur's
 # Packs the built program as a Python wheel, behind `launch/murmur wheel [DIR]`. Sourced by launch/murmur.
 #
 # One wheel serves every Python and machines with and without a GPU: the program lies beside python, as ruff and uv do it, and
@@ -7,6 +7,7 @@
 
 # The tools: `wheel` writes the archive, `patchelf` the path on which the program looks for libtorch.
 readonly WHEEL_TOOLS=(wheel==0.45.1 patchelf==0.17.2.4)
+readonly UV_PACKAGE=uv==0.13.8
 
 export PIP_ROOT_USER_ACTION=ignore PIP_DISABLE_PIP_VERSION_CHECK=1
 
@@ -22,7 +23,31 @@ search_path() {
 # glibc_of PROGRAM: the newest version of glibc that it asks for, as 2_34.
 glibc_of() { objdump -T "$1" | grep -o 'GLIBC_2\.[0-9]*' | sort -uV | tail -n1 | sed 's/GLIBC_//; s/\./_/'; }
 
-# wheel [DIR]: writes the wheel into DIR [dist], and prints its path.
+# hide_folders PROGRAM...: overwrites this machine's folders in the names of source files, which compilers keep for error
+# messages. The length stays the same, so nothing moves. Compiler options could do this too, but only by a second build of everything.
+hide_folders() {
+  python3 - "${CARGO_HOME:-$HOME/.cargo}/registry" "${RUSTUP_HOME:-$HOME/.rustup}/toolchains" "$release/build" \
+    "${LIBTORCH:-$link}/include" "$(readlink -f "$link")/lib" -- "$@" <<'PYTHON'
+import os, pathlib, sys
+border = sys.argv.index("--")
+for program in map(pathlib.Path, sys.argv[border + 1 :]):
+    content = program.read_bytes()
+    for folder in map(os.fsencode, sys.argv[1:border]):
+        content = content.replace(folder, (b"/" + os.path.basename(folder)).rjust(len(folder), b"."))
+    program.write_bytes(content)
+PYTHON
+}
+
+# cpu_settings: prints settings with which uv leaves out PyTorch's libraries for GPUs.
+cpu_settings() {
+  local entry needed=""
+  for entry in "${CPU_WHEELS[@]:1}"; do needed+=", \"${entry% *}\""; done
+  printf '%s\n' "# For a computer without a GPU, which then downloads 540 MB instead of 2.6 GB:" \
+    "#   uvx --config-file cpu.toml --from murmur_train-*.whl murmur-train join TICKET" \
+    "[[dependency-metadata]]" 'name = "torch"' "version = \"$TORCH_VERSION\"" "requires-dist = [${needed#, }]"
+}
+
+# wheel [DIR]: writes the wheel and cpu.toml into DIR [dist], and prints the wheel's path.
 wheel() {
   local out=${1:-dist} version tools="$cache/wheel-tools" stage name info scripts file
   need_python
@@ -42,7 +67,7 @@ wheel() {
   cp "$binary" "$binary-compute" "$scripts"
   # One function asks for a newer glibc than all others, and every version has it.
   strip "$scripts"/* && "$tools/bin/patchelf" --clear-symbol-version hypotf --set-rpath "$(search_path)" "$scripts/murmur-compute" &&
-    "$tools/bin/patchelf" --remove-rpath "$scripts/murmur" ||
+    "$tools/bin/patchelf" --remove-rpath "$scripts/murmur" && hide_folders "$scripts"/* ||
     die "the program could not be changed for a wheel (the message is above)."
   printf '#!python\nfrom murmur.__main__ import main\n\nmain()\n' >"$scripts/murmur-train"
   chmod 755 "$scripts"/*
@@ -65,24 +90,17 @@ wheel() {
     cat "$root/launch/python/README.md"
   } >"$info/METADATA"
   mkdir -p "$out"
+  cpu_settings >"$out/cpu.toml"
   PYTHONPATH="$tools" python3 -m wheel pack "$stage" --dest-dir "$out" >/dev/null
   ls -t "$out"/murmur_train-*.whl | head -n1
 }
 
-# try_wheel: installs the wheel into a new environment and lets it train. PyTorch's own package would take 540 MB more, so the
-# environment borrows the libtorch that is here. Run by the gate.
+# try_wheel [--transformers]: builds the wheel, and uses it as its users do; see try_wheel.py. Run by the gate.
 try_wheel() (
   place=$(mktemp -d)
   trap 'rm -rf "$place"' EXIT
-  python="$place/env/bin/python"
-  (wheel "$place" >/dev/null) && python3 -m venv --without-pip "$place/env" &&
-    python3 -m pip --python "$python" install --quiet --no-deps --no-index "$place"/murmur_train-*.whl || exit 1
-  site=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))') || exit 1
-  for package in torch nvidia; do
-    [[ ! -e "$link/wheels/$package" ]] || ln -s "$(readlink -f "$link/wheels/$package")" "$site/$package"
-  done
-  [[ -e "$site/torch" ]] || { mkdir "$site/torch" && ln -s "$(readlink -f "$link")/lib" "$site/torch/lib"; }
-  # Nothing but the environment may be needed.
-  cd "$place" && export HOME="$place" && unset LD_LIBRARY_PATH LIBTORCH XDG_CACHE_HOME XDG_DATA_HOME
-  timeout 300 "$python" "$root/launch/python/examples/first_run.py" 2 && env/bin/murmur-train ledger verify --dir run/peer
+  tools="$cache/${UV_PACKAGE/==/-}"
+  [[ -x "$tools/bin/uv" ]] || python3 -m pip install --quiet --target "$tools" "$UV_PACKAGE" || exit 1
+  (wheel "$place" >/dev/null) && cd "$place" &&
+    PATH="$tools/bin:$PATH" UV_CACHE_DIR="${UV_CACHE_DIR:-$cache/uv}" python3 "$root/launch/python/try_wheel.py" "$@"
 )
