@@ -40,6 +40,13 @@ nightly() {
     (cd "$root" && "$binary" demo --cheat "$cheat" --peers 7 --rounds 40 --kill none) 2>&1 | tee "$out/cheat-$cheat.txt" >&2 ||
       failed+=("murmur demo --cheat $cheat")
   done
+  printf '\n== damaged files for the readers of text\n' >&2
+  (cd "$root" && PROPTEST_CASES=100000 CARGO_TARGET_DIR="${release%/release}" cargo test --release --locked --workspace --lib fuzz::) 2>&1 |
+    tee "$out/damaged-files.txt" >&2 || failed+=("damaged files")
+  printf '\n== the Python package with transformers (downloads 2.6 GB once)\n' >&2
+  # shellcheck source=../launch/python/wheel.sh
+  source "$root/launch/python/wheel.sh"
+  try_wheel --transformers 2>&1 | tee "$out/wheel.txt" >&2 || failed+=("the Python package with transformers")
   # Last, for it is the longest; it goes on where an earlier night was stopped.
   once algorithms algorithms --preset short --dir "$out/algorithms"
   if ((${#failed[@]})); then
