@@ -6,11 +6,12 @@ they notice a killed peer, whether their memory stays constant, and whether one 
     launch/lab/python/real_peers.py soak --rounds 2000    # four peers, one of them killed and started again every minute
     launch/lab/python/real_peers.py sybils --names 10     # one core as one peer, then as ten, beside an honest core
 
-Needs a release build (target/release/murmur). Prints JSON.
+Needs a release build (target/release/murmur), or the program that MURMUR_BINARY names. Prints JSON.
 """
 
 import argparse
 import json
+import os
 import random
 import signal
 import statistics
@@ -21,7 +22,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-MURMUR = ROOT / "launch" / "murmur"
+MURMUR = os.environ.get("MURMUR_BINARY", ROOT / "launch" / "murmur")
 
 RUN = """
 name = "bench"
