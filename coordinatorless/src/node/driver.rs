@@ -18,7 +18,7 @@ use super::joiners::Joiners;
 use super::model_sync::{ModelSync, SyncOutcome};
 use super::openings::AccumulatorFile;
 use super::refusals::Refusals;
-use super::restore::{read_chain, restore_files};
+use super::restore::{has_moved, read_chain, restore_files};
 use super::serve::Reader;
 use super::shutdown::Shutdown;
 use super::speed_tests::{SpeedOutcome, SpeedTests};
@@ -195,7 +195,11 @@ impl Driver {
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
-        tasks.spawn(lost.map(|()| TaskOutcome::Nothing));
+        match has_moved(&net, &store) {
+            // The model cannot be loaded until the blob store finds the snapshots again.
+            true => lost.await,
+            false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
+        }
         let decided = watch::Sender::new(round);
         let reader = Reader::new(&config.run);
         let mut driver = Self {

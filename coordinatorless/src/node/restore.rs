@@ -20,13 +20,20 @@ pub(super) type History = Vec<(ChainState, Arc<CertifiedRecord>)>;
 /// peer's files.
 const BLOBS_FOLDER: &str = "known_in";
 
+fn blobs_folder(net: &Net) -> Vec<u8> {
+    let folder = std::path::absolute(net.blobs_folder()).unwrap_or_default();
+    folder.into_os_string().into_encoded_bytes()
+}
+
+/// Whether the peer's directory is new, or has moved since the blob store last knew all of this peer's files.
+pub(super) fn has_moved(net: &Net, store: &Store) -> bool {
+    store.meta_get(BLOBS_FOLDER).ok().flatten() != Some(blobs_folder(net))
+}
+
 /// Puts these files back into the blob store if it has lost them. The blob store knows files by their absolute paths,
 /// so after the peer's directory was moved it has lost all of them, even if it claims to have them.
 pub(super) async fn restore_files(net: Net, store: Arc<Store>, files: Vec<(Hash, PathBuf)>) {
-    let folder = std::path::absolute(net.blobs_folder()).unwrap_or_default();
-    let folder = folder.as_os_str().as_encoded_bytes();
-    let noted = store.meta_get(BLOBS_FOLDER).ok().flatten();
-    let moved = noted.is_none_or(|noted| noted != folder);
+    let moved = has_moved(&net, &store);
     let mut all = true;
     for (name, file) in files {
         if !moved && net.has(name).await {
@@ -40,7 +47,7 @@ pub(super) async fn restore_files(net: Net, store: Arc<Store>, files: Vec<(Hash,
     }
     if moved && all {
         let noted = match net.flush_blobs().await {
-            Ok(()) => store.meta_put(BLOBS_FOLDER, folder).map_err(NodeError::from),
+            Ok(()) => store.meta_put(BLOBS_FOLDER, &blobs_folder(&net)).map_err(NodeError::from),
             Err(error) => Err(NodeError::from(error)),
         };
         if let Err(error) = noted {
