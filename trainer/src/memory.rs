@@ -8,7 +8,8 @@
 use crate::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use crate::cpu::{Bf16, has_onednn};
 use crate::gradient::{CpuBackward, Head};
-use crate::model::{Layout, block_matrices};
+use crate::model::Layout;
+use crate::optimizer::muon_temporary_bytes;
 
 /// Memory of one local round, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +51,7 @@ impl MemoryEstimate {
         let (state, temporary) = match training.optimizer.kind {
             OptimizerKind::AdamW => (2 * all, 0),
             OptimizerKind::Sgd => (all, 0),
-            OptimizerKind::Muon => (2 * (all - matrices) + matrices, 2 * matrices + orthogonalising(model)),
+            OptimizerKind::Muon => (2 * (all - matrices) + matrices, muon_temporary_bytes(&layout)),
         };
         Self {
             parameters: all,
@@ -100,23 +101,6 @@ fn by_autograd(model: &ModelConfig) -> u128 {
     let feed_forward = if model.family.has_gate() { 4 } else { 2 } * model.ffn;
     let block = 6 * model.dim + 3 * (model.q_dim() + model.kv_dim()) + feed_forward;
     4 * (model.layers * block + 2 * model.vocab_size) as u128
-}
-
-/// Returns the bytes that Muon's Newton-Schulz iteration takes for its largest group of equally shaped matrices: the
-/// joined update directions, two copies of the iterate, and two square matrices.
-fn orthogonalising(model: &ModelConfig) -> u64 {
-    let mut groups: Vec<([usize; 2], u64)> = Vec::new();
-    for (_, [rows, columns]) in block_matrices(model) {
-        let sides = [rows.min(columns), rows.max(columns)];
-        match groups.iter_mut().find(|(known, _)| *known == sides) {
-            Some((_, count)) => *count += 1,
-            None => groups.push((sides, 1)),
-        }
-    }
-    let bytes = groups
-        .into_iter()
-        .map(|([short, long], count)| 4 * count * (model.layers * short * (3 * long + 2 * short)) as u64);
-    bytes.max().unwrap_or(0)
 }
 
 /// Returns the bytes that new work can use without swapping, as the system estimates them (Linux: `MemAvailable`).

@@ -25,7 +25,6 @@ mod layout;
 #[cfg(test)]
 mod reference;
 
-pub(crate) use layout::block_matrices;
 pub use layout::{Entry, Layout, init_flat};
 
 /// Why a model could not be created, or could not take parameters.

@@ -30,6 +30,7 @@ mod sgd;
 
 use adamw::AdamW;
 use muon::Muon;
+pub(crate) use muon::muon_temporary_bytes;
 use sgd::Sgd;
 
 /// An inner optimizer with its state.
@@ -62,7 +63,7 @@ impl Optimizer {
             OptimizerKind::AdamW => Rule::AdamW(AdamW::new(layout.total, device), all),
             OptimizerKind::Sgd => Rule::Sgd(Sgd::new(config, layout.total, device), all),
             OptimizerKind::Muon => Rule::Muon(
-                Muon::new(config, model, &layout, precision.kind(), device),
+                Muon::new(config, &layout, precision.kind(), device),
                 AdamW::new(layout.matrices.start, device),
                 vectors,
             ),

@@ -5,16 +5,19 @@
 //! 2502.16982, section 2.2). It then has the root mean square of AdamW's update, so both can share learning rate and
 //! decay.
 //!
-//! Matrices of equal shape, up to transposition, are orthogonalised together, as one batched product over all blocks.
-//! In Llama, q and o form one group, together with k and v if there are as many key heads as query heads. Gate, up and
-//! the transposed down form another. Tall matrices are transposed, because the iteration costs less on the shorter
-//! side.
+//! Large matrices are orthogonalised one at a time, so the temporary memory does not grow with the model's depth. Small
+//! matrices of equal shape, up to transposition, form batches, because one batched product is faster than many small
+//! ones. Tall matrices are transposed, because the iteration costs less on the shorter side.
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use crate::config::{ModelConfig, OptimizerConfig};
+use crate::config::OptimizerConfig;
 use crate::cpu::product;
-use crate::model::{Layout, block_matrices};
+use crate::model::Layout;
+
+/// Most elements in a batch of several matrices. A GPU needs larger batches to keep its cores busy.
+const BATCH_ON_HOST: i64 = 1 << 20;
+const BATCH_ON_GPU: i64 = 1 << 25;
 
 /// The coefficients a, b and c of `a x + b x^3 + c x^5`, which each iteration applies to every singular value. The
 /// steep slope at zero raises small singular values quickly.
@@ -23,139 +26,149 @@ const COEFFICIENTS: (f64, f64, f64) = (3.4445, -4.7750, 2.0315);
 /// Number of iterations. After five, the singular values lie between about 0.7 and 1.2.
 const ITERATIONS: usize = 5;
 
-/// Matrices that are orthogonalised together, as `short` by `long`. Tall ones are transposed.
-struct Group {
+/// Matrices that are orthogonalised together, as `short` by `long`.
+struct Batch {
     short: i64,
     long: i64,
-    members: Vec<Member>,
+    stacks: Vec<Stack>,
 }
 
-/// One matrix of a block, such as `q_proj`. It is at the same place in every block.
-struct Member {
-    /// Index of the first element within a block's matrices.
+impl Batch {
+    fn matrices(&self) -> i64 {
+        self.stacks.iter().map(|stack| stack.shape[0]).sum()
+    }
+}
+
+/// The same matrix, such as `q_proj`, of consecutive blocks.
+struct Stack {
+    /// Index of the first element among the matrices of all blocks.
     offset: i64,
-    rows: i64,
-    columns: i64,
+    /// `[blocks, rows, columns]`
+    shape: [i64; 3],
+    block_len: i64,
 }
 
-impl Member {
-    /// Returns this matrix of all blocks as a view `[blocks, short, long]` of a flat tensor. `start` is the index of
-    /// the first block's first element.
-    fn view(&self, flat: &Tensor, start: i64, blocks: i64, block_len: i64) -> Tensor {
-        let view = flat.as_strided(
-            [blocks, self.rows, self.columns],
-            [block_len, self.columns, 1],
-            start + self.offset,
-        );
-        if self.rows > self.columns {
-            view.transpose(1, 2)
-        } else {
-            view
+impl Stack {
+    /// Returns the stack as a view of a flat tensor in which the blocks' matrices begin at index `start`.
+    fn view(&self, flat: &Tensor, start: i64) -> Tensor {
+        flat.as_strided(self.shape, [self.block_len, self.shape[2], 1], start + self.offset)
+    }
+
+    /// Turns `[blocks, rows, columns]` into `[blocks, short, long]`.
+    fn wide(&self, stack: Tensor) -> Tensor {
+        match self.shape[1] > self.shape[2] {
+            true => stack.transpose(1, 2),
+            false => stack,
         }
     }
 }
 
-/// Momentum of the blocks' matrices, and their groups.
+/// Momentum of the blocks' matrices, and their batches.
 pub(super) struct Muon {
     momentum: f64,
     weight_decay: f64,
     /// Decaying mean of the gradient, `[blocks * block_len]`.
     pub(super) mean: Tensor,
-    groups: Vec<Group>,
+    batches: Vec<Batch>,
     /// Working precision of the iteration.
     kind: Kind,
     start: i64,
-    blocks: i64,
-    block_len: i64,
 }
 
 impl Muon {
-    pub(super) fn new(
-        config: &OptimizerConfig,
-        model: &ModelConfig,
-        layout: &Layout,
-        kind: Kind,
-        device: Device,
-    ) -> Self {
+    pub(super) fn new(config: &OptimizerConfig, layout: &Layout, kind: Kind, device: Device) -> Self {
+        let most = if device == Device::Cpu {
+            BATCH_ON_HOST
+        } else {
+            BATCH_ON_GPU
+        };
         Self {
             momentum: config.momentum,
             weight_decay: config.weight_decay,
             mean: Tensor::zeros([layout.matrices.len() as i64], (Kind::Float, device)),
-            groups: groups(model),
+            batches: batches(layout, most),
             kind,
             start: layout.matrices.start as i64,
-            blocks: model.layers as i64,
-            block_len: layout.block_len as i64,
         }
     }
 
     /// Runs one step on the blocks' matrices. `params` and `gradient` are flat, `[total]`.
     pub(super) fn step(&mut self, params: &Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {
         let params = params.detach();
-        let len = self.blocks * self.block_len;
-        let gradient = gradient.narrow(0, self.start, len) * scale;
-        let _ = self.mean.lerp_(&gradient, 1.0 - self.momentum);
-        let direction = gradient.lerp(&self.mean, self.momentum); // Nesterov, [blocks * block_len]
-        let _ = params
-            .narrow(0, self.start, len)
-            .g_mul_scalar_(1.0 - lr * self.weight_decay);
-        for group in &self.groups {
-            self.step_group(group, &params, &direction, lr)?;
-        }
-        Ok(())
-    }
-
-    fn step_group(&self, group: &Group, params: &Tensor, direction: &Tensor, lr: f64) -> Result<(), TchError> {
-        let views: Vec<Tensor> = group
-            .members
-            .iter()
-            .map(|member| member.view(direction, 0, self.blocks, self.block_len))
-            .collect();
-        let mut update = orthogonalise(&Tensor::cat(&views, 0), self.kind)?; // [members * blocks, short, long]
-        let _ = update.g_mul_scalar_(-lr * 0.2 * (group.long as f64).sqrt());
-        for (member, part) in group.members.iter().zip(update.split(self.blocks, 0)) {
-            let _ = member
-                .view(params, self.start, self.blocks, self.block_len)
-                .g_add_(&part);
+        let direction = |stack: &Stack| {
+            let mut gradient = stack.view(gradient, self.start) * scale;
+            let mean = stack.view(&self.mean, 0).lerp_(&gradient, 1.0 - self.momentum);
+            stack.wide(gradient.lerp_(&mean, self.momentum)) // Nesterov
+        };
+        for batch in &self.batches {
+            let directions = Tensor::f_cat(&batch.stacks.iter().map(direction).collect::<Vec<_>>(), 0)?;
+            let mut update = orthogonalise(directions, self.kind)?; // [matrices, short, long]
+            let _ = update.g_mul_scalar_(-lr * 0.2 * (batch.long as f64).sqrt());
+            let counts: Vec<i64> = batch.stacks.iter().map(|stack| stack.shape[0]).collect();
+            for (stack, part) in batch.stacks.iter().zip(update.split_with_sizes(counts, 0)) {
+                let decayed = stack
+                    .view(&params, self.start)
+                    .g_mul_scalar_(1.0 - lr * self.weight_decay);
+                let _ = stack.wide(decayed).g_add_(&part);
+            }
         }
         Ok(())
     }
 }
 
-/// Puts the matrices of a block into groups of equal shape, up to transposition, in order of first appearance.
-fn groups(model: &ModelConfig) -> Vec<Group> {
-    let mut groups: Vec<Group> = Vec::new();
-    let mut offset = 0;
-    for (_, [rows, columns]) in block_matrices(model) {
-        let (rows, columns) = (rows as i64, columns as i64);
+/// Returns the temporary bytes of a step on a CPU: three copies of the largest batch, and three square matrices for
+/// each of its matrices.
+pub(crate) fn muon_temporary_bytes(layout: &Layout) -> u64 {
+    let bytes = |batch: &Batch| 4 * 3 * batch.matrices() * batch.short * (batch.long + batch.short);
+    batches(layout, BATCH_ON_HOST).iter().map(bytes).max().unwrap_or(0) as u64
+}
+
+/// Divides the blocks' matrices into batches. A batch has at most `most` elements, or a single matrix.
+fn batches(layout: &Layout, most: i64) -> Vec<Batch> {
+    let first_block = layout.matrices.start..layout.matrices.start + layout.block_len;
+    let block_len = layout.block_len as i64;
+    let blocks = layout.matrices.len() as i64 / block_len;
+    let mut batches: Vec<Batch> = Vec::new();
+    for entry in layout
+        .entries
+        .iter()
+        .filter(|entry| first_block.contains(&entry.offset))
+    {
+        let (rows, columns) = (entry.shape[0] as i64, entry.shape[1] as i64);
         let (short, long) = (rows.min(columns), rows.max(columns));
-        let member = Member { offset, rows, columns };
-        match groups
-            .iter_mut()
-            .find(|group| group.short == short && group.long == long)
-        {
-            Some(group) => group.members.push(member),
-            None => groups.push(Group {
-                short,
-                long,
-                members: vec![member],
-            }),
+        let room = (most / (short * long)).max(1);
+        for block in (0..blocks).step_by(room as usize) {
+            let count = room.min(blocks - block);
+            let stack = Stack {
+                offset: (entry.offset - first_block.start) as i64 + block * block_len,
+                shape: [count, rows, columns],
+                block_len,
+            };
+            let fits =
+                |batch: &&mut Batch| (batch.short, batch.long) == (short, long) && batch.matrices() + count <= room;
+            match batches.iter_mut().find(fits) {
+                Some(batch) => batch.stacks.push(stack),
+                None => batches.push(Batch {
+                    short,
+                    long,
+                    stacks: vec![stack],
+                }),
+            }
         }
-        offset += rows * columns;
     }
-    groups
+    batches
 }
 
 /// Moves the singular values of each matrix in `x` `[n, short, long]` close to one and keeps the singular vectors. The
 /// products use `kind`. The rounding of bfloat16 is small compared with the error that five iterations leave.
-fn orthogonalise(x: &Tensor, kind: Kind) -> Result<Tensor, TchError> {
+fn orthogonalise(mut x: Tensor, kind: Kind) -> Result<Tensor, TchError> {
     let (a, b, c) = COEFFICIENTS;
     let norm = x
         .square()
         .sum_dim_intlist([1_i64, 2].as_slice(), true, None::<tch::Kind>)
         .sqrt()
         .clamp_min(1e-7); // [n, 1, 1]
-    let mut x = (x / norm).to_kind(kind);
+    x = x.f_div_(&norm)?.to_kind(kind);
     let mut next = x.empty_like();
     let (n, short) = (x.size()[0], x.size()[1]);
     let gram = Tensor::empty([n, short, short], (x.kind(), x.device()));
@@ -178,6 +191,7 @@ fn orthogonalise(x: &Tensor, kind: Kind) -> Result<Tensor, TchError> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::config::ModelConfig;
     use crate::cpu::host_vec;
     use crate::model::init_flat;
 
@@ -239,7 +253,7 @@ mod tests {
     fn batched_steps_equal_the_reference_on_every_matrix() {
         let model = ModelConfig {
             dim: 16,
-            layers: 2,
+            layers: 3,
             heads: 4,
             kv_heads: 2,
             ffn: 24,
@@ -249,9 +263,16 @@ mod tests {
         let start = init_flat(&model, 1);
         let gradients: Vec<Vec<f32>> = (0..3).map(|step| init_flat(&model, 10 + step)).collect();
         // Three steps move an element by about 0.007. Rounding to bfloat16 may change a seventh of that.
-        for (kind, bound) in [(Kind::Float, 1e-5), (Kind::BFloat16, 1e-3)] {
+        // The limits give batches of all equal matrices, of some, and of one.
+        for (kind, bound, most) in [
+            (Kind::Float, 1e-5, BATCH_ON_HOST),
+            (Kind::Float, 1e-5, 800),
+            (Kind::Float, 1e-5, 1),
+            (Kind::BFloat16, 1e-3, 800),
+        ] {
             let params = Tensor::from_slice(&start);
-            let mut muon = Muon::new(&config, &model, &layout, kind, Device::Cpu);
+            let mut muon = Muon::new(&config, &layout, kind, Device::Cpu);
+            muon.batches = batches(&layout, most);
             for gradient in &gradients {
                 // Twice the gradient with half the scale, so that the test covers the scale.
                 muon.step(&params, &(Tensor::from_slice(gradient) * 2.0), 0.5, 0.01)
@@ -284,11 +305,15 @@ mod tests {
     }
 
     #[test]
-    fn without_grouping_seven_matrices_make_two_groups() {
-        let sizes: Vec<usize> = groups(&ModelConfig::demo())
-            .iter()
-            .map(|group| group.members.len())
-            .collect();
-        assert_eq!(sizes, [4, 3]);
+    fn a_small_model_makes_two_batches_and_a_deeper_one_needs_no_more_memory() {
+        let small = batches(&Layout::new(&ModelConfig::demo()), BATCH_ON_HOST);
+        assert_eq!(small.iter().map(Batch::matrices).collect::<Vec<_>>(), [16, 12]);
+        let large = |layers| {
+            Layout::new(&ModelConfig {
+                layers,
+                ..ModelConfig::preset("1b").unwrap()
+            })
+        };
+        assert_eq!(muon_temporary_bytes(&large(1)), muon_temporary_bytes(&large(16)));
     }
 }
