@@ -137,54 +137,51 @@ pub fn snapshot_len(layout: &Layout) -> u64 {
     snapshot_header(layout).len() as u64 + 4 * layout.total as u64
 }
 
-/// Passes the little-endian bytes of `values` to `sink` in pieces of up to 64 KiB, which avoids a large copy. Values
-/// that `dtype` does not hold are rounded to the nearest that it holds.
+/// Passes the little-endian bytes of `values` to `sink`. For other types than `F32` it rounds the values to the
+/// nearest, in small pieces, which avoids a large copy.
 fn for_each_piece<E>(values: &[f32], dtype: Dtype, mut sink: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+    if dtype == Dtype::F32 {
+        return sink(bytemuck::cast_slice(values));
+    }
     let mut buffer = vec![0_u8; 64 * 1024];
     for piece in values.chunks(buffer.len() / 4) {
         let bytes = &mut buffer[..dtype.kind().elt_size_in_bytes() * piece.len()];
-        if dtype == Dtype::F32 {
-            for (four, value) in bytes.chunks_exact_mut(4).zip(piece) {
-                four.copy_from_slice(&value.to_le_bytes());
-            }
-        } else {
-            let rounded = Tensor::from_slice(piece).to_kind(dtype.kind());
-            rounded.copy_data_u8(bytes, piece.len());
-        }
+        Tensor::from_slice(piece)
+            .to_kind(dtype.kind())
+            .copy_data_u8(bytes, piece.len());
         sink(bytes)?;
     }
     Ok(())
 }
 
-/// Hashes the little-endian bytes of `values`.
-pub(crate) fn hash_floats(hasher: &mut blake3::Hasher, values: &[f32]) {
-    let hashed: Result<(), std::convert::Infallible> = for_each_piece(values, Dtype::F32, |bytes| {
-        hasher.update(bytes);
-        Ok(())
-    });
-    let Ok(()) = hashed;
-}
-
 /// Returns the bytes of a snapshot. `params` has the layout's order and length.
 pub fn to_safetensors(layout: &Layout, params: &[f32]) -> Vec<u8> {
     debug_assert_eq!(params.len(), layout.total);
-    let mut bytes = snapshot_header(layout);
-    bytes.reserve_exact(4 * params.len());
-    bytes.extend(params.iter().flat_map(|value| value.to_le_bytes()));
-    bytes
+    [&snapshot_header(layout)[..], bytemuck::cast_slice(params)].concat()
 }
 
 /// Reads the parameters from the bytes of a snapshot.
-pub fn from_safetensors(layout: &Layout, bytes: &[u8]) -> Result<Vec<f32>, CheckpointError> {
-    let header = snapshot_header(layout);
-    let expected = header.len() as u64 + 4 * layout.total as u64;
-    if bytes.len() as u64 != expected {
-        return Err(CheckpointError::Length {
-            expected,
-            found: bytes.len() as u64,
-        });
+pub fn from_safetensors(layout: &Layout, mut bytes: &[u8]) -> Result<Vec<f32>, CheckpointError> {
+    read_snapshot(layout, bytes.len() as u64, |buffer| {
+        let next;
+        (next, bytes) = bytes.split_at(buffer.len());
+        buffer.copy_from_slice(next);
+        Ok(())
+    })
+}
+
+/// Reads a snapshot of `len` bytes directly into the vector of parameters. `fill` fills a buffer with the next bytes.
+fn read_snapshot(
+    layout: &Layout,
+    len: u64,
+    mut fill: impl FnMut(&mut [u8]) -> Result<(), CheckpointError>,
+) -> Result<Vec<f32>, CheckpointError> {
+    let (header, expected) = (snapshot_header(layout), snapshot_len(layout));
+    if len != expected {
+        return Err(CheckpointError::Length { expected, found: len });
     }
-    let (found, data) = bytes.split_at(header.len());
+    let mut found = vec![0; header.len()];
+    fill(&mut found)?;
     if let Some(at) = (0..header.len()).find(|&i| found[i] != header[i]) {
         return Err(CheckpointError::Header {
             at,
@@ -192,8 +189,8 @@ pub fn from_safetensors(layout: &Layout, bytes: &[u8]) -> Result<Vec<f32>, Check
             found: found[at],
         });
     }
-    let (fours, _) = data.as_chunks::<4>();
-    let params: Vec<f32> = fours.iter().map(|four| f32::from_le_bytes(*four)).collect();
+    let mut params = vec![0.0_f32; layout.total];
+    fill(bytemuck::cast_slice_mut(&mut params))?;
     check_finite(layout, &params)?;
     Ok(params)
 }
@@ -223,7 +220,7 @@ pub fn model_root(layout: &Layout, params: &[f32]) -> [u8; 32] {
     debug_assert_eq!(params.len(), layout.total);
     let mut hasher = blake3::Hasher::new();
     hasher.update(&snapshot_header(layout));
-    hash_floats(&mut hasher, params);
+    hasher.update(bytemuck::cast_slice(params));
     *hasher.finalize().as_bytes()
 }
 
@@ -235,16 +232,9 @@ pub fn save(path: &Path, layout: &Layout, params: &[f32]) -> Result<(), Checkpoi
 
 /// Reads the snapshot at `path`. A file of the wrong length is not read at all.
 pub fn load(path: &Path, layout: &Layout) -> Result<Vec<f32>, CheckpointError> {
-    let file = File::open(path).map_err(file_error(path))?;
-    let found = file.metadata().map_err(file_error(path))?.len();
-    let expected = snapshot_len(layout);
-    if found != expected {
-        return Err(CheckpointError::Length { expected, found });
-    }
-    let mut bytes = Vec::new();
-    // The limit also holds if the file grows meanwhile.
-    file.take(expected).read_to_end(&mut bytes).map_err(file_error(path))?;
-    from_safetensors(layout, &bytes)
+    let mut file = File::open(path).map_err(file_error(path))?;
+    let len = file.metadata().map_err(file_error(path))?.len();
+    read_snapshot(layout, len, |buffer| file.read_exact(buffer).map_err(file_error(path)))
 }
 
 /// Writes `head` and the little-endian floats to a temporary file, then renames it to `path`.

@@ -35,3 +35,6 @@ pub mod model;
 pub mod optimizer;
 pub mod outer_step;
 mod parallel;
+
+// Files and hashes have little-endian floats, and this crate uses the bytes in memory for them without conversion.
+const _: () = assert!(cfg!(target_endian = "little"), "Murmur needs a little-endian processor");

@@ -53,6 +53,8 @@ const COLLECT: Duration = Duration::from_secs(2);
 const FRESH: Duration = Duration::from_secs(30);
 /// Interval at which the store commits its transactions.
 const COMMIT: Duration = Duration::from_millis(20);
+/// Blobs of at least this many bytes, such as snapshots of large models, are mapped into memory instead of copied.
+const MAPPED: u64 = 16 << 20;
 
 /// Blobs that the garbage collector must keep.
 #[derive(Debug, Default)]
@@ -78,6 +80,8 @@ pub(super) struct Blobs {
     store: FsStore,
     folder: PathBuf,
     keep: Arc<Mutex<Keep>>,
+    /// The files of [`Blobs::put_file`], which lie outside the store.
+    files: Mutex<HashMap<Hash, PathBuf>>,
     pool: Pool,
     download: Option<Arc<Rate>>,
     transfers: Semaphore,
@@ -108,6 +112,7 @@ impl Blobs {
             store,
             folder,
             keep,
+            files: Mutex::default(),
             pool,
             download,
             transfers,
@@ -181,7 +186,7 @@ impl Blobs {
     pub async fn put_file(&self, path: &Path) -> Result<Hash, NetError> {
         let path = std::path::absolute(path).map_err(|error| self.failed(error))?;
         let options = AddPathOptions {
-            path,
+            path: path.clone(),
             format: BlobFormat::Raw,
             mode: ImportMode::TryReference,
         };
@@ -192,6 +197,8 @@ impl Blobs {
             .await
             .map_err(|error| self.failed(error))?;
         let hash = Hash(*tag.hash().as_bytes());
+        self.files().retain(|_, path| path.exists());
+        self.files().insert(hash, path);
         self.protect(hash);
         Ok(hash)
     }
@@ -206,6 +213,13 @@ impl Blobs {
     pub async fn get(&self, hash: Hash) -> Result<Option<Bytes>, NetError> {
         if !self.has(hash).await {
             return Ok(None);
+        }
+        let outside = self.files().get(&hash).cloned();
+        let path = outside.unwrap_or_else(|| Options::new(&self.folder).path.data_path(&iroh(hash)));
+        if path.metadata().is_ok_and(|file| file.len() >= MAPPED)
+            && let Ok(Some(bytes)) = tokio::task::spawn_blocking(move || map(&path, hash)).await
+        {
+            return Ok(Some(bytes));
         }
         self.store
             .get_bytes(iroh(hash))
@@ -255,6 +269,10 @@ impl Blobs {
         self.keep().fresh.insert(iroh(hash), Instant::now());
     }
 
+    fn files(&self) -> MutexGuard<'_, HashMap<Hash, PathBuf>> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn keep(&self) -> MutexGuard<'_, Keep> {
         self.keep.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -265,6 +283,17 @@ impl Blobs {
             reason: error.to_string(),
         }
     }
+}
+
+/// Maps a file into memory if it has this hash. The bytes take no memory until the caller reads them.
+fn map(path: &Path, hash: Hash) -> Option<Bytes> {
+    let file = std::fs::File::open(path).ok()?;
+    if blake3::Hasher::new().update_reader(&file).ok()?.finalize() != hash.0 {
+        return None;
+    }
+    // SAFETY: the file must not change while it is mapped. The store never writes to a complete blob, callers of
+    // `put_file` promise the same, and the peer has locked its directory. Deleting the file leaves the map intact.
+    unsafe { memmap2::Mmap::map(&file) }.ok().map(Bytes::from_owner)
 }
 
 /// Converts ranges of chunks into the form that the store uses.
