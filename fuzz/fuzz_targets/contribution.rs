@@ -38,8 +38,16 @@ fuzz_target!(|bytes: &[u8]| {
     }
     framed.extend(rest);
     hold(&codec, framed);
-    hold_dense(DenseCodec::fp32(params).expect("a model has parameters"), [1, 2, 0, 0], rest);
-    hold_dense(DenseCodec::int8(params).expect("a model has parameters"), [1, 3, 0, 0], rest);
+    hold_dense(
+        DenseCodec::fp32(params).expect("a model has parameters"),
+        [1, 2, 0, 0],
+        rest,
+    );
+    hold_dense(
+        DenseCodec::int8(params).expect("a model has parameters"),
+        [1, 3, 0, 0],
+        rest,
+    );
 });
 
 /// Reads the bytes, repeated to the right length, as a contribution of a codec that sends every value.
@@ -60,7 +68,7 @@ fn hold(codec: &SparseCodec, shard: Vec<u8>) {
         tokens: u64::MAX,
         shards: &shards[..],
     };
-    let sum = aggregate(codec, &[contribution], AggregationRule::Agreement, 1, Vec::new());
+    let sum = aggregate(codec, &[contribution], AggregationRule::Agreement, 1);
     match codec.check(&shards) {
         Ok(()) => {
             let decoded = codec.decode(&shards).expect("what passes the check decodes");

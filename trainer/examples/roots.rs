@@ -7,7 +7,7 @@
 //! Each line holds the setup, the round, the model root, and the BLAKE3 hashes of all members' encoded bytes, new
 //! accumulators (what they have learned but not sent yet) and traces (loss and gradient norm of each step).
 
-use trainer::aggregate::{Weighted, aggregate};
+use trainer::aggregate::Weighted;
 use trainer::checkpoint::model_root;
 use trainer::codec::{AnyCodec, Codec};
 use trainer::config::{Algorithm, Family, InnerState, ModelConfig, OptimizerKind, Precision, TrainingConfig};
@@ -117,8 +117,7 @@ fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<()
                 shards,
             })
             .collect();
-        let update = aggregate(&codec, &weighted, training.rule, 2, Vec::new())?;
-        outer_step.apply(&mut agreed, &update, 2)?;
+        outer_step.advance(&mut agreed, &codec, &weighted, training.rule, 2)?;
         tokens += contributions.iter().map(|(tokens, _)| tokens).sum::<u64>();
         let root = blake3::Hash::from(model_root(&layout, &agreed)).to_hex();
         let [bytes, kept, traces] = hashes.map(|hash| hash.finalize().to_hex()[..12].to_owned());

@@ -49,12 +49,18 @@
 //! Trimmed means, medians and votes per parameter do not fit sparse contributions: for nine tenths of the values, no
 //! other member sends one for the same parameter, and those would be lost. Liars that agree slightly with the rest (the
 //! attacks "a little is enough" and "mimic") stay, limited to the median norm.
+//!
+//! # Cost
+//!
+//! A peer never holds the sums of all parameters. Each pass decodes all contributions, one block at a time. The outer
+//! step takes one pass. The agreement rule takes one, and another for each contribution that it removes. So if a fixed
+//! share of the members lies, the time grows with the square of their number.
 
 use std::ops::Range;
 
 use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, VALUE_BITS, weighted_median};
 use crate::config::AggregationRule;
-use crate::parallel::{resize, run, split};
+use crate::parallel::{run, split};
 
 /// Number of bits for the magnitude of a sum. One of the 64 bits of an `i64` is the sign, and one is spare.
 const SUM_BITS: u32 = 62;
@@ -133,7 +139,8 @@ impl Share {
     }
 }
 
-/// The sum of a round's contributions. Every peer moves its model by the same sum.
+/// The sum of a round's contributions. It takes eight bytes a parameter, so it is for experiments and tests. Peers use
+/// [`OuterStep::advance`](crate::outer_step::OuterStep::advance).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Update {
     sums: Vec<i64>,
@@ -145,12 +152,6 @@ impl Update {
     #[must_use]
     pub fn sums(&self) -> &[i64] {
         &self.sums
-    }
-
-    /// Returns the buffer of the sums, which the next call of [`aggregate`] can reuse.
-    #[must_use]
-    pub fn into_sums(self) -> Vec<i64> {
-        self.sums
     }
 
     /// Returns the total weight of the contributions, by which the outer step divides the sums. It is zero if no
@@ -169,9 +170,6 @@ impl Update {
 
 /// Sums contributions on at most `threads` threads. The result is the same for any number of threads.
 ///
-/// `sums` may be empty or the buffer of an earlier update ([`Update::into_sums`]). Its content is overwritten. Reusing
-/// a buffer saves time: for large models, allocating memory takes longer than summing.
-///
 /// # Errors
 /// A contribution does not decode, or there are too many members.
 pub fn aggregate<C: Codec, S: AsRef<[u8]> + Sync>(
@@ -179,51 +177,68 @@ pub fn aggregate<C: Codec, S: AsRef<[u8]> + Sync>(
     contributions: &[Weighted<'_, S>],
     rule: AggregationRule,
     threads: usize,
-    mut sums: Vec<i64>,
 ) -> Result<Update, AggregateError> {
-    let blocks = split_all(codec, contributions)?;
-    let weights = weights(contributions)?;
-    let caps = match rule {
-        AggregationRule::Mean => Caps::default(),
-        AggregationRule::MedianNorm | AggregationRule::Agreement => codec
-            .caps(&blocks, &weights)
-            .map_err(|(contribution, source)| AggregateError::Decode { contribution, source })?,
-    };
-    let round = Round {
-        codec,
-        blocks: &blocks,
-        caps: &caps,
-        threads,
-    };
-    let mut shares = round.shares(&weights)?;
-    if rule != AggregationRule::Mean {
-        clip_to_median(&mut shares);
-    }
-    round.sum(&shares, &mut sums)?;
-    if rule == AggregationRule::Agreement {
-        keep_agreeing(&round, &mut shares, &mut sums)?;
-    }
-    let total_weight = shares.iter().map(|share| share.weight).sum();
+    let (round, shares) = Round::weigh(codec, contributions, rule, threads)?;
+    let mut sums = vec![0; codec.params()];
+    round.sum_into(&shares, round.by_block(&mut sums), |part, sums| {
+        part.copy_from_slice(sums)
+    })?;
     Ok(Update {
         sums,
-        total_weight,
+        total_weight: total_weight(&shares),
         shares,
     })
 }
 
+pub(crate) fn total_weight(shares: &[Share]) -> u64 {
+    shares.iter().map(|share| share.weight).sum()
+}
+
 /// The contributions of a round, split into blocks, and the caps on their scales.
-struct Round<'a, C: Codec> {
+pub(crate) struct Round<'a, C: Codec> {
     codec: &'a C,
-    blocks: &'a [Vec<&'a [u8]>],
-    caps: &'a Caps,
+    blocks: Vec<Vec<&'a [u8]>>,
+    caps: Caps,
     threads: usize,
 }
 
-impl<C: Codec> Round<'_, C> {
+impl<'a, C: Codec> Round<'a, C> {
+    /// Decides how much each contribution counts. If this succeeds, all contributions decode.
+    pub(crate) fn weigh<S: AsRef<[u8]> + Sync>(
+        codec: &'a C,
+        contributions: &[Weighted<'a, S>],
+        rule: AggregationRule,
+        threads: usize,
+    ) -> Result<(Self, Vec<Share>), AggregateError> {
+        let blocks = split_all(codec, contributions)?;
+        let weights = weights(contributions)?;
+        let caps = match rule {
+            AggregationRule::Mean => Caps::default(),
+            AggregationRule::MedianNorm | AggregationRule::Agreement => codec
+                .caps(&blocks, &weights)
+                .map_err(|(contribution, source)| AggregateError::Decode { contribution, source })?,
+        };
+        let round = Self {
+            codec,
+            blocks,
+            caps,
+            threads,
+        };
+        let mut shares = round.shares(&weights)?;
+        if rule != AggregationRule::Mean {
+            clip_to_median(&mut shares);
+        }
+        match rule == AggregationRule::Agreement && are_comparable(&shares) {
+            true => keep_agreeing(&round, &mut shares)?,
+            false => check_all(codec, contributions, threads)?,
+        }
+        Ok((round, shares))
+    }
+
     /// Returns the weight and norm of each contribution. Nothing is clipped yet.
     fn shares(&self, weights: &[u64]) -> Result<Vec<Share>, AggregateError> {
         let share = |(contribution, (weight, blocks)): (usize, (&u64, &Vec<&[u8]>))| {
-            let squared = self.codec.norm_squared(blocks, self.caps);
+            let squared = self.codec.norm_squared(blocks, &self.caps);
             let squared = squared.map_err(|source| AggregateError::Decode { contribution, source })?;
             Ok(Share {
                 weight: *weight,
@@ -232,54 +247,65 @@ impl<C: Codec> Round<'_, C> {
                 clip: 1 << CLIP_BITS,
             })
         };
-        weights.iter().zip(self.blocks).enumerate().map(share).collect()
+        weights.iter().zip(&self.blocks).enumerate().map(share).collect()
     }
 
-    /// Overwrites `sums` with the weighted sum of all contributions.
-    fn sum(&self, shares: &[Share], sums: &mut Vec<i64>) -> Result<(), AggregateError> {
-        let factors: Vec<C::Factor> = shares
-            .iter()
-            .map(|share| self.codec.factor(share.clip, share.weight))
-            .collect();
-        resize(sums, self.codec.params());
-        let mut rest = &mut sums[..];
-        let mut jobs = Vec::new();
-        for range in split(self.codec.blocks(), self.threads) {
-            let part;
-            (part, rest) = rest.split_at_mut(self.codec.blocks_params(range.clone()).len());
-            let factors = &factors;
-            jobs.push(move || self.add_blocks(range, factors, part));
-        }
+    /// Splits `values`, one for each parameter, into those of each block. Empty `values` give empty parts.
+    pub(crate) fn by_block<'v, T>(&self, mut values: &'v mut [T]) -> impl Iterator<Item = &'v mut [T]> {
+        (0..self.codec.blocks()).map(move |block| {
+            let len = self.codec.blocks_params(block..block + 1).len();
+            values.split_off_mut(..len).unwrap_or_default()
+        })
+    }
+
+    /// Calls `each` for every block, on several threads, with the block's item of `targets` and its weighted sums.
+    pub(crate) fn sum_into<T: Send>(
+        &self,
+        shares: &[Share],
+        mut targets: impl Iterator<Item = T>,
+        each: impl Fn(&mut T, &[i64]) + Sync,
+    ) -> Result<(), AggregateError> {
+        let each = &each;
+        let jobs = split(self.codec.blocks(), self.threads).map(|range| {
+            let mut own: Vec<T> = targets.by_ref().take(range.len()).collect();
+            move || {
+                self.sum_blocks(range.clone(), shares, |block, sums| {
+                    each(&mut own[block - range.start], sums);
+                    Ok(())
+                })
+            }
+        });
         // Results are in order, so the reported error does not depend on timing.
-        run(jobs).into_iter().collect()
+        run(jobs.collect()).into_iter().collect()
     }
 
-    /// Sums a range of blocks over all contributions. Finishes one block before it starts the next, so that the sums of
-    /// a block stay in the cache.
-    fn add_blocks(
+    /// Sums one block after the other over all contributions, and calls `each` with the block's number and sums.
+    fn sum_blocks(
         &self,
         range: Range<usize>,
-        factors: &[C::Factor],
-        mut sums: &mut [i64],
+        shares: &[Share],
+        mut each: impl FnMut(usize, &[i64]) -> Result<(), AggregateError>,
     ) -> Result<(), AggregateError> {
-        let mut reader = self.codec.reader();
+        let factor = |share: &Share| self.codec.factor(share.clip, share.weight);
+        let factors: Vec<C::Factor> = shares.iter().map(factor).collect();
+        let (mut reader, mut sums) = (self.codec.reader(), Vec::new());
         for block in range {
-            let part;
-            (part, sums) = sums.split_at_mut(self.codec.blocks_params(block..block + 1).len());
-            part.fill(0);
-            for (contribution, (blocks, factor)) in self.blocks.iter().zip(factors).enumerate() {
+            sums.clear();
+            sums.resize(self.codec.blocks_params(block..block + 1).len(), 0);
+            for (contribution, (blocks, factor)) in self.blocks.iter().zip(&factors).enumerate() {
                 self.codec
-                    .add(&mut reader, block, blocks[block], factor, self.caps, part)
+                    .add(&mut reader, block, blocks[block], factor, &self.caps, &mut sums)
                     .map_err(|source| AggregateError::Decode { contribution, source })?;
             }
+            each(block, &sums)?;
         }
         Ok(())
     }
 
-    /// Returns the inner product of every contribution with the sums.
-    fn inner(&self, sums: &[i64]) -> Result<Vec<i128>, AggregateError> {
+    /// Returns the inner product of every contribution with the weighted sum of all.
+    fn inner(&self, shares: &[Share]) -> Result<Vec<i128>, AggregateError> {
         let jobs = split(self.codec.blocks(), self.threads)
-            .map(|range| move || self.inner_of(range, sums))
+            .map(|range| move || self.inner_of(range, shares))
             .collect();
         let mut all = vec![0; self.blocks.len()];
         for products in run(jobs) {
@@ -290,21 +316,34 @@ impl<C: Codec> Round<'_, C> {
         Ok(all)
     }
 
-    /// Returns the inner product of every contribution with the sums, over a range of blocks.
-    fn inner_of(&self, range: Range<usize>, sums: &[i64]) -> Result<Vec<i128>, AggregateError> {
+    /// Returns the part of [`Self::inner`] that comes from a range of blocks.
+    fn inner_of(&self, range: Range<usize>, shares: &[Share]) -> Result<Vec<i128>, AggregateError> {
         let mut reader = self.codec.reader();
         let mut products = vec![0; self.blocks.len()];
-        for block in range {
-            let sums = &sums[self.codec.blocks_params(block..block + 1)];
-            for (contribution, (product, blocks)) in products.iter_mut().zip(self.blocks).enumerate() {
+        self.sum_blocks(range, shares, |block, sums| {
+            for (contribution, (product, blocks)) in products.iter_mut().zip(&self.blocks).enumerate() {
                 *product += self
                     .codec
-                    .inner(&mut reader, block, blocks[block], self.caps, sums)
+                    .inner(&mut reader, block, blocks[block], &self.caps, sums)
                     .map_err(|source| AggregateError::Decode { contribution, source })?;
             }
-        }
+            Ok(())
+        })?;
         Ok(products)
     }
+}
+
+fn check_all<C: Codec, S: AsRef<[u8]> + Sync>(
+    codec: &C,
+    contributions: &[Weighted<'_, S>],
+    threads: usize,
+) -> Result<(), AggregateError> {
+    let check = |contribution: usize| {
+        let checked = codec.check(contributions[contribution].shards);
+        checked.map_err(|source| AggregateError::Decode { contribution, source })
+    };
+    let jobs = split(contributions.len(), threads).map(|mut range| move || range.try_for_each(check));
+    run(jobs.collect()).into_iter().collect()
 }
 
 fn split_all<'a, C: Codec, S: AsRef<[u8]>>(
@@ -346,20 +385,19 @@ fn median_norm(shares: &[Share]) -> u64 {
 /// Smallest number of contributions that are compared. If only two disagree, nothing shows which one is wrong.
 const FEWEST: usize = 3;
 
-/// Sets the weight of contributions that point against the rest to zero. Expects the sum of all contributions in
-/// `sums`, and replaces it by the sum of the remaining ones.
-fn keep_agreeing<C: Codec>(
-    round: &Round<'_, C>,
-    shares: &mut [Share],
-    sums: &mut Vec<i64>,
-) -> Result<(), AggregateError> {
+fn are_comparable(shares: &[Share]) -> bool {
+    shares.iter().filter(|share| share.counts()).count() >= FEWEST
+}
+
+/// Sets the weight of contributions that point against the rest to zero.
+fn keep_agreeing<C: Codec>(round: &Round<'_, C>, shares: &mut [Share]) -> Result<(), AggregateError> {
     let all = shares.to_vec();
     let weight = |shares: &[Share]| -> u128 {
         let counted = shares.iter().filter(|share| share.counts());
         counted.map(|share| u128::from(share.weight)).sum()
     };
-    while shares.iter().filter(|share| share.counts()).count() >= FEWEST {
-        let inner = round.inner(sums)?;
+    while are_comparable(shares) {
+        let inner = round.inner(shares)?;
         let lowest = inner
             .into_iter()
             .zip(&*shares)
@@ -373,9 +411,8 @@ fn keep_agreeing<C: Codec>(
         shares[index].weight = 0;
         if 2 * weight(shares) <= weight(&all) {
             shares.copy_from_slice(&all);
-            return round.sum(shares, sums);
+            break;
         }
-        round.sum(shares, sums)?;
     }
     Ok(())
 }

@@ -19,24 +19,20 @@
 //! Every processor rounds these operations alike, and parameters do not depend on each other. So threads and vector
 //! width cannot change the result.
 
-use crate::aggregate::Update;
-use crate::codec::FRACTION_BITS;
-use crate::config::{ModelConfig, TrainingConfig};
+use crate::aggregate::{AggregateError, Round, Update, Weighted, total_weight};
+use crate::codec::{Codec, FRACTION_BITS};
+use crate::config::{AggregationRule, ModelConfig, TrainingConfig};
 use crate::model::Layout;
-use crate::parallel::{run, split};
 
 /// Number of fraction bits of an [`OuterRate`].
 const RATE_BITS: u32 = 16;
-
-/// Fewest parameters per thread. With fewer, starting the thread takes longer than its work.
-const PARAMS_PER_THREAD: usize = 1 << 18;
 
 /// The outer learning rate in fixed point: a multiple of `2^-16` up to 1024.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct OuterRate(u32);
 
 /// Why an update cannot be applied.
-#[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum ApplyError {
     /// The rate is negative, too large, not finite, or rounds to zero.
     #[error("the outer rate must be 0 or from 2^-16 to {limit}, not {found}")]
@@ -44,6 +40,8 @@ pub enum ApplyError {
     /// The update belongs to another model.
     #[error("an update of {found} parameters for a model of {expected}")]
     Length { expected: usize, found: usize },
+    #[error(transparent)]
+    Aggregate(#[from] AggregateError),
 }
 
 impl OuterRate {
@@ -92,21 +90,60 @@ impl OuterStep {
         })
     }
 
-    /// Moves the agreed state by a round's update. The result is the same for any number of threads. After an error the
-    /// state is unchanged.
-    pub fn apply(&self, agreed: &mut [f32], update: &Update, threads: usize) -> Result<(), ApplyError> {
-        if self.momentum == 0.0 {
-            return apply_without_momentum(agreed, update, self.rate, threads);
-        }
-        let (expected, found) = (agreed.len(), 2 * update.sums().len());
+    /// Moves the agreed state by the sum of a round's contributions, one block at a time. The result is the same for
+    /// any number of threads. After an error the state is unchanged.
+    pub fn advance<C: Codec, S: AsRef<[u8]> + Sync>(
+        &self,
+        agreed: &mut [f32],
+        codec: &C,
+        contributions: &[Weighted<'_, S>],
+        rule: AggregationRule,
+        threads: usize,
+    ) -> Result<(), ApplyError> {
+        let (params, momentum) = self.split(agreed, codec.params())?;
+        let (round, shares) = Round::weigh(codec, contributions, rule, threads)?;
+        let weight = total_weight(&shares);
+        let blocks = round.by_block(params).zip(round.by_block(momentum));
+        Ok(round.sum_into(&shares, blocks, |(params, momentum), sums| {
+            self.move_by(params, momentum, sums, weight)
+        })?)
+    }
+
+    /// Gives the same bits as [`Self::advance`], from the sums of all parameters.
+    pub fn apply(&self, agreed: &mut [f32], update: &Update) -> Result<(), ApplyError> {
+        let (params, momentum) = self.split(agreed, update.sums().len())?;
+        self.move_by(params, momentum, update.sums(), update.total_weight());
+        Ok(())
+    }
+
+    /// Splits the agreed state into `params` parameters and their momentum, which is empty if the run has none.
+    fn split<'a>(&self, agreed: &'a mut [f32], params: usize) -> Result<(&'a mut [f32], &'a mut [f32]), ApplyError> {
+        let (expected, found) = (agreed.len(), if self.momentum == 0.0 { params } else { 2 * params });
         if expected != found {
             return Err(ApplyError::Length { expected, found });
         }
-        if update.total_weight() > 0 {
-            let (params, momentum) = agreed.split_at_mut(expected / 2);
-            nesterov(params, momentum, &mean(update), self.rate.value() as f32, self.momentum);
+        Ok(agreed.split_at_mut(params))
+    }
+
+    /// Moves some parameters by their sums. Sums without weight move nothing.
+    fn move_by(&self, params: &mut [f32], momentum: &mut [f32], sums: &[i64], weight: u64) {
+        if weight == 0 {
+            return;
         }
-        Ok(())
+        if self.momentum != 0.0 {
+            return nesterov(
+                params,
+                momentum,
+                &mean_of(sums, weight),
+                self.rate.value() as f32,
+                self.momentum,
+            );
+        }
+        let unit = (1u64 << (FRACTION_BITS + RATE_BITS)) as f64;
+        let factor = f64::from(self.rate.0) / (weight as f64 * unit);
+        for (params, sum) in params.iter_mut().zip(sums) {
+            *params -= (*sum as f64 * factor) as f32;
+        }
     }
 }
 
@@ -124,12 +161,16 @@ pub fn agreed_layout(model: &ModelConfig, training: &TrainingConfig) -> Layout {
 /// machines get the same bits, because every processor rounds these operations alike.
 #[must_use]
 pub fn mean(update: &Update) -> Vec<f32> {
+    mean_of(update.sums(), update.total_weight())
+}
+
+fn mean_of(sums: &[i64], weight: u64) -> Vec<f32> {
     let unit = (1u64 << FRACTION_BITS) as f64;
-    let factor = match update.total_weight() {
+    let factor = match weight {
         0 => 0.0,
         weight => 1.0 / (weight as f64 * unit),
     };
-    update.sums().iter().map(|sum| (*sum as f64 * factor) as f32).collect()
+    sums.iter().map(|sum| (*sum as f64 * factor) as f32).collect()
 }
 
 /// Runs one step with Nesterov momentum: `m <- mu m + g; params <- params - rate (g + mu m)`. Each operation is rounded
@@ -138,40 +179,6 @@ fn nesterov(params: &mut [f32], momentum: &mut [f32], gradient: &[f32], rate: f3
     for ((params, m), g) in params.iter_mut().zip(momentum).zip(gradient) {
         *m = mu * *m + g;
         *params -= rate * (g + mu * *m);
-    }
-}
-
-/// Moves `params` by an update, without momentum. An update without weight moves nothing.
-fn apply_without_momentum(
-    params: &mut [f32],
-    update: &Update,
-    outer_lr: OuterRate,
-    threads: usize,
-) -> Result<(), ApplyError> {
-    let (expected, found) = (params.len(), update.sums().len());
-    if expected != found {
-        return Err(ApplyError::Length { expected, found });
-    }
-    if update.total_weight() == 0 {
-        return Ok(());
-    }
-    let unit = (1u64 << (FRACTION_BITS + RATE_BITS)) as f64;
-    let factor = f64::from(outer_lr.0) / (update.total_weight() as f64 * unit);
-    let mut rest = params;
-    let mut jobs = Vec::new();
-    for range in split(expected, threads.min(expected / PARAMS_PER_THREAD)) {
-        let part;
-        (part, rest) = rest.split_at_mut(range.len());
-        let sums = &update.sums()[range];
-        jobs.push(move || move_by(part, sums, factor));
-    }
-    run(jobs);
-    Ok(())
-}
-
-fn move_by(params: &mut [f32], sums: &[i64], factor: f64) {
-    for (params, sum) in params.iter_mut().zip(sums) {
-        *params -= (*sum as f64 * factor) as f32;
     }
 }
 

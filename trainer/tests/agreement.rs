@@ -40,7 +40,7 @@ fn sum<C: Codec>(codec: &C, vectors: &[Vec<f32>], tokens: &[u64], rule: Aggregat
             shards,
         })
         .collect();
-    aggregate(codec, &weighted, rule, threads, Vec::new()).unwrap()
+    aggregate(codec, &weighted, rule, threads).unwrap()
 }
 
 fn weights(update: &Update) -> Vec<u64> {
@@ -183,7 +183,7 @@ fn the_largest_values_and_weights_do_not_overflow() {
             shards,
         })
         .collect();
-    let update = aggregate(&codec, &weighted, AggregationRule::Agreement, 1, Vec::new()).unwrap();
+    let update = aggregate(&codec, &weighted, AggregationRule::Agreement, 1).unwrap();
     assert!(
         update.shares()[..3].iter().all(|share| share.weight > 0),
         "{:?}",

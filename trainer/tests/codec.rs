@@ -390,7 +390,7 @@ fn each_kind_of_damage_has_its_own_error() {
 // The sum and the outer step.
 
 fn sum<C: Codec>(threads: usize, codec: &C, contributions: &[Weighted<'_, Vec<u8>>]) -> Result<Update, AggregateError> {
-    aggregate(codec, contributions, AggregationRule::MedianNorm, threads, Vec::new())
+    aggregate(codec, contributions, AggregationRule::MedianNorm, threads)
 }
 
 fn outer_step() -> OuterStep {
@@ -416,13 +416,13 @@ fn a_sum_has_the_same_bits_on_any_threads_and_in_any_order() {
     let outer_step = outer_step();
     let model = heavy_tailed(codec.params(), 99);
     let mut moved = model.clone();
-    outer_step.apply(&mut moved, &first, 1).unwrap();
+    outer_step.apply(&mut moved, &first).unwrap();
     for threads in 1..=8 {
         for order in [[0, 1, 2, 3, 4], [4, 3, 2, 1, 0], [2, 4, 0, 3, 1]] {
             let other = of(&order, threads);
             assert!(other.sums() == first.sums() && other.total_weight() == first.total_weight());
             let mut params = model.clone();
-            outer_step.apply(&mut params, &other, threads).unwrap();
+            outer_step.apply(&mut params, &other).unwrap();
             assert!(
                 params.iter().zip(&moved).all(|(a, b)| a.to_bits() == b.to_bits()),
                 "{threads} threads"
@@ -520,17 +520,31 @@ fn silent_contributions_dilute_but_do_not_silence() {
 }
 
 #[test]
-fn buffers_of_earlier_rounds_change_nothing() {
-    let codec = codec(300_000);
-    let shards = contribution(&codec, 1, 1.0);
-    let contributions = [weighted(3, &shards)];
-    let fresh = sum(2, &codec, &contributions).unwrap();
-    for length in [0, 1000, 400_000] {
-        let again = aggregate(&codec, &contributions, AggregationRule::MedianNorm, 2, vec![-7; length]).unwrap();
-        assert_eq!(again.into_sums(), fresh.sums());
-        let (zeros, gradient) = (vec![0.0; 300_000], heavy_tailed(300_000, 1));
-        let encoded = codec.encode_into(&zeros, &gradient, 2, vec![f32::NAN; length]).unwrap();
-        assert_eq!(encoded, codec.encode(&zeros, &gradient).unwrap());
+fn advancing_by_blocks_equals_applying_the_whole_sum_and_an_error_changes_nothing() {
+    let params = 600_000; // two blocks and a part of a third
+    let codec = codec(params);
+    let all = [1.0, 2.0, 0.5, -1.0].map(|scale| contribution(&codec, 1, scale));
+    // The last bytes belong to the last block, so all other blocks decode.
+    let mut torn = all[0].clone();
+    torn[0].iter_mut().rev().take(64).for_each(|byte| *byte = 0xff);
+    for (outer_momentum, len, members) in [(0.0, params, 1), (0.0, params, 4), (0.9, 2 * params, 4)] {
+        let training = TrainingConfig {
+            outer_momentum,
+            ..TrainingConfig::default()
+        };
+        let (step, rule) = (OuterStep::new(&training).unwrap(), training.rule);
+        let mut contributions: Vec<_> = all[..members].iter().map(|shards| weighted(3, shards)).collect();
+        let update = aggregate(&codec, &contributions, rule, 1).unwrap();
+        let mut expected = heavy_tailed(len, 5);
+        let mut found = expected.clone();
+        for threads in [1, 2, 5] {
+            step.apply(&mut expected, &update).unwrap();
+            step.advance(&mut found, &codec, &contributions, rule, threads).unwrap();
+            assert!(found == expected, "{members} members, {threads} threads");
+        }
+        contributions.push(weighted(3, &torn));
+        assert!(step.advance(&mut found, &codec, &contributions, rule, 2).is_err());
+        assert!(found == expected);
     }
 }
 
@@ -544,7 +558,7 @@ fn nothing_moves_without_weight() {
         let update = sum(2, &codec, &contributions).unwrap();
         assert!(update.sums().iter().all(|sum| *sum == 0));
         let mut params = model.clone();
-        outer_step().apply(&mut params, &update, 2).unwrap();
+        outer_step().apply(&mut params, &update).unwrap();
         assert_eq!(params, model);
     }
 }
@@ -596,11 +610,11 @@ fn the_model_moves_against_the_mean_pseudo_gradient() {
     let gradient = codec.decode(&shards).unwrap().to_dense();
     let model = heavy_tailed(5000, 4);
     let mut params = model.clone();
-    outer_step().apply(&mut params, &update, 2).unwrap();
+    outer_step().apply(&mut params, &update).unwrap();
     for i in 0..5000 {
         assert_eq!(params[i], model[i] - 2.0 * gradient[i], "parameter {i}");
     }
-    let error = outer_step().apply(&mut params[1..], &update, 2);
+    let error = outer_step().apply(&mut params[1..], &update);
     assert_eq!(
         error,
         Err(ApplyError::Length {

@@ -49,7 +49,7 @@ proptest! {
         shard.extend(&bytes[..bytes.len() - edit.min(bytes.len() % 4)]);
         let codec = AnyCodec::Dense(DenseCodec::fp32(params).unwrap());
         let shards = [shard];
-        let sum = aggregate(&codec, &[weighted(3, &shards)], AggregationRule::MedianNorm, 1, Vec::new());
+        let sum = aggregate(&codec, &[weighted(3, &shards)], AggregationRule::MedianNorm, 1);
         match codec.check(&shards) {
             Ok(()) => {
                 prop_assert!(sum.is_ok());
@@ -118,7 +118,6 @@ fn a_large_model_is_cut_into_shards_and_sums_alike_on_any_threads() {
             &pair.map(|(tokens, shards)| weighted(tokens, shards)),
             AggregationRule::MedianNorm,
             threads,
-            Vec::new(),
         )
         .unwrap()
     };
@@ -165,7 +164,6 @@ fn one_peer_ends_where_its_steps_did() {
         &[weighted(15_360, &encode(&pseudo_gradient))],
         AggregationRule::MedianNorm,
         2,
-        Vec::new(),
     )
     .unwrap();
     let mut moved = params.clone();
@@ -173,10 +171,7 @@ fn one_peer_ends_where_its_steps_did() {
         outer_lr: 1.0,
         ..TrainingConfig::default()
     };
-    OuterStep::new(&training)
-        .unwrap()
-        .apply(&mut moved, &update, 2)
-        .unwrap();
+    OuterStep::new(&training).unwrap().apply(&mut moved, &update).unwrap();
     for ((moved, local), params) in moved.iter().zip(&local).zip(&params) {
         // Half a unit of the sums (`2^-32`), and the rounding of the subtractions at the parameter's size.
         let bound = 2f32.powi(-33) + params.abs().max(local.abs()) * f32::EPSILON;

@@ -80,8 +80,8 @@ fn replicas_move_alike_in_any_order_and_on_any_number_of_threads() {
                     tokens: 100 + peer as u64,
                     shards: &sent[(peer + round) % 3][..],
                 });
-                let update = aggregate(&codec, &contributions, training.rule, threads, Vec::new()).unwrap();
-                outer_step.apply(&mut agreed, &update, threads).unwrap();
+                let update = aggregate(&codec, &contributions, training.rule, threads).unwrap();
+                outer_step.apply(&mut agreed, &update).unwrap();
             }
             assert_ne!(agreed[..params], before[..params], "{algorithm:?}");
             (model_root(&layout, &agreed), agreed)
@@ -91,9 +91,9 @@ fn replicas_move_alike_in_any_order_and_on_any_number_of_threads() {
         // A joining peer gets the momentum from the snapshot. A state of another length is refused.
         let snapshot = to_safetensors(&layout, &agreed);
         assert_eq!(from_safetensors(&layout, &snapshot).unwrap(), agreed);
-        let nothing = aggregate(&codec, &[] as &[Weighted<'_, Vec<u8>>], training.rule, 1, Vec::new()).unwrap();
+        let nothing = aggregate(&codec, &[] as &[Weighted<'_, Vec<u8>>], training.rule, 1).unwrap();
         let mut torn = agreed[..params - 1].to_vec();
-        assert!(outer_step.apply(&mut torn, &nothing, 1).is_err(), "{algorithm:?}");
+        assert!(outer_step.apply(&mut torn, &nothing).is_err(), "{algorithm:?}");
         assert_eq!(layout.total > params, algorithm == Algorithm::Diloco);
     }
 }

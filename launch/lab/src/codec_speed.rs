@@ -17,7 +17,7 @@ use observer::folders::cache_home;
 use observer::output::{print_json, usage};
 use serde::Serialize;
 use serde_json::json;
-use trainer::aggregate::{Weighted, aggregate};
+use trainer::aggregate::Weighted;
 use trainer::codec::reference::{self, heavy_tailed};
 use trainer::codec::{Codec, SparseCodec};
 use trainer::config::{AggregationRule, TrainingConfig};
@@ -194,14 +194,8 @@ fn round(params: usize, k: usize, contributions: usize, threads: usize) -> Resul
         contributions
     ];
     let outer_step = OuterStep::new(&TrainingConfig::default())?;
-    let mut sums = Vec::new();
     let mut seconds = |rule| -> Result<f64> {
-        let time = best_time(|| {
-            let update = aggregate(&codec, &weighted, rule, threads, mem::take(&mut sums))?;
-            outer_step.apply(&mut model, &update, threads)?;
-            sums = update.into_sums();
-            Ok(())
-        });
+        let time = best_time(|| Ok(outer_step.advance(&mut model, &codec, &weighted, rule, threads)?));
         Ok(time?.as_secs_f64())
     };
     Ok(Round {
@@ -245,19 +239,9 @@ fn row(source: &'static str, accumulator: &[f32], delta: &[f32], k: usize, threa
             .accumulator;
         Ok(())
     })?;
-    let mut sums = Vec::new();
+    let (outer_step, rule) = (OuterStep::new(&TrainingConfig::default())?, AggregationRule::MedianNorm);
     let mut decode = |contributions: &[Weighted<'_, Vec<u8>>]| {
-        best_time(|| {
-            sums = aggregate(
-                &codec,
-                contributions,
-                AggregationRule::MedianNorm,
-                threads,
-                mem::take(&mut sums),
-            )?
-            .into_sums();
-            Ok(())
-        })
+        best_time(|| Ok(outer_step.advance(&mut buffer, &codec, contributions, rule, threads)?))
     };
     let (alone, together) = (decode(&contributions[..1])?, decode(&contributions)?);
     let some = params.min(REFERENCE_PARAMS);

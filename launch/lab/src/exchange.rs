@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
 use tokio::task::{JoinSet, block_in_place};
-use trainer::aggregate::{Weighted, aggregate};
+use trainer::aggregate::Weighted;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{AnyCodec, Codec, DenseCodec, SparseCodec, accumulator_root};
 use trainer::config::{AggregationRule, TrainingConfig};
@@ -297,7 +297,6 @@ struct Node {
     theta: Vec<f32>,
     delta: Vec<f32>,
     accumulator: Vec<f32>,
-    sums: Vec<i64>,
     /// Announced shard hashes by round and peer; peers may be one round ahead.
     heard: BTreeMap<(u32, PeerId), Vec<Hash>>,
 }
@@ -340,7 +339,6 @@ impl Node {
             theta: heavy_tailed(params, 0),
             delta: heavy_tailed(params, 1 + u64::from(args.number)),
             accumulator: vec![0.0; params],
-            sums: Vec::new(),
             heard: BTreeMap::new(),
         })
     }
@@ -446,10 +444,8 @@ impl Node {
     /// Checks and sums all contributions and applies the sum.
     fn apply(&mut self, all: &[Vec<Bytes>]) -> Result<()> {
         let weighted: Vec<Weighted<'_, Bytes>> = all.iter().map(|shards| Weighted { tokens: 1, shards }).collect();
-        let sums = std::mem::take(&mut self.sums);
-        let update = aggregate(&self.codec, &weighted, AggregationRule::default(), 1, sums)?;
-        self.outer_step.apply(&mut self.theta, &update, 1)?;
-        self.sums = update.into_sums();
+        self.outer_step
+            .advance(&mut self.theta, &self.codec, &weighted, AggregationRule::default(), 1)?;
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use coordinatorless::types::{BatchIndex, DataRange, Hash};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
-use trainer::aggregate::{Weighted, aggregate};
+use trainer::aggregate::Weighted;
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
@@ -162,9 +162,8 @@ impl RunContext {
             .collect();
         let TrainingConfig { compression, rule, .. } = &self.training;
         let codec = self.codec.in_round(compression, record.slot.round.0);
-        let update = aggregate(&*codec, &contributions, *rule, self.threads, Vec::new()).with_context(failure)?;
         self.outer_step
-            .apply(agreed, &update, self.threads)
+            .advance(agreed, &*codec, &contributions, *rule, self.threads)
             .with_context(failure)
     }
 

@@ -96,7 +96,7 @@ impl Algorithm for Rounds {
     }
 
     fn advance(&self, agreed: &mut [f32], update: &Update, _tokens: u64) -> Result<()> {
-        Ok(self.outer_step.apply(agreed, update, 1)?)
+        Ok(self.outer_step.apply(agreed, update)?)
     }
 }
 

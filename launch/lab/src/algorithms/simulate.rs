@@ -253,7 +253,7 @@ impl<'a> Run<'a> {
                 shards: &encoded.shards,
             })
             .collect();
-        let update = aggregate(codec, &weighted, self.training.rule, 1, Vec::new())?;
+        let update = aggregate(codec, &weighted, self.training.rule, 1)?;
         let bytes: usize = encoded.iter().flat_map(|encoded| &encoded.shards).map(Vec::len).sum();
         self.bytes += bytes as u64;
         self.contributions += encoded.len() as u64;
