@@ -20,7 +20,7 @@
 //! a member with an honest trace may still have sent other values.
 //!
 //! **Large models.** The member shows only some leaves (pieces) of its accumulators ([`crate::openings`]). The replay
-//! still computes all of `d`, and the shards still give all of `sent`, but claim and selection are compared only within
+//! still trains the whole model and decodes all shards, but claim and selection are compared only within
 //! these leaves. If a member left out work, every leaf shows it. If it falsified the values of some leaves, only an
 //! audit that opens one of these leaves finds that.
 //!
@@ -33,7 +33,7 @@ use std::ops::Range;
 
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::types::{Commit, Hash, Trace};
-use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, CodecError, DecodeError};
+use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, CodecError, DecodeError, DenseCodec};
 use trainer::config::TrainingConfig;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, local_round};
 use trainer::model::Model;
@@ -50,8 +50,8 @@ pub struct Audit<'a> {
     pub training: &'a TrainingConfig,
     /// The codec of the round's contributions.
     pub codec: &'a AnyCodec,
-    /// The agreed parameters before the audited round.
-    pub params: &'a [f32],
+    /// The agreed parameters before the audited round. The replay frees them before it trains.
+    pub params: Vec<f32>,
     /// The work that was assigned to the member, and its commit: the signed description of what it did.
     pub order: &'a AuditTask,
     /// Returns the batch of a step of `order.work`, or `None` past the end and for missing data.
@@ -157,9 +157,18 @@ pub fn replay<'a>(audit: Audit<'a>) -> Result<Replay, ReplayError> {
     };
     let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
     let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;
-    let sent = codec.to_dense(audit.shards)?;
+    let sent = within(&parts, &codec.to_dense(audit.shards)?);
 
-    let round = train(audit.model, audit.training, params, audit.order, audit.batches, steps)?;
+    audit.model.load_flat(&params).map_err(LocalError::from)?;
+    let start = within(&parts, &params);
+    drop(params);
+    let round = train(audit.model, audit.training, audit.order, audit.batches, steps)?;
+    let end = audit.model.with_flat(|local| within(&parts, local));
+    let delta: Vec<f32> = end.into_iter().zip(&start).map(|(end, start)| start - end).collect();
+    let mut indexed = parts.iter().cloned().flatten().zip(&delta);
+    if let Some((index, &value)) = indexed.find(|(_, value)| !value.is_finite()) {
+        return Err(ReplayError::Diverged { index, value });
+    }
     let claim = Claim {
         before,
         after,
@@ -169,8 +178,8 @@ pub fn replay<'a>(audit: Audit<'a>) -> Result<Replay, ReplayError> {
     let trace_root = round.trace_root;
     let trace = Trace::of(round.numbers);
     let reproduced = || match audit.leaves {
-        None => claim.is_reproduced(codec, audit.shards, &round.pseudo_gradient),
-        Some(_) => claim.is_reproduced_in_part(codec, &round.pseudo_gradient),
+        None => claim.is_reproduced(codec, audit.shards, &delta),
+        Some(_) => claim.is_reproduced_in_part(codec, &delta),
     };
     if trace_root == commit.trace_root.0 && reproduced() {
         return Ok(Replay {
@@ -182,7 +191,7 @@ pub fn replay<'a>(audit: Audit<'a>) -> Result<Replay, ReplayError> {
             trace,
         });
     }
-    let (distance, selection_ok) = claim.compare(codec, &rounded(codec, round.pseudo_gradient)?, params);
+    let (distance, selection_ok) = claim.compare(codec, &rounded(codec, delta)?, &start);
     Ok(Replay {
         distance: distance.relative,
         norm_ratio: distance.norm_ratio,
@@ -228,23 +237,26 @@ fn check_shards(commit: &Commit, shards: &[&[u8]]) -> Result<(), ReplayError> {
 /// other codecs, returns it unchanged: they lose nothing, or keep the remainder in the accumulator.
 fn rounded(codec: &AnyCodec, vector: Vec<f32>) -> Result<Vec<f32>, ReplayError> {
     match codec {
-        AnyCodec::Dense(codec) if codec.is_int8() => Ok(codec.to_dense(&codec.encode(&[], &vector)?.shards)?),
+        AnyCodec::Dense(codec) if codec.is_int8() => {
+            // `vector` may have only some leaves. The codec rounds each leaf by itself.
+            let codec = DenseCodec::int8(vector.len())?;
+            Ok(codec.to_dense(&codec.encode(&[], &vector)?.shards)?)
+        }
         AnyCodec::Sparse(_) | AnyCodec::Dense(_) => Ok(vector),
     }
 }
 
-/// Trains for exactly `steps` steps, without a time limit.
+/// Trains the model from its current parameters for exactly `steps` steps, without a time limit.
 fn train(
     model: &mut Model,
     training: &TrainingConfig,
-    params: &[f32],
     order: &AuditTask,
     batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>,
     steps: u32,
 ) -> Result<LocalRound, ReplayError> {
     let mut missing = None;
     let inputs = RoundInputs {
-        params,
+        params: None,
         state: &[],
         tokens_seen: order.work.tokens_seen,
         batches: &mut |step| {
@@ -259,16 +271,16 @@ fn train(
     if let Some(step) = missing {
         return Err(ReplayError::MissingBatch { step, claimed: steps });
     }
-    let round = result?;
-    match round
-        .pseudo_gradient
+    Ok(result?)
+}
+
+/// Returns the values in these ranges, one range after the other.
+fn within(parts: &[Range<usize>], values: &[f32]) -> Vec<f32> {
+    parts
         .iter()
-        .enumerate()
-        .find(|(_, value)| !value.is_finite())
-    {
-        Some((index, &value)) => Err(ReplayError::Diverged { index, value }),
-        None => Ok(round),
-    }
+        .map(|part| &values[part.clone()])
+        .collect::<Vec<_>>()
+        .concat()
 }
 
 /// Returns the ranges of parameters to compare, one per chunk: those of the opened leaves, or all.
@@ -312,13 +324,21 @@ impl Opened<'_> {
 struct Claim<'a> {
     before: Opened<'a>,
     after: Opened<'a>,
-    /// One value per parameter; zero at the positions that were not sent.
+    /// One value per parameter of `parts`; zero at the positions that were not sent.
     sent: &'a [f32],
     /// The ranges of parameters to compare.
     parts: &'a [Range<usize>],
 }
 
 impl Claim<'_> {
+    /// Returns the range of each part in a vector that [`within`] made.
+    fn places(&self) -> impl Iterator<Item = Range<usize>> {
+        self.parts.iter().scan(0, |end, part| {
+            *end += part.len();
+            Some(*end - part.len()..*end)
+        })
+    }
+
     /// Returns whether encoding `delta`, the replayed pseudo-gradient, gives the member's shards and new accumulator
     /// bit for bit.
     fn is_reproduced(&self, codec: &AnyCodec, shards: &[&[u8]], delta: &[f32]) -> bool {
@@ -344,7 +364,7 @@ impl Claim<'_> {
         let AnyCodec::Sparse(codec) = codec else { return false };
         let (mut before, mut after, mut selection) = (self.before.values(), self.after.values(), Selection::default());
         let mut kept = Vec::new();
-        self.parts.iter().all(|part| {
+        self.places().all(|part| {
             let (sent, delta) = (&self.sent[part.clone()], &delta[part.clone()]);
             kept.clear();
             kept.extend(after.by_ref().take(sent.len()));
@@ -368,7 +388,7 @@ impl Claim<'_> {
             AnyCodec::Sparse(codec) => codec.beta(),
             AnyCodec::Dense(_) => 0.0,
         };
-        for part in self.parts {
+        for part in self.places() {
             let [sent, delta, params] = [self.sent, delta, params].map(|all| &all[part.clone()]);
             kept.clear();
             kept.extend(after.by_ref().take(sent.len()));

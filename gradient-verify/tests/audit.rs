@@ -53,7 +53,7 @@ fn train(theta: &[f32], batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>) -
     set_threads(1);
     let mut model = Model::new(&tiny(), Device::Cpu).unwrap();
     let inputs = RoundInputs {
-        params: theta,
+        params: Some(theta),
         state: &[],
         tokens_seen: 5000,
         batches,
@@ -184,7 +184,7 @@ impl Case {
             model: &mut Model::new(&tiny(), Device::Cpu).unwrap(),
             training: &training(),
             codec: &self.codec,
-            params: &self.theta,
+            params: self.theta.clone(),
             order: &self.order,
             batches,
             shards: &shards,

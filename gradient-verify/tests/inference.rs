@@ -39,7 +39,7 @@ fn trained(model: &mut Model, theta: &[f32], round: u32) -> Vec<f32> {
     let token = |step: u32, i: u32, j: u32| (round * 7 + step * 13 + i * 31 + j * (3 + i)) % 61;
     let mut batches = |step| Some((0..4).map(|i| (0..33).map(|j| token(step, i, j)).collect()).collect());
     let inputs = RoundInputs {
-        params: theta,
+        params: Some(theta),
         state: &[],
         tokens_seen: 0,
         batches: &mut batches,

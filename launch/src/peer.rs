@@ -25,6 +25,7 @@ pub mod speed_test;
 pub mod text;
 mod threads;
 pub(crate) mod training;
+mod turns;
 
 use std::path::PathBuf;
 use std::sync::Arc;

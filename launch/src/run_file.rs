@@ -21,6 +21,7 @@ use toml::{Table, Value};
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
 use trainer::config::{ModelConfig, Precision, TrainingConfig};
 use trainer::memory::MemoryEstimate;
+use trainer::outer_step::agreed_layout;
 
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
@@ -291,11 +292,10 @@ impl RunPlan {
     pub fn size(&self) -> String {
         let params = self.model.param_count() as u64;
         let flops = self.model.flops_per_token_at(self.training.seq_len) as f64;
-        let need = MemoryEstimate::of_training(&self.model, &self.training);
         format!(
             "The model has {} parameters. Training needs about {} of memory and {:.1} million operations per token.",
             thousands(params),
-            Bytes(need.total()),
+            Bytes(memory_on_cpu(&self.model, &self.training)),
             flops / 1e6
         )
     }
@@ -442,6 +442,14 @@ pub fn codec(model: &ModelConfig, training: &TrainingConfig) -> Result<AnyCodec>
             "[training.compression]: {error}; leave it out for the defaults"
         ))
     })
+}
+
+/// Returns the bytes of memory that a peer needs if it trains on a CPU: the agreed state and one local round.
+pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
+    let agreed = 4 * agreed_layout(model, training).total as u64;
+    MemoryEstimate::of_training(model, training)
+        .total()
+        .saturating_add(agreed)
 }
 
 fn integer(value: u64) -> Value {

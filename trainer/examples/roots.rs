@@ -90,7 +90,7 @@ fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<()
                 &mut model,
                 training,
                 RoundInputs {
-                    params: &agreed[..params],
+                    params: Some(&agreed[..params]),
                     state: &states[member],
                     tokens_seen: tokens,
                     batches: &mut |step| Some(batch(training, round, member, step)),

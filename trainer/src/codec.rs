@@ -102,8 +102,13 @@ impl Codec for AnyCodec {
         either!(self, codec => Codec::max_total_bytes(codec))
     }
 
-    fn encode_with(&self, accumulator: &[f32], pseudo_gradient: &[f32], threads: usize) -> Result<Encoded, CodecError> {
-        either!(self, codec => Codec::encode_with(codec, accumulator, pseudo_gradient, threads))
+    fn encode_in_place(
+        &self,
+        accumulator: &[f32],
+        values: &mut [f32],
+        threads: usize,
+    ) -> Result<Vec<Vec<u8>>, CodecError> {
+        either!(self, codec => Codec::encode_in_place(codec, accumulator, values, threads))
     }
 
     fn check<S: AsRef<[u8]>>(&self, shards: &[S]) -> Result<(), DecodeError> {
@@ -195,29 +200,20 @@ pub const ACCUMULATOR_LEAF: usize = 4096;
 /// -0.0 differs from 0.0.
 #[must_use]
 pub fn accumulator_root(values: &[f32]) -> [u8; 32] {
-    let mut hasher = blake3::Hasher::new();
-    let mut bytes = Vec::with_capacity(ACCUMULATOR_LEAF * 4);
-    for leaf in values.chunks(ACCUMULATOR_LEAF) {
-        bytes.clear();
-        bytes.extend(leaf.iter().flat_map(|value| value.to_le_bytes()));
-        hasher.update(&bytes);
-    }
-    *hasher.finalize().as_bytes()
+    *blake3::hash(accumulator_as_bytes(values)).as_bytes()
 }
 
 /// Returns an accumulator's values as little-endian `f32`, in order.
 #[must_use]
-pub fn accumulator_to_bytes(values: &[f32]) -> Vec<u8> {
-    values.iter().flat_map(|value| value.to_le_bytes()).collect()
+pub fn accumulator_as_bytes(values: &[f32]) -> &[u8] {
+    bytemuck::cast_slice(values)
 }
 
-/// Reads an accumulator from the bytes that [`accumulator_to_bytes`] returns. Returns `None` if their number is not a
-/// multiple of 4.
+/// Reads an accumulator from the bytes that [`accumulator_as_bytes`] returns. Returns `None` if their number or their
+/// address is not a multiple of 4.
 #[must_use]
-pub fn accumulator_from_bytes(bytes: &[u8]) -> Option<Vec<f32>> {
-    let (values, rest) = bytes.as_chunks::<4>();
-    let read = || values.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
-    rest.is_empty().then(read)
+pub fn accumulator_from_bytes(bytes: &[u8]) -> Option<&[f32]> {
+    bytemuck::try_cast_slice(bytes).ok()
 }
 
 /// Returns the root of an accumulator of `params` zeros. New members start with such an accumulator, and so do members

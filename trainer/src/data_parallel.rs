@@ -54,6 +54,16 @@ impl Replicas {
         Ok(Self { models, group, threads })
     }
 
+    /// Replaces the parameters on all devices.
+    pub fn load_flat(&mut self, params: &[f32]) -> Result<(), ModelError> {
+        self.models.iter_mut().try_for_each(|model| model.load_flat(params))
+    }
+
+    /// Returns the model on the first device.
+    pub fn first(&mut self) -> &mut Model {
+        &mut self.models[0]
+    }
+
     /// Runs [`local_round`] on all devices.
     pub fn local_round(
         &mut self,
@@ -262,7 +272,7 @@ impl Rank<'_> {
                 Err(error) => return Err(error),
             }
         }
-        Ok(stepper.state())
+        Ok(stepper.into_state())
     }
 }
 
@@ -325,7 +335,7 @@ mod tests {
         let mut replicas = Replicas::new(&tiny(), &vec![Device::Cpu; ranks], 1).unwrap();
         set_threads(1);
         let inputs = RoundInputs {
-            params: &init_flat(&tiny(), 1),
+            params: Some(&init_flat(&tiny(), 1)),
             state: &[],
             tokens_seen: 0,
             batches,

@@ -14,6 +14,9 @@ use crate::model::{Model, ModelError, scores, token_tensor};
 
 /// Largest number of tokens per forward pass, unless a single sequence is longer. This limits the memory of the logits.
 const BATCH_TOKENS: usize = 4096;
+/// Largest number of logits per forward pass of [`validation_loss`], unless a single sequence has more. Peers compute
+/// this loss while they take part in a run, so it must not need more memory than training.
+const BATCH_LOGITS: usize = 1 << 25;
 /// Number of positions of a text whose logits are computed at once. With a large vocabulary, the logits of a whole text
 /// may not fit into memory.
 const SCORES_AT_ONCE: usize = 512;
@@ -48,7 +51,7 @@ pub fn validation_loss(model: &mut Model, params: &[f32], sequences: &[Vec<u32>]
     check(model, sequences, !NO_LOSS)?;
     model.load_flat(params)?;
     let columns = sequences[0].len();
-    let per_pass = (BATCH_TOKENS / columns).max(1);
+    let per_pass = (BATCH_TOKENS.min(BATCH_LOGITS / model.config().vocab_size) / columns).max(1);
     let (mut sum, mut weights) = (0.0, 0.0);
     for batch in sequences.chunks(per_pass) {
         // The weight of a batch is its number of predicted tokens, in units of whole sequences (`columns - 1` tokens

@@ -38,7 +38,10 @@ use crate::optimizer::{Optimizer, clip_scale, learning_rate};
 /// The inputs of a round.
 pub struct RoundInputs<'a> {
     /// The agreed parameters, in the order of [`Layout`](crate::model::Layout).
-    pub params: &'a [f32],
+    ///
+    /// `None` if the caller has loaded them into the model. The caller then also takes the result from the model
+    /// ([`Model::with_pseudo_gradient`]), which saves up to two vectors of the model's size.
+    pub params: Option<&'a [f32]>,
     /// The optimizer's state after the last round in which this peer's work was counted, if the run keeps the state
     /// between rounds. Empty for a fresh optimizer.
     pub state: &'a [f32],
@@ -58,6 +61,7 @@ pub struct RoundInputs<'a> {
 #[derive(Debug, Clone, PartialEq)]
 pub struct LocalRound {
     /// Agreed parameters minus local ones, in the order of [`Layout`](crate::model::Layout).
+    /// Empty without [`RoundInputs::params`].
     pub pseudo_gradient: Vec<f32>,
     /// The optimizer's state after the last step, if the run keeps the state between rounds. Otherwise empty.
     pub state: Vec<f32>,
@@ -139,7 +143,7 @@ pub fn local_round(
     let log = take_steps(training.max_inner_steps, inputs, &mut |batch| {
         stepper.step(model, batch)
     })?;
-    log.round(training, params, model, stepper.state())
+    log.round(training, params, model, stepper.into_state())
 }
 
 /// Losses, norms and trace of a round's steps.
@@ -176,7 +180,7 @@ impl StepLog {
     pub(crate) fn round(
         self,
         training: &TrainingConfig,
-        params: &[f32],
+        params: Option<&[f32]>,
         model: &Model,
         state: Vec<f32>,
     ) -> Result<LocalRound, LocalError> {
@@ -185,9 +189,11 @@ impl StepLog {
         let (Some(&first_loss), Some(&last_loss)) = (losses.first(), losses.last()) else {
             return Err(LocalError::NoBatch);
         };
-        let moved = |local: &[f32]| params.iter().zip(local).map(|(agreed, local)| agreed - local).collect();
+        let moved = |agreed: &[f32]| {
+            model.with_flat(|local| agreed.iter().zip(local).map(|(agreed, local)| agreed - local).collect())
+        };
         Ok(LocalRound {
-            pseudo_gradient: model.with_flat(moved),
+            pseudo_gradient: params.map(moved).unwrap_or_default(),
             state,
             steps: trace.len() as u32,
             tokens: trace.len() as u64 * training.tokens_per_step(),
@@ -234,10 +240,12 @@ impl Stepper {
         model: &mut Model,
         training: &TrainingConfig,
         state: &[f32],
-        params: &[f32],
+        params: Option<&[f32]>,
         tokens_seen: u64,
     ) -> Result<Self, LocalError> {
-        model.load_flat(params)?;
+        if let Some(params) = params {
+            model.load_flat(params)?;
+        }
         let mut stepper = Self::new(model, training, learning_rate(training, tokens_seen))?;
         if !state.is_empty() {
             stepper.optimizer.load_state(state)?;
@@ -245,8 +253,9 @@ impl Stepper {
         Ok(stepper)
     }
 
-    /// Returns the optimizer's state if the run keeps it between rounds, otherwise an empty vector.
-    pub(crate) fn state(&self) -> Vec<f32> {
+    /// Frees the round's buffers. Returns the optimizer's state if the run keeps it between rounds, otherwise an empty
+    /// vector.
+    pub(crate) fn into_state(self) -> Vec<f32> {
         match self.training.optimizer.state {
             InnerState::Carry => self.optimizer.state(),
             InnerState::Reset => Vec::new(),

@@ -142,11 +142,26 @@ impl Model {
     }
 
     /// Runs `read` on the parameters. Copies them only if they are not in host memory.
-    pub(crate) fn with_flat<R>(&self, read: impl FnOnce(&[f32]) -> R) -> R {
+    pub fn with_flat<R>(&self, read: impl FnOnce(&[f32]) -> R) -> R {
         if let Some(own) = host_slice(&self.flat) {
             return read(own);
         }
         read(&self.read_flat())
+    }
+
+    /// Runs `work` on the pseudo-gradient: `agreed` minus the model's parameters. On a CPU the pseudo-gradient takes
+    /// the place of the parameters, so the caller must load new ones before it uses the model again.
+    pub fn with_pseudo_gradient<R>(&mut self, agreed: &[f32], work: impl FnOnce(&mut [f32]) -> R) -> R {
+        let subtracted = |local: &mut [f32]| {
+            for (local, agreed) in local.iter_mut().zip(agreed) {
+                *local = agreed - *local;
+            }
+            work(local)
+        };
+        match host_slice_mut(&mut self.flat) {
+            Some(local) => subtracted(local),
+            None => subtracted(&mut self.read_flat()),
+        }
     }
 
     /// Returns the mean cross-entropy in nats per token, over the tokens that the model is trained to predict. `tokens`

@@ -33,15 +33,6 @@ pub(crate) fn run<R: Send>(mut jobs: Vec<impl FnOnce() -> R + Send>) -> Vec<R> {
     })
 }
 
-/// Sets the length of a buffer that the caller will overwrite. An empty buffer is replaced by new zeroed memory from
-/// the system, which is faster than filling it.
-pub(crate) fn resize<T: Clone + Default>(buffer: &mut Vec<T>, length: usize) {
-    if buffer.is_empty() {
-        *buffer = vec![T::default(); length];
-    }
-    buffer.resize(length, T::default());
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -53,7 +53,7 @@ fn batch(step: u32) -> Vec<Vec<u32>> {
 fn round(config: &ModelConfig, training: &TrainingConfig, device: Device) -> LocalRound {
     let mut model = Model::new(config, device).unwrap();
     let inputs = RoundInputs {
-        params: &init_flat(config, 1),
+        params: Some(&init_flat(config, 1)),
         state: &[],
         tokens_seen: 0,
         batches: &mut |step| Some(batch(step)),

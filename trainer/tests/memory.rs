@@ -24,7 +24,7 @@ fn measured(config: &ModelConfig, training: &TrainingConfig) -> u64 {
     forget_peak();
     let mut model = Model::new(config, Device::Cpu).unwrap();
     let inputs = RoundInputs {
-        params: &params,
+        params: Some(&params),
         state: &[],
         tokens_seen: 0,
         batches: &mut |step| (step < 2).then(|| batch.clone()),
@@ -112,8 +112,8 @@ fn the_prediction_is_within_a_seventh_of_what_is_measured() {
         return;
     }
     for (name, config, training) in &cases {
-        // The agreed parameters and the pseudo-gradient exist besides what is predicted.
-        let predicted = MemoryEstimate::of_training(config, training).total() + 8 * config.param_count() as u64;
+        // The agreed parameters exist besides what is predicted.
+        let predicted = MemoryEstimate::of_training(config, training).total() + 4 * config.param_count() as u64;
         let measured = measured_apart(name);
         let off = predicted as f64 / measured as f64 - 1.0;
         let told = format!(

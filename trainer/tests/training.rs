@@ -61,7 +61,7 @@ fn round_with(
     let mut model = Model::new(&tiny(), Device::Cpu).unwrap();
     let (mut keep_going, mut observe) = (|_| true, |_, _| ());
     let inputs = RoundInputs {
-        params,
+        params: Some(params),
         state,
         tokens_seen: 0,
         batches,
@@ -200,7 +200,7 @@ fn a_round_ends_when_time_or_batches_run_out() {
     let mut model = Model::new(&tiny(), Device::Cpu).unwrap();
     let mut seen = Vec::new();
     let inputs = RoundInputs {
-        params: &params,
+        params: Some(&params),
         state: &[],
         tokens_seen: 0,
         batches: &mut |step| Some(batch(step)),
@@ -326,7 +326,7 @@ fn every_family_learns_under_either_optimizer() {
             let params = init_flat(&shape, 1);
             let mut model = Model::new(&shape, Device::Cpu).unwrap();
             let inputs = RoundInputs {
-                params: &params,
+                params: Some(&params),
                 state: &[],
                 tokens_seen: 0,
                 batches: &mut |_| Some(batch(1)),

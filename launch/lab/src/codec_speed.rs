@@ -7,7 +7,6 @@
 //! (8 bytes a parameter) takes most of the time, and for [`TOGETHER`] at once.
 
 use std::hint::black_box;
-use std::mem;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -232,11 +231,10 @@ fn row(source: &'static str, accumulator: &[f32], delta: &[f32], k: usize, threa
         tokens: 1,
         shards: &shards,
     }; TOGETHER];
-    let mut buffer = Vec::new();
+    let mut buffer = delta.to_vec();
     let encode = best_time(|| {
-        buffer = codec
-            .encode_into(accumulator, delta, threads, mem::take(&mut buffer))?
-            .accumulator;
+        buffer.copy_from_slice(delta);
+        codec.encode_in_place(accumulator, &mut buffer, threads)?;
         Ok(())
     })?;
     let (outer_step, rule) = (OuterStep::new(&TrainingConfig::default())?, AggregationRule::MedianNorm);

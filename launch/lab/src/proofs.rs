@@ -140,7 +140,7 @@ fn others(model: &mut Model, loaded: &LoadedModel, prompt: &[u32]) -> Result<Vec
         training.schedule.warmup_tokens = 0;
         (training.optimizer.kind, training.optimizer.lr) = (OptimizerKind::AdamW, lr);
         let inputs = RoundInputs {
-            params: &loaded.params,
+            params: Some(&loaded.params),
             state: &[],
             tokens_seen: 0,
             batches: &mut |_| Some(vec![prompt.to_vec()]),

@@ -28,10 +28,10 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::device::{gpus, multiply, why_no_gpu};
-use trainer::memory::MemoryEstimate;
 
 use crate::device::{ComputeArgs, threads};
 use crate::peer::{memory, network, place};
+use crate::run_file::memory_on_cpu;
 
 /// How long matrix products are timed in each precision.
 const MEASURED: Duration = Duration::from_millis(300);
@@ -221,7 +221,7 @@ fn check_memory() -> Check {
     let found = format!("{} {whose}", Bytes(free.bytes));
     let training = TrainingConfig::default();
     let fits = |name: &str| {
-        let needed = ModelConfig::preset(name).map(|model| MemoryEstimate::of_training(&model, &training).total());
+        let needed = ModelConfig::preset(name).map(|model| memory_on_cpu(&model, &training));
         needed.is_some_and(|needed| needed <= free.bytes)
     };
     match ModelConfig::presets().filter(|(name, _)| fits(name)).last() {

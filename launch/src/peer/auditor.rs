@@ -1,6 +1,6 @@
 //! The thread that audits: it repeats the training of other members, to check their work. It also evaluates the model
-//! on held-out text, and saves models for the user. It has its own copy of the model, so that rounds never wait for
-//! this thread.
+//! on held-out text, and saves models for the user. It has its own copy of a small model, so that rounds never wait for
+//! this thread. With a large model it takes turns with training ([`super::turns`]).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent, leaf_
 use coordinatorless::types::{BatchIndex, Trace, Verdict};
 use datasets::NO_LOSS;
 use gradient_verify::{Audit, Replay, ReplayError, explain, malformed, replay, verdict};
-use tch::Device;
+use trainer::data_parallel::Replicas;
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::{GenerateOptions, generate};
 use trainer::local_round::set_threads;
@@ -26,6 +26,7 @@ mod waiting;
 use self::waiting::{Urgency, Waiting};
 use super::checkpoints::CheckpointStore;
 use super::context::{RunContext, batch_indices};
+use super::turns::Turns;
 
 /// Number of held-out sequences in an evaluation.
 pub const EVALUATED: u64 = 200;
@@ -48,15 +49,15 @@ pub enum Task {
     Evaluate {
         /// The round that ended with this model.
         round: u64,
-        /// The model's parameters.
-        params: Vec<f32>,
+        /// The agreed state.
+        agreed: Arc<Vec<f32>>,
     },
     /// Save a model for the user.
     Keep {
         /// The round that ended with this model.
         round: u64,
-        /// The model's parameters.
-        params: Vec<f32>,
+        /// The agreed state.
+        agreed: Arc<Vec<f32>>,
     },
 }
 
@@ -96,8 +97,8 @@ impl Backlog {
 pub struct Setup {
     /// The run's settings and data.
     pub context: Arc<RunContext>,
-    /// The device for replays and evaluations.
-    pub device: Device,
+    /// The model for replays and evaluations.
+    pub replicas: Arc<Turns<Replicas>>,
     /// The number of CPU threads, as for training. If the audited member uses as many, an honest replay gives the same
     /// bits.
     pub threads: usize,
@@ -122,20 +123,17 @@ pub struct Evaluation {
 }
 
 /// Carries out tasks until all senders are gone.
-///
-/// # Errors
-/// The model does not fit on the device.
-pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
+pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
     set_threads(setup.threads);
-    let mut model = Model::new(&setup.context.model, setup.device)?;
     let mut waiting = Waiting::new(setup.context.config.verification.verdict_rounds);
     while let Some(task) = next(tasks, &mut waiting) {
         match task {
-            Task::Evaluate { round, params } => {
-                match evaluate(&setup.context, &mut model, &params) {
+            Task::Evaluate { round, agreed } => {
+                let (mut turn, params) = (setup.replicas.take(), setup.context.parameters(&agreed));
+                match evaluate(&setup.context, turn.first(), params) {
                     Ok(found) => {
-                        log_error(setup.checkpoints.consider(round, found, &params));
-                        let sample = write_sample(&setup.context, &mut model, &params)
+                        log_error(setup.checkpoints.consider(round, found, params));
+                        let sample = write_sample(&setup.context, turn.first(), params)
                             .inspect_err(|error| tracing::debug!(round, "no sample: {error:#}"))
                             .ok();
                         let _ = setup.evals.blocking_send(Evaluation { round, found, sample });
@@ -144,8 +142,8 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
                 }
                 setup.backlog.leave();
             }
-            Task::Keep { round, params } => {
-                log_error(setup.checkpoints.keep(round, &params));
+            Task::Keep { round, agreed } => {
+                log_error(setup.checkpoints.keep(round, setup.context.parameters(&agreed)));
                 setup.backlog.leave();
             }
             Task::Audit {
@@ -154,7 +152,14 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
                 shards,
                 accumulators,
             } => {
-                let found = audit(&setup.context, &mut model, &order, &source, &shards, &accumulators);
+                let found = audit(
+                    &setup.context,
+                    setup.replicas.take().first(),
+                    &order,
+                    source,
+                    &shards,
+                    &accumulators,
+                );
                 if let Some((verdict, trace)) = found
                     && setup
                         .done
@@ -166,7 +171,6 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
             }
         }
     }
-    Ok(())
 }
 
 /// Returns the most urgent task. Waits until there is one; `None` once all senders are gone.
@@ -223,7 +227,7 @@ fn audit(
     context: &RunContext,
     model: &mut Model,
     order: &AuditTask,
-    source: &ModelSource,
+    source: ModelSource,
     shards: &[Bytes],
     accumulators: &AccumulatorOpening,
 ) -> Option<(Verdict, Option<Trace>)> {
@@ -235,7 +239,7 @@ fn audit(
             return None;
         }
     };
-    let result = replayed(context, model, order, &agreed, shards, accumulators);
+    let result = replayed(context, model, order, agreed, shards, accumulators);
     match result {
         Ok(replay) => {
             tracing::info!("{}", explain(order, &replay, bound));
@@ -264,7 +268,7 @@ pub fn replayed(
     context: &RunContext,
     model: &mut Model,
     order: &AuditTask,
-    agreed: &[f32],
+    mut agreed: Vec<f32>,
     shards: &[Bytes],
     opened: &AccumulatorOpening,
 ) -> Result<Replay, ReplayError> {
@@ -278,13 +282,14 @@ pub fn replayed(
         }
     };
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
+    agreed.truncate(context.layout.total);
     replay(Audit {
         model,
         training: &context.training,
         codec: &context
             .codec
             .in_round(&context.training.compression, order.work.round.0),
-        params: context.parameters(agreed),
+        params: agreed,
         order,
         batches: &mut |step| {
             let batch = context.batch(*indices.get(step as usize)?, Instant::now() + PATIENCE);

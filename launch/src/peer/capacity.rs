@@ -15,12 +15,13 @@ use observer::output::{Bytes, usage};
 use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, free_disk};
 use tch::Device;
 use trainer::codec::Codec;
+use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::memory::MemoryEstimate;
 use trainer::outer_step::agreed_layout;
 
 use super::memory::{self, Free};
 use crate::device::devices;
-use crate::run_file::{codec, samples_accumulators};
+use crate::run_file::{codec, memory_on_cpu, samples_accumulators};
 use crate::trainer_config::{start_root, trainer_of};
 
 /// Number of models on disk: the last two snapshots, the next one while it is written, and the current model.
@@ -32,6 +33,8 @@ const SPARE_ACCUMULATORS: u64 = 6;
 const WHOLE_ACCUMULATORS: u64 = 3;
 /// Bytes of the samples for one round.
 const SAMPLE_BYTES: u64 = 4 << 20;
+/// Most bytes of memory that an audit may take while the peer trains.
+const AUDIT_BESIDE_TRAINING: u64 = 1 << 30;
 
 /// Returns how many bytes a run's text takes on the disk of a peer: those that are there already, or those that the
 /// peer will fetch and keep, whichever is more.
@@ -73,11 +76,17 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
 /// model, from which every round starts, is always in main memory.
 fn memory_for(config: &RunConfig, devices: &[Device]) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
-    let agreed = (agreed_layout(&model, &training).total as u64).saturating_mul(4);
     match devices.contains(&Device::Cpu) {
-        true => Ok(agreed.max(MemoryEstimate::of_training(&model, &training).total())),
-        false => Ok(agreed),
+        true => Ok(memory_on_cpu(&model, &training)),
+        false => Ok(4 * agreed_layout(&model, &training).total as u64),
     }
+}
+
+/// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
+/// trains less, or not at all, in the round of an audit.
+pub fn takes_turns(model: &ModelConfig, training: &TrainingConfig, free: Option<Free>) -> bool {
+    let audit = MemoryEstimate::of_training(model, training).total();
+    audit > AUDIT_BESIDE_TRAINING || free.is_some_and(|free| free.bytes < memory_on_cpu(model, training) + audit)
 }
 
 /// Checks memory and disk for a run with `data` bytes of text.
@@ -92,7 +101,22 @@ pub fn must_fit(config: &RunConfig, data: u64, dir: &PeerDir, local: &PeerFile) 
 /// # Errors
 /// Training needs more memory than this process can have, or this version cannot train the run (exit code 2).
 pub fn must_fit_in_memory(config: &RunConfig, local: &PeerFile) -> Result<()> {
-    compare_memory(memory_for(config, &devices(local.device.as_deref())?)?, memory::free())
+    let (needed, free) = (memory_for(config, &devices(local.device.as_deref())?)?, memory::free());
+    compare_memory(needed, free).map_err(
+        |error| match free.and_then(|free| smaller_settings(config, free.bytes)) {
+            Some(advice) => usage(format!("{error}. {advice}")),
+            None => error,
+        },
+    )
+}
+
+/// Names settings with which the same model trains within `free` bytes, if there are any.
+fn smaller_settings(config: &RunConfig, free: u64) -> Option<String> {
+    let (model, mut training) = trainer_of(config).ok()?;
+    (training.micro_batch, training.recompute) = (Some(1), true);
+    let needed = Bytes(memory_on_cpu(&model, &training));
+    (needed.0 <= free)
+        .then(|| format!("A run with micro_batch = 1 and recompute = true in [training] needs only {needed}"))
 }
 
 fn compare_memory(needed: u64, free: Option<Free>) -> Result<()> {
@@ -225,5 +249,25 @@ mod tests {
         std::fs::write(home.path().join("blobs/blobs.db"), [0; 20]).unwrap();
         assert_eq!(bytes_in(home.path()), 320);
         assert_eq!(bytes_in(&home.path().join("absent")), 0);
+    }
+
+    #[test]
+    fn audits_take_turns_with_training_if_the_model_is_large_or_memory_is_short() {
+        let turns = |preset, bytes| {
+            let free = Some(Free {
+                bytes,
+                is_limited: false,
+            });
+            takes_turns(&ModelConfig::preset(preset).unwrap(), &TrainingConfig::default(), free)
+        };
+        assert!(!turns("demo", 1 << 30) && !turns("16m", 1 << 32));
+        assert!(turns("16m", 700 << 20) && turns("135m", 1 << 40));
+    }
+
+    #[test]
+    fn a_run_that_is_too_large_is_told_the_settings_with_which_it_fits() {
+        let long = run(&["training.batch_sequences=4096", "training.seq_len=4096"]);
+        assert!(smaller_settings(&long, 1 << 30).unwrap().contains("micro_batch = 1"));
+        assert_eq!(smaller_settings(&long, 1 << 20), None);
     }
 }

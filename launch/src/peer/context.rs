@@ -171,9 +171,9 @@ impl RunContext {
     ///
     /// # Errors
     /// The bytes are no snapshot of this model, or a contribution does not decode.
-    pub fn rebuild(&self, source: &ModelSource) -> Result<Vec<f32>> {
-        let mut agreed = match &source.snapshot {
-            Some(bytes) => checkpoint::from_safetensors(&self.agreed, bytes).context("the snapshot cannot be read")?,
+    pub fn rebuild(&self, source: ModelSource) -> Result<Vec<f32>> {
+        let mut agreed = match source.snapshot {
+            Some(bytes) => checkpoint::from_safetensors(&self.agreed, &bytes).context("the snapshot cannot be read")?,
             None => self.genesis()?,
         };
         // The record of the next round contains the hash of this model (model root), so this check refuses a wrong

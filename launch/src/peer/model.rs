@@ -63,7 +63,7 @@ pub struct Setup {
 /// The state of this thread.
 struct AgreedModel {
     setup: Setup,
-    /// The agreed state. It is copied before a change if a round still trains from it.
+    /// The agreed state. It is copied before a change if another thread still reads it.
     agreed: Arc<Vec<f32>>,
     at: Option<ModelVersion>,
     saved: Option<ModelVersion>,
@@ -110,7 +110,7 @@ impl AgreedModel {
     fn carry_out(&mut self, command: TrainerCommand) -> Result<Option<TrainerEvent>, TrainingEnded> {
         let task = match command {
             TrainerCommand::Load { epoch, branch, source } => {
-                return Ok(Some(answer(epoch, self.load(epoch, branch, &source))));
+                return Ok(Some(answer(epoch, self.load(epoch, branch, source))));
             }
             TrainerCommand::Apply {
                 epoch,
@@ -148,7 +148,7 @@ impl AgreedModel {
                     id,
                     task,
                     deadline,
-                    agreed: self.agreed.clone(),
+                    agreed: Arc::downgrade(&self.agreed),
                 })
             }
             TrainerCommand::Speed { task, deadline } => {
@@ -160,10 +160,18 @@ impl AgreedModel {
         sent.map(|()| None).map_err(|_| TrainingEnded)
     }
 
-    fn load(&mut self, epoch: u64, branch: Branch, source: &ModelSource) -> Result<TrainerEvent> {
-        self.agreed = Arc::new(self.setup.context.rebuild(source)?);
+    fn load(&mut self, epoch: u64, branch: Branch, source: ModelSource) -> Result<TrainerEvent> {
         let last = source.records.last().map(|step| step.decided.record.slot.round);
-        self.applied(epoch, branch, last.unwrap_or(source.round), false)
+        let round = last.unwrap_or(source.round);
+        let rebuilt = self.setup.context.rebuild(source)?;
+        // A round in progress fails if its agreed state is replaced, so an equal state stays.
+        if self
+            .at
+            .is_none_or(|at| at.model_root != self.setup.context.root(&rebuilt))
+        {
+            self.agreed = Arc::new(rebuilt);
+        }
+        self.applied(epoch, branch, round, false)
     }
 
     fn apply(&mut self, epoch: u64, step: &RecordWithShards, snapshot: bool) -> Result<TrainerEvent> {
@@ -175,9 +183,9 @@ impl AgreedModel {
         let slot = step.decided.record.slot;
         self.evaluate_in_turn(step);
         if self.setup.keeping.wants(slot.round.0) {
-            self.aside(slot.round.0, "kept", |round, params| auditor::Task::Keep {
+            self.aside(slot.round.0, "kept", |round, agreed| auditor::Task::Keep {
                 round,
-                params,
+                agreed,
             });
         }
         self.applied(epoch, slot.branch, slot.round, snapshot)
@@ -220,16 +228,16 @@ impl AgreedModel {
         }
         let turn = (round / EVAL_ROUNDS) as usize % members.len();
         if members[turn].member == self.setup.me || self.setup.keeping.measures() {
-            self.aside(round, "evaluated", |round, params| auditor::Task::Evaluate {
+            self.aside(round, "evaluated", |round, agreed| auditor::Task::Evaluate {
                 round,
-                params,
+                agreed,
             });
         }
     }
 
-    /// Hands a copy of the model to the auditor's thread, unless too many models wait there. In that case, logs a
+    /// Hands the model to the auditor's thread, unless too many models wait there. In that case, logs a
     /// warning, which ends with `what`: "evaluated" or "kept".
-    fn aside(&self, round: u64, what: &str, task: impl FnOnce(u64, Vec<f32>) -> auditor::Task) {
+    fn aside(&self, round: u64, what: &str, task: impl FnOnce(u64, Arc<Vec<f32>>) -> auditor::Task) {
         if !self.setup.backlog.enter() {
             tracing::warn!(
                 "evaluating and keeping models takes longer than training them: that of round {round} is not {what}"
@@ -237,10 +245,7 @@ impl AgreedModel {
             return;
         }
         // Sending fails only while the process ends.
-        let _ = self
-            .setup
-            .auditor
-            .send(task(round, self.setup.context.parameters(&self.agreed).to_vec()));
+        let _ = self.setup.auditor.send(task(round, self.agreed.clone()));
     }
 
     fn save_now_and_then(&mut self) -> Result<()> {

@@ -11,11 +11,13 @@ use coordinatorless::types::PeerId;
 use observer::events::Stage;
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
+use trainer::data_parallel::Replicas;
 
 use super::auditor::{self, Backlog, Evaluation};
 use super::checkpoints::{CheckpointStore, Policy};
 use super::context::RunContext;
-use super::{model, training};
+use super::turns::Turns;
+use super::{capacity, memory, model, training};
 use crate::device::{devices, threads};
 
 /// The priority of the threads (nice value, from 0 to 19). If such a thread competes with an ordinary one for a core,
@@ -43,7 +45,7 @@ impl Threads {
     /// Starts the threads. They end when the returned channel, which takes the node's commands, is closed.
     ///
     /// # Errors
-    /// There is no such device, or a thread cannot be started.
+    /// There is no such device, the model does not fit on it, or a thread cannot be started.
     pub fn start(
         context: &Arc<RunContext>,
         dir: &PeerDir,
@@ -54,6 +56,14 @@ impl Threads {
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
         let devices = devices(local.device.as_deref())?;
         let threads = threads(local.threads)?;
+        let takes_turns = capacity::takes_turns(&context.model, &context.training, memory::free());
+        let replicas = |devices| anyhow::Ok(Arc::new(Turns::new(Replicas::new(&context.model, devices, threads)?)));
+        let trained = replicas(&devices[..])?;
+        let audited = if takes_turns {
+            trained.clone()
+        } else {
+            replicas(&devices[..1])?
+        };
         let keeping = Policy::of(local);
         let backlog = Backlog::default();
         let (commands_sender, commands) = std_mpsc::channel();
@@ -61,7 +71,7 @@ impl Threads {
         let (tasks_sender, tasks) = std_mpsc::channel();
         let auditor = auditor::Setup {
             context: context.clone(),
-            device: devices[0],
+            replicas: audited,
             threads,
             backlog: backlog.clone(),
             checkpoints: CheckpointStore::open(dir, context.clone(), keeping),
@@ -72,7 +82,8 @@ impl Threads {
             context: context.clone(),
             dir: dir.clone(),
             me,
-            devices,
+            replicas: trained,
+            device: devices[0],
             threads,
             stop,
             done: results.events.clone(),
@@ -94,7 +105,10 @@ impl Threads {
         let handles = vec![
             spawn("training", move || training::work(training, &tasks))?,
             spawn("model", move || model::work(model, &commands))?,
-            spawn("auditor", move || auditor::work(auditor, &audits))?,
+            spawn("auditor", move || {
+                auditor::work(auditor, &audits);
+                Ok(())
+            })?,
         ];
         Ok((Self(handles), commands_sender))
     }

@@ -9,12 +9,11 @@
 //! A speed test ([`super::speed_test`]) does not wait for the end of the round, but only for the end of a training
 //! step, since its deadline counts from the request.
 
-use std::collections::VecDeque;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow};
@@ -23,16 +22,21 @@ use coordinatorless::chain::TrainingTask;
 use coordinatorless::node::{ACCUMULATOR_BRANCHES, Check, Stop, TrainedRound, TrainerEvent};
 use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, PeerId, Round, Trace};
+use memmap2::Mmap;
 use observer::events::{Doing, Stage, now};
 use observer::peer_dir::{PeerDir, write_whole};
 use tch::Device;
-use trainer::codec::{Codec, accumulator_from_bytes, accumulator_root, accumulator_to_bytes, accumulator_zero_root};
+use trainer::codec::{Codec, accumulator_as_bytes, accumulator_from_bytes, accumulator_root, accumulator_zero_root};
 use trainer::data_parallel::Replicas;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, set_threads};
 
 use super::capacity::kept_accumulators;
 use super::context::{RunContext, batch_indices};
 use super::speed_test::{self, Prover};
+use super::turns::Turns;
+
+/// While an audit uses the model, the thread looks this often for its turn and for speed tests.
+const POLL: Duration = Duration::from_millis(20);
 
 /// Everything that the thread needs from the start.
 pub struct Setup {
@@ -42,8 +46,10 @@ pub struct Setup {
     pub dir: PeerDir,
     /// This peer's id.
     pub me: PeerId,
-    /// The devices, which share every batch.
-    pub devices: Vec<Device>,
+    /// The model on each device. The devices share every batch.
+    pub replicas: Arc<Turns<Replicas>>,
+    /// The device for speed tests.
+    pub device: Device,
     /// The number of CPU threads for computing.
     pub threads: usize,
     /// Tells which training tasks the node, which runs the protocol, has cancelled.
@@ -71,8 +77,17 @@ pub struct Job {
     pub task: TrainingTask,
     /// The latest time to stop.
     pub deadline: Instant,
-    /// The agreed state to start from.
-    pub agreed: Arc<Vec<f32>>,
+    /// The agreed state to start from. If the round ends without this peer, the model's thread changes the state in
+    /// place, and this reference expires.
+    pub agreed: Weak<Vec<f32>>,
+}
+
+impl Job {
+    fn agreed(&self) -> Result<Arc<Vec<f32>>> {
+        self.agreed
+            .upgrade()
+            .context("the run's model changed before this peer had finished its training")
+    }
 }
 
 struct Trainer {
@@ -80,11 +95,10 @@ struct Trainer {
     /// The first of the last round's new batches, which no member had been assigned before. From it, [`expected_next`]
     /// predicts the next round's batches.
     last_start: Option<BatchIndex>,
-    replicas: Replicas,
     accumulators: Accumulators,
     prover: Prover,
-    /// Tasks that arrived while this thread trained another round.
-    waiting: VecDeque<Job>,
+    /// The newest round that arrived while this thread was busy. Each round cancels those before it.
+    waiting: Option<Job>,
     diverged: DivergedRounds,
     /// How long this thread took to encode the last result. With a large model, that may be longer than the other
     /// members wait.
@@ -118,20 +132,18 @@ impl DivergedRounds {
 /// Carries out tasks until all senders are gone.
 ///
 /// # Errors
-/// The disk failed, the model does not fit on the device, or it diverges again and again.
+/// The disk failed, or the model diverges again and again.
 pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     set_threads(setup.threads);
     let context = &setup.context;
-    let device = setup.devices.first().copied().unwrap_or(Device::Cpu);
     let mut trainer = Trainer {
-        replicas: Replicas::new(&context.model, &setup.devices, setup.threads)?,
         accumulators: Accumulators::open(
             setup.dir.accumulators(),
             context.local_state_len(),
             kept_accumulators(&context.config),
         )?,
-        prover: Prover::new(setup.me, context.training.precision, device),
-        waiting: VecDeque::new(),
+        prover: Prover::new(setup.me, context.training.precision, setup.device),
+        waiting: None,
         diverged: DivergedRounds::default(),
         encoding: Duration::ZERO,
         last_start: None,
@@ -157,7 +169,7 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
 impl Trainer {
     /// Returns the next task, or `None` if all senders are gone.
     fn next(&mut self, tasks: &Receiver<Task>) -> Option<Task> {
-        match self.waiting.pop_front() {
+        match self.waiting.take() {
             Some(job) => Some(Task::Train(job)),
             None => tasks.recv().ok(),
         }
@@ -165,26 +177,48 @@ impl Trainer {
 
     /// Trains a round and encodes the result. Returns `None` if the task was cancelled meanwhile.
     fn train(&mut self, job: Job, tasks: &Receiver<Task>) -> Option<TrainerEvent> {
-        let (id, task) = (job.id, job.task.clone());
+        let replicas = self.setup.replicas.clone();
+        let mut replicas = replicas.take_while(|| {
+            std::thread::sleep(POLL);
+            self.receive(tasks);
+        });
+        // This thread keeps its turn for the newest round if others have ended during an audit.
+        let job = self.waiting.take().unwrap_or(job);
+        let (id, task) = (job.id, &job.task);
         if !self.setup.stop.wants(id) {
             return None;
         }
         let left = job.deadline.saturating_duration_since(Instant::now());
         self.show(task.round, Doing::Training, Some(now() + left.as_secs_f64()));
         // Batches that stay unfinished are assigned again in a later round.
-        let trained = self.steps(job, tasks);
+        let trained = self.steps(&mut replicas, &job, tasks);
         self.show(task.round, Doing::Exchanging, None);
         if !self.setup.stop.wants(id) {
             return None;
         }
         let began = Instant::now();
-        let result = trained.and_then(|local| self.encode(&task, local));
+        let result = trained.and_then(|local| self.encode(&mut replicas, &job, local));
         self.encoding = began.elapsed();
         Some(TrainerEvent::Trained {
             branch: task.branch,
             round: task.round,
             result: result.map_err(|error| format!("{error:#}")),
         })
+    }
+
+    /// Takes the tasks that have arrived: answers speed tests at once, and keeps a round for later.
+    fn receive(&mut self, tasks: &Receiver<Task>) {
+        for task in tasks.try_iter() {
+            match task {
+                Task::Train(job) => self.waiting = Some(job),
+                Task::Speed(task) => {
+                    // Sending fails only while the process ends.
+                    self.prover
+                        .take(task)
+                        .map(|answer| self.setup.done.blocking_send(answer).ok());
+                }
+            }
+        }
     }
 
     fn show(&self, round: Round, doing: Doing, until: Option<f64>) {
@@ -199,24 +233,16 @@ impl Trainer {
     /// Takes the steps of a local round, until the deadline. On a slow machine it stops earlier, so that the
     /// contribution is encoded at the latest halfway between the deadline and the time at which the members begin to
     /// agree on the round.
-    fn steps(&mut self, job: Job, tasks: &Receiver<Task>) -> Result<LocalRound> {
-        let Setup {
-            context, stop, done, ..
-        } = &self.setup;
-        let (prover, waiting) = (&mut self.prover, &mut self.waiting);
-        let Job {
-            id,
-            task,
-            deadline,
-            agreed,
-        } = job;
+    fn steps(&mut self, replicas: &mut Replicas, job: &Job, tasks: &Receiver<Task>) -> Result<LocalRound> {
+        let (context, task, deadline) = (self.setup.context.clone(), &job.task, job.deadline);
+        replicas.load_flat(context.parameters(&job.agreed()?))?;
         let state = match context.training.carried(&context.model) {
             0 => Vec::new(),
-            _ => self
-                .accumulators
-                .load(task.accumulator)
-                .0
-                .split_off(context.layout.total),
+            _ => {
+                self.accumulators
+                    .read(task.accumulator, |values| values[context.layout.total..].to_vec())
+                    .0
+            }
         };
         let batches: Vec<BatchIndex> = batch_indices(&task.batches)
             .take(context.training.max_inner_steps as usize)
@@ -228,7 +254,7 @@ impl Trainer {
         let spare = Duration::try_from_secs_f64(timing.collect_secs - timing.train_secs).unwrap_or_default() / 2;
         let (latest, encoding, mut last_step) = (deadline + spare, self.encoding, Instant::now());
         let inputs = RoundInputs {
-            params: context.parameters(&agreed),
+            params: None,
             state: &state,
             tokens_seen: task.tokens_seen,
             batches: &mut |step| {
@@ -236,22 +262,14 @@ impl Trainer {
                 batch.map_err(|error| lacking = Some(error)).ok()
             },
             keep_going: &mut |_| {
-                for task in tasks.try_iter() {
-                    match task {
-                        Task::Train(job) => waiting.push_back(job),
-                        Task::Speed(task) => {
-                            // Sending fails only while the process ends.
-                            prover.take(task).map(|answer| done.blocking_send(answer).ok());
-                        }
-                    }
-                }
+                self.receive(tasks);
                 let now = Instant::now();
                 let step = now - std::mem::replace(&mut last_step, now);
-                stop.wants(id) && now < deadline && now + step + encoding < latest
+                self.setup.stop.wants(job.id) && now < deadline && now + step + encoding < latest
             },
             observe: &mut |step, loss| tracing::debug!(round = %task.round, step, loss, "trained"),
         };
-        let local = self.replicas.local_round(&context.training, inputs);
+        let local = replicas.local_round(&context.training, inputs);
         if let Some(error) = lacking {
             // The finished steps count. A later round assigns the remaining batches again.
             tracing::warn!(round = %task.round, "the round ends early: {error:#}");
@@ -271,16 +289,24 @@ impl Trainer {
         Ok(local?)
     }
 
-    /// Encodes the result of a local round and saves the new accumulator.
-    fn encode(&self, task: &TrainingTask, local: LocalRound) -> Result<TrainedRound> {
-        let context = &self.setup.context;
-        let (mut before, accumulator_before) = self.accumulators.load(task.accumulator);
-        before.truncate(context.layout.total);
+    /// Encodes the result of a local round and saves the new accumulator. The memory of the trained parameters holds
+    /// first the pseudo-gradient, and then the new accumulator.
+    fn encode(&self, replicas: &mut Replicas, job: &Job, local: LocalRound) -> Result<TrainedRound> {
+        let (context, task) = (&self.setup.context, &job.task);
         let codec = context.codec.in_round(&context.training.compression, task.round.0);
-        let mut encoded = codec.encode_with(&before, &local.pseudo_gradient, self.setup.threads)?;
-        encoded.accumulator.extend(&local.state);
-        let (accumulator_after, accumulator) = self.accumulators.save(task.branch, &encoded.accumulator)?;
-        let shards: Vec<Bytes> = encoded.shards.into_iter().map(Bytes::from).collect();
+        let encode_and_save = |values: &mut [f32]| {
+            let encode = |before: &[f32]| codec.encode_in_place(context.parameters(before), values, self.setup.threads);
+            let (shards, before) = self.accumulators.read(task.accumulator, encode);
+            let shards: Vec<Bytes> = shards?.into_iter().map(Bytes::from).collect();
+            let after = match &local.state[..] {
+                [] => self.accumulators.save(task.branch, values),
+                state => self.accumulators.save(task.branch, &[values, state].concat()),
+            };
+            anyhow::Ok((shards, before, after?))
+        };
+        let (shards, accumulator_before, (accumulator_after, accumulator)) = replicas
+            .first()
+            .with_pseudo_gradient(context.parameters(&job.agreed()?), encode_and_save)?;
         let trace = Trace::of(local.numbers);
         let update = EncodedUpdate {
             shards: shards.iter().map(|shard| Hash::of(shard)).collect(),
@@ -355,26 +381,25 @@ impl Accumulators {
         })
     }
 
-    /// Returns the accumulator with this root, and its root. If the file is lost or damaged, returns zeros and their
-    /// root. The peer's next commit then tells the other members that this peer starts from zeros.
-    fn load(&self, root: Hash) -> (Vec<f32>, Hash) {
-        let zeros = || (vec![0.0; self.len], self.zero);
-        if root == self.zero {
-            return zeros();
-        }
-        match self.read(root) {
-            Some(values) => (values, root),
-            None => {
-                tracing::warn!(root = %root.short(), "the accumulator is lost or damaged; this peer starts from zeros and tells the others");
-                zeros()
+    /// Runs `read` on the accumulator with this root, and returns the result and the root. If the file is lost or
+    /// damaged, takes zeros and their root. The peer's next commit then tells the other members that this peer starts
+    /// from zeros.
+    fn read<R>(&self, root: Hash, read: impl FnOnce(&[f32]) -> R) -> (R, Hash) {
+        if root != self.zero {
+            if let Some(values) = self.map(root).as_deref().and_then(accumulator_from_bytes) {
+                return (read(values), root);
             }
+            tracing::warn!(root = %root.short(), "the accumulator is lost or damaged; this peer starts from zeros and tells the others");
         }
+        (read(&vec![0.0; self.len]), self.zero)
     }
 
-    fn read(&self, root: Hash) -> Option<Vec<f32>> {
-        let bytes = fs::read(find_accumulator(&self.folder, root)?).ok()?;
-        let values = accumulator_from_bytes(&bytes)?;
-        (values.len() == self.len && Hash::of(&bytes) == root).then_some(values)
+    fn map(&self, root: Hash) -> Option<Mmap> {
+        let file = fs::File::open(find_accumulator(&self.folder, root)?).ok()?;
+        // SAFETY: the file must not change while it is mapped. `save` gives a file its name only when it is complete
+        // and never writes to it again, and the peer has locked its directory.
+        let bytes = unsafe { Mmap::map(&file) }.ok()?;
+        (bytes.len() == 4 * self.len && Hash::of(&bytes) == root).then_some(bytes)
     }
 
     /// Writes an accumulator and returns its root and its path.
@@ -383,7 +408,7 @@ impl Accumulators {
         let folder = self.folder.join(branch.to_string());
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let path = folder.join(root.to_string());
-        write_whole(&path, &accumulator_to_bytes(values))?;
+        write_whole(&path, accumulator_as_bytes(values))?;
         self.prune(&folder, &path);
         Ok((root, path))
     }
@@ -496,11 +521,11 @@ mod tests {
             root,
             "the root is the file's own hash"
         );
-        assert_eq!(all.load(root), (vec![1.0, -2.0, 3.5], root));
+        assert_eq!(all.read(root, <[f32]>::to_vec), (vec![1.0, -2.0, 3.5], root));
         fs::write(&path, [0; 11]).unwrap();
         let zero = Hash(accumulator_zero_root(3));
-        assert_eq!(all.load(root), (vec![0.0; 3], zero));
-        assert_eq!(all.load(zero), (vec![0.0; 3], zero));
+        assert_eq!(all.read(root, <[f32]>::to_vec), (vec![0.0; 3], zero));
+        assert_eq!(all.read(zero, <[f32]>::to_vec), (vec![0.0; 3], zero));
     }
 
     #[test]
@@ -511,7 +536,12 @@ mod tests {
             std::thread::sleep(std::time::Duration::from_millis(10));
             all.save(branch, &[value]).unwrap().0
         };
-        let kept = |roots: &[Hash]| roots.iter().map(|root| all.load(*root).1 == *root).collect::<Vec<_>>();
+        let kept = |roots: &[Hash]| {
+            roots
+                .iter()
+                .map(|root| all.read(*root, <[f32]>::to_vec).1 == *root)
+                .collect::<Vec<_>>()
+        };
         let left: Vec<Hash> = [1.0, 2.0, 3.0].map(|value| save(7, value)).to_vec();
         assert_eq!(kept(&left), [false, true, true]);
         let own: Vec<Hash> = (0..5).map(|i| save(8, 10.0 + i as f32)).collect();

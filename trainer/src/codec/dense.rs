@@ -31,9 +31,7 @@
 use std::ops::Range;
 
 use super::format::{HEADER_BYTES, after_header, check_params, check_shard_count};
-use super::interface::{
-    CLIP_BITS, Caps, Codec, CodecError, DecodeError, Encoded, FRACTION_BITS, INNER_BITS, VALUE_BITS,
-};
+use super::interface::{CLIP_BITS, Caps, Codec, CodecError, DecodeError, FRACTION_BITS, INNER_BITS, VALUE_BITS};
 use crate::parallel::{run, split};
 
 /// Values per chunk. In int8 the values of a chunk share one scale.
@@ -281,30 +279,28 @@ impl Codec for DenseCodec {
         (HEADER_BYTES * self.shards() + self.bytes(0..self.blocks())) as u64
     }
 
-    /// Ignores the accumulator and returns zeros as the new one.
-    fn encode_with(
+    /// Ignores the accumulator and leaves zeros as the new one.
+    fn encode_in_place(
         &self,
         _accumulator: &[f32],
-        pseudo_gradient: &[f32],
+        values: &mut [f32],
         threads: usize,
-    ) -> Result<Encoded, CodecError> {
-        let (expected, found) = (self.params, pseudo_gradient.len());
+    ) -> Result<Vec<Vec<u8>>, CodecError> {
+        let (expected, found) = (self.params, values.len());
         if expected != found {
             let what = "the pseudo-gradient";
             return Err(CodecError::Length { what, expected, found });
         }
         let encode = |shards: Range<usize>| -> Result<Vec<_>, _> {
-            shards.map(|shard| self.encode_shard(shard, pseudo_gradient)).collect()
+            shards.map(|shard| self.encode_shard(shard, values)).collect()
         };
         let jobs = split(self.shards(), threads).map(|shards| move || encode(shards));
         let mut shards = Vec::with_capacity(self.shards());
         for part in run(jobs.collect()) {
             shards.extend(part?);
         }
-        Ok(Encoded {
-            shards,
-            accumulator: vec![0.0; self.params],
-        })
+        values.fill(0.0);
+        Ok(shards)
     }
 
     fn check<S: AsRef<[u8]>>(&self, shards: &[S]) -> Result<(), DecodeError> {

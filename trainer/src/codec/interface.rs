@@ -28,11 +28,25 @@ pub trait Codec: Sync {
     /// Returns the greatest possible length of a contribution, in bytes.
     fn max_total_bytes(&self) -> u64;
     /// Encodes the pseudo-gradient plus the accumulator (what the member has learned but not sent yet), on at most
-    /// `threads` threads. The result is the same for any number of threads.
+    /// `threads` threads. The result is the same for any number of threads. Returns the shards. `values` holds the
+    /// pseudo-gradient before the call, and the new accumulator after it.
     ///
     /// # Errors
-    /// An input has the wrong length, or a value is not finite.
-    fn encode_with(&self, accumulator: &[f32], pseudo_gradient: &[f32], threads: usize) -> Result<Encoded, CodecError>;
+    /// An input has the wrong length, or a value is not finite. `values` is useless then.
+    fn encode_in_place(
+        &self,
+        accumulator: &[f32],
+        values: &mut [f32],
+        threads: usize,
+    ) -> Result<Vec<Vec<u8>>, CodecError>;
+    /// Encodes like [`Codec::encode_in_place`], but leaves the pseudo-gradient unchanged.
+    fn encode_with(&self, accumulator: &[f32], pseudo_gradient: &[f32], threads: usize) -> Result<Encoded, CodecError> {
+        let mut values = pseudo_gradient.to_vec();
+        Ok(Encoded {
+            shards: self.encode_in_place(accumulator, &mut values, threads)?,
+            accumulator: values,
+        })
+    }
     /// Encodes like [`Codec::encode_with`], on all cores.
     fn encode(&self, accumulator: &[f32], pseudo_gradient: &[f32]) -> Result<Encoded, CodecError> {
         self.encode_with(accumulator, pseudo_gradient, available_threads())

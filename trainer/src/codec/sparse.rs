@@ -16,10 +16,10 @@
 use std::ops::Range;
 
 use super::format::{Block, BlockCoder, Chunk, Geometry, split_block};
-use super::interface::{CLIP_BITS, Caps, Codec, CodecError, DecodeError, Encoded, INNER_BITS};
+use super::interface::{CLIP_BITS, Caps, Codec, CodecError, DecodeError, INNER_BITS};
 use super::quantize::{Quantizer, SCALES, scale_value};
 use super::rice::{entropy_bits, log2_binomial};
-use crate::parallel::{resize, run, split};
+use crate::parallel::{run, split};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct SparseCodec {
@@ -80,37 +80,6 @@ impl SparseCodec {
         }
     }
 
-    /// Encodes like [`Codec::encode_with`], but overwrites the buffer `next` with the new accumulator. Reusing a buffer
-    /// saves time: for large models, allocating memory takes longer than encoding.
-    pub fn encode_into(
-        &self,
-        accumulator: &[f32],
-        pseudo_gradient: &[f32],
-        threads: usize,
-        mut next: Vec<f32>,
-    ) -> Result<Encoded, CodecError> {
-        let geometry = self.geometry;
-        check_length(geometry.params, "the accumulator", accumulator)?;
-        check_length(geometry.params, "the pseudo-gradient", pseudo_gradient)?;
-        resize(&mut next, geometry.params);
-        let mut rest = &mut next[..];
-        let mut jobs = Vec::new();
-        for blocks in split(geometry.blocks(), threads) {
-            let range = geometry.blocks_params(blocks.clone());
-            let part;
-            (part, rest) = rest.split_at_mut(range.len());
-            jobs.push(move || self.encode_blocks(blocks, &accumulator[range.clone()], &pseudo_gradient[range], part));
-        }
-        let mut parts = Vec::with_capacity(geometry.blocks());
-        for part in run(jobs) {
-            parts.extend(part?);
-        }
-        Ok(Encoded {
-            shards: geometry.join_shards(&parts),
-            accumulator: next,
-        })
-    }
-
     /// Decodes a contribution to sparse values. Refuses the same bytes as [`Codec::check`].
     pub fn decode(&self, shards: &[impl AsRef<[u8]>]) -> Result<Decoded, DecodeError> {
         let mut coder = BlockCoder::new(self.geometry);
@@ -150,13 +119,12 @@ impl SparseCodec {
         self.geometry
     }
 
-    /// Encodes a range of blocks and returns the bytes of each. The three slices hold only the parameters of these
+    /// Encodes a range of blocks and returns the bytes of each. Both slices hold only the parameters of these
     /// blocks.
     fn encode_blocks(
         &self,
         blocks: Range<usize>,
         accumulator: &[f32],
-        pseudo_gradient: &[f32],
         next: &mut [f32],
     ) -> Result<Vec<Vec<u8>>, CodecError> {
         let first = self.geometry.blocks_params(blocks.clone()).start;
@@ -170,13 +138,7 @@ impl SparseCodec {
                 let params = self.geometry.chunk_params(number);
                 let range = params.start - first..params.end - first;
                 let next = &mut next[range.clone()];
-                accumulate(
-                    self.beta,
-                    &accumulator[range.clone()],
-                    &pseudo_gradient[range],
-                    next,
-                    params.start,
-                )?;
+                accumulate(self.beta, &accumulator[range], next, params.start)?;
                 content.push(quantizer.quantize(number, self.k(), next));
             }
             let mut bytes = Vec::with_capacity(self.geometry.max_block_bytes(content.codes.len()));
@@ -187,18 +149,12 @@ impl SparseCodec {
     }
 }
 
-/// Writes `beta * accumulator + pseudo_gradient` to `next`, rounded to `f32` after each operation. Fails if a sum is
+/// Adds `beta * accumulator` to the pseudo-gradient in `next`, rounded to `f32` after each operation. Fails if a sum is
 /// not finite. `first` is the index of the slices' first parameter in the model, for the error.
-fn accumulate(
-    beta: f32,
-    accumulator: &[f32],
-    pseudo_gradient: &[f32],
-    next: &mut [f32],
-    first: usize,
-) -> Result<(), CodecError> {
+fn accumulate(beta: f32, accumulator: &[f32], next: &mut [f32], first: usize) -> Result<(), CodecError> {
     let mut bad = false;
-    for ((next, e), d) in next.iter_mut().zip(accumulator).zip(pseudo_gradient) {
-        *next = beta * e + d;
+    for (next, e) in next.iter_mut().zip(accumulator) {
+        *next += beta * e;
         bad |= !next.is_finite();
     }
     match next.iter().enumerate().find(|(_, value)| bad && !value.is_finite()) {
@@ -259,8 +215,27 @@ impl Codec for SparseCodec {
         (0..self.shard_count()).map(|shard| self.max_shard_bytes(shard)).sum()
     }
 
-    fn encode_with(&self, accumulator: &[f32], pseudo_gradient: &[f32], threads: usize) -> Result<Encoded, CodecError> {
-        self.encode_into(accumulator, pseudo_gradient, threads, Vec::new())
+    fn encode_in_place(
+        &self,
+        accumulator: &[f32],
+        mut values: &mut [f32],
+        threads: usize,
+    ) -> Result<Vec<Vec<u8>>, CodecError> {
+        let geometry = self.geometry;
+        check_length(geometry.params, "the accumulator", accumulator)?;
+        check_length(geometry.params, "the pseudo-gradient", values)?;
+        let mut jobs = Vec::new();
+        for blocks in split(geometry.blocks(), threads) {
+            let range = geometry.blocks_params(blocks.clone());
+            let part;
+            (part, values) = values.split_at_mut(range.len());
+            jobs.push(move || self.encode_blocks(blocks, &accumulator[range], part));
+        }
+        let mut parts = Vec::with_capacity(geometry.blocks());
+        for part in run(jobs) {
+            parts.extend(part?);
+        }
+        Ok(geometry.join_shards(&parts))
     }
 
     fn check<S: AsRef<[u8]>>(&self, shards: &[S]) -> Result<(), DecodeError> {

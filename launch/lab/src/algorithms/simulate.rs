@@ -292,7 +292,7 @@ impl<'a> Run<'a> {
             });
         }
         let inputs = RoundInputs {
-            params: &self.agreed[..params],
+            params: Some(&self.agreed[..params]),
             state: &self.workers[worker][params..],
             tokens_seen: self.tokens,
             batches: &mut |step| batches.get(step as usize).cloned(),

@@ -233,7 +233,7 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
             }
         };
         let inputs = RoundInputs {
-            params: &theta,
+            params: Some(&theta),
             state: &[],
             // The learning rate has finished its warm-up, so that a round changes the model most.
             tokens_seen: training.schedule.warmup_tokens + first * training.tokens_per_step(),

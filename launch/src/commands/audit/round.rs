@@ -67,10 +67,10 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let context = RunContext::open(config, dir, threads(compute.threads)?)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
-    let agreed = context.rebuild(&source)?;
+    let agreed = context.rebuild(source)?;
     let mut model = Model::new(&context.model, device)?;
     let began = Instant::now();
-    let replayed = auditor::replayed(&context, &mut model, &found.order, &agreed, &shards, &opened);
+    let replayed = auditor::replayed(&context, &mut model, &found.order, agreed, &shards, &opened);
     let secs = began.elapsed().as_secs_f64();
     let bound = context.config.verification.max_distance;
     let traces = Traced::of(&found, &records.store, &context.config, replayed.as_ref().ok());
