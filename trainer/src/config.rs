@@ -278,8 +278,8 @@ pub struct TrainingConfig {
     /// less memory and give the same step, within rounding. Bound: a divisor of `batch_sequences`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub micro_batch: Option<usize>,
-    /// Whether blocks run again in the backward pass instead of keeping their activations. This gives the same bits,
-    /// takes about a third more time, and needs memory for the activations of one block instead of all.
+    /// Whether blocks run again in the backward pass instead of keeping their activations. This gives the same step
+    /// within rounding, takes about a third more time, and needs memory for the activations of one block only.
     #[serde(skip_serializing_if = "is_default")]
     pub recompute: bool,
     /// The precision of matrix products and attention, by default `fp32`.

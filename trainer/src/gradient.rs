@@ -1,5 +1,6 @@
 //! Computes the loss of a batch and its gradient. Llama models on a CPU use a backward pass written by hand
-//! (`CpuBackward`). Other models and devices use libtorch's autograd.
+//! (`CpuBackward`). Other models and devices use libtorch's autograd: on the whole model, or with `recompute` on one
+//! block at a time.
 //!
 //! A batch may pass through the model in pieces of `micro_batch` sequences. Each piece adds its share of the gradient,
 //! so the result is the gradient of the step's mean loss, within rounding.
@@ -14,11 +15,14 @@ use crate::cpu::{Bf16, Buffer, Number};
 use crate::model::{Model, token_tensor};
 
 mod autograd;
+mod blockwise;
 mod cpu;
 
+pub(crate) use autograd::BYTES_ON_HOST as LOGITS_ON_HOST;
 pub(crate) use cpu::{CpuBackward, Head};
 
 use autograd::Autograd;
+use blockwise::Blockwise;
 use cpu::Batch;
 
 /// Computes gradients of batches of one shape.
@@ -31,6 +35,7 @@ pub struct Gradients {
 enum Path {
     Cpu(Box<CpuPath>),
     Autograd(Autograd),
+    Blockwise(Blockwise),
 }
 
 /// The backward pass written by hand, the gradient of all parameters, and buffers for the tokens.
@@ -65,7 +70,10 @@ impl Gradients {
     pub fn new(model: &Model, training: &TrainingConfig) -> Result<Self, TchError> {
         let micro = training.sequences_at_once();
         if !has_cpu_backward(model) {
-            let path = Path::Autograd(Autograd::new(model, training.precision)?);
+            let path = match training.recompute {
+                true => Path::Blockwise(Blockwise::new(model, training.precision)?),
+                false => Path::Autograd(Autograd::new(model, training.precision)?),
+            };
             return Ok(Self { micro, path });
         }
         let (seq, again) = (training.seq_len, training.recompute);
@@ -99,6 +107,7 @@ impl Gradients {
     ) -> Result<(f64, &Tensor), TchError> {
         match &mut self.path {
             Path::Cpu(own) => Ok((own.compute(model, batch, self.micro, targets)?, own.flat.tensor())),
+            Path::Blockwise(blocks) => blocks.compute(model, &pieces(batch, self.micro, model.device()), targets),
             Path::Autograd(autograd) => autograd.compute(model, &pieces(batch, self.micro, model.device()), targets),
         }
     }
@@ -152,7 +161,7 @@ fn pieces(batch: &[Vec<u32>], micro: usize, device: Device) -> Vec<Tensor> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::config::ModelConfig;
+    use crate::config::{Family, ModelConfig};
     use crate::cpu::host_vec;
     use crate::model::init_flat;
 
@@ -195,6 +204,44 @@ mod tests {
                 .map(|(a, b)| (a - b).abs())
                 .fold(0.0, f32::max);
             assert!(largest < 1e-6, "{largest}");
+        }
+    }
+
+    #[test]
+    fn block_by_block_gives_the_gradient_of_the_whole_graph_for_every_family() {
+        let batch: Vec<Vec<u32>> = (0..4)
+            .map(|i| (0..17).map(|j| (i * 31 + j * j) % 64).collect())
+            .collect();
+        let batch = pieces(&batch, 2, Device::Cpu);
+        for family in [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2] {
+            for (tied_embeddings, precision) in [
+                (true, Precision::Fp32),
+                (false, Precision::Fp32),
+                (true, Precision::Bf16),
+            ] {
+                let config = ModelConfig {
+                    family,
+                    tied_embeddings,
+                    dim: 32,
+                    layers: 3,
+                    ffn: 48,
+                    ..ModelConfig::demo()
+                };
+                let mut model = Model::new(&config, Device::Cpu).unwrap();
+                let mut whole = Autograd::new(&model, precision).unwrap();
+                let mut blocks = Blockwise::new(&model, precision).unwrap();
+                // The second step must not see the gradient of the first.
+                for seed in [1, 2] {
+                    model.load_flat(&init_flat(&config, seed)).unwrap();
+                    let (loss, expected) = whole.compute(&model, &batch, 64.0).unwrap();
+                    let (found_loss, found) = blocks.compute(&model, &batch, 64.0).unwrap();
+                    let apart = ((found - expected).norm() / expected.norm()).double_value(&[]);
+                    assert!(
+                        apart < 1e-6 && (found_loss - loss).abs() < 1e-5,
+                        "{family:?} {precision:?}: {apart:e}"
+                    );
+                }
+            }
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use crate::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use crate::cpu::{Bf16, has_onednn};
-use crate::gradient::{CpuBackward, Head};
+use crate::gradient::{CpuBackward, Head, LOGITS_ON_HOST};
 use crate::model::Layout;
 use crate::optimizer::muon_temporary_bytes;
 
@@ -44,7 +44,7 @@ impl MemoryEstimate {
             (Family::Llama, Precision::Bf16) => {
                 CpuBackward::<Bf16>::bytes(model, batch, seq, again) + widened_product(model, batch * seq)
             }
-            _ => (batch * seq) as u128 * by_autograd(model),
+            _ => by_autograd(model, batch * seq, again),
         };
         let all = 4 * layout.total as u64;
         let matrices = 4 * layout.matrices.len() as u64;
@@ -91,16 +91,23 @@ fn widened_product(model: &ModelConfig, rows: usize) -> u128 {
     feed_forward.max(head) * 3 / 2
 }
 
-/// Returns the bytes per token that autograd keeps, for models without the hand-written pass.
+/// Returns the bytes that autograd takes for `rows` tokens, for models without the hand-written pass.
 ///
 /// Each block keeps the residual stream and its norms (6 `dim`); queries, keys and values before and after rotation,
 /// and attention's output (3 `q_dim + 3 kv_dim`); and the feed-forward layer before and after its activation (4 `ffn`,
-/// 2 without a gate). The logits and their softmax add 2 `vocab`. This is an estimate: temporary memory of operators is
-/// not counted.
-fn by_autograd(model: &ModelConfig) -> u128 {
+/// 2 without a gate). Autograd also allocates the gradients of all parameters in its graph. With `recompute` the graph
+/// has one block. This is a rough estimate, because the allocator reuses only part of what operators free.
+fn by_autograd(model: &ModelConfig, rows: usize, recompute: bool) -> u128 {
     let feed_forward = if model.family.has_gate() { 4 } else { 2 } * model.ffn;
     let block = 6 * model.dim + 3 * (model.q_dim() + model.kv_dim()) + feed_forward;
-    4 * (model.layers * block + 2 * model.vocab_size) as u128
+    let (rows, head) = (rows as u128, (model.vocab_size * model.dim) as u128);
+    let block = rows * block as u128 + model.layer_matrix_params() as u128;
+    let blocks = match recompute {
+        true => 2 * block + rows * (model.layers * model.dim) as u128,
+        false => model.layers as u128 * block,
+    };
+    let logits = (4 * rows * model.vocab_size as u128).min(LOGITS_ON_HOST as u128);
+    4 * (blocks + 2 * head) + 2 * logits
 }
 
 /// Returns the bytes that new work can use without swapping, as the system estimates them (Linux: `MemAvailable`).

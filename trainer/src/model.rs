@@ -15,6 +15,8 @@
 //! form (dimension i rotates with i + hd/2); GQA 2305.13245; SwiGLU 2002.05202; Llama 2302.13971; Qwen2 2407.10671;
 //! Qwen3 2505.09388; GPT-2 Radford and others 2019; GELU 1606.08415.
 
+use std::ops::Range;
+
 use datasets::NO_LOSS;
 use tch::{Device, Kind, Reduction, Tensor};
 
@@ -177,7 +179,7 @@ impl Model {
     /// Returns the logits of the next token at every position, `[batch, seq, vocab]`. `tokens` is `[batch, seq]`, i64,
     /// below `vocab_size`; `seq` is at most `max_seq_len`.
     pub fn logits(&self, tokens: &Tensor) -> Tensor {
-        let (x, head) = self.hidden(self.pieces(), tokens, None, Kind::Float); // [rows, dim], [vocab, dim]
+        let (x, head) = self.hidden(&self.pieces(), tokens, None, Kind::Float); // [rows, dim], [vocab, dim]
         x.matmul(&head.tr()).view([tokens.size()[0], tokens.size()[1], -1]) // [batch, seq, vocab]
     }
 
@@ -189,7 +191,7 @@ impl Model {
     /// the working precision.
     pub(crate) fn next_scores(&self, tokens: &Tensor, cache: &mut KvCache, kind: Kind) -> (Tensor, Tensor) {
         debug_assert!(cache.positions == 0 || tokens.size()[1] == 1);
-        let (x, head) = self.hidden(self.pieces(), tokens, Some(&mut *cache), kind);
+        let (x, head) = self.hidden(&self.pieces(), tokens, Some(&mut *cache), kind);
         cache.positions += tokens.size()[1];
         let scores = widened(&head.to_kind(kind))
             .mv(&widened(&x.select(0, -1)))
@@ -200,7 +202,7 @@ impl Model {
     /// Returns the last hidden states, `[rows, dim]`, and the output head, `[vocab, dim]`, both in `kind`.
     /// [`scores`] multiplies them.
     pub(crate) fn final_hidden(&self, tokens: &Tensor, kind: Kind) -> (Tensor, Tensor) {
-        let (x, head) = self.hidden(self.pieces(), tokens, None, kind);
+        let (x, head) = self.hidden(&self.pieces(), tokens, None, kind);
         (x, head.to_kind(kind))
     }
 
@@ -219,46 +221,84 @@ impl Model {
     /// `kind`; residual stream, norms and rotation use single precision.
     pub(crate) fn hidden(
         &self,
-        pieces: Vec<Tensor>,
+        pieces: &[Tensor],
         tokens: &Tensor,
         mut cache: Option<&mut KvCache>,
         kind: Kind,
     ) -> (Tensor, Tensor) {
-        let c = &self.config;
         let start = cache.as_ref().map_or(0, |cache| cache.positions);
-        let (seq, dim) = (tokens.size()[1], c.dim as i64);
-        let heads = (c.heads + 2 * c.kv_heads) as i64;
-        let mut parts = Pieces(pieces.into_iter());
-        let embedding = parts.matrix(dim); // [vocab, dim]
-        let head = if c.tied_embeddings {
-            embedding.shallow_clone()
-        } else {
-            parts.matrix(dim)
-        }; // [vocab, dim]
-        let mut x = Tensor::embedding(&embedding, &tokens.reshape([-1]), -1, false, false); // [rows, dim]
-        if self.rope.is_none() {
-            let positions = parts.matrix(dim).narrow(0, start, seq); // [seq, dim]
-            x = (x.view([-1, seq, dim]) + positions).view([-1, dim]);
-        }
-        let vectors: Vec<Vectors> = (0..c.layers).map(|_| parts.vectors(c.family)).collect();
-        let last_norm = parts.norm(c.family);
-        for (block, vectors) in vectors.iter().enumerate() {
-            let (w_qkv, w_o) = (parts.matrix(dim), parts.matrix(c.q_dim() as i64));
-            let qkv = linear(&self.norm(&x, &vectors.attention_norm), &w_qkv, &vectors.qkv_bias, kind); // [rows, (heads + 2 kv_heads) hd]
+        let positions = start..start + tokens.size()[1];
+        let mut x = self.embed(pieces, tokens, start);
+        for block in 0..self.config.layers {
             let cached = cache.as_mut().map(|cache| cache.block(block));
-            let mixed = self.attention(&qkv.view([-1, seq, heads, c.head_dim() as i64]), vectors, start, cached);
-            x = &x + linear(&mixed, &w_o, &vectors.o_bias, kind); // [rows, dim]
-            let normed = self.norm(&x, &vectors.mlp_norm).to_kind(kind); // [rows, dim]
-            let up = |weight: &Tensor| linear(&normed, weight, &vectors.up_bias, kind);
-            // Computes `silu(gate) * up`, or GELU for GPT-2. Gate and up are separate products. A joint product would
-            // make the backward pass copy the gradients of both halves into one tensor.
-            let inner = match c.family.has_gate() {
-                true => up(&parts.matrix(dim)).silu() * up(&parts.matrix(dim)),
-                false => up(&parts.matrix(dim)).gelu("tanh"),
-            }; // [rows, ffn]
-            x = &x + linear(&inner, &parts.matrix(c.ffn as i64), &vectors.down_bias, kind); // [rows, dim]
+            x = self.block(pieces, block, &x, positions.clone(), cached, kind);
         }
-        (self.norm(&x, &last_norm).to_kind(kind), head)
+        (self.last_norm(pieces, &x, kind), self.head(pieces))
+    }
+
+    /// Returns the input of the first block, `[rows, dim]`. The first of `tokens` has the position `start`.
+    pub(crate) fn embed(&self, pieces: &[Tensor], tokens: &Tensor, start: i64) -> Tensor {
+        let (seq, dim) = (tokens.size()[1], self.config.dim as i64);
+        let mut parts = self.parts(pieces, Stage::Embedding);
+        let x = Tensor::embedding(&parts.matrix(dim), &tokens.reshape([-1]), -1, false, false);
+        match self.rope {
+            Some(_) => x,
+            None => (x.view([-1, seq, dim]) + parts.matrix(dim).narrow(0, start, seq)).view([-1, dim]),
+        }
+    }
+
+    /// Runs one block on `x` `[rows, dim]`, which has these `positions` of each sequence.
+    pub(crate) fn block(
+        &self,
+        pieces: &[Tensor],
+        block: usize,
+        x: &Tensor,
+        positions: Range<i64>,
+        cached: Option<&mut BlockCache>,
+        kind: Kind,
+    ) -> Tensor {
+        let c = &self.config;
+        let mut parts = self.parts(pieces, Stage::Block(block));
+        let vectors = parts.vectors(c.family);
+        let (seq, heads) = (positions.end - positions.start, (c.heads + 2 * c.kv_heads) as i64);
+        let qkv = parts.linear(&self.norm(x, &vectors.attention_norm), &vectors.qkv_bias, kind);
+        let qkv = qkv.view([-1, seq, heads, c.head_dim() as i64]);
+        let mixed = self.attention(&qkv, &vectors, positions.start, cached); // [rows, heads * hd]
+        let x = x + parts.linear(&mixed, &vectors.o_bias, kind); // [rows, dim]
+        let normed = self.norm(&x, &vectors.mlp_norm).to_kind(kind); // [rows, dim]
+        let mut up = || parts.linear(&normed, &vectors.up_bias, kind);
+        // Computes `silu(gate) * up`, or GELU for GPT-2. Gate and up are separate products. A joint product would
+        // make the backward pass copy the gradients of both halves into one tensor.
+        let inner = match c.family.has_gate() {
+            true => up().silu() * up(),
+            false => up().gelu("tanh"),
+        }; // [rows, ffn]
+        x + parts.linear(&inner, &vectors.down_bias, kind) // [rows, dim]
+    }
+
+    /// Normalises the output of the last block.
+    pub(crate) fn last_norm(&self, pieces: &[Tensor], x: &Tensor, kind: Kind) -> Tensor {
+        let norm = self.parts(pieces, Stage::LastNorm).norm(self.config.family);
+        self.norm(x, &norm).to_kind(kind)
+    }
+
+    /// Returns the output head, `[vocab, dim]`.
+    pub(crate) fn head(&self, pieces: &[Tensor]) -> Tensor {
+        self.parts(pieces, Stage::Head).matrix(self.config.dim as i64)
+    }
+
+    /// Returns the indices of the pieces that a stage uses.
+    pub(crate) fn pieces_of(&self, stage: Stage) -> Vec<usize> {
+        stage.pieces(&self.config, self.splits.len())
+    }
+
+    fn parts(&self, pieces: &[Tensor], stage: Stage) -> Pieces {
+        let own: Vec<Tensor> = self
+            .pieces_of(stage)
+            .iter()
+            .map(|&i| pieces[i].shallow_clone())
+            .collect();
+        Pieces(own.into_iter())
     }
 
     /// Computes causal grouped-query attention and returns `[rows, heads * hd]`. `qkv` is
@@ -350,7 +390,7 @@ impl KvCache {
 }
 
 /// The keys (after the rotary embedding) and values of one block: `[1, kv_heads, positions, hd]` each.
-struct BlockCache(Option<(Tensor, Tensor)>);
+pub(crate) struct BlockCache(Option<(Tensor, Tensor)>);
 
 impl BlockCache {
     /// Appends the keys and values of new positions. Returns those of all positions.
@@ -417,7 +457,42 @@ struct Vectors {
     down_bias: Option<Tensor>,
 }
 
-/// The pieces of the flat vector, in order.
+/// A part of the forward pass.
+#[derive(Clone, Copy)]
+pub(crate) enum Stage {
+    Embedding,
+    Block(usize),
+    LastNorm,
+    Head,
+}
+
+impl Stage {
+    /// Returns the indices of this stage's pieces among `all` pieces of [`split_lengths`].
+    fn pieces(self, config: &ModelConfig, all: usize) -> Vec<usize> {
+        let (family, layers) = (config.family, config.layers);
+        let head = usize::from(!config.tied_embeddings);
+        let first_vector = head + 1 + usize::from(!family.has_rope());
+        let first_matrix = all - layers * (4 + usize::from(family.has_gate()));
+        let last_norm = first_matrix - 1 - usize::from(family.has_biases_everywhere());
+        match self {
+            Self::Embedding => (0..1).chain(head + 1..first_vector).collect(),
+            Self::Block(block) => {
+                let vectors = share_of(first_vector..last_norm, block, layers);
+                vectors.chain(share_of(first_matrix..all, block, layers)).collect()
+            }
+            Self::LastNorm => (last_norm..first_matrix).collect(),
+            Self::Head => vec![head],
+        }
+    }
+}
+
+/// Divides `pieces` evenly among `layers` blocks, and returns those of one block.
+fn share_of(pieces: Range<usize>, block: usize, layers: usize) -> Range<usize> {
+    let each = pieces.len() / layers;
+    pieces.start + block * each..pieces.start + (block + 1) * each
+}
+
+/// The pieces of one stage, in order.
 struct Pieces(std::vec::IntoIter<Tensor>);
 
 impl Pieces {
@@ -431,6 +506,11 @@ impl Pieces {
     /// Returns the next piece as a matrix with `columns` columns.
     fn matrix(&mut self, columns: i64) -> Tensor {
         self.vector().view([-1, columns])
+    }
+
+    /// Multiplies `x` by the next matrix; see [`linear`].
+    fn linear(&mut self, x: &Tensor, bias: &Option<Tensor>, kind: Kind) -> Tensor {
+        linear(x, &self.matrix(x.size()[1]), bias, kind)
     }
 
     fn norm(&mut self, family: Family) -> Norm {

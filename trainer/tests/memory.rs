@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use tch::Device;
-use trainer::config::{ModelConfig, OptimizerKind, Precision, TrainingConfig};
+use trainer::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use trainer::local_round::{RoundInputs, local_round, set_threads};
 use trainer::memory::{MemoryEstimate, forget_peak, peak, resident};
 use trainer::model::{Model, init_flat};
@@ -70,6 +70,11 @@ fn the_prediction_is_within_a_seventh_of_what_is_measured() {
         tied_embeddings: false,
         ..base.clone()
     };
+    let deep = ModelConfig {
+        family: Family::Qwen3,
+        layers: 16,
+        ..base.clone()
+    };
     let cases = [
         (
             "activations",
@@ -90,6 +95,11 @@ fn the_prediction_is_within_a_seventh_of_what_is_measured() {
             "vocabulary",
             &vocabulary,
             training(OptimizerKind::AdamW, 4, Precision::Fp32, false),
+        ),
+        (
+            "blockwise",
+            &deep,
+            training(OptimizerKind::AdamW, 4, Precision::Fp32, true),
         ),
         ("muon", &base, training(OptimizerKind::Muon, 16, Precision::Fp32, false)),
     ];

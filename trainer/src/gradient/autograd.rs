@@ -18,7 +18,7 @@ use crate::device::allow_tf32;
 use crate::model::{Model, inputs_and_targets};
 
 /// Greatest memory for the fp32 logits that exist at the same time, in bytes.
-const BYTES_ON_HOST: usize = 128 << 20;
+pub(crate) const BYTES_ON_HOST: usize = 128 << 20;
 const BYTES_ON_GPU: usize = 512 << 20;
 
 /// Computes gradients of one model.
@@ -110,8 +110,7 @@ impl Autograd {
         first: bool,
     ) -> Result<Tensor, TchError> {
         let (inputs, targets) = inputs_and_targets(tokens);
-        let pieces = leaves.pieces.iter().map(Tensor::shallow_clone).collect();
-        let (hidden, _) = model.hidden(pieces, &inputs, None, self.kind);
+        let (hidden, _) = model.hidden(&leaves.pieces, &inputs, None, self.kind);
         let (loss, dhidden, dhead) = tch::no_grad(|| cross_entropy(&hidden.detach(), &leaves.head, &targets, scale))?;
         // The library `tch` starts a backward pass only at a scalar. `end` is a scalar whose gradient with respect to
         // `hidden` is `dhidden`, as computed above.
@@ -142,7 +141,7 @@ impl Autograd {
 /// Returns the summed cross-entropy of `targets` in fp32, and `scale` times its gradients with respect to `hidden` and
 /// `head`. Negative targets do not count. Computes the logits of some rows at a time. If that takes several pieces, the
 /// gradient of `head` is their sum in fp32, otherwise it has the type of `hidden`.
-fn cross_entropy(
+pub(super) fn cross_entropy(
     hidden: &Tensor,
     head: &Tensor,
     targets: &Tensor,
