@@ -16,13 +16,13 @@ use tch::Device;
 use trainer::checkpoint::gguf::Gguf;
 use trainer::checkpoint::{self, Dtype, ImportError, import_folder, import_gguf, model_root};
 use trainer::config::ModelConfig;
-use trainer::model::{Layout, Model};
+use trainer::model::{Layout, Model, merge_adapters};
 use trainer::outer_step::agreed_layout;
 
 use crate::hub::{is_model_file, on_disk};
 use crate::peer_files::{ModelVersion, load_model, vocabulary};
 use crate::run_file::RunPlan;
-use crate::trainer_config::trainer_of;
+use crate::trainer_config::{start_root, trainer_of};
 use crate::vocabulary::Vocabulary;
 
 /// Options that select a model: a peer's, or one from elsewhere.
@@ -92,7 +92,7 @@ impl LoadedModel {
         }
     }
 
-    /// Opens a peer's current model.
+    /// Opens a peer's current model. If the run trains adapters, they are merged into the model that it started from.
     ///
     /// # Errors
     /// The peer has no model yet (exit code 2), or the file is damaged.
@@ -101,6 +101,11 @@ impl LoadedModel {
         let (config, training) = trainer_of(&run)?;
         let layout = agreed_layout(&config, &training);
         let (mut params, version) = load_model(dir, &layout)?;
+        if let (Some(lora), Some(root)) = (training.lora, start_root(&run)?) {
+            let mut base = load_start_model(&dir.start_model(), &Layout::new(&config), root)?;
+            merge_adapters(&config, lora, &params, &mut base);
+            params = base;
+        }
         params.truncate(config.param_count());
         Ok(Self {
             config,

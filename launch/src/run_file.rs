@@ -21,12 +21,13 @@ use toml::{Table, Value};
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
 use trainer::config::{ModelConfig, Precision, TrainingConfig};
 use trainer::memory::MemoryEstimate;
+use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
 
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 use self::table::{DEMO, accept_former_names, fill_in_algorithm_defaults, lay_over, path_in};
-use crate::trainer_config::{START_KEY, must_be_auditable, plain, trainer_of};
+use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, trainer_of};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Text {
@@ -174,6 +175,7 @@ impl RunPlan {
         };
         let model = model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?;
         file.training.validate_with(&model).map_err(usage)?;
+        must_have_base(&file.training, from.is_some())?;
         if !(1..=500).contains(&file.held_out_permille) {
             let found = file.held_out_permille;
             return Err(usage(format!(
@@ -348,7 +350,8 @@ impl RunPlan {
 /// See [`codec`].
 pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
     let has_leaves = matches!(codec(model, training)?, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF);
-    Ok(has_leaves && is_sampled(model.param_count().div_ceil(ACCUMULATOR_LEAF) as u64))
+    let params = Layout::trained(model, training).total;
+    Ok(has_leaves && is_sampled(params.div_ceil(ACCUMULATOR_LEAF) as u64))
 }
 
 /// Reads the tables that become part of the shared configuration, with defaults that follow from other settings.
@@ -395,7 +398,7 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         (train_secs / 10.0).min(3.0)
     };
     verification.entry("speed_test_secs").or_insert(Value::Float(asks));
-    let kept = model.param_count() + training.carried(model);
+    let kept = Layout::trained(model, training).total + training.carried(model);
     verification.insert(
         "accumulator_zero".to_owned(),
         Value::String(Hash(accumulator_zero_root(kept)).to_string()),
@@ -437,7 +440,7 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
 /// # Errors
 /// The codec refuses the settings (exit code 2).
 pub fn codec(model: &ModelConfig, training: &TrainingConfig) -> Result<AnyCodec> {
-    AnyCodec::new(model.param_count(), &training.compression).map_err(|error| {
+    AnyCodec::new(Layout::trained(model, training).total, &training.compression).map_err(|error| {
         usage(format!(
             "[training.compression]: {error}; leave it out for the defaults"
         ))
@@ -447,9 +450,10 @@ pub fn codec(model: &ModelConfig, training: &TrainingConfig) -> Result<AnyCodec>
 /// Returns the bytes of memory that a peer needs if it trains on a CPU: the agreed state and one local round.
 pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
     let agreed = 4 * agreed_layout(model, training).total as u64;
-    MemoryEstimate::of_training(model, training)
-        .total()
-        .saturating_add(agreed)
+    let round = MemoryEstimate::of_training(model, training);
+    // With LoRA, the peer needs most at its start, while it copies the frozen parameters into the model.
+    let start = round.parameters + 4 * model.param_count() as u64;
+    round.total().saturating_add(agreed).max(start)
 }
 
 fn integer(value: u64) -> Value {

@@ -33,6 +33,7 @@ pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
         )));
     }
     must_be_auditable(&training, config.verification.audit_permille)?;
+    must_have_base(&training, config.model.contains_key(START_KEY))?;
     Ok((model, training))
 }
 
@@ -60,6 +61,16 @@ pub fn must_be_auditable(training: &TrainingConfig, audit_permille: u32) -> Resu
         return Err(usage(format!(
             "verification.audit_permille = {audit_permille}: with training.optimizer.state = \"carry\" it must be 0, because auditors do not have the optimizer's state. Use state = \"reset\"; or, if you trust all peers, audit_permille = 0 and --unsafe-economics"
         )));
+    }
+    Ok(())
+}
+
+/// Refuses a run that trains adapters for random parameters.
+pub fn must_have_base(training: &TrainingConfig, has_start_model: bool) -> Result<()> {
+    if training.lora.is_some() && !has_start_model {
+        return Err(usage(
+            "[training.lora]: adapters need a trained model, and this run has none; name one with model.from, or leave this table out",
+        ));
     }
     Ok(())
 }

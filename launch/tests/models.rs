@@ -387,3 +387,42 @@ fn the_models_asked_for_are_kept_and_speak() {
         "{read}"
     );
 }
+
+#[test]
+fn a_run_trains_adapters_and_exports_them_alone_or_merged() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let words = |line: &'static str| line.split(' ').collect::<Vec<_>>();
+    let succeeds = |line| {
+        let output = murmur(home, &words(line));
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+    };
+    train(home, &[]);
+    succeeds("export --dir peer base");
+    refused(home, &words("export --dir peer --adapters none"), 2, &["whole model"]);
+    refused(
+        home,
+        &words("train run.toml --set training.lora.rank=4"),
+        2,
+        &["model.from"],
+    );
+    let run = "text = 'text.txt'\nmodel.from = 'base'\n[training]\nseq_len = 32\nlora.rank = 4";
+    fs::write(home.join("lora.toml"), run).unwrap();
+    refused(
+        home,
+        &words("train lora.toml --set training.lora.rank=0"),
+        2,
+        &["1 to 32"],
+    );
+    succeeds("train lora.toml --rounds 2 --dir tuned --device cpu --threads 1");
+    succeeds("export --dir tuned --adapters adapters");
+    succeeds("export --dir tuned merged");
+    let size = |file| home.join(file).metadata().unwrap().len();
+    assert!(4 * size("adapters/adapter_model.safetensors") < size("merged/model.safetensors"));
+    let loss = |model| {
+        report(home, &["eval", "--model", model, "line 7: the quick brown fox"])["loss"]
+            .as_f64()
+            .unwrap()
+    };
+    assert!(loss("merged") < loss("base"));
+}

@@ -35,7 +35,7 @@ mod tensors;
 pub use gguf_vocabulary::gguf_vocabulary;
 pub use hf_config::{HfConfigError, hf_config, read_hf_config};
 pub use import::{Imported, import, import_folder, import_gguf, model_config};
-pub use safetensors::{ExportError, export_hf, export_hf_as};
+pub use safetensors::{ExportError, export_hf, export_hf_as, export_peft};
 pub use tensors::ImportError;
 
 /// Why a snapshot could not be read or written.

@@ -257,6 +257,49 @@ impl AggregationRule {
     }
 }
 
+/// Low-rank adaptation (LoRA): the model stays frozen, and the run trains two thin matrices beside each matrix of its
+/// blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct LoraConfig {
+    /// The short side of the thin matrices. Bound: 1 to 1024, at most the model's `dim`.
+    pub rank: usize,
+    /// The product of the thin matrices is multiplied by `alpha / rank`. Bound: 1 to 4096.
+    pub alpha: u32,
+}
+
+impl Default for LoraConfig {
+    fn default() -> Self {
+        Self { rank: 16, alpha: 16 }
+    }
+}
+
+impl LoraConfig {
+    pub(crate) fn scale(self) -> f64 {
+        f64::from(self.alpha) / self.rank as f64
+    }
+
+    pub(crate) fn validate_with(self, model: &ModelConfig) -> Result<(), ConfigError> {
+        let most = model.dim.min(1024);
+        let rank = (1..=most).contains(&self.rank);
+        require(
+            rank,
+            "training.lora.rank",
+            self.rank,
+            format!("1 to {most}"),
+            "8 to 64 are usual",
+        )?;
+        let alpha = (1..=4096).contains(&self.alpha);
+        require(
+            alpha,
+            "training.lora.alpha",
+            self.alpha,
+            "1 to 4096",
+            "once or twice the rank is usual",
+        )
+    }
+}
+
 /// The training settings that all peers of a run share.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -302,6 +345,9 @@ pub struct TrainingConfig {
     /// How to limit the influence of single contributions, by default `agreement`.
     #[serde(skip_serializing_if = "is_default")]
     pub rule: AggregationRule,
+    /// If set, the run trains adapters for the model that it starts from. Blocks then always run as with `recompute`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lora: Option<LoraConfig>,
 }
 
 impl Default for TrainingConfig {
@@ -322,6 +368,7 @@ impl Default for TrainingConfig {
             outer_lr: 3.0,
             outer_momentum: 0.0,
             rule: AggregationRule::default(),
+            lora: None,
         }
     }
 }
@@ -431,6 +478,9 @@ impl TrainingConfig {
     pub fn validate_with(&self, model: &ModelConfig) -> Result<(), ConfigError> {
         model.validate()?;
         self.validate()?;
+        if let Some(lora) = self.lora {
+            lora.validate_with(model)?;
+        }
         let fits = self.seq_len <= model.max_seq_len;
         let bound = format!("at most model.max_seq_len = {}", model.max_seq_len);
         require(

@@ -20,7 +20,7 @@ use tch::{Device, TchError, Tensor};
 #[cfg(feature = "nccl")]
 use crate::collective::nccl::Nccl;
 use crate::collective::{Collective, CollectiveError, Threads};
-use crate::config::{ModelConfig, TrainingConfig};
+use crate::config::TrainingConfig;
 use crate::gradient::targets_of;
 use crate::local_round::{LocalError, LocalRound, RoundInputs, Stepper, local_round, set_threads, take_steps};
 use crate::model::{Model, ModelError};
@@ -33,23 +33,19 @@ pub struct Replicas {
     threads: usize,
 }
 
-/// Why the replicas could not be created.
-#[derive(Debug, thiserror::Error)]
-pub enum ReplicasError {
-    #[error(transparent)]
-    Model(#[from] ModelError),
-    /// The devices cannot form a group.
-    #[error(transparent)]
-    Collective(#[from] CollectiveError),
-}
-
 impl Replicas {
-    /// Creates a model on each of `devices`, which must not be empty. Ranks on the CPU share `threads`.
-    pub fn new(config: &ModelConfig, devices: &[Device], threads: usize) -> Result<Self, ReplicasError> {
-        let models = devices.iter().map(|&device| Model::new(config, device));
-        let models = models.collect::<Result<Vec<_>, _>>()?;
+    /// Joins `models`, which must have one shape and must not be empty. Ranks on the CPU share `threads`.
+    ///
+    /// # Errors
+    /// The devices of the models cannot form a group.
+    pub fn new(models: Vec<Model>, threads: usize) -> Result<Self, CollectiveError> {
+        let devices: Vec<Device> = models.iter().map(Model::device).collect();
         // A single device needs no group to sum gradients.
-        let group = if devices.len() > 1 { group(devices)? } else { Vec::new() };
+        let group = if devices.len() > 1 {
+            group(&devices)?
+        } else {
+            Vec::new()
+        };
         let threads = (threads / devices.len().max(1)).max(1);
         Ok(Self { models, group, threads })
     }
@@ -290,7 +286,7 @@ fn average(group: &dyn Collective, gradient: &Tensor) -> Result<(), LocalError> 
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::config::OptimizerKind;
+    use crate::config::{ModelConfig, OptimizerKind};
     use crate::model::init_flat;
 
     fn tiny() -> ModelConfig {
@@ -332,7 +328,8 @@ mod tests {
         training: &TrainingConfig,
         batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>,
     ) -> Result<LocalRound, LocalError> {
-        let mut replicas = Replicas::new(&tiny(), &vec![Device::Cpu; ranks], 1).unwrap();
+        let models = (0..ranks).map(|_| Model::new(&tiny(), Device::Cpu).unwrap());
+        let mut replicas = Replicas::new(models.collect(), 1).unwrap();
         set_threads(1);
         let inputs = RoundInputs {
             params: Some(&init_flat(&tiny(), 1)),

@@ -59,7 +59,7 @@ impl<N: Number> Pass for CpuBackward<N> {
 
 /// Returns whether this model uses the hand-written backward pass.
 pub(crate) fn has_cpu_backward(model: &Model) -> bool {
-    CpuBackward::<f32>::supports(model)
+    !model.has_adapters() && CpuBackward::<f32>::supports(model)
 }
 
 impl Gradients {
@@ -70,7 +70,7 @@ impl Gradients {
     pub fn new(model: &Model, training: &TrainingConfig) -> Result<Self, TchError> {
         let micro = training.sequences_at_once();
         if !has_cpu_backward(model) {
-            let path = match training.recompute {
+            let path = match training.recompute || model.has_adapters() {
                 true => Path::Blockwise(Blockwise::new(model, training.precision)?),
                 false => Path::Autograd(Autograd::new(model, training.precision)?),
             };

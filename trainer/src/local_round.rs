@@ -225,7 +225,7 @@ impl Stepper {
         if has_cpu_backward(model) {
             MemoryEstimate::of_training(model.config(), training).must_fit()?;
         }
-        let optimizer = Optimizer::new(&training.optimizer, training.precision, model.config(), model.device());
+        let optimizer = Optimizer::new(&training.optimizer, training.precision, model.layout(), model.device());
         Ok(Self {
             training: training.clone(),
             gradients: Gradients::new(model, training)?,

@@ -14,6 +14,7 @@ use crate::optimizer::muon_temporary_bytes;
 /// Memory of one local round, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryEstimate {
+    /// The trained parameters, and the frozen ones of a model with adapters.
     pub parameters: u64,
     pub gradient: u64,
     pub state: u64,
@@ -37,9 +38,10 @@ pub struct MemoryError {
 impl MemoryEstimate {
     /// Estimates the memory to train a model on a CPU. Both configurations must be valid.
     pub fn of_training(model: &ModelConfig, training: &TrainingConfig) -> Self {
-        let layout = Layout::new(model);
+        let layout = Layout::trained(model, training);
         let (batch, seq, again) = (training.sequences_at_once(), training.seq_len, training.recompute);
         let activations = match (model.family, training.precision) {
+            _ if training.lora.is_some() => by_autograd(model, batch * seq, true),
             (Family::Llama, Precision::Fp32 | Precision::Tf32) => CpuBackward::<f32>::bytes(model, batch, seq, again),
             (Family::Llama, Precision::Bf16) => {
                 CpuBackward::<Bf16>::bytes(model, batch, seq, again) + widened_product(model, batch * seq)
@@ -53,8 +55,13 @@ impl MemoryEstimate {
             OptimizerKind::Sgd => (all, 0),
             OptimizerKind::Muon => (2 * (all - matrices) + matrices, muon_temporary_bytes(&layout)),
         };
+        let frozen = match (training.lora, training.precision) {
+            (None, _) => 0,
+            (Some(_), Precision::Bf16) => 4 * model.param_count() - 2 * model.layers * model.layer_matrix_params(),
+            (Some(_), _) => 4 * model.param_count(),
+        } as u64;
         Self {
-            parameters: all,
+            parameters: all + frozen,
             gradient: all,
             state,
             activations: u64::try_from(activations).unwrap_or(u64::MAX),

@@ -5,7 +5,7 @@
 //!
 //! All parameters are views into one flat tensor, in the order of [`Layout`], which is split once per forward pass. The
 //! gradient is therefore one flat tensor as well, and clipping, optimizer steps, hashes and the pseudo-gradient are
-//! passes over flat memory.
+//! passes over flat memory. In a model with adapters (`lora.rs`), the flat tensor holds only the adapters.
 //!
 //! Shapes: `batch` sequences of `seq` tokens; `rows = batch * seq`; `dim` is the width of the residual stream; `heads`
 //! and `kv_heads` have width `hd`, by default `dim / heads`; `ffn` is the width of the feed-forward layer; `vocab` is
@@ -20,14 +20,17 @@ use std::ops::Range;
 use datasets::NO_LOSS;
 use tch::{Device, Kind, Reduction, Tensor};
 
-use crate::config::{ConfigError, Family, ModelConfig, RopeScaling};
+use crate::config::{ConfigError, Family, LoraConfig, ModelConfig, Precision, RopeScaling};
 use crate::cpu::{host_slice, host_slice_mut, host_vec, widened};
 
 mod layout;
+mod lora;
 #[cfg(test)]
 mod reference;
 
 pub use layout::{Entry, Layout, init_flat};
+pub(crate) use lora::adapted_matrices;
+pub use lora::{init_adapters, merge_adapters};
 
 /// Why a model could not be created, or could not take parameters.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +58,14 @@ pub struct Model {
     rope: Option<Rope>,
     /// Tokens that the model never writes; see [`Self::exclude`].
     excluded: Vec<u32>,
+    /// The frozen model, if the parameters are adapters.
+    base: Option<Base>,
+}
+
+struct Base {
+    /// The frozen parameters; see [`split_lengths`].
+    pieces: Vec<Tensor>,
+    lora: LoraConfig,
 }
 
 impl Model {
@@ -64,7 +75,53 @@ impl Model {
     /// The configuration is out of bounds, or libtorch cannot use the device.
     pub fn new(config: &ModelConfig, device: Device) -> Result<Self, ModelError> {
         config.validate()?;
+        Self::with_layout(config, Layout::new(config), None, device)
+    }
+
+    /// Creates a model whose parameters are adapters, all zero, for the frozen parameters `base`. It stores the frozen
+    /// matrices of the blocks in `precision`.
+    ///
+    /// # Errors
+    /// As for [`Self::new`], or `base` belongs to another model.
+    pub fn with_adapters(
+        config: &ModelConfig,
+        lora: LoraConfig,
+        base: &[f32],
+        precision: Precision,
+        device: Device,
+    ) -> Result<Self, ModelError> {
+        config.validate()?;
+        lora.validate_with(config)?;
         let layout = Layout::new(config);
+        let (expected, found) = (layout.total, base.len());
+        if expected != found {
+            return Err(ModelError::Length { expected, found });
+        }
+        let (mut pieces, mut start) = (Vec::new(), 0);
+        for len in split_lengths(&layout) {
+            let kind = if layout.matrices.contains(&start) {
+                precision.kind()
+            } else {
+                Kind::Float
+            };
+            let piece = Tensor::f_from_slice(&base[start..][..len as usize])?;
+            pieces.push(piece.f_to_kind(kind)?.f_to_device(device)?);
+            start += len as usize;
+        }
+        Self::with_layout(
+            config,
+            Layout::of_adapters(config, lora),
+            Some(Base { pieces, lora }),
+            device,
+        )
+    }
+
+    fn with_layout(
+        config: &ModelConfig,
+        layout: Layout,
+        base: Option<Base>,
+        device: Device,
+    ) -> Result<Self, ModelError> {
         let flat = Tensor::f_zeros([layout.total as i64], (Kind::Float, device))?.set_requires_grad(true);
         Ok(Self {
             config: config.clone(),
@@ -73,6 +130,7 @@ impl Model {
             flat,
             rope: config.family.has_rope().then(|| Rope::new(config, device)),
             excluded: Vec::new(),
+            base,
         })
     }
 
@@ -85,6 +143,10 @@ impl Model {
 
     pub(crate) fn excluded(&self) -> &[u32] {
         &self.excluded
+    }
+
+    pub(crate) fn has_adapters(&self) -> bool {
+        self.base.is_some()
     }
 
     pub fn config(&self) -> &ModelConfig {
@@ -289,16 +351,29 @@ impl Model {
 
     /// Returns the indices of the pieces that a stage uses.
     pub(crate) fn pieces_of(&self, stage: Stage) -> Vec<usize> {
-        stage.pieces(&self.config, self.splits.len())
+        match (&self.base, stage) {
+            (None, _) => stage.pieces(&self.config, self.splits.len()),
+            (Some(_), Stage::Block(block)) => share_of(0..self.splits.len(), block, self.config.layers).collect(),
+            (Some(_), _) => Vec::new(),
+        }
     }
 
     fn parts(&self, pieces: &[Tensor], stage: Stage) -> Pieces {
-        let own: Vec<Tensor> = self
-            .pieces_of(stage)
-            .iter()
-            .map(|&i| pieces[i].shallow_clone())
-            .collect();
-        Pieces(own.into_iter())
+        let select = |all: &[Tensor], indices: Vec<usize>| {
+            let selected: Vec<Tensor> = indices.into_iter().map(|i| all[i].shallow_clone()).collect();
+            selected.into_iter()
+        };
+        let trained = select(pieces, self.pieces_of(stage));
+        match &self.base {
+            None => Pieces {
+                weights: trained,
+                adapters: None,
+            },
+            Some(base) => Pieces {
+                weights: select(&base.pieces, stage.pieces(&self.config, base.pieces.len())),
+                adapters: Some((trained, base.lora)),
+            },
+        }
     }
 
     /// Computes causal grouped-query attention and returns `[rows, heads * hd]`. `qkv` is
@@ -493,12 +568,16 @@ fn share_of(pieces: Range<usize>, block: usize, layers: usize) -> Range<usize> {
 }
 
 /// The pieces of one stage, in order.
-struct Pieces(std::vec::IntoIter<Tensor>);
+struct Pieces {
+    weights: std::vec::IntoIter<Tensor>,
+    /// `A` and `B` of each adapter in turn.
+    adapters: Option<(std::vec::IntoIter<Tensor>, LoraConfig)>,
+}
 
 impl Pieces {
     /// Returns the next piece.
     fn vector(&mut self) -> Tensor {
-        self.0
+        self.weights
             .next()
             .unwrap_or_else(|| unreachable!("pieces() names every part"))
     }
@@ -508,9 +587,22 @@ impl Pieces {
         self.vector().view([-1, columns])
     }
 
-    /// Multiplies `x` by the next matrix; see [`linear`].
+    /// Multiplies `x` by the next matrix and its adapters; see [`linear`].
     fn linear(&mut self, x: &Tensor, bias: &Option<Tensor>, kind: Kind) -> Tensor {
-        linear(x, &self.matrix(x.size()[1]), bias, kind)
+        let y = linear(x, &self.matrix(x.size()[1]), bias, kind);
+        let Some((adapters, lora)) = &mut self.adapters else {
+            return y;
+        };
+        // The joint matrix of q, k and v may have three adapters, each for some of its outputs.
+        let (rank, mut changes, mut covered) = (lora.rank as i64, Vec::new(), 0);
+        while covered < y.size()[1]
+            && let (Some(a), Some(b)) = (adapters.next(), adapters.next())
+        {
+            let thin = linear(x, &a.view([rank, -1]), &None, kind) * lora.scale(); // [rows, rank]
+            changes.push(linear(&thin, &b.view([-1, rank]), &None, kind));
+            covered += b.size()[0] / rank;
+        }
+        y + Tensor::cat(&changes, 1)
     }
 
     fn norm(&mut self, family: Family) -> Norm {
@@ -536,11 +628,12 @@ impl Pieces {
 }
 
 /// Returns the lengths of the pieces of the flat vector that the forward pass uses. Each tensor is a piece, but q, k
-/// and v together form one piece, and so do their biases.
+/// and v together form one piece, and so do their biases. Their adapters stay apart.
 fn split_lengths(layout: &Layout) -> Vec<i64> {
     let mut lengths: Vec<i64> = Vec::with_capacity(layout.entries.len());
     for entry in &layout.entries {
-        let joins = entry.name.contains(".k_proj.") || entry.name.contains(".v_proj.");
+        let module = entry.name.rsplit('.').nth(1);
+        let joins = matches!(module, Some("k_proj" | "v_proj"));
         match lengths.last_mut().filter(|_| joins) {
             Some(last) => *last += entry.len as i64,
             None => lengths.push(entry.len as i64),

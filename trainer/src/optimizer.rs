@@ -49,21 +49,22 @@ enum Rule {
 }
 
 impl Optimizer {
-    /// Creates an optimizer for a model of this shape. State and update are in fp32; Muon's iteration multiplies in
+    /// Creates an optimizer for parameters in this layout. State and update are in fp32; Muon's iteration multiplies in
     /// `precision`.
-    pub fn new(config: &OptimizerConfig, precision: Precision, model: &ModelConfig, device: Device) -> Self {
-        let layout = Layout::new(model);
-        let vectors = vec![
+    pub fn new(config: &OptimizerConfig, precision: Precision, layout: &Layout, device: Device) -> Self {
+        let mut vectors = vec![
             (layout.embeddings.clone(), config.weight_decay),
             (layout.norms.clone(), 0.0),
         ];
+        // Adapters have neither embeddings nor norms.
+        vectors.retain(|(range, _)| !range.is_empty());
         let mut all = vectors.clone();
         all.push((layout.matrices.clone(), config.weight_decay));
         let rule = match config.kind {
             OptimizerKind::AdamW => Rule::AdamW(AdamW::new(layout.total, device), all),
             OptimizerKind::Sgd => Rule::Sgd(Sgd::new(config, layout.total, device), all),
             OptimizerKind::Muon => Rule::Muon(
-                Muon::new(config, &layout, precision.kind(), device),
+                Muon::new(config, layout, precision.kind(), device),
                 AdamW::new(layout.matrices.start, device),
                 vectors,
             ),
@@ -94,8 +95,7 @@ impl Optimizer {
 // tensor in the order of `tensors`.
 impl Optimizer {
     /// Returns the length of the state.
-    pub fn state_len(config: &OptimizerConfig, model: &ModelConfig) -> usize {
-        let layout = Layout::new(model);
+    pub fn state_len(config: &OptimizerConfig, layout: &Layout) -> usize {
         1 + match config.kind {
             OptimizerKind::AdamW => 2 * layout.total,
             OptimizerKind::Sgd => layout.total,
@@ -157,7 +157,7 @@ impl TrainingConfig {
     pub fn carried(&self, model: &ModelConfig) -> usize {
         match self.optimizer.state {
             InnerState::Reset => 0,
-            InnerState::Carry => Optimizer::state_len(&self.optimizer, model),
+            InnerState::Carry => Optimizer::state_len(&self.optimizer, &Layout::trained(model, self)),
         }
     }
 }

@@ -147,13 +147,14 @@ impl OuterStep {
     }
 }
 
-/// Returns the layout of the agreed state: the model's tensors, then the outer momentum if the run has one.
+/// Returns the layout of the agreed state: the trained tensors, then the outer momentum if the run has one.
 #[must_use]
 pub fn agreed_layout(model: &ModelConfig, training: &TrainingConfig) -> Layout {
-    let layout = Layout::new(model);
+    let layout = Layout::trained(model, training);
+    let params = layout.total;
     match training.outer_momentum {
         0.0 => layout,
-        _ => layout.with_more(&[("outer.momentum", model.param_count())]),
+        _ => layout.with_more(&[("outer.momentum", params)]),
     }
 }
 

@@ -3,11 +3,13 @@
 #![allow(clippy::unwrap_used)]
 
 use tch::{Device, Tensor};
-use trainer::config::{Family, InnerState, ModelConfig, OptimizerKind, RopeScaling, TrainingConfig};
+use trainer::config::{
+    Family, InnerState, LoraConfig, ModelConfig, OptimizerKind, Precision, RopeScaling, TrainingConfig,
+};
 use trainer::eval::validation_loss;
 use trainer::generate::{GenerateOptions, generate};
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, local_round, set_threads, trace_root};
-use trainer::model::{Layout, Model, init_flat};
+use trainer::model::{Layout, Model, init_adapters, init_flat, merge_adapters};
 
 fn tiny() -> ModelConfig {
     ModelConfig {
@@ -355,6 +357,88 @@ fn every_family_learns_under_either_optimizer() {
                     "{shape:?} {kind:?}: {} stood still",
                     entry.name
                 );
+            }
+        }
+    }
+}
+
+const FAMILIES: [Family; 4] = [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2];
+const OPTIMIZERS: [OptimizerKind; 3] = [OptimizerKind::Muon, OptimizerKind::AdamW, OptimizerKind::Sgd];
+
+fn tiny_of(family: Family) -> ModelConfig {
+    let kv_heads = if family == Family::Gpt2 { 4 } else { 2 };
+    ModelConfig {
+        family,
+        kv_heads,
+        ..tiny()
+    }
+}
+
+/// Trains a round in which every step has the same batch.
+fn round_on(model: &mut Model, training: &TrainingConfig, params: Option<&[f32]>) -> LocalRound {
+    let inputs = RoundInputs {
+        params,
+        state: &[],
+        tokens_seen: 0,
+        batches: &mut |_| Some(batch(1)),
+        keep_going: &mut |_| true,
+        observe: &mut |_, _| (),
+    };
+    local_round(model, training, inputs).unwrap()
+}
+
+#[test]
+fn a_round_block_by_block_and_in_place_equals_the_plain_one_for_every_family_and_optimizer() {
+    set_threads(1);
+    for shape in FAMILIES.map(tiny_of) {
+        for kind in OPTIMIZERS {
+            let (params, mut training) = (init_flat(&shape, 1), training(kind, 5));
+            let mut model = Model::new(&shape, Device::Cpu).unwrap();
+            let plain = Tensor::from_slice(&round_on(&mut model, &training, Some(&params)).pseudo_gradient);
+            training.recompute = true;
+            model.load_flat(&params).unwrap();
+            round_on(&mut model, &training, None);
+            let found = model.with_pseudo_gradient(&params, |values| Tensor::from_slice(values));
+            let apart = ((found - &plain).norm() / plain.norm()).double_value(&[]);
+            assert!(apart < 1e-4, "{:?} {kind:?}: {apart:e}", shape.family);
+        }
+    }
+}
+
+#[test]
+fn adapters_start_at_their_base_learn_and_merge_into_an_equal_model() {
+    set_threads(1);
+    let lora = LoraConfig { rank: 4, alpha: 8 };
+    let precisions = [
+        (Precision::Fp32, 1e-5),
+        (Precision::Bf16, 2e-3),
+        (Precision::Fp32, 1e-5),
+    ];
+    for shape in FAMILIES.map(tiny_of) {
+        for (kind, (precision, bound)) in OPTIMIZERS.into_iter().zip(precisions) {
+            let training = TrainingConfig {
+                lora: Some(lora),
+                precision,
+                ..training(kind, 8)
+            };
+            let (mut base, start) = (init_flat(&shape, 1), init_adapters(&shape, lora, 2));
+            let mut plain = Model::new(&shape, Device::Cpu).unwrap();
+            let mut adapted = Model::with_adapters(&shape, lora, &base, precision, Device::Cpu).unwrap();
+            let learnt = round_on(&mut adapted, &training, Some(&start));
+            let adapters = trained(&start, &learnt);
+            let before = validation_loss(&mut plain, &base, &batch(1)).unwrap();
+            let after = validation_loss(&mut adapted, &adapters, &batch(1)).unwrap();
+            merge_adapters(&shape, lora, &adapters, &mut base);
+            let merged = validation_loss(&mut plain, &base, &batch(1)).unwrap();
+            let told = format!("{:?} {kind:?}: {before} {after} {merged}", shape.family);
+            assert!((learnt.first_loss - before).abs() < bound, "{told}");
+            assert!(
+                after < before - 20.0 * bound && (merged - after).abs() < bound,
+                "{told}"
+            );
+            for entry in &adapted.layout().entries {
+                let values = &adapters[entry.offset..][..entry.len];
+                assert!(values.iter().any(|x| *x != 0.0), "{told}: {} is still zero", entry.name);
             }
         }
     }

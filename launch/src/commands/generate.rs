@@ -14,15 +14,17 @@ use observer::output::{describe, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::json;
 use tch::Device;
-use trainer::checkpoint::{Dtype, export_hf_as};
+use trainer::checkpoint::{Dtype, export_hf_as, export_peft};
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::GenerateOptions;
 use trainer::model::{Layout, Model};
+use trainer::outer_step::agreed_layout;
 
 use super::audit::proof;
 use crate::device::ComputeArgs;
 use crate::model_source::{LoadedModel, ModelArgs};
-use crate::peer_files::ModelVersion;
+use crate::peer_files::{ModelVersion, load_model};
+use crate::trainer_config::trainer_of;
 use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
@@ -133,12 +135,18 @@ pub struct ExportArgs {
     /// Write numbers of this type [default: as in the files of --model, and f32 for a peer's model].
     #[arg(long, value_name = "TYPE", value_parser = ["f32", "bf16"])]
     pub precision: Option<String>,
+    /// Write only the adapters of a run with LoRA, as a folder that `peft` loads.
+    #[arg(long, conflicts_with_all = ["model", "precision"])]
+    pub adapters: bool,
 }
 
 /// Writes config.json, model.safetensors, generation_config.json and, if the vocabulary is known, tokenizer.json. Adds
 /// the list of contributors if the model is a run's own.
 pub fn export(args: &ExportArgs) -> Result<()> {
     must_be_new(&args.out, "OUT")?;
+    if args.adapters {
+        return export_adapters(&args.source.dir.find()?, &args.out);
+    }
     let loaded = LoadedModel::open(&args.source)?;
     let layout = Layout::new(&loaded.config);
     let files = loaded.vocabulary.files();
@@ -176,6 +184,24 @@ fn name_end_tokens(folder: &Path) -> Result<()> {
         config[name] = generation[name].clone();
     }
     write_whole(&folder.join("config.json"), format!("{config:#}\n").as_bytes())
+}
+
+fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
+    let (config, training) = trainer_of(&dir.run_config()?)?;
+    let Some(lora) = training.lora else {
+        return Err(usage(
+            "--adapters: this run trains the whole model, so it has none; leave the option out",
+        ));
+    };
+    let (agreed, ModelVersion { round, .. }) = load_model(dir, &agreed_layout(&config, &training))?;
+    let params = Layout::trained(&config, &training).total;
+    export_peft(out, &config, lora, &agreed[..params])?;
+    println!(
+        "The adapters of round {round} ({} parameters) are in {}.",
+        thousands(params as u64),
+        out.display()
+    );
+    write_contributors(dir, Round(round), out)
 }
 
 /// Writes `contributors.csv`, which lists the members with points after `round`, and a model card (`README.md`) that

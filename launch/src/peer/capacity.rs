@@ -17,6 +17,7 @@ use tch::Device;
 use trainer::codec::Codec;
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::memory::MemoryEstimate;
+use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
 
 use super::memory::{self, Free};
@@ -54,9 +55,9 @@ pub fn kept_accumulators(config: &RunConfig) -> usize {
 fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     let agreed = agreed_layout(&model, &training).total as u64;
-    let kept = (model.param_count() + training.carried(&model)) as u64;
-    let start = u64::from(start_root(config)?.is_some());
-    let models = agreed.saturating_mul(4).saturating_mul(MODELS + start);
+    let kept = (Layout::trained(&model, &training).total + training.carried(&model)) as u64;
+    let start = start_root(config)?.map_or(0, |_| model.param_count() as u64);
+    let models = 4 * (agreed * MODELS + start);
     let rounds = kept_accumulators(config) as u64;
     let accumulators = match samples_accumulators(&model, &training)? {
         true => kept
@@ -78,7 +79,7 @@ fn memory_for(config: &RunConfig, devices: &[Device]) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     match devices.contains(&Device::Cpu) {
         true => Ok(memory_on_cpu(&model, &training)),
-        false => Ok(4 * agreed_layout(&model, &training).total as u64),
+        false => Ok(4 * agreed_layout(&model, &training).total.max(model.param_count()) as u64),
     }
 }
 

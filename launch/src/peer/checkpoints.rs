@@ -1,5 +1,6 @@
 //! Models that the user wants to keep (`--keep-every`, `--keep-last`, `--keep-best`): `kept/round-<N>`, and
 //! `kept/best`, which had the lowest loss on held-out text. Each is a folder in the format of `murmur export`.
+//! A run with LoRA keeps only the adapters, as `murmur export --adapters` writes them.
 //!
 //! A folder is written under a temporary name and then renamed, so it is always complete.
 
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use observer::peer_dir::{PeerDir, PeerFile};
 use serde::{Deserialize, Serialize};
-use trainer::checkpoint::export_hf;
+use trainer::checkpoint::{export_hf, export_peft};
 use trainer::eval::HeldOut;
 
 use super::context::RunContext;
@@ -125,13 +126,17 @@ impl CheckpointStore {
         let (path, aside) = (self.folder.join(name), self.folder.join(format!(".{name}.new")));
         let write = || -> Result<()> {
             clear(&aside)?;
-            export_hf(
-                &aside,
-                &self.context.model,
-                &self.context.layout,
-                params,
-                self.context.vocabulary.files(),
-            )?;
+            let context = &self.context;
+            match context.training.lora {
+                Some(lora) => export_peft(&aside, &context.model, lora, params)?,
+                None => export_hf(
+                    &aside,
+                    &context.model,
+                    &context.layout,
+                    params,
+                    context.vocabulary.files(),
+                )?,
+            }
             more(&aside)?;
             for entry in fs::read_dir(&aside)? {
                 File::open(entry?.path())?.sync_all()?;

@@ -11,11 +11,12 @@ use coordinatorless::types::{BatchIndex, DataRange, Hash};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
+use tch::Device;
 use trainer::aggregate::Weighted;
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
-use trainer::model::{Layout, init_flat};
+use trainer::model::{Layout, Model, init_adapters, init_flat};
 use trainer::outer_step::{OuterStep, agreed_layout};
 
 use super::text::Text;
@@ -32,7 +33,7 @@ pub struct RunContext {
     pub model: ModelConfig,
     /// The training settings.
     pub training: TrainingConfig,
-    /// The position of each tensor in the model's parameters.
+    /// The position of each tensor in the trained parameters. In a run with LoRA, these are the adapters.
     pub layout: Layout,
     /// The codec, which compresses contributions (members' updates). If its settings change during the run, this codec
     /// has those that give the longest contributions, and [`AnyCodec::in_round`] returns the codec of a given round.
@@ -73,7 +74,7 @@ impl RunContext {
         let start = start_root(&config)?.map(|root| (dir.start_model(), root));
         Ok(Self {
             start,
-            layout: Layout::new(&model),
+            layout: Layout::trained(&model, &training),
             agreed: agreed_layout(&model, &training),
             codec: codec(&model, &training)?,
             outer_step: OuterStep::new(&training).map_err(usage)?,
@@ -136,12 +137,36 @@ impl RunContext {
     /// # Errors
     /// The file of the start model is missing or was changed.
     pub fn genesis(&self) -> Result<Vec<f32>> {
-        let mut agreed = match &self.start {
-            Some((path, root)) => model_source::load_start_model(path, &self.layout, *root)?,
-            None => init_flat(&self.model, self.training.init_seed),
+        let mut agreed = match self.training.lora {
+            Some(lora) => init_adapters(&self.model, lora, self.training.init_seed),
+            None => self.start_parameters()?,
         };
         agreed.resize(self.agreed.total, 0.0);
         Ok(agreed)
+    }
+
+    fn start_parameters(&self) -> Result<Vec<f32>> {
+        match &self.start {
+            Some((path, root)) => model_source::load_start_model(path, &Layout::new(&self.model), *root),
+            None => Ok(init_flat(&self.model, self.training.init_seed)),
+        }
+    }
+
+    /// Creates a model that takes the run's trained parameters.
+    ///
+    /// # Errors
+    /// The device has too little memory, or the run trains adapters and the file of its start model is damaged.
+    pub fn model_on(&self, device: Device) -> Result<Model> {
+        Ok(match self.training.lora {
+            Some(lora) => Model::with_adapters(
+                &self.model,
+                lora,
+                &self.start_parameters()?,
+                self.training.precision,
+                device,
+            )?,
+            None => Model::new(&self.model, device)?,
+        })
     }
 
     /// Applies the contributions that a record names. A record is what the members agreed on in a round. All peers get

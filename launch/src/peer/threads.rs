@@ -10,6 +10,7 @@ use coordinatorless::node::{Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
 use observer::events::Stage;
 use observer::peer_dir::{PeerDir, PeerFile};
+use tch::Device;
 use tokio::sync::{mpsc, watch};
 use trainer::data_parallel::Replicas;
 
@@ -57,8 +58,11 @@ impl Threads {
         let devices = devices(local.device.as_deref())?;
         let threads = threads(local.threads)?;
         let takes_turns = capacity::takes_turns(&context.model, &context.training, memory::free());
-        let replicas = |devices| anyhow::Ok(Arc::new(Turns::new(Replicas::new(&context.model, devices, threads)?)));
-        let trained = replicas(&devices[..])?;
+        let replicas = |devices: &[Device]| {
+            let models: Result<_> = devices.iter().map(|device| context.model_on(*device)).collect();
+            anyhow::Ok(Arc::new(Turns::new(Replicas::new(models?, threads)?)))
+        };
+        let trained = replicas(&devices)?;
         let audited = if takes_turns {
             trained.clone()
         } else {

@@ -83,8 +83,10 @@ impl Pass<'_> {
             let x = input(number).set_requires_grad(true);
             dx = self.backward(Stage::Block(number), &x, &block(number, &x), &dx)?;
         }
-        // Tokens have no gradient, so the embedding's output stands in for its input.
-        let _ = self.backward(Stage::Embedding, &embedded, &embedded, &dx)?;
+        if !model.has_adapters() {
+            // Tokens have no gradient, so the embedding's output stands in for its input.
+            let _ = self.backward(Stage::Embedding, &embedded, &embedded, &dx)?;
+        }
         Ok(loss)
     }
 

@@ -37,7 +37,7 @@ pub struct Entry {
 }
 
 /// The position of every tensor. Equal configurations have equal layouts.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Layout {
     /// All tensors in order, without gap or overlap.
     pub entries: Vec<Entry>,
@@ -58,12 +58,8 @@ impl Layout {
     pub fn new(config: &ModelConfig) -> Self {
         let (dim, vocab) = (config.dim, config.vocab_size);
         let mut layout = Self {
-            entries: Vec::new(),
-            total: 0,
-            embeddings: 0..0,
-            norms: 0..0,
-            matrices: 0..0,
             block_len: config.layer_matrix_params(),
+            ..Self::default()
         };
         layout.push("model.embed_tokens.weight".to_owned(), &[vocab, dim]);
         if !config.tied_embeddings {
@@ -107,7 +103,7 @@ impl Layout {
         self.entries.iter().find(|entry| entry.name == name)
     }
 
-    fn push(&mut self, name: String, shape: &[usize]) {
+    pub(super) fn push(&mut self, name: String, shape: &[usize]) {
         let len = shape.iter().product();
         self.entries.push(Entry {
             name,
@@ -203,7 +199,7 @@ fn deviation(config: &ModelConfig, name: &str) -> f64 {
 }
 
 /// Appends `entry.len` values with standard deviation `std`.
-fn fill(flat: &mut Vec<f32>, entry: &Entry, seed: u64, std: f64) {
+pub(super) fn fill(flat: &mut Vec<f32>, entry: &Entry, seed: u64, std: f64) {
     // The sum of four integers from 0 to 65535 has variance 4 (65536^2 - 1) / 12.
     let unit = std / (4.0 * (65_536.0 * 65_536.0 - 1.0) / 12.0_f64).sqrt();
     let mut stream = stream(seed, &entry.name);

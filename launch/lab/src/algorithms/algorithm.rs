@@ -178,7 +178,12 @@ impl Ddp {
         let squares = gradient.iter().map(|g| f64::from(*g) * f64::from(*g));
         let scale = clip_scale(squares.sum::<f64>().sqrt(), self.training.grad_clip);
         let Self { model, training, .. } = self;
-        let mut optimizer = Optimizer::new(&training.optimizer, training.precision, model, Device::Cpu);
+        let mut optimizer = Optimizer::new(
+            &training.optimizer,
+            training.precision,
+            &Layout::new(model),
+            Device::Cpu,
+        );
         optimizer.load_state(state)?;
         let mut moved = Tensor::f_from_slice(params)?;
         optimizer.step(&mut moved, &Tensor::f_from_slice(gradient)?, scale, lr)?;
@@ -194,7 +199,7 @@ impl Algorithm for Ddp {
     }
 
     fn extra_state(&self) -> usize {
-        token_count::LEN + Optimizer::state_len(&self.training.optimizer, &self.model)
+        token_count::LEN + Optimizer::state_len(&self.training.optimizer, &Layout::new(&self.model))
     }
 
     fn sends_gradients(&self) -> bool {

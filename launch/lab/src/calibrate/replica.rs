@@ -14,7 +14,6 @@ use observer::peer_dir::{PeerDir, write_whole};
 use tch::Device;
 use trainer::config::Precision;
 use trainer::local_round::{LocalRound, RoundInputs, local_round, set_threads};
-use trainer::model::Model;
 
 /// A cheat that trains on other data takes the batch this many places after the assigned one.
 const ELSEWHERE: u64 = 1_000_003;
@@ -199,7 +198,7 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
     training.micro_batch = args.pieces.or(training.micro_batch);
     training.max_inner_steps = training.max_inner_steps.max(args.steps);
     set_threads(args.threads);
-    let mut model = Model::new(&context.model, Device::Cpu)?;
+    let mut model = context.model_on(Device::Cpu)?;
     let is_reference = args.name == "reference";
     let mut theta = context.genesis()?;
     for round in 0..args.rounds {

@@ -28,7 +28,6 @@ use observer::commands::ledger;
 use observer::output::{count, print_json, usage};
 use observer::peer_dir::PeerDir;
 use serde_json::json;
-use trainer::model::Model;
 
 use self::data::RoundData;
 use crate::device::{ComputeArgs, threads};
@@ -68,7 +67,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
     let agreed = context.rebuild(source)?;
-    let mut model = Model::new(&context.model, device)?;
+    let mut model = context.model_on(device)?;
     let began = Instant::now();
     let replayed = auditor::replayed(&context, &mut model, &found.order, agreed, &shards, &opened);
     let secs = began.elapsed().as_secs_f64();
