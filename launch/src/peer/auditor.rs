@@ -24,12 +24,15 @@ use trainer::model::Model;
 mod waiting;
 
 use self::waiting::{Urgency, Waiting};
+use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
 use super::context::{RunContext, batch_indices};
 use super::turns::Turns;
 
 /// Number of held-out sequences in an evaluation.
 pub const EVALUATED: u64 = 200;
+/// Most tokens in the evaluation of a large model, because training waits for it.
+const EVALUATED_IN_TURN: u64 = 32_768;
 
 /// A task for the auditor's thread. Tasks may wait, because no round needs their results to go on.
 pub enum Task {
@@ -190,7 +193,12 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Measures the loss on held-out text.
 fn evaluate(context: &RunContext, model: &mut Model, params: &[f32]) -> Result<HeldOut> {
-    let sequences = context.text.held_out(EVALUATED, Instant::now() + PATIENCE)?;
+    // The number does not depend on this machine's memory, so that all members measure the same text.
+    let count = match takes_turns(&context.model, &context.training, None) {
+        true => (EVALUATED_IN_TURN / context.training.seq_len as u64).clamp(1, EVALUATED),
+        false => EVALUATED,
+    };
+    let sequences = context.text.held_out(count, Instant::now() + PATIENCE)?;
     Ok(held_out_loss(model, params, &sequences, &context.vocabulary)?)
 }
 
