@@ -8,7 +8,7 @@ pub mod cheat;
 mod report;
 mod script;
 pub mod summary;
-mod swarm;
+pub mod swarm;
 
 use std::path::PathBuf;
 

@@ -132,6 +132,11 @@ pub fn peak() -> Option<u64> {
     kib_of("/proc/self/status", "VmHWM:")
 }
 
+/// Returns [`peak`] of another process, or `None` if it has ended.
+pub fn peak_of(pid: u32) -> Option<u64> {
+    kib_of(&format!("/proc/{pid}/status"), "VmHWM:")
+}
+
 /// Restarts the measurement of [`peak`]. Does nothing if the system does not allow it.
 pub fn forget_peak() {
     let _ = std::fs::write("/proc/self/clear_refs", "5");

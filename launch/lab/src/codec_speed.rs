@@ -3,8 +3,8 @@
 //!
 //! Speeds are gigabytes of fp32 parameters a second, the best of several runs. Large buffers are reused from run to
 //! run, as a peer reuses them from round to round. As in a real round, decoding refuses bytes that are not canonical,
-//! and adds the values to integer sums. The speed of decoding is measured for one contribution, where clearing the sums
-//! (8 bytes a parameter) takes most of the time, and for [`TOGETHER`] at once.
+//! adds the values to integer sums, and moves the model by them. Its speed is measured for one contribution, and for
+//! [`TOGETHER`] at once.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -96,7 +96,7 @@ pub fn run(args: &CodecArgs) -> Result<()> {
     }
     for row in &rows {
         println!(
-            "{}, {} parameters, k {}, {} threads: {:.5} bytes a parameter (entropy {:.5}); encode {:.2} GB/s (reference {:.3}), decode and add {:.1} GB/s ({:.1} alone)",
+            "{}, {} parameters, k {}, {} threads: {:.5} bytes a parameter (entropy {:.5}); encode {:.2} GB/s (reference {:.3}), decode and apply {:.1} GB/s ({:.1} alone)",
             row.source,
             row.params,
             row.k,
@@ -158,7 +158,7 @@ struct Row {
     /// parameters count once for each contribution.
     decode_gb_s: f64,
     /// Speed of strict decoding and adding for a single contribution, in GB/s of fp32 parameters. The time includes
-    /// clearing the sums.
+    /// moving the model.
     decode_alone_gb_s: f64,
     /// Speed of encoding by the plain reference on one thread, in GB/s of fp32 parameters.
     reference_encode_gb_s: f64,

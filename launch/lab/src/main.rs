@@ -14,12 +14,14 @@ mod points;
 mod proofs;
 mod rounds;
 mod sim;
+mod size;
 mod trainer_speed;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use murmur::commands::generate::{self, GenerateArgs};
+use murmur::demo::{PeerArgs, run_peer};
 use observer::output;
 
 /// Measures, simulates and compares what Murmur does.
@@ -49,6 +51,9 @@ enum Command {
     /// Size of contributions, and the speed to encode, decode and sum them.
     #[command(after_help = "Example:\n  murmur-lab codec --params 16000000 --k 64 --json")]
     Codec(codec_speed::CodecArgs),
+    /// Memory, disk and time between rounds of real peers with large models (a quarter of an hour, 17 GB of memory).
+    #[command(after_help = "Examples:\n  murmur-lab size\n  murmur-lab size memory --model 60m --json")]
+    Size(size::SizeArgs),
     /// Peers average a vector over real connections.
     #[command(after_help = "Example:\n  murmur-lab exchange --peers 4 --mib 64")]
     Exchange(exchange::ExchangeArgs),
@@ -84,6 +89,9 @@ enum Command {
     /// Draws the losses of a peer, or of all peers in a demo's folder.
     #[command(after_help = "Example:\n  murmur-lab plot ~/murmur")]
     Plot(losses::PlotArgs),
+    /// One peer of `size`.
+    #[command(hide = true)]
+    Peer(Box<PeerArgs>),
     /// One peer of `exchange`.
     #[command(hide = true)]
     ExchangePeer(exchange::ExchangePeerArgs),
@@ -100,6 +108,8 @@ fn main() -> ExitCode {
     let code = output::run(&cli.log, || match cli.command {
         Command::Trainer(args) => trainer_speed::run(&args),
         Command::Codec(args) => codec_speed::run(&args),
+        Command::Size(args) => size::run(&args),
+        Command::Peer(args) => run_peer(&args),
         Command::Exchange(args) => exchange::run(&args),
         Command::Algorithms(args) => algorithms::run(&args),
         Command::Sim(args) => sim::run(&args),

@@ -91,7 +91,7 @@ fn every_command_has_help_with_an_example() {
         .filter_map(|line| line.split_whitespace().next())
         .filter(|name| *name != "help")
         .collect();
-    assert_eq!(names.len(), 12, "{names:?}");
+    assert_eq!(names.len(), 13, "{names:?}");
     for name in names {
         let text = String::from_utf8(lab(home.path(), &[name, "--help"]).stdout).unwrap();
         assert!(text.contains("murmur-lab "), "{name} --help:\n{text}");
@@ -344,4 +344,17 @@ fn a_machine_proves_its_speed_alone_and_for_two_ids() {
         );
     }
     assert!((report["missed_tenth"].as_f64().unwrap() - 0.9_f64.powi(64)).abs() < 1e-12);
+}
+
+#[test]
+fn size_measures_real_peers() {
+    let home = tempfile::tempdir().unwrap();
+    let row = report(
+        home.path(),
+        &["size", "time", "--model", "demo", "--set", "tokenizer=bytes", "--json"],
+    );
+    for field in ["peak_bytes", "disk_bytes", "forecast_bytes"] {
+        assert!(row[field].as_u64().unwrap() > 4 * 885_888, "{row}");
+    }
+    assert!(row["beyond_training_secs"].is_f64(), "{row}");
 }
