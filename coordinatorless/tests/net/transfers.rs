@@ -204,6 +204,23 @@ async fn a_large_file_is_served_without_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_very_large_blob_is_mapped_unless_its_file_is_damaged() {
+    let a = Peer::start(1).await;
+    let file = a.dir.path().join("mapped-snapshot");
+    let content = |byte| vec![byte; 17 << 20];
+    std::fs::write(&file, content(3)).unwrap();
+    let outside = a.net.put_file(&file).await.unwrap();
+    let inside = a.net.put(content(4).into()).await.unwrap();
+    for (hash, byte, name) in [(outside, 3, "mapped-snapshot"), (inside, 4, &inside.to_string())] {
+        let bytes = a.net.get(hash).await.unwrap().unwrap();
+        assert!(std::fs::read_to_string("/proc/self/maps").unwrap().contains(name));
+        assert!(bytes == content(byte));
+    }
+    std::fs::write(&file, content(5)).unwrap();
+    assert!(a.net.get(outside).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_survive_a_restart() {
     let a = Peer::start(1).await;
     let hash = a.net.put(Bytes::from(vec![4; 100_000])).await.unwrap();
