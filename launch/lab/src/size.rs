@@ -34,7 +34,7 @@ pub struct SizeArgs {
     /// Change one value of the runs. Repeat it to change several.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Run the peers with another version of `murmur-compute`.
+    /// Run the peers with another build of `murmur-compute`, which must have the same protocol version.
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
     /// One JSON object for each case on stdout.
@@ -242,7 +242,7 @@ impl Drop for Peer {
     }
 }
 
-/// What a peer's log shows.
+/// A measurement from a peer's log.
 enum Finding {
     /// An audit ended with a match. The events show that only some rounds later.
     Audit,
