@@ -126,7 +126,15 @@ pub async fn run(start: Start) -> Result<()> {
         evals: evals_sender,
         stage: stage_sender,
     };
-    let (computing, trainer_commands) = Threads::start(&context, &dir, keys.id(), &local, stop.clone(), results)?;
+    let (computing, trainer_commands) = Threads::start(
+        &context,
+        &dir,
+        keys.id(),
+        &local,
+        options.last_round,
+        stop.clone(),
+        results,
+    )?;
 
     // The reporter tells the user, and other programs, what happens.
     let (notices_sender, notices) = mpsc::channel(4096);

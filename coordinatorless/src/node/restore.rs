@@ -47,7 +47,9 @@ pub(super) async fn restore_files(net: Net, store: Arc<Store>, files: Vec<(Hash,
     }
     if moved && all {
         let noted = match net.flush_blobs().await {
-            Ok(()) => store.meta_put(BLOBS_FOLDER, &blobs_folder(&net)).map_err(NodeError::from),
+            Ok(()) => store
+                .meta_put(BLOBS_FOLDER, &blobs_folder(&net))
+                .map_err(NodeError::from),
             Err(error) => Err(NodeError::from(error)),
         };
         if let Err(error) = noted {

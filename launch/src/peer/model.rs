@@ -50,6 +50,8 @@ pub struct Setup {
     pub threads: usize,
     /// Which models are saved for the user.
     pub keeping: Policy,
+    /// The round after which the peer stops by itself, if there is one.
+    pub last_round: Option<u64>,
     /// Counts the models that wait for the auditor's thread.
     pub backlog: Backlog,
     /// Sends answers to the node.
@@ -200,6 +202,10 @@ impl AgreedModel {
             round: round.0,
             model_root,
         });
+        // The peer stops right after this answer, and then has no time to save a large model.
+        if self.setup.last_round.is_some_and(|last| round.0 >= last) {
+            self.save()?;
+        }
         Ok(TrainerEvent::Applied {
             epoch,
             branch,

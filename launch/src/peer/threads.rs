@@ -52,6 +52,7 @@ impl Threads {
         dir: &PeerDir,
         me: PeerId,
         local: &PeerFile,
+        last_round: Option<u64>,
         stop: Stop,
         results: Results,
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
@@ -99,6 +100,7 @@ impl Threads {
             me,
             threads,
             keeping,
+            last_round,
             backlog,
             done: results.events,
             training: tasks_sender,
