@@ -112,9 +112,15 @@ fn a_dispute_is_replayed_by_those_who_hold_what_was_opened_and_an_honest_round_b
         assert!(steps.contains(&&Value::from(1)), "{found}");
         assert_eq!(found["steps_agree"], 1, "{found}");
     }
-    // The newcomer joined after the audit, so it lacks the cheat's accumulators (what a member has learned but not sent
-    // yet). The command says so. With `--fetch`, it downloads them from a running auditor.
-    if !auditors.contains(&"newcomer") {
+    // If the newcomer had worked too few rounds to vote before the ban, it lacks the cheat's accumulators (what a member
+    // has learned but not sent yet). The command says so. With `--fetch`, it downloads them from a running auditor.
+    let banned_at = events(&demo, "peer-1", "slashed")[0]["t"].as_f64();
+    let newcomer = peers[4]["id"].as_str().unwrap();
+    let rounds = events(&demo, "peer-1", "round_decided");
+    let as_member = rounds
+        .iter()
+        .skip_while(|line| line["tokens_by"].get(newcomer).is_none());
+    if as_member.filter(|line| line["t"].as_f64() <= banned_at).count() < 3 {
         let (code, found, said) = audit(&demo, "newcomer", round, cheat, &[]);
         assert_eq!((code, &found), (Some(1), &Value::Null), "{said}");
         for words in ["accumulator", "its auditors", "--fetch"] {
