@@ -30,7 +30,7 @@
 //! | R4 | a commit covers whole batches, in the assigned order | [`crate::chain`] |
 //! | R5 | voting weight comes from counted work; it is delayed, capped, and fades | [`crate::chain::members`] |
 //! | R6 | ledger sums are `u128` | [`crate::chain::ledger`] |
-//! | R7 | quotas are filled from one stream, requeued batches first | [`crate::chain::assignment`], `chain::members` |
+//! | R7 | quotas are filled from one stream, requeued batches first | [`crate::chain::assignment`] |
 //! | R8 | a member trains until its quota is done or time is up, then commits | `contributions` |
 //! | R9 | members fetch committed blobs at once and say what they hold | `contributions`, `peers`, `context` |
 //! | R10 | the proposer names the contributions that more than 2/3 of the weight hold | `contributions`, [`State`] |
@@ -357,11 +357,11 @@ impl State {
     }
 
     fn on_heartbeat(&mut self, from: PeerId, message: &Signed) {
-        let (signer, me) = (message.signer, self.ctx.me());
+        let signer = message.signer;
         let Some(heartbeat) = self.peers.check_heartbeat(&self.ctx, from, message, &mut self.out) else {
             return;
         };
-        if self.ctx.has_worked(&signer) || !self.ctx.is_member(&me) {
+        if self.ctx.has_worked(&signer) || self.ctx.is_outside() {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
         }
         if !self.ctx.is_member(&signer) {

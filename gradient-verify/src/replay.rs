@@ -6,10 +6,10 @@
 //! a  = fl(fl(beta * e) + d)     d: the pseudo-gradient: the parameters before the round minus those after it
 //!                               e: the accumulator before the round: what was learned but not sent yet
 //!                               beta: the factor by which the old accumulator fades; fl: rounding to f32
-//! e' = fl(a - sent)             e': the accumulator after the round; sent: the values that the member sent
+//! e' = fl(a - sent)             e': the accumulator after the round; sent: the sent values, rotated back
 //! ```
 //!
-//! Its bytes therefore state its pseudo-gradient up to two roundings: `claim = e' + sent - fl(beta * e)`. The auditor
+//! Its bytes therefore state its pseudo-gradient up to rounding: `claim = e' + sent - fl(beta * e)`. The auditor
 //! computes `d` itself from agreed state (model, batches, number of tokens seen) and compares it with the claim. The
 //! codec, which encodes `a` as bytes, may select only the largest values. The auditor also checks that the member sent
 //! those ([`mod@crate::verdict`]).
@@ -348,13 +348,7 @@ impl Claim<'_> {
         let Ok(encoded) = codec.encode(&before, delta) else {
             return false;
         };
-        let bits = |value: f32| value.to_bits();
-        encoded.shards == shards
-            && encoded
-                .accumulator
-                .into_iter()
-                .map(bits)
-                .eq(self.after.values().map(bits))
+        encoded.shards == shards && self.keeps(&encoded.accumulator)
     }
 
     /// Like `is_reproduced`, but only for the leaves that the member showed: returns whether `delta` gives their values
@@ -362,19 +356,20 @@ impl Claim<'_> {
     /// leaves.
     fn is_reproduced_in_part(&self, codec: &AnyCodec, delta: &[f32]) -> bool {
         let AnyCodec::Sparse(codec) = codec else { return false };
-        let (mut before, mut after, mut selection) = (self.before.values(), self.after.values(), Selection::default());
-        let mut kept = Vec::new();
-        self.places().all(|part| {
-            let (sent, delta) = (&self.sent[part.clone()], &delta[part.clone()]);
-            kept.clear();
-            kept.extend(after.by_ref().take(sent.len()));
-            let values = kept.iter().zip(sent).zip(delta.iter().zip(before.by_ref()));
-            let mut same = values.map(|((kept, sent), (delta, before))| {
-                let sum = codec.beta() * before + delta;
-                kept.to_bits() == (sum - sent).to_bits()
-            });
-            same.all(|same| same) && selection.follows(&kept, sent, codec.k())
+        let before: Vec<f32> = self.before.values().collect();
+        codec.for_part(delta.len()).is_ok_and(|codec| {
+            codec.encode_with(&before, delta, 1).is_ok_and(|encoded| {
+                self.keeps(&encoded.accumulator) && codec.to_dense(&encoded.shards).is_ok_and(|sent| sent == self.sent)
+            })
         })
+    }
+
+    /// Returns whether the member's new accumulator has these bits.
+    fn keeps(&self, accumulator: &[f32]) -> bool {
+        accumulator
+            .iter()
+            .map(|value| value.to_bits())
+            .eq(self.after.values().map(f32::to_bits))
     }
 
     /// Returns the distance between the claimed pseudo-gradient and `delta`, and whether the member sent the values
@@ -382,7 +377,7 @@ impl Claim<'_> {
     fn compare(&self, codec: &AnyCodec, delta: &[f32], params: &[f32]) -> (Distance, bool) {
         let (mut before, mut after) = (self.before.values(), self.after.values());
         let (mut sums, mut selection, mut selection_ok) = (Sums::default(), Selection::default(), true);
-        let (mut kept, mut claim) = (Vec::new(), Vec::new());
+        let (mut kept, mut claim, rotation) = (Vec::new(), Vec::new(), codec.rotation());
         // Dense codecs send everything: they ignore the old accumulator, and the new one is zero.
         let beta = match codec {
             AnyCodec::Sparse(codec) => codec.beta(),
@@ -393,14 +388,16 @@ impl Claim<'_> {
             kept.clear();
             kept.extend(after.by_ref().take(sent.len()));
             claim.clear();
-            let values = kept.iter().zip(sent).zip(before.by_ref());
+            let mut moved = sent.to_vec();
+            rotation.backward(&mut moved);
+            let values = kept.iter().zip(&moved).zip(before.by_ref());
             claim.extend(values.map(|((kept, sent), before)| {
                 // The product is rounded to `f32`, as the member rounded it. The sum is not, to add no further error.
                 f64::from(*kept) + f64::from(*sent) - f64::from(beta * before)
             }));
             sums.add(&claim, delta, params);
             selection_ok &= match codec {
-                AnyCodec::Sparse(codec) => selection.follows(&kept, sent, codec.k()),
+                AnyCodec::Sparse(codec) => selection.follows(&mut kept, sent, codec.k(), &rotation),
                 AnyCodec::Dense(_) => kept.iter().all(|kept| *kept == 0.0),
             };
         }

@@ -18,7 +18,7 @@
 //! beta * e + d`. In each chunk of `a`, 4096 values by default, it selects the largest values, and sends their signs
 //! and one scale, which is their mean magnitude. The new accumulator `e' = fl(a - sent)` keeps the rest, rounded to
 //! `f32` by `fl`. So the member's own bytes give `a` as `e' + sent`, except for that rounding. Its largest error is
-//! known for each value, and the auditor allows for it.
+//! known for each value, and the auditor allows for it. If the codec rotates chunks, all this holds for rotated values.
 //!
 //! The auditor checks three rules: in `a`, no value that the member left out is larger than one that it sent; each
 //! value has the sign that it has in `a`; the scale is the mean magnitude, within [`SCALE_SLACK`]. Without these rules,
@@ -26,7 +26,7 @@
 
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::types::{Finding, Slot, Trace, Verdict};
-use trainer::codec::scale_value;
+use trainer::codec::{Rotation, scale_value};
 
 /// The smallest length by which distances are divided, relative to the length of the model's parameters as a vector:
 /// `2^-16`, which is 256 times the largest relative rounding error of `f32`.
@@ -109,12 +109,19 @@ impl Selection {
     /// chunk of decoded values, with zeros at the positions that were not sent. `kept` is the same chunk of the new
     /// accumulator. All values are finite. The strict decoder has already checked that all values sent have one
     /// magnitude and that their number is right.
-    pub fn follows(&mut self, kept: &[f32], sent: &[f32], k: usize) -> bool {
+    ///
+    /// The codec selects among rotated values, so this function rotates `kept`.
+    pub fn follows(&mut self, kept: &mut [f32], sent: &[f32], k: usize, rotation: &Rotation) -> bool {
+        rotation.forward(kept);
+        let slack = rotation.rounding(kept);
+        if !slack.is_finite() {
+            return false;
+        }
         let scale = sent.iter().fold(0.0, |scale: f32, sent| scale.max(sent.abs()));
         if scale == 0.0 {
-            return self.may_be_empty(kept, k);
+            return self.may_be_empty(kept, k, slack);
         }
-        let Some(ranks) = Ranks::of(kept, sent) else {
+        let Some(ranks) = Ranks::of(kept, sent, slack) else {
             return false;
         };
         let (mean, error) = (ranks.sum / ranks.count, ranks.rounding / ranks.count);
@@ -127,7 +134,7 @@ impl Selection {
 
     /// Returns whether the codec may send nothing for this chunk: the mean magnitude of its `k` largest values is at
     /// most the smallest scale that can be sent.
-    fn may_be_empty(&mut self, kept: &[f32], k: usize) -> bool {
+    fn may_be_empty(&mut self, kept: &[f32], k: usize, slack: f64) -> bool {
         let k = k.min(kept.len());
         if k == 0 {
             return true;
@@ -135,7 +142,7 @@ impl Selection {
         self.magnitudes.clear();
         self.magnitudes.extend(kept.iter().map(|kept| f64::from(kept.abs())));
         self.magnitudes.select_nth_unstable_by(k - 1, |a, b| b.total_cmp(a));
-        self.magnitudes[..k].iter().sum::<f64>() / k as f64 <= f64::from(scale_value(1))
+        self.magnitudes[..k].iter().sum::<f64>() / k as f64 <= f64::from(scale_value(1)) + slack
     }
 }
 
@@ -153,8 +160,9 @@ struct Ranks {
 }
 
 impl Ranks {
-    /// Returns the magnitudes of `kept + sent`, or `None` if a value was sent with the wrong sign.
-    fn of(kept: &[f32], sent: &[f32]) -> Option<Self> {
+    /// Returns the magnitudes of `kept + sent`, or `None` if a value was sent with the wrong sign. Each value of
+    /// `kept` may be off by `slack`.
+    fn of(kept: &[f32], sent: &[f32], slack: f64) -> Option<Self> {
         let mut ranks = Self {
             smallest_sent: f64::INFINITY,
             largest_kept: 0.0,
@@ -166,10 +174,10 @@ impl Ranks {
             let (kept, sent) = (f64::from(*kept), f64::from(*sent));
             let value = kept + sent;
             if sent == 0.0 {
-                ranks.largest_kept = ranks.largest_kept.max(value.abs());
+                ranks.largest_kept = ranks.largest_kept.max(value.abs() - slack);
                 continue;
             }
-            let error = kept.abs() * ROUNDING + SMALLEST;
+            let error = kept.abs() * ROUNDING + SMALLEST + slack;
             if value * sent.signum() < -error {
                 return None;
             }
@@ -318,7 +326,7 @@ mod tests {
     fn follows(kept: &[f32], sent: &[f32]) -> bool {
         let mut selection = Selection::default();
         let mut chunks = kept.chunks(CHUNK).zip(sent.chunks(CHUNK));
-        chunks.all(|(kept, sent)| selection.follows(kept, sent, K))
+        chunks.all(|(kept, sent)| selection.follows(&mut kept.to_vec(), sent, K, &Rotation::default()))
     }
 
     /// Returns pseudo-random values in `-1..1`.

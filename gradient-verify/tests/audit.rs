@@ -40,7 +40,8 @@ fn training() -> TrainingConfig {
 }
 
 fn codec() -> AnyCodec {
-    AnyCodec::Sparse(SparseCodec::new(tiny().param_count(), 4096, 64, 0.95).unwrap())
+    let plain = SparseCodec::new(tiny().param_count(), 4096, 64, 0.95).unwrap();
+    AnyCodec::Sparse(plain.with(64, codec::Rotation::of_round(7, 4096)))
 }
 
 /// Returns four sequences of 17 tokens, which depend on `salt`.
@@ -416,7 +417,8 @@ fn flipped_signs_are_found_even_if_the_accumulator_hides_them() {
     let minus: Vec<f32> = sum.iter().map(|value| -value).collect();
     let zeros = vec![0.0; sum.len()];
     let shards = codec.encode(&zeros, &minus).unwrap().shards;
-    let sent = codec.to_dense(&shards).unwrap();
+    let mut sent = codec.to_dense(&shards).unwrap();
+    codec.rotation().backward(&mut sent);
     let after: Vec<f32> = sum.iter().zip(&sent).map(|(sum, sent)| sum - sent).collect();
     let case = case.sending(shards).keeping(accumulator_bytes(&after));
     let found = case.replay().unwrap();

@@ -52,6 +52,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "config",
             "parallel",
+            "placement",
             "cpu",
             "device",
             "model",

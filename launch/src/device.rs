@@ -4,7 +4,27 @@ use anyhow::Result;
 use clap::Args;
 use observer::output::usage;
 use tch::Device;
+use trainer::config::ModelConfig;
+use trainer::device::gpu_memory;
 use trainer::local_round::set_threads;
+use trainer::model::Model;
+use trainer::placement::Placement;
+
+/// Bytes of a GPU's memory that are left for the driver, its libraries and a display.
+pub const GPU_RESERVE: u64 = 1 << 30;
+
+/// Creates a model for generating or evaluating. If its parameters would take most of the GPU, they are streamed from
+/// main memory.
+///
+/// # Errors
+/// There is too little memory.
+pub fn model_for_inference(config: &ModelConfig, device: Device) -> Result<Model> {
+    let needed = 5 * config.param_count() as u64 + GPU_RESERVE;
+    Ok(match gpu_memory(device) {
+        Some(memory) if memory < needed => Model::new(config, Placement::streamed(&[device]))?,
+        _ => Model::new(config, device)?,
+    })
+}
 
 /// The device and the number of threads of a command.
 #[derive(Debug, Args)]

@@ -19,6 +19,7 @@ use trainer::config::ModelConfig;
 use trainer::model::{Layout, Model, merge_adapters};
 use trainer::outer_step::agreed_layout;
 
+use crate::device::model_for_inference;
 use crate::hub::{is_model_file, on_disk};
 use crate::peer_files::{ModelVersion, load_model, vocabulary};
 use crate::run_file::RunPlan;
@@ -75,7 +76,7 @@ impl LoadedModel {
     /// # Errors
     /// The device has too little memory.
     pub fn writer(&self, device: Device) -> Result<Model> {
-        let mut model = Model::new(&self.config, device)?;
+        let mut model = model_for_inference(&self.config, device)?;
         model.exclude(self.vocabulary.ids_without_text(self.config.vocab_size));
         Ok(model)
     }

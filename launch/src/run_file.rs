@@ -162,8 +162,32 @@ impl RunPlan {
             *text = Value::Array(vec![text.clone()]);
         }
         fill_in_algorithm_defaults(&mut table);
+        let training = table.get("training").cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
-        Self::from_file(file, folder)
+        let mut plan = Self::from_file(file, folder)?;
+        plan.tune(training.as_ref());
+        Ok(plan)
+    }
+
+    /// Chooses the settings that depend on the run's length, unless the run file's table `[training]` has them.
+    fn tune(&mut self, given: Option<&Value>) {
+        let (outer_lr, beta) = self.training.compression.best_settings(self.rounds());
+        if given.and_then(|given| given.get("outer_lr")).is_none() {
+            self.training.outer_lr = outer_lr;
+        }
+        if given.and_then(|given| given.get("compression")?.get("beta")).is_none() {
+            self.training.compression.beta = beta;
+        }
+    }
+
+    /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.
+    fn rounds(&self) -> u64 {
+        let steps = self
+            .training
+            .schedule
+            .total_tokens
+            .div_ceil(self.training.tokens_per_step());
+        steps.div_ceil(self.shared.membership.round_batches)
     }
 
     fn from_file(file: RunFile, folder: &Path) -> Result<Self> {
@@ -299,6 +323,19 @@ impl RunPlan {
             thousands(params),
             Bytes(memory_on_cpu(&self.model, &self.training)),
             flops / 1e6
+        )
+    }
+
+    /// Describes the run's length, and the settings that follow from it, in one line.
+    pub fn length(&self) -> String {
+        let TrainingConfig {
+            outer_lr, compression, ..
+        } = &self.training;
+        let beta = (compression.algorithm == "sparse").then(|| format!(" and compression.beta = {}", compression.beta));
+        let rounds = thousands(self.rounds());
+        format!(
+            "The run is planned for {rounds} rounds, and trains with outer_lr = {outer_lr}{}.",
+            beta.unwrap_or_default()
         )
     }
 

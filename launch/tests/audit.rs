@@ -1,14 +1,10 @@
 //! `murmur audit --round`: peers recompute the work of honest members and of cheats from the data in their directories.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use common::{SMALL, events, json, leave, murmur, refused, stderr, up};
+use crate::common::{self, SMALL, events, json, leave, murmur, refused, stderr, up};
 use serde_json::Value;
 
 /// Rounds are short, so that a dispute (after an accusation, all voters audit the round) takes seconds. Auditors check

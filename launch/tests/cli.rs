@@ -1,14 +1,10 @@
 //! The command line: exit codes, messages, help and reports. These tests are fast; `tests/demo.rs` runs several peers.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs;
 use std::net::UdpSocket;
 use std::process::Command;
 
-use common::{command, interrupt, json, murmur, refused, said, start, stderr, text, tiny_run, wait};
+use crate::common::{self, command, interrupt, json, murmur, refused, said, start, stderr, text, tiny_run, wait};
 use serde_json::Value;
 
 #[test]

@@ -1,13 +1,9 @@
 //! A short `murmur demo` with the training algorithm DiLoCo.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use common::{demo_story, events, json, murmur};
+use crate::common::{demo_story, events, json, murmur};
 use serde_json::Value;
 
 #[test]

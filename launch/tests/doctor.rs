@@ -1,16 +1,12 @@
 //! Commands for the owner of a machine: `doctor`, `service`, `completions` and `man`.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
-use common::{Running, command, fails, json, murmur, refused, stderr};
+use crate::common::{Running, command, fails, json, murmur, refused, stderr};
 use serde_json::Value;
 
 /// Arguments of a check that needs no network.

@@ -1,16 +1,12 @@
 //! Accidents of one peer among four on one machine: the peer is frozen or started twice, its disk fills up, or its
 //! directory is deleted or copied. Each time the others continue, and the peer's message names the cause.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use common::{Running, decided, ends_within, leave, murmur, refused, said, up, wait};
+use crate::common::{self, Running, decided, ends_within, leave, murmur, refused, said, up, wait};
 
 /// Rounds take less than half a second. If the missing peer had too many votes for the others to decide, they continue
 /// without it after `regroup_secs`.

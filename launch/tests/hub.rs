@@ -1,10 +1,6 @@
 //! A run trains on a data set from the Hugging Face Hub, which `--set text=hf://...` names. A server on this machine
 //! answers as the Hub does.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::collections::HashSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +10,7 @@ use std::process::Output;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use common::{json, stderr, tiny_run};
+use crate::common::{self, json, stderr, tiny_run};
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 

@@ -1,10 +1,6 @@
 //! A model so large that audits check only a sample of each accumulator (what a member has learned but not sent yet).
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::{decided, events, json, leave, murmur, run_file, said, stderr, up, wait, wait_for_rounds};
+use crate::common::{decided, events, json, leave, murmur, run_file, said, stderr, up, wait, wait_for_rounds};
 
 /// Rounds take as long as one training step, so auditors get many of them.
 const SETTINGS: &str = r#"
@@ -27,7 +23,8 @@ fn a_member_keeps_few_accumulators_and_can_still_be_audited_after_a_crash() {
     let a = up(home, "a", &["new", "run.toml", "--set", "model.ffn=18000"]);
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
-    let b = up(home, "b", &["join", ticket.trim()]);
+    // One member streams its model, and the other does not. Their audits of each other must still match.
+    let b = up(home, "b", &["join", ticket.trim(), "--stream-blocks"]);
     wait(home, "a", &["members>=2"]);
     wait_for_rounds(home, "b", 8);
     for waited in 0.. {

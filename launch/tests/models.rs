@@ -1,15 +1,11 @@
 //! A peer's model is exported. The exported model must give the same results as the peer's own, and a new run can start
 //! from it.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use common::{
+use crate::common::{
     command, decided, ends_within, fails, json, leave, murmur, refused, said, stderr, tiny_run, up, wait,
     wait_for_rounds,
 };

@@ -1,14 +1,10 @@
 //! Peers that cannot connect to each other directly: they train together through a relay (`murmur relay`).
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use common::netns::{Namespaces, ip};
-use common::{Running, decided, events, leave, said};
+use crate::common::netns::{Namespaces, ip};
+use crate::common::{self, Running, decided, events, leave, said};
 use serde_json::Value;
 
 const RUN: &str = r#"

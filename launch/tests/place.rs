@@ -1,17 +1,13 @@
 //! A peer's directory: volumes that cannot be moved, files of other users, killed starts, lost settings, and machines
 //! that cannot hold the run. Everything is checked before a ticket is printed.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{
+use crate::common::{
     Running, bound_command, command, decided, ends_within, events, fails, interrupt, murmur, refused, tiny_run,
 };
 

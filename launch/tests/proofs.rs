@@ -1,14 +1,10 @@
 //! Proof files, which show that a model wrote a text or reached a result. `murmur audit` must accept them, and find
 //! every change.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs;
 use std::path::Path;
 
-use common::{command, copy, json, murmur, refused, stderr, tiny_run};
+use crate::common::{command, copy, json, murmur, refused, stderr, tiny_run};
 use serde_json::Value;
 
 const TEXT: &str = "line 7: the quick brown fox";

@@ -1,8 +1,6 @@
 //! Checks that the Python package knows all events that a peer logs. With `MURMUR_RENEW_EVENTS=1`, this test writes the
 //! package's list of events again.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs;
 use std::path::Path;
 

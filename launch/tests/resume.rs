@@ -1,14 +1,10 @@
 //! A peer that is killed again and again ends with exactly the same model as a peer that is never stopped. So no batch
 //! is lost or counted twice.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::path::Path;
 use std::time::Duration;
 
-use common::{Running, copy, decided, ends_within, run_file, said, up};
+use crate::common::{Running, copy, decided, ends_within, run_file, said, up};
 use serde_json::Value;
 
 /// A round takes about a sixth of a second, mostly for training.

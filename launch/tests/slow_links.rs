@@ -2,16 +2,13 @@
 //! installed, each also loses one in fifty packets. One peer is cut off until its connections are closed, and then
 //! comes back. The test needs root. Without root, `.ci/gate.sh` skips it and says so.
 
-#![allow(clippy::unwrap_used)]
 #![cfg(target_os = "linux")]
-
-mod common;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use common::netns::{Namespaces, ip};
-use common::{Running, decided, events, leave, said};
+use crate::common::netns::{Namespaces, ip};
+use crate::common::{self, Running, decided, events, leave, said};
 use serde_json::Value;
 
 const RUN: &str = r#"

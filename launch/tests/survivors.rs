@@ -1,15 +1,11 @@
 //! Eleven of twelve peers are killed at once, and the last one continues alone. The eleven start again on the ports
 //! that they had before, so all peers find each other, and the work of all counts again.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use common::{decided, ends_within, events, json, murmur, said, stderr, up, wait};
+use crate::common::{self, decided, ends_within, events, json, murmur, said, stderr, up, wait};
 use serde_json::Value;
 
 /// The model is tiny, because twelve peers share one machine. A round takes about three seconds. Before the last peer

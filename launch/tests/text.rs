@@ -1,16 +1,12 @@
 //! Peers train on a text of which only one peer has every part. The others download the parts that they need.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use common::{decided, json, leave, murmur, refused, said, tiny_run, up, wait};
+use crate::common::{self, decided, json, leave, murmur, refused, said, tiny_run, up, wait};
 use serde_json::Value;
 
 /// Starts a run with a text of several blocks, and returns a ticket.

@@ -1,14 +1,10 @@
 //! Two peers train one model and have the same ledger. They notice files that somebody changed on the disk, and repair
 //! them.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs;
 use std::path::Path;
 
-use common::{Running, copy, ends_within, events, json, murmur, refused, said, start, stderr, wait};
+use crate::common::{self, Running, copy, ends_within, events, json, murmur, refused, said, start, stderr, wait};
 use serde_json::Value;
 
 /// A round has more work than the peers can do. So it takes about a second on every machine, and the second peer has

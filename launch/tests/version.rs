@@ -1,14 +1,10 @@
 //! Some peers of a run have a newer version of the program, whose protocol differs.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use common::{ends_within, leave, murmur, said, start, start_program, tiny_run, up, wait};
+use crate::common::{ends_within, leave, murmur, said, start, start_program, tiny_run, up, wait};
 
 /// The beginning of the format string with which the program makes the names of its network protocols, as the compiler
 /// writes it into the program file.

@@ -1,16 +1,14 @@
 //! `murmur watch`: lines for a file or a pipe, and a screen in a terminal.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{Running, command, decided, ends_within, interrupt, leave, murmur, tiny_run, up, wait, wait_for_rounds};
+use crate::common::{
+    Running, command, decided, ends_within, interrupt, leave, murmur, tiny_run, up, wait, wait_for_rounds,
+};
 
 /// Starts `murmur watch` for peer `a`, with a file as its output.
 fn watch(home: &Path, output: &str) -> Running {

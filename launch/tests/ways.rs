@@ -1,13 +1,9 @@
 //! `murmur demo` with several training algorithms and codecs. One peer is killed and comes back, one joins, all end
 //! with the same model, and honest work passes its audits.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::path::Path;
 
-use common::{decided, demo_story, events, json, murmur, stderr};
+use crate::common::{decided, demo_story, events, json, murmur, stderr};
 use serde_json::Value;
 
 fn story(algorithm: &str, rounds: &str, sets: &[&str]) {

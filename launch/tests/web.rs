@@ -1,16 +1,12 @@
 //! `murmur web`: what the page's server answers, and the page itself in a browser if this machine has one.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{Running, command, leave, murmur, start, tiny_run, up, wait};
+use crate::common::{Running, command, leave, murmur, start, tiny_run, up, wait};
 use serde_json::{Value, json};
 
 /// Starts `murmur web` for a peer; returns it with its address.

@@ -22,12 +22,14 @@ type Error = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), Error> {
     set_threads(1);
-    let sparse = TrainingConfig {
+    let rotated = TrainingConfig {
         seq_len: 32,
         batch_sequences: 4,
         max_inner_steps: 4,
         ..TrainingConfig::default()
     };
+    let mut sparse = rotated.clone();
+    (sparse.outer_lr, sparse.compression.beta, sparse.compression.rotate) = (3.0, 0.9, false);
     let diloco = |codec: &str| {
         let mut training = TrainingConfig {
             algorithm: Algorithm::Diloco,
@@ -55,6 +57,7 @@ fn main() -> Result<(), Error> {
         ("sparse-qwen3-adamw", Family::Qwen3, adamw),
         ("sparse-sgd-carry", Family::Llama, sgd),
         ("sparse-bf16", Family::Llama, bf16),
+        ("sparse-rotated", Family::Llama, rotated),
     ] {
         let model = ModelConfig {
             family,
@@ -83,6 +86,7 @@ fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<()
     let mut states = vec![Vec::new(); MEMBERS];
     let mut tokens = 0;
     for round in 1..=ROUNDS {
+        let codec = codec.in_round(&training.compression, round).into_owned();
         let mut contributions = Vec::with_capacity(MEMBERS);
         let mut hashes = [(); 3].map(|()| blake3::Hasher::new());
         for member in 0..MEMBERS {

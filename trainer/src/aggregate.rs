@@ -58,7 +58,7 @@
 
 use std::ops::Range;
 
-use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, VALUE_BITS, weighted_median};
+use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, Rotation, VALUE_BITS, weighted_median};
 use crate::config::AggregationRule;
 use crate::parallel::{run, split};
 
@@ -141,8 +141,10 @@ impl Share {
 
 /// The sum of a round's contributions. It takes eight bytes a parameter, so it is for experiments and tests. Peers use
 /// [`OuterStep::advance`](crate::outer_step::OuterStep::advance).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Update {
+    /// The sums are those of rotated values.
+    pub(crate) rotation: Rotation,
     sums: Vec<i64>,
     total_weight: u64,
     shares: Vec<Share>,
@@ -184,6 +186,7 @@ pub fn aggregate<C: Codec, S: AsRef<[u8]> + Sync>(
         part.copy_from_slice(sums)
     })?;
     Ok(Update {
+        rotation: codec.rotation(),
         sums,
         total_weight: total_weight(&shares),
         shares,

@@ -23,6 +23,7 @@ mod interface;
 mod quantize;
 pub mod reference;
 mod rice;
+mod rotation;
 mod sparse;
 
 pub use dense::DenseCodec;
@@ -30,6 +31,7 @@ pub use format::MAX_SHARD_BYTES;
 pub use interface::{CLIP_BITS, Codec, CodecError, DecodeError, Encoded};
 pub(crate) use interface::{Caps, FRACTION_BITS, INNER_BITS, VALUE_BITS};
 pub use quantize::scale_value;
+pub use rotation::Rotation;
 pub(crate) use sparse::weighted_median;
 pub use sparse::{Decoded, SparseCodec};
 
@@ -69,14 +71,17 @@ impl AnyCodec {
         })
     }
 
-    /// Returns the codec for round `round`, counted from 1. It differs from `self` only if k, the number of values sent
-    /// per chunk, changes during the run.
+    /// Returns the codec for round `round`, counted from 1. A sparse codec has the round's rotation, and its k: the
+    /// number of values sent per chunk.
     #[must_use]
     pub fn in_round(&self, config: &CompressionConfig, round: u64) -> Cow<'_, Self> {
-        match (self, config.k_last) {
-            (Self::Sparse(codec), Some(_)) => Cow::Owned(Self::Sparse(codec.with_k(config.k_of(round)))),
-            _ => Cow::Borrowed(self),
-        }
+        let Self::Sparse(codec) = self else {
+            return Cow::Borrowed(self);
+        };
+        let rotation = config.rotate.then(|| Rotation::of_round(round, codec.chunk()));
+        Cow::Owned(Self::Sparse(
+            codec.with(config.k_of(round), rotation.unwrap_or_default()),
+        ))
     }
 }
 
@@ -96,6 +101,10 @@ impl Codec for AnyCodec {
 
     fn params(&self) -> usize {
         either!(self, codec => Codec::params(codec))
+    }
+
+    fn rotation(&self) -> Rotation {
+        either!(self, codec => Codec::rotation(codec))
     }
 
     fn max_total_bytes(&self) -> u64 {

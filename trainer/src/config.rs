@@ -217,6 +217,9 @@ pub struct CompressionConfig {
     /// Factor on the accumulator (what a member has learned but not sent yet) at the start of each round. Bound: 0 to
     /// below 1.
     pub beta: f64,
+    /// Whether the `sparse` codec rotates each chunk at random before it selects values. This is the default: a run
+    /// learns more from the same bytes.
+    pub rotate: bool,
 }
 
 impl Default for CompressionConfig {
@@ -227,7 +230,8 @@ impl Default for CompressionConfig {
             k: 256,
             k_last: None,
             k_rounds: 0,
-            beta: 0.9,
+            beta: 0.6,
+            rotate: true,
         }
     }
 }
@@ -335,8 +339,8 @@ pub struct TrainingConfig {
     pub init_seed: u64,
     pub compression: CompressionConfig,
     /// Outer learning rate: factor on the mean of all pseudo-gradients, by which the agreed model moves. Bound: 0.0001
-    /// to 16. With `sparse` about 3 is best, because the sum is divided by the weight of all members, including those
-    /// that sent nothing for a parameter.
+    /// to 16. With `sparse` several times 1 is best, because a contribution has only a share of what its member
+    /// learned. Run files choose it, and `compression.beta`, by [`CompressionConfig::best_settings`].
     pub outer_lr: f64,
     /// Nesterov momentum of the agreed model. The default is 0, in run files with `diloco` it is 0.9. Bound: 0 to below
     /// 1.
@@ -365,7 +369,7 @@ impl Default for TrainingConfig {
             max_inner_steps: 15,
             init_seed: 0,
             compression: CompressionConfig::default(),
-            outer_lr: 3.0,
+            outer_lr: 4.0,
             outer_momentum: 0.0,
             rule: AggregationRule::default(),
             lora: None,
@@ -435,7 +439,7 @@ impl TrainingConfig {
             "training.outer_lr",
             self.outer_lr,
             "0.0001 to 16",
-            "2 to 3 are usual",
+            "leave it out for a rate that suits the run",
         )?;
         let momentum = (0.0..1.0).contains(&self.outer_momentum);
         require(
@@ -602,6 +606,22 @@ impl CompressionConfig {
         if last < self.k { self.k - moved } else { self.k + moved }
     }
 
+    /// Returns the outer learning rate and `beta` that suit the sparse codec in a run of so many rounds
+    /// (`launch/lab/results/learning.md`). A long run takes smaller steps, and remembers longer what it has not sent.
+    #[must_use]
+    pub fn best_settings(&self, rounds: u64) -> (f64, f64) {
+        const LONG_RUN: u64 = 240;
+        // The rates with rotation are for sending a sixteenth of the values. Fewer values carry less, and need more.
+        let density = (self.k as f64 + self.k_last.unwrap_or(self.k) as f64) / 2.0 / self.chunk as f64;
+        let scaled = |rate: f64| (10.0 * rate * (16.0 * density).powf(-0.3)).round().clamp(10.0, 160.0) / 10.0;
+        match (self.rotate, rounds >= LONG_RUN) {
+            (true, false) => (scaled(4.0), 0.6),
+            (true, true) => (scaled(2.0), 0.85),
+            (false, false) => (3.0, 0.9),
+            (false, true) => (2.0, 0.95),
+        }
+    }
+
     /// Returns the largest k of any round.
     #[must_use]
     pub(crate) fn most_k(&self) -> usize {
@@ -654,7 +674,7 @@ impl CompressionConfig {
             "training.compression.beta",
             self.beta,
             "0 to below 1",
-            "0.9 is the usual value",
+            "leave it out for a value that suits the run",
         )
     }
 }

@@ -51,6 +51,18 @@ pub fn gpus() -> usize {
     }
 }
 
+/// Returns the bytes of memory that a GPU has, or `None` if `device` is no GPU or its driver does not tell.
+#[cfg(feature = "nccl")]
+pub fn gpu_memory(device: tch::Device) -> Option<u64> {
+    use cudarc::driver::result as driver;
+    // cudarc panics on a machine without the driver.
+    let index = (0..gpus()).find(|index| device == tch::Device::Cuda(*index))?;
+    driver::init().ok()?;
+    let gpu = driver::device::get(index as i32).ok()?;
+    // SAFETY: the driver has just returned this handle.
+    unsafe { driver::device::total_mem(gpu) }.ok().map(|bytes| bytes as u64)
+}
+
 /// Explains to a user why there is no GPU.
 pub fn why_no_gpu() -> String {
     match &*REFUSAL {

@@ -10,7 +10,7 @@ use tch::{Kind, Reduction, Tensor};
 
 use crate::config::Precision;
 use crate::cpu::host_vec;
-use crate::model::{Model, ModelError, scores, token_tensor};
+use crate::model::{Model, ModelError, inputs_and_targets, scores, token_tensor};
 
 /// Largest number of tokens per forward pass, unless a single sequence is longer. This limits the memory of the logits.
 const BATCH_TOKENS: usize = 4096;
@@ -51,19 +51,19 @@ pub fn validation_loss(model: &mut Model, params: &[f32], sequences: &[Vec<u32>]
     check(model, sequences, !NO_LOSS)?;
     model.load_flat(params)?;
     let columns = sequences[0].len();
-    let per_pass = (BATCH_TOKENS.min(BATCH_LOGITS / model.config().vocab_size) / columns).max(1);
-    let (mut sum, mut weights) = (0.0, 0.0);
-    for batch in sequences.chunks(per_pass) {
-        // The weight of a batch is its number of predicted tokens, in units of whole sequences (`columns - 1` tokens
-        // each).
-        let weight = predicted(batch).count() as f64 / (columns - 1) as f64;
-        if weight > 0.0 {
-            let tokens: Tensor = token_tensor(batch, columns, model.device());
-            sum += tch::no_grad(|| model.loss(&tokens)).double_value(&[]) * weight;
-            weights += weight;
+    let rows = BATCH_TOKENS.min(BATCH_LOGITS / model.config().vocab_size).max(1);
+    let (mut sum, _guard) = (0.0, tch::no_grad_guard());
+    for batch in sequences.chunks((rows / columns).max(1)) {
+        let (inputs, targets) = inputs_and_targets(&token_tensor(batch, columns, model.device()));
+        let (hidden, head) = model.final_hidden(&inputs, Kind::Float);
+        // Even a single sequence may have more logits than the device can hold.
+        for (hidden, targets) in hidden.split(rows as i64, 0).iter().zip(targets.split(rows as i64, 0)) {
+            let loss =
+                scores(hidden, &head).cross_entropy_loss(&targets, None::<&Tensor>, tch::Reduction::Sum, -1, 0.0);
+            sum += loss.double_value(&[]);
         }
     }
-    Ok(if weights > 0.0 { sum / weights } else { 0.0 })
+    Ok(sum / predicted(sequences).count().max(1) as f64)
 }
 
 /// Returns the tokens that the model is asked to predict.

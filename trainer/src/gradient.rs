@@ -17,8 +17,10 @@ use crate::model::{Model, token_tensor};
 mod autograd;
 mod blockwise;
 mod cpu;
+mod ring;
 
-pub(crate) use autograd::BYTES_ON_HOST as LOGITS_ON_HOST;
+pub(crate) use autograd::{BYTES_ON_GPU as LOGITS_ON_GPU, BYTES_ON_HOST as LOGITS_ON_HOST};
+pub(crate) use blockwise::streamed_together;
 pub(crate) use cpu::{CpuBackward, Head};
 
 use autograd::Autograd;
@@ -59,7 +61,12 @@ impl<N: Number> Pass for CpuBackward<N> {
 
 /// Returns whether this model uses the hand-written backward pass.
 pub(crate) fn has_cpu_backward(model: &Model) -> bool {
-    !model.has_adapters() && CpuBackward::<f32>::supports(model)
+    !needs_blocks(model) && CpuBackward::<f32>::supports(model)
+}
+
+/// Returns whether this model can only be trained one block at a time.
+fn needs_blocks(model: &Model) -> bool {
+    model.has_adapters() || model.placement().is_streamed()
 }
 
 impl Gradients {
@@ -68,9 +75,10 @@ impl Gradients {
     /// # Errors
     /// There is too little memory.
     pub fn new(model: &Model, training: &TrainingConfig) -> Result<Self, TchError> {
-        let micro = training.sequences_at_once();
+        let share = training.batch_sequences.div_ceil(model.placement().devices().len());
+        let micro = training.sequences_at_once().min(share);
         if !has_cpu_backward(model) {
-            let path = match training.recompute || model.has_adapters() {
+            let path = match training.recompute || needs_blocks(model) {
                 true => Path::Blockwise(Blockwise::new(model, training.precision)?),
                 false => Path::Autograd(Autograd::new(model, training.precision)?),
             };
@@ -83,7 +91,7 @@ impl Gradients {
         };
         let cpu_path = CpuPath {
             pass,
-            flat: Buffer::new(model.layout().total)?,
+            flat: Buffer::in_arena(model.layout().total)?,
             inputs: Vec::new(),
             targets: Vec::new(),
         };
@@ -91,8 +99,8 @@ impl Gradients {
         Ok(Self { micro, path })
     }
 
-    /// Returns the mean loss in nats per token, and its gradient in the order of [`Layout`](crate::model::Layout), on
-    /// the model's device. The caller must have checked the shape and the tokens of `batch`.
+    /// Returns the mean loss in nats per token, and its gradient in the order of [`Layout`](crate::model::Layout), in
+    /// the same memory as the parameters. The caller must have checked the shape and the tokens of `batch`.
     pub fn compute(&mut self, model: &Model, batch: &[Vec<u32>]) -> Result<(f64, &Tensor), TchError> {
         self.compute_share(model, batch, targets_of(batch))
     }

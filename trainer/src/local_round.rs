@@ -26,7 +26,7 @@
 //! sizes differ.
 
 use datasets::NO_LOSS;
-use tch::Tensor;
+use tch::{Device, Tensor};
 
 use crate::collective::CollectiveError;
 use crate::config::{ConfigError, InnerState, TrainingConfig};
@@ -225,7 +225,12 @@ impl Stepper {
         if has_cpu_backward(model) {
             MemoryEstimate::of_training(model.config(), training).must_fit()?;
         }
-        let optimizer = Optimizer::new(&training.optimizer, training.precision, model.layout(), model.device());
+        let optimizer = Optimizer::new(
+            &training.optimizer,
+            training.precision,
+            model.layout(),
+            model.placement(),
+        )?;
         Ok(Self {
             training: training.clone(),
             gradients: Gradients::new(model, training)?,
@@ -282,7 +287,7 @@ impl Stepper {
         self.check(batch, model)?;
         let (loss, gradient) = self.gradients.compute_share(model, batch, targets)?;
         let loss = between(loss, gradient)?;
-        let norm = gradient.norm().double_value(&[]);
+        let norm = norm_of(gradient);
         for (what, value) in [("loss", loss), ("gradient norm", norm)] {
             if !value.is_finite() {
                 return Err(LocalError::NonFinite { step, what, value });
@@ -317,6 +322,20 @@ impl Stepper {
         }
         Ok(())
     }
+}
+
+/// Returns the L2 norm of a flat tensor. On a CPU, libtorch sums all squares in fp32, which loses 2% of the norm of 135
+/// million values. Auditors on other machines would get other numbers, so this function sums short pieces.
+fn norm_of(flat: &Tensor) -> f64 {
+    let pieces = match flat.device() {
+        Device::Cpu => flat.split(1 << 20, 0),
+        _ => vec![flat.shallow_clone()],
+    };
+    pieces
+        .iter()
+        .map(|piece| piece.norm().double_value(&[]).powi(2))
+        .sum::<f64>()
+        .sqrt()
 }
 
 /// Returns the hash of one step, as defined in the module's documentation.
@@ -359,6 +378,13 @@ fn trace_node(children: &[[u8; 32]]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_norm_of_a_long_gradient_is_accurate() {
+        let gradient = Tensor::randn([40_000_000], (tch::Kind::Float, Device::Cpu));
+        let exact = gradient.square().sum(tch::Kind::Double).sqrt().double_value(&[]);
+        assert!((norm_of(&gradient) / exact - 1.0).abs() < 1e-4);
+    }
 
     #[test]
     fn the_trace_root_binds_every_step_their_order_and_their_number() {

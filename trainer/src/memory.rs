@@ -7,7 +7,7 @@
 
 use crate::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use crate::cpu::{Bf16, has_onednn};
-use crate::gradient::{CpuBackward, Head, LOGITS_ON_HOST};
+use crate::gradient::{CpuBackward, Head, LOGITS_ON_GPU, LOGITS_ON_HOST, streamed_together};
 use crate::model::Layout;
 use crate::optimizer::muon_temporary_bytes;
 
@@ -69,6 +69,17 @@ impl MemoryEstimate {
         }
     }
 
+    /// Estimates the main memory to train a streamed model ([`crate::placement`]).
+    pub fn of_streaming(model: &ModelConfig, training: &TrainingConfig, devices: usize) -> Self {
+        let tokens = (devices * streamed_rows(training, devices)[1]) as u64;
+        let saved_inputs = tokens.saturating_mul(4 * (model.layers * model.dim) as u64);
+        let largest_download = 4 * (model.vocab_size * model.dim).max(model.layer_matrix_params()) as u64;
+        Self {
+            activations: saved_inputs.saturating_add(largest_download),
+            ..Self::of_training(model, training)
+        }
+    }
+
     pub fn total(&self) -> u64 {
         let rest = self.parameters + self.gradient + self.state + self.temporary;
         rest.saturating_add(self.activations)
@@ -100,21 +111,45 @@ fn widened_product(model: &ModelConfig, rows: usize) -> u128 {
 
 /// Returns the bytes that autograd takes for `rows` tokens, for models without the hand-written pass.
 ///
-/// Each block keeps the residual stream and its norms (6 `dim`); queries, keys and values before and after rotation,
-/// and attention's output (3 `q_dim + 3 kv_dim`); and the feed-forward layer before and after its activation (4 `ffn`,
-/// 2 without a gate). Autograd also allocates the gradients of all parameters in its graph. With `recompute` the graph
+/// Besides activations, autograd allocates the gradients of all parameters in its graph. With `recompute` the graph
 /// has one block. This is a rough estimate, because the allocator reuses only part of what operators free.
 fn by_autograd(model: &ModelConfig, rows: usize, recompute: bool) -> u128 {
-    let feed_forward = if model.family.has_gate() { 4 } else { 2 } * model.ffn;
-    let block = 6 * model.dim + 3 * (model.q_dim() + model.kv_dim()) + feed_forward;
     let (rows, head) = (rows as u128, (model.vocab_size * model.dim) as u128);
-    let block = rows * block as u128 + model.layer_matrix_params() as u128;
+    let block = rows * kept_by_block(model) + model.layer_matrix_params() as u128;
     let blocks = match recompute {
         true => 2 * block + rows * (model.layers * model.dim) as u128,
         false => model.layers as u128 * block,
     };
     let logits = (4 * rows * model.vocab_size as u128).min(LOGITS_ON_HOST as u128);
     4 * (blocks + 2 * head) + 2 * logits
+}
+
+/// Returns the number of activations that autograd keeps for one token in one block: the residual stream and its norms;
+/// queries, keys and values before and after rotation, and attention's output; and the feed-forward layer before and
+/// after its activation.
+fn kept_by_block(model: &ModelConfig) -> u128 {
+    let feed_forward = if model.family.has_gate() { 4 } else { 2 } * model.ffn;
+    (6 * model.dim + 3 * (model.q_dim() + model.kv_dim()) + feed_forward) as u128
+}
+
+/// Returns the tokens of a micro-batch, and those of all micro-batches that pass through a streamed block on one device.
+fn streamed_rows(training: &TrainingConfig, devices: usize) -> [usize; 2] {
+    let sequences = training.batch_sequences.div_ceil(devices);
+    let rows = sequences.min(training.sequences_at_once()) * training.seq_len;
+    [rows, (rows * streamed_together(rows)).min(sequences * training.seq_len)]
+}
+
+/// Estimates the bytes that a streamed model ([`crate::placement`]) needs on each of `devices` devices. The depth of the
+/// model does not matter. The estimate is for fp32; bf16 needs less on a GPU.
+pub fn streamed_on_device(model: &ModelConfig, training: &TrainingConfig, devices: usize) -> u64 {
+    let [rows, all_rows] = streamed_rows(training, devices).map(|n| n as u128);
+    let [dim, vocab, block] = [model.dim, model.vocab_size, model.layer_matrix_params()].map(|n| n as u128);
+    // Every token has its input to this block and to the next one, and its gradient.
+    let stream = 3 * all_rows * dim;
+    // A stage holds its weights, one gradient and the sum of gradients. The next weights and the last sum are in transit.
+    let in_block = 4 * block + block.max(vocab * dim) + rows * kept_by_block(model) * 5 / 4;
+    let in_head = 4 * vocab * dim + block + 2 * (rows * vocab).min(LOGITS_ON_GPU as u128 / 4) + 4 * rows * dim;
+    u64::try_from(4 * (stream + in_block.max(in_head))).unwrap_or(u64::MAX)
 }
 
 /// Returns the bytes that new work can use without swapping, as the system estimates them (Linux: `MemAvailable`).

@@ -22,6 +22,7 @@ use tch::{Device, Kind, Reduction, Tensor};
 
 use crate::config::{ConfigError, Family, LoraConfig, ModelConfig, Precision, RopeScaling};
 use crate::cpu::{host_slice, host_slice_mut, host_vec, widened};
+use crate::placement::Placement;
 
 mod layout;
 mod lora;
@@ -45,17 +46,18 @@ pub enum ModelError {
     Torch(#[from] tch::TchError),
 }
 
-/// A decoder on one device. Callers must first check shapes and tokens, as `local_round`, `eval` and `generate` do.
+/// A decoder. Callers must first check shapes and tokens, as `local_round`, `eval` and `generate` do.
 /// After that, its operations panic only if libtorch runs out of memory.
 pub struct Model {
     config: ModelConfig,
     layout: Layout,
+    placement: Placement,
     /// All parameters, `[total]`. Autograd computes the gradient with respect to this one tensor.
     flat: Tensor,
     /// Lengths of the consecutive pieces of `flat` that the forward pass uses; see [`split_lengths`].
     splits: Vec<i64>,
-    /// Rotation of queries and keys by position; `None` if positions are learned.
-    rope: Option<Rope>,
+    /// Rotation of queries and keys by position, on each device. Empty if positions are learned.
+    ropes: Vec<Rope>,
     /// Tokens that the model never writes; see [`Self::exclude`].
     excluded: Vec<u32>,
     /// The frozen model, if the parameters are adapters.
@@ -73,9 +75,9 @@ impl Model {
     ///
     /// # Errors
     /// The configuration is out of bounds, or libtorch cannot use the device.
-    pub fn new(config: &ModelConfig, device: Device) -> Result<Self, ModelError> {
+    pub fn new(config: &ModelConfig, placement: impl Into<Placement>) -> Result<Self, ModelError> {
         config.validate()?;
-        Self::with_layout(config, Layout::new(config), None, device)
+        Self::with_layout(config, Layout::new(config), None, placement.into())
     }
 
     /// Creates a model whose parameters are adapters, all zero, for the frozen parameters `base`. It stores the frozen
@@ -88,7 +90,7 @@ impl Model {
         lora: LoraConfig,
         base: &[f32],
         precision: Precision,
-        device: Device,
+        placement: impl Into<Placement>,
     ) -> Result<Self, ModelError> {
         config.validate()?;
         lora.validate_with(config)?;
@@ -97,22 +99,23 @@ impl Model {
         if expected != found {
             return Err(ModelError::Length { expected, found });
         }
-        let (mut pieces, mut start) = (Vec::new(), 0);
+        let (mut pieces, mut start, placement) = (Vec::new(), 0, placement.into());
         for len in split_lengths(&layout) {
             let kind = if layout.matrices.contains(&start) {
                 precision.kind()
             } else {
                 Kind::Float
             };
-            let piece = Tensor::f_from_slice(&base[start..][..len as usize])?;
-            pieces.push(piece.f_to_kind(kind)?.f_to_device(device)?);
+            let mut piece = placement.zeros(len as usize, kind)?;
+            piece.f_copy_(&Tensor::f_from_slice(&base[start..][..len as usize])?)?;
+            pieces.push(piece);
             start += len as usize;
         }
         Self::with_layout(
             config,
             Layout::of_adapters(config, lora),
             Some(Base { pieces, lora }),
-            device,
+            placement,
         )
     }
 
@@ -120,15 +123,17 @@ impl Model {
         config: &ModelConfig,
         layout: Layout,
         base: Option<Base>,
-        device: Device,
+        placement: Placement,
     ) -> Result<Self, ModelError> {
-        let flat = Tensor::f_zeros([layout.total as i64], (Kind::Float, device))?.set_requires_grad(true);
+        let flat = placement.zeros(layout.total, Kind::Float)?.set_requires_grad(true);
+        let rotating = placement.devices().iter().filter(|_| config.family.has_rope());
         Ok(Self {
             config: config.clone(),
             splits: split_lengths(&layout),
             layout,
             flat,
-            rope: config.family.has_rope().then(|| Rope::new(config, device)),
+            ropes: rotating.map(|device| Rope::new(config, *device)).collect(),
+            placement,
             excluded: Vec::new(),
             base,
         })
@@ -158,8 +163,13 @@ impl Model {
         &self.layout
     }
 
+    pub fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
+    /// The device that computes, or the first of them.
     pub fn device(&self) -> Device {
-        self.flat.device()
+        self.placement.devices()[0]
     }
 
     /// Replaces all parameters.
@@ -196,7 +206,7 @@ impl Model {
 
     /// Returns cosines and sines of the rotation, `[max_seq_len, hd]` each, or `None` if positions are learned.
     pub(crate) fn rope_tables(&self) -> Option<[Vec<f32>; 2]> {
-        let rope = self.rope.as_ref()?;
+        let rope = self.ropes.first()?;
         Some([host_vec(&rope.cos), host_vec(&rope.sin)])
     }
 
@@ -290,20 +300,21 @@ impl Model {
     ) -> (Tensor, Tensor) {
         let start = cache.as_ref().map_or(0, |cache| cache.positions);
         let positions = start..start + tokens.size()[1];
-        let mut x = self.embed(pieces, tokens, start);
+        let weights = |stage| self.weights(pieces, stage).on(self.device());
+        let mut x = self.embed(&weights(Stage::Embedding), tokens, start);
         for block in 0..self.config.layers {
             let cached = cache.as_mut().map(|cache| cache.block(block));
-            x = self.block(pieces, block, &x, positions.clone(), cached, kind);
+            x = self.block(&weights(Stage::Block(block)), &x, positions.clone(), cached, kind);
         }
-        (self.last_norm(pieces, &x, kind), self.head(pieces))
+        self.head(&weights(Stage::Head), &x, kind)
     }
 
     /// Returns the input of the first block, `[rows, dim]`. The first of `tokens` has the position `start`.
-    pub(crate) fn embed(&self, pieces: &[Tensor], tokens: &Tensor, start: i64) -> Tensor {
+    pub(crate) fn embed(&self, weights: &Weights, tokens: &Tensor, start: i64) -> Tensor {
         let (seq, dim) = (tokens.size()[1], self.config.dim as i64);
-        let mut parts = self.parts(pieces, Stage::Embedding);
+        let mut parts = self.parts(weights);
         let x = Tensor::embedding(&parts.matrix(dim), &tokens.reshape([-1]), -1, false, false);
-        match self.rope {
+        match self.ropes.first() {
             Some(_) => x,
             None => (x.view([-1, seq, dim]) + parts.matrix(dim).narrow(0, start, seq)).view([-1, dim]),
         }
@@ -312,15 +323,14 @@ impl Model {
     /// Runs one block on `x` `[rows, dim]`, which has these `positions` of each sequence.
     pub(crate) fn block(
         &self,
-        pieces: &[Tensor],
-        block: usize,
+        weights: &Weights,
         x: &Tensor,
         positions: Range<i64>,
         cached: Option<&mut BlockCache>,
         kind: Kind,
     ) -> Tensor {
         let c = &self.config;
-        let mut parts = self.parts(pieces, Stage::Block(block));
+        let mut parts = self.parts(weights);
         let vectors = parts.vectors(c.family);
         let (seq, heads) = (positions.end - positions.start, (c.heads + 2 * c.kv_heads) as i64);
         let qkv = parts.linear(&self.norm(x, &vectors.attention_norm), &vectors.qkv_bias, kind);
@@ -338,15 +348,11 @@ impl Model {
         x + parts.linear(&inner, &vectors.down_bias, kind) // [rows, dim]
     }
 
-    /// Normalises the output of the last block.
-    pub(crate) fn last_norm(&self, pieces: &[Tensor], x: &Tensor, kind: Kind) -> Tensor {
-        let norm = self.parts(pieces, Stage::LastNorm).norm(self.config.family);
-        self.norm(x, &norm).to_kind(kind)
-    }
-
-    /// Returns the output head, `[vocab, dim]`.
-    pub(crate) fn head(&self, pieces: &[Tensor]) -> Tensor {
-        self.parts(pieces, Stage::Head).matrix(self.config.dim as i64)
+    /// Returns the normalised output `x` of the last block, and the output head, `[vocab, dim]`.
+    pub(crate) fn head(&self, weights: &Weights, x: &Tensor, kind: Kind) -> (Tensor, Tensor) {
+        let mut parts = self.parts(weights);
+        let hidden = self.norm(x, &parts.norm(self.config.family)).to_kind(kind);
+        (hidden, parts.matrix(self.config.dim as i64))
     }
 
     /// Returns the indices of the pieces that a stage uses.
@@ -358,20 +364,27 @@ impl Model {
         }
     }
 
-    fn parts(&self, pieces: &[Tensor], stage: Stage) -> Pieces {
-        let select = |all: &[Tensor], indices: Vec<usize>| {
-            let selected: Vec<Tensor> = indices.into_iter().map(|i| all[i].shallow_clone()).collect();
-            selected.into_iter()
-        };
-        let trained = select(pieces, self.pieces_of(stage));
+    /// Selects the parameters of one stage. `pieces` come from [`Self::pieces`].
+    pub(crate) fn weights(&self, pieces: &[Tensor], stage: Stage) -> Weights {
+        let select =
+            |all: &[Tensor], indices: Vec<usize>| indices.into_iter().map(|i| all[i].shallow_clone()).collect();
+        let frozen = |base: &Base| select(&base.pieces, stage.pieces(&self.config, base.pieces.len()));
+        Weights {
+            stage,
+            trained: select(pieces, self.pieces_of(stage)),
+            frozen: self.base.as_ref().map(frozen).unwrap_or_default(),
+        }
+    }
+
+    fn parts<'a>(&self, weights: &'a Weights) -> Pieces<'a> {
         match &self.base {
             None => Pieces {
-                weights: trained,
+                weights: weights.trained.iter(),
                 adapters: None,
             },
             Some(base) => Pieces {
-                weights: select(&base.pieces, stage.pieces(&self.config, base.pieces.len())),
-                adapters: Some((trained, base.lora)),
+                weights: weights.frozen.iter(),
+                adapters: Some((weights.trained.iter(), base.lora)),
             },
         }
     }
@@ -387,7 +400,7 @@ impl Model {
             let split = qk.to_kind(Kind::Float).split_with_sizes([heads, kv_heads], 2);
             qk = Tensor::cat(&[self.rms_norm(&split[0], q_norm), self.rms_norm(&split[1], k_norm)], 2);
         }
-        if let Some(rope) = &self.rope {
+        if let Some(rope) = self.ropes.iter().find(|rope| rope.cos.device() == qk.device()) {
             qk = rope.rotate(&qk, start);
         }
         let qk = qk.to_kind(qkv.kind()).split_with_sizes([heads, kv_heads], 2);
@@ -537,17 +550,44 @@ struct Vectors {
 pub(crate) enum Stage {
     Embedding,
     Block(usize),
-    LastNorm,
+    /// The last norm and the output head.
     Head,
 }
 
+/// The parameters of one stage, each as a flat piece.
+pub(crate) struct Weights {
+    pub stage: Stage,
+    pub trained: Vec<Tensor>,
+    /// Empty unless the trained pieces are adapters.
+    pub frozen: Vec<Tensor>,
+}
+
+impl Weights {
+    /// Copies the pieces to `device`, unless they are there.
+    fn on(mut self, device: Device) -> Self {
+        for piece in self.trained.iter_mut().chain(&mut self.frozen) {
+            *piece = piece.to_device(device);
+        }
+        self
+    }
+}
+
 impl Stage {
+    /// Returns how many of this stage's pieces are factors of matrix products. They are its last pieces.
+    pub(crate) fn matrices(self, config: &ModelConfig) -> usize {
+        match self {
+            Self::Embedding => 0,
+            Self::Block(_) => 4 + usize::from(config.family.has_gate()),
+            Self::Head => 1,
+        }
+    }
+
     /// Returns the indices of this stage's pieces among `all` pieces of [`split_lengths`].
     fn pieces(self, config: &ModelConfig, all: usize) -> Vec<usize> {
         let (family, layers) = (config.family, config.layers);
         let head = usize::from(!config.tied_embeddings);
         let first_vector = head + 1 + usize::from(!family.has_rope());
-        let first_matrix = all - layers * (4 + usize::from(family.has_gate()));
+        let first_matrix = all - layers * Self::Block(0).matrices(config);
         let last_norm = first_matrix - 1 - usize::from(family.has_biases_everywhere());
         match self {
             Self::Embedding => (0..1).chain(head + 1..first_vector).collect(),
@@ -555,8 +595,7 @@ impl Stage {
                 let vectors = share_of(first_vector..last_norm, block, layers);
                 vectors.chain(share_of(first_matrix..all, block, layers)).collect()
             }
-            Self::LastNorm => (last_norm..first_matrix).collect(),
-            Self::Head => vec![head],
+            Self::Head => (last_norm..first_matrix).chain([head]).collect(),
         }
     }
 }
@@ -568,18 +607,19 @@ fn share_of(pieces: Range<usize>, block: usize, layers: usize) -> Range<usize> {
 }
 
 /// The pieces of one stage, in order.
-struct Pieces {
-    weights: std::vec::IntoIter<Tensor>,
+struct Pieces<'a> {
+    weights: std::slice::Iter<'a, Tensor>,
     /// `A` and `B` of each adapter in turn.
-    adapters: Option<(std::vec::IntoIter<Tensor>, LoraConfig)>,
+    adapters: Option<(std::slice::Iter<'a, Tensor>, LoraConfig)>,
 }
 
-impl Pieces {
+impl Pieces<'_> {
     /// Returns the next piece.
     fn vector(&mut self) -> Tensor {
         self.weights
             .next()
             .unwrap_or_else(|| unreachable!("pieces() names every part"))
+            .shallow_clone()
     }
 
     /// Returns the next piece as a matrix with `columns` columns.

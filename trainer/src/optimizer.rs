@@ -16,13 +16,14 @@
 
 use std::ops::Range;
 
-use tch::{Device, TchError, Tensor};
+use tch::{TchError, Tensor};
 
 use crate::config::{
     InnerState, ModelConfig, OptimizerConfig, OptimizerKind, Precision, ScheduleConfig, ScheduleShape, TrainingConfig,
 };
 use crate::cpu::host_vec;
 use crate::model::Layout;
+use crate::placement::Placement;
 
 mod adamw;
 mod muon;
@@ -51,7 +52,12 @@ enum Rule {
 impl Optimizer {
     /// Creates an optimizer for parameters in this layout. State and update are in fp32; Muon's iteration multiplies in
     /// `precision`.
-    pub fn new(config: &OptimizerConfig, precision: Precision, layout: &Layout, device: Device) -> Self {
+    pub fn new(
+        config: &OptimizerConfig,
+        precision: Precision,
+        layout: &Layout,
+        placement: &Placement,
+    ) -> Result<Self, TchError> {
         let mut vectors = vec![
             (layout.embeddings.clone(), config.weight_decay),
             (layout.norms.clone(), 0.0),
@@ -61,21 +67,21 @@ impl Optimizer {
         let mut all = vectors.clone();
         all.push((layout.matrices.clone(), config.weight_decay));
         let rule = match config.kind {
-            OptimizerKind::AdamW => Rule::AdamW(AdamW::new(layout.total, device), all),
-            OptimizerKind::Sgd => Rule::Sgd(Sgd::new(config, layout.total, device), all),
+            OptimizerKind::AdamW => Rule::AdamW(AdamW::new(layout.total, placement)?, all),
+            OptimizerKind::Sgd => Rule::Sgd(Sgd::new(config, layout.total, placement)?, all),
             OptimizerKind::Muon => Rule::Muon(
-                Muon::new(config, layout, precision.kind(), device),
-                AdamW::new(layout.matrices.start, device),
+                Muon::new(config, layout, precision.kind(), placement)?,
+                AdamW::new(layout.matrices.start, placement)?,
                 vectors,
             ),
         };
-        Self {
+        Ok(Self {
             config: config.clone(),
             rule,
-        }
+        })
     }
 
-    /// Runs one step. `params` and `gradient` are flat, `[total]`, on the optimizer's device. The gradient is
+    /// Runs one step. `params` and `gradient` are flat, `[total]`, in the same memory as the state. The gradient is
     /// multiplied by `scale` (clipping). `params` must be the tensor that owns its memory, not a view, and no autograd
     /// graph may still need its old values.
     pub fn step(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {

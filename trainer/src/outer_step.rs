@@ -9,18 +9,18 @@
 //! ```text
 //! factor = fl64(rate units / (total weight * 2^48))        computed once; the divisor is exact, or rounded once
 //! step   = fl32(fl64(fl64(sum) * factor))                  sum in units of 2^-32, rate in units of 2^-16
-//! params = fl32(params - step)
+//! params = fl32(params - step)                             after undoing the codec's rotation of the steps
 //! ```
 //!
 //! With `outer_momentum` it is Nesterov's step, as in DiLoCo (arXiv 2311.08105, algorithm 1). All peers agree on the
 //! momentum as well. In the agreed state the momentum lies behind the parameters ([`agreed_layout`]), so the state's
 //! hash and its snapshots include both.
 //!
-//! Every processor rounds these operations alike, and parameters do not depend on each other. So threads and vector
+//! Every processor rounds these operations alike, and chunks do not depend on each other. So threads and vector
 //! width cannot change the result.
 
 use crate::aggregate::{AggregateError, Round, Update, Weighted, total_weight};
-use crate::codec::{Codec, FRACTION_BITS};
+use crate::codec::{Codec, FRACTION_BITS, Rotation};
 use crate::config::{AggregationRule, ModelConfig, TrainingConfig};
 use crate::model::Layout;
 
@@ -102,17 +102,17 @@ impl OuterStep {
     ) -> Result<(), ApplyError> {
         let (params, momentum) = self.split(agreed, codec.params())?;
         let (round, shares) = Round::weigh(codec, contributions, rule, threads)?;
-        let weight = total_weight(&shares);
+        let (weight, rotation) = (total_weight(&shares), codec.rotation());
         let blocks = round.by_block(params).zip(round.by_block(momentum));
         Ok(round.sum_into(&shares, blocks, |(params, momentum), sums| {
-            self.move_by(params, momentum, sums, weight)
+            self.move_by(params, momentum, sums, weight, &rotation)
         })?)
     }
 
     /// Gives the same bits as [`Self::advance`], from the sums of all parameters.
     pub fn apply(&self, agreed: &mut [f32], update: &Update) -> Result<(), ApplyError> {
         let (params, momentum) = self.split(agreed, update.sums().len())?;
-        self.move_by(params, momentum, update.sums(), update.total_weight());
+        self.move_by(params, momentum, update.sums(), update.total_weight(), &update.rotation);
         Ok(())
     }
 
@@ -126,7 +126,7 @@ impl OuterStep {
     }
 
     /// Moves some parameters by their sums. Sums without weight move nothing.
-    fn move_by(&self, params: &mut [f32], momentum: &mut [f32], sums: &[i64], weight: u64) {
+    fn move_by(&self, params: &mut [f32], momentum: &mut [f32], sums: &[i64], weight: u64, rotation: &Rotation) {
         if weight == 0 {
             return;
         }
@@ -134,15 +134,15 @@ impl OuterStep {
             return nesterov(
                 params,
                 momentum,
-                &mean_of(sums, weight),
+                &mean_of(sums, weight, rotation),
                 self.rate.value() as f32,
                 self.momentum,
             );
         }
         let unit = (1u64 << (FRACTION_BITS + RATE_BITS)) as f64;
         let factor = f64::from(self.rate.0) / (weight as f64 * unit);
-        for (params, sum) in params.iter_mut().zip(sums) {
-            *params -= (*sum as f64 * factor) as f32;
+        for (params, step) in params.iter_mut().zip(to_floats(sums, factor, rotation)) {
+            *params -= step;
         }
     }
 }
@@ -162,16 +162,23 @@ pub fn agreed_layout(model: &ModelConfig, training: &TrainingConfig) -> Layout {
 /// machines get the same bits, because every processor rounds these operations alike.
 #[must_use]
 pub fn mean(update: &Update) -> Vec<f32> {
-    mean_of(update.sums(), update.total_weight())
+    mean_of(update.sums(), update.total_weight(), &update.rotation)
 }
 
-fn mean_of(sums: &[i64], weight: u64) -> Vec<f32> {
+fn mean_of(sums: &[i64], weight: u64, rotation: &Rotation) -> Vec<f32> {
     let unit = (1u64 << FRACTION_BITS) as f64;
     let factor = match weight {
         0 => 0.0,
         weight => 1.0 / (weight as f64 * unit),
     };
-    sums.iter().map(|sum| (*sum as f64 * factor) as f32).collect()
+    to_floats(sums, factor, rotation)
+}
+
+/// Returns `factor` times the sums, rotated back.
+fn to_floats(sums: &[i64], factor: f64, rotation: &Rotation) -> Vec<f32> {
+    let mut values: Vec<f32> = sums.iter().map(|sum| (*sum as f64 * factor) as f32).collect();
+    rotation.backward(&mut values);
+    values
 }
 
 /// Runs one step with Nesterov momentum: `m <- mu m + g; params <- params - rate (g + mu m)`. Each operation is rounded

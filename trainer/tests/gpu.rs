@@ -7,6 +7,7 @@ use trainer::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingCon
 use trainer::eval::validation_loss;
 use trainer::local_round::{LocalRound, RoundInputs, local_round};
 use trainer::model::{Model, init_flat};
+use trainer::placement::Placement;
 
 /// Returns whether there is a GPU, and prints the reason if not.
 fn gpu() -> bool {
@@ -50,8 +51,8 @@ fn batch(step: u32) -> Vec<Vec<u32>> {
     (0..8).map(|i| (0..129).map(|j| token(i, j)).collect()).collect()
 }
 
-fn round(config: &ModelConfig, training: &TrainingConfig, device: Device) -> LocalRound {
-    let mut model = Model::new(config, device).unwrap();
+fn round(config: &ModelConfig, training: &TrainingConfig, placement: impl Into<Placement>) -> LocalRound {
+    let mut model = Model::new(config, placement).unwrap();
     let inputs = RoundInputs {
         params: Some(&init_flat(config, 1)),
         state: &[],
@@ -93,6 +94,10 @@ fn a_round_on_a_gpu_is_that_of_the_cpu_within_its_precision() {
                     here.last_loss, there.last_loss
                 );
                 assert!(apart < bound, "{family:?} {kind:?} {precision:?}: {apart:e}");
+                let all: Vec<Device> = (0..trainer::device::gpus()).map(Device::Cuda).collect();
+                let streamed = round(&config, &training, Placement::streamed(&all));
+                let apart = distance(&streamed.pseudo_gradient, &here.pseudo_gradient);
+                assert!(apart < bound, "streamed {family:?} {kind:?} {precision:?}: {apart:e}");
             }
         }
     }

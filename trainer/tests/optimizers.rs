@@ -51,7 +51,7 @@ fn largest_difference(kind: OptimizerKind, expected: &[f64]) -> f64 {
     };
     let (model, count) = (model(), model().param_count() as i64);
     let mut params = Tensor::from_slice(&(0..count).map(initial).collect::<Vec<_>>());
-    let mut optimizer = Optimizer::new(&config, Precision::Fp32, &Layout::new(&model), Device::Cpu);
+    let mut optimizer = Optimizer::new(&config, Precision::Fp32, &Layout::new(&model), &Device::Cpu.into()).unwrap();
     for step in 0..100 {
         let gradient: Vec<f32> = (0..count).map(|i| gradient(step, i)).collect();
         // Scaled by a power of two and back, so that the test covers clipping.

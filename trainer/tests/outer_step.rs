@@ -97,3 +97,30 @@ fn replicas_move_alike_in_any_order_and_on_any_number_of_threads() {
         assert_eq!(layout.total > params, algorithm == Algorithm::Diloco);
     }
 }
+
+#[test]
+fn with_rotation_the_model_moves_by_what_the_member_does_not_keep() {
+    let training = TrainingConfig {
+        outer_lr: 1.0,
+        ..TrainingConfig::default()
+    };
+    // Two blocks, and a last chunk of odd length.
+    let learned: Vec<f32> = (0..300_001).map(|i| (i * 37 % 1001 - 500) as f32 * 1e-4).collect();
+    let zeros = vec![0.0; learned.len()];
+    let codec = AnyCodec::new(learned.len(), &training.compression).unwrap();
+    let codec = &*codec.in_round(&training.compression, 3);
+    let encoded = codec.encode(&zeros, &learned).unwrap();
+    let sent = [Weighted {
+        tokens: 100,
+        shards: &encoded.shards[..],
+    }];
+    let (step, mut by_block, mut at_once) = (OuterStep::new(&training).unwrap(), zeros.clone(), zeros);
+    step.advance(&mut by_block, codec, &sent, training.rule, 2).unwrap();
+    step.apply(&mut at_once, &aggregate(codec, &sent, training.rule, 1).unwrap())
+        .unwrap();
+    assert!(by_block == at_once);
+    assert!((0..learned.len()).all(|i| (encoded.accumulator[i] - by_block[i] - learned[i]).abs() < 1e-6));
+    assert!(by_block.iter().filter(|moved| **moved != 0.0).count() > 250_000);
+    // All processors must get the same bits. The gate runs this test with each of its instruction sets.
+    assert_eq!(&blake3::hash(bytemuck::cast_slice(&by_block)).to_hex()[..16], "PIN");
+}

@@ -1,8 +1,9 @@
 //! The step from one agreed state to the next. [`ChainState::draft`] writes the record for this step.
 //! [`ChainState::apply`] checks a record against every rule and returns the state after it.
 
+use super::assignment;
 use super::ledger::REQUIRED_PROOFS;
-use super::members::{self, MEAN_SPEED, Member, MemberStatus};
+use super::members::{MEAN_SPEED, Member, MemberStatus};
 use super::{ChainState, RuleViolation, audits, beacon, speed_tests};
 use crate::config::RunConfig;
 use crate::notice::Notice;
@@ -109,7 +110,7 @@ impl ChainState {
         speed_tests::apply_speed_tests(&mut next, config, record, &mut notices);
         next.end_contested_time(config, record);
         next.vest(config);
-        members::normalise_speeds(&mut next.agreed.members);
+        assignment::normalise_speeds(&mut next.agreed.members);
         next.update_voters(config);
         next.update_statements(config, record);
         (next, notices)
@@ -223,7 +224,7 @@ impl ChainState {
             let quota = assignment.quota(id);
             let Some(member) = self.member_mut(id) else { continue };
             let lives = !member.speed_test_failed;
-            member.speed = members::speed_after(member.speed, quota, tokens / batch);
+            member.speed = assignment::speed_after(member.speed, quota, tokens / batch);
             member.missed_rounds = if tokens > 0 {
                 0
             } else {
@@ -244,6 +245,7 @@ impl ChainState {
 
     fn change_members(&mut self, record: &Record, config: &RunConfig, notices: &mut Vec<Notice>) {
         let round = record.slot.round;
+        let stays = self.last_member(record);
         for change in &record.changes {
             match change {
                 Change::Join(join, id, _) => {
@@ -251,6 +253,12 @@ impl ChainState {
                     (account.address, account.signer) = (join.payout_address.clone(), join.signer);
                     self.admit(*id, join.vrf_key, round.next(), config.verification.accumulator_zero);
                     notices.push(Notice::Joined(*id, round));
+                }
+                Change::Leave(_, id, _) if stays == Some(*id) => {
+                    // The member counts as having joined again, so that nobody can use its request a second time.
+                    if let Some(member) = self.member_mut(id) {
+                        member.joined = round.next();
+                    }
                 }
                 Change::Leave(_, id, _) => {
                     self.deactivate(id);
@@ -263,6 +271,28 @@ impl ChainState {
             }
         }
         self.forget_members(config, round);
+    }
+
+    /// If a record would remove all members, returns the one that stays, since only members can admit the others again.
+    /// It is the member with the most weight among those that asked to leave.
+    fn last_member(&self, record: &Record) -> Option<PeerId> {
+        if !self
+            .active()
+            .all(|id| record.changes.iter().any(|change| subject(change) == id))
+        {
+            return None;
+        }
+        let (leaves, voters) = (
+            record
+                .changes
+                .iter()
+                .filter(|change| matches!(change, Change::Leave(..))),
+            self.voters(),
+        );
+        leaves
+            .map(subject)
+            .filter(|id| self.is_active(id))
+            .max_by_key(|id| voters.weight_of(id))
     }
 
     /// Removes former members once their work no longer matters for weights or audits. Keys cost nothing, so peers that

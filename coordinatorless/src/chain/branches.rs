@@ -101,7 +101,8 @@ pub fn check_proof(
             body: Body::Regroup(statement.clone()),
             signature: *signature,
         };
-        if !fork.is_active(id) || !is_same_statement(statement, first) || signed.verify(scheme).is_err() {
+        let may_continue = fork.is_active(id) || (proof.len() == 1 && fork.is_former_member(id));
+        if !may_continue || !is_same_statement(statement, first) || signed.verify(scheme).is_err() {
             return Err("a statement is not a member's, differs, or is not signed");
         }
     }

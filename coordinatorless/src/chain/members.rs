@@ -1,10 +1,10 @@
-//! The members of a run: their recent work, and their quotas of work (R7, R15).
+//! The members of a run and their recent work.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::beacon::VrfKeys;
 use super::statements::signing_address;
-use crate::config::{GenesisMember, RunConfig};
+use crate::config::GenesisMember;
 use crate::types::*;
 use crate::wire::Keys;
 
@@ -81,113 +81,3 @@ pub fn founder(keys: &Keys) -> GenesisMember {
 pub const MEAN_SPEED: u64 = 1 << 20;
 /// Maximum number of active members of a run.
 pub const MAX_MEMBERS: usize = 1024;
-
-/// The number of batches for each member that trains in `round`, in the order of assignment. Members that missed the
-/// fewest rounds come first, so they get the batches that others did not deliver in earlier rounds.
-/// `has_probation` says whether the run limits members without confirmed work ([`super::weights`]).
-pub fn quotas(config: &RunConfig, members: &[Member], round: Round, has_probation: bool) -> Vec<(PeerId, u64)> {
-    let mut ready: Vec<&Member> = members
-        .iter()
-        .filter(|member| member.status == MemberStatus::Active && member.joined <= round)
-        .collect();
-    ready.sort_by_key(|member| (member.missed_rounds, member.id));
-    let mut speeds: Vec<(&Member, u128)> = ready.into_iter().map(|member| (member, member.speed.into())).collect();
-    // Joining costs nothing. So all members without counted work together get at most the share of one member of
-    // average speed.
-    let is_new = |member: &Member| member.work.is_empty() && member.joined > Round(0);
-    limit_group(&mut speeds, is_new, MEAN_SPEED.into());
-    if has_probation {
-        // Invented work costs nothing either. So all members without confirmed work together get a quarter of the
-        // batches, or as many as the fastest of them would get alone.
-        let group = |is_confirmed: bool| {
-            let group = speeds
-                .iter()
-                .filter(move |(member, _)| member.is_confirmed() == is_confirmed);
-            group.map(|(_, speed)| *speed)
-        };
-        let limit = group(false).fold(group(true).sum::<u128>() / 3, u128::max);
-        limit_group(&mut speeds, |member| !member.is_confirmed(), limit);
-    }
-    let total = speeds.iter().map(|(_, speed)| speed).sum::<u128>().max(1);
-    let batches = u128::from(config.membership.round_batches);
-    speeds
-        .into_iter()
-        .map(|(member, speed)| {
-            let share = (batches * speed + total / 2) / total;
-            let share = u64::try_from(share).unwrap_or(u64::MAX);
-            (member.id, share.clamp(1, config.membership.max_quota))
-        })
-        .collect()
-}
-
-/// Scales the speeds of a group of members by one factor, so that their sum is at most `limit`.
-fn limit_group(speeds: &mut [(&Member, u128)], belongs: impl Fn(&Member) -> bool, limit: u128) {
-    let group: Vec<_> = speeds.iter_mut().filter(|(member, _)| belongs(member)).collect();
-    let total: u128 = group.iter().map(|(_, speed)| speed).sum();
-    if total > limit {
-        group.into_iter().for_each(|(_, speed)| *speed = *speed * limit / total);
-    }
-}
-
-/// Returns a member's speed after a round in which `done` of `quota` batches were counted. A member that does all its
-/// batches gets more next time. A member that runs out of time gets about as many as it did. A member that delivers
-/// nothing gets half (R15), so that a dead peer soon costs nothing.
-pub fn speed_after(speed: u64, quota: u64, done: u64) -> u64 {
-    let next = if done >= quota {
-        speed + speed / 8
-    } else if done > 0 {
-        u64::try_from(u128::from(speed) * u128::from(2 * done + 1) / u128::from(2 * quota)).unwrap_or(speed)
-    } else {
-        speed / 2
-    };
-    next.clamp(MEAN_SPEED / 1024, MEAN_SPEED * 1024)
-}
-
-/// Scales the speeds of active members so that their mean is [`MEAN_SPEED`].
-pub fn normalise_speeds(members: &mut [Member]) {
-    let active = || |member: &&mut Member| member.status == MemberStatus::Active;
-    let (count, total) = members
-        .iter_mut()
-        .filter(active())
-        .fold((0u128, 0u128), |(n, t), m| (n + 1, t + u128::from(m.speed)));
-    if count == 0 || total == 0 {
-        return;
-    }
-    for member in members.iter_mut().filter(active()) {
-        let scaled = u128::from(member.speed) * u128::from(MEAN_SPEED) * count / total;
-        member.speed = u64::try_from(scaled).unwrap_or(MEAN_SPEED).max(MEAN_SPEED / 1024);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_that_delivers_nothing_soon_gets_little() {
-        let mut speed = MEAN_SPEED;
-        for _ in 0..4 {
-            speed = speed_after(speed, 15, 0);
-        }
-        assert_eq!(speed, MEAN_SPEED / 16);
-        assert!(speed_after(MEAN_SPEED, 10, 10) > MEAN_SPEED);
-        let half = speed_after(MEAN_SPEED, 10, 5);
-        assert!(half > MEAN_SPEED / 2 && half < MEAN_SPEED * 6 / 10);
-    }
-
-    #[test]
-    fn the_quota_of_a_slow_member_settles_on_what_it_can_do() {
-        // The average member gets 40 batches. This member can do 10.
-        let mut speed = MEAN_SPEED;
-        let given = |speed: u64| (speed * 40 / MEAN_SPEED).max(1);
-        let mut last = Vec::new();
-        for round in 0..24 {
-            let quota = given(speed);
-            speed = speed_after(speed, quota, quota.min(10));
-            if round >= 8 {
-                last.push(given(speed));
-            }
-        }
-        assert!(last.iter().all(|quota| (9..=13).contains(quota)), "{last:?}");
-    }
-}

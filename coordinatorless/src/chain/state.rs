@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::assignment::Assignment;
+use super::assignment::{Assignment, quotas};
 use super::audits::{AuditableRound, Dispute};
 use super::ledger::Ledger;
-use super::members::{self, MEAN_SPEED, Member, MemberStatus};
+use super::members::{MEAN_SPEED, Member, MemberStatus};
 use super::speed_tests::SpeedTest;
 use super::statements::Statements;
 use super::weights::{MAX_VOTERS, weights};
@@ -259,6 +259,12 @@ impl ChainState {
             .is_some_and(|member| member.status == MemberStatus::Active)
     }
 
+    /// Whether the peer `id` left or was evicted so recently that the chain still remembers its work.
+    pub fn is_former_member(&self, id: &PeerId) -> bool {
+        self.member(id)
+            .is_some_and(|member| member.status == MemberStatus::Inactive)
+    }
+
     /// Whether the run limits this member because no audit has confirmed its work yet ([`super::weights`]).
     pub fn is_on_probation(&self, id: &PeerId) -> bool {
         self.agreed.has_probation && !self.member(id).is_some_and(Member::is_confirmed)
@@ -283,7 +289,7 @@ impl ChainState {
     /// The batches of every member in the next round (data assignment, R7).
     pub fn assignment(&self, config: &RunConfig) -> Assignment {
         let agreed = &self.agreed;
-        let quotas = members::quotas(config, &agreed.members, agreed.round.next(), agreed.has_probation);
+        let quotas = quotas(config, &agreed.members, agreed.round.next(), agreed.has_probation);
         Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
     }
 
@@ -346,9 +352,11 @@ impl ChainState {
             .agreed
             .members
             .iter_mut()
-            .filter(|member| member.status == MemberStatus::Active)
+            .filter(|member| member.status != MemberStatus::Banned)
         {
-            if !survivors.contains(&member.id) {
+            if survivors.contains(&member.id) {
+                member.status = MemberStatus::Active;
+            } else {
                 member.status = MemberStatus::Inactive;
                 member.genesis_tokens = 0;
             }

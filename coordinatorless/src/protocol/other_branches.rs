@@ -225,7 +225,8 @@ impl OtherBranches {
     }
 
     /// Remembers the branch of a peer, so that this peer can read on in it. `theirs` are its first records. Ignores peers
-    /// that had no weight at the fork: a branch cannot become final without peers that had some.
+    /// that had no weight at the fork: a branch cannot become final without peers that had some. But if this peer had
+    /// none either, the lengths of the branches decide, so it must read on.
     fn remember(
         &mut self,
         ctx: &Context,
@@ -234,7 +235,9 @@ impl OtherBranches {
         first: Hash,
         theirs: &[Arc<CertifiedRecord>],
     ) {
-        if self.read.get(&from).is_some_and(|known| known.first == first) || fork.voters().weight_of(&from) == 0 {
+        let voters = fork.voters();
+        let matters = voters.weight_of(&from) > 0 || (voters.weight_of(&ctx.me()) == 0 && fork.member(&from).is_some());
+        if self.read.get(&from).is_some_and(|known| known.first == first) || !matters {
             return;
         }
         if self.read.len() >= MAX_READ {

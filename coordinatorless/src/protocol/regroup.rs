@@ -13,6 +13,8 @@
 //! - **New members cannot block it.** Anybody can join, and could then prevent unanimity for ever. So an established
 //!   member ([`ChainState::is_established`]) follows only the statements of other established members. It names the
 //!   remaining members in the first two attempts. If those fail, it leaves them out, and they join the new branch later.
+//! - **Former members.** A peer that left may come back when all members have stopped, so that nobody can admit it. If it
+//!   hears no member, it begins a branch alone. It had no weight at the fork, so its branch yields to that of any voter.
 //! - **Lock carry-over.** In the round that lost its quorum, a record may have had a polka (prevotes of more than 2/3
 //!   of the voting weight), and may even have been decided. So each statement contains the latest polka that its signer
 //!   saw. The first record of the branch must recover an old record with the latest of these polkas, or with a later
@@ -185,10 +187,16 @@ impl Regrouping {
     /// a statement that names them. Returns whether it sent one.
     pub fn tick(&mut self, ctx: &Context, peers: &Peers, proposals: &Proposals, out: &mut Outbox) -> bool {
         let halts = ctx.config.membership.on_quorum_loss == QuorumLoss::Halt;
-        if halts || ctx.observing || !ctx.is_member(&ctx.me()) || ctx.leaving || ctx.is_finished() {
+        if halts || ctx.observing || ctx.leaving || ctx.is_finished() {
             return false;
         }
-        let alive = peers.alive(ctx, ctx.now);
+        let mut alive = peers.alive(ctx, ctx.now);
+        if !ctx.is_member(&ctx.me()) {
+            if !alive.is_empty() || !ctx.chain.is_former_member(&ctx.me()) {
+                return false;
+            }
+            alive.push(ctx.me());
+        }
         // A member on another branch may also be a survivor, but its weight does not help to decide on this branch.
         let branch = ctx.chain.agreed.branch;
         let is_here = |id: &&PeerId| {

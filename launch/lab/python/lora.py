@@ -18,14 +18,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 RUN = """
 text = "chat.jsonl"
-model.from = "base"
 membership.round_batches = 4
 verification = { audit_permille = 500, speed_test_secs = 0.0 }
 [training]
 seq_len = 64
 batch_sequences = 1
 max_inner_steps = 2
-lora.rank = 16
 schedule.warmup_tokens = 0
 """
 
@@ -37,7 +35,7 @@ def conversation(a, b):
     ]
 
 
-def train(program, home):
+def train(program, home, model, settings):
     """Trains until an audit is recorded and both peers have contributed to a round. Exports, and returns the events."""
 
     def murmur(line):
@@ -47,6 +45,9 @@ def train(program, home):
         local = " --threads 1 --device cpu --relay none --bind 127.0.0.1:0"
         return subprocess.Popen([program, *(line + local).split()], cwd=home)
 
+    lines = [json.dumps({"messages": conversation(a, b)}) for a in range(15) for b in range(15)]
+    (home / "chat.jsonl").write_text("\n".join(lines))
+    (home / "run.toml").write_text(f'model.from = "{model}"{RUN}{settings}')
     peers = [start("new run.toml --dir a")]
     try:
         murmur("wait --dir a --timeout 300 --until round>=1")
@@ -63,7 +64,7 @@ def train(program, home):
             peer.terminate()
         for peer in peers:
             peer.wait()
-    print(murmur("export --dir b --adapters adapters"), murmur("export --dir b merged"), sep="")
+    print(murmur("export --dir b merged"), end="")
     return events
 
 
@@ -73,10 +74,9 @@ def main(program, name, home):
     base = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     tokenizer.save_pretrained(home / "base")
     base.save_pretrained(home / "base")
-    lines = [json.dumps({"messages": conversation(a, b)}) for a in range(15) for b in range(15)]
-    (home / "chat.jsonl").write_text("\n".join(lines))
-    (home / "run.toml").write_text(RUN)
-    verdicts = [event["verdict"] for event in train(program, home) if event["ev"] == "audit"]
+    events = train(program, home, "base", "lora.rank = 16")
+    subprocess.run([program, "export", "--dir", "b", "--adapters", "adapters"], cwd=home, check=True)
+    verdicts = [event["verdict"] for event in events if event["ev"] == "audit"]
 
     def tokens(messages, **options):
         text = tokenizer.apply_chat_template(messages, tokenize=False, **options)

@@ -7,7 +7,8 @@
 //! later rounds, and the tokens of attackers do not count.
 //!
 //! Reading order: [`plan`](mod@plan) (what is compared), [`algorithm`](mod@algorithm) (the algorithms),
-//! [`simulate`](mod@simulate) (one run), [`attack`] (what attackers send), [`runner`] (all runs of a plan, which
+//! [`simulate`](mod@simulate) (one run), [`variant`] (experiments), [`attack`] (what attackers send),
+//! [`runner`] (all runs of a plan, which
 //! continues after an interruption), [`report`] (tables), [`capture`](mod@capture) (encoder inputs for `murmur-lab
 //! codec`).
 
@@ -21,6 +22,7 @@ mod runner;
 mod simulate;
 #[cfg(test)]
 mod tests;
+mod variant;
 
 use std::path::{Path, PathBuf};
 
@@ -170,7 +172,7 @@ fn text(args: &AlgorithmsArgs, plan: &Plan) -> Result<Data> {
     if set.manifest().held_out_sequences == 0 {
         return Err(usage("the text is too short to hold any of it out; give more"));
     }
-    Ok(Data::new(set, setting.seed, EVALUATED)?)
+    Ok(Data::new(set, EVALUATED)?)
 }
 
 /// Prepares text as a data set of byte tokens in `folder`. Some of the text is held out.

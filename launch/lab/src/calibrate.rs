@@ -3,8 +3,8 @@
 //! machine differ, and how far the results of cheats are from a replay. The bound must lie between the two.
 //!
 //! Each way of computing is its own process, since libtorch chooses its kernels when it loads. The ways differ in the
-//! number of threads, in how many sequences pass through the model at once, and in the instruction sets that
-//! `ATEN_CPU_CAPABILITY` allows, each in fp32 and bf16. All of them train the same rounds from the same models, and
+//! number of threads, in how many sequences pass through the model at once, in whether blocks are streamed, and in
+//! the instruction sets that `ATEN_CPU_CAPABILITY` allows, each in fp32 and bf16. All of them train the same rounds from the same models, and
 //! their results are compared as in an audit ([`gradient_verify::verdict`](mod@gradient_verify::verdict)). One machine
 //! can stand for others this way: CPUs differ in the order of their sums, and so do these ways.
 
@@ -71,6 +71,8 @@ struct Way {
     pieces: Option<usize>,
     /// Value of `ATEN_CPU_CAPABILITY`, which limits the instructions that libtorch uses.
     instructions: Option<&'static str>,
+    /// Whether the model is streamed block by block, as for a small GPU.
+    is_streamed: bool,
 }
 
 /// The ways in which honest machines differ, as far as this processor can imitate them. The reference uses one thread,
@@ -81,6 +83,7 @@ fn ways(batch: usize) -> Vec<Way> {
         threads,
         pieces,
         instructions,
+        is_streamed: false,
     };
     let halves = batch.is_multiple_of(2).then_some(batch / 2).filter(|half| *half > 0);
     let mut ways = vec![
@@ -88,6 +91,10 @@ fn ways(batch: usize) -> Vec<Way> {
         way("four threads", 4, None, None),
         way("one sequence at a time", 1, Some(1), None),
         way("no vector instructions", 1, None, Some("default")),
+        Way {
+            is_streamed: true,
+            ..way("streamed", 1, halves, None)
+        },
         way("avx2", 1, None, Some("avx2")),
         way("avx512", 1, None, Some("avx512")),
         way("avx2, one sequence at a time", 1, Some(1), Some("avx2")),
@@ -243,6 +250,7 @@ impl Trial<'_> {
             threads: 1,
             pieces: None,
             instructions: None,
+            is_streamed: false,
         };
         self.train(&reference, precision, None)?;
         let (mut honest, mut by_way, mut traces) = (Vec::new(), BTreeMap::new(), Vec::new());
@@ -306,6 +314,7 @@ impl Trial<'_> {
         if let Some(pieces) = way.pieces {
             command.args(["--pieces", &pieces.to_string()]);
         }
+        command.args(way.is_streamed.then_some("--streamed"));
         if let Some(departure) = departure {
             command.args(["--departure", departure.word()]);
         }

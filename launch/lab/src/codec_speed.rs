@@ -129,7 +129,7 @@ fn trained(k: usize, params: usize) -> Result<(Vec<f32>, Vec<f32>)> {
     let sources = datasets::demo::iambic(&cache_home())?;
     let set = text_set(&sources, &folder.path().join("data"), setting.seq_len)?;
     trainer::local_round::set_threads(1);
-    let data = Data::new(set, setting.seed, 1)?;
+    let data = Data::new(set, 1)?;
     let (accumulator, delta) = capture(&setting, TRAINED_LR, k, &data)?;
     let repeated = |values: &[f32]| values.iter().copied().cycle().take(params.max(values.len())).collect();
     Ok((repeated(&accumulator), repeated(&delta)))

@@ -1,6 +1,8 @@
 //! `murmur-lab size`: memory, disk and time between rounds of real peers with large models. The peers are processes on
 //! this machine, with one thread each. Their batches are tiny, so the numbers show what the model's size costs.
 
+mod depth;
+
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,6 +20,7 @@ use observer::events::{self, Event, Line};
 use observer::output::{Bytes, Progress, print_json, thousands};
 use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir};
 use serde::Serialize;
+use trainer::placement::CountedDevice;
 
 /// The longest time for one case.
 const PATIENCE: Duration = Duration::from_secs(1800);
@@ -26,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(1800);
 #[derive(Debug, Args)]
 pub struct SizeArgs {
     /// What to measure.
-    #[arg(value_enum, default_values = ["memory", "time", "pair", "alone"])]
+    #[arg(value_enum, default_values = ["memory", "time", "disk", "depth", "pair", "alone"])]
     cases: Vec<Case>,
     /// Take this preset in every case.
     #[arg(long, value_name = "PRESET")]
@@ -49,6 +52,10 @@ enum Case {
     Memory,
     /// Two peers of 135m with SGD: five rounds without audits.
     Time,
+    /// The same for nine rounds, with a snapshot in every third.
+    Disk,
+    /// The device memory of a streamed 5m with 4 and 16 blocks, without peers.
+    Depth,
     /// Two peers of 360m with SGD: two rounds and an audit.
     Pair,
     /// One peer of 1b with SGD and a vocabulary of bytes: one round.
@@ -62,9 +69,10 @@ impl Case {
 
     fn rounds(self) -> usize {
         match self {
-            Self::Alone => 1,
+            Self::Alone | Self::Depth => 1,
             Self::Memory | Self::Pair => 2,
             Self::Time => 5,
+            Self::Disk => 9,
         }
     }
 
@@ -77,22 +85,24 @@ impl Case {
         let (preset, tokenizer, optimizer, steps) = match self {
             Self::Memory => ("135m", "gpt2", "muon", 1),
             Self::Time => ("135m", "gpt2", "sgd", 2),
+            Self::Disk | Self::Depth => ("135m", "gpt2", "sgd", 1),
             Self::Pair => ("360m", "gpt2", "sgd", 1),
             Self::Alone => ("1b", "bytes", "sgd", 1),
         };
         let (model, batches) = (model.unwrap_or(preset), steps * self.peers());
         let audits = if self.is_audited() { 1000 } else { 0 };
+        let snapshots = if self == Self::Disk { 3 } else { 8 };
         let sets = format!(
-            "model={model} tokenizer={tokenizer} training.optimizer.kind={optimizer} training.seq_len=16
+            "model={model} tokenizer={tokenizer} training.optimizer.kind={optimizer} training.seq_len=16 training.optimizer.lr=3e-3
             training.batch_sequences=1 training.max_inner_steps={steps} membership.round_batches={batches}
             verification.audit_permille={audits} timing.train_secs=900.0 timing.collect_secs=1000.0
-            timing.fetch_secs=60.0 membership.regroup_secs=1000.0"
+            timing.fetch_secs=60.0 membership.regroup_secs=1000.0 storage.snapshot_rounds={snapshots}"
         );
         sets.split_whitespace().map(str::to_owned).collect()
     }
 }
 
-/// The measurements of a case. Bytes are those of the peer that needed most.
+/// The measurements of a case. Bytes are the peaks of the peer that needed most.
 #[derive(Serialize)]
 struct Row {
     case: Case,
@@ -111,7 +121,13 @@ struct Row {
 
 /// Runs the cases one after the other, and prints a line for each.
 pub fn run(args: &SizeArgs) -> Result<()> {
+    // SAFETY: the command has just begun, on the only thread of this process.
+    let device = unsafe { CountedDevice::install() };
     for &case in &args.cases {
+        if case == Case::Depth {
+            depth::run(&device, args.model.as_deref().unwrap_or("5m"), args.json)?;
+            continue;
+        }
         let row = measure(case, args)?;
         if args.json {
             print_json(&row)?;
@@ -154,7 +170,7 @@ fn measure(case: Case, args: &SizeArgs) -> Result<Row> {
     let start = |dir: &&PeerDir| Peer::start(dir, args, found.clone());
     let peers: Vec<Peer> = dirs.iter().map(start).collect::<Result<_>>()?;
     let mut beyond = Vec::new();
-    let (began, mut rounds, mut audits, mut peak_bytes) = (Instant::now(), 0, 0, 0);
+    let (began, mut rounds, mut audits, mut peak_bytes, mut disk_bytes) = (Instant::now(), 0, 0, 0, 0);
     while rounds < case.rounds() || audits < usize::from(case.is_audited()) {
         ensure!(
             began.elapsed() < PATIENCE,
@@ -169,6 +185,7 @@ fn measure(case: Case, args: &SizeArgs) -> Result<Row> {
                 Finding::Beyond(secs) => beyond.push(secs),
             }
         }
+        disk_bytes = dirs.iter().map(|dir| on_disk(dir.path())).fold(disk_bytes, u64::max);
         for peer in &peers {
             peak_bytes = peer.peak()?.max(peak_bytes);
         }
@@ -185,7 +202,7 @@ fn measure(case: Case, args: &SizeArgs) -> Result<Row> {
         audits,
         peak_bytes,
         forecast_bytes: memory_on_cpu(&context.model, &context.training),
-        disk_bytes: dirs.iter().map(|dir| on_disk(dir.path())).max().unwrap_or(0),
+        disk_bytes,
         beyond_training_secs: median(0),
         beyond_training_cpu_secs: median(1),
     })

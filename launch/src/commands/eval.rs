@@ -15,12 +15,11 @@ use tch::Device;
 use trainer::config::Precision;
 use trainer::eval::{HeldOut, MultipleChoice, Reading, bits_per_byte, read, score_choices, windows};
 use trainer::generate::prefill;
-use trainer::model::Model;
 
 use super::audit::proof::{self, Written, proven_texts};
 use super::generate::{Speaker, tokens_of};
 use super::questions;
-use crate::device::ComputeArgs;
+use crate::device::{ComputeArgs, model_for_inference};
 use crate::model_source::{LoadedModel, ModelArgs};
 use crate::peer_files::dataset;
 use crate::vocabulary::Vocabulary;
@@ -145,7 +144,7 @@ fn prove(
 ) -> Result<(Evaluation, Written)> {
     let identity = loaded.identity();
     let loaded = loaded.for_tokens(inputs.iter().map(Input::tokens).max().unwrap_or(0));
-    let mut model = Model::new(&loaded.config, device)?;
+    let mut model = model_for_inference(&loaded.config, device)?;
     model.load_flat(&loaded.params)?;
     let scores = Input::all_scores(&model, &inputs, Precision::Fp32).map_err(usage)?;
     if let Some(item) = scores
@@ -216,7 +215,7 @@ fn on_text(args: &EvalArgs, device: Device) -> Result<()> {
         )));
     }
     let loaded = loaded.for_tokens(tokens.len());
-    let mut model = Model::new(&loaded.config, device)?;
+    let mut model = model_for_inference(&loaded.config, device)?;
     let reading = read(&mut model, &loaded.params, &tokens).map_err(usage)?;
     let next: Vec<Next> = likeliest(&reading.next, args.top)
         .into_iter()
@@ -315,7 +314,7 @@ fn answer_questions(args: &EvalArgs, device: Device, file: &Path) -> Result<()> 
         item.question.len() + item.choices.iter().map(|(choice, _)| choice.len()).max().unwrap_or(0)
     };
     let loaded = loaded.for_tokens(items.iter().map(longest).max().unwrap_or(0));
-    let mut model = Model::new(&loaded.config, device)?;
+    let mut model = model_for_inference(&loaded.config, device)?;
     model.load_flat(&loaded.params)?;
     let (mut right, mut right_a_byte, mut chance) = (0, 0, 0.0);
     for (number, item) in items.iter().enumerate() {

@@ -106,6 +106,9 @@ struct MachineOptions {
     /// Compute on cpu, cuda, cuda:N, auto (a GPU if there is one), or several GPUs: cuda:0,cuda:1 or cuda:all [default: auto].
     #[arg(long, env = "MURMUR_DEVICE", value_name = "DEVICE")]
     device: Option<String>,
+    /// Keep the model in main memory, and send it to the GPU one block at a time [default: only if the GPU is too small for it].
+    #[arg(long, env = "MURMUR_STREAM_BLOCKS", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
+    stream_blocks: Option<bool>,
     /// Number of CPU threads [default: all cores].
     #[arg(long, env = "MURMUR_THREADS", value_name = "N")]
     threads: Option<usize>,
@@ -184,6 +187,7 @@ impl MachineOptions {
     /// Returns the settings in `file`, overridden by the options that were given.
     fn over(&self, mut file: PeerFile) -> PeerFile {
         replace(&mut file.device, &self.device);
+        replace(&mut file.stream_blocks, &self.stream_blocks);
         replace(&mut file.threads, &self.threads);
         replace(&mut file.max_disk, &self.max_disk);
         replace(&mut file.data_cache, &self.data_cache);
@@ -236,6 +240,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     check(&local)?;
     let verdict = plan.check_economics(args.unsafe_economics)?;
     progress.line(&plan.size());
+    progress.line(&plan.length());
     progress.line(&verdict);
     if args.show_economics {
         progress.line(&plan.economics().to_string());

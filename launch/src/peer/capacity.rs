@@ -16,12 +16,14 @@ use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, free_disk};
 use tch::Device;
 use trainer::codec::Codec;
 use trainer::config::{ModelConfig, TrainingConfig};
-use trainer::memory::MemoryEstimate;
+use trainer::device::gpu_memory;
+use trainer::memory::{MemoryEstimate, streamed_on_device};
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
+use trainer::placement::Placement;
 
 use super::memory::{self, Free};
-use crate::device::devices;
+use crate::device::{GPU_RESERVE, devices};
 use crate::run_file::{codec, memory_on_cpu, samples_accumulators};
 use crate::trainer_config::{start_root, trainer_of};
 
@@ -73,14 +75,68 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     Ok(parts.into_iter().fold(0, u64::saturating_add))
 }
 
+/// Returns where this peer's models live: a whole replica on each device, or one model that is streamed to all of them.
+/// `stream_blocks` is the user's choice, if there is one.
+///
+/// # Errors
+/// A GPU is too small even for one block at a time (exit code 2).
+pub fn placements(
+    model: &ModelConfig,
+    training: &TrainingConfig,
+    devices: &[Device],
+    stream_blocks: Option<bool>,
+) -> Result<Vec<Placement>> {
+    let smallest = devices.iter().filter_map(|device| gpu_memory(*device)).min();
+    let streams = stream_blocks.map_or_else(|| must_stream(model, training, devices.len(), smallest), Ok)?;
+    Ok(match streams {
+        true => vec![Placement::streamed(devices)],
+        false => devices.iter().map(|device| (*device).into()).collect(),
+    })
+}
+
+/// Returns whether the whole model is too large for GPUs with `memory` bytes each. Fails if a streamed one is, too.
+fn must_stream(model: &ModelConfig, training: &TrainingConfig, gpus: usize, memory: Option<u64>) -> Result<bool> {
+    let whole = MemoryEstimate::of_training(model, training).total();
+    // A GPU held 1.3 to 1.8 times the estimate, which is made for CPUs.
+    let Some(memory) = memory.filter(|memory| memory / 18 < whole / 10) else {
+        return Ok(false);
+    };
+    match streamed_on_device(model, training, gpus).saturating_add(GPU_RESERVE) {
+        needed if needed <= memory => Ok(true),
+        _ if memory / 13 >= whole / 10 => Ok(false),
+        needed => Err(usage(format!(
+            "training in this run needs about {} on a GPU, even one block at a time, and this GPU has {}; use --device cpu or a larger GPU. A run with a smaller micro_batch in [training] needs less",
+            Bytes(needed),
+            Bytes(memory)
+        ))),
+    }
+}
+
 /// Returns the bytes of main memory that training on these devices needs. A GPU has memory of its own, but the agreed
 /// model, from which every round starts, is always in main memory.
-fn memory_for(config: &RunConfig, devices: &[Device]) -> Result<u64> {
+fn memory_for(config: &RunConfig, devices: &[Device], stream_blocks: Option<bool>) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
-    match devices.contains(&Device::Cpu) {
-        true => Ok(memory_on_cpu(&model, &training)),
-        false => Ok(4 * agreed_layout(&model, &training).total.max(model.param_count()) as u64),
+    // A run with LoRA reads its whole start model once.
+    let agreed = 4 * agreed_layout(&model, &training).total.max(model.param_count()) as u64;
+    let is_on_cpu = devices.contains(&Device::Cpu);
+    if !placements(&model, &training, devices, stream_blocks)?[0].is_streamed() {
+        return Ok(if is_on_cpu {
+            memory_on_cpu(&model, &training)
+        } else {
+            agreed
+        });
     }
+    let blocks = if is_on_cpu {
+        streamed_on_device(&model, &training, 1)
+    } else {
+        0
+    };
+    let parts = [
+        agreed,
+        blocks,
+        MemoryEstimate::of_streaming(&model, &training, devices.len()).total(),
+    ];
+    Ok(parts.into_iter().fold(0, u64::saturating_add))
 }
 
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
@@ -102,7 +158,10 @@ pub fn must_fit(config: &RunConfig, data: u64, dir: &PeerDir, local: &PeerFile) 
 /// # Errors
 /// Training needs more memory than this process can have, or this version cannot train the run (exit code 2).
 pub fn must_fit_in_memory(config: &RunConfig, local: &PeerFile) -> Result<()> {
-    let (needed, free) = (memory_for(config, &devices(local.device.as_deref())?)?, memory::free());
+    let (needed, free) = (
+        memory_for(config, &devices(local.device.as_deref())?, local.stream_blocks)?,
+        memory::free(),
+    );
     compare_memory(needed, free).map_err(
         |error| match free.and_then(|free| smaller_settings(config, free.bytes)) {
             Some(advice) => usage(format!("{error}. {advice}")),
@@ -211,7 +270,7 @@ mod tests {
     #[test]
     fn a_processor_needs_memory_to_train_and_a_gpu_has_its_own() {
         let small = run(&[]);
-        let needs = |config, device| memory_for(config, &[device]).unwrap();
+        let needs = |config, device| memory_for(config, &[device], None).unwrap();
         let model = 4 * 885_888;
         assert_eq!(needs(&small, Device::Cuda(0)), model);
         assert!(needs(&small, Device::Cpu) > 4 * model);
@@ -270,5 +329,20 @@ mod tests {
         let long = run(&["training.batch_sequences=4096", "training.seq_len=4096"]);
         assert!(smaller_settings(&long, 1 << 30).unwrap().contains("micro_batch = 1"));
         assert_eq!(smaller_settings(&long, 1 << 20), None);
+    }
+
+    #[test]
+    fn a_model_that_is_too_large_for_the_gpu_is_streamed() {
+        let training = TrainingConfig {
+            seq_len: 2048,
+            batch_sequences: 16,
+            micro_batch: Some(1),
+            ..TrainingConfig::default()
+        };
+        let streams =
+            |preset, gib: u64| must_stream(&ModelConfig::preset(preset).unwrap(), &training, 1, Some(gib << 30));
+        assert!(!streams("135m", 12).unwrap());
+        assert!(streams("3b", 12).unwrap() && streams("8b", 24).unwrap());
+        assert!(streams("8b", 6).unwrap_err().to_string().contains("micro_batch"));
     }
 }

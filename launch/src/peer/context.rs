@@ -11,13 +11,13 @@ use coordinatorless::types::{BatchIndex, DataRange, Hash};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
-use tch::Device;
 use trainer::aggregate::Weighted;
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::model::{Layout, Model, init_adapters, init_flat};
 use trainer::outer_step::{OuterStep, agreed_layout};
+use trainer::placement::Placement;
 
 use super::text::Text;
 use crate::model_source;
@@ -156,16 +156,16 @@ impl RunContext {
     ///
     /// # Errors
     /// The device has too little memory, or the run trains adapters and the file of its start model is damaged.
-    pub fn model_on(&self, device: Device) -> Result<Model> {
+    pub fn model_on(&self, placement: impl Into<Placement>) -> Result<Model> {
         Ok(match self.training.lora {
             Some(lora) => Model::with_adapters(
                 &self.model,
                 lora,
                 &self.start_parameters()?,
                 self.training.precision,
-                device,
+                placement,
             )?,
-            None => Model::new(&self.model, device)?,
+            None => Model::new(&self.model, placement)?,
         })
     }
 

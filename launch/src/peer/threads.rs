@@ -10,9 +10,9 @@ use coordinatorless::node::{Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
 use observer::events::Stage;
 use observer::peer_dir::{PeerDir, PeerFile};
-use tch::Device;
 use tokio::sync::{mpsc, watch};
 use trainer::data_parallel::Replicas;
+use trainer::placement::Placement;
 
 use super::auditor::{self, Backlog, Evaluation};
 use super::checkpoints::{CheckpointStore, Policy};
@@ -58,16 +58,20 @@ impl Threads {
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
         let devices = devices(local.device.as_deref())?;
         let threads = threads(local.threads)?;
+        let placements = capacity::placements(&context.model, &context.training, &devices, local.stream_blocks)?;
         let takes_turns = capacity::takes_turns(&context.model, &context.training, memory::free());
-        let replicas = |devices: &[Device]| {
-            let models: Result<_> = devices.iter().map(|device| context.model_on(*device)).collect();
+        let replicas = |placements: &[Placement]| {
+            let models: Result<_> = placements
+                .iter()
+                .map(|placement| context.model_on(placement.clone()))
+                .collect();
             anyhow::Ok(Arc::new(Turns::new(Replicas::new(models?, threads)?)))
         };
-        let trained = replicas(&devices)?;
+        let trained = replicas(&placements)?;
         let audited = if takes_turns {
             trained.clone()
         } else {
-            replicas(&devices[..1])?
+            replicas(&placements[..1])?
         };
         let keeping = Policy::of(local);
         let backlog = Backlog::default();

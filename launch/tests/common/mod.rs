@@ -1,9 +1,6 @@
 //! Helpers for tests that run the program `murmur`. It uses none of the user's own folders, and its runs train in
 //! seconds.
 
-// Each test file uses only some of these helpers.
-#![allow(dead_code, clippy::unwrap_used)]
-
 pub mod netns;
 
 use std::fs;

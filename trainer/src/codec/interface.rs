@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::rotation::Rotation;
 use crate::parallel::available_threads;
 
 /// Number of fraction bits of a decoded value, which is an integer in units of `2^-32`.
@@ -25,6 +26,10 @@ pub trait Codec: Sync {
     type Factor: Sync;
 
     fn params(&self) -> usize;
+    /// Returns the rotation that the codec applies before it encodes. Decoded values and their sums are still rotated.
+    fn rotation(&self) -> Rotation {
+        Rotation::default()
+    }
     /// Returns the greatest possible length of a contribution, in bytes.
     fn max_total_bytes(&self) -> u64;
     /// Encodes the pseudo-gradient plus the accumulator (what the member has learned but not sent yet), on at most

@@ -5,12 +5,13 @@
 //! the model after it), each chunk is encoded as follows (SparseLoCo, arXiv 2508.15706; DeMo, arXiv 2411.19870; error
 //! feedback after Karimireddy and others, arXiv 1901.09847):
 //!
-//! 1. Compute `a = fl(fl(beta * e) + d)` without fused multiply-add. `fl` rounds to `f32`.
+//! 1. Compute `a = fl(fl(beta * e) + d)` without fused multiply-add. `fl` rounds to `f32`. Then rotate `a`
+//!    ([`super::rotation`]).
 //! 2. Select the k largest |a|; of equal values, those with the lower index. A last chunk with fewer than k values is
 //!    sent whole.
 //! 3. Quantise to signs and one logarithmic scale, the mean |a| of the selected values ([`super::quantize`]). If the
 //!    mean is too small even for the smallest scale, the chunk sends nothing.
-//! 4. Keep `e' = fl(a - decoded)` as the new accumulator, where `decoded` is exactly what every other peer decodes.
+//! 4. Keep `e' = fl(a - decoded)`, rotated back, as the new accumulator. `decoded` is exactly what other peers decode.
 //! 5. Write the bytes ([`super::format`]).
 
 use std::ops::Range;
@@ -19,12 +20,14 @@ use super::format::{Block, BlockCoder, Chunk, Geometry, split_block};
 use super::interface::{CLIP_BITS, Caps, Codec, CodecError, DecodeError, INNER_BITS};
 use super::quantize::{Quantizer, SCALES, scale_value};
 use super::rice::{entropy_bits, log2_binomial};
+use super::rotation::Rotation;
 use crate::parallel::{run, split};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct SparseCodec {
     geometry: Geometry,
     beta: f32,
+    rotation: Rotation,
 }
 
 impl SparseCodec {
@@ -35,7 +38,11 @@ impl SparseCodec {
     /// and `beta` 0 to 1.
     pub fn new(params: usize, chunk: usize, k: usize, beta: f32) -> Result<Self, CodecError> {
         let geometry = Geometry::new(params, chunk, k, beta)?;
-        Ok(Self { geometry, beta })
+        Ok(Self {
+            geometry,
+            beta,
+            rotation: Rotation::default(),
+        })
     }
 
     /// Parameters per chunk.
@@ -50,12 +57,22 @@ impl SparseCodec {
         self.geometry.k
     }
 
-    /// Returns the same codec with another `k`.
-    pub(super) fn with_k(&self, k: usize) -> Self {
+    /// Returns the same codec with another `k` and rotation.
+    #[must_use]
+    pub fn with(&self, k: usize, rotation: Rotation) -> Self {
         Self {
             geometry: self.geometry.with_k(k),
             beta: self.beta,
+            rotation,
         }
+    }
+
+    /// Returns the same codec for some of the model's chunks, which have `params` parameters in all.
+    ///
+    /// # Errors
+    /// See [`Self::new`].
+    pub fn for_part(&self, params: usize) -> Result<Self, CodecError> {
+        Ok(Self::new(params, self.chunk(), self.k(), self.beta)?.with(self.k(), self.rotation.clone()))
     }
 
     /// Factor on the accumulator at the start of each round.
@@ -138,8 +155,13 @@ impl SparseCodec {
                 let params = self.geometry.chunk_params(number);
                 let range = params.start - first..params.end - first;
                 let next = &mut next[range.clone()];
-                accumulate(self.beta, &accumulator[range], next, params.start)?;
+                next.iter_mut()
+                    .zip(&accumulator[range])
+                    .for_each(|(next, e)| *next += self.beta * e);
+                self.rotation.forward(next);
+                check_finite(next, params.start)?;
                 content.push(quantizer.quantize(number, self.k(), next));
+                self.rotation.backward(next);
             }
             let mut bytes = Vec::with_capacity(self.geometry.max_block_bytes(content.codes.len()));
             coder.pack(block, &content, &mut bytes);
@@ -149,15 +171,13 @@ impl SparseCodec {
     }
 }
 
-/// Adds `beta * accumulator` to the pseudo-gradient in `next`, rounded to `f32` after each operation. Fails if a sum is
-/// not finite. `first` is the index of the slices' first parameter in the model, for the error.
-fn accumulate(beta: f32, accumulator: &[f32], next: &mut [f32], first: usize) -> Result<(), CodecError> {
-    let mut bad = false;
-    for (next, e) in next.iter_mut().zip(accumulator) {
-        *next += beta * e;
-        bad |= !next.is_finite();
+/// Fails if a value is not finite. `first` is the index of the first value in the model, for the error.
+fn check_finite(values: &[f32], first: usize) -> Result<(), CodecError> {
+    // The compiler can vectorise this loop, because it never ends early.
+    if values.iter().fold(true, |all, value| all & value.is_finite()) {
+        return Ok(());
     }
-    match next.iter().enumerate().find(|(_, value)| bad && !value.is_finite()) {
+    match values.iter().enumerate().find(|(_, value)| !value.is_finite()) {
         Some((index, value)) => Err(CodecError::NotFinite {
             index: first + index,
             value: *value,
@@ -209,6 +229,10 @@ impl Codec for SparseCodec {
 
     fn params(&self) -> usize {
         self.geometry.params
+    }
+
+    fn rotation(&self) -> Rotation {
+        self.rotation.clone()
     }
 
     fn max_total_bytes(&self) -> u64 {

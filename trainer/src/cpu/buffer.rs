@@ -12,6 +12,7 @@ use std::marker::PhantomData;
 use tch::{Device, Kind, TchError, Tensor};
 
 use super::lacks_avx512_by_request;
+use crate::placement::arena_zeros;
 
 /// An array in host memory that both libtorch and plain Rust use.
 ///
@@ -32,11 +33,20 @@ impl<N: Number> Buffer<N> {
         })
     }
 
+    /// Allocates `len` zeros in the host arena, which suits arrays of a model's size.
+    pub(crate) fn in_arena(len: usize) -> Result<Self, TchError> {
+        Ok(Self {
+            tensor: arena_zeros(len, N::KIND)?,
+            len,
+            number: PhantomData,
+        })
+    }
+
     pub(crate) fn slice(&self) -> &[N] {
         if self.len == 0 {
             return &[];
         }
-        // SAFETY: `new` made the tensor on the CPU, contiguous, with `len` elements of `N::KIND`, which has the size
+        // SAFETY: a constructor made the tensor on the CPU, contiguous, with `len` elements of `N::KIND`, which has the size
         // and alignment of N (f32, or a transparent u16). Nothing resizes it, so the pointer is valid for `len`
         // elements while `self` lives. The elements are initialised with zeros. libtorch's CPU operators are done when
         // they return, and no view is kept, so nothing writes during this borrow.

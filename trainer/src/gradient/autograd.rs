@@ -19,7 +19,7 @@ use crate::model::{Model, inputs_and_targets};
 
 /// Greatest memory for the fp32 logits that exist at the same time, in bytes.
 pub(crate) const BYTES_ON_HOST: usize = 128 << 20;
-const BYTES_ON_GPU: usize = 512 << 20;
+pub(crate) const BYTES_ON_GPU: usize = 512 << 20;
 
 /// Computes gradients of one model.
 pub(crate) struct Autograd {

@@ -1,16 +1,28 @@
-//! Loss and gradient one block at a time, for every device, family and precision (`recompute = true`).
+//! Loss and gradient one block at a time, for every device, family and precision.
 //!
 //! The forward pass keeps only the input of each block. The backward pass runs each block again, the last one first,
 //! and lets autograd differentiate this block alone (activation checkpointing, arXiv 1604.06174). So activations,
 //! weights in bfloat16 and autograd's own gradients exist for one block at a time. The operations and their precisions
 //! are those of [`super::autograd`].
+//!
+//! In a streamed model ([`crate::placement`]), many micro-batches pass through a block before the next block comes. For
+//! all of them together, weights cross the bus twice and gradients once.
 
 use tch::{Kind, TchError, Tensor, no_grad};
 
 use super::autograd::cross_entropy;
+use super::ring::Ring;
 use crate::config::Precision;
 use crate::device::allow_tf32;
-use crate::model::{Model, Stage, inputs_and_targets};
+use crate::model::{Model, Stage, Weights, inputs_and_targets};
+
+type Result<T> = std::result::Result<T, TchError>;
+
+/// Returns how many micro-batches of `rows` tokens each pass through a streamed block on one device. 32,768 tokens keep
+/// a GPU busy for longer than the copies take, and more would only need memory.
+pub(crate) fn streamed_together(rows: usize) -> usize {
+    (32_768 / rows).max(1)
+}
 
 /// Computes gradients of one model.
 pub(crate) struct Blockwise {
@@ -21,98 +33,236 @@ pub(crate) struct Blockwise {
 
 impl Blockwise {
     /// Does the same as [`Autograd::new`](super::autograd::Autograd::new).
-    pub(crate) fn new(model: &Model, precision: Precision) -> Result<Self, TchError> {
+    pub(crate) fn new(model: &Model, precision: Precision) -> Result<Self> {
         allow_tf32(precision == Precision::Tf32);
         Ok(Self {
             kind: precision.kind(),
-            gradient: model.flat().f_empty_like()?,
+            gradient: model.placement().zeros(model.layout().total, Kind::Float)?,
         })
     }
 
     /// Returns the same as [`Autograd::compute`](super::autograd::Autograd::compute).
-    pub(crate) fn compute(
-        &mut self,
-        model: &Model,
-        batch: &[Tensor],
-        targets: f64,
-    ) -> Result<(f64, &Tensor), TchError> {
-        let pieces = model.flat().f_split_with_sizes(model.splits(), 0)?;
-        let pass = Pass {
+    pub(crate) fn compute(&mut self, model: &Model, batch: &[Tensor], targets: f64) -> Result<(f64, &Tensor)> {
+        let mut pass = Pass {
             model,
             kind: self.kind,
-            pieces: pieces
-                .iter()
-                .map(|piece| piece.detach().set_requires_grad(true))
-                .collect(),
+            pieces: model.flat().f_split_with_sizes(model.splits(), 0)?,
             gradients: self.gradient.f_zero_()?.f_split_with_sizes(model.splits(), 0)?,
+            ring: Ring::new(model.placement()),
+            weights: Vec::new(),
         };
-        let mut loss = Tensor::f_zeros([], (Kind::Float, model.device()))?;
-        for tokens in batch {
-            let _ = loss.f_add_(&pass.run(tokens, 1.0 / targets)?)?;
+        let together = match (model.placement(), batch.first().map(Tensor::size).as_deref()) {
+            (placement, Some([sequences, columns])) if placement.is_streamed() => {
+                placement.devices().len() * streamed_together((sequences * (columns - 1)) as usize)
+            }
+            _ => 1,
+        };
+        let mut loss = 0.0;
+        for group in batch.chunks(together) {
+            let micros = group
+                .iter()
+                .enumerate()
+                .map(|(i, tokens)| MicroBatch::new(model, i, tokens));
+            let mut micros = micros.collect::<Result<Vec<_>>>()?;
+            pass.forward(&mut micros)?;
+            loss += pass.backward(&mut micros, 1.0 / targets)?;
         }
-        Ok((loss.f_double_value(&[])? / targets, &self.gradient))
+        Ok((loss / targets, &self.gradient))
     }
 }
 
-/// The parameters and their gradient during one step, both in the pieces of [`Model::splits`].
+/// Sequences that pass through a block at once.
+struct MicroBatch {
+    /// The index of the device that computes with them.
+    rank: usize,
+    /// `[batch, seq]`
+    tokens: Tensor,
+    /// `[rows]`
+    targets: Tensor,
+    /// The input of each block, `[layers, rows, dim]`.
+    saved: Tensor,
+    /// The input of the stage in work, and the gradient of its output: `[rows, dim]` each.
+    x: Tensor,
+    dy: Tensor,
+}
+
+impl MicroBatch {
+    fn new(model: &Model, number: usize, tokens: &Tensor) -> Result<Self> {
+        let (placement, config) = (model.placement(), model.config());
+        let rank = number % placement.devices().len();
+        let (tokens, targets) = inputs_and_targets(&tokens.f_to_device(placement.devices()[rank])?);
+        let saved = placement.zeros(config.layers * targets.numel() * config.dim, Kind::Float)?;
+        let saved = saved.f_view([config.layers as i64, -1, config.dim as i64])?;
+        Ok(Self {
+            rank,
+            tokens,
+            targets,
+            saved,
+            x: Tensor::new(),
+            dy: Tensor::new(),
+        })
+    }
+
+    fn through_block(&self, model: &Model, weights: &Weights, kind: Kind) -> Tensor {
+        model.block(weights, &self.x, 0..self.tokens.size()[1], None, kind)
+    }
+
+    /// Differentiates the stage that made `y` from `self.x`. Returns the gradients of `leaves`, and keeps that of
+    /// `self.x` for the stage before.
+    fn differentiate(&mut self, y: &Tensor, leaves: &[Tensor]) -> Result<Vec<Tensor>> {
+        // `tch` starts a backward pass only at a scalar. The gradient of `end` with respect to `y` is `dy`.
+        let end = y.f_mul(&self.dy)?.f_sum(Kind::Float)?;
+        let inputs: Vec<&Tensor> = [&self.x].into_iter().chain(leaves).collect();
+        let mut gradients = Tensor::f_run_backward(&[&end], &inputs, false, false)?;
+        self.dy = gradients.remove(0);
+        Ok(gradients)
+    }
+}
+
+/// The state of one step.
 struct Pass<'a> {
     model: &'a Model,
     kind: Kind,
+    /// The parameters and their gradient, both in the pieces of [`Model::splits`].
     pieces: Vec<Tensor>,
     gradients: Vec<Tensor>,
+    ring: Ring<'a>,
+    /// The weights of the next stage, on each device.
+    weights: Vec<Weights>,
 }
 
 impl Pass<'_> {
-    /// Returns the summed loss of `tokens` `[batch, seq + 1]`, and adds `scale` times its gradient.
-    fn run(&self, tokens: &Tensor, scale: f64) -> Result<Tensor, TchError> {
-        let (model, pieces) = (self.model, &self.pieces);
-        let (tokens, targets) = inputs_and_targets(tokens);
-        let block = |number, x: &Tensor| model.block(pieces, number, x, 0..tokens.size()[1], None, self.kind);
-        let embedded = model.embed(pieces, &tokens, 0); // [rows, dim]
-        // One tensor holds all inputs. Single ones would lie between the blocks' temporaries and fragment the memory.
-        let layers = model.config().layers;
-        let shape = [layers as i64 + 1, embedded.size()[0], embedded.size()[1]];
-        let inputs = Tensor::f_empty(shape, (Kind::Float, model.device()))?;
-        let input = |number: usize| inputs.get(number as i64).detach();
-        input(0).f_copy_(&embedded.detach())?;
-        for number in 0..layers {
-            no_grad(|| input(number + 1).f_copy_(&block(number, &input(number))))?;
+    /// Runs the embedding and all blocks.
+    fn forward(&mut self, micros: &mut [MicroBatch]) -> Result<()> {
+        let (model, kind, layers) = (self.model, self.kind, self.model.config().layers);
+        self.weights = self.upload(Stage::Embedding)?;
+        self.ring.flush()?;
+        self.turn(Some(Stage::Block(0)), micros, |weights, micro| {
+            micro.x = no_grad(|| model.embed(weights, &micro.tokens, 0));
+            Ok(Vec::new())
+        })?;
+        for block in 0..layers {
+            for micro in &*micros {
+                self.ring.copy(&micro.x, &micro.saved.get(block as i64))?;
+            }
+            let next = if block + 1 < layers {
+                Stage::Block(block + 1)
+            } else {
+                Stage::Head
+            };
+            self.turn(Some(next), micros, |weights, micro| {
+                micro.x = no_grad(|| micro.through_block(model, weights, kind));
+                Ok(Vec::new())
+            })?;
         }
-        let (loss, mut dx) = self.loss(&input(layers).set_requires_grad(true), &targets, scale)?;
-        for number in (0..layers).rev() {
-            let x = input(number).set_requires_grad(true);
-            dx = self.backward(Stage::Block(number), &x, &block(number, &x), &dx)?;
+        Ok(())
+    }
+
+    /// Returns the summed loss, and adds `scale` times its gradient.
+    fn backward(&mut self, micros: &mut [MicroBatch], scale: f64) -> Result<f64> {
+        let (model, kind, mut losses) = (self.model, self.kind, Vec::new());
+        self.turn_back(model.config().layers, micros, |weights, micro| {
+            let (hidden, head) = model.head(weights, &micro.x.set_requires_grad(true), kind);
+            let head = head.detach().f_to_kind(kind)?;
+            let (loss, dhidden, dhead) = cross_entropy(&hidden.detach(), &head, &micro.targets, scale)?;
+            losses.push(loss);
+            micro.dy = dhidden;
+            // With adapters, neither the head nor its norm is trained.
+            let Some((_, norm)) = weights.trained.split_last() else {
+                return micro.differentiate(&hidden, &[]);
+            };
+            let mut gradients = micro.differentiate(&hidden, norm)?;
+            gradients.push(dhead.f_view([-1])?);
+            Ok(gradients)
+        })?;
+        for block in (0..model.config().layers).rev() {
+            self.turn_back(block, micros, |weights, micro| {
+                micro.differentiate(&micro.through_block(model, weights, kind), &weights.trained)
+            })?;
         }
         if !model.has_adapters() {
-            // Tokens have no gradient, so the embedding's output stands in for its input.
-            let _ = self.backward(Stage::Embedding, &embedded, &embedded, &dx)?;
+            self.turn(None, micros, |weights, micro| {
+                // Tokens have no gradient, so the embedding's output stands in for its input.
+                micro.x = model.embed(weights, &micro.tokens, 0);
+                micro.differentiate(&micro.x.shallow_clone(), &weights.trained)
+            })?;
         }
-        Ok(loss)
+        self.ring.flush()?;
+        losses.iter().map(|loss| loss.f_double_value(&[])).sum()
     }
 
-    /// Returns the summed loss and the gradient of `x`, which is the output of the last block.
-    fn loss(&self, x: &Tensor, targets: &Tensor, scale: f64) -> Result<(Tensor, Tensor), TchError> {
-        let hidden = self.model.last_norm(&self.pieces, x, self.kind);
-        let head = self.model.head(&self.pieces).detach().f_to_kind(self.kind)?;
-        let (loss, dhidden, dhead) = cross_entropy(&hidden.detach(), &head, targets, scale)?;
-        self.add(Stage::Head, &[dhead.f_view([-1])?])?;
-        Ok((loss, self.backward(Stage::LastNorm, x, &hidden, &dhidden)?))
+    /// Runs a turn of the backward pass, for the stage that has `blocks_before` blocks before it. Meanwhile, uploads the
+    /// saved inputs of the last of these blocks.
+    fn turn_back(&mut self, blocks_before: usize, micros: &mut [MicroBatch], work: impl Work) -> Result<()> {
+        let Some(block) = blocks_before.checked_sub(1) else {
+            return self.turn((!self.model.has_adapters()).then_some(Stage::Embedding), micros, work);
+        };
+        let upload = |micro: &MicroBatch| {
+            self.ring
+                .upload(&micro.saved.get(block as i64), Kind::Float, micro.tokens.device())
+        };
+        let inputs = micros.iter().map(upload).collect::<Result<Vec<_>>>()?;
+        self.turn(Some(Stage::Block(block)), micros, work)?;
+        for (micro, x) in micros.iter_mut().zip(inputs) {
+            micro.x = x.set_requires_grad(true);
+        }
+        Ok(())
     }
 
-    /// Differentiates a stage with the input `x` and the output `y`. Adds the gradients of its parameters, and returns
-    /// the gradient of `x`.
-    fn backward(&self, stage: Stage, x: &Tensor, y: &Tensor, dy: &Tensor) -> Result<Tensor, TchError> {
-        // `tch` starts a backward pass only at a scalar. The gradient of `end` with respect to `y` is `dy`.
-        let end = y.f_mul(dy)?.f_sum(Kind::Float)?;
-        let mut inputs = vec![x];
-        inputs.extend(self.model.pieces_of(stage).into_iter().map(|i| &self.pieces[i]));
-        let mut gradients = Tensor::f_run_backward(&[&end], &inputs, false, false)?;
-        self.add(stage, &gradients[1..])?;
-        Ok(gradients.swap_remove(0))
+    /// Runs `work` on every micro-batch, while the weights of the `next` stage arrive. Each device sums its gradients in
+    /// fp32, and sends the sums to the model's gradient.
+    fn turn(&mut self, next: Option<Stage>, micros: &mut [MicroBatch], mut work: impl Work) -> Result<()> {
+        let next = next.map_or(Ok(Vec::new()), |stage| self.upload(stage))?;
+        let weights = std::mem::replace(&mut self.weights, next);
+        let mut sums: Vec<Vec<Tensor>> = weights.iter().map(|_| Vec::new()).collect();
+        self.ring.turn(|| {
+            // Calls to a GPU return before it has computed, so one thread keeps several GPUs busy.
+            micros
+                .iter_mut()
+                .try_for_each(|micro| add_to(&mut sums[micro.rank], work(&weights[micro.rank], micro)?))
+        })?;
+        let indices = self.model.pieces_of(weights[0].stage);
+        let mut each = sums.iter().flat_map(|sums| sums.iter().zip(&indices));
+        each.try_for_each(|(sum, i)| self.ring.add(sum, &self.gradients[*i]))
     }
 
-    fn add(&self, stage: Stage, gradients: &[Tensor]) -> Result<(), TchError> {
-        let mut pairs = self.model.pieces_of(stage).into_iter().zip(gradients);
-        pairs.try_for_each(|(i, gradient)| self.gradients[i].shallow_clone().f_add_(gradient).map(drop))
+    /// Starts to upload the weights of a stage to every device.
+    fn upload(&mut self, stage: Stage) -> Result<Vec<Weights>> {
+        let (own, matrices) = (
+            self.model.weights(&self.pieces, stage),
+            stage.matrices(self.model.config()),
+        );
+        let mut send = |pieces: &[Tensor], device, is_trained| {
+            let each = pieces.iter().enumerate().map(|(i, piece)| {
+                let kind = if pieces.len() - i <= matrices {
+                    self.kind
+                } else {
+                    Kind::Float
+                };
+                Ok(self.ring.upload(piece, kind, device)?.set_requires_grad(is_trained))
+            });
+            each.collect::<Result<Vec<_>>>()
+        };
+        let each = self.model.placement().devices().iter().map(|device| {
+            let (trained, frozen) = (send(&own.trained, *device, true)?, send(&own.frozen, *device, false)?);
+            Ok(Weights { stage, trained, frozen })
+        });
+        each.collect()
     }
+}
+
+/// Runs one stage on one micro-batch. In the backward pass, it returns the gradients of the trained weights.
+trait Work: FnMut(&Weights, &mut MicroBatch) -> Result<Vec<Tensor>> {}
+
+impl<F: FnMut(&Weights, &mut MicroBatch) -> Result<Vec<Tensor>>> Work for F {}
+
+/// Adds each gradient to its sum. `sums` is empty at first.
+fn add_to(sums: &mut Vec<Tensor>, gradients: Vec<Tensor>) -> Result<()> {
+    for (i, gradient) in gradients.into_iter().enumerate() {
+        match sums.get_mut(i) {
+            Some(sum) => drop(sum.f_add_(&gradient)?),
+            None => sums.push(gradient.f_to_kind(Kind::Float)?),
+        }
+    }
+    Ok(())
 }

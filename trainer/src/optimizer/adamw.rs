@@ -7,10 +7,11 @@
 use std::ffi::c_void;
 use std::ops::Range;
 
-use tch::{Device, Kind, Tensor};
+use tch::{Device, Kind, TchError, Tensor};
 
 use crate::config::OptimizerConfig;
 use crate::cpu::{host_slice, host_slice_mut, rows_per_job, run, vectorised};
+use crate::placement::Placement;
 
 /// Decaying means of the gradient and its square. They cover the whole flat vector, or only the part before the
 /// matrices if Muon updates the matrices.
@@ -77,12 +78,12 @@ unsafe extern "C" {
 }
 
 impl AdamW {
-    pub(super) fn new(len: usize, device: Device) -> Self {
-        Self {
-            mean: Tensor::zeros([len as i64], (Kind::Float, device)),
-            square: Tensor::zeros([len as i64], (Kind::Float, device)),
+    pub(super) fn new(len: usize, placement: &Placement) -> Result<Self, TchError> {
+        Ok(Self {
+            mean: placement.zeros(len, Kind::Float)?,
+            square: placement.zeros(len, Kind::Float)?,
             steps: 0,
-        }
+        })
     }
 
     /// Runs one step on `ranges`, each with its weight decay. On other devices than the CPU, the step may overwrite the
@@ -245,7 +246,7 @@ mod tests {
         }
         for path in ["fused", "libtorch", "tensors"] {
             let mut params = Tensor::from_slice(&start);
-            let mut state = AdamW::new(1000, Device::Cpu);
+            let mut state = AdamW::new(1000, &Device::Cpu.into()).unwrap();
             for gradient in &gradients {
                 // Half the gradient with twice the scale, so that the test covers the scale.
                 let gradient = Tensor::from_slice(gradient) * 0.5;

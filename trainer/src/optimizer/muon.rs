@@ -14,6 +14,7 @@ use tch::{Device, Kind, TchError, Tensor};
 use crate::config::OptimizerConfig;
 use crate::cpu::product;
 use crate::model::Layout;
+use crate::placement::Placement;
 
 /// Most elements in a batch of several matrices. A GPU needs larger batches to keep its cores busy.
 const BATCH_ON_HOST: i64 = 1 << 20;
@@ -72,24 +73,33 @@ pub(super) struct Muon {
     batches: Vec<Batch>,
     /// Working precision of the iteration.
     kind: Kind,
+    /// The device of the iteration. For a streamed model, the rest of the step happens on the host.
+    device: Device,
     start: i64,
 }
 
 impl Muon {
-    pub(super) fn new(config: &OptimizerConfig, layout: &Layout, kind: Kind, device: Device) -> Self {
-        let most = if device == Device::Cpu {
-            BATCH_ON_HOST
-        } else {
-            BATCH_ON_GPU
+    pub(super) fn new(
+        config: &OptimizerConfig,
+        layout: &Layout,
+        kind: Kind,
+        placement: &Placement,
+    ) -> Result<Self, TchError> {
+        let device = placement.devices()[0];
+        let most = match device {
+            _ if placement.is_streamed() => 1,
+            Device::Cpu => BATCH_ON_HOST,
+            _ => BATCH_ON_GPU,
         };
-        Self {
+        Ok(Self {
             momentum: config.momentum,
             weight_decay: config.weight_decay,
-            mean: Tensor::zeros([layout.matrices.len() as i64], (Kind::Float, device)),
+            mean: placement.zeros(layout.matrices.len(), Kind::Float)?,
             batches: batches(layout, most),
             kind,
+            device,
             start: layout.matrices.start as i64,
-        }
+        })
     }
 
     /// Runs one step on the blocks' matrices. `params` and `gradient` are flat, `[total]`.
@@ -101,9 +111,11 @@ impl Muon {
             stack.wide(gradient.lerp_(&mean, self.momentum)) // Nesterov
         };
         for batch in &self.batches {
-            let directions = Tensor::f_cat(&batch.stacks.iter().map(direction).collect::<Vec<_>>(), 0)?;
+            let directions =
+                Tensor::f_cat(&batch.stacks.iter().map(direction).collect::<Vec<_>>(), 0)?.f_to_device(self.device)?;
             let mut update = orthogonalise(directions, self.kind)?; // [matrices, short, long]
             let _ = update.g_mul_scalar_(-lr * 0.2 * (batch.long as f64).sqrt());
+            let update = update.f_to_device(params.device())?;
             let counts: Vec<i64> = batch.stacks.iter().map(|stack| stack.shape[0]).collect();
             for (stack, part) in batch.stacks.iter().zip(update.split_with_sizes(counts, 0)) {
                 let decayed = stack
@@ -271,7 +283,7 @@ mod tests {
             (Kind::BFloat16, 1e-3, 800),
         ] {
             let params = Tensor::from_slice(&start);
-            let mut muon = Muon::new(&config, &layout, kind, Device::Cpu);
+            let mut muon = Muon::new(&config, &layout, kind, &Device::Cpu.into()).unwrap();
             muon.batches = batches(&layout, most);
             for gradient in &gradients {
                 // Twice the gradient with half the scale, so that the test covers the scale.

@@ -6,10 +6,11 @@
 
 use std::ops::Range;
 
-use tch::{Device, Kind, Tensor};
+use tch::{Kind, TchError, Tensor};
 
 use crate::config::OptimizerConfig;
 use crate::cpu::{host_slice, host_slice_mut, rows_per_job, run, vectorised};
+use crate::placement::Placement;
 
 pub(super) struct Sgd {
     momentum: f32,
@@ -27,11 +28,11 @@ struct Scalars {
 }
 
 impl Sgd {
-    pub(super) fn new(config: &OptimizerConfig, len: usize, device: Device) -> Self {
-        Self {
+    pub(super) fn new(config: &OptimizerConfig, len: usize, placement: &Placement) -> Result<Self, TchError> {
+        Ok(Self {
             momentum: config.momentum as f32,
-            buffer: Tensor::zeros([len as i64], (Kind::Float, device)),
-        }
+            buffer: placement.zeros(len, Kind::Float)?,
+        })
     }
 
     /// Runs one step on `ranges`, each with its weight decay.
@@ -121,7 +122,7 @@ mod tests {
         }
         for fused in [true, false] {
             let mut params = Tensor::from_slice(&start);
-            let mut sgd = Sgd::new(&config, 100, Device::Cpu);
+            let mut sgd = Sgd::new(&config, 100, &tch::Device::Cpu.into()).unwrap();
             for gradient in &gradients {
                 // Half the gradient with twice the scale, so that the test covers the scale.
                 let gradient = Tensor::from_slice(gradient) * 0.5;

@@ -1,7 +1,8 @@
 //! Probation: work that no audit has confirmed gives little weight and few batches, however many keys claim it.
 
 use super::*;
-use crate::chain::members::{Member, quotas};
+use crate::chain::assignment::quotas;
+use crate::chain::members::Member;
 use crate::chain::weights::weights;
 
 const NOW: Round = Round(100);

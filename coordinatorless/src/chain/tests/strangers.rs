@@ -2,7 +2,8 @@
 //! than one.
 
 use super::*;
-use crate::chain::members::{MEAN_SPEED, Member, quotas};
+use crate::chain::assignment::quotas;
+use crate::chain::members::{MEAN_SPEED, Member};
 use crate::chain::statements::signing_address;
 
 impl Run {
@@ -87,4 +88,18 @@ fn many_new_members_get_no_more_work_than_one() {
     };
     assert!((0.19..0.21).contains(&share(1)), "{}", share(1));
     assert!(share(8) < 0.3, "{}", share(8));
+}
+
+#[test]
+fn if_all_members_leave_one_stays_and_its_request_is_used_up() {
+    let mut run = Run::new();
+    let mut leaves: Vec<Change> = run.keys.iter().map(|keys| run.request(keys)).collect();
+    leaves.sort_by_key(crate::chain::apply::subject);
+    run.decide(leaves.clone());
+    assert_eq!((run.chain.active().count(), run.chain.voters().len()), (1, 1));
+    assert!(
+        leaves
+            .iter()
+            .all(|leave| run.chain.check_change(&run.config, leave, SCHEME).is_err())
+    );
 }

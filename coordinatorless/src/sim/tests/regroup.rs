@@ -73,6 +73,28 @@ fn members_without_their_logs_are_left_out_of_a_regroup_and_rejoin() {
     assert_eq!(members.len(), 4, "the others have joined again");
 }
 
+#[test]
+fn peers_that_left_continue_alone_until_the_members_are_back() {
+    let members = |bench: &Bench, at: usize| bench.peers[at].state.as_ref().unwrap().chain().active().count();
+    for (seed, leavers) in (0..12).zip([1, 2, 4].into_iter().cycle()) {
+        let mut bench = bench(seed, 4);
+        assert!(bench.until(60, |bench| all(bench, 2)));
+        (0..leavers).for_each(|peer| bench.event(peer, Event::Leave));
+        // If all leave at once, one stays a member.
+        let have_left = |bench: &Bench| (0..4).all(|peer| members(bench, peer) == (4 - leavers).max(1));
+        assert!(bench.until(60, have_left), "seed {seed}: {}", bench.tell());
+        let round = bench.round(0).0;
+        (0..4).for_each(|peer| bench.crash(peer));
+        let early = leavers.min(2);
+        (0..early).for_each(|peer| bench.start(peer, true));
+        let go_on = |bench: &Bench| all(bench, round + 3) && members(bench, 0) == early;
+        assert!(bench.until(300, go_on), "seed {seed}: {}", bench.tell());
+        (early..4).for_each(|peer| bench.start(peer, true));
+        let are_united = |bench: &Bench| (0..4).all(|peer| members(bench, peer) == 4);
+        assert!(bench.until(300, are_united), "seed {seed}: {}", bench.tell());
+    }
+}
+
 /// Cuts peers 0 and 1 of four off from the others in round 3, and stops when peer 0 has started a branch that has no
 /// record yet.
 fn begun(seed: u64) -> Bench {

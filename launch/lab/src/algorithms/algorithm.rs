@@ -182,8 +182,8 @@ impl Ddp {
             &training.optimizer,
             training.precision,
             &Layout::new(model),
-            Device::Cpu,
-        );
+            &Device::Cpu.into(),
+        )?;
         optimizer.load_state(state)?;
         let mut moved = Tensor::f_from_slice(params)?;
         optimizer.step(&mut moved, &Tensor::f_from_slice(gradient)?, scale, lr)?;

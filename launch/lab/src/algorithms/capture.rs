@@ -26,6 +26,8 @@ pub fn capture(setting: &Setting, lr: f64, k: usize, data: &Data) -> Result<(Vec
             beta: 0.95,
             outer_lr: 2.0,
             outer_momentum: 0.0,
+            rotate: false,
+            variant: Default::default(),
         },
         lr,
         trouble: Trouble::default(),

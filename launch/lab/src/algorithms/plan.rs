@@ -5,10 +5,11 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use trainer::config::{
     AggregationRule, Algorithm, ConfigError, InnerState, ModelConfig, OptimizerConfig, OptimizerKind, Precision,
-    ScheduleConfig, TrainingConfig,
+    ScheduleConfig, ScheduleShape, TrainingConfig,
 };
 
 use super::attack::Attack;
+use super::variant::Variant;
 
 /// The largest number of simulated workers.
 pub const MOST_WORKERS: usize = 256;
@@ -16,7 +17,7 @@ pub const MOST_WORKERS: usize = 256;
 /// Settings that all runs of a series share.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Setting {
-    /// A byte-level preset of [`ModelConfig`].
+    /// A byte-level preset of [`ModelConfig`], or `tiny`: 0.12M parameters, to try many arms quickly.
     pub model: String,
     pub workers: usize,
     /// Number of inner steps in a round (H in the literature).
@@ -33,6 +34,10 @@ pub struct Setting {
     /// Inner momentum of all arms; 0.95 if left out.
     #[serde(default, skip_serializing_if = "is_default")]
     pub momentum: Option<f64>,
+    /// If set, the learning rate stays at its peak, and falls linearly to zero over this last share of the run.
+    /// Otherwise it falls to a tenth along a cosine.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub linear_decay: Option<f64>,
 }
 
 impl Setting {
@@ -48,6 +53,16 @@ impl Setting {
     }
 
     pub fn model(&self) -> Result<ModelConfig, ConfigError> {
+        if self.model == "tiny" {
+            return Ok(ModelConfig {
+                dim: 64,
+                layers: 2,
+                heads: 2,
+                kv_heads: 2,
+                ffn: 192,
+                ..ModelConfig::demo()
+            });
+        }
         ModelConfig::preset(&self.model).ok_or_else(|| ConfigError {
             field: "model.preset",
             found: self.model.clone(),
@@ -58,17 +73,22 @@ impl Setting {
 
     #[must_use]
     pub fn training(&self, lr: f64) -> TrainingConfig {
+        let mut schedule = ScheduleConfig {
+            warmup_tokens: self.tokens() / 30,
+            total_tokens: self.tokens(),
+            ..ScheduleConfig::default()
+        };
+        if let Some(share) = self.linear_decay {
+            (schedule.shape, schedule.min_ratio) = (ScheduleShape::Wsd, 0.0);
+            schedule.decay_tokens = (share * self.tokens() as f64) as u64;
+        }
         TrainingConfig {
             optimizer: OptimizerConfig {
                 lr,
                 momentum: self.momentum.unwrap_or(0.95),
                 ..OptimizerConfig::default()
             },
-            schedule: ScheduleConfig {
-                warmup_tokens: self.tokens() / 30,
-                total_tokens: self.tokens(),
-                ..ScheduleConfig::default()
-            },
+            schedule,
             seq_len: self.seq_len,
             batch_sequences: self.batch_sequences,
             precision: self.precision,
@@ -115,9 +135,15 @@ pub enum Kind {
         #[serde(default, skip_serializing_if = "is_default")]
         k_last: Option<usize>,
         beta: f64,
+        #[serde(rename = "outer_rate", alias = "outer_lr")]
         outer_lr: f64,
         #[serde(default, skip_serializing_if = "is_default")]
         outer_momentum: f64,
+        /// Rotates each chunk before values are selected, as real runs do by default.
+        #[serde(default, skip_serializing_if = "is_default")]
+        rotate: bool,
+        #[serde(default, skip_serializing_if = "is_default")]
+        variant: Variant,
     },
 }
 
@@ -133,6 +159,14 @@ impl Kind {
     #[must_use]
     pub fn ring(&self) -> bool {
         matches!(self, Self::Ddp { .. } | Self::Diloco { .. })
+    }
+
+    /// Returns the experiment, if this is one.
+    pub fn variant(&self) -> Option<Variant> {
+        match self {
+            Self::Sparse { variant, .. } if !is_default(variant) => Some(*variant),
+            _ => None,
+        }
     }
 
     /// Changes the training settings to those of this algorithm.
@@ -165,6 +199,8 @@ impl Kind {
                 beta,
                 outer_lr,
                 outer_momentum,
+                rotate,
+                variant: _,
             } => {
                 training.optimizer.kind = optimizer;
                 if carry {
@@ -172,6 +208,7 @@ impl Kind {
                 }
                 training.compression.k = k;
                 (training.compression.k_last, training.compression.k_rounds) = (k_last, k_last.map_or(0, |_| rounds));
+                training.compression.rotate = rotate;
                 training.compression.beta = if accumulator { beta } else { 0.0 };
                 (training.outer_lr, training.outer_momentum) = (outer_lr, outer_momentum);
             }
@@ -271,6 +308,8 @@ pub enum Preset {
     Long,
     /// A few arms on models of 1M, 5M and 16M parameters: about four hours.
     Sizes,
+    /// The same with tokens in proportion to the parameters: many nights.
+    Scaling,
 }
 
 impl Plan {
@@ -284,6 +323,9 @@ impl Plan {
             ],
             Preset::Sizes => ["demo", "5m", "16m"]
                 .map(|model| few(setting(model, 4, 24), FEW_ROUNDS))
+                .to_vec(),
+            Preset::Scaling => [("demo", 16), ("5m", 96), ("16m", 292)]
+                .map(|(model, rounds)| few(setting(model, 4, rounds), MANY_ROUNDS))
                 .to_vec(),
         };
         Self { series }
@@ -355,6 +397,7 @@ fn setting(model: &str, workers: usize, rounds: u64) -> Setting {
         precision: Precision::Fp32,
         seed: 1,
         momentum: Some(0.8),
+        linear_decay: None,
     }
 }
 
@@ -388,6 +431,7 @@ fn whole(setting: Setting, knobs: Knobs, trials: usize, attacks: &[Attack]) -> S
         arm("diloco AdamW int8", diloco(adamw, true), &[2e-3]),
         arm("demo k=32", Kind::Demo { k: 32 }, &[1e-3]),
         arm(PLAIN, few(muon, false), &[8e-3, 1.6e-2]),
+        arm(ROTATED, rotated(), &[1.2e-2]),
         arm(THINNING, thinning(knobs), &[8e-3]),
         arm(MORE, sparse(muon, false, true, 256, knobs), &[8e-3, 4e-3]),
         arm("sparse Muon carry k=64", few(muon, true), &[8e-3]),
@@ -420,6 +464,7 @@ fn few(setting: Setting, knobs: Knobs) -> Series {
             arm("ddp Muon", Kind::Ddp { optimizer: muon }, 4e-3),
             arm(DENSE, diloco(muon, false), 4e-3),
             arm(PLAIN, sparse(muon, false, true, 64, knobs), 8e-3),
+            arm(ROTATED, rotated(), 1.2e-2),
             arm(THINNING, thinning(knobs), 8e-3),
             arm(MORE, sparse(muon, false, true, 256, knobs), 8e-3),
         ],
@@ -436,6 +481,8 @@ const PLAIN: &str = "sparse Muon reset k=64";
 const THINNING: &str = "sparse Muon reset k=112 to 16";
 /// The arm that sends four times as many values as `PLAIN`.
 const MORE: &str = "sparse Muon reset k=256";
+/// The arm that sends as many values as `PLAIN`, in the way of real runs.
+const ROTATED: &str = "sparse Muon reset k=64, rotated";
 const DENSE: &str = "diloco Muon fp32";
 
 fn diloco(optimizer: OptimizerKind, int8: bool) -> Kind {
@@ -452,7 +499,17 @@ fn sparse(optimizer: OptimizerKind, carry: bool, accumulator: bool, k: usize, (b
         beta,
         outer_lr,
         outer_momentum: 0.0,
+        rotate: false,
+        variant: Variant::default(),
     }
+}
+
+fn rotated() -> Kind {
+    let mut kind = sparse(OptimizerKind::Muon, false, true, 64, (0.6, 6.0));
+    if let Kind::Sparse { rotate, .. } = &mut kind {
+        *rotate = true;
+    }
+    kind
 }
 
 /// Sends 64 values of 4096 on average, from 112 in the first round to 16 in the last.
@@ -504,7 +561,7 @@ mod tests {
 
     #[test]
     fn every_preset_is_made_of_valid_settings_and_names_that_exist_once() {
-        for preset in [Preset::Short, Preset::Long, Preset::Sizes] {
+        for preset in [Preset::Short, Preset::Long, Preset::Sizes, Preset::Scaling] {
             let plan = Plan::preset(preset);
             plan.check().unwrap();
             for series in plan.series {

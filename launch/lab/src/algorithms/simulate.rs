@@ -7,8 +7,8 @@ use datasets::{BlockError, Dataset, Order};
 use serde::{Deserialize, Serialize};
 use tch::Device;
 
-use trainer::aggregate::{Weighted, aggregate};
-use trainer::codec::{Codec, CodecError};
+use trainer::aggregate::{Update, Weighted, aggregate};
+use trainer::codec::{AnyCodec, Codec, CodecError, DenseCodec};
 use trainer::config::TrainingConfig;
 use trainer::eval::validation_loss;
 use trainer::gradient::Gradients;
@@ -18,6 +18,7 @@ use trainer::model::{Model, init_flat};
 use super::algorithm::{Algorithm, algorithm};
 use super::attack::Attack;
 use super::plan::Task;
+use super::variant::{Variant, send_signs};
 
 /// Number of evaluations in a run, evenly spaced in tokens; the last is at the end.
 const POINTS: u64 = 8;
@@ -29,20 +30,16 @@ const LOST: f64 = 2.0;
 #[derive(Debug)]
 pub struct Data {
     set: Dataset,
-    order: Order,
     held_out: Vec<Vec<u32>>,
 }
 
 impl Data {
-    /// Orders the training sequences by `seed` and takes the first `held_out` sequences for evaluation.
+    /// Takes the first `held_out` sequences for evaluation.
     ///
     /// # Errors
     /// The text is not complete.
-    pub fn new(set: Dataset, seed: u64, held_out: u64) -> Result<Self, BlockError> {
-        let mut key = [0; 32];
-        key[..8].copy_from_slice(&seed.to_le_bytes());
+    pub fn new(set: Dataset, held_out: u64) -> Result<Self, BlockError> {
         Ok(Self {
-            order: Order::new(key, set.manifest()),
             held_out: set.held_out_sample(held_out)?,
             set,
         })
@@ -108,6 +105,7 @@ pub(super) type Recorder<'a> = &'a mut dyn FnMut(&[f32], &[f32]);
 pub(super) struct Run<'a> {
     task: &'a Task,
     data: &'a Data,
+    order: Order,
     training: TrainingConfig,
     algorithm: Box<dyn Algorithm>,
     model: Model,
@@ -143,7 +141,10 @@ impl<'a> Run<'a> {
             false => None,
         };
         let kept = config.param_count() + training.carried(&config);
+        let mut key = [0; 32];
+        key[..8].copy_from_slice(&setting.seed.to_le_bytes());
         Ok(Self {
+            order: Order::new(key, data.set.manifest()),
             workers: vec![vec![0.0; kept]; setting.workers + task.trouble.attackers],
             model,
             gradients,
@@ -225,42 +226,66 @@ impl<'a> Run<'a> {
             }
         }
         let tokens = honest.len() as u64 * u64::from(steps) * setting.step_tokens();
-        self.sum(&present, found, tokens)?;
+        let update = self.sum(&present, found)?;
+        self.algorithm.advance(&mut self.agreed, &update, tokens)?;
+        if let Some(variant) = self.task.kind.variant() {
+            self.finish_exchange(variant, &present, &update);
+        }
         self.exchanges += 1;
         self.tokens += tokens;
         Ok(())
     }
 
-    /// Encodes the workers' results, sums them and changes the agreed state by the sum.
-    fn sum(&mut self, present: &[usize], found: Vec<Found>, honest_tokens: u64) -> Result<()> {
+    /// Encodes the workers' results and sums them.
+    fn sum(&mut self, present: &[usize], found: Vec<Found>) -> Result<Update> {
         let codec = &*self.algorithm.codec_of(self.exchanges + 1);
-        let params = codec.params();
-        let mut encoded = Vec::with_capacity(present.len());
-        for (worker, Found { vector, state }) in present.iter().zip(found) {
+        let (params, variant) = (codec.params(), self.task.kind.variant());
+        let dense = AnyCodec::Dense(DenseCodec::fp32(params)?);
+        let mut contributions = Vec::with_capacity(present.len());
+        for (worker, Found { mut vector, state }) in present.iter().zip(found) {
             let own = &self.workers[*worker][..params];
-            let mut one = codec.encode_with(own, &vector, 1)?;
             if let Some(record) = &mut self.recorder {
                 record(own, &vector);
             }
-            one.accumulator.extend(state);
-            encoded.push(one);
+            if let (Some(variant), AnyCodec::Sparse(codec)) = (variant, codec) {
+                vector
+                    .iter_mut()
+                    .zip(own)
+                    .for_each(|(value, unsent)| *value += codec.beta() * unsent);
+                let (mut sent, bytes) = variant.send(codec, self.model.layout(), &mut vector)?;
+                self.bytes += bytes as u64;
+                contributions.push(dense.encode_in_place(own, &mut sent, 1)?);
+            } else {
+                let shards = codec.encode_in_place(own, &mut vector, 1)?;
+                self.bytes += shards.iter().map(|shard| shard.len() as u64).sum::<u64>();
+                contributions.push(shards);
+            }
+            vector.extend(state);
+            self.workers[*worker] = vector;
         }
+        self.contributions += contributions.len() as u64;
         let tokens = u64::from(self.training.max_inner_steps) * self.task.setting.step_tokens();
-        let weighted: Vec<Weighted<'_, Vec<u8>>> = encoded
-            .iter()
-            .map(|encoded| Weighted {
-                tokens,
-                shards: &encoded.shards,
-            })
-            .collect();
-        let update = aggregate(codec, &weighted, self.training.rule, 1)?;
-        let bytes: usize = encoded.iter().flat_map(|encoded| &encoded.shards).map(Vec::len).sum();
-        self.bytes += bytes as u64;
-        self.contributions += encoded.len() as u64;
-        for (worker, encoded) in present.iter().zip(encoded) {
-            self.workers[*worker] = encoded.accumulator;
+        let weighted: Vec<_> = contributions.iter().map(|shards| Weighted { tokens, shards }).collect();
+        let codec = if variant.is_some() { &dense } else { codec };
+        Ok(aggregate(codec, &weighted, self.training.rule, 1)?)
+    }
+
+    /// Does what an experiment adds after the outer step.
+    fn finish_exchange(&mut self, variant: Variant, present: &[usize], update: &Update) {
+        for worker in present {
+            let accumulator = &mut self.workers[*worker][..update.sums().len()];
+            if variant.clear {
+                let changed = accumulator.iter_mut().zip(update.sums()).filter(|(_, sum)| **sum != 0);
+                changed.for_each(|(unsent, _)| *unsent = 0.0);
+            }
+            if (self.exchanges + 1).is_multiple_of(variant.signs_every) {
+                let (chunk, rate) = (
+                    self.training.compression.chunk,
+                    variant.own_progress / present.len() as f32,
+                );
+                self.bytes += send_signs(accumulator, &mut self.agreed, chunk, rate) as u64;
+            }
         }
-        self.algorithm.advance(&mut self.agreed, &update, honest_tokens)
     }
 
     /// Lets a worker compute on the next batches. An attacker computes on altered copies of them, so the next honest
@@ -271,7 +296,7 @@ impl<'a> Run<'a> {
         let params = self.params();
         let batch = |number: u64| {
             let position = number * sequences as u64;
-            self.data.set.batch(&self.data.order, position, sequences)
+            self.data.set.batch(&self.order, position, sequences)
         };
         let batches: Result<Vec<Vec<Vec<u32>>>, _> = (self.batches..self.batches + steps).map(batch).collect();
         let mut batches = batches?;
@@ -291,8 +316,9 @@ impl<'a> Run<'a> {
                 state: Vec::new(),
             });
         }
+        let variant = self.task.kind.variant().unwrap_or_default();
         let inputs = RoundInputs {
-            params: Some(&self.agreed[..params]),
+            params: Some(&variant.start(&self.agreed[..params], &self.workers[worker])),
             state: &self.workers[worker][params..],
             tokens_seen: self.tokens,
             batches: &mut |step| batches.get(step as usize).cloned(),

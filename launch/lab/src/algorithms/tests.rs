@@ -42,7 +42,7 @@ fn data(folder: &tempfile::TempDir) -> Data {
         ..PrepareOptions::default()
     };
     let (manifest, _) = prepare(&[text(folder)], &out, &options).unwrap();
-    Data::new(Dataset::open(&out, &manifest.root()).unwrap(), 1, 20).unwrap()
+    Data::new(Dataset::open(&out, &manifest.root()).unwrap(), 20).unwrap()
 }
 
 fn setting() -> Setting {
@@ -56,6 +56,7 @@ fn setting() -> Setting {
         precision: Precision::Fp32,
         seed: 1,
         momentum: None,
+        linear_decay: None,
     }
 }
 
@@ -79,32 +80,18 @@ fn sparse() -> Kind {
         beta: 0.95,
         outer_lr: 2.0,
         outer_momentum: 0.0,
+        rotate: true,
+        variant: Default::default(),
     }
 }
 
 /// Sends as many values in total as `sparse`, but most of them in the first rounds.
 fn thinning() -> Kind {
-    match sparse() {
-        Kind::Sparse {
-            optimizer,
-            carry,
-            accumulator,
-            beta,
-            outer_lr,
-            outer_momentum,
-            ..
-        } => Kind::Sparse {
-            optimizer,
-            carry,
-            accumulator,
-            k: 448,
-            k_last: Some(64),
-            beta,
-            outer_lr,
-            outer_momentum,
-        },
-        other => other,
+    let mut kind = sparse();
+    if let Kind::Sparse { k, k_last, .. } = &mut kind {
+        (*k, *k_last) = (448, Some(64));
     }
+    kind
 }
 
 #[test]
@@ -121,6 +108,8 @@ fn every_algorithm_learns_and_does_the_same_again() {
         beta: 0.95,
         outer_lr: 2.0,
         outer_momentum: 0.0,
+        rotate: true,
+        variant: Default::default(),
     };
     let kinds = [
         (Kind::Ddp { optimizer: muon }, 4e-3, 4.0),

@@ -14,6 +14,7 @@ use observer::peer_dir::{PeerDir, write_whole};
 use tch::Device;
 use trainer::config::Precision;
 use trainer::local_round::{LocalRound, RoundInputs, local_round, set_threads};
+use trainer::placement::Placement;
 
 /// A cheat that trains on other data takes the batch this many places after the assigned one.
 const ELSEWHERE: u64 = 1_000_003;
@@ -45,6 +46,9 @@ pub struct ReplicaArgs {
     /// Sequences that go through the model at once.
     #[arg(long)]
     pieces: Option<usize>,
+    /// Stream the model block by block.
+    #[arg(long)]
+    streamed: bool,
     /// Departure from the protocol, if any.
     #[arg(long)]
     departure: Option<String>,
@@ -198,7 +202,10 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
     training.micro_batch = args.pieces.or(training.micro_batch);
     training.max_inner_steps = training.max_inner_steps.max(args.steps);
     set_threads(args.threads);
-    let mut model = context.model_on(Device::Cpu)?;
+    let mut model = match args.streamed {
+        true => context.model_on(Placement::streamed(&[Device::Cpu]))?,
+        false => context.model_on(Device::Cpu)?,
+    };
     let is_reference = args.name == "reference";
     let mut theta = context.genesis()?;
     for round in 0..args.rounds {

@@ -16,10 +16,9 @@ use observer::output::{count, print_json, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Value, json};
 use tch::Device;
-use trainer::model::Model;
 
 use crate::commands::questions;
-use crate::device::ComputeArgs;
+use crate::device::{ComputeArgs, model_for_inference};
 use crate::model_source::{LoadedModel, ModelArgs};
 use crate::peer_files::dataset;
 use crate::vocabulary::Vocabulary;
@@ -203,7 +202,7 @@ fn of_evaluation(
         None => format!("{:016x}", rand::random::<u64>()),
     };
     let loaded = loaded.for_tokens(there.iter().map(|(_, item)| item.input.tokens()).max().unwrap_or(0));
-    let mut model = Model::new(&loaded.config, device)?;
+    let mut model = model_for_inference(&loaded.config, device)?;
     model.load_flat(&loaded.params)?;
     let tolerance = Tolerance::default();
     let found = evaluation.check(

@@ -32,6 +32,7 @@ use serde_json::json;
 use self::data::RoundData;
 use crate::device::{ComputeArgs, threads};
 use crate::peer::auditor;
+use crate::peer::capacity::placements;
 use crate::peer::context::RunContext;
 
 #[derive(Debug, Args)]
@@ -67,7 +68,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
     let agreed = context.rebuild(source)?;
-    let mut model = context.model_on(device)?;
+    let mut model = context.model_on(placements(&context.model, &context.training, &[device], None)?.remove(0))?;
     let began = Instant::now();
     let replayed = auditor::replayed(&context, &mut model, &found.order, agreed, &shards, &opened);
     let secs = began.elapsed().as_secs_f64();

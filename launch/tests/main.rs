@@ -1,0 +1,26 @@
+//! Tests that run the real program. They form one crate, because twenty would take minutes longer to compile and link.
+
+#![allow(clippy::unwrap_used)]
+
+mod audit;
+mod cli;
+mod common;
+mod demo;
+mod doctor;
+mod hardships;
+mod hub;
+mod large_model;
+mod models;
+mod out_of_reach;
+mod place;
+mod proofs;
+mod python;
+mod resume;
+mod slow_links;
+mod survivors;
+mod text;
+mod two_peers;
+mod version;
+mod watch;
+mod ways;
+mod web;

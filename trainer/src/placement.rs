@@ -1,0 +1,108 @@
+//! Where a model's large arrays live: parameters, gradient, optimizer state, and the saved input of each block.
+//!
+//! A *resident* model keeps them on the device that computes. A *streamed* model keeps them in main memory, in the
+//! *host arena*, and its devices hold only the block in work and the next one (MegaTrain, arXiv 2604.05091). Device
+//! memory then does not grow with the model's depth. This is each peer's own choice: the results agree within rounding.
+
+use std::ffi::c_void;
+
+use tch::{Device, Kind, TchError, Tensor};
+
+unsafe extern "C" {
+    fn murmur_arena_bytes(bytes: usize) -> *mut c_void;
+    fn murmur_count_tensors();
+    fn murmur_limit_tensors(limit: usize) -> usize;
+}
+
+/// The devices that compute with a model, and whether they hold all of it. A [`Device`] converts to a resident
+/// placement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// At least one.
+    devices: Vec<Device>,
+    is_streamed: bool,
+}
+
+impl From<Device> for Placement {
+    fn from(device: Device) -> Self {
+        Self {
+            devices: vec![device],
+            is_streamed: false,
+        }
+    }
+}
+
+impl Placement {
+    /// Streams the model from one host arena to all `devices`, which share every batch.
+    ///
+    /// # Panics
+    /// There is no device.
+    pub fn streamed(devices: &[Device]) -> Self {
+        assert!(!devices.is_empty(), "a model needs a device");
+        Self {
+            devices: devices.to_vec(),
+            is_streamed: true,
+        }
+    }
+
+    pub fn is_streamed(&self) -> bool {
+        self.is_streamed
+    }
+
+    pub(crate) fn devices(&self) -> &[Device] {
+        &self.devices
+    }
+
+    /// Allocates a large array of `len` zeros.
+    pub(crate) fn zeros(&self, len: usize, kind: Kind) -> Result<Tensor, TchError> {
+        match self.is_streamed || self.devices[0] == Device::Cpu {
+            true => arena_zeros(len, kind),
+            false => Tensor::f_zeros([len as i64], (kind, self.devices[0])),
+        }
+    }
+}
+
+/// Allocates `len` zeros in the host arena. The memory comes straight from the system, in huge pages if it has them, so
+/// the first write is several times as fast as with libtorch's allocator. It is not pinned: libtorch would round pinned
+/// memory up to a power of two.
+pub(crate) fn arena_zeros(len: usize, kind: Kind) -> Result<Tensor, TchError> {
+    let bytes = len.saturating_mul(kind.elt_size_in_bytes());
+    if bytes == 0 {
+        return Tensor::f_zeros([0], (kind, Device::Cpu));
+    }
+    // SAFETY: the function only maps new memory, and throws nothing.
+    let tensor = unsafe { murmur_arena_bytes(bytes) };
+    if tensor.is_null() {
+        return Err(TchError::Torch(format!(
+            "out of memory: the system refused {bytes} bytes"
+        )));
+    }
+    // SAFETY: the pointer is an `at::Tensor` from `new` that nothing else owns, and `tch` frees it with `delete`.
+    unsafe { Tensor::from_ptr(tensor.cast()) }
+        .f_view_dtype(kind)?
+        .f_detach()
+}
+
+/// Lets the CPU stand in for a GPU in tests and benches: all tensors outside the host arena count as device memory.
+pub struct CountedDevice(());
+
+impl CountedDevice {
+    /// Replaces libtorch's allocator for the rest of this process.
+    ///
+    /// # Safety
+    /// The process must not have computed with libtorch yet, and no other thread may do so during this call. libtorch
+    /// would otherwise free memory of the old allocator with the new one.
+    pub unsafe fn install() -> Self {
+        // SAFETY: the caller guarantees that nothing uses the old allocator.
+        unsafe { murmur_count_tensors() };
+        Self(())
+    }
+
+    /// Runs `work` with at most `limit` bytes of device memory. Returns its result and the most bytes that it held.
+    pub fn measure<R>(&self, limit: usize, work: impl FnOnce() -> R) -> (R, usize) {
+        // SAFETY: the function only changes atomic counters.
+        let restart = |limit| unsafe { murmur_limit_tensors(limit) };
+        restart(limit);
+        (work(), restart(usize::MAX))
+    }
+}
