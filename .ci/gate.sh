@@ -178,19 +178,30 @@ named_files_exist() {
   return "$bad"
 }
 
+# Starts clippy and rustdoc in the background. Tests with real peers mostly wait, and the lints use that time.
+start_lints() {
+  has_cargo clippy || skip "clippy (not installed; rustup component add clippy)"
+  (
+    # The test runner needs cargo's lock for a moment, and should get it first.
+    sleep 15
+    if has_cargo clippy; then in_root nice -n 19 cargo clippy --release --locked --workspace --all-targets --quiet -- -D warnings || exit; fi
+    in_root env RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" nice -n 19 cargo doc --release --locked --workspace --no-deps --quiet
+  ) &>"$release/lints.log" &
+  lints=$!
+}
+
+finish_lints() { wait "$lints" || { cat "$release/lints.log" && return 1; }; }
+
 gate() {
-  local runner=cargo-test ran_ignored=0 skipped_before=0 possible line
+  local runner=cargo-test ran_ignored=0 skipped_before=0 possible line lints
   local crates=(datasets trainer coordinatorless gradient-verify launch)
   need_cargo
   need_compiler
 
   if has_cargo fmt; then step "formatting" in_root cargo fmt --all --check; else skip "formatting (no rustfmt; rustup component add rustfmt)"; fi
   step "release build" ensure_built
-  if has_cargo clippy; then
-    step "clippy" in_root cargo clippy --release --locked --workspace --all-targets -- -D warnings
-  else
-    skip "clippy (not installed; rustup component add clippy)"
-  fi
+  step "tests build" in_root cargo test --release --locked --workspace --no-run --quiet --lib --bins --tests
+  start_lints
 
   if has_cargo nextest; then
     runner=nextest
@@ -200,6 +211,7 @@ gate() {
     tests "tests (cargo test)" cargo test --release --locked --workspace --no-fail-fast --lib --bins --tests
   fi
   skipped_before=$skipped
+  step "clippy and the documentation have no warning" finish_lints
   numeric_tests
   if can_unshare; then possible=0; else possible=1; fi
   special_tests netns "network-namespace tests" "$possible" "needs root and the right to make network namespaces"
@@ -215,7 +227,6 @@ gate() {
   contracts "a machine finds the run that pays best" "$root/launch/contracts/work.sh" "$binary"
 
   tests "documentation tests" cargo test --release --locked --workspace --no-fail-fast --doc
-  step "documentation builds without a warning" in_root env RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --release --locked --workspace --no-deps --quiet
   if has_cargo deny; then
     step "licences, advisories, bans, sources (cargo-deny)" in_root cargo deny check
   else

@@ -305,7 +305,8 @@ fn parts(codec: &AnyCodec, leaves: Option<&[u64]>) -> Result<Vec<Range<usize>>, 
     Ok(leaves.iter().map(|leaf| part(from(leaf).min(codec.params()))).collect())
 }
 
-/// The values of a whole accumulator, or of the parts of it (leaves) that its owner has shown, in order.
+/// A member's accumulator (what it has learned but not sent yet), as the auditor received it: all values, or those of
+/// the sampled parts (leaves), in order.
 enum Opened<'a> {
     Whole(Opening<'a>),
     Leaves(Vec<f32>),

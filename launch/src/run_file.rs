@@ -19,7 +19,7 @@ use observer::output::{Bytes, thousands, usage};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
-use trainer::config::{ModelConfig, Precision, TrainingConfig};
+use trainer::config::{ModelConfig, Precision, ScheduleShape, TrainingConfig};
 use trainer::memory::MemoryEstimate;
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
@@ -171,7 +171,10 @@ impl RunPlan {
 
     /// Chooses the settings that depend on the run's length, unless the run file's table `[training]` has them.
     fn tune(&mut self, given: Option<&Value>) {
-        let (outer_lr, beta) = self.training.compression.best_settings(self.rounds());
+        let (outer_lr, beta) = self
+            .training
+            .compression
+            .best_settings(self.rounds().unwrap_or(u64::MAX));
         if given.and_then(|given| given.get("outer_lr")).is_none() {
             self.training.outer_lr = outer_lr;
         }
@@ -181,13 +184,15 @@ impl RunPlan {
     }
 
     /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.
-    fn rounds(&self) -> u64 {
+    /// A constant rate has no end.
+    fn rounds(&self) -> Option<u64> {
         let steps = self
             .training
             .schedule
             .total_tokens
             .div_ceil(self.training.tokens_per_step());
-        steps.div_ceil(self.shared.membership.round_batches)
+        (self.training.schedule.shape != ScheduleShape::Constant)
+            .then(|| steps.div_ceil(self.shared.membership.round_batches))
     }
 
     fn from_file(file: RunFile, folder: &Path) -> Result<Self> {
@@ -332,9 +337,10 @@ impl RunPlan {
             outer_lr, compression, ..
         } = &self.training;
         let beta = (compression.algorithm == "sparse").then(|| format!(" and compression.beta = {}", compression.beta));
-        let rounds = thousands(self.rounds());
+        let planned = |rounds| format!("is planned for {} rounds", thousands(rounds));
+        let length = self.rounds().map_or("has no planned end".to_owned(), planned);
         format!(
-            "The run is planned for {rounds} rounds, and trains with outer_lr = {outer_lr}{}.",
+            "The run {length}, and trains with outer_lr = {outer_lr}{}.",
             beta.unwrap_or_default()
         )
     }

@@ -612,7 +612,7 @@ impl CompressionConfig {
     pub fn best_settings(&self, rounds: u64) -> (f64, f64) {
         const LONG_RUN: u64 = 240;
         // The rates with rotation are for sending a sixteenth of the values. Fewer values carry less, and need more.
-        let density = (self.k as f64 + self.k_last.unwrap_or(self.k) as f64) / 2.0 / self.chunk as f64;
+        let density = self.k_of(rounds / 2) as f64 / self.chunk as f64;
         let scaled = |rate: f64| (10.0 * rate * (16.0 * density).powf(-0.3)).round().clamp(10.0, 160.0) / 10.0;
         match (self.rotate, rounds >= LONG_RUN) {
             (true, false) => (scaled(4.0), 0.6),
@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn choices_left_at_their_defaults_are_not_written_so_older_runs_keep_their_hashes() {
+    fn optional_choices_at_their_defaults_are_not_written() {
         let written = serde_json::to_string(&TrainingConfig::default()).unwrap();
         for later in [
             "precision",

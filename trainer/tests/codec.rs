@@ -58,7 +58,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn fast_and_reference_codec_agree_bit_for_bit((codec, e, d) in any_input(), threads in 1usize..5) {
+    fn fast_and_reference_codec_agree_bit_for_bit((codec, e, d) in any_input(), threads in 1usize..5, round: Option<u64>) {
+        let codec = round.map_or(codec.clone(), |round| codec.rotated(round));
         let fast = codec.encode_with(&e, &d, threads).unwrap();
         let slow = reference::encode(&codec, &e, &d).unwrap();
         prop_assert_eq!(&fast.shards, &slow.shards);

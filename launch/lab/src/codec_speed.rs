@@ -182,7 +182,7 @@ struct Round {
 
 /// Measures the time from the bytes of `contributions` to the updated model of `params` parameters.
 fn round(params: usize, k: usize, contributions: usize, threads: usize) -> Result<Round> {
-    let codec = SparseCodec::new(params, CHUNK, k, BETA)?;
+    let codec = SparseCodec::new(params, CHUNK, k, BETA)?.rotated(1);
     let mut model = heavy_tailed(params, 1);
     let shards = codec.encode_with(&vec![0.0; params], &model, threads)?.shards;
     let weighted = vec![
@@ -211,7 +211,7 @@ fn round(params: usize, k: usize, contributions: usize, threads: usize) -> Resul
 fn synthetic_row(params: usize, k: usize, threads: usize) -> Result<Row> {
     let delta = heavy_tailed(params, 1);
     // Measures the second round, because a first round begins with an empty accumulator.
-    let codec = SparseCodec::new(params, CHUNK, k, BETA)?;
+    let codec = SparseCodec::new(params, CHUNK, k, BETA)?.rotated(1);
     let accumulator = codec.encode_with(&vec![0.0; params], &delta, threads)?.accumulator;
     row("synthetic", &accumulator, &delta, k, threads)
 }
@@ -223,7 +223,7 @@ fn pseudo_gradient_row(accumulator: &[f32], delta: &[f32], k: usize, threads: us
 
 fn row(source: &'static str, accumulator: &[f32], delta: &[f32], k: usize, threads: usize) -> Result<Row> {
     let params = delta.len();
-    let codec = SparseCodec::new(params, CHUNK, k, BETA)?;
+    let codec = SparseCodec::new(params, CHUNK, k, BETA)?.rotated(1);
     let shards = codec.encode_with(accumulator, delta, threads)?.shards;
     let bytes: usize = shards.iter().map(Vec::len).sum();
     let entropy = codec.decode(&shards)?.entropy_bytes();
@@ -243,7 +243,7 @@ fn row(source: &'static str, accumulator: &[f32], delta: &[f32], k: usize, threa
     };
     let (alone, together) = (decode(&contributions[..1])?, decode(&contributions)?);
     let some = params.min(REFERENCE_PARAMS);
-    let small = SparseCodec::new(some, CHUNK, k, BETA)?;
+    let small = SparseCodec::new(some, CHUNK, k, BETA)?.rotated(1);
     let slow = best_time(|| {
         black_box(reference::encode(&small, &accumulator[..some], &delta[..some])?);
         Ok(())

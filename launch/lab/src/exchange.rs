@@ -306,7 +306,7 @@ impl Node {
         let params = (args.mib as usize) << 18;
         let codec = match args.dense {
             true => AnyCodec::Dense(DenseCodec::fp32(params)?),
-            false => AnyCodec::Sparse(SparseCodec::new(params, CHUNK, args.k, BETA).map_err(usage)?),
+            false => AnyCodec::Sparse(SparseCodec::new(params, CHUNK, args.k, BETA).map_err(usage)?.rotated(1)),
         };
         let training = TrainingConfig {
             outer_lr: 1.0,

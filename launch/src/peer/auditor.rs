@@ -50,14 +50,14 @@ pub enum Task {
     },
     /// Evaluate a model.
     Evaluate {
-        /// The round that ended with this model.
+        /// The round after which the model had the parameters in `agreed`.
         round: u64,
         /// The agreed state.
         agreed: Arc<Vec<f32>>,
     },
     /// Save a model for the user.
     Keep {
-        /// The round that ended with this model.
+        /// The round after which the model had the parameters in `agreed`.
         round: u64,
         /// The agreed state.
         agreed: Arc<Vec<f32>>,

@@ -210,6 +210,7 @@ mod tests {
         assert!(parse("", &[long]).unwrap().length().contains("240 rounds"));
         assert_eq!(chosen(&["training.compression.k=64"]), (6.1, 0.6));
         assert_eq!(chosen(&[long]), (2.0, 0.85));
+        assert_eq!(chosen(&["training.schedule.shape=constant"]), (2.0, 0.85));
         assert_eq!(chosen(&[long, "training.compression.rotate=false"]), (2.0, 0.95));
         assert_eq!(
             chosen(&[long, "training.outer_lr=1.5", "training.compression.beta=0.5"]),

@@ -58,7 +58,7 @@ pub trait Codec: Sync {
     }
     /// Checks that the bytes decode. Refuses everything that [`Codec::encode_with`] cannot have written.
     fn check<S: AsRef<[u8]>>(&self, shards: &[S]) -> Result<(), DecodeError>;
-    /// Decodes a contribution to one value per parameter. Refuses the same bytes as [`Codec::check`].
+    /// Decodes a contribution to one rotated value per parameter. Refuses the same bytes as [`Codec::check`].
     fn to_dense<S: AsRef<[u8]>>(&self, shards: &[S]) -> Result<Vec<f32>, DecodeError>;
 
     /// Number of blocks of a contribution.
@@ -146,7 +146,7 @@ pub enum CodecError {
         found: usize,
     },
     /// `beta * accumulator + pseudo-gradient` is not finite.
-    #[error("parameter {index}: accumulator plus pseudo-gradient is {value}")]
+    #[error("near parameter {index}: accumulator plus pseudo-gradient is {value}")]
     NotFinite { index: usize, value: f32 },
 }
 

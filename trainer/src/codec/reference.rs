@@ -34,6 +34,7 @@ pub fn encode(codec: &SparseCodec, accumulator: &[f32], pseudo_gradient: &[f32])
         .zip(pseudo_gradient)
         .map(|(e, d)| codec.beta() * e + d)
         .collect();
+    codec.rotation().forward(&mut next);
     if let Some((index, value)) = next.iter().enumerate().find(|(_, value)| !value.is_finite()) {
         return Err(CodecError::NotFinite { index, value: *value });
     }
@@ -41,6 +42,7 @@ pub fn encode(codec: &SparseCodec, accumulator: &[f32], pseudo_gradient: &[f32])
         .chunks_mut(codec.chunk())
         .map(|values| encode_chunk(values, codec.k()))
         .collect();
+    codec.rotation().backward(&mut next);
     let blocks: Vec<Vec<u8>> = chunks.chunks(64).map(|chunks| encode_block(codec, chunks)).collect();
     let shards = blocks
         .chunks(codec.geometry().blocks_per_shard())

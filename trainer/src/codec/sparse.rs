@@ -67,6 +67,12 @@ impl SparseCodec {
         }
     }
 
+    /// Returns the same codec with the rotation of a round.
+    #[must_use]
+    pub fn rotated(&self, round: u64) -> Self {
+        self.with(self.k(), Rotation::of_round(round, self.chunk()))
+    }
+
     /// Returns the same codec for some of the model's chunks, which have `params` parameters in all.
     ///
     /// # Errors
@@ -435,7 +441,7 @@ impl Decoded {
         }
     }
 
-    /// Returns one value per parameter, zero for those that were not sent.
+    /// Returns one value per parameter, zero for those that were not sent. The values are still rotated.
     #[must_use]
     pub fn to_dense(&self) -> Vec<f32> {
         let mut dense = vec![0.0; self.geometry.params];

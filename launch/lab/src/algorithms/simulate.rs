@@ -213,8 +213,7 @@ impl<'a> Run<'a> {
         if let (Some(attack), false) = (self.task.trouble.attack, honest.is_empty()) {
             let attackers = setting.workers..self.workers.len();
             present.extend(attackers.clone());
-            let vectors: Vec<&[f32]> = found.iter().map(|found| &found.vector[..]).collect();
-            let crafted = attack.vector(&vectors);
+            let crafted = self.craft(attack, &found);
             for attacker in attackers {
                 found.push(match &crafted {
                     Some(vector) => Found {
@@ -234,6 +233,16 @@ impl<'a> Run<'a> {
         self.exchanges += 1;
         self.tokens += tokens;
         Ok(())
+    }
+
+    /// Returns the attackers' vector. They know the round's rotation, so they aim at the values that the codec sees.
+    fn craft(&self, attack: Attack, honest: &[Found]) -> Option<Vec<f32>> {
+        let rotation = self.algorithm.codec_of(self.exchanges + 1).rotation();
+        let mut vectors: Vec<Vec<f32>> = honest.iter().map(|found| found.vector.clone()).collect();
+        vectors.iter_mut().for_each(|vector| rotation.forward(vector));
+        let mut crafted = attack.vector(&vectors.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+        rotation.backward(&mut crafted);
+        Some(crafted)
     }
 
     /// Encodes the workers' results and sums them.
