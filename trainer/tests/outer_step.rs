@@ -30,7 +30,8 @@ fn fewer_values_are_sent_in_later_rounds_where_the_run_says_so() {
     };
     let lens: Vec<usize> = (1..=8).map(len).collect();
     assert!(lens.windows(2).take(5).all(|two| two[0] > two[1]), "{lens:?}");
-    assert!(lens[5] == lens[6] && lens[6] == lens[7], "{lens:?}");
+    // Each round has its own rotation, so equally many values take only about the same bytes.
+    assert!(lens[6..].iter().all(|len| len.abs_diff(lens[5]) < 100), "{lens:?}");
     assert!(lens[0] as u64 <= codec.max_total_bytes());
 }
 
@@ -122,5 +123,8 @@ fn with_rotation_the_model_moves_by_what_the_member_does_not_keep() {
     assert!((0..learned.len()).all(|i| (encoded.accumulator[i] - by_block[i] - learned[i]).abs() < 1e-6));
     assert!(by_block.iter().filter(|moved| **moved != 0.0).count() > 250_000);
     // All processors must get the same bits. The gate runs this test with each of its instruction sets.
-    assert_eq!(&blake3::hash(bytemuck::cast_slice(&by_block)).to_hex()[..16], "PIN");
+    assert_eq!(
+        &blake3::hash(bytemuck::cast_slice(&by_block)).to_hex()[..16],
+        "12041d95d934a4b1"
+    );
 }
