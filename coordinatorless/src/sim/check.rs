@@ -41,7 +41,7 @@ const NOBODY_SLASHED: &str = "no honest peer slashed";
 const CHAIN_KEPT: &str = "no peer loses the chain";
 const COUNTED_ONCE: &str = "data is counted exactly once or returned";
 const PROGRESS: &str = "progress";
-const BACK_SOON: &str = "a peer that reaches most of the others counts again within 10 rounds";
+const BACK_SOON: &str = "a peer that reaches most of the weight counts again within 10 rounds";
 const NO_EQUIVOCATION: &str = "no honest peer says two things in one slot";
 const LOGGED: &str = "what is signed is logged first";
 const HELD_BEFORE_PREVOTE: &str = "a prevote is for blobs that are held";
@@ -250,9 +250,8 @@ impl Checker {
         }
     }
 
-    /// Checks, for a newly decided record, that the work of peers which can reach most others counts soon. `reached`
-    /// are the peers that can all reach each other: more than half of all. `counted` are the peers whose work the
-    /// record counts.
+    /// Checks, for a newly decided record, that the work of peers which can reach its voters counts soon. `reached`
+    /// are the peers that can all reach each other. `counted` are the peers whose work the record counts.
     ///
     /// The work of a peer that trains alone on its own branch counts on that branch. So a peer's wait ends only with a
     /// record that counts this peer and more than half of the reached peers.

@@ -194,8 +194,8 @@ impl World {
         }
     }
 
-    /// Checks that records soon count the work of all peers that can reach each other, if these are more than half of
-    /// all peers. Runs with liars are left out, because liars could delay this.
+    /// Checks that records soon count the work of all peers that can reach peer `at`. They have more than half of the
+    /// weight on its branch, since they decide records. Runs with liars are left out, because liars could delay this.
     pub(super) fn check_counted_soon(&mut self, at: usize, decided: &CertifiedRecord) {
         if !self.checker.is_new(decided.record.slot) || self.liars.peers().next().is_some() {
             return;
@@ -209,7 +209,7 @@ impl World {
         let reached: BTreeSet<usize> = (0..all).filter(is_reached).collect();
         let members = decided.record.contributions.iter().map(|one| one.member);
         let counted = members.filter_map(|id| self.index.get(&id).copied()).collect();
-        if 2 * reached.len() > all && reached.contains(&at) {
+        if reached.contains(&at) {
             self.checker.check_counted_soon(decided.record.slot, &reached, &counted);
         }
     }
