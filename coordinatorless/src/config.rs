@@ -13,7 +13,7 @@ use crate::types::{Hash, MAX_STEPS, PeerId, RunId};
 
 /// Version of the protocol that this program speaks: messages, records, configuration and tickets. Every change of a
 /// format raises it.
-pub const PROTOCOL: u16 = 14;
+pub const PROTOCOL: u16 = 15;
 /// Largest configuration accepted from a peer, in bytes.
 pub const MAX_CONFIG: usize = 256 << 10;
 

@@ -273,26 +273,20 @@ impl ChainState {
         self.forget_members(config, round);
     }
 
-    /// If a record would remove all members, returns the one that stays, since only members can admit the others again.
-    /// It is the member with the most weight among those that asked to leave.
+    /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight
+    /// among those that asked to leave. Otherwise the run would have no members, or belong to keys that cost nothing.
     fn last_member(&self, record: &Record) -> Option<PeerId> {
-        if !self
-            .active()
-            .all(|id| record.changes.iter().any(|change| subject(change) == id))
-        {
+        let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
+        let anybody_has_worked = self.active().any(|id| has_worked(&id));
+        let can_continue = |id: &PeerId| self.is_active(id) && (has_worked(id) || !anybody_has_worked);
+        let is_removed = |id: PeerId| record.changes.iter().any(|change| subject(change) == id);
+        if !self.active().filter(can_continue).all(is_removed) {
             return None;
         }
-        let (leaves, voters) = (
-            record
-                .changes
-                .iter()
-                .filter(|change| matches!(change, Change::Leave(..))),
-            self.voters(),
-        );
-        leaves
-            .map(subject)
-            .filter(|id| self.is_active(id))
-            .max_by_key(|id| voters.weight_of(id))
+        let voters = self.voters();
+        let leaves = record.changes.iter().filter(|one| matches!(one, Change::Leave(..)));
+        let leaving = leaves.map(subject).filter(can_continue);
+        leaving.max_by_key(|id| voters.weight_of(id))
     }
 
     /// Removes former members once their work no longer matters for weights or audits. Keys cost nothing, so peers that

@@ -108,7 +108,8 @@ pub fn check_proof(
     }
     let voters = fork.voters();
     let weight: u64 = first.survivors.iter().map(|id| voters.weight_of(id)).sum();
-    let share = u128::from(weight) * 1000 / u128::from(voters.total().max(1));
+    // The share of the smallest voter must not round to that of a peer without weight.
+    let share = (u128::from(weight) * 1000 / u128::from(voters.total().max(1))).max(weight.min(1).into());
     Ok((
         fork.regrouped(config, branch_number(first), &first.survivors),
         u64::try_from(share).unwrap_or(0),

@@ -12,8 +12,8 @@
 //! - **Every other branch yields** to a final one. Members of the branch that yields keep their keys, and have the
 //!   points and the membership that they had at the fork.
 //! - **Between two branches that are not final**, one that began without a regroup wins. Otherwise the branch wins that
-//!   members with more weight began; then the one with more records, counted up to `finality_rounds`; then the one with
-//!   the smaller hash of its first record.
+//!   members with more weight began, or with more recent work if none of them had weight; then the one with more
+//!   records, counted up to `finality_rounds`; then the one with the smaller hash of its first record.
 //!
 //! # Attacks with old keys
 //! An attacker may get the keys of former members. With them it can sign a false branch that begins at an old record,
@@ -45,6 +45,9 @@ pub struct Standing {
     /// The share of the voting weight that the branch's members had at the fork, in thousandths;
     /// [`CERTIFIED`](super::branches::CERTIFIED) if it began without a regroup.
     pub weight: u64,
+    /// If the branch's members had no weight at the fork, the tokens of their recent work. So a key that has never
+    /// worked cannot replace the branch of a former member.
+    pub tokens: u64,
     /// The number of records since the fork, at most `finality_rounds`. So of two long branches, neither is preferred
     /// for its length.
     pub length: u64,
@@ -68,6 +71,7 @@ impl Standing {
         let mut standing = Self {
             is_final: false,
             weight: 0,
+            tokens: 0,
             length: 0,
             first: Reverse(Hash([255; 32])),
         };
@@ -79,6 +83,10 @@ impl Standing {
             if standing.length == 0 {
                 let (_, weight) = branch_start(fork, config, decided, scheme)?;
                 (standing.weight, standing.first) = (weight, Reverse(decided.record.hash()));
+                if weight == 0 {
+                    let tokens = decided.regroup.iter().map(|(id, _, _)| fork.trusted_tokens(id));
+                    standing.tokens = tokens.fold(0, u64::saturating_add);
+                }
             }
             standing.length = (standing.length + 1).min(enough);
             let members = decided.record.contributions.iter().map(|one| &one.member);

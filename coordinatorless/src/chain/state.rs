@@ -277,6 +277,14 @@ impl ChainState {
         votes && !self.is_on_probation(id)
     }
 
+    /// The tokens of a member's recent counted work, even if they give no weight yet, or none any more. 0 on probation,
+    /// since such work may be invented.
+    pub fn trusted_tokens(&self, id: &PeerId) -> u64 {
+        let member = self.member(id).filter(|_| !self.is_on_probation(id));
+        let work = member.into_iter().flat_map(|member| &member.work);
+        work.fold(0, |sum, (_, tokens)| sum.saturating_add(*tokens))
+    }
+
     /// Whether a member's work was counted in all but at most one of the last [`STEADY_ROUNDS`] rounds. In a younger
     /// run, only the rounds so far count.
     pub fn is_steady(&self, id: &PeerId) -> bool {

@@ -90,12 +90,12 @@ impl Context {
         self.chain.is_active(id)
     }
 
-    /// Whether this peer is no member, or is alone on a branch that it began without weight. It then takes records from
-    /// strangers too, because it may know none of the run's current members.
+    /// Whether this peer is no member, or is on a contested branch without any of the voters from before. It then takes
+    /// records from strangers too, because it may know none of the run's current members.
     pub fn is_outside(&self) -> bool {
-        let (me, contested) = (self.me(), self.chain.agreed.contested.as_ref());
-        let had_no_weight = contested.is_some_and(|contested| contested.weights.iter().all(|(id, _)| *id != me));
-        !self.is_member(&me) || (had_no_weight && self.chain.active().eq([me]))
+        let contested = self.chain.agreed.contested.as_ref();
+        let lacks_voters = contested.is_some_and(|before| !before.weights.iter().any(|(id, _)| self.is_member(id)));
+        !self.is_member(&self.me()) || lacks_voters
     }
 
     /// Whether a peer is or was a member, and is not banned. The chain forgets members that have been away for long,

@@ -14,7 +14,8 @@
 //!   member ([`ChainState::is_established`]) follows only the statements of other established members. It names the
 //!   remaining members in the first two attempts. If those fail, it leaves them out, and they join the new branch later.
 //! - **Former members.** A peer that left may come back when all members have stopped, so that nobody can admit it. If it
-//!   hears no member, it begins a branch alone. It had no weight at the fork, so its branch yields to that of any voter.
+//!   hears no established member, it begins a branch alone. It had no weight at the fork, so its branch yields to that
+//!   of any voter.
 //! - **Lock carry-over.** In the round that lost its quorum, a record may have had a polka (prevotes of more than 2/3
 //!   of the voting weight), and may even have been decided. So each statement contains the latest polka that its signer
 //!   saw. The first record of the branch must recover an old record with the latest of these polkas, or with a later
@@ -192,10 +193,10 @@ impl Regrouping {
         }
         let mut alive = peers.alive(ctx, ctx.now);
         if !ctx.is_member(&ctx.me()) {
-            if !alive.is_empty() || !ctx.chain.is_former_member(&ctx.me()) {
+            if alive.iter().any(|id| ctx.chain.is_established(id)) || !ctx.chain.is_former_member(&ctx.me()) {
                 return false;
             }
-            alive.push(ctx.me());
+            alive = vec![ctx.me()];
         }
         // A member on another branch may also be a survivor, but its weight does not help to decide on this branch.
         let branch = ctx.chain.agreed.branch;

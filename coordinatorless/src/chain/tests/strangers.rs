@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::chain::assignment::quotas;
+use crate::chain::forks::Standing;
 use crate::chain::members::{MEAN_SPEED, Member};
 use crate::chain::statements::signing_address;
 
@@ -102,4 +103,53 @@ fn if_all_members_leave_one_stays_and_its_request_is_used_up() {
             .iter()
             .all(|leave| run.chain.check_change(&run.config, leave, SCHEME).is_err())
     );
+}
+
+#[test]
+fn a_key_that_never_worked_does_not_inherit_the_run_when_the_voters_leave() {
+    let mut run = Run::new();
+    let idle = Keys::new([99; 32], SCHEME);
+    run.decide(vec![run.request(&idle)]);
+    let mut leaves: Vec<Change> = run.keys.iter().map(|keys| run.request(keys)).collect();
+    leaves.sort_by_key(crate::chain::apply::subject);
+    run.decide(leaves);
+    assert_eq!((run.chain.active().count(), run.chain.voters().len()), (2, 1));
+    assert_eq!(run.chain.voters().weight_of(&idle.id()), 0);
+}
+
+#[test]
+fn the_branch_of_a_former_member_outranks_that_of_a_key_that_never_worked_and_yields_to_any_voter() {
+    let mut run = Run::new();
+    let (former, voter) = (run.keys[0].clone(), run.keys[1].clone());
+    let idle = Keys::new([99; 32], SCHEME);
+    run.decide(vec![run.request(&idle)]);
+    run.decide(vec![run.request(&former)]);
+    for (id, weight) in &mut run.chain.agreed.weights {
+        *weight = if *id == voter.id() { 1 } else { 1_000_000 };
+    }
+    // The standing does not depend on the records' contents, so copies of any record will do.
+    let record = run.record_of(Vec::new(), Vec::new(), Vec::new());
+    let standing = |keys: &Keys, length: usize| {
+        let (slot, tip) = (run.chain.next_slot(), run.chain.agreed.record);
+        let statement = Regroup {
+            slot,
+            attempt: 1,
+            tip,
+            polka: None,
+            survivors: vec![keys.id()],
+        };
+        let signature = keys.sign(&Body::Regroup(statement.clone())).signature;
+        let decided = CertifiedRecord {
+            record: record.clone(),
+            certificate: Certificate {
+                slot,
+                record: record.hash(),
+                votes: Vec::new(),
+            },
+            regroup: vec![(keys.id(), statement, signature)],
+        };
+        Standing::of(&run.chain, &run.config, vec![&decided; length], SCHEME).unwrap()
+    };
+    assert!(standing(&idle, 100) < standing(&former, 1));
+    assert!(standing(&former, 100) < standing(&voter, 1));
 }
