@@ -1,14 +1,16 @@
 //! A peer's directory: volumes that cannot be moved, files of other users, killed starts, lost settings, and machines
 //! that cannot hold the run. Everything is checked before a ticket is printed.
 
+use std::ffi::OsStr;
 use std::fs::{self, Permissions};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    Running, bound_command, command, decided, ends_within, events, fails, interrupt, murmur, refused, tiny_run,
+    Running, bound_command, command, decided, ends_within, events, fails, interrupt, murmur, refused, stderr, tiny_run,
 };
 
 fn allow(path: &Path, mode: u32) {
@@ -85,6 +87,27 @@ fn a_place_that_cannot_hold_a_run_is_refused_before_anything_is_prepared() {
         fails(homeless, 2, &["HOME", "--dir"]);
     }
     assert!(names(&temporary).is_empty());
+}
+
+#[test]
+fn a_peer_lives_in_a_folder_whose_name_is_not_utf8() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path().join(OsStr::from_bytes(b"caf\xe9"));
+    fs::create_dir(&home).unwrap();
+    tiny_run(&home);
+    // The second start continues from a snapshot.
+    for line in [
+        "data prepare text.txt --out prepared --json",
+        "train run.toml --dir peer --threads 1 --rounds 3",
+        "train run.toml --dir peer --threads 1 --rounds 5",
+        "status --dir peer --json",
+        "generate --dir peer --max-tokens 3 --prove proof --json river",
+        "export --dir peer model",
+    ] {
+        let output = murmur(&home, &line.split(' ').collect::<Vec<_>>());
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+    }
+    assert_eq!(decided(&home, "peer").last().unwrap()["round"], 5);
 }
 
 /// Starts `murmur new` in `dir` and kills it while it reads its text: a pipe that nobody writes to.

@@ -188,7 +188,8 @@ impl Blobs {
         let options = AddPathOptions {
             path: path.clone(),
             format: BlobFormat::Raw,
-            mode: ImportMode::TryReference,
+            // The store can only remember paths that are valid UTF-8.
+            mode: path.to_str().map_or(ImportMode::Copy, |_| ImportMode::TryReference),
         };
         let tag = self
             .store

@@ -260,7 +260,7 @@ fn print_manifest(dir: &Path, manifest: &Manifest, report: Option<&Report>, json
     if json {
         return print_json(&json!({
             "report": report,
-            "dir": dir, "root": root, "tokenizer": manifest.tokenizer, "seq_len": manifest.seq_len,
+            "dir": dir.to_string_lossy(), "root": root, "tokenizer": manifest.tokenizer, "seq_len": manifest.seq_len,
             "documents": manifest.documents, "text_bytes": manifest.text_bytes, "blocks": manifest.block_count(),
             "train_tokens": manifest.tokens(Part::Train), "held_out_tokens": manifest.tokens(Part::HeldOut),
             "train_sequences": manifest.train_sequences, "held_out_sequences": manifest.held_out_sequences,

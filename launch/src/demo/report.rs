@@ -1,7 +1,6 @@
 //! The final report of the demo, from the files of its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use coordinatorless::types::{Hash, PeerId};
@@ -40,7 +39,7 @@ pub struct Report {
     rejoined: Vec<PeerId>,
     joined: Vec<PeerId>,
     roots_equal: bool,
-    dir: PathBuf,
+    dir: String,
     sample: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     cheats: Option<BTreeSet<PeerId>>,
@@ -118,7 +117,7 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
         rejoined: figures.rejoined.clone(),
         joined: figures.joined.clone(),
         roots_equal: figures.roots_equal(),
-        dir: swarm.folder.clone(),
+        dir: swarm.folder.to_string_lossy().into_owned(),
         sample,
         caught: cheats.is_some().then(|| {
             proven

@@ -40,12 +40,6 @@ pub fn must_be_usable(dir: &PeerDir) -> Result<()> {
     // Removes a slash at the end of the path. With the slash, the system would follow a symbolic link instead of
     // reporting it.
     let path: PathBuf = path.components().collect();
-    if path.to_str().is_none() {
-        return Err(usage(format!(
-            "--dir {}: this name is not valid UTF-8, and the store of updates cannot work there; choose another",
-            path.display()
-        )));
-    }
     let is_there = |path: &&Path| path.symlink_metadata().is_ok();
     let there = path.ancestors().find(is_there).unwrap_or(Path::new("/"));
     let place = Place { dir: &path };
@@ -239,13 +233,6 @@ mod tests {
         fs::remove_dir(at("peer/events.jsonl")).unwrap();
         symlink("/not/mounted/blobs", at("peer/blobs")).unwrap();
         assert!(refused(&at("peer")).contains("blobs is a link to /not/mounted/blobs"));
-    }
-
-    #[test]
-    fn a_name_that_the_store_cannot_hold_is_refused() {
-        use std::os::unix::ffi::OsStrExt;
-        let name = std::ffi::OsStr::from_bytes(b"/srv/caf\xe9");
-        assert!(refused(Path::new(name)).contains("not valid UTF-8"));
     }
 
     #[test]

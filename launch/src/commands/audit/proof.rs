@@ -318,7 +318,7 @@ pub struct Written {
 impl Written {
     /// Returns the file, its size and its signer as JSON.
     pub fn report(&self) -> Value {
-        json!({"file": self.file, "bytes": self.bytes, "signer": self.signer})
+        json!({"file": self.file.to_string_lossy(), "bytes": self.bytes, "signer": self.signer})
     }
 }
 
