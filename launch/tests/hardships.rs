@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::common::{self, Running, decided, ends_within, leave, murmur, refused, said, up, wait};
+use crate::common::{self, Running, decided, ends_within, leave, murmur, refused, said, until, up, wait};
 
 /// Rounds take less than half a second. If the missing peer had too many votes for the others to decide, they continue
 /// without it after `regroup_secs`.
@@ -35,24 +35,6 @@ fn last_round(home: &Path, name: &str) -> u64 {
     decided(home, name)
         .last()
         .map_or(0, |line| line["round"].as_u64().unwrap())
-}
-
-fn until(home: &Path, what: &str, secs: u64, holds: impl Fn() -> bool) -> f64 {
-    let begun = Instant::now();
-    while !holds() {
-        let logs = || {
-            ["a", "b", "c", "d", "b2"]
-                .map(|name| format!("{name}: {}", said(home, name)))
-                .join("\n")
-        };
-        assert!(
-            begun.elapsed().as_secs() < secs,
-            "not within {secs} s: {what}\n{}",
-            logs()
-        );
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    begun.elapsed().as_secs_f64()
 }
 
 /// Waits until `a` has decided two more rounds.
@@ -203,6 +185,13 @@ fn the_first_one_back_in_the_morning_is_alone_and_then_joined_by_the_others() {
         })
     });
     println!("all counted together {secs:.1} s after the others were back");
+
+    // A fresh ticket with the same directory continues the same member.
+    leave(home, "c", c);
+    let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
+    let c = up(home, "c", &["join", ticket.trim()]);
+    wait(home, "c", &["healthy"]);
+    counts_again(home, "a", &ids[2]);
     for (name, peer) in [("a", a), ("b", b), ("c", c)] {
         leave(home, name, peer);
     }

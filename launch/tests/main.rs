@@ -17,6 +17,7 @@ mod proofs;
 mod python;
 mod resume;
 mod slow_links;
+mod stop;
 mod survivors;
 mod text;
 mod two_peers;

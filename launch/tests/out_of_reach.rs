@@ -1,10 +1,9 @@
 //! Peers that cannot connect to each other directly: they train together through a relay (`murmur relay`).
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use crate::common::netns::{Namespaces, ip};
-use crate::common::{self, Running, decided, events, leave, said};
+use crate::common::{self, Running, decided, events, leave, said, until};
 use serde_json::Value;
 
 const RUN: &str = r#"
@@ -20,32 +19,13 @@ snapshot_rounds = 4
 /// The address of the relay.
 const RELAY: &str = "10.78.0.100:3340";
 
-fn until(home: &Path, hosts: &[&str], what: &str, secs: u64, holds: impl Fn() -> bool) -> f64 {
-    let begun = Instant::now();
-    while !holds() {
-        let logs = || {
-            hosts
-                .iter()
-                .map(|host| format!("{host}: {}\n", said(home, host)))
-                .collect::<String>()
-        };
-        assert!(
-            begun.elapsed().as_secs() < secs,
-            "not within {secs} s: {what}\n{}",
-            logs()
-        );
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    begun.elapsed().as_secs_f64()
-}
-
 /// Creates a public network with a relay. Returns the relay's process.
 fn segment(net: &mut Namespaces, home: &Path) -> Running {
     net.add_switch("s");
     net.add("r");
     net.plug("r", "eth0", "10.78.0.100/24", "s");
     let relay = net.murmur(home, "r", &["relay", "--bind", RELAY]);
-    until(home, &["r"], "the relay is up", 10, || said(home, "r").contains(RELAY));
+    until(home, "the relay is up", 10, || said(home, "r").contains(RELAY));
     relay
 }
 
@@ -77,9 +57,7 @@ fn all_count_all(net: &Namespaces, home: &Path, hosts: &[&str]) -> Vec<Running> 
     let ids: Vec<Value> = hosts
         .iter()
         .map(|host| {
-            until(home, hosts, "it starts", 60, || {
-                !events(home, host, "started").is_empty()
-            });
+            until(home, "it starts", 60, || !events(home, host, "started").is_empty());
             events(home, host, "started")[0]["peer"].clone()
         })
         .collect();
@@ -87,7 +65,7 @@ fn all_count_all(net: &Namespaces, home: &Path, hosts: &[&str]) -> Vec<Running> 
         let counted = line["contributors"].as_array().unwrap();
         ids.iter().all(|id| counted.contains(id))
     };
-    let secs = until(home, hosts, "all count all", 120, || {
+    let secs = until(home, "all count all", 120, || {
         hosts.iter().all(|host| decided(home, host).iter().any(counts))
     });
     println!(
@@ -99,7 +77,7 @@ fn all_count_all(net: &Namespaces, home: &Path, hosts: &[&str]) -> Vec<Running> 
         let mut at = decided(home, host).into_iter().filter(|line| line["round"] == round);
         at.next().map(|line| line["model_root"].clone())
     };
-    until(home, hosts, "all applied that round", 60, || {
+    until(home, "all applied that round", 60, || {
         hosts.iter().all(|host| root(host).is_some())
     });
     assert!(hosts.iter().all(|host| root(host) == root(hosts[0])));
@@ -199,17 +177,14 @@ fn netns_a_member_that_is_cut_off_says_so_and_comes_back() {
 
     ip(&format!("-n {} link set dev c down", net.of("s")));
     let health = || common::events(home, "c", "health").pop().unwrap_or_default();
-    until(home, &hosts, "it says that it is alone", 60, || {
-        health()["state"] == "alone"
-    });
+    until(home, "it says that it is alone", 60, || health()["state"] == "alone");
     let text = health()["text"].as_str().unwrap().to_owned();
     assert!(
         text.contains("none of 2 members") && text.contains("UDP") && text.contains("--relay"),
         "{text}"
     );
-    until(home, &hosts, "its status says so, too", 20, || {
-        let status = common::murmur(home, &["status", "--dir", "c"]);
-        String::from_utf8_lossy(&status.stdout).contains("alone")
+    until(home, "its status says so, too", 20, || {
+        common::status_says(home, "c", &["alone", "UDP", "--relay"])
     });
 
     let (blocks, words) = net.sh("d", "nft 'add table ip f; add chain ip f o { type filter hook output priority 0 ; }; add rule ip f o ip protocol udp drop'");
@@ -230,12 +205,12 @@ fn netns_a_member_that_is_cut_off_says_so_and_comes_back() {
             .map_or(0, |line| line["round"].as_u64().unwrap())
     };
     let from = round();
-    until(home, &hosts, "it goes on alone", 60, || round() >= from + 6);
+    until(home, "it goes on alone", 60, || round() >= from + 6);
     ip(&format!("-n {} link set dev c up", net.of("s")));
     let me = events(home, "c", "started")[0]["peer"].clone();
     let before = decided(home, "a").len();
     let counts = |line: &Value| line["contributors"].as_array().unwrap().contains(&me);
-    let secs = until(home, &hosts, "it counts again", 90, || {
+    let secs = until(home, "it counts again", 90, || {
         decided(home, "a")[before..].iter().any(counts)
     });
     println!("counted again {secs:.1} s after its network was back");

@@ -5,10 +5,10 @@
 #![cfg(target_os = "linux")]
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::netns::{Namespaces, ip};
-use crate::common::{self, Running, decided, events, leave, said};
+use crate::common::{self, Running, decided, events, leave, until};
 use serde_json::Value;
 
 const RUN: &str = r#"
@@ -111,22 +111,6 @@ fn last_round(home: &Path, host: usize) -> u64 {
     decided(home, &name(host))
         .last()
         .map_or(0, |line| line["round"].as_u64().unwrap())
-}
-
-fn until(home: &Path, what: &str, secs: u64, holds: impl Fn() -> bool) -> f64 {
-    let begun = Instant::now();
-    while !holds() {
-        let logs: Vec<String> = (0..4)
-            .map(|i| format!("{}: {}", name(i), said(home, &name(i))))
-            .collect();
-        assert!(
-            begun.elapsed().as_secs() < secs,
-            "not within {secs} s: {what}\n{}",
-            logs.join("\n")
-        );
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    begun.elapsed().as_secs_f64()
 }
 
 /// Returns whether peer 0, which created the run, has a round after `from` that counts this peer's work.

@@ -3,9 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use crate::common::{self, decided, ends_within, events, json, murmur, said, stderr, up, wait};
+use crate::common::{self, decided, ends_within, events, json, murmur, said, stderr, until, up, wait};
 use serde_json::Value;
 
 /// The model is tiny, because twelve peers share one machine. A round takes about three seconds. Before the last peer
@@ -32,7 +31,7 @@ snapshot_rounds = 4
 const PEERS: usize = 12;
 const LAST: usize = 11;
 /// The longest time until the last peer decides a record alone.
-const ALONE: Duration = Duration::from_secs(60);
+const ALONE_SECS: u64 = 60;
 
 fn name(i: usize) -> String {
     format!("p{i}")
@@ -49,21 +48,6 @@ fn round(line: &Value) -> u64 {
 fn now() -> f64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.unwrap().as_secs_f64()
-}
-
-/// Waits until the logs fulfil a condition, and returns the time it took.
-fn until(home: &Path, what: &str, limit: Duration, holds: impl Fn() -> bool) -> Duration {
-    let begun = Instant::now();
-    while !holds() {
-        if begun.elapsed() > limit {
-            let heard: Vec<String> = (0..PEERS)
-                .map(|i| format!("{}: {}", name(i), said(home, &name(i))))
-                .collect();
-            panic!("not within {limit:?}: {what}\n{}", heard.join("\n"));
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    begun.elapsed()
 }
 
 /// Returns the id of each peer.
@@ -97,7 +81,7 @@ fn one_of_twelve_survives_and_the_eleven_that_come_back_all_count_again() {
     wait(home, &name(0), &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "p0"]).stdout).unwrap();
     peers.extend((1..PEERS).map(|i| up(home, &name(i), &["join", ticket.trim()])));
-    until(home, "twelve members", Duration::from_secs(120), || {
+    until(home, "twelve members", 120, || {
         decided(home, &name(LAST))
             .last()
             .is_some_and(|line| line["contributors"].as_array().unwrap().len() >= 9)
@@ -105,7 +89,7 @@ fn one_of_twelve_survives_and_the_eleven_that_come_back_all_count_again() {
     let ids = ids(home);
     let all: BTreeSet<String> = ids.values().cloned().collect();
     let before = now();
-    until(home, "all twelve counted", Duration::from_secs(60), || {
+    until(home, "all twelve counted", 60, || {
         counts(home, LAST, &all, before - 12.0)
     });
 
@@ -116,31 +100,29 @@ fn one_of_twelve_survives_and_the_eleven_that_come_back_all_count_again() {
     for peer in &mut peers[..LAST] {
         peer.0.wait().unwrap();
     }
-    let took = until(home, "the last one goes on", ALONE, || {
+    let took = until(home, "the last one goes on", ALONE_SECS, || {
         decided(home, &name(LAST))
             .iter()
             .any(|line| time(line) > killed && line["contributors"].as_array().unwrap().len() == 1)
     });
     println!(
         "the last of {PEERS} decided alone {:.1} s after the others were killed (at most 60)",
-        took.as_secs_f64()
+        took
     );
 
     let back = now();
     peers.splice(..LAST, (0..LAST).map(|i| up(home, &name(i), &["join"])));
-    let took = until(home, "all twelve counted again", Duration::from_secs(90), || {
-        counts(home, LAST, &all, back)
-    });
+    let took = until(home, "all twelve counted again", 90, || counts(home, LAST, &all, back));
     let eleven: BTreeSet<String> = (0..LAST).map(|i| ids[&i].clone()).collect();
     let (rounds, secs) = rounds_to_count(home, &eleven, back);
     println!(
         "all {PEERS} counted {:.1} s after the eleven were started, within {rounds} rounds and {secs:.1} s",
-        took.as_secs_f64()
+        took
     );
     // On a fast machine, several rounds pass while the eleven start.
     assert!(rounds <= 3 || secs < 10.0, "{rounds} rounds, {secs:.1} s");
     let done = decided(home, &name(LAST)).last().map(round).unwrap() + 2;
-    until(home, "two rounds more", Duration::from_secs(60), || {
+    until(home, "two rounds more", 60, || {
         (0..PEERS).all(|i| decided(home, &name(i)).last().is_some_and(|line| round(line) >= done))
     });
     for peer in &peers {

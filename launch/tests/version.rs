@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
-use crate::common::{ends_within, leave, murmur, said, start, start_program, tiny_run, up, wait};
+use crate::common::{
+    ends_within, leave, murmur, refused, said, start, start_program, status_says, tiny_run, until, up, wait,
+};
 
 /// The beginning of the format string with which the program makes the names of its network protocols, as the compiler
 /// writes it into the program file.
@@ -42,6 +43,10 @@ fn a_peer_of_another_version_says_so_whether_it_is_new_or_a_member() {
     wait(home, "a", &["members>=2"]);
     wait(home, "b", &["healthy"]);
 
+    // Anybody can give out a ticket for a run of any size.
+    let small = ["--dir", "small", "--relay", "none", "--max-disk", "10k"];
+    refused(home, &[&join[..2], &small].concat(), 2, &["--max-disk", "at least"]);
+
     let newcomer = ["join", ticket.trim(), "--dir", "c"];
     let mut c = start_program(&next, home, "c", "127.0.0.1:0", &newcomer);
     assert_eq!(ends_within(&mut c.0, 60), Some(1), "{}", said(home, "c"));
@@ -50,10 +55,8 @@ fn a_peer_of_another_version_says_so_whether_it_is_new_or_a_member() {
     leave(home, "b", b);
     let before = said(home, "b").len();
     let _b = start_program(&next, home, "b", "127.0.0.1:0", &["join", "--dir", "b"]);
-    let begun = Instant::now();
-    while !said(home, "b")[before..].contains("version") {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{}", said(home, "b"));
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    until(home, "it names the cause and the remedy", 60, || {
+        said(home, "b")[before..].contains("version") && status_says(home, "b", &["version", "install the same one"])
+    });
     leave(home, "a", a);
 }

@@ -14,6 +14,7 @@ use coordinatorless::notice::Notice;
 use coordinatorless::types::{Hash, Heartbeat, MemberSet, PeerId, Round, RunId, Slot};
 use coordinatorless::wire::{Body, Canonical, MAX_RECORD};
 use iroh::{EndpointAddr, PublicKey};
+use iroh_blobs::get::request::get_blob;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +24,8 @@ use crate::swarm::{self, Peer, run_of, until};
 
 /// Number of strangers that attack at the same time, for each kind of attack and each victim.
 const EACH: u32 = 4;
+/// Number of the kinds of attack in [`attack`].
+const KINDS: u32 = 6;
 
 /// The environment variable with the peers to attack: run, id and address of each.
 const TARGETS: &str = "MURMUR_TARGETS";
@@ -97,8 +100,8 @@ async fn attack_all(targets: &str) {
             let Some(target) = Target::find(*run, addr).await.map(Arc::new) else {
                 continue;
             };
-            while strangers.len() < (5 * EACH) as usize * targets.len() {
-                strangers.spawn(timeout(Duration::from_secs(5), attack(fresh() % 5, target.clone())));
+            while strangers.len() < (KINDS * EACH) as usize * targets.len() {
+                strangers.spawn(timeout(Duration::from_secs(5), attack(fresh() % KINDS, target.clone())));
             }
         }
         let _ = timeout(Duration::from_millis(100), strangers.join_next()).await;
@@ -174,6 +177,19 @@ async fn attack(kind: u32, target: Arc<Target>) -> Option<()> {
                 }
             }
         }
+        // Fetches a contribution again and again.
+        4 => {
+            let (sync, from) = (stranger.connect(addr, "sync").await?, target.slot.round);
+            let answer = ask(&sync, &Request::Records { from, max: 1 }).await?;
+            let Ok(Response::Records(records)) = Response::from_canonical(&answer) else {
+                return None;
+            };
+            let shard = *records.first()?.record.contributions.first()?.commit.shards.first()?;
+            let blobs = stranger.connect_to(addr, iroh_blobs::ALPN).await?;
+            for _ in 0..500 {
+                get_blob(blobs.clone(), shard.0.into()).bytes().await.ok()?;
+            }
+        }
         // Tries to take part in gossip.
         _ => {
             for _ in 0..20 {
@@ -230,9 +246,12 @@ async fn a_run_goes_on_while_strangers_do_all_of_it_at_once() {
         return attack_all(&targets).await;
     }
     let secs = std::env::var("MURMUR_FLOOD_SECS").map_or(4, |secs| secs.parse().unwrap());
-    let peers = swarm::start(&run_of(3)).await;
-    let calm = peers[0].decides(10).await;
-    println!("10 rounds in {calm:?} without strangers");
+    let config = run_of(3);
+    let peers = swarm::start(&config).await;
+    let usual = 10.0 / peers[0].decides(10).await.as_secs_f64();
+    // One attacker becomes a member, and sends only heartbeats.
+    let known = peers.iter().map(|peer| peer.addr.clone()).collect();
+    let _idle = Peer::start(&config, 9, known, false).await;
     let strangers = Strangers::start(&peers);
     until("strangers arrive", || measure(&peers).strangers > 0).await;
     let (began, first) = (Instant::now(), measure(&peers));
@@ -252,6 +271,10 @@ async fn a_run_goes_on_while_strangers_do_all_of_it_at_once() {
         assert!(now.strangers <= 128, "{} connections", now.strangers);
     }
     let last = measure(&peers);
+    let pace = (last.rounds - first.rounds) as f64 / began.elapsed().as_secs_f64();
+    println!("{pace:.1} rounds a second, and {usual:.1} without strangers");
+    // A few seconds on a busy machine say nothing about the pace.
+    assert!(secs < 60 || pace > usual / 2.0);
     // However slow this machine is, the run goes on while it is attacked.
     peers[0].decides(3).await;
     drop(strangers);

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// Runs `murmur ARGS…` in the folder `home`, where it also keeps its data and caches.
@@ -228,9 +229,36 @@ pub fn leave(home: &Path, name: &str, mut peer: Running) {
 
 /// Sends the signal of Ctrl-C.
 pub fn interrupt(peer: &Running) {
-    let pid = peer.0.id().to_string();
-    let sent = Command::new("sh").args(["-c", &format!("kill -INT {pid}")]).status();
-    assert!(sent.unwrap().success());
+    signal(peer, Signal::INT);
+}
+
+pub fn signal(peer: &Running, signal: Signal) {
+    kill_process(Pid::from_child(&peer.0), signal).unwrap();
+}
+
+/// Waits until a condition holds, and returns the seconds that this took. After `secs`, fails with all peers' output.
+pub fn until(home: &Path, what: &str, secs: u64, holds: impl Fn() -> bool) -> f64 {
+    let logs = || {
+        let files = fs::read_dir(home).unwrap().flatten();
+        let names = files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".log")?.to_owned()));
+        let logs = names.map(|name| format!("{name}: {}", said(home, &name)));
+        logs.collect::<Vec<_>>().join("\n")
+    };
+    let begun = Instant::now();
+    while !holds() {
+        let is_in_time = begun.elapsed().as_secs() < secs;
+        assert!(is_in_time, "not within {secs} s: {what}\n{}", logs());
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    begun.elapsed().as_secs_f64()
+}
+
+/// Returns whether `murmur status` prints all these words about a peer.
+pub fn status_says(home: &Path, name: &str, words: &[&str]) -> bool {
+    let status = murmur(home, &["status", "--dir", name]).stdout;
+    let status = String::from_utf8_lossy(&status);
+    let status = status.split_whitespace().collect::<Vec<_>>().join(" ");
+    words.iter().all(|word| status.contains(word))
 }
 
 /// Waits with `murmur wait` until a peer fulfils all conditions.
