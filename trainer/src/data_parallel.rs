@@ -21,8 +21,8 @@ use tch::{Device, TchError, Tensor};
 use crate::collective::nccl::Nccl;
 use crate::collective::{Collective, CollectiveError, Threads};
 use crate::config::TrainingConfig;
-use crate::gradient::targets_of;
-use crate::local_round::{LocalError, LocalRound, RoundInputs, Stepper, local_round, set_threads, take_steps};
+use crate::gradient::{Gradients, targets_of};
+use crate::local_round::{LocalError, LocalRound, RoundInputs, Stepper, reusing_round, set_threads, take_steps};
 use crate::model::{Model, ModelError};
 
 /// A model on each device of a peer.
@@ -31,6 +31,9 @@ pub struct Replicas {
     group: Vec<Box<dyn Collective>>,
     /// Number of threads that libtorch uses for each rank on the CPU.
     threads: usize,
+    /// The last round's settings, and its buffers for gradient and activations. New memory costs a virtual machine up to
+    /// a second for each gigabyte. The optimizer's state is not kept, because encoding needs its memory.
+    buffers: Option<(TrainingConfig, Gradients)>,
 }
 
 impl Replicas {
@@ -47,7 +50,12 @@ impl Replicas {
             Vec::new()
         };
         let threads = (threads / devices.len().max(1)).max(1);
-        Ok(Self { models, group, threads })
+        Ok(Self {
+            models,
+            group,
+            threads,
+            buffers: None,
+        })
     }
 
     /// Replaces the parameters on all devices.
@@ -60,14 +68,23 @@ impl Replicas {
         &mut self.models[0]
     }
 
-    /// Runs [`local_round`] on all devices.
+    /// Returns the model on the first device for other work than training, and frees the buffers of the last round.
+    pub fn lend(&mut self) -> &mut Model {
+        self.buffers = None;
+        self.first()
+    }
+
+    /// Runs [`local_round`](crate::local_round::local_round) on all devices.
     pub fn local_round(
         &mut self,
         training: &TrainingConfig,
         inputs: RoundInputs<'_>,
     ) -> Result<LocalRound, LocalError> {
         if let [model] = &mut self.models[..] {
-            return local_round(model, training, inputs);
+            let buffers = self.buffers.take().filter(|(settings, _)| settings == training);
+            let (round, buffers) = reusing_round(model, training, inputs, buffers.map(|(_, buffers)| buffers))?;
+            self.buffers = Some((training.clone(), buffers));
+            return Ok(round);
         }
         let ranks = self.models.len();
         let share = rank_share(training, ranks)?;
@@ -85,7 +102,7 @@ impl Replicas {
                 let share = &share;
                 workers.push(scope.spawn(move || -> Result<Vec<f32>, LocalError> {
                     set_threads(threads);
-                    let begun = Stepper::begin(model, share, state, params, tokens_seen);
+                    let begun = Stepper::begin(model, share, state, params, tokens_seen, None);
                     let ready = begun.as_ref().map(|_| 0.0).map_err(|_| ());
                     let mut rank = Rank {
                         model,
@@ -268,7 +285,7 @@ impl Rank<'_> {
                 Err(error) => return Err(error),
             }
         }
-        Ok(stepper.into_state())
+        Ok(stepper.finish().0)
     }
 }
 
@@ -286,7 +303,7 @@ fn average(group: &dyn Collective, gradient: &Tensor) -> Result<(), LocalError> 
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::config::{ModelConfig, OptimizerKind};
+    use crate::config::{Family, ModelConfig, OptimizerKind, Precision};
     use crate::model::init_flat;
 
     fn tiny() -> ModelConfig {
@@ -361,6 +378,37 @@ mod tests {
                 assert!(distance(&many.state, &one.state) < 1e-4);
                 assert_eq!(many, round(ranks, &training, 64).unwrap(), "the same again");
             }
+        }
+    }
+
+    #[test]
+    fn a_round_in_the_buffers_of_another_gives_the_same_bits() {
+        set_threads(1);
+        for (family, precision, recompute) in [
+            (Family::Llama, Precision::Fp32, false),
+            (Family::Llama, Precision::Bf16, true),
+            (Family::Qwen3, Precision::Fp32, false),
+            (Family::Qwen3, Precision::Bf16, true),
+        ] {
+            let config = ModelConfig { family, ..tiny() };
+            let training = TrainingConfig {
+                precision,
+                recompute,
+                ..training(OptimizerKind::Muon)
+            };
+            let mut replicas = Replicas::new(vec![Model::new(&config, Device::Cpu).unwrap()], 1).unwrap();
+            let [fresh, _, reused] = [1, 2, 1].map(|seed| {
+                let inputs = RoundInputs {
+                    params: Some(&init_flat(&config, seed)),
+                    state: &[],
+                    tokens_seen: 0,
+                    batches: &mut |step| Some(batch(step + seed as u32, 64)),
+                    keep_going: &mut |_| true,
+                    observe: &mut |_, _| (),
+                };
+                replicas.local_round(&training, inputs).unwrap()
+            });
+            assert!(fresh == reused, "{family:?} {precision:?}");
         }
     }
 

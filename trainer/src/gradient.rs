@@ -49,7 +49,7 @@ struct CpuPath {
 }
 
 /// A [`CpuBackward`] in either precision, fp32 or bf16.
-trait Pass {
+trait Pass: Send {
     fn run(&mut self, model: &Model, batch: &Batch<'_>, gradient: &mut Buffer<f32>) -> Result<f64, TchError>;
 }
 

@@ -137,13 +137,25 @@ pub fn local_round(
     training: &TrainingConfig,
     inputs: RoundInputs<'_>,
 ) -> Result<LocalRound, LocalError> {
+    Ok(reusing_round(model, training, inputs, None)?.0)
+}
+
+/// Does the same as [`local_round`], with the buffers of an earlier round of this model and these settings, if there are
+/// any. Also returns the buffers.
+pub(crate) fn reusing_round(
+    model: &mut Model,
+    training: &TrainingConfig,
+    inputs: RoundInputs<'_>,
+    buffers: Option<Gradients>,
+) -> Result<(LocalRound, Gradients), LocalError> {
     training.validate_with(model.config())?;
     let params = inputs.params;
-    let mut stepper = Stepper::begin(model, training, inputs.state, params, inputs.tokens_seen)?;
+    let mut stepper = Stepper::begin(model, training, inputs.state, params, inputs.tokens_seen, buffers)?;
     let log = take_steps(training.max_inner_steps, inputs, &mut |batch| {
         stepper.step(model, batch)
     })?;
-    log.round(training, params, model, stepper.into_state())
+    let (state, buffers) = stepper.finish();
+    Ok((log.round(training, params, model, state)?, buffers))
 }
 
 /// Losses, norms and trace of a round's steps.
@@ -222,7 +234,16 @@ impl Stepper {
     /// # Errors
     /// There is too little memory. For the backward pass written by hand this is checked before anything is allocated.
     pub fn new(model: &Model, training: &TrainingConfig, lr: f64) -> Result<Self, LocalError> {
-        if has_cpu_backward(model) {
+        Self::reusing(model, training, lr, None)
+    }
+
+    fn reusing(
+        model: &Model,
+        training: &TrainingConfig,
+        lr: f64,
+        buffers: Option<Gradients>,
+    ) -> Result<Self, LocalError> {
+        if buffers.is_none() && has_cpu_backward(model) {
             MemoryEstimate::of_training(model.config(), training).must_fit()?;
         }
         let optimizer = Optimizer::new(
@@ -233,7 +254,7 @@ impl Stepper {
         )?;
         Ok(Self {
             training: training.clone(),
-            gradients: Gradients::new(model, training)?,
+            gradients: buffers.map_or_else(|| Gradients::new(model, training), Ok)?,
             optimizer,
             lr,
             done: 0,
@@ -247,24 +268,26 @@ impl Stepper {
         state: &[f32],
         params: Option<&[f32]>,
         tokens_seen: u64,
+        buffers: Option<Gradients>,
     ) -> Result<Self, LocalError> {
         if let Some(params) = params {
             model.load_flat(params)?;
         }
-        let mut stepper = Self::new(model, training, learning_rate(training, tokens_seen))?;
+        let mut stepper = Self::reusing(model, training, learning_rate(training, tokens_seen), buffers)?;
         if !state.is_empty() {
             stepper.optimizer.load_state(state)?;
         }
         Ok(stepper)
     }
 
-    /// Frees the round's buffers. Returns the optimizer's state if the run keeps it between rounds, otherwise an empty
-    /// vector.
-    pub(crate) fn into_state(self) -> Vec<f32> {
-        match self.training.optimizer.state {
+    /// Frees the optimizer. Returns its state, which is empty unless the run keeps it between rounds, and the buffers for
+    /// gradient and activations.
+    pub(crate) fn finish(self) -> (Vec<f32>, Gradients) {
+        let state = match self.training.optimizer.state {
             InnerState::Carry => self.optimizer.state(),
             InnerState::Reset => Vec::new(),
-        }
+        };
+        (state, self.gradients)
     }
 
     /// Runs one step: forward, backward, clip, update. Returns the loss before the step, and the gradient's norm before

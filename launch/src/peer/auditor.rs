@@ -133,10 +133,10 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
         match task {
             Task::Evaluate { round, agreed } => {
                 let (mut turn, params) = (setup.replicas.take(), setup.context.parameters(&agreed));
-                match evaluate(&setup.context, turn.first(), params) {
+                match evaluate(&setup.context, turn.lend(), params) {
                     Ok(found) => {
                         log_error(setup.checkpoints.consider(round, found, params));
-                        let sample = write_sample(&setup.context, turn.first(), params)
+                        let sample = write_sample(&setup.context, turn.lend(), params)
                             .inspect_err(|error| tracing::debug!(round, "no sample: {error:#}"))
                             .ok();
                         let _ = setup.evals.blocking_send(Evaluation { round, found, sample });
@@ -157,7 +157,7 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
             } => {
                 let found = audit(
                     &setup.context,
-                    setup.replicas.take().first(),
+                    setup.replicas.take().lend(),
                     &order,
                     source,
                     &shards,
