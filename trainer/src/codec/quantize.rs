@@ -87,8 +87,8 @@ impl Selector {
     pub(crate) fn top_k(&mut self, values: &[f32], k: usize, out: &mut Vec<u16>) {
         debug_assert!(k <= values.len() && values.len() <= 1 << 16);
         let bound = self.lower_bound(values, k);
-        let found = self.collect(values, bound);
-        let candidates = &self.candidates[..found];
+        self.collect(values, bound);
+        let candidates = &self.candidates;
         self.keys.clear();
         self.keys
             .extend(candidates.iter().map(|index| key(values[usize::from(*index)])));
@@ -126,18 +126,32 @@ impl Selector {
         kth_largest(&mut self.maxima, k)
     }
 
-    /// Collects the indices of all values that reach `bound`, in order, and returns their number.
-    fn collect(&mut self, values: &[f32], bound: u32) -> usize {
-        self.candidates.resize(values.len(), 0);
-        let mut found = 0;
-        for (index, value) in values.iter().enumerate() {
-            // The index is always written, but the next one overwrites it if the value is below the bound. This is
-            // cheaper than an unpredictable branch.
-            self.candidates[found] = index as u16;
-            found += usize::from(key(*value) >= bound);
+    /// Collects the indices of all values that reach `bound`, in order.
+    fn collect(&mut self, values: &[f32], bound: u32) {
+        self.candidates.clear();
+        for (first, group) in (0..).step_by(64).zip(values.chunks(64)) {
+            let mut reaching = reaching(group, bound);
+            while reaching != 0 {
+                self.candidates.push((first + reaching.trailing_zeros()) as u16);
+                reaching &= reaching - 1;
+            }
         }
-        found
     }
+}
+
+/// Returns a bit for each of at most 64 values: whether its magnitude reaches `bound`.
+#[inline]
+fn reaching(values: &[f32], bound: u32) -> u64 {
+    /// A product with this number moves the lowest bit of each byte into the highest byte.
+    const GATHER: u64 = 0x0102_0408_1020_4080;
+    // The compiler vectorises a loop that writes bytes, but not one that writes bits.
+    let mut flags = [0_u8; 64];
+    for (flag, value) in flags.iter_mut().zip(values) {
+        *flag = u8::from(key(*value) as i32 >= bound as i32);
+    }
+    let (words, _) = flags.as_chunks();
+    let byte = |at: usize| (u64::from_le_bytes(words[at]).wrapping_mul(GATHER) >> 56) as u8;
+    u64::from_le_bytes(std::array::from_fn(byte))
 }
 
 #[inline]
