@@ -42,7 +42,7 @@ pub use plan::{Plan, Preset, Setting};
 use report::{LINKS, Report};
 use runner::{Bench, Progress as News};
 pub use simulate::Data;
-use simulate::Outcome;
+use simulate::{Outcome, Repeats};
 
 /// Thousandths of the text that no run trains on.
 const HELD_OUT_PERMILLE: u32 = 20;
@@ -198,7 +198,7 @@ fn tell(progress: &Progress, news: &News<'_>) {
 
 fn summary(outcome: &Outcome) -> String {
     let (task, trouble) = (&outcome.task, outcome.task.trouble);
-    let mut text = format!("{} lr {}", task.arm, task.lr);
+    let mut text = format!("{} lr {} seed {}", task.arm, task.lr, task.setting.seed);
     if trouble.dropout_permille > 0 {
         text += &format!(", {}% missed", trouble.dropout_permille / 10);
     }
@@ -211,11 +211,16 @@ fn summary(outcome: &Outcome) -> String {
     }
 }
 
-/// Plots the loss against the bytes that a worker sent, and against the modelled time on each link.
+/// Plots the loss against the bytes that a worker sent, at the end and during the runs, and against the modelled time on
+/// each link.
 fn plots(folder: &Path, number: usize, series: &Series, report: &Report<'_>) -> Result<()> {
     let setting = &series.setting;
     let best = report.best();
-    let draw = |name: String, title: String, axis: Axis, x: &dyn Fn(&Outcome) -> f64| {
+    let curves = |x: &dyn Fn(&Outcome) -> f64| {
+        let ended = best.iter().map(Repeats::first).filter(|one| one.diverged.is_none());
+        ended.map(|outcome| line(outcome, x)).collect()
+    };
+    let draw = |name: String, title: String, axis: Axis, series: Vec<Line>| {
         let plot = Plot {
             title,
             subtitle: format!(
@@ -226,31 +231,56 @@ fn plots(folder: &Path, number: usize, series: &Series, report: &Report<'_>) -> 
                 setting.tokens() as f64 / 1e6
             ),
             axis,
-            series: best
-                .iter()
-                .filter(|outcome| outcome.diverged.is_none())
-                .map(|outcome| line(outcome, x))
-                .collect(),
+            series,
             marks: Vec::new(),
         };
         write(&folder.join(format!("{name}.svg")), plot.svg().as_bytes())
     };
-    let sent = |outcome: &Outcome| outcome.points.last().map_or(0.0, |point| point.bytes);
+    draw(
+        format!("final-{number}"),
+        format!("Held-out loss after {} rounds, against bytes sent", setting.rounds),
+        Axis::Logarithmic("bytes sent by a worker"),
+        final_losses(&best),
+    )?;
     draw(
         format!("bytes-{number}"),
         "Held-out loss against bytes sent".to_owned(),
         Axis::Logarithmic("bytes sent by a worker"),
-        &sent,
+        curves(&bytes_sent),
     )?;
     for mbit in LINKS {
         draw(
             format!("time-{number}-{mbit}-mbit"),
             format!("Held-out loss against modelled time at {mbit} Mbit/s"),
             Axis::Logarithmic("seconds"),
-            &|outcome| report.seconds(outcome, mbit),
+            curves(&|outcome| report.seconds(outcome, mbit)),
         )?;
     }
     Ok(())
+}
+
+fn bytes_sent(outcome: &Outcome) -> f64 {
+    outcome.points.last().map_or(0.0, |point| point.bytes)
+}
+
+/// Returns a point for each arm: its bytes and its mean loss. Arms share a line if their names differ only after ", k =".
+fn final_losses(arms: &[Repeats<'_>]) -> Vec<Line> {
+    let mut lines: Vec<Line> = Vec::new();
+    for arm in arms.iter().filter(|arm| arm.loss().is_finite()) {
+        let name = arm.first().task.arm.split(", k =").next().unwrap_or_default();
+        let point = (bytes_sent(arm.first()), arm.loss());
+        match lines.iter_mut().find(|line| line.name == name) {
+            Some(line) => line.points.push(point),
+            None => lines.push(Line {
+                name: name.to_owned(),
+                points: vec![point],
+            }),
+        }
+    }
+    for line in &mut lines {
+        line.points.sort_by(|a, b| a.0.total_cmp(&b.0));
+    }
+    lines
 }
 
 /// Returns the evaluations of a run as a line of a plot. `x` returns the horizontal position of a run's last

@@ -215,7 +215,13 @@ fn the_comparison_of_algorithms_writes_tables_and_plots_and_continues_where_it_s
         csv.starts_with("model,workers,arm,") && csv.lines().count() > 1,
         "{csv}"
     );
-    for plot in ["bytes-1", "time-1-10-mbit", "time-1-100-mbit", "time-1-1000-mbit"] {
+    for plot in [
+        "final-1",
+        "bytes-1",
+        "time-1-10-mbit",
+        "time-1-100-mbit",
+        "time-1-1000-mbit",
+    ] {
         assert!(dir.join(format!("{plot}.svg")).is_file(), "{plot}");
     }
     // Finished runs are not repeated: even their measured seconds are the same.

@@ -1,6 +1,8 @@
 //! The plan of a comparison. An arm is an algorithm with the learning rates to try; a trouble is something that goes
 //! wrong in a run.
 
+use std::num::NonZeroU8;
+
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use trainer::config::{
@@ -222,6 +224,9 @@ pub struct Arm {
     pub kind: Kind,
     /// Learning rates to try; the report shows the best.
     pub lrs: Vec<f64>,
+    /// Number of runs for each learning rate, with the seeds from the setting's on; 1 if left out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub seeds: Option<NonZeroU8>,
 }
 
 /// Absences and attacks in a run.
@@ -271,26 +276,31 @@ impl Task {
 pub struct Series {
     pub setting: Setting,
     pub arms: Vec<Arm>,
-    /// Troubles, each with the name of its arm, which runs at its best learning rate.
+    /// Troubles, each with the name of its arm, which runs with the first seed at its best learning rate.
     #[serde(default)]
     pub troubles: Vec<(String, Trouble)>,
 }
 
 impl Series {
-    /// Every arm at every learning rate, without trouble.
+    /// Every arm at every learning rate and with each of its seeds, without trouble.
     #[must_use]
     pub fn trials(&self) -> Vec<Task> {
-        let task = |arm: &Arm, lr: f64| Task {
-            setting: self.setting.clone(),
-            arm: arm.name.clone(),
-            kind: arm.kind.clone(),
-            lr,
-            trouble: Trouble::default(),
-        };
-        self.arms
-            .iter()
-            .flat_map(|arm| arm.lrs.iter().map(|lr| task(arm, *lr)).collect::<Vec<_>>())
-            .collect()
+        let mut tasks = Vec::new();
+        for arm in &self.arms {
+            for lr in &arm.lrs {
+                tasks.extend((0..arm.seeds.map_or(1, NonZeroU8::get)).map(|number| Task {
+                    setting: Setting {
+                        seed: self.setting.seed.wrapping_add(number.into()),
+                        ..self.setting.clone()
+                    },
+                    arm: arm.name.clone(),
+                    kind: arm.kind.clone(),
+                    lr: *lr,
+                    trouble: Trouble::default(),
+                }));
+            }
+        }
+        tasks
     }
 }
 
@@ -421,6 +431,7 @@ fn whole(setting: Setting, knobs: Knobs, trials: usize, attacks: &[Attack]) -> S
         name: name.to_owned(),
         kind,
         lrs: lrs.iter().take(trials).copied().collect(),
+        seeds: None,
     };
     let few = |optimizer, carry| sparse(optimizer, carry, true, 64, knobs);
     let arms = vec![
@@ -457,6 +468,7 @@ fn few(setting: Setting, knobs: Knobs) -> Series {
         name: name.to_owned(),
         kind,
         lrs: vec![lr],
+        seeds: None,
     };
     Series {
         setting,

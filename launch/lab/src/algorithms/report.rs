@@ -8,8 +8,8 @@
 use std::fmt::Write as _;
 
 use super::attack::Attack;
-use super::plan::{Series, Trouble};
-use super::simulate::{Outcome, Point};
+use super::plan::{Kind, Series, Trouble};
+use super::simulate::{Outcome, Point, Repeats};
 
 /// Speeds of the modelled links in Mbit/s.
 pub const LINKS: [f64; 3] = [10.0, 100.0, 1000.0];
@@ -34,16 +34,12 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Returns the best run of every arm, in the order of the plan. Runs with a trouble (absences, attacks or another
+    /// Returns the best runs of every arm, in the order of the plan. Runs with a trouble (absences, attacks or another
     /// aggregation rule) do not count.
     #[must_use]
-    pub fn best(&self) -> Vec<&'a Outcome> {
-        let of = |name: &str| {
-            let own = self.outcomes.iter().filter(|outcome| outcome.task.arm == name);
-            own.filter(|outcome| outcome.task.trouble == Trouble::default())
-                .min_by(|a, b| a.loss().total_cmp(&b.loss()))
-        };
-        self.series.arms.iter().filter_map(|arm| of(&arm.name)).collect()
+    pub fn best(&self) -> Vec<Repeats<'a>> {
+        let arms = self.series.arms.iter();
+        arms.filter_map(|arm| Repeats::best(self.outcomes, &arm.name)).collect()
     }
 
     pub fn troubled(&self) -> impl Iterator<Item = &'a Outcome> {
@@ -79,10 +75,10 @@ impl<'a> Report<'a> {
             setting.rounds,
             setting.tokens() as f64 / 1e6,
         );
-        out.push_str("| arm | lr | bytes a parameter and exchange | exchanges | MB sent by a worker | loss, nats a byte | against the best dense | at 10 / 100 / 1000 Mbit/s |\n|---|---|---|---|---|---|---|---|\n");
+        out.push_str("| arm | lr | bytes a parameter and exchange | exchanges | MB sent by a worker | seeds | loss, nats a byte | against the best dense | at 10 / 100 / 1000 Mbit/s |\n|---|---|---|---|---|---|---|---|---|\n");
         let dense = self.dense();
-        for outcome in self.best() {
-            let _ = writeln!(out, "{}", self.row(outcome, dense));
+        for best in self.best() {
+            let _ = writeln!(out, "{}", self.row(&best, dense));
         }
         if self.troubled().next().is_some() {
             out.push_str("\n| arm | trouble | rule | loss | against no trouble |\n|---|---|---|---|---|\n");
@@ -95,22 +91,29 @@ impl<'a> Report<'a> {
 
     /// Returns the loss of the best data-parallel arm, or NaN if there is none.
     fn dense(&self) -> f64 {
-        let dense = self.best().into_iter().filter(|best| best.task.arm.starts_with("ddp"));
-        dense.map(Outcome::loss).fold(f64::NAN, f64::min)
+        let dense = self
+            .best()
+            .into_iter()
+            .filter(|best| matches!(best.first().task.kind, Kind::Ddp { .. }));
+        dense.map(|best| best.loss()).fold(f64::NAN, f64::min)
     }
 
-    fn row(&self, outcome: &Outcome, dense: f64) -> String {
+    fn row(&self, best: &Repeats<'_>, dense: f64) -> String {
+        let outcome = best.first();
+        let deviation = best.deviation().filter(|deviation| deviation.is_finite());
         let last = outcome.points.last();
         let [slow, middle, fast] = LINKS.map(|mbit| duration(self.seconds(outcome, mbit)));
         format!(
-            "| {} | {} | {:.4} | {} | {:.2} | {} | {} | {slow} / {middle} / {fast} |",
+            "| {} | {} | {:.4} | {} | {:.2} | {} | {}{} | {} | {slow} / {middle} / {fast} |",
             outcome.task.arm,
             outcome.task.lr,
             outcome.contribution_bytes / outcome.params as f64,
             last.map_or(0, |point| point.exchanges),
             last.map_or(0.0, |point| point.bytes) / 1e6,
-            loss(outcome),
-            against(outcome.loss(), dense),
+            best.seeds(),
+            loss(best.loss()),
+            deviation.map_or(String::new(), |deviation| format!(" ± {deviation:.3}")),
+            against(best.loss(), dense),
         )
     }
 
@@ -126,10 +129,9 @@ impl<'a> Report<'a> {
             None if trouble.dropout_permille > 0 => format!("{}% of rounds missed", trouble.dropout_permille / 10),
             None => "none".to_owned(),
         };
-        let same = |other: &&&Outcome| other.task.arm == outcome.task.arm;
-        let without = self.best().iter().find(same).map_or(f64::NAN, |best| best.loss());
+        let without = Repeats::best(self.outcomes, &outcome.task.arm).map_or(f64::NAN, |best| best.first().loss());
         let rule = trouble.rule.name();
-        let (name, loss) = (&outcome.task.arm, loss(outcome));
+        let (name, loss) = (&outcome.task.arm, loss(outcome.loss()));
         format!(
             "| {name} | {what} | {rule} | {loss} | {} |",
             against(outcome.loss(), without)
@@ -145,7 +147,7 @@ impl<'a> Report<'a> {
         LINKS.iter().for_each(|mbit| {
             let _ = write!(out, ",seconds_at_{mbit}_mbit");
         });
-        out.push('\n');
+        out.push_str(",rounds,seed\n");
         for outcome in self.outcomes {
             for point in &outcome.points {
                 self.csv_row(&mut out, outcome, point);
@@ -182,7 +184,7 @@ impl<'a> Report<'a> {
         for mbit in LINKS {
             let _ = write!(out, ",{:.1}", self.seconds(&until, mbit));
         }
-        out.push('\n');
+        let _ = writeln!(out, ",{},{}", task.setting.rounds, task.setting.seed);
     }
 }
 
@@ -192,10 +194,10 @@ fn pace(outcome: &Outcome) -> Option<f64> {
     Some(outcome.work_seconds / tokens as f64)
 }
 
-fn loss(outcome: &Outcome) -> String {
-    match &outcome.diverged {
-        Some(_) => "diverged".to_owned(),
-        None => format!("{:.3}", outcome.loss()),
+fn loss(loss: f64) -> String {
+    match loss.is_finite() {
+        true => format!("{loss:.3}"),
+        false => "diverged".to_owned(),
     }
 }
 

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use trainer::local_round::set_threads;
 
 use super::plan::{Plan, Series, Task};
-use super::simulate::{Data, Outcome, Point, simulate};
+use super::simulate::{Data, Outcome, Point, Repeats, simulate};
 
 /// Progress of a comparison.
 pub enum Progress<'a> {
@@ -103,14 +103,10 @@ fn take<'t>(tasks: &'t [Task], next: &AtomicUsize) -> Option<(usize, &'t Task)> 
 
 /// Returns the runs with troubles (absences and attacks), each at its arm's best learning rate.
 fn troubled(series: &Series, trials: &[Outcome]) -> Vec<Task> {
-    let best = |name: &str| {
-        let own = trials.iter().filter(|outcome| outcome.task.arm == name);
-        own.min_by(|a, b| a.loss().total_cmp(&b.loss()))
-    };
     let task = |(name, trouble): &(String, _)| {
-        best(name).map(|outcome| Task {
+        Repeats::best(trials, name).map(|best| Task {
             trouble: *trouble,
-            ..outcome.task.clone()
+            ..best.first().task.clone()
         })
     };
     series.troubles.iter().filter_map(task).collect()

@@ -17,7 +17,7 @@ use trainer::model::{Model, init_flat};
 
 use super::algorithm::{Algorithm, algorithm};
 use super::attack::Attack;
-use super::plan::Task;
+use super::plan::{Task, Trouble};
 use super::variant::{Variant, send_signs};
 
 /// Number of evaluations in a run, evenly spaced in tokens; the last is at the end.
@@ -80,6 +80,41 @@ impl Outcome {
             (None, Some(point)) => point.loss,
             _ => f64::INFINITY,
         }
+    }
+}
+
+/// The runs of one arm that differ only in their seeds. There is at least one.
+pub struct Repeats<'a>(Vec<&'a Outcome>);
+
+impl<'a> Repeats<'a> {
+    /// Returns an arm's runs without trouble, at the learning rate with the lowest mean loss.
+    pub fn best(outcomes: &'a [Outcome], arm: &str) -> Option<Self> {
+        let own = || {
+            let is_own = |one: &&Outcome| one.task.arm == arm && one.task.trouble == Trouble::default();
+            outcomes.iter().filter(is_own)
+        };
+        let same_rate = |one: &Outcome| Self(own().filter(|other| other.task.lr == one.task.lr).collect());
+        own().map(same_rate).min_by(|a, b| a.loss().total_cmp(&b.loss()))
+    }
+
+    /// The run with the first seed.
+    pub fn first(&self) -> &'a Outcome {
+        self.0[0]
+    }
+
+    pub fn seeds(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The mean loss at the end; infinite if a run diverged.
+    pub fn loss(&self) -> f64 {
+        self.0.iter().map(|one| one.loss()).sum::<f64>() / self.seeds() as f64
+    }
+
+    /// The sample standard deviation of the losses, if there are several.
+    pub fn deviation(&self) -> Option<f64> {
+        let squares: f64 = self.0.iter().map(|one| (one.loss() - self.loss()).powi(2)).sum();
+        (self.seeds() > 1).then(|| (squares / (self.seeds() - 1) as f64).sqrt())
     }
 }
 

@@ -10,7 +10,7 @@ use super::attack::Attack;
 use super::plan::{Arm, Kind, Plan, Series, Setting, Task, Trouble};
 use super::report::Report;
 use super::runner::{Bench, Progress};
-use super::simulate::{Data, Outcome, simulate};
+use super::simulate::{Data, Outcome, Point, simulate};
 
 /// A language that can be learned in seconds: a few words in a fixed grammar.
 fn text(folder: &tempfile::TempDir) -> PathBuf {
@@ -193,6 +193,7 @@ fn a_bench_that_was_stopped_goes_on_with_what_is_missing() {
         name: name.to_owned(),
         kind,
         lrs: vec![2e-3, 4e-3],
+        seeds: None,
     };
     let series = Series {
         setting,
@@ -254,11 +255,51 @@ fn a_bench_that_was_stopped_goes_on_with_what_is_missing() {
     );
     let points: usize = again[0].iter().map(|outcome| outcome.points.len()).sum();
     assert_eq!(report.csv().lines().count(), 1 + points);
-    let [ddp, sparse] = report.best()[..] else {
+    let [ddp, sparse] = &report.best()[..] else {
         panic!("two arms")
     };
     assert!(
-        report.seconds(ddp, 10.0) > 5.0 * report.seconds(sparse, 10.0),
+        report.seconds(ddp.first(), 10.0) > 5.0 * report.seconds(sparse.first(), 10.0),
         "slow links are what sparse is for"
+    );
+}
+
+#[test]
+fn the_best_learning_rate_has_the_lowest_mean_loss_over_all_seeds() {
+    let series = Series {
+        setting: setting(),
+        arms: vec![Arm {
+            name: "sparse".to_owned(),
+            kind: sparse(),
+            lrs: vec![2e-3, 4e-3],
+            seeds: 2.try_into().ok(),
+        }],
+        troubles: Vec::new(),
+    };
+    let ended = |(task, loss)| Outcome {
+        task,
+        params: 1,
+        points: vec![Point {
+            tokens: 1,
+            exchanges: 1,
+            bytes: 1.0,
+            loss,
+        }],
+        contribution_bytes: 1.0,
+        work_seconds: 1.0,
+        diverged: None,
+    };
+    let outcomes: Vec<_> = series
+        .trials()
+        .into_iter()
+        .zip([1.0, 3.0, 1.4, 1.6])
+        .map(ended)
+        .collect();
+    let seeds: Vec<u64> = outcomes.iter().map(|one| one.task.setting.seed).collect();
+    assert_eq!(seeds, [1, 2, 1, 2]);
+    let markdown = Report::new(&series, &outcomes).markdown();
+    assert!(
+        markdown.contains("| sparse | 0.004 |") && markdown.contains("| 2 | 1.500 ± 0.141 |"),
+        "{markdown}"
     );
 }
