@@ -336,9 +336,10 @@ impl ChainState {
             let mut active: Vec<PeerId> = self.active().collect();
             self.agreed.weights.retain(|(id, _)| active.contains(id));
             if self.agreed.weights.is_empty() {
-                if !active.iter().all(|id| self.is_on_probation(id)) {
-                    active.retain(|id| !self.is_on_probation(id));
-                }
+                // Keys cost nothing, so only the members with the best evidence of work get a vote.
+                let evidence = |id: &PeerId| (!self.is_on_probation(id), self.trusted_tokens(id) > 0);
+                let best = active.iter().map(evidence).max();
+                active.retain(|id| Some(evidence(id)) == best);
                 self.agreed.weights = active.into_iter().take(MAX_VOTERS).map(|id| (id, 1)).collect();
             }
         } else {

@@ -118,6 +118,22 @@ fn a_key_that_never_worked_does_not_inherit_the_run_when_the_voters_leave() {
 }
 
 #[test]
+fn if_no_member_has_weight_yet_only_those_with_counted_work_vote() {
+    let mut run = Run::new();
+    let idle = Keys::new([99; 32], SCHEME);
+    run.decide(vec![run.request(&idle)]);
+    // As after the voters have left: the work of the other members is too recent to give weight.
+    run.chain.agreed.has_probation = false;
+    run.chain.agreed.weights.clear();
+    for member in &mut run.chain.agreed.members {
+        member.genesis_tokens = 0;
+    }
+    run.chain.update_voters(&run.config);
+    assert_eq!(run.chain.voters().len(), 4);
+    assert_eq!(run.chain.voters().weight_of(&idle.id()), 0);
+}
+
+#[test]
 fn the_branch_of_a_former_member_outranks_that_of_a_key_that_never_worked_and_yields_to_any_voter() {
     let mut run = Run::new();
     let (former, voter) = (run.keys[0].clone(), run.keys[1].clone());
