@@ -372,7 +372,7 @@ impl Driver {
             }
             Effect::AskRecords { peer, from } => self.request_records(peer, from),
             Effect::FindFork { from, records } => {
-                let next = self.fork_search.begin(&self.context, from, records);
+                let next = self.fork_search.begin(&self.context, self.state.chain(), from, records);
                 self.follow(next, TaskOutcome::Fork)?;
             }
             Effect::Members(members) => {

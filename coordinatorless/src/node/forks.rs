@@ -3,6 +3,7 @@
 //! branch, R21).
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::context::{Context, Next};
 use crate::chain::ChainState;
@@ -15,7 +16,10 @@ use crate::wire::Scheme;
 /// Runs one search at a time, since each may compute the states of thousands of records.
 #[derive(Default)]
 pub(super) struct ForkSearch {
-    is_running: bool,
+    /// The time at which the running search began.
+    began: Option<Instant>,
+    /// After a search, strangers wait as long as it took. So they cannot keep the searches of members out.
+    strangers_wait_until: Option<Instant>,
 }
 
 /// The peer that sent the records, and the place where they begin to differ from this peer's chain, or why the search
@@ -28,12 +32,16 @@ impl ForkSearch {
     pub fn begin(
         &mut self,
         context: &Context,
+        chain: &ChainState,
         from: PeerId,
         records: Vec<Arc<CertifiedRecord>>,
     ) -> Option<Next<ForkOutcome>> {
-        if std::mem::replace(&mut self.is_running, true) {
+        let now = Instant::now();
+        let waits = chain.ledger.get(&from).is_none() && self.strangers_wait_until.is_some_and(|until| now < until);
+        if waits || self.began.is_some() {
             return None;
         }
+        self.began = Some(now);
         let (store, config) = (context.store.clone(), context.config.run.clone());
         let search = move || {
             let chain = StoreChain(&store);
@@ -47,7 +55,7 @@ impl ForkSearch {
 
     /// Returns the event that tells the protocol the result, or `None` if the search failed.
     pub fn finish(&mut self, (from, parting): ForkOutcome) -> Option<Event> {
-        self.is_running = false;
+        self.strangers_wait_until = self.began.take().map(|began| Instant::now() + began.elapsed());
         match parting {
             Ok(Parting::At(fork, records)) => Some(Event::ForkFound { from, fork, records }),
             Ok(Parting::After(round)) => Some(Event::SameRecords { from, round }),
