@@ -87,7 +87,8 @@ pub fn placements(
     stream_blocks: Option<bool>,
 ) -> Result<Vec<Placement>> {
     let smallest = devices.iter().filter_map(|device| gpu_memory(*device)).min();
-    let streams = stream_blocks.map_or_else(|| must_stream(model, training, devices.len(), smallest), Ok)?;
+    let host = memory::free().map_or(u64::MAX, |free| free.bytes);
+    let streams = stream_blocks.map_or_else(|| must_stream(model, training, devices.len(), smallest, host), Ok)?;
     Ok(match streams {
         true => vec![Placement::streamed(devices)],
         false => devices.iter().map(|device| (*device).into()).collect(),
@@ -95,15 +96,28 @@ pub fn placements(
 }
 
 /// Returns whether the whole model is too large for GPUs with `memory` bytes each. Fails if a streamed one is, too.
-fn must_stream(model: &ModelConfig, training: &TrainingConfig, gpus: usize, memory: Option<u64>) -> Result<bool> {
-    let whole = MemoryEstimate::of_training(model, training).total();
+/// A model that may just fit is streamed only if the `host` bytes of main memory hold it.
+fn must_stream(
+    model: &ModelConfig,
+    training: &TrainingConfig,
+    gpus: usize,
+    memory: Option<u64>,
+    host: u64,
+) -> Result<bool> {
+    let sequences = training.batch_sequences.div_ceil(gpus);
+    let share = TrainingConfig {
+        micro_batch: Some(training.micro_batch.map_or(sequences, |micro| micro.min(sequences))),
+        ..training.clone()
+    };
+    let whole = MemoryEstimate::of_training(model, &share).total();
     // A GPU held 1.3 to 1.8 times the estimate, which is made for CPUs.
     let Some(memory) = memory.filter(|memory| memory / 18 < whole / 10) else {
         return Ok(false);
     };
+    let may_fit = memory / 13 >= whole / 10;
     match streamed_on_device(model, training, gpus).saturating_add(GPU_RESERVE) {
-        needed if needed <= memory => Ok(true),
-        _ if memory / 13 >= whole / 10 => Ok(false),
+        needed if needed <= memory => Ok(!may_fit || streamed_on_host(model, training, gpus) <= host),
+        _ if may_fit => Ok(false),
         needed => Err(usage(format!(
             "training in this run needs about {} on a GPU, even one block at a time, and this GPU has {}; use --device cpu or a larger GPU. A run with a smaller micro_batch in [training] needs less",
             Bytes(needed),
@@ -112,31 +126,29 @@ fn must_stream(model: &ModelConfig, training: &TrainingConfig, gpus: usize, memo
     }
 }
 
-/// Returns the bytes of main memory that training on these devices needs. A GPU has memory of its own, but the agreed
-/// model, from which every round starts, is always in main memory.
+/// Returns the bytes of the agreed model, from which every round starts. It is always in main memory.
+fn agreed_bytes(model: &ModelConfig, training: &TrainingConfig) -> u64 {
+    // A run with LoRA reads its whole start model once.
+    4 * agreed_layout(model, training).total.max(model.param_count()) as u64
+}
+
+/// Returns the bytes of main memory for a model that is streamed to GPUs.
+fn streamed_on_host(model: &ModelConfig, training: &TrainingConfig, gpus: usize) -> u64 {
+    let arena = MemoryEstimate::of_streaming(model, training, gpus).total();
+    arena.saturating_add(agreed_bytes(model, training))
+}
+
+/// Returns the bytes of main memory that training on these devices needs.
 fn memory_for(config: &RunConfig, devices: &[Device], stream_blocks: Option<bool>) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
-    // A run with LoRA reads its whole start model once.
-    let agreed = 4 * agreed_layout(&model, &training).total.max(model.param_count()) as u64;
-    let is_on_cpu = devices.contains(&Device::Cpu);
-    if !placements(&model, &training, devices, stream_blocks)?[0].is_streamed() {
-        return Ok(if is_on_cpu {
-            memory_on_cpu(&model, &training)
-        } else {
-            agreed
-        });
-    }
-    let blocks = if is_on_cpu {
-        streamed_on_device(&model, &training, 1)
-    } else {
-        0
-    };
-    let parts = [
-        agreed,
-        blocks,
-        MemoryEstimate::of_streaming(&model, &training, devices.len()).total(),
-    ];
-    Ok(parts.into_iter().fold(0, u64::saturating_add))
+    let is_streamed = placements(&model, &training, devices, stream_blocks)?[0].is_streamed();
+    let host = || streamed_on_host(&model, &training, devices.len());
+    Ok(match (is_streamed, devices.contains(&Device::Cpu)) {
+        (false, false) => agreed_bytes(&model, &training),
+        (false, true) => memory_on_cpu(&model, &training),
+        (true, false) => host(),
+        (true, true) => host().saturating_add(streamed_on_device(&model, &training, 1)),
+    })
 }
 
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
@@ -339,10 +351,31 @@ mod tests {
             micro_batch: Some(1),
             ..TrainingConfig::default()
         };
-        let streams =
-            |preset, gib: u64| must_stream(&ModelConfig::preset(preset).unwrap(), &training, 1, Some(gib << 30));
+        let streams = |preset, gib: u64| {
+            must_stream(
+                &ModelConfig::preset(preset).unwrap(),
+                &training,
+                1,
+                Some(gib << 30),
+                u64::MAX,
+            )
+        };
         assert!(!streams("135m", 12).unwrap());
         assert!(streams("3b", 12).unwrap() && streams("8b", 24).unwrap());
         assert!(streams("8b", 6).unwrap_err().to_string().contains("micro_batch"));
+    }
+
+    #[test]
+    fn a_model_stays_resident_if_that_may_work_and_streaming_cannot_or_if_gpus_share_the_batch() {
+        let model = ModelConfig::preset("135m").unwrap();
+        let training = TrainingConfig {
+            seq_len: 1024,
+            batch_sequences: 32,
+            ..TrainingConfig::default()
+        };
+        let memory = MemoryEstimate::of_training(&model, &training).total() * 3 / 2;
+        let streams = |gpus, host| must_stream(&model, &training, gpus, Some(memory), host).unwrap();
+        assert!(streams(1, u64::MAX));
+        assert!(!streams(1, 1 << 30) && !streams(8, u64::MAX));
     }
 }
