@@ -227,8 +227,8 @@ enum Kind {
     Other(usize),
 }
 
-/// Reads the list of fields that a schema or a field has at `index`. `depth` is the number of columns that contain
-/// them. `count` counts all fields of the file.
+/// Reads the list of fields that a schema or a field has at `index`. `depth` is their level of
+/// nesting. `count` counts all fields of the file.
 fn fields(table: Table<'_>, index: usize, depth: usize, count: &mut usize) -> Option<Vec<Field>> {
     let read = |field: Table<'_>| {
         *count += 1;

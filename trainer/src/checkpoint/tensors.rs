@@ -327,9 +327,9 @@ impl Archive {
         Ok(flat)
     }
 
-    /// Returns the smallest type in which another file can hold the parameters without loss: that of the matrices in
-    /// this archive, if that type also holds all norms and biases exactly. GGUF files keep norms and biases in single
-    /// precision.
+    /// Returns the smallest type in which the parameters can be exported without loss. That is F16 or BF16 if the
+    /// matrices are stored in it, and if it also holds all norms and biases exactly (GGUF stores those in F32).
+    /// Otherwise it is F32.
     pub(crate) fn dtype(&self, parts: &[Part], params: &[f32]) -> Dtype {
         let is_lossless = |(dtype, encoding): &(Dtype, Encoding)| {
             parts.iter().all(|part| {

@@ -1,10 +1,10 @@
-//! Single passes over memory for what lies between two matrix products, forward and backward.
+//! Single passes over memory for the operations between two matrix products, forward and backward.
 //!
-//! **Rotary embedding** (RoFormer, arXiv 2104.09864, half-split form), combined with a change of order. Matrix products
-//! use rows: `[batch, seq, heads + 2 kv_heads, hd]` with queries, keys and values. Attention uses heads: queries
-//! `[batch, heads, seq, hd]`, keys and values `[batch, kv_heads, seq, hd]` each. The tables are those of the model:
-//! `[max_seq_len, hd]`, both halves of the cosines equal, the first half of the sines negated. So `rotated[i] = x[i]
-//! cos[i] + x[i +- hd/2] sin[i]`, and rotating back negates the sines.
+//! **Rotary embedding** (RoFormer, arXiv 2104.09864, half-split form). The same pass changes the layout of queries, keys
+//! and values. A matrix product leaves them in one tensor `[batch, seq, heads + 2 kv_heads, hd]`. Attention needs
+//! queries as `[batch, heads, seq, hd]`, and keys and values as `[batch, kv_heads, seq, hd]` each. The model has tables
+//! of cosines and sines, `[max_seq_len, hd]`. Both halves of a row of cosines are equal, and the first half of the sines
+//! is negated. So `rotated[i] = x[i] cos[i] + x[i +- hd/2] sin[i]`, and rotating back negates the sines.
 //!
 //! **RMSNorm** (arXiv 1910.07467), combined with the residual sum before it: `out = x / sqrt(mean(x^2) + eps) * weight`
 //! for each row of `x` `[rows, dim]`.
