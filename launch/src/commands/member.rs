@@ -561,7 +561,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
 fn explain_join(error: JoinError, has_relay: bool) -> anyhow::Error {
     match error {
         JoinError::NobodyAnswers { tried, failures, .. } if !failures.is_empty() => anyhow!(
-            "none of the ticket's {} answers. {} A new ticket (murmur ticket) may name others.",
+            "cannot connect to the ticket's {}. {} A new ticket (murmur ticket) may name others.",
             count(tried as u64, "peer"),
             health::explain(&failures, has_relay)
         ),
