@@ -599,11 +599,23 @@ enum ReadEnd {
 /// Reads frames until the connection ends. Reads one stream at a time, so that a peer occupies memory for one frame at
 /// most.
 async fn read(shared: Arc<Shared>, link: Arc<Link>, connection: Connection, serial: u64) {
-    while let Ok(mut stream) = connection.accept_uni().await {
-        if let ReadEnd::Rejected(kind, reason) = read_stream(&shared, &link, &mut stream).await {
-            connection.close(1u32.into(), reason.as_bytes());
-            shared.reject(link.peer, kind, reason).await;
+    let read_all = async {
+        while let Ok(mut stream) = connection.accept_uni().await {
+            if let ReadEnd::Rejected(kind, reason) = read_stream(&shared, &link, &mut stream).await {
+                connection.close(1u32.into(), reason.as_bytes());
+                shared.reject(link.peer, kind, reason).await;
+            }
         }
+    };
+    // A closed connection keeps the data that has arrived. A stranger's frames are read slowly, so a megabyte of empty
+    // frames would otherwise stay in memory for hours.
+    let give_up = async {
+        connection.closed().await;
+        tokio::time::sleep(GRACE).await;
+    };
+    tokio::select! {
+        () = read_all => {}
+        () = give_up => {}
     }
     shared.lost(&link, serial).await;
 }
