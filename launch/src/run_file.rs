@@ -4,6 +4,7 @@
 //! `timing.train_secs`, for example. `--set key=value` overrides any setting. All relations between settings are
 //! checked here, before anything is written.
 
+mod choices;
 mod model;
 mod table;
 
@@ -19,7 +20,7 @@ use observer::output::{Bytes, thousands, usage};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
-use trainer::config::{ModelConfig, Precision, ScheduleShape, TrainingConfig};
+use trainer::config::{ModelConfig, Precision, TrainingConfig};
 use trainer::memory::MemoryEstimate;
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
@@ -53,6 +54,8 @@ pub struct RunPlan {
     /// Model to start from; without one, the first parameters are random.
     pub from: Option<PathBuf>,
     pub training: TrainingConfig,
+    /// The table `[training]` as the run file has it.
+    given: Table,
     /// The table `[economics]`: the assumptions with which `murmur new` checks that cheating does not pay. The
     /// configuration that peers share does not contain them.
     assumed: Assumptions,
@@ -162,40 +165,12 @@ impl RunPlan {
             *text = Value::Array(vec![text.clone()]);
         }
         fill_in_algorithm_defaults(&mut table);
-        let training = table.get("training").cloned();
+        let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
-        let mut plan = Self::from_file(file, folder)?;
-        plan.tune(training.as_ref());
-        Ok(plan)
+        Self::from_file(file, given.unwrap_or_default(), folder)
     }
 
-    /// Chooses the settings that depend on the run's length, unless the run file's table `[training]` has them.
-    fn tune(&mut self, given: Option<&Value>) {
-        let (outer_lr, beta) = self
-            .training
-            .compression
-            .best_settings(self.rounds().unwrap_or(u64::MAX));
-        if given.and_then(|given| given.get("outer_lr")).is_none() {
-            self.training.outer_lr = outer_lr;
-        }
-        if given.and_then(|given| given.get("compression")?.get("beta")).is_none() {
-            self.training.compression.beta = beta;
-        }
-    }
-
-    /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.
-    /// A constant rate has no end.
-    fn rounds(&self) -> Option<u64> {
-        let steps = self
-            .training
-            .schedule
-            .total_tokens
-            .div_ceil(self.training.tokens_per_step());
-        (self.training.schedule.shape != ScheduleShape::Constant)
-            .then(|| steps.div_ceil(self.shared.membership.round_batches))
-    }
-
-    fn from_file(file: RunFile, folder: &Path) -> Result<Self> {
+    fn from_file(file: RunFile, given: Table, folder: &Path) -> Result<Self> {
         let from = start_of(&file.model, folder)?;
         let tokenizer = match (&file.tokenizer, &from) {
             (Some(name), _) => vocabulary(name, folder, "tokenizer")?,
@@ -214,18 +189,15 @@ impl RunPlan {
         if let Some(wrong) = file.economics.out_of_bounds() {
             return Err(usage(wrong));
         }
-        let shared = shared(
-            &model,
-            &file.training,
-            [
-                file.timing,
-                file.membership,
-                file.verification,
-                file.rewards,
-                file.storage,
-            ],
-        )?;
-        let plan = Self {
+        let tables = [
+            file.timing,
+            file.membership,
+            file.verification,
+            file.rewards,
+            file.storage,
+        ];
+        let mut plan = Self {
+            shared: shared(&model, &file.training, tables.clone())?,
             name: file.name,
             text: text_of(file.text, folder)?,
             tokenizer,
@@ -238,9 +210,12 @@ impl RunPlan {
             model,
             from,
             training: file.training,
+            given,
             assumed: file.economics,
-            shared,
         };
+        // The choices depend on the size of a round, and the bounds of audits depend on the choices.
+        plan.training = plan.with_choices_of(&plan.best_training());
+        plan.shared = shared(&plan.model, &plan.training, tables)?;
         // Checks that every setting is within its bounds.
         plan.draft()?;
         Ok(plan)
@@ -331,20 +306,6 @@ impl RunPlan {
         )
     }
 
-    /// Describes the run's length, and the settings that follow from it, in one line.
-    pub fn length(&self) -> String {
-        let TrainingConfig {
-            outer_lr, compression, ..
-        } = &self.training;
-        let beta = (compression.algorithm == "sparse").then(|| format!(" and compression.beta = {}", compression.beta));
-        let planned = |rounds| format!("is planned for {} rounds", thousands(rounds));
-        let length = self.rounds().map_or("has no planned end".to_owned(), planned);
-        format!(
-            "The run {length}, and trains with outer_lr = {outer_lr}{}.",
-            beta.unwrap_or_default()
-        )
-    }
-
     /// Works out what cheating costs and earns in this run.
     pub fn economics(&self) -> Economics {
         Economics::of(&self.shared.verification, &self.shared.rewards, self.assumed)
@@ -367,7 +328,8 @@ impl RunPlan {
         }
     }
 
-    /// Checks that `config` has the name, the model and the training settings of this plan.
+    /// Checks that `config` has the name, the model and the training settings of this plan. Settings that the run file
+    /// leaves to Murmur may differ, because another version may have chosen them.
     ///
     /// # Errors
     /// The name, the model or the training differs (exit code 2).
@@ -376,7 +338,7 @@ impl RunPlan {
         let same = [
             ("name", self.name == config.name),
             ("[model]", self.model == model),
-            ("[training]", self.training == training),
+            ("[training]", self.with_choices_of(&training) == training),
         ];
         match same.iter().find(|(_, same)| !same) {
             Some((what, _)) => Err(usage(format!(
@@ -425,10 +387,14 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     //   Their traces differed by at most 0.094, and traces of other data by at least 2.2.
     // - TF32: updates from a GPU and a CPU differed by 0.0074. Traces were not measured.
     // - fp32: the defaults of `[verification]` apply. They leave room for differences between devices.
-    let bounds = match training.precision {
-        Precision::Bf16 => Some((0.12, 0.3)),
-        Precision::Tf32 => Some((0.02, 0.04)),
-        Precision::Fp32 => None,
+    // - With a ramp, honest updates in bf16 differed by up to 0.10, and those with a step left out by at least 0.26. TF32
+    //   was not measured with a ramp; its bound grows by the same factor.
+    let bounds = match (training.precision, training.optimizer.ramp) {
+        (Precision::Bf16, None) => Some((0.12, 0.3)),
+        (Precision::Bf16, Some(_)) => Some((0.24, 0.3)),
+        (Precision::Tf32, None) => Some((0.02, 0.04)),
+        (Precision::Tf32, Some(_)) => Some((0.04, 0.04)),
+        (Precision::Fp32, _) => None,
     };
     if let Some((bound, trace_bound)) = bounds {
         verification.entry("max_distance").or_insert(Value::Float(bound));

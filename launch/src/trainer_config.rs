@@ -14,16 +14,20 @@ pub const START_KEY: &str = "start";
 /// # Errors
 /// This version cannot train the run (exit code 2). Another peer may have written the configuration.
 pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
+    let unknown = |table: &str, error| {
+        usage(format!(
+            "[{table}] of the run: {}; a newer version of Murmur may have created this run, so update yours",
+            plain(&error)
+        ))
+    };
     let mut model = config.model.clone();
     model.remove(START_KEY);
-    let model: ModelConfig = model
-        .try_into()
-        .map_err(|error| usage(format!("[model] of the run: {}", plain(&error))))?;
+    let model: ModelConfig = model.try_into().map_err(|error| unknown("model", error))?;
     let training: TrainingConfig = config
         .training
         .clone()
         .try_into()
-        .map_err(|error| usage(format!("[training] of the run: {}", plain(&error))))?;
+        .map_err(|error| unknown("training", error))?;
     training.validate_with(&model).map_err(usage)?;
     let (seq, batch) = (config.data.seq_len as usize, config.data.batch_sequences as usize);
     if (training.seq_len, training.batch_sequences) != (seq, batch) {

@@ -77,7 +77,6 @@ fn main() -> Result<(), Error> {
 fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<(), Error> {
     let params = config.param_count();
     let codec = AnyCodec::new(params, &training.compression)?;
-    let outer_step = OuterStep::new(training)?;
     let layout = agreed_layout(config, training);
     let mut agreed = init_flat(config, 7);
     agreed.resize(layout.total, 0.0);
@@ -86,7 +85,8 @@ fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<()
     let mut states = vec![Vec::new(); MEMBERS];
     let mut tokens = 0;
     for round in 1..=ROUNDS {
-        let codec = codec.in_round(&training.compression, round).into_owned();
+        let codec = codec.in_round(training, round).into_owned();
+        let outer_step = OuterStep::new(training, round)?;
         let mut contributions = Vec::with_capacity(MEMBERS);
         let mut hashes = [(); 3].map(|()| blake3::Hasher::new());
         for member in 0..MEMBERS {

@@ -15,7 +15,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::config::CompressionConfig;
+use crate::config::{CompressionConfig, TrainingConfig};
 
 mod dense;
 mod format;
@@ -71,17 +71,17 @@ impl AnyCodec {
         })
     }
 
-    /// Returns the codec for round `round`, counted from 1. A sparse codec has the round's rotation, and its k: the
-    /// number of values sent per chunk.
+    /// Returns the codec for round `round`, counted from 1. A sparse codec has the round's rotation, its `beta`, and
+    /// its k: the number of values sent per chunk.
     #[must_use]
-    pub fn in_round(&self, config: &CompressionConfig, round: u64) -> Cow<'_, Self> {
+    pub fn in_round(&self, training: &TrainingConfig, round: u64) -> Cow<'_, Self> {
         let Self::Sparse(codec) = self else {
             return Cow::Borrowed(self);
         };
+        let (config, (_, beta)) = (&training.compression, training.outer_lr_and_beta(round));
         let rotation = config.rotate.then(|| Rotation::of_round(round, codec.chunk()));
-        Cow::Owned(Self::Sparse(
-            codec.with(config.k_of(round), rotation.unwrap_or_default()),
-        ))
+        let codec = codec.with(config.k_of(round), rotation.unwrap_or_default());
+        Cow::Owned(Self::Sparse(codec.with_beta(beta as f32)))
     }
 }
 

@@ -9,8 +9,10 @@ use serde::{Deserialize, Serialize};
 
 mod model;
 mod presets;
+mod tuning;
 
 pub use model::{ConfigError, Family, ModelConfig, RopeScaling};
+pub use tuning::{LateConfig, RampConfig};
 
 use model::require;
 
@@ -84,12 +86,12 @@ pub struct OptimizerConfig {
     /// Peak learning rate, before the schedule. Bound: above 0, at most 1.
     ///
     /// The same rates suit Muon and AdamW, because Muon's update is multiplied by `0.2 * sqrt(max(rows, columns))`. It
-    /// then has the root mean square of an AdamW step (Moonlight, arXiv 2502.16982, section 2.2). The default fits the
-    /// demo. With an outer learning rate of 2, 2e-3 learns slowly at first, and 5e-3 overshoots until the schedule
-    /// reduces the rate.
+    /// then has the root mean square of an AdamW step (Moonlight, arXiv 2502.16982, section 2.2). The default is
+    /// cautious: the demo's small model learns more with 8e-3.
     pub lr: f64,
     /// Decoupled weight decay: each step reduces the parameters by this share times the learning rate. Norms and biases
-    /// have none. Bound: 0 to 1. SGD adds the decay to the gradient instead, as in PyTorch.
+    /// have none. Bound: 0 to 1. SGD adds the decay to the gradient instead, as in PyTorch. Run files choose it by
+    /// [`TrainingConfig::best_optimizer`].
     pub weight_decay: f64,
     /// Decay factor of AdamW's running mean of the gradient. Bound: 0 to below 1.
     pub beta1: f64,
@@ -101,6 +103,16 @@ pub struct OptimizerConfig {
     pub momentum: f64,
     /// Added to the root mean square by which AdamW divides, so that it is never zero. Bound: above 0, at most 1e-2.
     pub eps: f64,
+    /// Replaces `eps` for the embeddings and the head. Run files choose it, like the next two settings, by
+    /// [`TrainingConfig::best_optimizer`]. Bound: above 0, at most 16.
+    #[serde(skip_serializing_if = "is_default")]
+    pub embedding_eps: Option<f64>,
+    /// Factor on AdamW's learning rate for the embeddings and the head; 1 if left out. Bound: 0 to 16.
+    #[serde(skip_serializing_if = "is_default")]
+    pub embedding_lr_ratio: Option<f64>,
+    /// How the learning rate rises within each round. Without it, all steps of a round have the same rate.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ramp: Option<RampConfig>,
     /// The optimizer's state at the start of a round, by default `reset`.
     #[serde(skip_serializing_if = "is_default")]
     pub state: InnerState,
@@ -116,6 +128,9 @@ impl Default for OptimizerConfig {
             beta2: 0.95,
             momentum: 0.8,
             eps: 1e-8,
+            embedding_eps: None,
+            embedding_lr_ratio: None,
+            ramp: None,
             state: InnerState::Reset,
         }
     }
@@ -340,8 +355,12 @@ pub struct TrainingConfig {
     pub compression: CompressionConfig,
     /// Outer learning rate: factor on the mean of all pseudo-gradients, by which the agreed model moves. Bound: 0.0001
     /// to 16. With `sparse` several times 1 is best, because a contribution has only a share of what its member
-    /// learned. Run files choose it, and `compression.beta`, by [`CompressionConfig::best_settings`].
+    /// learned. Run files choose it, and `compression.beta`, by [`Self::best_outer_lr_and_beta`].
     pub outer_lr: f64,
+    /// If set, `outer_lr` and `compression.beta` hold for the first round, and then move towards these values. Run files
+    /// set it for `sparse` with rotation, unless they name one of the two.
+    #[serde(skip_serializing_if = "is_default")]
+    pub late: Option<LateConfig>,
     /// Nesterov momentum of the agreed model. The default is 0, in run files with `diloco` it is 0.9. Bound: 0 to below
     /// 1.
     #[serde(skip_serializing_if = "is_default")]
@@ -370,6 +389,7 @@ impl Default for TrainingConfig {
             init_seed: 0,
             compression: CompressionConfig::default(),
             outer_lr: 4.0,
+            late: None,
             outer_momentum: 0.0,
             rule: AggregationRule::default(),
             lora: None,
@@ -393,6 +413,7 @@ impl TrainingConfig {
         self.optimizer.validate()?;
         self.schedule.validate()?;
         self.compression.validate()?;
+        self.late.as_ref().map_or(Ok(()), LateConfig::validate)?;
         let clip = self.grad_clip.is_finite() && self.grad_clip > 0.0;
         require(
             clip,
@@ -545,7 +566,24 @@ impl OptimizerConfig {
             self.eps,
             "above 0, at most 1e-2",
             "1e-8 is the usual value",
-        )
+        )?;
+        let embedding_eps = self.embedding_eps.unwrap_or(self.eps);
+        require(
+            embedding_eps > 0.0 && embedding_eps <= 16.0,
+            "training.optimizer.embedding_eps",
+            embedding_eps,
+            "above 0, at most 16",
+            "leave it out for a value that suits the run",
+        )?;
+        let ratio = self.embedding_lr_ratio.unwrap_or(1.0);
+        require(
+            (0.0..=16.0).contains(&ratio),
+            "training.optimizer.embedding_lr_ratio",
+            ratio,
+            "0 to 16",
+            "leave it out for a value that suits the run",
+        )?;
+        self.ramp.as_ref().map_or(Ok(()), RampConfig::validate)
     }
 }
 
@@ -604,22 +642,6 @@ impl CompressionConfig {
         // The product is at most 2^16 times 2^64, which fits into 128 bits.
         let moved = (self.k.abs_diff(last) as u128 * done / span) as usize;
         if last < self.k { self.k - moved } else { self.k + moved }
-    }
-
-    /// Returns the outer learning rate and `beta` that suit the sparse codec in a run of so many rounds
-    /// (`launch/lab/results/learning.md`). A long run takes smaller steps, and remembers longer what it has not sent.
-    #[must_use]
-    pub fn best_settings(&self, rounds: u64) -> (f64, f64) {
-        const LONG_RUN: u64 = 240;
-        // The rates with rotation are for sending a sixteenth of the values. Fewer values carry less, and need more.
-        let density = self.k_of(rounds / 2) as f64 / self.chunk as f64;
-        let scaled = |rate: f64| (10.0 * rate * (16.0 * density).powf(-0.3)).round().clamp(10.0, 160.0) / 10.0;
-        match (self.rotate, rounds >= LONG_RUN) {
-            (true, false) => (scaled(4.0), 0.6),
-            (true, true) => (scaled(2.0), 0.85),
-            (false, false) => (3.0, 0.9),
-            (false, true) => (2.0, 0.95),
-        }
     }
 
     /// Returns the largest k of any round.
@@ -731,6 +753,8 @@ mod tests {
             "decay_tokens",
             "\"algorithm\":\"diloco",
             "outer_momentum",
+            "embedding_eps",
+            "late",
             "rule",
         ] {
             assert!(!written.contains(later), "{later} in {written}");

@@ -278,14 +278,14 @@ impl Rank<'_> {
                 average(*group, gradient)?;
                 Ok(mean)
             };
-            match stepper.step_with(model, &share, targets, &mut between) {
+            match stepper.start_step(model, &share, targets, &mut between) {
                 Ok((_, norm)) => drop(channels.norms.send(norm)),
                 // Another rank failed and reports the reason.
                 Err(_) if gone => break,
                 Err(error) => return Err(error),
             }
         }
-        Ok(stepper.finish().0)
+        Ok(stepper.finish(model)?.0)
     }
 }
 
@@ -328,6 +328,7 @@ mod tests {
         };
         training.optimizer.kind = kind;
         training.optimizer.state = crate::config::InnerState::Carry;
+        training.optimizer.ramp = Some(Default::default());
         training
     }
 

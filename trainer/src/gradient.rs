@@ -119,6 +119,15 @@ impl Gradients {
             Path::Autograd(autograd) => autograd.compute(model, &pieces(batch, self.micro, model.device()), targets),
         }
     }
+
+    /// Returns the gradient that was computed last.
+    pub(crate) fn last(&self) -> &Tensor {
+        match &self.path {
+            Path::Cpu(own) => own.flat.tensor(),
+            Path::Blockwise(blocks) => &blocks.gradient,
+            Path::Autograd(autograd) => &autograd.gradient,
+        }
+    }
 }
 
 /// Returns the number of tokens in `batch` that the model is trained to predict, at least 1.

@@ -45,8 +45,8 @@ pub struct RoundInputs<'a> {
     /// The optimizer's state after the last round in which this peer's work was counted, if the run keeps the state
     /// between rounds. Empty for a fresh optimizer.
     pub state: &'a [f32],
-    /// Number of tokens on which all peers together have trained before this round. It sets the learning rate, which is
-    /// constant during the round.
+    /// Number of tokens on which all peers together have trained before this round. It sets the round's learning
+    /// rate.
     pub tokens_seen: u64,
     /// Returns the batch of a step, counted from 0: `batch_sequences` sequences of `seq_len + 1` tokens. `None` ends
     /// the round.
@@ -152,9 +152,9 @@ pub(crate) fn reusing_round(
     let params = inputs.params;
     let mut stepper = Stepper::begin(model, training, inputs.state, params, inputs.tokens_seen, buffers)?;
     let log = take_steps(training.max_inner_steps, inputs, &mut |batch| {
-        stepper.step(model, batch)
+        stepper.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))
     })?;
-    let (state, buffers) = stepper.finish();
+    let (state, buffers) = stepper.finish(model)?;
     Ok((log.round(training, params, model, state)?, buffers))
 }
 
@@ -225,11 +225,14 @@ pub struct Stepper {
     gradients: Gradients,
     optimizer: Optimizer,
     lr: f64,
+    /// Number of gradients so far.
     done: u32,
+    /// The factor that clips the last gradient, until the parameters have moved by it.
+    waiting: Option<f64>,
 }
 
 impl Stepper {
-    /// Creates a stepper with a fresh optimizer and the constant learning rate `lr`.
+    /// Creates a stepper with a fresh optimizer and the learning rate `lr`.
     ///
     /// # Errors
     /// There is too little memory. For the backward pass written by hand this is checked before anything is allocated.
@@ -258,6 +261,7 @@ impl Stepper {
             optimizer,
             lr,
             done: 0,
+            waiting: None,
         })
     }
 
@@ -280,26 +284,31 @@ impl Stepper {
         Ok(stepper)
     }
 
-    /// Frees the optimizer. Returns its state, which is empty unless the run keeps it between rounds, and the buffers for
-    /// gradient and activations.
-    pub(crate) fn finish(self) -> (Vec<f32>, Gradients) {
+    /// Makes the round's last update, and frees the optimizer. Returns its state, which is empty unless the run keeps it
+    /// between rounds, and the buffers for gradient and activations.
+    pub(crate) fn finish(mut self, model: &mut Model) -> Result<(Vec<f32>, Gradients), LocalError> {
+        self.update(model, true)?;
         let state = match self.training.optimizer.state {
             InnerState::Carry => self.optimizer.state(),
             InnerState::Reset => Vec::new(),
         };
-        (state, self.gradients)
+        Ok((state, self.gradients))
     }
 
     /// Runs one step: forward, backward, clip, update. Returns the loss before the step, and the gradient's norm before
     /// clipping.
     pub fn step(&mut self, model: &mut Model, batch: &[Vec<u32>]) -> StepResult {
-        self.step_with(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))
+        let numbers = self.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
+        self.update(model, false)?;
+        Ok(numbers)
     }
 
-    /// Runs one step on one device's part of a batch. Calls `between` after the backward pass and before the update. In
-    /// data-parallel training, `between` averages loss and gradient over the devices. `targets` is the mean number of
-    /// predicted tokens in a part.
-    pub(crate) fn step_with(
+    /// Computes the gradient of a step. The update waits for the next step or for [`Self::finish`], because only then is
+    /// it known whether this step is the last.
+    ///
+    /// In data-parallel training, `batch` is one device's part, `targets` is the mean number of predicted tokens in a
+    /// part, and `between` averages loss and gradient over the devices.
+    pub(crate) fn start_step(
         &mut self,
         model: &mut Model,
         batch: &[Vec<u32>],
@@ -308,6 +317,7 @@ impl Stepper {
     ) -> StepResult {
         let step = self.done;
         self.check(batch, model)?;
+        self.update(model, false)?;
         let (loss, gradient) = self.gradients.compute_share(model, batch, targets)?;
         let loss = between(loss, gradient)?;
         let norm = norm_of(gradient);
@@ -316,10 +326,21 @@ impl Stepper {
                 return Err(LocalError::NonFinite { step, what, value });
             }
         }
-        let scale = clip_scale(norm, self.training.grad_clip);
-        self.optimizer.step(model.flat_mut(), gradient, scale, self.lr)?;
+        self.waiting = Some(clip_scale(norm, self.training.grad_clip));
         self.done += 1;
         Ok((loss as f32, norm))
+    }
+
+    /// Moves the parameters by the last gradient, if that has not happened yet.
+    fn update(&mut self, model: &mut Model, is_last: bool) -> Result<(), LocalError> {
+        let Some(scale) = self.waiting.take() else {
+            return Ok(());
+        };
+        let ramp = self.training.optimizer.ramp;
+        let lr = self.lr * ramp.map_or(1.0, |ramp| ramp.ratio(self.done - 1, is_last));
+        Ok(self
+            .optimizer
+            .step(model.flat_mut(), self.gradients.last(), scale, lr)?)
     }
 
     fn check(&self, batch: &[Vec<u32>], model: &Model) -> Result<(), LocalError> {

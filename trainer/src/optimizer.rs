@@ -1,7 +1,8 @@
 //! The inner optimizers, which peers use for their own training steps. They update all parameters as one flat vector.
 //!
 //! With `muon`, the blocks' matrices use orthogonalised momentum, and all other parameters use AdamW. With `adamw` or
-//! `sgd`, all parameters use one rule. Norms and biases have no weight decay.
+//! `sgd`, all parameters use one rule. Norms and biases have no weight decay. Embeddings can have their own eps
+//! and rate ([`TrainingConfig::best_optimizer`] says why).
 //!
 //! The state starts from zero in every round, so others can repeat a round without data from the peer that ran it. With
 //! `state = "carry"` it continues from the last round in which this peer's work was counted ([`Optimizer::state`]).
@@ -11,8 +12,9 @@
 //! **The learning rate** is a function of the number of tokens on which all peers together have trained: a linear
 //! warm-up, then one of three shapes. A cosine falls to a floor; WSD keeps the peak and decays linearly at the end; a
 //! constant rate stays. The token count comes from the last record, the agreed result of a round. A late joiner
-//! therefore trains at the same rate as all others, and the rate is constant during a round. The code uses IEEE
-//! additions, multiplications and divisions, and no library cosine, so every machine gets the same bits.
+//! therefore trains at the same rate as all others. The steps of a round take fixed
+//! [shares](crate::config::RampConfig) of that rate. The code uses IEEE additions, multiplications and divisions, and no
+//! library cosine, so every machine gets the same bits.
 
 use std::ops::Range;
 
@@ -26,10 +28,12 @@ use crate::model::Layout;
 use crate::placement::Placement;
 
 mod adamw;
+mod group;
 mod muon;
 mod sgd;
 
 use adamw::AdamW;
+use group::Group;
 use muon::Muon;
 pub(crate) use muon::muon_temporary_bytes;
 use sgd::Sgd;
@@ -40,13 +44,10 @@ pub struct Optimizer {
     rule: Rule,
 }
 
-/// Ranges of the flat vector, each with its weight decay.
-type Decayed = Vec<(Range<usize>, f64)>;
-
 enum Rule {
-    AdamW(AdamW, Decayed),
-    Muon(Muon, AdamW, Decayed),
-    Sgd(Sgd, Decayed),
+    AdamW(AdamW, Vec<Group>),
+    Muon(Muon, AdamW, Vec<Group>),
+    Sgd(Sgd, Vec<Group>),
 }
 
 impl Optimizer {
@@ -58,14 +59,24 @@ impl Optimizer {
         layout: &Layout,
         placement: &Placement,
     ) -> Result<Self, TchError> {
+        let group = |range: &Range<usize>, decay, eps| Group {
+            range: range.clone(),
+            decay,
+            eps,
+            lr_ratio: 1.0,
+        };
+        let embedding_eps = config.embedding_eps.unwrap_or(config.eps);
         let mut vectors = vec![
-            (layout.embeddings.clone(), config.weight_decay),
-            (layout.norms.clone(), 0.0),
+            Group {
+                lr_ratio: config.embedding_lr_ratio.unwrap_or(1.0),
+                ..group(&layout.embeddings, config.weight_decay, embedding_eps)
+            },
+            group(&layout.norms, 0.0, config.eps),
         ];
         // Adapters have neither embeddings nor norms.
-        vectors.retain(|(range, _)| !range.is_empty());
+        vectors.retain(|group| !group.range.is_empty());
         let mut all = vectors.clone();
-        all.push((layout.matrices.clone(), config.weight_decay));
+        all.push(group(&layout.matrices, config.weight_decay, config.eps));
         let rule = match config.kind {
             OptimizerKind::AdamW => Rule::AdamW(AdamW::new(layout.total, placement)?, all),
             OptimizerKind::Sgd => Rule::Sgd(Sgd::new(config, layout.total, placement)?, all),
@@ -86,10 +97,10 @@ impl Optimizer {
     /// graph may still need its old values.
     pub fn step(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {
         match &mut self.rule {
-            Rule::AdamW(adamw, ranges) => adamw.step(&self.config, ranges, params, gradient, scale, lr),
-            Rule::Sgd(sgd, ranges) => sgd.step(ranges, params, gradient, scale, lr),
-            Rule::Muon(muon, adamw, ranges) => {
-                adamw.step(&self.config, ranges, params, gradient, scale, lr);
+            Rule::AdamW(adamw, groups) => adamw.step(&self.config, groups, params, gradient, scale, lr),
+            Rule::Sgd(sgd, groups) => sgd.step(groups, params, gradient, scale, lr),
+            Rule::Muon(muon, adamw, groups) => {
+                adamw.step(&self.config, groups, params, gradient, scale, lr);
                 muon.step(params, gradient, scale, lr)?;
             }
         }

@@ -70,7 +70,7 @@ impl OuterRate {
     }
 }
 
-/// The outer step of a run.
+/// The outer step of a round.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct OuterStep {
     rate: OuterRate,
@@ -79,13 +79,14 @@ pub struct OuterStep {
 }
 
 impl OuterStep {
-    /// Creates the outer step that a run's settings choose.
+    /// Creates the outer step that a run's settings choose for a round, counted from 1.
     ///
     /// # Errors
     /// The outer rate is too large, or so small that it rounds to zero.
-    pub fn new(training: &TrainingConfig) -> Result<Self, ApplyError> {
+    pub fn new(training: &TrainingConfig, round: u64) -> Result<Self, ApplyError> {
+        let (outer_lr, _) = training.outer_lr_and_beta(round);
         Ok(Self {
-            rate: OuterRate::new(training.outer_lr)?,
+            rate: OuterRate::new(outer_lr)?,
             momentum: training.outer_momentum as f32,
         })
     }

@@ -399,7 +399,7 @@ fn outer_step() -> OuterStep {
         outer_lr: 2.0,
         ..TrainingConfig::default()
     };
-    OuterStep::new(&training).unwrap()
+    OuterStep::new(&training, 1).unwrap()
 }
 
 #[test]
@@ -533,7 +533,7 @@ fn advancing_by_blocks_equals_applying_the_whole_sum_and_an_error_changes_nothin
             outer_momentum,
             ..TrainingConfig::default()
         };
-        let (step, rule) = (OuterStep::new(&training).unwrap(), training.rule);
+        let (step, rule) = (OuterStep::new(&training, 1).unwrap(), training.rule);
         let mut contributions: Vec<_> = all[..members].iter().map(|shards| weighted(3, shards)).collect();
         let update = aggregate(&codec, &contributions, rule, 1).unwrap();
         let mut expected = heavy_tailed(len, 5);

@@ -171,7 +171,10 @@ fn one_peer_ends_where_its_steps_did() {
         outer_lr: 1.0,
         ..TrainingConfig::default()
     };
-    OuterStep::new(&training).unwrap().apply(&mut moved, &update).unwrap();
+    OuterStep::new(&training, 1)
+        .unwrap()
+        .apply(&mut moved, &update)
+        .unwrap();
     for ((moved, local), params) in moved.iter().zip(&local).zip(&params) {
         // Half a unit of the sums (`2^-32`), and the rounding of the subtractions at the parameter's size.
         let bound = 2f32.powi(-33) + params.abs().max(local.abs()) * f32::EPSILON;

@@ -5,25 +5,26 @@
 use trainer::aggregate::{Weighted, aggregate};
 use trainer::checkpoint::{from_safetensors, model_root, to_safetensors};
 use trainer::codec::{AnyCodec, Codec};
-use trainer::config::{Algorithm, ModelConfig, TrainingConfig};
+use trainer::config::{Algorithm, LateConfig, ModelConfig, TrainingConfig};
 use trainer::model::init_flat;
 use trainer::outer_step::{OuterStep, agreed_layout};
 
 #[test]
 fn fewer_values_are_sent_in_later_rounds_where_the_run_says_so() {
-    let mut config = TrainingConfig::default().compression;
+    let mut training = TrainingConfig::default();
+    let config = &mut training.compression;
     (config.k, config.k_last, config.k_rounds) = (448, Some(64), 6);
     let params = ModelConfig::demo().param_count();
-    let codec = AnyCodec::new(params, &config).unwrap();
+    let codec = AnyCodec::new(params, config).unwrap();
     let pseudo_gradient: Vec<f32> = (0..params).map(|i| ((i * 37 % 1001) as f32 - 500.0) * 1e-4).collect();
     let len = |round: u64| {
-        let own = codec.in_round(&config, round);
+        let own = codec.in_round(&training, round);
         let shards = own.encode(&vec![0.0; params], &pseudo_gradient).unwrap().shards;
         own.check(&shards).unwrap();
         // The codecs of other rounds refuse these bytes, because the number of values is agreed and not part of the
         // bytes.
         assert!(
-            codec.in_round(&config, round + 1).check(&shards).is_err() || round >= 6,
+            codec.in_round(&training, round + 1).check(&shards).is_err() || round >= 6,
             "{round}"
         );
         shards.iter().map(Vec::len).sum::<usize>()
@@ -33,6 +34,36 @@ fn fewer_values_are_sent_in_later_rounds_where_the_run_says_so() {
     // Each round has its own rotation, so equally many values take only about the same bytes.
     assert!(lens[6..].iter().all(|len| len.abs_diff(lens[5]) < 100), "{lens:?}");
     assert!(lens[0] as u64 <= codec.max_total_bytes());
+}
+
+#[test]
+fn codec_and_outer_step_have_the_beta_and_the_rate_of_their_round() {
+    let mut training = TrainingConfig {
+        late: Some(LateConfig {
+            round: 5,
+            outer_lr: 1.0,
+            beta: 0.875,
+        }),
+        ..TrainingConfig::default()
+    };
+    training.compression.beta = 0.5;
+    let (ones, zeros) = (vec![1.0; 4096], vec![0.0; 4096]);
+    let codec = AnyCodec::new(4096, &training.compression).unwrap();
+    for (round, outer_lr, beta) in [(1, 4.0, 0.5), (5, 1.0, 0.875), (6, 1.0, 0.875)] {
+        let codec = &*codec.in_round(&training, round);
+        let encoded = codec.encode(&ones, &zeros).unwrap();
+        let sent = [Weighted {
+            tokens: 100,
+            shards: &encoded.shards[..],
+        }];
+        let (step, mut model) = (OuterStep::new(&training, round).unwrap(), zeros.clone());
+        step.advance(&mut model, codec, &sent, training.rule, 1).unwrap();
+        let mut both = encoded.accumulator.iter().zip(model);
+        assert!(
+            both.all(|(kept, moved)| (kept - moved / outer_lr - beta).abs() < 1e-5),
+            "{round}"
+        );
+    }
 }
 
 /// The settings of a run with a very small model.
@@ -63,7 +94,7 @@ fn replicas_move_alike_in_any_order_and_on_any_number_of_threads() {
         let (model, training) = settings(algorithm);
         let (layout, params) = (agreed_layout(&model, &training), model.param_count());
         let codec = AnyCodec::new(params, &training.compression).unwrap();
-        let outer_step = OuterStep::new(&training).unwrap();
+        let outer_step = OuterStep::new(&training, 1).unwrap();
         let sent: Vec<Vec<Vec<u8>>> = (0..3)
             .map(|peer| {
                 let pseudo_gradient: Vec<f32> = (0..params)
@@ -109,13 +140,13 @@ fn with_rotation_the_model_moves_by_what_the_member_does_not_keep() {
     let learned: Vec<f32> = (0..300_001).map(|i| (i * 37 % 1001 - 500) as f32 * 1e-4).collect();
     let zeros = vec![0.0; learned.len()];
     let codec = AnyCodec::new(learned.len(), &training.compression).unwrap();
-    let codec = &*codec.in_round(&training.compression, 3);
+    let codec = &*codec.in_round(&training, 3);
     let encoded = codec.encode(&zeros, &learned).unwrap();
     let sent = [Weighted {
         tokens: 100,
         shards: &encoded.shards[..],
     }];
-    let (step, mut by_block, mut at_once) = (OuterStep::new(&training).unwrap(), zeros.clone(), zeros);
+    let (step, mut by_block, mut at_once) = (OuterStep::new(&training, 1).unwrap(), zeros.clone(), zeros);
     step.advance(&mut by_block, codec, &sent, training.rule, 2).unwrap();
     step.apply(&mut at_once, &aggregate(codec, &sent, training.rule, 1).unwrap())
         .unwrap();

@@ -4,7 +4,7 @@
 
 use tch::{Device, Tensor};
 use trainer::config::{
-    Family, InnerState, LoraConfig, ModelConfig, OptimizerKind, Precision, RopeScaling, TrainingConfig,
+    Family, InnerState, LoraConfig, ModelConfig, OptimizerKind, Precision, RampConfig, RopeScaling, TrainingConfig,
 };
 use trainer::eval::validation_loss;
 use trainer::generate::{GenerateOptions, generate};
@@ -112,6 +112,71 @@ fn with_carry_many_rounds_are_one_long_one() {
         let (carried, reset) = (apart(run(&training, 4, true)), apart(run(&training, 4, false)));
         assert!(carried < 1e-4, "{kind:?}: {carried:e}");
         assert!(reset > 10.0 * carried && reset > 1e-3, "{kind:?}: {reset:e} without");
+    }
+}
+
+#[test]
+fn with_a_ramp_each_step_has_its_own_rate_and_the_last_is_large_however_the_round_ends() {
+    let start = init_flat(&tiny(), 1);
+    let sgd = |steps: u32, share: f64| {
+        let mut training = training(OptimizerKind::Sgd, steps);
+        (training.optimizer.momentum, training.optimizer.lr) = (0.0, share / 16.0);
+        training
+    };
+    // Without momentum, three steps equal three rounds of one step.
+    let mut expected = start.clone();
+    for (step, share) in (0..).zip([0.25, 0.5, 0.75 * 4.0]) {
+        expected = trained(
+            &expected,
+            &round(&sgd(1, share), &expected, &mut |_| Some(batch(step))).unwrap(),
+        );
+    }
+    for (most_steps, batches, time) in [(3, 9, 9), (9, 3, 9), (9, 9, 3)] {
+        let mut training = sgd(most_steps, 1.0);
+        training.optimizer.ramp = Some(RampConfig {
+            first: 0.25,
+            steps: 3,
+            last: 4.0,
+        });
+        let inputs = RoundInputs {
+            params: Some(&start),
+            state: &[],
+            tokens_seen: 0,
+            batches: &mut |step| (step < batches).then(|| batch(step)),
+            keep_going: &mut |done| done < time,
+            observe: &mut |_, _| (),
+        };
+        let mut model = Model::new(&tiny(), Device::Cpu).unwrap();
+        let found = trained(&start, &local_round(&mut model, &training, inputs).unwrap());
+        let is_near = found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-6);
+        assert!(is_near, "{most_steps} {batches} {time}");
+    }
+}
+
+#[test]
+fn tokens_that_do_not_occur_hardly_move_with_the_best_optimizer() {
+    let start = init_flat(&tiny(), 1);
+    // Returns how far the embeddings of 56 absent tokens move, on average, compared with those of the other 8.
+    let drift = |training: &TrainingConfig| {
+        let few = |step| {
+            batch(step)
+                .iter()
+                .map(|row| row.iter().map(|token| token % 8).collect())
+                .collect()
+        };
+        let moved = round(training, &start, &mut |step| Some(few(step)))
+            .unwrap()
+            .pseudo_gradient;
+        let (present, absent) = moved[Layout::new(&tiny()).embeddings].split_at(8 * tiny().dim);
+        let mean = |values: &[f32]| values.iter().map(|value| value.abs()).sum::<f32>() / values.len() as f32;
+        mean(absent) / mean(present)
+    };
+    for kind in [OptimizerKind::Muon, OptimizerKind::AdamW] {
+        let mut training = training(kind, 8);
+        let usual = drift(&training);
+        training.optimizer = training.best_optimizer(&tiny());
+        let best = drift(&training);
+        assert!(usual > 0.8 && best < 0.3, "{kind:?}: {usual} {best}");
     }
 }
 

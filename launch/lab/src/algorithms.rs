@@ -89,8 +89,9 @@ pub fn run(args: &AlgorithmsArgs) -> Result<()> {
     let plan = plan(args)?;
     let progress = Progress::new(args.json);
     let written_out = toml::to_string(&plan).context("the plan cannot be written as TOML")?;
+    let texts = plan.series.iter().map(|series| text(args, &series.setting));
     let bench = Bench {
-        data: text(args, &plan)?,
+        data: texts.collect::<Result<_>>()?,
         plan,
         folder: args.dir.clone(),
         jobs: threads(args.threads)?,
@@ -161,24 +162,25 @@ fn read_plan(path: &Path) -> Result<Plan> {
 }
 
 /// The text as tokens, prepared in the bench's folder the first time.
-fn text(args: &AlgorithmsArgs, plan: &Plan) -> Result<Data> {
-    let setting = &plan.series[0].setting;
+fn text(args: &AlgorithmsArgs, setting: &Setting) -> Result<Data> {
     let sources = match args.text.is_empty() {
         true => datasets::demo::iambic(&cache_home())?,
         false => args.text.clone(),
     };
     std::fs::create_dir_all(&args.dir).map_err(|error| usage(format!("--dir {}: {error}", args.dir.display())))?;
-    let set = text_set(&sources, &args.dir.join("data"), setting.seq_len)?;
+    let name = format!("data-{}-{}", setting.vocabulary()?.name(), setting.seq_len);
+    let set = text_set(&sources, &args.dir.join(name), setting)?;
     if set.manifest().held_out_sequences == 0 {
         return Err(usage("the text is too short to hold any of it out; give more"));
     }
     Ok(Data::new(set, EVALUATED)?)
 }
 
-/// Prepares text as a data set of byte tokens in `folder`. Some of the text is held out.
-pub fn text_set(sources: &[PathBuf], folder: &Path, seq_len: usize) -> Result<Dataset> {
+/// Prepares text as a data set in `folder`. Some of the text is held out.
+pub fn text_set(sources: &[PathBuf], folder: &Path, setting: &Setting) -> Result<Dataset> {
     let options = PrepareOptions {
-        seq_len,
+        tokenizer: setting.vocabulary()?,
+        seq_len: setting.seq_len,
         held_out_permille: HELD_OUT_PERMILLE,
         ..PrepareOptions::default()
     };

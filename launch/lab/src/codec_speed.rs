@@ -127,7 +127,7 @@ fn trained(k: usize, params: usize) -> Result<(Vec<f32>, Vec<f32>)> {
     };
     let folder = tempfile::tempdir()?;
     let sources = datasets::demo::iambic(&cache_home())?;
-    let set = text_set(&sources, &folder.path().join("data"), setting.seq_len)?;
+    let set = text_set(&sources, &folder.path().join("data"), &setting)?;
     trainer::local_round::set_threads(1);
     let data = Data::new(set, 1)?;
     let (accumulator, delta) = capture(&setting, TRAINED_LR, k, &data)?;
@@ -192,7 +192,7 @@ fn round(params: usize, k: usize, contributions: usize, threads: usize) -> Resul
         };
         contributions
     ];
-    let outer_step = OuterStep::new(&TrainingConfig::default())?;
+    let outer_step = OuterStep::new(&TrainingConfig::default(), 1)?;
     let mut seconds = |rule| -> Result<f64> {
         let time = best_time(|| Ok(outer_step.advance(&mut model, &codec, &weighted, rule, threads)?));
         Ok(time?.as_secs_f64())
@@ -237,7 +237,10 @@ fn row(source: &'static str, accumulator: &[f32], delta: &[f32], k: usize, threa
         codec.encode_in_place(accumulator, &mut buffer, threads)?;
         Ok(())
     })?;
-    let (outer_step, rule) = (OuterStep::new(&TrainingConfig::default())?, AggregationRule::MedianNorm);
+    let (outer_step, rule) = (
+        OuterStep::new(&TrainingConfig::default(), 1)?,
+        AggregationRule::MedianNorm,
+    );
     let mut decode = |contributions: &[Weighted<'_, Vec<u8>>]| {
         best_time(|| Ok(outer_step.advance(&mut buffer, &codec, contributions, rule, threads)?))
     };

@@ -334,7 +334,7 @@ impl Node {
             net,
             events,
             codec,
-            outer_step: OuterStep::new(&training)?,
+            outer_step: OuterStep::new(&training, 1)?,
             others: 0,
             theta: heavy_tailed(params, 0),
             delta: heavy_tailed(params, 1 + u64::from(args.number)),

@@ -294,9 +294,7 @@ pub fn replayed(
     replay(Audit {
         model,
         training: &context.training,
-        codec: &context
-            .codec
-            .in_round(&context.training.compression, order.work.round.0),
+        codec: &context.codec.in_round(&context.training, order.work.round.0),
         params: agreed,
         order,
         batches: &mut |step| {

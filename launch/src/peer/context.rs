@@ -38,8 +38,6 @@ pub struct RunContext {
     /// The codec, which compresses contributions (members' updates). If its settings change during the run, this codec
     /// has those that give the longest contributions, and [`AnyCodec::in_round`] returns the codec of a given round.
     pub codec: AnyCodec,
-    /// Applies a round's update to the model.
-    outer_step: OuterStep,
     /// The position of each tensor in the agreed state: first the model's tensors, then the outer momentum if the run
     /// has one.
     pub agreed: Layout,
@@ -77,7 +75,6 @@ impl RunContext {
             layout: Layout::trained(&model, &training),
             agreed: agreed_layout(&model, &training),
             codec: codec(&model, &training)?,
-            outer_step: OuterStep::new(&training).map_err(usage)?,
             config,
             model,
             training,
@@ -185,10 +182,10 @@ impl RunContext {
                 shards: shards.as_slice(),
             })
             .collect();
-        let TrainingConfig { compression, rule, .. } = &self.training;
-        let codec = self.codec.in_round(compression, record.slot.round.0);
-        self.outer_step
-            .advance(agreed, &*codec, &contributions, *rule, self.threads)
+        let (training, round) = (&self.training, record.slot.round.0);
+        let codec = self.codec.in_round(training, round);
+        OuterStep::new(training, round)
+            .and_then(|step| step.advance(agreed, &*codec, &contributions, training.rule, self.threads))
             .with_context(failure)
     }
 

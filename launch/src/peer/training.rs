@@ -293,7 +293,7 @@ impl Trainer {
     /// first the pseudo-gradient, and then the new accumulator.
     fn encode(&self, replicas: &mut Replicas, job: &Job, local: LocalRound) -> Result<TrainedRound> {
         let (context, task) = (&self.setup.context, &job.task);
-        let codec = context.codec.in_round(&context.training.compression, task.round.0);
+        let codec = context.codec.in_round(&context.training, task.round.0);
         let encode_and_save = |values: &mut [f32]| {
             let encode = |before: &[f32]| codec.encode_in_place(context.parameters(before), values, self.setup.threads);
             let (shards, before) = self.accumulators.read(task.accumulator, encode);
@@ -330,9 +330,7 @@ impl Trainer {
 pub fn checker(context: &Arc<RunContext>) -> Check {
     let context = context.clone();
     Arc::new(move |commit, shards| {
-        let codec = context
-            .codec
-            .in_round(&context.training.compression, commit.slot.round.0);
+        let codec = context.codec.in_round(&context.training, commit.slot.round.0);
         codec.check(shards).map_err(|error| error.to_string())
     })
 }

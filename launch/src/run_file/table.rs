@@ -197,25 +197,11 @@ mod tests {
         );
         let given = parse("[training]\nouter_lr = 0.5", &[dense]).unwrap();
         assert_eq!(given.training.outer_lr, 0.5);
-        assert_eq!(parse("", &[]).unwrap().training.outer_lr, 4.0);
+        assert_eq!(parse("", &[]).unwrap().training.outer_lr, 4.6);
     }
 
     #[test]
-    fn outer_lr_and_beta_follow_length_and_density_unless_they_are_given() {
-        let chosen = |sets: &[&str]| {
-            let training = parse("", sets).unwrap().training;
-            (training.outer_lr, training.compression.beta)
-        };
-        let long = "training.schedule.total_tokens=14745600";
-        assert!(parse("", &[long]).unwrap().length().contains("240 rounds"));
-        assert_eq!(chosen(&["training.compression.k=64"]), (6.1, 0.6));
-        assert_eq!(chosen(&[long]), (2.0, 0.85));
-        assert_eq!(chosen(&["training.schedule.shape=constant"]), (2.0, 0.85));
-        assert_eq!(chosen(&[long, "training.compression.rotate=false"]), (2.0, 0.95));
-        assert_eq!(
-            chosen(&[long, "training.outer_lr=1.5", "training.compression.beta=0.5"]),
-            (1.5, 0.5)
-        );
+    fn every_way_of_training_leaves_out_contributions_that_disagree() {
         let rule = |way: &str| {
             parse(&format!("[training]\nalgorithm = \"{way}\""), &[])
                 .unwrap()

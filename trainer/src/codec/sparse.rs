@@ -67,6 +67,11 @@ impl SparseCodec {
         }
     }
 
+    /// Returns the same codec with another `beta`, which must be from 0 to 1.
+    pub(super) fn with_beta(self, beta: f32) -> Self {
+        Self { beta, ..self }
+    }
+
     /// Returns the same codec with the rotation of a round.
     #[must_use]
     pub fn rotated(&self, round: u64) -> Self {

@@ -25,7 +25,7 @@ pub(crate) const BYTES_ON_GPU: usize = 512 << 20;
 pub(crate) struct Autograd {
     kind: Kind,
     /// The gradient of the last batch, `[total]`, fp32. The optimizer may change it; the next batch overwrites it.
-    gradient: Tensor,
+    pub(super) gradient: Tensor,
 }
 
 /// The parameters, split into the tensors (leaves) for which autograd computes the gradients of one batch.

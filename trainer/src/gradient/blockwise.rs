@@ -28,7 +28,7 @@ pub(crate) fn streamed_together(rows: usize) -> usize {
 pub(crate) struct Blockwise {
     kind: Kind,
     /// The gradient of the last batch, `[total]`, fp32.
-    gradient: Tensor,
+    pub(super) gradient: Tensor,
 }
 
 impl Blockwise {

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use tch::{Device, Kind, TchError, Tensor};
 
+use super::group::Group;
 use crate::config::OptimizerConfig;
 use crate::cpu::{host_slice, host_slice_mut, rows_per_job, run, vectorised};
 use crate::placement::Placement;
@@ -50,13 +51,13 @@ struct Hyper {
 }
 
 impl Hyper {
-    fn new(config: &OptimizerConfig, decay: f64, lr: f64) -> Self {
+    fn new(config: &OptimizerConfig, group: &Group, lr: f64) -> Self {
         Self {
             lr,
             beta1: config.beta1,
             beta2: config.beta2,
-            decay,
-            eps: config.eps,
+            decay: group.decay,
+            eps: group.eps,
         }
     }
 }
@@ -86,40 +87,40 @@ impl AdamW {
         })
     }
 
-    /// Runs one step on `ranges`, each with its weight decay. On other devices than the CPU, the step may overwrite the
-    /// gradient.
+    /// Runs one step on `groups`. On other devices than the CPU, the step may overwrite the gradient.
     pub(super) fn step(
         &mut self,
         config: &OptimizerConfig,
-        ranges: &[(Range<usize>, f64)],
+        groups: &[Group],
         params: &mut Tensor,
         gradient: &Tensor,
         scale: f64,
         lr: f64,
     ) {
         self.steps += 1;
-        for (range, decay) in ranges {
-            let scalars = self.scalars(config, *decay, scale, lr);
+        for group @ Group { range, .. } in groups {
+            let lr = lr * group.lr_ratio;
+            let scalars = self.scalars(config, group, scale, lr);
             if self.fused(range, params, gradient, scalars).is_some() {
                 continue;
             }
-            let hyper = Hyper::new(config, *decay, lr);
+            let hyper = Hyper::new(config, group, lr);
             if params.device() == Device::Cpu || self.by_libtorch(range, params, gradient, scale, &hyper).is_none() {
                 self.by_tensors(range, params, gradient, scalars);
             }
         }
     }
 
-    fn scalars(&self, config: &OptimizerConfig, decay: f64, scale: f64, lr: f64) -> Scalars {
+    fn scalars(&self, config: &OptimizerConfig, group: &Group, scale: f64, lr: f64) -> Scalars {
         Scalars {
             scale: scale as f32,
-            keep: (1.0 - lr * decay) as f32,
+            keep: (1.0 - lr * group.decay) as f32,
             fresh1: (1.0 - config.beta1) as f32,
             beta2: config.beta2 as f32,
             fresh2: (1.0 - config.beta2) as f32,
             rate: (lr / (1.0 - config.beta1.powi(self.steps))) as f32,
             root: (1.0 / (1.0 - config.beta2.powi(self.steps)).sqrt()) as f32,
-            eps: config.eps as f32,
+            eps: group.eps as f32,
         }
     }
 
@@ -206,7 +207,7 @@ mod tests {
     use crate::cpu::host_vec;
 
     /// The algorithm of the paper, one element at a time in double precision.
-    fn reference(params: &mut [f64], gradients: &[Vec<f32>], config: &OptimizerConfig, decay: f64, lr: f64) {
+    fn reference(params: &mut [f64], gradients: &[Vec<f32>], config: &OptimizerConfig, group: &Group, lr: f64) {
         let (mut m, mut v) = (vec![0.0; params.len()], vec![0.0; params.len()]);
         for (t, gradient) in gradients.iter().enumerate() {
             let t = t as i32 + 1;
@@ -216,7 +217,7 @@ mod tests {
                 v[i] = config.beta2 * v[i] + (1.0 - config.beta2) * g * g;
                 let m_hat = m[i] / (1.0 - config.beta1.powi(t));
                 let v_hat: f64 = v[i] / (1.0 - config.beta2.powi(t));
-                params[i] -= lr * decay * params[i] + lr * m_hat / (v_hat.sqrt() + config.eps);
+                params[i] -= lr * group.decay * params[i] + lr * m_hat / (v_hat.sqrt() + group.eps);
             }
         }
     }
@@ -236,13 +237,25 @@ mod tests {
     #[test]
     fn the_fused_pass_libtorchs_and_the_tensor_operations_equal_the_reference() {
         let config = OptimizerConfig::default();
-        let ranges = [(0..600, 0.1), (600..1000, 0.0)];
+        let groups =
+            [(0..600, 0.1, 0.05, 3.0), (600..1000, 0.0, 1e-8, 1.0)].map(|(range, decay, eps, lr_ratio)| Group {
+                range,
+                decay,
+                eps,
+                lr_ratio,
+            });
         let start = noise(1, 1000);
         let gradients: Vec<Vec<f32>> = (0..5).map(|step| noise(10 + step, 1000)).collect();
         let mut expected: Vec<f64> = start.iter().map(|&x| f64::from(x)).collect();
-        for (range, decay) in &ranges {
+        for group @ Group { range, .. } in &groups {
             let part: Vec<Vec<f32>> = gradients.iter().map(|g| g[range.clone()].to_vec()).collect();
-            reference(&mut expected[range.clone()], &part, &config, *decay, 0.01);
+            reference(
+                &mut expected[range.clone()],
+                &part,
+                &config,
+                group,
+                0.01 * group.lr_ratio,
+            );
         }
         for path in ["fused", "libtorch", "tensors"] {
             let mut params = Tensor::from_slice(&start);
@@ -251,16 +264,16 @@ mod tests {
                 // Half the gradient with twice the scale, so that the test covers the scale.
                 let gradient = Tensor::from_slice(gradient) * 0.5;
                 if path == "fused" {
-                    state.step(&config, &ranges, &mut params, &gradient, 2.0, 0.01);
+                    state.step(&config, &groups, &mut params, &gradient, 2.0, 0.01);
                     continue;
                 }
                 state.steps += 1;
-                for (range, decay) in &ranges {
+                for group @ Group { range, .. } in &groups {
                     if path == "libtorch" {
-                        let hyper = Hyper::new(&config, *decay, 0.01);
+                        let hyper = Hyper::new(&config, group, 0.01 * group.lr_ratio);
                         state.by_libtorch(range, &params, &gradient, 2.0, &hyper).unwrap();
                     } else {
-                        let scalars = state.scalars(&config, *decay, 2.0, 0.01);
+                        let scalars = state.scalars(&config, group, 2.0, 0.01 * group.lr_ratio);
                         state.by_tensors(range, &params, &gradient, scalars);
                     }
                 }

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use tch::{Kind, TchError, Tensor};
 
+use super::group::Group;
 use crate::config::OptimizerConfig;
 use crate::cpu::{host_slice, host_slice_mut, rows_per_job, run, vectorised};
 use crate::placement::Placement;
@@ -35,16 +36,9 @@ impl Sgd {
         })
     }
 
-    /// Runs one step on `ranges`, each with its weight decay.
-    pub(super) fn step(
-        &mut self,
-        ranges: &[(Range<usize>, f64)],
-        params: &mut Tensor,
-        gradient: &Tensor,
-        scale: f64,
-        lr: f64,
-    ) {
-        for (range, decay) in ranges {
+    /// Runs one step on `groups`.
+    pub(super) fn step(&mut self, groups: &[Group], params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) {
+        for Group { range, decay, .. } in groups {
             let scalars = Scalars {
                 momentum: self.momentum,
                 scale: scale as f32,
@@ -111,12 +105,17 @@ mod tests {
     #[test]
     fn the_fused_pass_and_the_tensor_operations_equal_the_reference() {
         let config = OptimizerConfig::default();
-        let ranges = [(0..70, 0.1), (70..100, 0.0)];
+        let groups = [(0..70, 0.1), (70..100, 0.0)].map(|(range, decay)| Group {
+            range,
+            decay,
+            eps: 0.0,
+            lr_ratio: 1.0,
+        });
         let value = |i: usize, salt: usize| ((i * 37 + salt * 53) % 64) as f32 / 64.0 - 0.5;
         let start: Vec<f32> = (0..100).map(|i| value(i, 0)).collect();
         let gradients: Vec<Vec<f32>> = (1..8).map(|step| (0..100).map(|i| value(i, step)).collect()).collect();
         let mut expected: Vec<f64> = start.iter().map(|&x| f64::from(x)).collect();
-        for (range, decay) in &ranges {
+        for Group { range, decay, .. } in &groups {
             let part: Vec<Vec<f32>> = gradients.iter().map(|g| g[range.clone()].to_vec()).collect();
             reference(&mut expected[range.clone()], &part, config.momentum, *decay, 0.01);
         }
@@ -127,10 +126,10 @@ mod tests {
                 // Half the gradient with twice the scale, so that the test covers the scale.
                 let gradient = Tensor::from_slice(gradient) * 0.5;
                 if fused {
-                    sgd.step(&ranges, &mut params, &gradient, 2.0, 0.01);
+                    sgd.step(&groups, &mut params, &gradient, 2.0, 0.01);
                     continue;
                 }
-                for (range, decay) in &ranges {
+                for Group { range, decay, .. } in &groups {
                     let scalars = Scalars {
                         momentum: sgd.momentum,
                         scale: 2.0,

@@ -20,7 +20,7 @@ use anyhow::{Result, ensure};
 use tch::{Device, Tensor};
 use trainer::aggregate::Update;
 use trainer::codec::{AnyCodec, Codec};
-use trainer::config::{CompressionConfig, ModelConfig, TrainingConfig};
+use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::model::Layout;
 use trainer::optimizer::{Optimizer, clip_scale, learning_rate};
 use trainer::outer_step::{OuterStep, mean};
@@ -54,8 +54,8 @@ pub trait Algorithm {
         gradient
     }
 
-    /// Changes the agreed state by the summed update of an exchange, in which `tokens` tokens were counted.
-    fn advance(&self, agreed: &mut [f32], update: &Update, tokens: u64) -> Result<()>;
+    /// Changes the agreed state by the summed update of a round, in which `tokens` tokens were counted.
+    fn advance(&self, agreed: &mut [f32], update: &Update, round: u64, tokens: u64) -> Result<()>;
 }
 
 /// Creates the algorithm of an arm, which is one entry of the comparison: an algorithm with its settings.
@@ -64,9 +64,7 @@ pub fn algorithm(kind: &Kind, model: &ModelConfig, training: &TrainingConfig) ->
     Ok(match kind {
         Kind::Sparse { .. } | Kind::Diloco { .. } => Box::new(Rounds {
             codec,
-            compression: training.compression.clone(),
-            outer_step: OuterStep::new(training)?,
-            has_momentum: training.outer_momentum != 0.0,
+            training: training.clone(),
         }),
         Kind::Demo { .. } => Box::new(Demo::new(codec, model, training)),
         Kind::Ddp { .. } => Box::new(Ddp::new(codec, model, training)),
@@ -77,9 +75,7 @@ pub fn algorithm(kind: &Kind, model: &ModelConfig, training: &TrainingConfig) ->
 /// which moves the agreed parameters.
 struct Rounds {
     codec: AnyCodec,
-    compression: CompressionConfig,
-    outer_step: OuterStep,
-    has_momentum: bool,
+    training: TrainingConfig,
 }
 
 impl Algorithm for Rounds {
@@ -88,15 +84,19 @@ impl Algorithm for Rounds {
     }
 
     fn codec_of(&self, round: u64) -> Cow<'_, AnyCodec> {
-        self.codec.in_round(&self.compression, round)
+        self.codec.in_round(&self.training, round)
     }
 
     fn extra_state(&self) -> usize {
-        if self.has_momentum { self.codec.params() } else { 0 }
+        if self.training.outer_momentum != 0.0 {
+            self.codec.params()
+        } else {
+            0
+        }
     }
 
-    fn advance(&self, agreed: &mut [f32], update: &Update, _tokens: u64) -> Result<()> {
-        Ok(self.outer_step.apply(agreed, update)?)
+    fn advance(&self, agreed: &mut [f32], update: &Update, round: u64, _tokens: u64) -> Result<()> {
+        Ok(OuterStep::new(&self.training, round)?.apply(agreed, update)?)
     }
 }
 
@@ -142,7 +142,7 @@ impl Algorithm for Demo {
         self.tiles.forward(&gradient)
     }
 
-    fn advance(&self, agreed: &mut [f32], update: &Update, tokens: u64) -> Result<()> {
+    fn advance(&self, agreed: &mut [f32], update: &Update, _round: u64, tokens: u64) -> Result<()> {
         let (params, count) = split(agreed, update)?;
         let lr = learning_rate(&self.training, token_count::read(count)) as f32;
         for (param, direction) in params.iter_mut().zip(self.tiles.inverse(&mean(update))) {
@@ -206,7 +206,7 @@ impl Algorithm for Ddp {
         true
     }
 
-    fn advance(&self, agreed: &mut [f32], update: &Update, tokens: u64) -> Result<()> {
+    fn advance(&self, agreed: &mut [f32], update: &Update, _round: u64, tokens: u64) -> Result<()> {
         let (params, rest) = split(agreed, update)?;
         let (count, state) = rest.split_at_mut(token_count::LEN);
         if update.total_weight() > 0 {

@@ -30,6 +30,7 @@ pub fn capture(setting: &Setting, lr: f64, k: usize, data: &Data) -> Result<(Vec
             variant: Default::default(),
         },
         lr,
+        training: Default::default(),
         trouble: Trouble::default(),
     };
     let mut last = (Vec::new(), Vec::new());

@@ -1,13 +1,16 @@
 //! The plan of a comparison. An arm is an algorithm with the learning rates to try; a trouble is something that goes
 //! wrong in a run.
 
+use std::fmt::Display;
 use std::num::NonZeroU8;
 
 use clap::ValueEnum;
+use datasets::Vocabulary;
 use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
 use trainer::config::{
-    AggregationRule, Algorithm, ConfigError, InnerState, ModelConfig, OptimizerConfig, OptimizerKind, Precision,
-    ScheduleConfig, ScheduleShape, TrainingConfig,
+    AggregationRule, Algorithm, ConfigError, InnerState, LateConfig, ModelConfig, OptimizerConfig, OptimizerKind,
+    Precision, ScheduleConfig, ScheduleShape, TrainingConfig,
 };
 
 use super::attack::Attack;
@@ -19,8 +22,11 @@ pub const MOST_WORKERS: usize = 256;
 /// Settings that all runs of a series share.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Setting {
-    /// A byte-level preset of [`ModelConfig`], or `tiny`: 0.12M parameters, to try many arms quickly.
+    /// A preset of [`ModelConfig`], or `tiny`: 0.12M parameters, to try many arms quickly.
     pub model: String,
+    /// `bytes` if left out, or `gpt2`. The model's embedding has a row for each token.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tokenizer: Option<String>,
     pub workers: usize,
     /// Number of inner steps in a round (H in the literature).
     pub inner_steps: u32,
@@ -54,22 +60,36 @@ impl Setting {
         (self.batch_sequences * self.seq_len) as u64
     }
 
+    pub fn vocabulary(&self) -> Result<Vocabulary, ConfigError> {
+        let name = self.tokenizer.as_deref().unwrap_or("bytes");
+        Vocabulary::named(name).ok_or_else(|| ConfigError {
+            field: "series.setting.tokenizer",
+            found: name.to_owned(),
+            bound: "bytes or gpt2".to_owned(),
+            fix: "leave it out for bytes",
+        })
+    }
+
     pub fn model(&self) -> Result<ModelConfig, ConfigError> {
-        if self.model == "tiny" {
-            return Ok(ModelConfig {
+        let shape = match self.model.as_str() {
+            "tiny" => ModelConfig {
                 dim: 64,
                 layers: 2,
                 heads: 2,
                 kv_heads: 2,
                 ffn: 192,
                 ..ModelConfig::demo()
-            });
-        }
-        ModelConfig::preset(&self.model).ok_or_else(|| ConfigError {
-            field: "model.preset",
-            found: self.model.clone(),
-            bound: "a known preset".to_owned(),
-            fix: "see `murmur new --help`",
+            },
+            name => ModelConfig::preset(name).ok_or_else(|| ConfigError {
+                field: "model.preset",
+                found: name.to_owned(),
+                bound: "a known preset".to_owned(),
+                fix: "see `murmur new --help`",
+            })?,
+        };
+        Ok(ModelConfig {
+            vocab_size: self.vocabulary()?.size(),
+            ..shape
         })
     }
 
@@ -227,6 +247,9 @@ pub struct Arm {
     /// Number of runs for each learning rate, with the seeds from the setting's on; 1 if left out.
     #[serde(default, skip_serializing_if = "is_default")]
     pub seeds: Option<NonZeroU8>,
+    /// Further settings, as under `[training]` in a run file. They replace those of the series and the algorithm.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub training: Table,
 }
 
 /// Absences and attacks in a run.
@@ -258,16 +281,40 @@ pub struct Task {
     pub arm: String,
     pub kind: Kind,
     pub lr: f64,
+    /// See [`Arm::training`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub training: Table,
     pub trouble: Trouble,
 }
 
 impl Task {
-    #[must_use]
-    pub fn training(&self) -> TrainingConfig {
+    /// Returns all training settings.
+    ///
+    /// # Errors
+    /// The arm names an unknown setting, or gives a value of the wrong type.
+    pub fn training(&self) -> Result<TrainingConfig, ConfigError> {
         let mut training = self.setting.training(self.lr);
         self.kind.choose(&mut training, self.setting.rounds);
         training.rule = self.trouble.rule;
-        training
+        let wrong = |error: &dyn Display| ConfigError {
+            field: "series.arms.training",
+            found: self.training.to_string().trim().replace('\n', " "),
+            bound: format!("settings of [training] ({})", error.to_string().trim()),
+            fix: "see trainer/src/config.rs",
+        };
+        let mut all = Table::try_from(training).map_err(|error| wrong(&error))?;
+        lay_over(&mut all, &self.training);
+        all.try_into().map_err(|error| wrong(&error))
+    }
+}
+
+/// Copies the values of `changes` into `table`, also within nested tables.
+fn lay_over(table: &mut Table, changes: &Table) {
+    for (key, change) in changes {
+        match (table.get_mut(key), change) {
+            (Some(Value::Table(inner)), Value::Table(changes)) => lay_over(inner, changes),
+            _ => drop(table.insert(key.clone(), change.clone())),
+        }
     }
 }
 
@@ -296,6 +343,7 @@ impl Series {
                     arm: arm.name.clone(),
                     kind: arm.kind.clone(),
                     lr: *lr,
+                    training: arm.training.clone(),
                     trouble: Trouble::default(),
                 }));
             }
@@ -368,7 +416,7 @@ impl Plan {
                 ));
             }
             for task in series.trials() {
-                task.training().validate_with(&model)?;
+                task.training()?.validate_with(&model)?;
             }
             for (name, _) in &series.troubles {
                 if !series.arms.iter().any(|arm| arm.name == *name) {
@@ -399,6 +447,7 @@ impl Plan {
 fn setting(model: &str, workers: usize, rounds: u64) -> Setting {
     Setting {
         model: model.to_owned(),
+        tokenizer: None,
         workers,
         inner_steps: 15,
         batch_sequences: 4,
@@ -432,6 +481,7 @@ fn whole(setting: Setting, knobs: Knobs, trials: usize, attacks: &[Attack]) -> S
         kind,
         lrs: lrs.iter().take(trials).copied().collect(),
         seeds: None,
+        training: Table::new(),
     };
     let few = |optimizer, carry| sparse(optimizer, carry, true, 64, knobs);
     let arms = vec![
@@ -442,7 +492,7 @@ fn whole(setting: Setting, knobs: Knobs, trials: usize, attacks: &[Attack]) -> S
         arm("diloco AdamW int8", diloco(adamw, true), &[2e-3]),
         arm("demo k=32", Kind::Demo { k: 32 }, &[1e-3]),
         arm(PLAIN, few(muon, false), &[8e-3, 1.6e-2]),
-        arm(ROTATED, rotated(), &[1.2e-2]),
+        as_real_runs(&setting),
         arm(THINNING, thinning(knobs), &[8e-3]),
         arm(MORE, sparse(muon, false, true, 256, knobs), &[8e-3, 4e-3]),
         arm("sparse Muon carry k=64", few(muon, true), &[8e-3]),
@@ -469,17 +519,18 @@ fn few(setting: Setting, knobs: Knobs) -> Series {
         kind,
         lrs: vec![lr],
         seeds: None,
+        training: Table::new(),
     };
     Series {
-        setting,
         arms: vec![
             arm("ddp Muon", Kind::Ddp { optimizer: muon }, 4e-3),
             arm(DENSE, diloco(muon, false), 4e-3),
             arm(PLAIN, sparse(muon, false, true, 64, knobs), 8e-3),
-            arm(ROTATED, rotated(), 1.2e-2),
+            as_real_runs(&setting),
             arm(THINNING, thinning(knobs), 8e-3),
             arm(MORE, sparse(muon, false, true, 256, knobs), 8e-3),
         ],
+        setting,
         troubles: Vec::new(),
     }
 }
@@ -493,8 +544,6 @@ const PLAIN: &str = "sparse Muon reset k=64";
 const THINNING: &str = "sparse Muon reset k=112 to 16";
 /// The arm that sends four times as many values as `PLAIN`.
 const MORE: &str = "sparse Muon reset k=256";
-/// The arm that sends as many values as `PLAIN`, in the way of real runs.
-const ROTATED: &str = "sparse Muon reset k=64, rotated";
 const DENSE: &str = "diloco Muon fp32";
 
 fn diloco(optimizer: OptimizerKind, int8: bool) -> Kind {
@@ -516,12 +565,33 @@ fn sparse(optimizer: OptimizerKind, carry: bool, accumulator: bool, k: usize, (b
     }
 }
 
-fn rotated() -> Kind {
-    let mut kind = sparse(OptimizerKind::Muon, false, true, 64, (0.6, 6.0));
-    if let Kind::Sparse { rotate, .. } = &mut kind {
-        *rotate = true;
+/// Returns the arm that sends as many values as `PLAIN`, with the settings that a run file would choose for bytes.
+fn as_real_runs(setting: &Setting) -> Arm {
+    let mut best = setting.training(8e-3);
+    (best.compression.k, best.late) = (64, Some(LateConfig::default()));
+    let (outer_lr, beta) = best.best_outer_lr_and_beta(setting.rounds);
+    let OptimizerConfig {
+        lr,
+        weight_decay,
+        embedding_eps,
+        embedding_lr_ratio,
+        ..
+    } = best.best_optimizer(&ModelConfig::demo());
+    let (eps, ratio) = (
+        embedding_eps.unwrap_or_default(),
+        embedding_lr_ratio.unwrap_or_default(),
+    );
+    Arm {
+        name: "sparse Muon reset k=64, as real runs".to_owned(),
+        kind: sparse(OptimizerKind::Muon, false, true, 64, (beta, outer_lr)),
+        lrs: vec![lr],
+        seeds: None,
+        training: toml::toml! {
+            late = {}
+            compression = { rotate = true }
+            optimizer = { weight_decay = weight_decay, embedding_eps = eps, embedding_lr_ratio = ratio, ramp = {} }
+        },
     }
-    kind
 }
 
 /// Sends 64 values of 4096 on average, from 112 in the first round to 16 in the last.

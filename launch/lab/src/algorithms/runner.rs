@@ -24,7 +24,8 @@ pub enum Progress<'a> {
 #[derive(Debug)]
 pub struct Bench {
     pub plan: Plan,
-    pub data: Data,
+    /// The text of each series.
+    pub data: Vec<Data>,
     /// Folder of the results.
     pub folder: PathBuf,
     /// Number of simultaneous runs, each on one thread.
@@ -41,22 +42,22 @@ impl Bench {
         let runs = self.folder.join("runs");
         fs::create_dir_all(&runs).with_context(|| format!("cannot make {}", runs.display()))?;
         let mut all = Vec::new();
-        for series in &self.plan.series {
-            let mut outcomes = self.side_by_side(&series.trials(), &runs, tell)?;
-            outcomes.extend(self.side_by_side(&troubled(series, &outcomes), &runs, tell)?);
+        for (series, data) in self.plan.series.iter().zip(&self.data) {
+            let mut outcomes = self.side_by_side(&series.trials(), data, tell)?;
+            outcomes.extend(self.side_by_side(&troubled(series, &outcomes), data, tell)?);
             all.push(outcomes);
         }
         Ok(all)
     }
 
-    fn side_by_side(&self, tasks: &[Task], runs: &Path, tell: &(dyn Fn(Progress<'_>) + Sync)) -> Result<Vec<Outcome>> {
+    fn side_by_side(&self, tasks: &[Task], data: &Data, tell: &(dyn Fn(Progress<'_>) + Sync)) -> Result<Vec<Outcome>> {
         let (next, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let results: Mutex<Vec<(usize, Result<Outcome>)>> = Mutex::default();
         let work = || {
             // With more threads for each run, the runs would wait for each other.
             set_threads(1);
             while let Some((number, task)) = take(tasks, &next) {
-                let result = self.one(task, runs, tell);
+                let result = self.one(task, data, tell);
                 let failed = result.is_err();
                 if let Ok(outcome) = &result {
                     tell(Progress::Done(
@@ -84,12 +85,12 @@ impl Bench {
     }
 
     /// Returns the stored result of a task, or runs it.
-    fn one(&self, task: &Task, runs: &Path, tell: &(dyn Fn(Progress<'_>) + Sync)) -> Result<Outcome> {
-        let path = runs.join(file_name(task));
+    fn one(&self, task: &Task, data: &Data, tell: &(dyn Fn(Progress<'_>) + Sync)) -> Result<Outcome> {
+        let path = self.folder.join("runs").join(file_name(task));
         if let Some(outcome) = read(&path, task) {
             return Ok(outcome);
         }
-        let outcome = simulate(task, &self.data, &|point| tell(Progress::Point(task, point)));
+        let outcome = simulate(task, data, &|point| tell(Progress::Point(task, point)));
         let outcome = outcome.with_context(|| format!("{} at learning rate {}", task.arm, task.lr))?;
         write(&path, &outcome).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(outcome)

@@ -26,7 +26,7 @@ const POINTS: u64 = 8;
 /// A run has diverged when its loss is this many times that of a random guess.
 const LOST: f64 = 2.0;
 
-/// The text of all runs.
+/// The text of a series of runs.
 #[derive(Debug)]
 pub struct Data {
     set: Dataset,
@@ -164,7 +164,7 @@ pub(super) struct Run<'a> {
 
 impl<'a> Run<'a> {
     pub(super) fn new(task: &'a Task, data: &'a Data, recorder: Option<Recorder<'a>>) -> Result<Self> {
-        let (setting, training) = (&task.setting, task.training());
+        let (setting, training) = (&task.setting, task.training()?);
         let config = setting.model()?;
         training.validate_with(&config)?;
         let algorithm = algorithm(&task.kind, &config, &training)?;
@@ -259,9 +259,10 @@ impl<'a> Run<'a> {
                 });
             }
         }
-        let tokens = honest.len() as u64 * u64::from(steps) * setting.step_tokens();
+        let tokens = honest.len() as u64 * u64::from(steps) * self.training.tokens_per_step();
         let update = self.sum(&present, found)?;
-        self.algorithm.advance(&mut self.agreed, &update, tokens)?;
+        self.algorithm
+            .advance(&mut self.agreed, &update, self.exchanges + 1, tokens)?;
         if let Some(variant) = self.task.kind.variant() {
             self.finish_exchange(variant, &present, &update);
         }
@@ -308,7 +309,7 @@ impl<'a> Run<'a> {
             self.workers[*worker] = vector;
         }
         self.contributions += contributions.len() as u64;
-        let tokens = u64::from(self.training.max_inner_steps) * self.task.setting.step_tokens();
+        let tokens = u64::from(self.training.max_inner_steps) * self.training.tokens_per_step();
         let weighted: Vec<_> = contributions.iter().map(|shards| Weighted { tokens, shards }).collect();
         let codec = if variant.is_some() { &dense } else { codec };
         Ok(aggregate(codec, &weighted, self.training.rule, 1)?)
@@ -335,7 +336,7 @@ impl<'a> Run<'a> {
     /// Lets a worker compute on the next batches. An attacker computes on altered copies of them, so the next honest
     /// worker still gets these batches.
     fn work(&mut self, worker: usize, attack: Option<Attack>) -> Result<Found> {
-        let sequences = self.task.setting.batch_sequences;
+        let sequences = self.training.batch_sequences;
         let steps = u64::from(self.training.max_inner_steps);
         let params = self.params();
         let batch = |number: u64| {
@@ -408,7 +409,7 @@ impl<'a> Run<'a> {
     }
 
     fn lost(&self, loss: f64) -> Option<String> {
-        let guess = 256f64.ln();
+        let guess = (self.model.config().vocab_size as f64).ln();
         let lost = loss.is_nan() || loss >= LOST * guess;
         lost.then(|| format!("held-out loss {loss:.2} after {} tokens", self.tokens))
     }

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use datasets::{Dataset, PrepareOptions, prepare};
-use trainer::config::{AggregationRule, OptimizerKind, Precision};
+use toml::Table;
+use trainer::config::{AggregationRule, OptimizerConfig, OptimizerKind, Precision};
 
 use super::attack::Attack;
 use super::plan::{Arm, Kind, Plan, Series, Setting, Task, Trouble};
@@ -48,6 +49,7 @@ fn data(folder: &tempfile::TempDir) -> Data {
 fn setting() -> Setting {
     Setting {
         model: "demo".to_owned(),
+        tokenizer: None,
         workers: 3,
         inner_steps: 5,
         batch_sequences: 2,
@@ -66,6 +68,7 @@ fn task(kind: Kind, lr: f64, trouble: Trouble) -> Task {
         arm: "arm".to_owned(),
         kind,
         lr,
+        training: Table::new(),
         trouble,
     }
 }
@@ -141,7 +144,7 @@ fn every_algorithm_learns_and_does_the_same_again() {
         let bytes = outcome.contribution_bytes / outcome.params as f64;
         assert!(bytes <= most_bytes * 1.01, "{:?}: {bytes}", task.kind);
         let exchanges = outcome.points.last().unwrap().exchanges;
-        let steps = u64::from(task.training().max_inner_steps);
+        let steps = u64::from(task.training().unwrap().max_inner_steps);
         assert_eq!(exchanges * steps, 6 * 5, "{:?}", task.kind);
         // Only these kinds are repeated, because the others use the same code.
         if matches!(
@@ -152,6 +155,19 @@ fn every_algorithm_learns_and_does_the_same_again() {
             assert_eq!(again.points, outcome.points, "{:?}", task.kind);
         }
     }
+}
+
+#[test]
+fn an_arm_changes_single_settings_and_unknown_ones_are_refused() {
+    let with = |text: &str| Task {
+        training: text.parse().unwrap(),
+        ..task(sparse(), 4e-3, Trouble::default())
+    };
+    let found = with("batch_sequences = 1\noptimizer.ramp.last = 2").training().unwrap();
+    let OptimizerConfig { lr, ramp, .. } = found.optimizer;
+    assert_eq!((found.batch_sequences, lr, ramp.unwrap().last), (1, 4e-3, 2.0));
+    let error = with("optimizer.rmap = {}").training().unwrap_err().to_string();
+    assert!(error.contains("unknown field `rmap`"), "{error}");
 }
 
 #[test]
@@ -194,6 +210,7 @@ fn a_bench_that_was_stopped_goes_on_with_what_is_missing() {
         kind,
         lrs: vec![2e-3, 4e-3],
         seeds: None,
+        training: Table::new(),
     };
     let series = Series {
         setting,
@@ -216,7 +233,7 @@ fn a_bench_that_was_stopped_goes_on_with_what_is_missing() {
     };
     let bench = Bench {
         plan: Plan { series: vec![series] },
-        data: data(&folder),
+        data: vec![data(&folder)],
         folder: folder.path().join("bench"),
         jobs: 2,
     };
@@ -273,6 +290,7 @@ fn the_best_learning_rate_has_the_lowest_mean_loss_over_all_seeds() {
             kind: sparse(),
             lrs: vec![2e-3, 4e-3],
             seeds: 2.try_into().ok(),
+            training: Table::new(),
         }],
         troubles: Vec::new(),
     };

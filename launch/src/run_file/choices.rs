@@ -1,0 +1,158 @@
+//! The training settings that Murmur chooses for a run, unless its run file names them.
+
+use observer::output::thousands;
+use trainer::config::{LateConfig, ScheduleShape, TrainingConfig};
+
+use super::RunPlan;
+
+impl RunPlan {
+    /// Returns the settings that suit this run.
+    pub(super) fn best_training(&self) -> TrainingConfig {
+        let mut best = self.training.clone();
+        // A rate or a `beta` in the run file holds for the whole run, unless the file also has `late`.
+        let is_open = !self.names("outer_lr") && !self.names("compression.beta");
+        if is_open && best.compression.rotate {
+            best.late.get_or_insert_with(LateConfig::default);
+        }
+        (best.outer_lr, best.compression.beta) = best.best_outer_lr_and_beta(self.rounds().unwrap_or(u64::MAX));
+        best.optimizer = best.best_optimizer(&self.model);
+        best
+    }
+
+    /// Returns this run's settings. Those that the run file leaves to Murmur come from `other`.
+    pub(super) fn with_choices_of(&self, other: &TrainingConfig) -> TrainingConfig {
+        let mut training = self.training.clone();
+        macro_rules! take {
+            ($($first:ident $(.$rest:ident)*),*) => {$(
+                if !self.names(concat!(stringify!($first) $(, ".", stringify!($rest))*)) {
+                    training.$first$(.$rest)* = other.$first$(.$rest)*;
+                }
+            )*};
+        }
+        take!(outer_lr, late, compression.beta, optimizer.weight_decay);
+        take!(optimizer.embedding_eps, optimizer.embedding_lr_ratio, optimizer.ramp);
+        training
+    }
+
+    /// Returns whether the run file has a setting under `[training]`, such as `compression.beta`.
+    fn names(&self, setting: &str) -> bool {
+        match setting.split_once('.') {
+            Some((table, key)) => self.given.get(table).is_some_and(|table| table.get(key).is_some()),
+            None => self.given.contains_key(setting),
+        }
+    }
+
+    /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.
+    /// A constant rate has no end.
+    fn rounds(&self) -> Option<u64> {
+        let steps = self
+            .training
+            .schedule
+            .total_tokens
+            .div_ceil(self.training.tokens_per_step());
+        (self.training.schedule.shape != ScheduleShape::Constant)
+            .then(|| steps.div_ceil(self.shared.membership.round_batches))
+    }
+
+    /// Describes the run's length, and its outer learning rate and `beta`, in one line.
+    pub fn length(&self) -> String {
+        let planned = |rounds| format!("is planned for {} rounds", thousands(rounds));
+        let length = self.rounds().map_or("has no planned end".to_owned(), planned);
+        let training = &self.training;
+        let mut text = format!("The run {length}, and trains with outer_lr = {}", training.outer_lr);
+        if training.compression.algorithm == "sparse" {
+            text += &format!(" and compression.beta = {}", training.compression.beta);
+        }
+        if let Some(late) = training.late {
+            let round = self.rounds().map_or(late.round, |rounds| rounds.min(late.round));
+            let (outer_lr, beta) = training.outer_lr_and_beta(round);
+            text += &format!(
+                " at first, and with {outer_lr:.1} and {beta:.2} by round {}",
+                thousands(round)
+            );
+        }
+        text + "."
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trainer::config::RampConfig;
+
+    use super::super::tests::{parse, refused};
+    use super::*;
+
+    const LONG: &str = "training.schedule.total_tokens=14745600";
+
+    #[test]
+    fn outer_lr_and_beta_change_during_a_run_unless_one_of_them_is_given() {
+        let chosen = |sets: &[&str]| {
+            let training = parse("", sets).unwrap().training;
+            [1, 1000].map(|round| training.outer_lr_and_beta(round))
+        };
+        assert_eq!(chosen(&[]), [(4.6, 0.5), (2.1, 0.95)]);
+        assert_eq!(chosen(&["training.compression.k=64"]), [(7.0, 0.5), (2.1, 0.95)]);
+        assert_eq!(chosen(&["training.late.beta=0.9"]), [(4.6, 0.5), (2.1, 0.9)]);
+        assert_eq!(chosen(&["training.outer_lr=1.5"]), [(1.5, 0.6); 2]);
+        assert_eq!(chosen(&[LONG, "training.outer_lr=1.5"]), [(1.5, 0.85); 2]);
+        assert_eq!(chosen(&["training.compression.beta=0.7"]), [(4.0, 0.7); 2]);
+        assert_eq!(chosen(&[LONG, "training.compression.rotate=false"]), [(2.0, 0.95); 2]);
+        assert_eq!(chosen(&["training.algorithm=diloco"]).map(|(rate, _)| rate), [0.7; 2]);
+        assert_eq!(
+            chosen(&["training.outer_lr=3", "training.late={}"]),
+            [(3.0, 0.5), (2.1, 0.95)]
+        );
+        assert!(refused("", &["training.late.round=1"]).contains("at least 2"));
+    }
+
+    #[test]
+    fn the_length_is_told_with_the_settings_of_the_first_and_last_round() {
+        assert_eq!(
+            parse("", &[]).unwrap().length(),
+            "The run is planned for 30 rounds, and trains with outer_lr = 4.6 and compression.beta = 0.5 at first, and with 3.2 and 0.76 by round 30."
+        );
+        let endless = parse("", &["training.schedule.shape=constant"]).unwrap().length();
+        assert!(endless.ends_with("2.1 and 0.95 by round 240."), "{endless}");
+    }
+
+    #[test]
+    fn the_optimizer_is_tuned_for_sparse_rounds_that_start_afresh() {
+        let chosen = |set: &str| {
+            let optimizer = parse("", &[set]).unwrap().training.optimizer;
+            (optimizer.embedding_eps, optimizer.ramp)
+        };
+        let ramp = Some(RampConfig::default());
+        assert_eq!(chosen("training.batch_sequences=4"), (Some(5.0 / 512.0), ramp));
+        assert!(
+            chosen("tokenizer=gpt2")
+                .0
+                .is_some_and(|eps| (4e-4..5e-4).contains(&eps))
+        );
+        assert_eq!(chosen("training.optimizer.embedding_eps=1e-8"), (Some(1e-8), ramp));
+        assert_eq!(chosen("training.compression.algorithm=dense"), (None, None));
+        assert!(refused("", &["training.optimizer.ramp.steps=0"]).contains("at least 1"));
+    }
+
+    #[test]
+    fn audits_in_bf16_allow_more_if_the_run_has_a_ramp() {
+        let bound = |codec: &str| {
+            let plan = parse("training.precision = \"bf16\"", &[codec]).unwrap();
+            plan.shared.verification.max_distance
+        };
+        assert_eq!(bound("training.compression.algorithm=sparse"), 0.24);
+        assert_eq!(bound("training.compression.algorithm=dense"), 0.12);
+    }
+
+    #[test]
+    fn a_run_still_fits_its_file_if_an_older_version_made_other_choices() {
+        let plan = parse("", &[]).unwrap();
+        let mut older = plan.clone();
+        older.training = TrainingConfig::default();
+        assert_ne!(older.training, plan.training);
+        let config = older.draft().unwrap();
+        plan.must_fit(&config).unwrap();
+        for other in ["training.outer_lr=1.5", "training.optimizer.lr=0.001"] {
+            assert!(parse("", &[other]).unwrap().must_fit(&config).is_err(), "{other}");
+        }
+    }
+}
