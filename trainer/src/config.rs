@@ -7,12 +7,15 @@
 
 use serde::{Deserialize, Serialize};
 
+mod late;
 mod model;
 mod presets;
+mod ramp;
 mod tuning;
 
+pub use late::LateConfig;
 pub use model::{ConfigError, Family, ModelConfig, RopeScaling};
-pub use tuning::{LateConfig, RampConfig};
+pub use ramp::RampConfig;
 
 use model::require;
 

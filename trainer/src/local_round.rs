@@ -227,8 +227,8 @@ pub struct Stepper {
     lr: f64,
     /// Number of gradients so far.
     done: u32,
-    /// The factor that clips the last gradient, until the parameters have moved by it.
-    waiting: Option<f64>,
+    /// The last gradient's clipping factor, or `None` if the parameters have already moved by that gradient.
+    pending_clip: Option<f64>,
 }
 
 impl Stepper {
@@ -261,7 +261,7 @@ impl Stepper {
             optimizer,
             lr,
             done: 0,
-            waiting: None,
+            pending_clip: None,
         })
     }
 
@@ -326,14 +326,14 @@ impl Stepper {
                 return Err(LocalError::NonFinite { step, what, value });
             }
         }
-        self.waiting = Some(clip_scale(norm, self.training.grad_clip));
+        self.pending_clip = Some(clip_scale(norm, self.training.grad_clip));
         self.done += 1;
         Ok((loss as f32, norm))
     }
 
     /// Moves the parameters by the last gradient, if that has not happened yet.
     fn update(&mut self, model: &mut Model, is_last: bool) -> Result<(), LocalError> {
-        let Some(scale) = self.waiting.take() else {
+        let Some(scale) = self.pending_clip.take() else {
             return Ok(());
         };
         let ramp = self.training.optimizer.ramp;

@@ -75,7 +75,7 @@ impl<'a> Report<'a> {
             setting.rounds,
             setting.tokens() as f64 / 1e6,
         );
-        out.push_str("| arm | lr | bytes a parameter and exchange | exchanges | MB sent by a worker | seeds | loss, nats a byte | against the best dense | at 10 / 100 / 1000 Mbit/s |\n|---|---|---|---|---|---|---|---|---|\n");
+        out.push_str("| arm | lr | bytes a parameter and exchange | exchanges | MB sent by a worker | seeds | loss, nats a token | against the best dense | at 10 / 100 / 1000 Mbit/s |\n|---|---|---|---|---|---|---|---|---|\n");
         let dense = self.dense();
         for best in self.best() {
             let _ = writeln!(out, "{}", self.row(&best, dense));

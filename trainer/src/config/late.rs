@@ -1,0 +1,87 @@
+//! The outer learning rate and `beta` change from round to round, until they reach their late values.
+//!
+//! A member's accumulator holds what it has learned but not sent yet, and fades by the factor `beta` each round. A low
+//! `beta` loses much of the member's work. A high one delivers the work late, when the model has already moved on. At
+//! first the model changes fast, so lateness costs most. Later it changes slowly, and the loss of work costs most. So
+//! `beta` rises during a run. More of the work then arrives, and the outer learning rate falls to make up for that.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ConfigError, TrainingConfig, require};
+
+/// The values that `outer_lr` and `compression.beta` reach late in a run. They start from those two settings in round 1.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct LateConfig {
+    /// The first round with these values. Bound: at least 2.
+    pub round: u64,
+    /// The late outer learning rate. Bound: 0.0001 to 16.
+    pub outer_lr: f64,
+    /// The late factor on the accumulator. Bound: 0 to below 1.
+    pub beta: f64,
+}
+
+impl Default for LateConfig {
+    fn default() -> Self {
+        Self {
+            round: 240,
+            outer_lr: 2.1,
+            beta: 0.95,
+        }
+    }
+}
+
+impl LateConfig {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let fix = "leave it out for the default";
+        require(self.round >= 2, "training.late.round", self.round, "at least 2", fix)?;
+        let rate = (1e-4..=16.0).contains(&self.outer_lr);
+        require(rate, "training.late.outer_lr", self.outer_lr, "0.0001 to 16", fix)?;
+        let beta = (0.0..1.0).contains(&self.beta);
+        require(beta, "training.late.beta", self.beta, "0 to below 1", fix)
+    }
+}
+
+impl TrainingConfig {
+    /// Returns the outer learning rate and `beta` of a round, counted from 1.
+    ///
+    /// The accumulator's memory, `1 / (1 - beta)` rounds, changes by the same amount in each round until `late.round`.
+    /// When `beta` is halfway to its late value, so is the rate. All machines get the same bits, because IEEE 754
+    /// defines the result of each operation.
+    pub fn outer_lr_and_beta(&self, round: u64) -> (f64, f64) {
+        let (outer_lr, beta) = (self.outer_lr, self.compression.beta);
+        let Some(late) = self.late else {
+            return (outer_lr, beta);
+        };
+        let round = round.max(1).min(late.round);
+        let behind = round.saturating_sub(1) as f64 * (1.0 - beta);
+        let ahead = (late.round - round) as f64 * (1.0 - late.beta);
+        let share = behind / (behind + ahead);
+        let between = |first: f64, last: f64| (1.0 - share) * first + share * last;
+        (between(outer_lr, late.outer_lr), between(beta, late.beta))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_memory_grows_evenly_and_the_rate_follows_beta() {
+        let mut training = TrainingConfig::default();
+        (training.outer_lr, training.compression.beta) = (7.0, 0.5);
+        assert_eq!(training.outer_lr_and_beta(100), (7.0, 0.5));
+        training.late = Some(LateConfig {
+            round: 19,
+            outer_lr: 2.5,
+            beta: 0.95,
+        });
+        for round in 1..=19 {
+            let (outer_lr, beta) = training.outer_lr_and_beta(round);
+            assert!((1.0 / (1.0 - beta) - (round + 1) as f64).abs() < 1e-9, "{round}");
+            assert!((outer_lr - (12.0 - 10.0 * beta)).abs() < 1e-9, "{round}");
+        }
+        assert_eq!(training.outer_lr_and_beta(0), (7.0, 0.5));
+        assert_eq!(training.outer_lr_and_beta(u64::MAX), (2.5, 0.95));
+    }
+}

@@ -1,0 +1,80 @@
+//! The learning rate rises within each round, and the last step is larger still.
+//!
+//! Rounds learn more with this ramp (`launch/lab/results/learning.md`). Two reasons are likely, but not confirmed. A
+//! fresh optimizer has no momentum, so its first steps follow the noise of single batches. And the last gradients count
+//! less than the others, because the momentum is thrown away after them.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ConfigError, require};
+
+/// The learning rates of a round's steps, as shares of the round's rate.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RampConfig {
+    /// The share of the first step. Bound: above 0, at most 1.
+    pub first: f64,
+    /// Number of steps over which the share rises evenly to 1. Bound: at least 1.
+    pub steps: u32,
+    /// A further factor for the last step of a round. Bound: 1 to 16.
+    pub last: f64,
+}
+
+impl Default for RampConfig {
+    fn default() -> Self {
+        Self {
+            first: 0.4,
+            steps: 14,
+            last: 3.0,
+        }
+    }
+}
+
+impl RampConfig {
+    /// Returns the share of the round's learning rate for a step, counted from 0.
+    pub(crate) fn ratio(self, step: u32, is_last: bool) -> f64 {
+        let left = f64::from(self.steps.saturating_sub(step)) / f64::from(self.steps);
+        let share = 1.0 - (1.0 - self.first) * left;
+        if is_last { share * self.last } else { share }
+    }
+
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let Self { first, steps, last } = *self;
+        let fix = "leave it out for the default";
+        let is_share = first > 0.0 && first <= 1.0;
+        require(
+            is_share,
+            "training.optimizer.ramp.first",
+            first,
+            "above 0, at most 1",
+            fix,
+        )?;
+        require(steps >= 1, "training.optimizer.ramp.steps", steps, "at least 1", fix)?;
+        require(
+            (1.0..=16.0).contains(&last),
+            "training.optimizer.ramp.last",
+            last,
+            "1 to 16",
+            fix,
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ramp_rises_to_one_and_ends_with_a_large_step() {
+        let ramp = RampConfig {
+            first: 0.25,
+            steps: 2,
+            last: 4.0,
+        };
+        assert_eq!(
+            [0, 1, 2, u32::MAX].map(|step| ramp.ratio(step, false)),
+            [0.25, 0.625, 1.0, 1.0]
+        );
+        assert_eq!([0, 9].map(|step| ramp.ratio(step, true)), [1.0, 4.0]);
+    }
+}
