@@ -46,6 +46,7 @@ pub use context::{NodeConfig, NodeError};
 pub use driver::{Command, Node, NodeStatus, run};
 pub use fetch::{MAX_SHARD, transfer_timeout};
 pub use model_sync::{max_records_after_snapshot, model_source};
+pub use openings::read_sample;
 pub use snapshots::snapshots;
 pub use storage::ACCUMULATOR_BRANCHES;
 pub use trainer::*;

@@ -1,6 +1,10 @@
 //! A model so large that audits check only a sample of each accumulator (what a member has learned but not sent yet).
 
-use crate::common::{decided, events, json, leave, murmur, run_file, said, stderr, up, wait, wait_for_rounds};
+use serde_json::Value;
+
+use crate::common::{
+    decided, events, free_port, json, leave, murmur, run_file, said, start, stderr, until, up, wait, wait_for_rounds,
+};
 
 /// Rounds take as long as one training step, so auditors get many of them.
 const SETTINGS: &str = r#"
@@ -20,7 +24,13 @@ fn a_member_keeps_few_accumulators_and_can_still_be_audited_after_a_crash() {
     let home = home.path();
     run_file(home, "large", SETTINGS);
     // 1.7 million parameters.
-    let a = up(home, "a", &["new", "run.toml", "--set", "model.ffn=18000"]);
+    let address = free_port();
+    let a = start(
+        home,
+        "a",
+        &address,
+        &["new", "run.toml", "--set", "model.ffn=18000", "--dir", "a"],
+    );
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
     // One member streams its model, and the other does not. Their audits of each other must still match.
@@ -46,18 +56,27 @@ fn a_member_keeps_few_accumulators_and_can_still_be_audited_after_a_crash() {
     let me = events(home, "a", "started")[0]["peer"].clone();
     let mut counted = decided(home, "a");
     counted.retain(|round| round["contributors"].as_array().unwrap().contains(&me));
-    let old = counted[counted.len() - 8]["round"].to_string();
-    let me = me.as_str().unwrap();
-    let a = up(home, "a", &["join"]);
-    wait_for_rounds(home, "a", 2);
-    drop(a);
-    let output = murmur(
-        home,
-        &[
-            "audit", "--dir", "a", "--round", &old, "--member", me, "--json", "--fetch",
-        ],
-    );
+    // Takes a round that the other member has not audited, if there is one. Then only these files have its samples.
+    let mut audited = events(home, "b", "audit");
+    audited.retain(|audit| audit["member"] == me);
+    let old = &counted[counted.len() - 8..counted.len() - 3];
+    let is_unaudited = |round: &&Value| audited.iter().all(|audit| audit["round"] != round["round"]);
+    let old = old.iter().rfind(is_unaudited).unwrap_or(&old[0])["round"].to_string();
+    let audit = |dir| {
+        let round = ["--round", &old, "--member", me.as_str().unwrap()];
+        murmur(
+            home,
+            &[&["audit", "--dir", dir, "--json", "--fetch"], &round[..]].concat(),
+        )
+    };
+    let output = audit("a");
     assert!(output.status.success(), "{}", stderr(&output));
     assert_eq!(json(&output)["verdict"], "match");
+
+    // After a restart, a thread puts the samples into the blob store again, and others can fetch them.
     leave(home, "b", b);
+    let _a = start(home, "a", &address, &["join", "--dir", "a"]);
+    until(home, "the other member can audit the round", 60, || {
+        audit("b").status.success()
+    });
 }

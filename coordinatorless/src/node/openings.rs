@@ -63,14 +63,31 @@ impl Sample {
     }
 }
 
+/// The folder with the samples, in a peer's directory.
+const FOLDER: &str = "samples";
+
 fn folder(net: &Net) -> PathBuf {
-    net.blobs_folder().with_file_name("samples")
+    net.blobs_folder().with_file_name(FOLDER)
 }
 
 /// Lists the samples on this peer's disk.
 pub(super) fn samples(net: &Net) -> impl Iterator<Item = Sample> + use<> {
-    let files = fs::read_dir(folder(net)).into_iter().flatten().flatten();
+    samples_in(&folder(net))
+}
+
+fn samples_in(folder: &Path) -> impl Iterator<Item = Sample> + use<> {
+    let files = fs::read_dir(folder).into_iter().flatten().flatten();
     files.filter_map(|file| Sample::from_name(file.file_name().to_str()?))
+}
+
+/// Reads from a peer's directory the leaves that `seed` selects of its accumulator `root`, with the hashes that prove
+/// them. The caller must check these hashes.
+///
+/// The peer need not run, and its blob store may be lost.
+pub fn read_sample(peer_dir: &Path, root: Hash, seed: [u8; 32]) -> Option<Vec<u8>> {
+    let folder = peer_dir.join(FOLDER);
+    let sample = samples_in(&folder).find(|sample| (sample.root, sample.seed) == (root, Hash(seed)))?;
+    fs::read(folder.join(sample.name())).ok()
 }
 
 /// Starts the thread, which keeps each sample for `kept_rounds`. It ends when the sender is dropped.

@@ -12,7 +12,7 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::net::{BlobsAtRest, Net, Request};
 use coordinatorless::node::{
     AccumulatorOpening, MAX_SHARD, ModelSource, RecordWithShards, leaf_count, leaf_ranges, max_records_after_snapshot,
-    model_source, snapshots, transfer_timeout,
+    model_source, read_sample, snapshots, transfer_timeout,
 };
 use coordinatorless::store::Store;
 use coordinatorless::types::{CertifiedRecord, Commit, Hash, PeerId, Round};
@@ -72,7 +72,11 @@ impl<'a> RoundData<'a> {
         for folder in [&blobs, &fetched] {
             std::fs::create_dir_all(folder)?;
         }
-        copy_folder(&dir.path().join("blobs"), &blobs).context("the blobs cannot be read")?;
+        // A peer that has lost its blobs has no such folder until it starts again.
+        let own = dir.path().join("blobs");
+        if own.exists() {
+            copy_folder(&own, &blobs).context("the blobs cannot be read")?;
+        }
         let visit = others.map(|others| runtime.block_on(Visit::begin(dir, &fetched, config, others)));
         Ok(Self {
             dir,
@@ -245,7 +249,9 @@ impl<'a> RoundData<'a> {
                 );
             }
             let ranges = leaf_ranges(&leaves, bytes);
-            if let Some((before, after)) = both(&|root| self.ranges(root, bytes, &ranges)) {
+            // The member's own directory has samples as files. After a crash, its blob store may lack them.
+            let sample = |root| read_sample(self.dir.path(), root, order.leaf_seed).map(Bytes::from);
+            if let Some((before, after)) = both(&|root| sample(root).or_else(|| self.ranges(root, bytes, &ranges))) {
                 return Ok(AccumulatorOpening::Leaves(before, after));
             }
         }
