@@ -11,13 +11,14 @@ trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$place"' EXIT
 
 # ---- the run
 
+# On two cores an audit can take three rounds. Its verdict must still come in time, because points become final only after three verdicts.
 seq -f "line %g: the quick brown fox jumps over the lazy dogs" 4000 >"$place/text.txt"
-(cd "$place" && "$program" demo --text text.txt --dir demo --cheat skip --rounds 45 --json \
+(cd "$place" && "$program" demo --text text.txt --dir demo --cheat skip --rounds 54 --json \
   --set model.dim=64 --set model.layers=2 --set model.heads=2 --set model.ffn=128 --set training.seq_len=64 \
   --set training.max_inner_steps=1000 --set membership.round_batches=8000 \
   --set timing.train_secs=1.0 --set timing.collect_secs=3.0 --set timing.fetch_secs=1.5 \
   --set membership.finality_rounds=2 --set rewards.statement_rounds=3 \
-  --set verification.audit_permille=1000 --set verification.verdict_rounds=3 --set rewards.vesting_rounds=8) >"$place/report.json"
+  --set verification.audit_permille=1000 --set verification.verdict_rounds=6 --set rewards.vesting_rounds=14) >"$place/report.json"
 dir=$place/demo/peer-1
 murmur() { "$program" "$@" --dir "$dir"; }
 # points ROUND: each member's id, account and final points after a round.
@@ -101,15 +102,28 @@ done
 dir=$place/new-1
 murmur wait --until 'members>=7' --timeout 120
 now() { murmur status --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["round"])'; }
-# Waits until the present members have signed a statement that names them as voters.
-settle() { murmur wait --until "round>=$(($(now) + 20))" --timeout 120; }
-settle
+# is_level N: whether N members have the same weight. Rounds here take so little time that newcomers may lag behind for a hundred of them.
+is_level() {
+  murmur status --json | python3 -c '
+import json, sys
+print(sum(abs(member["weight"] * int(sys.argv[1]) - 1) < 0.2 for member in json.load(sys.stdin)["members"]))' "$1" | grep -qx "$1"
+}
+# settle N: waits until N members have signed a statement that names them all as voters. Only then can one leave and the others sign the next.
+settle() {
+  local level=0 deadline=$((SECONDS + 180))
+  while ((level < 4)); do
+    ((SECONDS < deadline)) || fail "$1 members do not have the same weight: $(murmur status)"
+    murmur wait --until "round>=$(($(now) + 5))" --timeout 120
+    if is_level "$1"; then level=$((level + 1)); else level=0; fi
+  done
+}
+settle 7
 for at in 0 1 2; do
   kill "${peers[at]}"
   wait "${peers[at]}"
   murmur wait --until "members<=$((6 - at))" --timeout 120
   gone=$(now)
-  settle
+  settle $((6 - at))
 done
 kill "${peers[@]:3}"
 wait "${peers[@]:3}"
