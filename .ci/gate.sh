@@ -124,17 +124,20 @@ can_unshare() { [[ "$(id -u)" == 0 ]] && unshare --net true 2>/dev/null; }
 
 # contracts NAME COMMAND...: a step that exits with 3 if npm cannot install its tools.
 contracts() {
-  local name=$1 code=0
+  local name=$1 code=0 log
   shift
   # These steps take less time than those that repeat tests.
   ! is_late "$name" $((LATE + 600)) || return 0
   heading "$name"
-  "$@" >&2 || code=$?
+  log=$(mktemp)
+  "$@" 2>&1 | tee "$log" >&2 || code=$?
   case "$code" in
     0) passed=$((passed + 1)) ;;
     3) skip "$name (npm cannot install the tools; apt install npm)" ;;
-    *) fail "$name" ;;
+    # These steps print much, and some runners show only the end of a long log.
+    *) fail "$name; its last lines:"$'\n'"$(tail -n 12 "$log" | cut -c1-400 | sed 's/^/    /')" ;;
   esac
+  rm -f "$log"
 }
 
 # Every command in a code block of README.md and of the book must exist, and have the options that are shown.

@@ -2,7 +2,8 @@
 # Installs forge, anvil, cast, the Solidity compiler and OpenZeppelin's contracts into Murmur's cache, copies the contracts
 # there, and makes that folder the current one. The first run downloads 220 MB; later ones need no network. Exits with 3 if the
 # tools cannot be installed. Sourced by test.sh, pay.sh and work.sh.
-set -euo pipefail
+set -Eeuo pipefail
+trap '((BASH_SUBSHELL > 0)) || echo "${BASH_SOURCE[0]##*/}, line $LINENO: exit code $? of: $BASH_COMMAND" >&2' ERR
 source=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 work=${XDG_CACHE_HOME:-$HOME/.cache}/murmur/contracts-tools
 
