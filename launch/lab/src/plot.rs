@@ -112,7 +112,7 @@ impl Plot {
         match self.series.len() {
             0..=3 => self.legend(&mut canvas),
             4..=IN_A_CORNER => self.column(&mut canvas),
-            _ => self.beside(&mut canvas),
+            _ => beside(&placed, &mut canvas, &scale),
         }
         canvas.finish()
     }
@@ -200,15 +200,26 @@ impl Plot {
             canvas.line(right - 32.0, y - 4.0, right, y - 4.0, colour(i), 3.0, dashes(i));
         }
     }
+}
 
-    /// Writes the names of many lines beside the plot.
-    fn beside(&self, canvas: &mut Canvas) {
-        let left = self.edge() + 20.0;
-        for (i, series) in self.series.iter().enumerate() {
-            let y = TOP + 8.0 + 20.0 * i as f64;
-            canvas.line(left, y - 4.0, left + 24.0, y - 4.0, colour(i), 3.0, dashes(i));
-            canvas.text(left + 32.0, y, 12.5, INK, Anchor::Start, &series.name);
+/// Writes the names of many lines beside the plot, in the order of the lines' ends. There are too few colours for them,
+/// so a thin line leads from each end to its name.
+fn beside(placed: &[Series], canvas: &mut Canvas, scale: &Scale) {
+    let mut ends: Vec<_> = placed
+        .iter()
+        .map(|series| scale.points(series).pop())
+        .enumerate()
+        .collect();
+    let height = |end: &Option<(f64, f64)>| end.map_or(0.0, |(_, y)| y);
+    ends.sort_by(|a, b| height(&a.1).total_cmp(&height(&b.1)));
+    let (left, step) = (scale.edge + 20.0, (HEIGHT - TOP - BOTTOM) / (ends.len() - 1) as f64);
+    for (row, (i, end)) in ends.into_iter().enumerate() {
+        let y = TOP + step * row as f64;
+        if let Some(end) = end {
+            canvas.line(end.0, end.1, left, y, colour(i), 0.4, "");
         }
+        canvas.line(left, y, left + 24.0, y, colour(i), 3.0, dashes(i));
+        canvas.text(left + 32.0, y + 4.0, 12.5, INK, Anchor::Start, &placed[i].name);
     }
 }
 
@@ -263,6 +274,12 @@ impl Scale {
             y_ticks: ticks(y_range, 6),
             edge,
         }
+    }
+
+    /// Returns the pixels of a line's finite points.
+    fn points(&self, series: &Series) -> Vec<(f64, f64)> {
+        let finite = series.points.iter().filter(|p| p.0.is_finite() && p.1.is_finite());
+        finite.map(|p| (self.x(p.0), self.y(p.1))).collect()
     }
 
     fn x(&self, value: f64) -> f64 {
@@ -375,12 +392,7 @@ impl Canvas {
 
     fn series(&mut self, series: &Series, scale: &Scale, number: usize) {
         let (colour, dashes) = (colour(number), dashes(number));
-        let points: Vec<(f64, f64)> = series
-            .points
-            .iter()
-            .filter(|p| p.0.is_finite() && p.1.is_finite())
-            .map(|p| (scale.x(p.0), scale.y(p.1)))
-            .collect();
+        let points = scale.points(series);
         let path: Vec<String> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let _ = writeln!(
             self.out,
@@ -455,10 +467,10 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_very_many_lines_stand_beside_them() {
+    fn the_names_of_very_many_lines_stand_beside_them_in_the_order_of_their_ends() {
         let one = |name: usize| Series {
             name: format!("arm {name}"),
-            points: vec![(1.0, 2.0), (30.0, 1.0)],
+            points: vec![(1.0, 20.0), (30.0, name as f64)],
         };
         let plot = Plot {
             series: (0..15).map(one).collect(),
@@ -479,6 +491,7 @@ mod tests {
             .parse()
             .unwrap();
         assert!(x > scale.x(30.0), "{name}");
+        assert!(svg.find(">arm 14<") < svg.find(">arm 0<"), "the highest comes first");
     }
 
     #[test]
