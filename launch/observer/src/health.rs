@@ -69,7 +69,7 @@ pub struct Facts {
     pub failures: Vec<DialError>,
     /// Whether the peer can use a relay.
     pub has_relay: bool,
-    /// Whether a round was decided since the peer started.
+    /// Whether a round was decided since the peer started and caught up with the others.
     pub has_decided: bool,
     /// Number of rounds in a row that did not count the peer's work, and the reason in the last one (`reason`).
     pub missed: u64,

@@ -50,7 +50,7 @@ pub fn news(event: &Event) -> Option<String> {
         Event::MemberJoined { peer, round, .. } => format!("{} became a member in round {round}", peer.short()),
         Event::MemberLeft { peer, .. } => format!("{} left the run", peer.short()),
         Event::MemberEvicted { peer, round, .. } => format!(
-            "{} was silent for too long and is no longer a member from round {} on",
+            "{} delivered no work for too long and is no longer a member from round {} on",
             peer.short(),
             round + 1
         ),

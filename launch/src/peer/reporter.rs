@@ -193,7 +193,7 @@ impl Reporter {
                 self.write(Event::MemberJoined { peer, round: round.0, reason: "asked to take part".into() });
             }
             Notice::Evicted(peer, round) => {
-                self.tell(Event::MemberEvicted { peer, round: round.0, reason: "silent for too long".into() });
+                self.tell(Event::MemberEvicted { peer, round: round.0, reason: "delivered no work for too long".into() });
             }
             Notice::Left(peer, round) => {
                 self.company.remove(&peer);
@@ -305,10 +305,12 @@ impl Reporter {
 
     /// Notes whether a round counted this peer's work. Missed rounds do not matter while the peer is catching up.
     fn count_missed(&mut self, missed: Option<Missed>) {
+        if missed.is_some() && self.catch_up.is_some() {
+            return;
+        }
         self.has_decided = true;
         match missed {
             None => (self.missed, self.reason) = (0, None),
-            Some(_) if self.catch_up.is_some() => {}
             Some(missed) => {
                 self.missed += 1;
                 // If training failed, `reason` already has the trainer's message, which says more.

@@ -196,7 +196,7 @@ fn event(notice: &Notice) -> Option<(PeerId, u128, String)> {
         Notice::Evicted(member, _) => (
             member,
             0,
-            "was silent for too long and is no longer a member".to_owned(),
+            "delivered no work for too long and is no longer a member".to_owned(),
         ),
         Notice::Slashed {
             member,
