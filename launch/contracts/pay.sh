@@ -11,8 +11,8 @@ trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$place"' EXIT
 
 # ---- the run
 
-# On two cores an audit can take three rounds. Its verdict must still come in time, because points become final only after three verdicts.
 seq -f "line %g: the quick brown fox jumps over the lazy dogs" 4000 >"$place/text.txt"
+# On two cores an audit can take three rounds. Its verdict must still come in time, because points become final only after three verdicts.
 (cd "$place" && "$program" demo --text text.txt --dir demo --cheat skip --rounds 54 --json \
   --set model.dim=64 --set model.layers=2 --set model.heads=2 --set model.ffn=128 --set training.seq_len=64 \
   --set training.max_inner_steps=1000 --set membership.round_batches=8000 \
@@ -102,13 +102,14 @@ done
 dir=$place/new-1
 murmur wait --until 'members>=7' --timeout 120
 now() { murmur status --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["round"])'; }
-# is_level N: whether N members have the same weight. Rounds here take so little time that newcomers may lag behind for a hundred of them.
+# is_level N: whether N members have the same weight.
 is_level() {
   murmur status --json | python3 -c '
 import json, sys
 print(sum(abs(member["weight"] * int(sys.argv[1]) - 1) < 0.2 for member in json.load(sys.stdin)["members"]))' "$1" | grep -qx "$1"
 }
 # settle N: waits until N members have signed a statement that names them all as voters. Only then can one leave and the others sign the next.
+# It looks at the weights, because rounds here are so short that newcomers may lag behind for a hundred of them.
 settle() {
   local level=0 deadline=$((SECONDS + 180))
   while ((level < 4)); do
