@@ -213,7 +213,8 @@ impl Actor {
                 bytes: content.split_off(1),
             }),
             Some((1, card)) => self.book.learn(card).err().map(|reason| refuse("address", reason)),
-            Some((kind, _)) => Some(refuse("announcement", format!("unknown kind: {kind}"))),
+            // A later release of the same protocol may announce further kinds.
+            Some(_) => None,
             None => Some(refuse("announcement", "empty".to_owned())),
         };
         if let Some(event) = event {

@@ -636,18 +636,20 @@ async fn read_stream(shared: &Shared, link: &Link, stream: &mut RecvStream) -> R
             Err(end) => return end,
         };
         match kind {
-            Kind::Message => {
+            Some(Kind::Message) => {
                 let Some(bytes) = shared.hold(frame).await else {
                     return ReadEnd::Closed;
                 };
                 let from = link.peer;
                 shared.emit(NetEvent::Frame { from, bytes }).await
             }
-            Kind::Card => {
+            Some(Kind::Card) => {
                 if let Err(reason) = shared.book.learn(&frame) {
                     return ReadEnd::Rejected("address", reason);
                 }
             }
+            // A later release of the same protocol may send further kinds of frame.
+            None => {}
         }
         if shared.stop.is_cancelled() {
             return ReadEnd::Closed;
@@ -670,16 +672,16 @@ impl AsRef<[u8]> for Held {
 /// Longest frame that is accepted from a stranger. Only proposals may be longer, and those of strangers are never used.
 const MAX_STRANGER_FRAME: usize = HEADER + MAX_SMALL;
 
-/// Reads a frame. If a stranger's frame is too long, skips it and returns `None`. That is no reason to close the link,
-/// since the sender may be a member that this peer does not know yet.
-async fn read_frame(stream: &mut RecvStream, is_stranger: bool) -> Result<Option<(Kind, Bytes)>, ReadEnd> {
+/// Reads a frame, with its kind if this release knows it. If a stranger's frame is too long, skips it and returns
+/// `None`. That is no reason to close the link, since the sender may be a member that this peer does not know yet.
+async fn read_frame(stream: &mut RecvStream, is_stranger: bool) -> Result<Option<(Option<Kind>, Bytes)>, ReadEnd> {
     let mut header = [0; FRAME_HEADER];
     stream.read_exact(&mut header).await.map_err(|_| ReadEnd::Closed)?;
     let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
     let (kind, limit) = match header[4] {
-        0 => (Kind::Message, MAX_FRAME),
-        1 => (Kind::Card, MAX_CARD),
-        found => return Err(ReadEnd::Rejected("frame", format!("unknown kind of frame: {found}"))),
+        0 => (Some(Kind::Message), MAX_FRAME),
+        1 => (Some(Kind::Card), MAX_CARD),
+        _ => (None, MAX_FRAME),
     };
     if length > limit {
         let reason = format!("oversized: expected at most {limit} bytes, found {length}");

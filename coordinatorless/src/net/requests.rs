@@ -3,6 +3,10 @@
 //! Each request has its own bidirectional stream, with `length u32 LE | canonical rkyv` in both directions. Requests
 //! are small, responses have at most [`wire::MAX_RECORDS`](crate::wire::MAX_RECORDS) bytes, and each peer may have four
 //! requests open at this peer. Timeouts end streams of peers that send or receive too slowly.
+//!
+//! A request of a kind that this release does not know gets [`Response::Unknown`], so a new kind needs no new protocol.
+//! `rkyv` gives all variants of an enum one size, and numbers them in order. So a new variant comes last, and keeps
+//! large contents in a `Box`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +24,7 @@ use super::links::Pool;
 use super::{NetError, NetEvent, text_of};
 use crate::chain::trace_proof::{TraceRequest, TraceResponse};
 use crate::types::{Branch, CertifiedRecord, Hash, PeerId, Round, RunId};
-use crate::wire::{Canonical, MAX_RECORDS};
+use crate::wire::{Canonical, MAX_RECORDS, WireError};
 
 /// Longest request, in bytes.
 const MAX_REQUEST: usize = 4096;
@@ -37,6 +41,9 @@ const ANSWERING: Duration = Duration::from_secs(60);
 const OPENING: Duration = Duration::from_secs(4);
 /// Bytes read at a time.
 const CHUNK: usize = 64 << 10;
+
+/// Number of variants of [`Request`].
+const KINDS: u8 = 8;
 
 /// A request to one peer.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -75,6 +82,18 @@ pub enum Request {
     },
 }
 
+impl Request {
+    /// Decodes a request. Returns `None` if it is of a kind that a later release has added.
+    fn read(bytes: &[u8]) -> Result<Option<Self>, WireError> {
+        // The part of fixed size comes last, and begins with the number of the variant.
+        let start = bytes.len().checked_sub(size_of::<ArchivedRequest>());
+        match start.is_some_and(|start| bytes[start] >= KINDS) {
+            true => Ok(None),
+            false => Self::from_canonical(bytes).map(Some),
+        }
+    }
+}
+
 /// A peer's position in the run.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StatusInfo {
@@ -103,7 +122,7 @@ pub struct SnapshotInfo {
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub enum Response {
     Status(StatusInfo),
-    /// The configuration in its canonical form.
+    /// The bytes of `run.toml`.
     RunConfig(Vec<u8>),
     /// Consecutive records, oldest first. Fewer than requested if one response cannot contain all.
     Records(Vec<CertifiedRecord>),
@@ -230,13 +249,16 @@ impl Answerer {
 
     async fn answer(self, _permit: Permit, peer: PeerId, mut send: SendStream, mut receive: RecvStream) {
         let question = match timeout(ASKING, read(&mut receive, MAX_REQUEST)).await {
-            Ok(Ok(bytes)) => Request::from_canonical(&bytes).map_err(|error| error.to_string()),
+            Ok(Ok(bytes)) => Request::read(&bytes).map_err(|error| error.to_string()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("not complete within {ASKING:?}")),
         };
         match question {
             Ok(request) => {
-                let bytes = self.ask_driver(peer, request).await.fitting();
+                let bytes = match request {
+                    Some(request) => self.ask_driver(peer, request).await.fitting(),
+                    None => Response::Unknown.fitting(),
+                };
                 // A peer that receives too slowly gets no response.
                 let _ = timeout(ANSWERING, write(&mut send, &bytes)).await;
             }
@@ -347,4 +369,34 @@ async fn read(stream: &mut RecvStream, limit: usize) -> Result<Vec<u8>, ReadErro
         body.extend_from_slice(&chunk.ok_or_else(|| ReadError::Cut("the stream ended".to_owned()))?);
     }
     Ok(body.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_and_responses_keep_the_size_that_other_releases_expect() {
+        assert_eq!(
+            (size_of::<ArchivedRequest>(), size_of::<ArchivedResponse>()),
+            (178, 105)
+        );
+    }
+
+    #[test]
+    fn a_request_is_unknown_only_beyond_the_last_kind() {
+        let last = Request::Speed {
+            branch: 0,
+            requested_in: Round(1),
+            member: PeerId([1; 32]),
+        };
+        let mut bytes = last.to_canonical();
+        assert_eq!(Request::read(&bytes), Ok(Some(last)));
+        bytes[0] += 1;
+        assert_eq!(Request::read(&bytes), Ok(None));
+        // If `rkyv` knows this variant, `KINDS` is too small.
+        let known = rkyv::access::<ArchivedRequest, rkyv::rancor::Error>(&bytes).map(drop);
+        assert!(known.is_err_and(|error| error.to_string().contains("invalid discriminant")));
+        assert_eq!(Request::read(&[]), Err(WireError::Invalid));
+    }
 }

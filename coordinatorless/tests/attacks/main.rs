@@ -15,6 +15,7 @@ mod connections;
 mod flood;
 mod gossip;
 mod idle;
+mod later_releases;
 mod net;
 mod requests;
 mod stranger;

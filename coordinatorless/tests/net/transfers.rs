@@ -49,7 +49,7 @@ async fn frames_sent_just_before_a_shutdown_arrive() {
 async fn an_invalid_frame_is_refused_and_closes_the_link() {
     for (header, what) in [
         ([0xff, 0xff, 0xff, 0x7f, 0], "oversized"),
-        ([1, 0, 0, 0, 9], "unknown kind"),
+        ([0xff, 0xff, 0xff, 0x7f, 9], "oversized"),
     ] {
         let mut a = Peer::start(1).await;
         let hostile = stranger(9).await;
