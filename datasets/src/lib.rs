@@ -60,7 +60,7 @@ pub use dataset::{
 pub use estimate::estimate;
 pub use manifest::{Manifest, ManifestError, NO_LOSS, Part};
 pub use order::Order;
-pub use prepare::{PrepareError, PrepareOptions, prepare, unfinished_path};
+pub use prepare::{FromTokens, PrepareError, PrepareOptions, prepare, unfinished_path};
 pub use progress::Report;
 pub use provenance::{Provenance, provenance_path};
 pub use shuffle::FileError;

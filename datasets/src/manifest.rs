@@ -85,7 +85,7 @@ pub enum ManifestError {
     #[error("the manifest is not in canonical form: byte {offset} differs")]
     NotCanonical { offset: usize },
     #[error(
-        "this data set has format {found}, and this version of Murmur reads format {VERSION}: prepare the text again"
+        "this data set has format {found}, and this version of Murmur reads format {VERSION}: update Murmur, or prepare the text again"
     )]
     Version { found: u64 },
     #[error("the manifest names the vocabulary {found}; expected bytes, gpt2 or a hash")]

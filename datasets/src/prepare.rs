@@ -10,6 +10,8 @@
 //!
 //! A preparation that was killed continues where it was; see [`progress`].
 
+mod tokens;
+
 use std::fmt::Write;
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -18,6 +20,7 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
+pub use self::tokens::FromTokens;
 use crate::dataset::{Dataset, Verified, list_path, manifest_path, write_whole};
 use crate::manifest::{MAX_BLOCK_BYTES, MAX_BLOCKS, MAX_SEQ_LEN, Manifest, Part, VERSION, token_bytes};
 use crate::progress::{self, Progress, Report};
@@ -293,12 +296,7 @@ fn write_dataset(
         skipped: found.skipped.and(read.report.skipped),
         ..read.report
     };
-    let Some(Parts {
-        masked,
-        train,
-        held_out,
-    }) = streams.parts
-    else {
+    let Some(parts) = streams.parts else {
         return Err(no_text(sources, &report));
     };
     let mut entries = read.entries;
@@ -308,6 +306,23 @@ fn write_dataset(
         held_out_permille: options.held_out_permille,
         files: entries,
     };
+    let text = (read.documents, read.text_bytes);
+    Ok((write_files(dir, options, &provenance, text, parts)?, report))
+}
+
+/// Writes the files of a data set to `dir`. `documents` and `text_bytes` give the size of its text.
+fn write_files(
+    dir: &Path,
+    options: &PrepareOptions,
+    provenance: &Provenance,
+    (documents, text_bytes): (u64, u64),
+    parts: Parts,
+) -> Result<Manifest, PrepareError> {
+    let Parts {
+        masked,
+        train,
+        held_out,
+    } = parts;
     let provenance = provenance.to_bytes();
     enough("training", &train)?;
     if options.held_out_permille > 0 {
@@ -330,14 +345,14 @@ fn write_dataset(
         token_bytes,
         block_sequences: (options.block_bytes / sequence_bytes).max(1),
         file_blocks: options.file_blocks,
-        documents: read.documents,
-        text_bytes: read.text_bytes,
+        documents,
+        text_bytes,
         train_sequences: train.count(),
         held_out_sequences: held_out.count(),
         blocks: [0; 32],
         sources: *blake3::hash(&provenance).as_bytes(),
     };
-    Ok((finish(manifest, dir, train, held_out)?, report))
+    finish(manifest, dir, train, held_out)
 }
 
 /// Amount of text that is tokenized at once, in bytes.

@@ -148,7 +148,7 @@ pub enum CheckError {
         expected: String,
         found: String,
     },
-    #[error("{name} was read from a pipe, and cannot be read again")]
+    #[error("{name} came from a pipe or from tokens of an earlier format, and cannot be read again")]
     Pipe { name: String },
     #[error(
         "{name} gives other tokens than the data set has: sequence {sequence} differs. The data set was not made from this file alone, or by another version of Murmur"
