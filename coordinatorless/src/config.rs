@@ -1,9 +1,14 @@
 //! Settings that all peers of a run share (rule R2 in the README). Settings of a single peer belong to the `launch`
 //! crate.
 //!
-//! The configuration is a TOML file in canonical form: parsing and writing it again gives the same bytes. Their hash is
-//! the [`RunId`], so the file that people read is the file that the members agreed on. `model` and `training` belong to
-//! the trainer and are opaque here.
+//! The configuration is a TOML file, `run.toml`. The hash of its bytes is the [`RunId`] ([`AgreedConfig`]), so the file
+//! that people read is the file that the members agreed on. `model` and `training` belong to the trainer and are opaque
+//! here.
+//!
+//! A key that a stored file lacks means the behaviour from before that key existed. So the `Default` of a new setting
+//! is the old behaviour, and `murmur new` writes the value that it chooses for new runs.
+
+mod agreed;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,9 +16,13 @@ use crate::evm::Address;
 use crate::notice::printable;
 use crate::types::{Hash, MAX_STEPS, PeerId, RunId};
 
-/// Version of the protocol that this program speaks: messages, records, configuration and tickets. Every change of a
-/// format raises it.
-pub const PROTOCOL: u16 = 15;
+pub use agreed::AgreedConfig;
+
+/// Version of the protocol that this program speaks to other peers, and gives to new runs. A release raises it by one
+/// at most.
+pub const PROTOCOL: u16 = 16;
+/// The oldest protocol whose runs and tickets this program continues. [`crate::released`] reads older runs.
+pub const OLDEST_PROTOCOL: u16 = 15;
 /// Largest configuration accepted from a peer, in bytes.
 pub const MAX_CONFIG: usize = 256 << 10;
 
@@ -21,7 +30,7 @@ pub const MAX_CONFIG: usize = 256 << 10;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RunConfig {
-    /// Version of the protocol ([`PROTOCOL`]).
+    /// The protocol with which the run was created, from [`OLDEST_PROTOCOL`] to [`PROTOCOL`].
     pub protocol: u16,
     /// Name of the run, for people; 1 to 64 characters.
     pub name: String,
@@ -303,10 +312,20 @@ fn is_public_url(url: &str) -> bool {
     is_name && !is_private && rest.bytes().all(|byte| (b'!'..=b'~').contains(&byte) && byte != b'@')
 }
 
-/// The field that configurations of all protocol versions have.
-#[derive(Deserialize)]
-struct Versioned {
-    protocol: u16,
+/// Returns whether this program continues runs of a protocol.
+pub fn is_continued(protocol: u16) -> bool {
+    (OLDEST_PROTOCOL..=PROTOCOL).contains(&protocol)
+}
+
+/// Names a protocol whose runs this program cannot continue, and says what to do.
+pub(crate) fn other_protocol(found: u16) -> String {
+    let advice = match found > PROTOCOL {
+        true => "install a newer version of Murmur",
+        false => {
+            "it cannot train in such an old run. A member can start a successor run: `murmur join --dir DIR` on its directory says how"
+        }
+    };
+    format!("protocol {found}, but this program speaks protocol {PROTOCOL}; {advice}")
 }
 
 /// Why a configuration is refused.
@@ -319,9 +338,7 @@ pub enum ConfigError {
     #[error("the run's configuration is not in canonical form")]
     NotCanonical,
     /// Made by a version of Murmur with another protocol.
-    #[error(
-        "the run uses protocol {found}, but this program speaks protocol {PROTOCOL}; use the version of Murmur that created the run"
-    )]
+    #[error("the run uses {}", other_protocol(*.found))]
     Protocol { found: u16 },
     /// Longer than [`MAX_CONFIG`].
     #[error("the run's configuration is {found} bytes long, at most {MAX_CONFIG} are allowed")]
@@ -343,42 +360,27 @@ pub enum ConfigError {
 }
 
 impl RunConfig {
-    /// Writes the configuration in canonical form. The run's id is the hash of this text.
+    /// Writes the configuration in canonical form: the text of `run.toml` for a new run.
     pub fn to_canonical_toml(&self) -> String {
         // This cannot fail, because TOML can express every field: strings, integers, finite floats (checked by
         // `validate`) and tables of those.
         toml::to_string(self).unwrap_or_default()
     }
 
+    /// The id of a new run with these settings. For a stored run, use [`AgreedConfig::id`]: another release may have
+    /// written the same settings as other bytes.
     pub fn id(&self) -> RunId {
-        RunId(blake3::derive_key(
-            "murmur/v1/run-config",
-            self.to_canonical_toml().as_bytes(),
-        ))
+        RunId::of_config(self.to_canonical_toml().as_bytes())
     }
 
-    /// Reads canonical bytes, checks them, and compares the run's id with `expected`.
+    /// Reads canonical bytes, checks them, and compares the run's id with `expected`. [`AgreedConfig::read`] takes the
+    /// files of other releases, too.
     pub fn from_agreed(bytes: &[u8], expected: Option<RunId>) -> Result<Self, ConfigError> {
-        if bytes.len() > MAX_CONFIG {
-            return Err(ConfigError::TooLong { found: bytes.len() });
+        let config = AgreedConfig::read(bytes, expected)?.settings;
+        match config.to_canonical_toml().as_bytes() == bytes {
+            true => Ok(config),
+            false => Err(ConfigError::NotCanonical),
         }
-        let text = std::str::from_utf8(bytes).map_err(|error| ConfigError::Parse(error.to_string()))?;
-        // Other versions of the protocol have other settings, so this reads the version first.
-        if let Ok(Versioned { protocol }) = toml::from_str(text)
-            && protocol != PROTOCOL
-        {
-            return Err(ConfigError::Protocol { found: protocol });
-        }
-        let config: Self = toml::from_str(text).map_err(|error| ConfigError::Parse(error.to_string()))?;
-        if config.to_canonical_toml() != text {
-            return Err(ConfigError::NotCanonical);
-        }
-        let found = config.id();
-        if let Some(expected) = expected.filter(|expected| *expected != found) {
-            return Err(ConfigError::OtherRun { expected, found });
-        }
-        config.validate()?;
-        Ok(config)
     }
 
     /// Checks the bounds of all fields and the relations between them.
@@ -396,7 +398,7 @@ impl RunConfig {
             }
         };
         let (time, member, verify) = (&self.timing, &self.membership, &self.verification);
-        if self.protocol != PROTOCOL {
+        if !is_continued(self.protocol) {
             return Err(ConfigError::Protocol { found: self.protocol });
         }
         let length = self.name.chars().count();
@@ -577,6 +579,29 @@ mod tests {
             RunConfig::from_agreed(reformatted.as_bytes(), None),
             Err(ConfigError::NotCanonical)
         );
+    }
+
+    #[test]
+    fn the_id_of_a_stored_run_is_the_hash_of_its_bytes_in_any_spelling() {
+        let config = config();
+        // Another release writes other keys, and may format them in another way.
+        let text = config.to_canonical_toml().replace("speed_every = 64\n", "") + "# the end\n";
+        let id = RunId(blake3::derive_key("murmur/v1/run-config", text.as_bytes()));
+        assert_ne!(id, config.id());
+        let agreed = AgreedConfig::read(text.as_bytes(), Some(id)).unwrap();
+        assert_eq!((agreed.id(), agreed.text(), &agreed.settings), (id, &*text, &config));
+        assert_eq!(AgreedConfig::from(config.clone()).id(), config.id());
+    }
+
+    #[test]
+    fn runs_of_released_protocols_are_continued_and_newer_ones_ask_for_an_update() {
+        let of = |protocol| RunConfig { protocol, ..config() }.to_canonical_toml();
+        assert_eq!(
+            AgreedConfig::read(of(15).as_bytes(), None).unwrap().settings.protocol,
+            15
+        );
+        let error = AgreedConfig::read(of(PROTOCOL + 1).as_bytes(), None).unwrap_err();
+        assert!(error.to_string().contains("install a newer version"), "{error}");
     }
 
     #[test]

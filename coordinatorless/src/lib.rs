@@ -6,7 +6,7 @@
 //! share), [`wire`] (signed messages), [`chain`] (the agreed state, and the rules for records), [`protocol`] (one peer,
 //! as a state machine without I/O), [`agreement`] (the BFT engine), [`economics`] (whether cheating pays), [`sim`] (the
 //! protocol under simulated faults). Then [`store`], [`net`] and [`node`] connect the state machine to disk and
-//! network.
+//! network. [`released`] reads what earlier releases stored.
 
 // Items whose names explain them need no comment.
 #![allow(missing_docs)]
@@ -21,6 +21,7 @@ pub mod net;
 pub mod node;
 pub mod notice;
 pub mod protocol;
+pub mod released;
 pub mod sim;
 pub mod store;
 pub mod ticket;

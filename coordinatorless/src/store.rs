@@ -50,6 +50,8 @@ const VOID: TableDefinition<[u8; 32], &[u8]> = TableDefinition::new("void");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 /// Name of the entry in [`META`] that contains this peer's traces (loss and gradient norm of each training step).
 const TRACES: &str = "traces";
+/// Name of the entry in [`META`] that contains a copy of `run.toml`.
+const RUN_FILE: &str = "run.toml";
 
 /// Why the storage failed.
 #[derive(Debug, thiserror::Error)]
@@ -290,6 +292,14 @@ impl Store {
         })
     }
 
+    /// Returns the round and the bytes of the first record from round `from` on, whatever its layout.
+    pub(crate) fn undecoded(&self, from: Round) -> Result<Option<(Round, Vec<u8>)>, StoreError> {
+        self.read(|read| {
+            let first = read.open_table(RECORDS)?.range(from.0..)?.next().transpose()?;
+            Ok(first.map(|(round, bytes)| (Round(round.value()), bytes.value().to_vec())))
+        })
+    }
+
     /// The record of one round on the current branch.
     pub fn record(&self, round: Round) -> Result<Option<CertifiedRecord>, StoreError> {
         self.read(|read| {
@@ -369,6 +379,16 @@ impl Store {
     /// Stores a small value durably.
     pub fn meta_put(&self, name: &str, value: &[u8]) -> Result<(), StoreError> {
         self.write(META, |meta| Ok(meta.insert(name, value).map(drop)?))
+    }
+
+    /// The copy of `run.toml`, if one is stored. A node serves these bytes, and takes the run's id from them.
+    pub fn run_file(&self) -> Result<Option<Vec<u8>>, StoreError> {
+        self.meta_get(RUN_FILE)
+    }
+
+    /// Stores a copy of `run.toml` durably.
+    pub fn keep_run_file(&self, bytes: &[u8]) -> Result<(), StoreError> {
+        self.meta_put(RUN_FILE, bytes)
     }
 
     /// This peer's traces and the auditors that it sent them to. Empty if no traces are stored, or if another version

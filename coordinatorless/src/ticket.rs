@@ -15,7 +15,7 @@ use std::str::FromStr;
 use iroh_base::{EndpointAddr, PublicKey, RelayUrl};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::config::PROTOCOL;
+use crate::config::{PROTOCOL, is_continued, other_protocol};
 use crate::types::{Branch, Hash, PeerId, Round, RunId};
 use crate::wire::Canonical;
 
@@ -43,14 +43,10 @@ pub enum TicketError {
         /// The first characters of the text.
         found: String,
     },
-    #[error(
-        "the ticket has version {found}, but this program reads version {VERSION}; use the version of Murmur that made it, or ask for a new ticket"
-    )]
+    #[error("the ticket has version {found}, but this program reads version {VERSION}; {}", version_advice(.found))]
     Version { found: String },
     /// The ticket's run uses another protocol.
-    #[error(
-        "the ticket is for a run with protocol {found}, but this program speaks protocol {PROTOCOL}; use the version of Murmur that made it"
-    )]
+    #[error("the ticket is for a run with {}", other_protocol(*.found))]
     Protocol { found: u16 },
     /// Mistyped or incomplete.
     #[error("ticket cut short or mistyped: {reason}; copy the whole line again")]
@@ -58,6 +54,16 @@ pub enum TicketError {
     /// Undamaged, but with impossible contents.
     #[error("ticket is not valid: {reason}")]
     Content { reason: String },
+}
+
+/// Says what to do with a ticket of another version.
+fn version_advice(found: &str) -> &'static str {
+    match found < VERSION {
+        true => {
+            "its run is too old to be continued. A member can start a successor run: `murmur join --dir DIR` on its directory says how"
+        }
+        false => "install a newer version of Murmur",
+    }
 }
 
 /// Addresses of a peer.
@@ -229,7 +235,7 @@ impl FromStr for Ticket {
         let body = Body::from_canonical(body).map_err(|error| TicketError::Content {
             reason: error.to_string(),
         })?;
-        if body.protocol != PROTOCOL {
+        if !is_continued(body.protocol) {
             return Err(TicketError::Protocol { found: body.protocol });
         }
         body.read().map_err(|reason| TicketError::Content { reason })

@@ -74,13 +74,20 @@ id32!(
     PeerId
 );
 id32!(
-    /// The hash of a run's canonical configuration (R2).
+    /// The hash of a run's `run.toml` (R2).
     RunId
 );
 id32!(
     /// A BLAKE3 hash of a record, a blob, a model or a state.
     Hash
 );
+
+impl RunId {
+    /// The id of the run whose `run.toml` has these bytes.
+    pub fn of_config(bytes: &[u8]) -> Self {
+        Self(blake3::derive_key("murmur/v1/run-config", bytes))
+    }
+}
 
 impl Hash {
     /// BLAKE3 of `bytes`. Peers request a blob (bytes that other peers serve) by this hash.

@@ -375,7 +375,14 @@ impl Signed {
     }
 }
 
-fn verify(scheme: Scheme, name: &str, payload: &[u8], signer: PeerId, signature: Signature) -> Result<(), WireError> {
+/// Checks the signature of a message's payload. `name` is the name of the message's kind.
+pub(crate) fn verify(
+    scheme: Scheme,
+    name: &str,
+    payload: &[u8],
+    signer: PeerId,
+    signature: Signature,
+) -> Result<(), WireError> {
     let claim = SignatureClaim {
         scheme,
         digest: digest(name, payload),
@@ -415,6 +422,19 @@ impl SignatureClaim {
             Scheme::KeyedHash => keyed(&self.signer, &self.digest) == self.signature,
         }
     }
+}
+
+/// Checks signatures on all cores.
+pub(crate) fn are_valid(signatures: &[SignatureClaim]) -> bool {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let share = signatures.len().div_ceil(cores).max(1);
+    std::thread::scope(|scope| {
+        let parts = signatures.chunks(share);
+        let workers: Vec<_> = parts
+            .map(|part| scope.spawn(|| part.iter().all(SignatureClaim::is_valid)))
+            .collect();
+        workers.into_iter().all(|worker| worker.join().unwrap_or(false))
+    })
 }
 
 /// The most public keys that a thread remembers. Strangers can fill the memory, so it is emptied when it is full.

@@ -41,6 +41,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "chain",
             "economics",
             "store",
+            "released",
             "protocol",
             "net",
             "node",

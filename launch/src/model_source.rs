@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use coordinatorless::released::protocol_8;
 use coordinatorless::types::Hash;
 use gradient_verify::proof::{Identity, shape_of};
 use observer::output::usage;
@@ -21,9 +22,9 @@ use trainer::outer_step::agreed_layout;
 
 use crate::device::model_for_inference;
 use crate::hub::{is_model_file, on_disk};
-use crate::peer_files::{ModelVersion, load_model, vocabulary};
+use crate::peer_files::{ModelVersion, load_model, vocabulary, with_stored_outer_state};
 use crate::run_file::RunPlan;
-use crate::trainer_config::{start_root, trainer_of};
+use crate::trainer_config::{model_of, start_root, trainer_of};
 use crate::vocabulary::Vocabulary;
 
 /// Options that select a model: a peer's, or one from elsewhere.
@@ -98,6 +99,9 @@ impl LoadedModel {
     /// # Errors
     /// The peer has no model yet (exit code 2), or the file is damaged.
     pub fn of_dir(dir: &PeerDir) -> Result<Self> {
+        if let Some(settings) = dir.protocol_8() {
+            return Self::of_protocol_8(dir, &settings);
+        }
         let run = dir.run_config()?;
         let (config, training) = trainer_of(&run)?;
         let layout = agreed_layout(&config, &training);
@@ -113,6 +117,20 @@ impl LoadedModel {
             params,
             dtype: Dtype::F32,
             vocabulary: Vocabulary::Known(vocabulary(dir, &run)?),
+            version: Some(version),
+        })
+    }
+
+    fn of_protocol_8(dir: &PeerDir, settings: &protocol_8::Settings) -> Result<Self> {
+        let config = model_of(&settings.model)?;
+        config.validate().map_err(usage)?;
+        let (mut params, version) = load_model(dir, &with_stored_outer_state(dir, Layout::new(&config)))?;
+        params.truncate(config.param_count());
+        Ok(Self {
+            config,
+            params,
+            dtype: Dtype::F32,
+            vocabulary: datasets::Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer).into(),
             version: Some(version),
         })
     }

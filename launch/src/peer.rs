@@ -100,8 +100,9 @@ pub async fn run(start: Start) -> Result<()> {
         options,
     } = start;
     // The context holds everything that the run's configuration determines: the model's shape, the codec, the text.
-    let config = dir.run_config()?;
-    let context = Arc::new(RunContext::open(config.clone(), &dir, threads(local.threads)?)?);
+    let agreed = dir.agreed_config()?;
+    let config = agreed.settings.clone();
+    let context = Arc::new(RunContext::open(agreed, &dir, threads(local.threads)?)?);
     let text = capacity::text_on_disk(context.text.manifest(), &dir, &local);
     capacity::must_fit(&config, text, &dir, &local)?;
     let sources = Sources {

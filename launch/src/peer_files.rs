@@ -1,10 +1,13 @@
 //! The large files of a peer: the run's text, the current model, and the blobs that peers exchange.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coordinatorless::config::RunConfig;
+use coordinatorless::released::protocol_8::text::Text;
 use coordinatorless::types::Hash;
 use datasets::{Dataset, Vocabulary};
 use observer::output::usage;
@@ -20,6 +23,28 @@ use trainer::model::Layout;
 pub fn dataset(dir: &PeerDir, config: &RunConfig) -> Result<Dataset> {
     Dataset::open(&dir.data(), &config.data.manifest.0)
         .with_context(|| format!("the run's text in {} cannot be used", dir.data().display()))
+}
+
+/// Returns the hash that names the run's text: the root of its manifest.
+///
+/// # Errors
+/// `run.toml` cannot be read (exit code 2).
+pub fn text_root(dir: &PeerDir) -> Result<Hash> {
+    match dir.protocol_8() {
+        Some(settings) => Ok(settings.data.manifest),
+        None => Ok(dir.run_config()?.data.manifest),
+    }
+}
+
+/// Returns up to `count` held-out sequences of the run's text. All peers get the same ones.
+///
+/// # Errors
+/// The held-out text is damaged, or is not on this machine.
+pub fn held_out_sample(dir: &PeerDir, count: u64) -> Result<Vec<Vec<u32>>> {
+    match dir.protocol_8() {
+        Some(settings) => Ok(Text::of_run(&dir.data(), &settings)?.held_out_sample(count)?),
+        None => Ok(dataset(dir, &dir.run_config()?)?.held_out_sample(count)?),
+    }
 }
 
 /// Reads the vocabulary of the run's text and model.
@@ -124,6 +149,31 @@ pub fn save_model(dir: &PeerDir, layout: &Layout, params: &[f32], version: Model
     std::fs::create_dir_all(dir.snapshots()).with_context(|| format!("cannot create {}", dir.snapshots().display()))?;
     checkpoint::save(&model, layout, params)?;
     write_whole(&note, &serde_json::to_vec(&version)?)
+}
+
+/// Returns `layout` with the tensors that the current model's file has after the parameters: the state of the outer
+/// optimizer. Returns `layout` alone if the file cannot be read; [`load_model`] then says why.
+pub fn with_stored_outer_state(dir: &PeerDir, layout: Layout) -> Layout {
+    #[derive(Deserialize)]
+    struct Tensor {
+        shape: Vec<usize>,
+        data_offsets: [u64; 2],
+    }
+    let header = || -> Option<BTreeMap<String, Tensor>> {
+        // A safetensors file begins with the length of its header, which is JSON.
+        let (mut file, mut length) = (File::open(model_files(dir).0).ok()?, [0; 8]);
+        file.read_exact(&mut length).ok()?;
+        serde_json::from_reader(BufReader::new(file.take(u64::from_le_bytes(length)))).ok()
+    };
+    let header = header().unwrap_or_default();
+    let mut outer: Vec<_> = header.iter().filter(|(name, _)| name.starts_with("outer.")).collect();
+    outer.sort_by_key(|(_, tensor)| tensor.data_offsets);
+    let length = |tensor: &Tensor| tensor.shape.first().map_or(0, |length| (*length).min(1 << 40));
+    let outer: Vec<(&str, usize)> = outer
+        .iter()
+        .map(|(name, tensor)| (name.as_str(), length(tensor)))
+        .collect();
+    layout.with_more(&outer)
 }
 
 /// Reads the current model and checks its hash (model root).

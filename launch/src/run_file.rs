@@ -28,7 +28,7 @@ use trainer::outer_step::agreed_layout;
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 use self::table::{DEMO, accept_former_names, fill_in_algorithm_defaults, lay_over, path_in};
-use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, trainer_of};
+use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, stored_tables, trainer_of};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Text {
@@ -262,7 +262,8 @@ impl RunPlan {
         mut genesis: Vec<GenesisMember>,
     ) -> Result<RunConfig> {
         genesis.sort();
-        let mut model = Table::try_from(&self.model).context("the model cannot be written as TOML")?;
+        let tables = stored_tables(&self.model, &self.training);
+        let (mut model, training) = tables.context("the settings cannot be written as TOML")?;
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
         let config = RunConfig {
@@ -285,7 +286,7 @@ impl RunPlan {
             rewards: shared.rewards,
             storage: shared.storage,
             model,
-            training: Table::try_from(&self.training).context("the training cannot be written as TOML")?,
+            training,
             genesis,
         };
         config.validate().map_err(usage)?;

@@ -2,8 +2,10 @@
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
+use coordinatorless::released::fill_absent;
 use coordinatorless::types::Hash;
 use observer::output::usage;
+use toml::{Table, Value};
 use trainer::config::{InnerState, ModelConfig, TrainingConfig};
 
 /// Key in a run's `[model]` table for the hash of the model that the run starts from (its model root).
@@ -14,20 +16,9 @@ pub const START_KEY: &str = "start";
 /// # Errors
 /// This version cannot train the run (exit code 2). Another peer may have written the configuration.
 pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
-    let unknown = |table: &str, error| {
-        usage(format!(
-            "[{table}] of the run: {}; a newer version of Murmur may have created this run, so update yours",
-            plain(&error)
-        ))
-    };
-    let mut model = config.model.clone();
-    model.remove(START_KEY);
-    let model: ModelConfig = model.try_into().map_err(|error| unknown("model", error))?;
-    let training: TrainingConfig = config
-        .training
-        .clone()
-        .try_into()
-        .map_err(|error| unknown("training", error))?;
+    let model = model_of(&config.model)?;
+    let training = fill_absent("training", &config.training).try_into();
+    let training: TrainingConfig = training.map_err(|error| unknown("training", &error))?;
     training.validate_with(&model).map_err(usage)?;
     let (seq, batch) = (config.data.seq_len as usize, config.data.batch_sequences as usize);
     if (training.seq_len, training.batch_sequences) != (seq, batch) {
@@ -39,6 +30,44 @@ pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
     must_be_auditable(&training, config.verification.audit_permille)?;
     must_have_base(&training, config.model.contains_key(START_KEY))?;
     Ok((model, training))
+}
+
+/// Reads the table `[model]` of a stored `run.toml`.
+///
+/// # Errors
+/// This version does not know the model (exit code 2).
+pub fn model_of(stored: &Table) -> Result<ModelConfig> {
+    let mut model = fill_absent("model", stored);
+    model.remove(START_KEY);
+    model.try_into().map_err(|error| unknown("model", &error))
+}
+
+fn unknown(table: &str, error: &toml::de::Error) -> anyhow::Error {
+    usage(format!(
+        "[{table}] of the run: {}; a newer version of Murmur may have created this run, so update yours",
+        plain(error)
+    ))
+}
+
+/// Returns the tables `[model]` and `[training]` of a new `run.toml`. They name the settings that are at their
+/// defaults, too, so a new default changes no stored run.
+///
+/// # Errors
+/// A number is too large for TOML.
+pub fn stored_tables(model: &ModelConfig, training: &TrainingConfig) -> Result<(Table, Table), toml::ser::Error> {
+    let (mut shape, mut all) = (Table::try_from(model)?, Table::try_from(training)?);
+    shape.insert("family".to_owned(), Value::try_from(model.family)?);
+    macro_rules! name {
+        ($($key:ident),*; $($table:ident.$inner:ident),*) => {
+            $(all.insert(stringify!($key).to_owned(), Value::try_from(training.$key)?);)*
+            $(if let Some(Value::Table(table)) = all.get_mut(stringify!($table)) {
+                table.insert(stringify!($inner).to_owned(), Value::try_from(training.$table.$inner)?);
+            })*
+        };
+    }
+    name!(algorithm, outer_momentum, precision, recompute, rule;
+        compression.k_rounds, optimizer.state, schedule.decay_tokens, schedule.shape);
+    Ok((shape, all))
 }
 
 /// Returns the hash of the model that a run starts from (its model root), or `None` if the run starts from random
@@ -89,5 +118,28 @@ pub fn plain(error: &toml::de::Error) -> String {
     match within {
         Some(field) => format!("{field}: {}", error.message()),
         None => error.message().to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_run_leaves_out_no_key_that_has_a_meaning_when_absent() {
+        let (model, training) = stored_tables(&ModelConfig::demo(), &TrainingConfig::default()).unwrap();
+        assert_eq!(fill_absent("model", &model), model);
+        assert_eq!(fill_absent("training", &training), training);
+        assert_eq!(training.try_into(), Ok(TrainingConfig::default()));
+    }
+
+    #[test]
+    fn optional_settings_are_off_in_a_stored_run_that_lacks_them() {
+        let training: TrainingConfig = fill_absent("training", &Table::new()).try_into().unwrap();
+        let (optimizer, model) = (&training.optimizer, model_of(&Table::new()).unwrap());
+        assert_eq!((training.late, training.lora, optimizer.ramp), (None, None, None));
+        assert_eq!((optimizer.embedding_eps, optimizer.embedding_lr_ratio), (None, None));
+        assert_eq!((training.micro_batch, training.compression.k_last), (None, None));
+        assert_eq!((model.head_dim, model.rope_scaling), (None, None));
     }
 }

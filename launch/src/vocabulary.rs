@@ -8,7 +8,7 @@ use coordinatorless::types::Hash;
 use datasets::source::{Document, documents};
 use datasets::{Reading, VocabularyError};
 use observer::output::usage;
-use serde_json::json;
+use serde_json::{Value, json};
 use trainer::checkpoint::gguf::Gguf;
 use trainer::checkpoint::gguf_vocabulary;
 
@@ -144,6 +144,16 @@ impl Vocabulary {
         json.map_or(Hash::default(), |json| {
             Hash::derive("murmur/v1/tokenizer", json.as_bytes())
         })
+    }
+
+    /// Returns whether a proof with this hash names this vocabulary. Proofs of protocol 8 have the hash of the
+    /// `tokenizer.json` with sorted keys and without spaces.
+    pub fn has_hash(&self, hash: Hash) -> bool {
+        let compact = || {
+            let json: Value = serde_json::from_str(self.known()?.files().get("tokenizer.json")?).ok()?;
+            Some(Hash::derive("murmur/v1/tokenizer", json.to_string().as_bytes()))
+        };
+        self.hash() == hash || compact() == Some(hash)
     }
 
     /// Returns the vocabulary's files by name, for an exported model.

@@ -15,6 +15,7 @@ mod out_of_reach;
 mod place;
 mod proofs;
 mod python;
+mod released;
 mod resume;
 mod slow_links;
 mod stop;

@@ -143,6 +143,10 @@ pub trait StoredChain {
     /// The latest stored state that is not after `round`. `None` if there is none: then the search starts from the
     /// genesis.
     fn state_up_to(&self, round: Round) -> Option<ChainState>;
+    /// The state before round 1.
+    fn genesis(&self, config: &RunConfig) -> ChainState {
+        ChainState::genesis(config)
+    }
 }
 
 /// The result of [`find_fork`].
@@ -175,7 +179,7 @@ pub fn find_fork(
     let Some(first) = new.first() else {
         return Ok(Parting::After(last));
     };
-    let genesis = ChainState::genesis(config);
+    let genesis = chain.genesis(config);
     let fork = first.record.slot.round.previous();
     let parent = match chain.record(fork) {
         Some(parent) => parent.record.hash(),

@@ -111,9 +111,13 @@ pub struct TrainingTask {
 }
 
 impl ChainState {
-    /// The state before round 1.
+    /// The state before round 1 of a new run with these settings.
     pub fn genesis(config: &RunConfig) -> Self {
-        let run = config.id();
+        Self::genesis_of(config.id(), config)
+    }
+
+    /// The state before round 1 of the run with this id.
+    pub fn genesis_of(run: RunId, config: &RunConfig) -> Self {
         let total: u128 = config
             .genesis
             .iter()

@@ -7,7 +7,7 @@ use super::branches::verify_next;
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
-use crate::wire::{Scheme, postpone_signatures};
+use crate::wire::{Scheme, are_valid, postpone_signatures};
 
 /// Number of records to check at once. Each of them needs memory for a state of the ledger.
 pub const RECORDS_AT_ONCE: usize = 64;
@@ -41,17 +41,8 @@ pub fn verify_many(
         Ok(states)
     };
     let (states, signatures) = postpone_signatures(in_turn);
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let share = signatures.len().div_ceil(cores).max(1);
-    let all_valid = std::thread::scope(|scope| {
-        let parts = signatures.chunks(share);
-        let workers: Vec<_> = parts
-            .map(|part| scope.spawn(|| part.iter().all(|signature| signature.is_valid())))
-            .collect();
-        workers.into_iter().all(|worker| worker.join().unwrap_or(false))
-    });
     match states {
-        Ok(states) if all_valid => Ok(states),
+        Ok(states) if are_valid(&signatures) => Ok(states),
         // One of the records is invalid. Checks them again, one after another, to find the first and the reason.
         _ => in_turn(),
     }

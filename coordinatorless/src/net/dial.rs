@@ -136,9 +136,7 @@ fn versions(theirs: Option<u64>) -> String {
         Some(theirs) if theirs == ours => {
             "it runs another build of Murmur, which differs from this version; install the same one here".to_owned()
         }
-        _ => format!(
-            "it runs an older version of Murmur than this one (protocol {ours}); ask its owner to update, or use the version that this run began with"
-        ),
+        _ => format!("it runs an older version of Murmur than this one (protocol {ours}); ask its owner to update"),
     }
 }
 

@@ -18,7 +18,7 @@ use super::joiners::Joiners;
 use super::model_sync::{ModelSync, SyncOutcome};
 use super::openings::AccumulatorFile;
 use super::refusals::Refusals;
-use super::restore::{has_moved, read_chain, restore_files};
+use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
 use super::shutdown::Shutdown;
 use super::speed_tests::{SpeedOutcome, SpeedTests};
@@ -34,7 +34,7 @@ use crate::protocol::event::{Effect, EncodedUpdate, Event, Timer};
 use crate::protocol::{Setup, State, first_sequence};
 use crate::store::Store;
 use crate::types::*;
-use crate::wire::{Body, Keys, Scheme, Signed};
+use crate::wire::{Body, Keys, Scheme, Signed, WireError};
 
 /// Everything that [`run`] needs.
 pub struct Node {
@@ -174,7 +174,8 @@ impl Driver {
             status,
         } = node;
         let keys = Keys::new(config.secret, Scheme::Ed25519);
-        let (chain, history) = read_chain(&config.run, &store)?;
+        let agreed = agreed_config(&config.run, &store)?;
+        let (chain, history) = read_chain(&agreed, &store)?;
         let (branch, round) = (chain.agreed.branch, chain.agreed.round);
         // A member that has lost its write-ahead log observes for one round: it signs nothing (restart, R19). A new
         // peer, and every peer of a new run, has signed nothing yet and need not observe.
@@ -201,7 +202,7 @@ impl Driver {
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }
         let decided = watch::Sender::new(round);
-        let reader = Reader::new(&config.run);
+        let reader = Reader::new(&agreed);
         let mut driver = Self {
             audits: Audits::new(store.traces()?, decided.subscribe()),
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),
@@ -510,6 +511,8 @@ impl Driver {
         let run = self.state.chain().agreed.run;
         let message = match Signed::from_link(&bytes, from, run, Scheme::Ed25519) {
             Ok(message) => message,
+            // A later release of the same protocol may send further kinds of message.
+            Err(WireError::Kind { .. }) => return Ok(()),
             Err(error) => {
                 if self.reject(from, "message", error.to_string()) >= MAX_INVALID {
                     self.context.net.turn_away(from);

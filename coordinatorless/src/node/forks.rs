@@ -8,6 +8,7 @@ use std::time::Instant;
 use super::context::{Context, Next};
 use crate::chain::ChainState;
 use crate::chain::forks::{Parting, StoredChain, find_fork};
+use crate::config::RunConfig;
 use crate::protocol::event::Event;
 use crate::store::Store;
 use crate::types::*;
@@ -42,9 +43,9 @@ impl ForkSearch {
             return None;
         }
         self.began = Some(now);
-        let (store, config) = (context.store.clone(), context.config.run.clone());
+        let (store, config, run) = (context.store.clone(), context.config.run.clone(), chain.agreed.run);
         let search = move || {
-            let chain = StoreChain(&store);
+            let chain = StoreChain(&store, run);
             find_fork(&chain, &config, records, Scheme::Ed25519)
         };
         Some(Next::spawn(async move {
@@ -68,7 +69,7 @@ impl ForkSearch {
     }
 }
 
-struct StoreChain<'a>(&'a Store);
+struct StoreChain<'a>(&'a Store, RunId);
 
 impl StoredChain for StoreChain<'_> {
     fn branch(&self) -> Branch {
@@ -82,5 +83,9 @@ impl StoredChain for StoreChain<'_> {
     fn state_up_to(&self, round: Round) -> Option<ChainState> {
         let (_, bytes) = self.0.state_at_or_below(round).ok().flatten()?;
         ChainState::from_bytes(&bytes).ok()
+    }
+
+    fn genesis(&self, config: &RunConfig) -> ChainState {
+        ChainState::genesis_of(self.1, config)
     }
 }

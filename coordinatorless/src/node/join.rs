@@ -17,7 +17,7 @@ use super::snapshots::set_snapshots;
 use crate::chain::ChainState;
 use crate::chain::branches::fork_share;
 use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
-use crate::config::{ConfigError, RunConfig};
+use crate::config::{AgreedConfig, ConfigError, RunConfig};
 use crate::net::{DialError, Net, NetError, Request, Response};
 use crate::store::{Store, StoreError};
 use crate::ticket::Ticket;
@@ -87,15 +87,24 @@ async fn ask<T>(
     Err(wrong.unwrap_or(JoinError::NobodyAnswers { tried, last, failures }))
 }
 
-/// Fetches the run's configuration and checks it against the id in the ticket.
+/// Fetches the run's settings; see [`agreed_config`].
 pub fn run_config<'a>(
     net: &'a Net,
     ticket: &'a Ticket,
     peers: &'a [PeerId],
 ) -> BoxFuture<'a, Result<RunConfig, JoinError>> {
+    async move { Ok(agreed_config(net, ticket, peers).await?.settings) }.boxed()
+}
+
+/// Fetches the run's `run.toml` and checks it against the id in the ticket.
+pub fn agreed_config<'a>(
+    net: &'a Net,
+    ticket: &'a Ticket,
+    peers: &'a [PeerId],
+) -> BoxFuture<'a, Result<AgreedConfig, JoinError>> {
     async move {
         ask(net, peers, Request::RunConfig, |response| match response {
-            Response::RunConfig(bytes) => Ok(RunConfig::from_agreed(&bytes, Some(ticket.run))?),
+            Response::RunConfig(bytes) => Ok(AgreedConfig::read(&bytes, Some(ticket.run))?),
             _ => Err(JoinError::Unexpected),
         })
         .await
@@ -184,7 +193,7 @@ impl<'a> Chain<'a> {
             store,
             config,
             ticket,
-            state: ChainState::genesis(config),
+            state: ChainState::genesis_of(ticket.run, config),
             is_met: ticket.checkpoint.1 == Round(0),
         })
     }

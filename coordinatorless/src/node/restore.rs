@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::context::NodeError;
 use crate::chain::ChainState;
 use crate::chain::branches::{branch_base, verify_next};
-use crate::config::RunConfig;
+use crate::config::{AgreedConfig, RunConfig};
 use crate::net::Net;
 use crate::protocol::history_window;
 use crate::store::Store;
@@ -58,10 +58,20 @@ pub(super) async fn restore_files(net: Net, store: Arc<Store>, files: Vec<(Hash,
     }
 }
 
+/// Returns the run's settings with their text: the store's copy of `run.toml` or, without one, the text of a new run.
+pub(super) fn agreed_config(config: &RunConfig, store: &Store) -> Result<AgreedConfig, NodeError> {
+    let stored = store
+        .run_file()?
+        .and_then(|bytes| AgreedConfig::read(&bytes, None).ok());
+    let stored = stored.filter(|stored| stored.settings == *config);
+    Ok(stored.unwrap_or_else(|| config.clone().into()))
+}
+
 /// Reads and checks the stored chain. Returns the state after its last record, and as much history as the protocol
 /// looks back on.
-pub(super) fn read_chain(config: &RunConfig, store: &Store) -> Result<(ChainState, History), NodeError> {
-    let genesis = ChainState::genesis(config);
+pub(super) fn read_chain(agreed: &AgreedConfig, store: &Store) -> Result<(ChainState, History), NodeError> {
+    let config = &agreed.settings;
+    let genesis = ChainState::genesis_of(agreed.id(), config);
     let Some((_, tip, _)) = store.tip()? else {
         return Ok((genesis, Vec::new()));
     };

@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, oneshot};
 use super::context::Context;
 use super::snapshots::{is_certified, snapshots};
 use crate::chain::ChainState;
-use crate::config::RunConfig;
+use crate::config::AgreedConfig;
 use crate::net::{Request, Response, SnapshotInfo, StatusInfo};
 use crate::store::Store;
 use crate::types::*;
@@ -28,16 +28,16 @@ const STRANGERS: usize = 1;
 
 /// Reads answers from the store.
 pub(super) struct Reader {
-    /// The run's configuration in its canonical form.
+    /// The bytes of `run.toml`.
     config: Arc<[u8]>,
     members: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
 }
 
 impl Reader {
-    pub fn new(config: &RunConfig) -> Self {
+    pub fn new(config: &AgreedConfig) -> Self {
         Self {
-            config: config.to_canonical_toml().into_bytes().into(),
+            config: config.text().as_bytes().into(),
             members: Arc::new(Semaphore::new(MEMBERS)),
             strangers: Arc::new(Semaphore::new(STRANGERS)),
         }

@@ -256,7 +256,8 @@ impl Scenario {
         let mut genesis: Vec<GenesisMember> = founders.map(|peer| founder(&self.keys(peer))).collect();
         genesis.sort();
         RunConfig {
-            protocol: PROTOCOL,
+            // New behaviour is a setting, so a scenario without such a setting must decide the records of this release.
+            protocol: 15,
             name: "sim".into(),
             nonce: self.seed.to_string(),
             data: DataConfig {

@@ -5,17 +5,23 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use coordinatorless::config::{ConfigError, RunConfig};
+use coordinatorless::chain::ChainState;
+use coordinatorless::config::{AgreedConfig, ConfigError, PROTOCOL, RunConfig};
+use coordinatorless::notice::printable;
+use coordinatorless::released::protocol_8;
+use coordinatorless::store::Store;
 use coordinatorless::ticket::PeerAddr;
-use coordinatorless::types::{PeerId, RunId};
+use coordinatorless::types::{PeerId, Round, RunId};
 use coordinatorless::wire::{Keys, Scheme};
 use serde::{Deserialize, Serialize};
+use toml::Table;
 
 use crate::folders::data_home;
-use crate::output::{Bytes, usage};
+use crate::output::{Bytes, quoted, usage};
 
 /// The option `--dir`, which selects a peer.
 #[derive(Debug, Args)]
@@ -48,7 +54,7 @@ const DATA_CACHE: u64 = 10_000_000_000;
 
 /// `peer.toml`: the settings of one peer. Options and environment variables override them; `murmur join --help` explains them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(default)]
 pub struct PeerFile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
@@ -102,7 +108,6 @@ impl PeerFile {
 
 /// Addresses of a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct KnownPeer {
     pub id: PeerId,
     pub addresses: Vec<SocketAddr>,
@@ -302,48 +307,160 @@ impl PeerDir {
         Ok(former)
     }
 
-    /// Reads the settings that all peers share.
+    /// Reads the settings that all peers share. For the run's id, see [`Self::agreed_config`].
     ///
     /// # Errors
-    /// The file is missing or was changed (exit code 2).
+    /// The file is missing or damaged, or this program cannot continue the run (exit code 2).
     pub fn run_config(&self) -> Result<RunConfig> {
+        Ok(self.agreed_config()?.settings)
+    }
+
+    /// Reads `run.toml`. Its id is that of the run unless somebody has edited it; see [`Self::must_be_unchanged`].
+    ///
+    /// # Errors
+    /// See [`Self::run_config`].
+    pub fn agreed_config(&self) -> Result<AgreedConfig> {
         let path = self.run_file();
         let bytes = fs::read(&path).map_err(|error| usage(format!("cannot read {}: {error}", path.display())))?;
-        RunConfig::from_agreed(&bytes, None).map_err(|error| match error {
-            ConfigError::Protocol { .. } => usage(format!("{}: {error}", path.display())),
-            _ => usage(format!(
-                "{} was changed or is damaged: {error}. Nobody can edit the settings of a run; join again in a new --dir",
-                path.display()
-            )),
+        AgreedConfig::read(&bytes, None).map_err(|error| match (protocol_8::Settings::read(&bytes), error) {
+            (Some(settings), _) => usage(self.way_to_successor(&settings)),
+            (None, error @ ConfigError::Protocol { found }) if found > PROTOCOL => {
+                usage(format!("{}: {error}", path.display()))
+            }
+            (None, ConfigError::Protocol { found }) => {
+                self.changed(&format!("no release wrote such a file for protocol {found}"))
+            }
+            (None, error) => self.changed(&error.to_string()),
         })
     }
 
+    /// Refuses a run of protocol 8, and names the way to a successor run.
+    ///
+    /// # Errors
+    /// The run has protocol 8 (exit code 2).
+    pub fn must_be_continued(&self) -> Result<()> {
+        self.protocol_8()
+            .map_or(Ok(()), |settings| Err(usage(self.way_to_successor(&settings))))
+    }
+
+    /// Reads `run.toml`, and checks that the peer's records, if it has any, belong to this file.
+    ///
+    /// # Errors
+    /// See [`Self::run_config`] and [`Self::must_be_unchanged`].
+    pub fn checked_config(&self) -> Result<AgreedConfig> {
+        let agreed = self.agreed_config()?;
+        if let Ok(store) = Store::open_read_only(self.path()) {
+            self.must_be_unchanged(&agreed, &store)?;
+        }
+        Ok(agreed)
+    }
+
+    /// Checks that `run.toml` is the file with which the stored records were made.
+    ///
+    /// # Errors
+    /// Somebody has edited the file (exit code 2).
+    pub fn must_be_unchanged(&self, agreed: &AgreedConfig, store: &Store) -> Result<()> {
+        // A state that cannot be read says nothing about the file. Its readers report it.
+        let last = store.state_at_or_below(Round(u64::MAX)).ok().flatten();
+        let last = last.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
+        let copy = || store.run_file().ok().flatten().map(|bytes| RunId::of_config(&bytes));
+        match last
+            .map(|state| state.agreed.run)
+            .or_else(copy)
+            .filter(|run| *run != agreed.id())
+        {
+            Some(run) => Err(self.changed(&format!("it is not the file of the run {}", run.short()))),
+            None => Ok(()),
+        }
+    }
+
+    fn changed(&self, how: &str) -> anyhow::Error {
+        usage(format!(
+            "{} was changed or is damaged: {how}. Nobody can edit the settings of a run. Undo the change, or copy the file from another member. Or move it aside: `murmur join --dir {}` restores it if the records have a copy",
+            self.run_file().display(),
+            quoted(self.path())
+        ))
+    }
+
+    /// Reads the settings of a run of protocol 8. Returns `None` for all other runs.
+    pub fn protocol_8(&self) -> Option<protocol_8::Settings> {
+        protocol_8::Settings::read(&fs::read(self.run_file()).ok()?)
+    }
+
+    /// Says what this program can do with a run of protocol 8, and how to start a run that follows it.
+    fn way_to_successor(&self, settings: &protocol_8::Settings) -> String {
+        let dir = quoted(self.path());
+        let text = toml::Value::from(self.data().to_string_lossy().as_ref());
+        let (tokenizer, seq_len) = (
+            toml::Value::from(settings.data.tokenizer.as_str()),
+            settings.data.seq_len,
+        );
+        format!(
+            "{dir} holds a run of protocol 8, in which this version of Murmur cannot train, audit rounds or pay. \
+            Nothing is lost: `export`, `generate`, `eval`, `ledger` and `data` read it. \
+            To train on, start a successor run from its model and text. Write these lines to successor.toml:\n\n\
+            name = \"successor\"\ntext = [{text}]\ntokenizer = {tokenizer}\n\
+            [model]\nfrom = \"last-model\"\n[training]\nseq_len = {seq_len}\n\n\
+            Then run:\n\n\
+            murmur export --dir {dir} last-model\nmurmur new successor.toml"
+        )
+    }
+
+    /// Writes `run.toml` for a new run.
+    ///
     /// # Errors
     /// The disk fails.
     pub fn write_run_config(&self, config: &RunConfig) -> Result<()> {
         write_whole(&self.run_file(), config.to_canonical_toml().as_bytes())
     }
 
-    /// Reads `peer.toml`, or returns the defaults if it does not exist.
+    /// Reads `peer.toml`, or returns the defaults if it does not exist. Passes over unknown keys, with one warning: a
+    /// later release may have written them.
     ///
     /// # Errors
-    /// The file cannot be read or contains an unknown setting (exit code 2).
+    /// The file cannot be read or contains an invalid value (exit code 2).
     pub fn peer_file(&self) -> Result<PeerFile> {
+        static WARNED: Once = Once::new();
+        let (path, mut unknown) = (self.0.join("peer.toml"), Vec::new());
+        let file = serde_ignored::deserialize(self.peer_table()?, |key| unknown.push(printable(&key.to_string())));
+        let file = file.map_err(|error| usage(format!("{}: {}", path.display(), error.message())))?;
+        if !unknown.is_empty() {
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    "{}: this version of Murmur does not know {}, and works without; check the spelling, or update Murmur",
+                    path.display(),
+                    unknown.join(", ")
+                );
+            });
+        }
+        Ok(file)
+    }
+
+    fn peer_table(&self) -> Result<Table> {
         let path = self.0.join("peer.toml");
         match fs::read_to_string(&path) {
             Ok(text) => {
                 toml::from_str(&text).map_err(|error| usage(format!("{}: {}", path.display(), error.message())))
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(PeerFile::default()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Table::new()),
             Err(error) => Err(usage(format!("cannot read {}: {error}", path.display()))),
         }
     }
 
+    /// Writes `peer.toml`. The keys that this release does not know stay in it.
+    ///
     /// # Errors
     /// The disk fails.
     pub fn write_peer_file(&self, file: &PeerFile) -> Result<()> {
-        let text = toml::to_string(file).context("peer.toml cannot be written as TOML")?;
-        write_whole(&self.0.join("peer.toml"), text.as_bytes())
+        let as_table = |file: &PeerFile| Table::try_from(file).context("peer.toml cannot be written as TOML");
+        let mut stored = self.peer_table().unwrap_or_default();
+        let (before, after) = (
+            as_table(&stored.clone().try_into().unwrap_or_default())?,
+            as_table(file)?,
+        );
+        stored.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
+        stored.extend(after.into_iter().filter(|(key, value)| before.get(key) != Some(value)));
+        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
     }
 }
 
@@ -445,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_local_reads_back_and_a_typo_is_named() {
+    fn what_is_local_reads_back_and_unknown_keys_stay() {
         let temp = tempfile::tempdir().unwrap();
         let dir = PeerDir::new(temp.path());
         let known = vec![KnownPeer {
@@ -461,10 +578,27 @@ mod tests {
         };
         dir.write_peer_file(&file).unwrap();
         assert_eq!(dir.peer_file().unwrap(), file);
-        fs::write(temp.path().join("peer.toml"), "thread = 2").unwrap();
-        assert!(
-            dir.peer_file()
-                .is_err_and(|error| error.to_string().contains("unknown field `thread`"))
+
+        let path = temp.path().join("peer.toml");
+        let later = format!(
+            "colour = \"red\"\n{}since = 3\n[later]\nkey = 1\n",
+            fs::read_to_string(&path).unwrap()
         );
+        fs::write(&path, later).unwrap();
+        assert_eq!(dir.peer_file().unwrap(), file);
+        let file = PeerFile {
+            threads: None,
+            dht: Some(true),
+            ..file
+        };
+        dir.write_peer_file(&file).unwrap();
+        assert_eq!(dir.peer_file().unwrap(), file);
+        let written = fs::read_to_string(&path).unwrap();
+        for kept in ["colour = \"red\"", "since = 3", "[later]\nkey = 1"] {
+            assert!(written.contains(kept), "{written}");
+        }
+
+        fs::write(&path, "threads = \"two\"").unwrap();
+        assert!(dir.peer_file().is_err_and(|error| error.to_string().contains("two")));
     }
 }

@@ -1,6 +1,7 @@
 //! `murmur data`: training text as tokens.
 
 mod check;
+mod format_1;
 
 use std::fs;
 use std::ops::Range;
@@ -9,12 +10,14 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
+use coordinatorless::released::protocol_8::text::Text;
 use coordinatorless::types::Hash;
 use datasets::{Dataset, Manifest, NO_LOSS, Part, PrepareOptions, Reading, Report};
 use observer::output::{Bytes, count, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::PeerDir;
 use serde_json::json;
 
+use self::format_1::Batch;
 use crate::peer::context::RunContext;
 use crate::run_file::{RunPlan, vocabulary};
 
@@ -124,7 +127,10 @@ pub fn run(command: DataCommand) -> Result<()> {
         }
         DataCommand::Inspect { dir, json } => {
             let dir = folder(&dir);
-            print_manifest(&dir, &manifest_of(&dir)?, None, json)
+            match Text::open(&dir).map_err(usage)? {
+                Some(text) => format_1::inspect(&dir, &text, json),
+                None => print_manifest(&dir, &manifest_of(&dir)?, None, json),
+            }
         }
         DataCommand::Batches {
             dir,
@@ -135,6 +141,12 @@ pub fn run(command: DataCommand) -> Result<()> {
         } => batches(&dir, from..from.saturating_add(count), tokens, json),
         DataCommand::Check(args) => {
             let dir = folder(&args.dir);
+            if Text::open(&dir).map_err(usage)?.is_some() {
+                return Err(usage(format!(
+                    "{} has format 1, which does not list the files that it was made from; `murmur data verify` checks that it is intact",
+                    dir.display()
+                )));
+            }
             check::run(&args, &dir, &manifest_of(&dir)?)
         }
         DataCommand::Verify { dir, json } => verify(&folder(&dir), json),
@@ -143,11 +155,27 @@ pub fn run(command: DataCommand) -> Result<()> {
 
 fn batches(dir: &Path, range: Range<u64>, tokens: bool, json: bool) -> Result<()> {
     let dir = PeerDir::find(Some(dir))?;
-    let context = RunContext::open(dir.run_config()?, &dir, 1)?;
-    let masked = context.text.manifest().masked;
+    if let Some(settings) = dir.protocol_8() {
+        let mut text = Text::of_run(&dir.data(), &settings)?;
+        return print_batches(range, false, json, |batch| {
+            format_1::batch(&mut text, &settings, batch, tokens)
+        });
+    }
+    let context = RunContext::open(dir.checked_config()?, &dir, 1)?;
+    print_batches(range, context.text.manifest().masked, json, |batch| {
+        let tokens = tokens.then(|| context.batch(batch, Instant::now())).transpose()?;
+        Ok((context.sequences(batch).collect(), tokens))
+    })
+}
+
+fn print_batches(
+    range: Range<u64>,
+    masked: bool,
+    json: bool,
+    mut read: impl FnMut(u64) -> Result<Batch>,
+) -> Result<()> {
     for batch in range {
-        let sequences: Vec<u64> = context.sequences(batch).collect();
-        let mut tokens = tokens.then(|| context.batch(batch, Instant::now())).transpose()?;
+        let (sequences, mut tokens) = read(batch)?;
         let predicted: Option<Vec<Vec<bool>>> = tokens.as_ref().filter(|_| masked).map(|tokens| {
             let is_predicted = |sequence: &Vec<u32>| sequence.iter().map(|token| token & NO_LOSS == 0).collect();
             tokens.iter().map(is_predicted).collect()
@@ -192,13 +220,34 @@ pub fn prepared(sources: &[PathBuf]) -> Option<&Path> {
     }
 }
 
-/// Copies a prepared folder to `out`, if it was prepared with the run's tokenizer and sequence length.
+/// Returns how many bytes a prepared folder adds to the disk of a new run. `can_link` says whether the run's directory
+/// can have hard links to its files.
+///
+/// # Errors
+/// See [`manifest_of`].
+pub fn size_in_run(folder: &Path, can_link: bool) -> Result<u64> {
+    match Text::open(folder).map_err(usage)? {
+        Some(text) => Ok(format_1::conversion_bytes(&text)),
+        None => manifest_of(folder).map(|manifest| if can_link { 0 } else { manifest.total_bytes() }),
+    }
+}
+
+/// Copies a prepared folder to `out`, if it was prepared with the run's tokenizer and sequence length. Converts a folder
+/// of format 1.
 fn take(plan: &RunPlan, from: &Path, out: &Path) -> Result<Manifest> {
+    if let Some(text) = Text::open(from).map_err(usage)? {
+        must_fit(plan, from, (&text.manifest.tokenizer, text.manifest.seq_len as usize))?;
+        return format_1::convert(&text, plan.prepare_options(), out);
+    }
     let manifest = manifest_of(from)?;
-    let (found, expected) = (
-        (manifest.tokenizer.as_str(), manifest.seq_len),
-        (plan.tokenizer.name(), plan.training.seq_len),
-    );
+    must_fit(plan, from, (&manifest.tokenizer, manifest.seq_len))?;
+    copy_folder(from, out).with_context(|| format!("cannot copy {} to {}", from.display(), out.display()))?;
+    Ok(manifest)
+}
+
+/// Checks that a folder was prepared with the run's tokenizer and sequence length.
+fn must_fit(plan: &RunPlan, from: &Path, found: (&str, usize)) -> Result<()> {
+    let expected = (plan.tokenizer.name(), plan.training.seq_len);
     if found != expected {
         return Err(usage(format!(
             "{} was prepared with tokenizer {} and seq_len {}, and this run has tokenizer {} and seq_len {}: set them alike, or prepare the text again",
@@ -209,8 +258,7 @@ fn take(plan: &RunPlan, from: &Path, out: &Path) -> Result<Manifest> {
             expected.1
         )));
     }
-    copy_folder(from, out).with_context(|| format!("cannot copy {} to {}", from.display(), out.display()))?;
-    Ok(manifest)
+    Ok(())
 }
 
 /// Copies prepared data, by hard link if the file system supports it. This is safe because prepared files never change.
@@ -262,6 +310,7 @@ fn print_manifest(dir: &Path, manifest: &Manifest, report: Option<&Report>, json
             "report": report,
             "dir": dir.to_string_lossy(), "root": root, "tokenizer": manifest.tokenizer, "seq_len": manifest.seq_len,
             "documents": manifest.documents, "text_bytes": manifest.text_bytes, "blocks": manifest.block_count(),
+            "shards": manifest.block_count(),
             "train_tokens": manifest.tokens(Part::Train), "held_out_tokens": manifest.tokens(Part::HeldOut),
             "train_sequences": manifest.train_sequences, "held_out_sequences": manifest.held_out_sequences,
         }));
@@ -303,6 +352,9 @@ fn print_manifest(dir: &Path, manifest: &Manifest, report: Option<&Report>, json
 }
 
 fn verify(dir: &Path, json: bool) -> Result<()> {
+    if let Some(text) = Text::open(dir).map_err(usage)? {
+        return format_1::verify(dir, &text, json);
+    }
     let started = Instant::now();
     let manifest = manifest_of(dir)?;
     let root = manifest.root();
@@ -314,7 +366,7 @@ fn verify(dir: &Path, json: bool) -> Result<()> {
         let missing = verified.as_ref().ok().map(|found| found.missing);
         let fault = verified.as_ref().err().map(ToString::to_string);
         print_json(
-            &json!({"ok": fault.is_none(), "root": Hash(root), "blocks": manifest.block_count(), "missing": missing, "fault": fault, "secs": secs}),
+            &json!({"ok": fault.is_none(), "root": Hash(root), "blocks": manifest.block_count(), "shards": manifest.block_count(), "missing": missing, "fault": fault, "secs": secs}),
         )?;
     }
     let found = verified.with_context(|| format!("{} is damaged", dir.display()))?;

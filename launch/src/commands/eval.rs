@@ -16,12 +16,12 @@ use trainer::config::Precision;
 use trainer::eval::{HeldOut, MultipleChoice, Reading, bits_per_byte, read, score_choices, windows};
 use trainer::generate::prefill;
 
-use super::audit::proof::{self, Written, proven_texts};
+use super::audit::proof::{self, Written, without_marks};
 use super::generate::{Speaker, tokens_of};
 use super::questions;
 use crate::device::{ComputeArgs, model_for_inference};
 use crate::model_source::{LoadedModel, ModelArgs};
-use crate::peer_files::dataset;
+use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
@@ -125,9 +125,8 @@ fn prove_loss(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
 /// Returns the held-out sequences to read, and the root of the data that they come from.
 fn held_out_texts(args: &EvalArgs) -> Result<(Hash, Vec<Vec<u32>>)> {
     let dir = held_out_dir(args)?;
-    let run = dir.run_config()?;
-    let texts = proven_texts(&dataset(&dir, &run)?, args.sequences.max(1))?;
-    Ok((run.data.manifest, texts))
+    let texts = without_marks(held_out_sample(&dir, args.sequences.max(1))?);
+    Ok((text_root(&dir)?, texts))
 }
 
 /// Evaluates `inputs` and writes the proof.
@@ -174,9 +173,8 @@ fn prove(
 fn held_out(args: &EvalArgs, device: Device) -> Result<()> {
     let dir = held_out_dir(args)?;
     let mut speaker = Speaker::open(&dir, device)?;
-    let data = dataset(&dir, &dir.run_config()?)?;
-    let sequences = args.sequences.clamp(1, data.manifest().held_out_sequences.max(1));
-    let HeldOut { loss, bits_per_byte } = speaker.held_out(&data, sequences)?;
+    let texts = held_out_sample(&dir, args.sequences.max(1))?;
+    let (HeldOut { loss, bits_per_byte }, sequences) = (speaker.loss(&texts)?, texts.len());
     let round = speaker.version.map(|version| version.round);
     if args.json {
         return print_json(

@@ -207,27 +207,30 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
 /// Writes `contributors.csv`, which lists the members with points after `round`, and a model card (`README.md`) that
 /// links to this list. Writes neither if nobody has points.
 fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> {
-    let state = match ledger::state_after(dir, Some(round)) {
-        Ok(state) => state,
+    let (counted, ledger) = match ledger::balances_after(dir, Some(round)) {
+        Ok(balances) => balances,
         Err(error) => {
             println!("It has no contributors.csv: {}", describe(&error));
             return Ok(());
         }
     };
     // Provisional points count, too: it takes many rounds until the first points are final.
-    let shares = payout::shares(&state.ledger, |account| account.provisional_points() + account.vested);
+    let shares = payout::shares(&ledger, |account| account.provisional_points() + account.vested);
     if shares.is_empty() {
         return Ok(());
     }
-    let name = dir.run_config()?.name;
+    let name = match dir.protocol_8() {
+        Some(settings) => settings.name,
+        None => dir.run_config()?.name,
+    };
     let card = format!(
         "# {name}\n\n\
         This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n\n\
         [contributors.csv](contributors.csv) says who built it: each member's points, its share of all points, and its \
-        payout address. It counts all points that the members held after this round, final or not. One point stands for \
+        payout address. It counts all points that the members held after round {counted}, final or not. One point stands for \
         a billion operations of training.\n"
     );
-    let table = payout::to_csv(state.agreed.round, &shares)?;
+    let table = payout::to_csv(counted, &shares)?;
     write_whole(&folder.join("contributors.csv"), table.as_bytes())?;
     write_whole(&folder.join("README.md"), card.as_bytes())?;
     println!("README.md and contributors.csv say who built it, with payout addresses.");
@@ -311,9 +314,16 @@ impl Speaker {
     /// # Errors
     /// The held-out text is not on this machine, or was made with another tokenizer.
     pub fn held_out(&mut self, data: &Dataset, count: u64) -> Result<HeldOut> {
-        let sequences = data.held_out_sample(count)?;
+        self.loss(&data.held_out_sample(count)?)
+    }
+
+    /// Returns the model's loss on held-out sequences.
+    ///
+    /// # Errors
+    /// There are none, or they were made with another tokenizer.
+    pub fn loss(&mut self, sequences: &[Vec<u32>]) -> Result<HeldOut> {
         let vocabulary = self.vocabulary.known().context("the model has no vocabulary")?;
-        Ok(held_out_loss(&mut self.model, &self.params, &sequences, vocabulary)?)
+        Ok(held_out_loss(&mut self.model, &self.params, sequences, vocabulary)?)
     }
 }
 

@@ -10,12 +10,12 @@ use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
-use coordinatorless::config::{RunConfig, is_payout_address};
+use coordinatorless::config::{AgreedConfig, is_payout_address};
 use coordinatorless::evm::Address;
 use coordinatorless::net::Net;
 use coordinatorless::node::join::{self, JoinError};
 use coordinatorless::store::{Store, StoreError};
-use coordinatorless::ticket::Ticket;
+use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Keys;
 use observer::health;
@@ -219,7 +219,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     let progress = Progress::new(false);
     if let Some((dir, config)) = existing(&plan, dir.as_deref())? {
         let me = dir.key()?.id();
-        if !config.genesis.iter().any(|founder| founder.id == me) {
+        if !config.settings.genesis.iter().any(|founder| founder.id == me) {
             return Err(usage(format!(
                 "{} holds a peer that joined the run {} of others; continue there with `murmur join`, or choose another --dir",
                 dir.path().display(),
@@ -230,7 +230,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
         check(&local)?;
         progress.head(&format!(
             "Continuing the run {} ({}), which was created in {}.",
-            config.name,
+            config.settings.name,
             config.id().short(),
             dir.path().display()
         ));
@@ -256,7 +256,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
 }
 
 /// Returns the directory and the run's configuration if the directory holds a run from this plan, or `None` if it holds no run.
-fn existing(plan: &RunPlan, dir: Option<&Path>) -> Result<Option<(PeerDir, RunConfig)>> {
+fn existing(plan: &RunPlan, dir: Option<&Path>) -> Result<Option<(PeerDir, AgreedConfig)>> {
     let Some(dir) = dir.map(PeerDir::new) else {
         return Ok(None);
     };
@@ -265,14 +265,18 @@ fn existing(plan: &RunPlan, dir: Option<&Path>) -> Result<Option<(PeerDir, RunCo
     if !dir.run_file().is_file() {
         return Ok(None);
     }
-    let config = dir.run_config()?;
-    plan.must_fit(&config)
+    let config = dir.agreed_config()?;
+    plan.must_fit(&config.settings)
         .with_context(|| format!("{} already holds another run", dir.path().display()))?;
     Ok(Some((dir, config)))
 }
 
 /// Joins a run, or continues in one.
 pub fn join(args: &JoinArgs) -> Result<()> {
+    if let Some(dir) = &args.dir {
+        // The way to a successor run helps more than a refusal of the old ticket.
+        PeerDir::new(dir).must_be_continued()?;
+    }
     let ticket = args.ticket.as_deref().map(read_ticket).transpose()?;
     let dir = match (&args.dir, &ticket) {
         (Some(dir), _) => PeerDir::new(dir),
@@ -282,8 +286,10 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     place::must_be_usable(&dir)?;
     restore_run_file(&dir)?;
     if dir.run_file().is_file() {
-        let config = dir.run_config()?;
+        let config = dir.agreed_config()?;
         if let Some(ticket) = ticket.as_ref().filter(|ticket| ticket.run != config.id()) {
+            // An edited `run.toml` has another id, too.
+            dir.checked_config()?;
             return Err(usage(format!(
                 "{} holds a peer of run {}, but the ticket is for run {}; choose another --dir",
                 dir.path().display(),
@@ -322,6 +328,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
 /// belong to it.
 fn take_new_key(dir: &PeerDir) -> Result<()> {
     let store = open_store(dir)?;
+    dir.must_be_unchanged(&dir.agreed_config()?, &store)?;
     // A new member has no use for the former key's votes and traces (loss and gradient norm of each training step).
     store.wal_clear()?;
     store.keep_traces(&Traces::default())?;
@@ -376,15 +383,22 @@ fn check(local: &PeerFile) -> Result<()> {
     Ok(())
 }
 
-/// Name of the copy of `run.toml` in the peer's database. A peer that has lost the file restores its settings from there.
-const RUN_FILE: &str = "run.toml";
-
 /// Restores a lost `run.toml` from the copy in the peer's database.
 fn restore_run_file(dir: &PeerDir) -> Result<()> {
     if dir.run_file().exists() || !dir.path().join("records.redb").is_file() {
         return Ok(());
     }
-    if let Some(copy) = open_store(dir)?.meta_get(RUN_FILE)? {
+    // Records of another layout stay untouched: a peer would take them for damaged ones, and replace them.
+    if let Ok(store) = Store::open_read_only(dir.path())
+        && let (Ok(None), Ok(Some((_, state)))) = (store.run_file(), store.state_at_or_below(Round(u64::MAX)))
+        && ChainState::from_bytes(&state).is_err()
+    {
+        return Err(usage(format!(
+            "{} is missing, and the records beside it are those of another release, which kept no copy. Copy the file from another member or a backup; or choose another --dir",
+            dir.run_file().display()
+        )));
+    }
+    if let Some(copy) = open_store(dir)?.run_file()? {
         tracing::warn!(
             "{} was lost; this peer restores it from its records",
             dir.run_file().display()
@@ -399,7 +413,7 @@ const NO_DISK: u64 = 64 << 10;
 
 /// Runs a peer, then tells the user how to continue and how to try the model.
 async fn run(start: Start) -> Result<()> {
-    start.store.meta_put(RUN_FILE, &std::fs::read(start.dir.run_file())?)?;
+    start.store.keep_run_file(&std::fs::read(start.dir.run_file())?)?;
     place::warn_if_temporary(&start.dir);
     let dir = quoted(start.dir.path());
     let again = if start.options.alone { "train RUN" } else { "join" };
@@ -430,10 +444,11 @@ fn is_disk_full(error: &anyhow::Error, folder: &Path) -> bool {
 }
 
 fn read_ticket(text: &str) -> Result<Ticket> {
-    text.parse().map_err(|error| {
-        usage(format!(
+    text.parse().map_err(|error| match error {
+        TicketError::Version { .. } | TicketError::Protocol { .. } => usage(error),
+        _ => usage(format!(
             "{error}; a ticket begins with murmur2: ask a member of the run for the output of `murmur ticket`"
-        ))
+        )),
     })
 }
 
@@ -469,12 +484,14 @@ fn open_store(dir: &PeerDir) -> Result<Store> {
 /// # Errors
 /// Another process uses the directory (exit code 2), or the peer fails.
 pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> {
+    let agreed = dir.agreed_config()?;
     let (store, keys) = open(&dir)?;
+    dir.must_be_unchanged(&agreed, &store)?;
     // No other process can write to this directory now, because the open store locks it.
     delete_damaged(&dir)?;
     dir.write_peer_file(&local)?;
     in_runtime(async move {
-        let run_id = dir.run_config()?.id();
+        let run_id = agreed.id();
         let ticket = local.ticket.as_deref().and_then(|ticket| ticket.parse().ok());
         let mut reachable = local.clone();
         if options.alone {
@@ -538,7 +555,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
         .await
         .and_then(|config| {
             // `run.toml` marks the directory as joined. Without it, the next start tries again.
-            dir.write_run_config(&config)?;
+            write_whole(&dir.run_file(), config.text().as_bytes())?;
             dir.write_peer_file(&local)
         });
     if let Err(error) = prepared {
@@ -576,22 +593,23 @@ async fn fetch_all(
     ticket: &Ticket,
     local: &PeerFile,
     progress: &Progress,
-) -> Result<RunConfig> {
+) -> Result<AgreedConfig> {
     let has_relay = local.relay.as_deref() != Some("none");
     let peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
-    let config = join::run_config(net, ticket, &peers)
+    let agreed = join::agreed_config(net, ticket, &peers)
         .await
         .map_err(|error| explain_join(error, has_relay))?;
+    let config = &agreed.settings;
     progress.line(&format!("The run is called {}.", config.name));
-    capacity::must_fit_in_memory(&config, local)?;
-    network::fetch_data(net, dir, &config, local, &peers).await?;
-    network::fetch_start(net, dir, &config, &peers, progress).await?;
-    let round = join::chain(net, store, &config, ticket, &peers).await?;
+    capacity::must_fit_in_memory(config, local)?;
+    network::fetch_data(net, dir, config, local, &peers).await?;
+    network::fetch_start(net, dir, config, &peers, progress).await?;
+    let round = join::chain(net, store, config, ticket, &peers).await?;
     progress.line(&format!(
         "Fetched and verified the records of {}.",
         count(round.0, "round")
     ));
-    Ok(config)
+    Ok(agreed)
 }
 
 fn in_runtime(work: impl Future<Output = Result<()>>) -> Result<()> {

@@ -103,6 +103,34 @@ pub fn hash_of(file: &Path) -> Result<Hash> {
 /// # Errors
 /// A line is not a question (exit code 2).
 pub fn read(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
+    read_with(file, |question, wrong| item(question, vocabulary, &wrong))
+}
+
+/// Reads a file of questions as the release of protocol 8 did, for its proofs: a question keeps all its tokens, even if
+/// they change with the choice that follows.
+///
+/// # Errors
+/// See [`read`].
+pub fn read_as_protocol_8(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
+    read_with(file, |question, wrong| {
+        let before = vocabulary.encode(&question.question)?;
+        let choice = |choice: &String| {
+            let whole = vocabulary.encode(&format!("{} {choice}", question.question))?;
+            Ok((whole.get(before.len()..).unwrap_or_default().to_vec(), choice.len()))
+        };
+        Ok(MultipleChoice {
+            choices: question.choices.iter().map(choice).collect::<Result<_>>()?,
+            question: before,
+            answer: answer(question).map_err(wrong)?,
+        })
+    })
+}
+
+/// `item` tokenizes a question. Its second argument makes an error that names the line.
+fn read_with(
+    file: &Path,
+    item: impl Fn(&Question, &dyn Fn(String) -> anyhow::Error) -> Result<MultipleChoice>,
+) -> Result<Vec<MultipleChoice>> {
     let opened = File::open(file).map_err(|error| usage(format!("cannot open {}: {error}", file.display())))?;
     let mut reader = BufReader::new(opened);
     let mut items = Vec::new();
@@ -127,7 +155,7 @@ pub fn read(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>>
                 r#"expected a question such as {{"question": "1 + 1 =", "choices": ["2", "3"], "answer": 0}}: {error}"#
             ))
         })?;
-        items.push(item(&question, vocabulary, &wrong)?);
+        items.push(item(&question, &wrong)?);
     }
     if items.is_empty() {
         return Err(usage(format!(

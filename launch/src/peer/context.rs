@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use coordinatorless::config::RunConfig;
+use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::node::{ModelSource, RecordWithShards};
-use coordinatorless::types::{BatchIndex, DataRange, Hash};
+use coordinatorless::types::{BatchIndex, DataRange, Hash, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
@@ -47,6 +47,7 @@ pub struct RunContext {
     pub vocabulary: Vocabulary,
     /// The file and the hash (model root) of the model that the run starts from, unless that model is random.
     pub start: Option<(PathBuf, Hash)>,
+    run: RunId,
     order: Order,
     threads: usize,
 }
@@ -56,7 +57,9 @@ impl RunContext {
     ///
     /// # Errors
     /// The data belong to another run, or the configuration contradicts them.
-    pub fn open(config: RunConfig, dir: &PeerDir, threads: usize) -> Result<Self> {
+    pub fn open(config: impl Into<AgreedConfig>, dir: &PeerDir, threads: usize) -> Result<Self> {
+        let agreed: AgreedConfig = config.into();
+        let (run, config) = (agreed.id(), agreed.settings);
         let (model, training) = trainer_of(&config)?;
         let (data, vocabulary) = (dataset(dir, &config)?, vocabulary(dir, &config)?);
         let (found, expected) = (data.manifest().train_sequences, config.data.sequences);
@@ -65,12 +68,10 @@ impl RunContext {
                 "the run contradicts itself: its data has {found} training sequences, it says {expected}"
             )));
         }
-        let order = Order::new(
-            blake3::derive_key("murmur/v1/data-order", &config.id().0),
-            data.manifest(),
-        );
+        let order = Order::new(blake3::derive_key("murmur/v1/data-order", &run.0), data.manifest());
         let start = start_root(&config)?.map(|root| (dir.start_model(), root));
         Ok(Self {
+            run,
             start,
             layout: Layout::trained(&model, &training),
             agreed: agreed_layout(&model, &training),
@@ -83,6 +84,11 @@ impl RunContext {
             order,
             threads,
         })
+    }
+
+    /// Returns the run's id.
+    pub fn run(&self) -> RunId {
+        self.run
     }
 
     /// Returns how many numbers a peer keeps from round to round: its accumulator (what it has learned but not sent

@@ -85,7 +85,7 @@ impl Reporter {
         alone: bool,
     ) -> Self {
         Self {
-            run: context.config.id(),
+            run: context.run(),
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
             has_relay: local.relay.as_deref() != Some("none"),

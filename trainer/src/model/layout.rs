@@ -92,7 +92,7 @@ impl Layout {
     /// Appends `tensors` (name and number of elements), for values on which peers agree besides the model, such as the
     /// outer momentum.
     #[must_use]
-    pub(crate) fn with_more(mut self, tensors: &[(&str, usize)]) -> Self {
+    pub fn with_more(mut self, tensors: &[(&str, usize)]) -> Self {
         for (name, len) in tensors {
             self.push((*name).to_owned(), &[*len]);
         }

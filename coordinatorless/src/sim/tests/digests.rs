@@ -1,6 +1,9 @@
 //! Every scenario still runs as it did: `scenarios/digests.txt` holds two digests for each scenario and seed, one over
 //! decided records and the root hashes of models, one over every message sent. Moving code changes neither; changing
 //! what peers do changes at least the second.
+//!
+//! `scenarios/released` holds the digests of records that each release has computed. They are never renewed: members
+//! of running runs have signed records under these rules.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -91,9 +94,30 @@ fn write(digests: &Digests) -> String {
     std::iter::once(head.to_owned()).chain(lines).collect()
 }
 
+/// Checks that every scenario of a release decides the records that it decided in this release.
+fn assert_released_records(found: &Digests) {
+    let files: Vec<_> = fs::read_dir(format!("{SCENARIOS}/released")).unwrap().collect();
+    assert!(!files.is_empty(), "no release has digests on file");
+    for file in files {
+        let path = file.unwrap().path();
+        let released = read(&fs::read_to_string(&path).unwrap());
+        let differs: Vec<_> = released
+            .iter()
+            .filter(|(key, (records, _))| found.get(key).is_none_or(|(found, _)| found != records))
+            .map(|(key, _)| key)
+            .collect();
+        assert!(
+            !released.is_empty() && differs.is_empty(),
+            "these scenarios and seeds decide other records than {} says: {differs:?}\nRuns of a release must keep their rules. Make the new behaviour a setting that is off unless a scenario names it.",
+            path.display()
+        );
+    }
+}
+
 #[test]
 fn every_scenario_has_the_digests_on_file() {
     let (path, found) = (format!("{SCENARIOS}/digests.txt"), run_all());
+    assert_released_records(&found);
     if std::env::var_os(RENEW).is_some() {
         fs::write(&path, write(&found)).unwrap();
     }

@@ -184,7 +184,7 @@ fn write(path: &Path, values: &[f32]) -> Result<()> {
 /// Files that `calibrate` should have written are absent, or training fails.
 pub fn run(args: &ReplicaArgs) -> Result<()> {
     let dir = PeerDir::find(Some(&args.peer))?;
-    let context = RunContext::open(dir.run_config()?, &dir, args.threads)?;
+    let context = RunContext::open(dir.agreed_config()?, &dir, args.threads)?;
     let departure = args
         .departure
         .as_deref()

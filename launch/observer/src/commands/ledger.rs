@@ -1,6 +1,7 @@
 //! `murmur ledger`: points and records, read from a peer's directory, whether the peer is running or not.
 
 mod history;
+mod protocol_8;
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -11,10 +12,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::ledger::{Account, REQUIRED_PROOFS};
+use coordinatorless::chain::ledger::{Account, Ledger, REQUIRED_PROOFS};
 use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
-use coordinatorless::config::RunConfig;
+use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::notice::Notice;
+use coordinatorless::released::protocol_8::records::{Fault, verify as verify_protocol_8};
 use coordinatorless::store::{Store, StoreError};
 use coordinatorless::types::{CertifiedRecord, Hash, PeerId, Record, Round};
 use coordinatorless::wire::Scheme;
@@ -106,24 +108,47 @@ impl fmt::Display for Bad {
 
 impl std::error::Error for Bad {}
 
+impl From<Fault> for Bad {
+    fn from(fault: Fault) -> Self {
+        Self {
+            round: fault.round.0,
+            what: fault.what,
+            expected: fault.expected,
+            found: fault.found,
+        }
+    }
+}
+
 /// Checks every record of a peer's directory, from the first one on: its signatures, the votes for it, and whether it
-/// follows from the record before by the rules.
+/// follows from the record before by the rules. Of a run of protocol 8, checks only hashes and signatures.
 ///
 /// # Errors
 /// A record is wrong, or the directory has none (exit code 2).
 pub fn verify(dir: &PeerDir) -> Result<Verified> {
-    let config = dir.run_config()?;
-    let records = open_records(dir.path()).map_err(|error| match error.downcast_ref() {
-        Some(StoreError::Missing { .. }) => usage(format!(
-            "{} has no records yet; they appear with the first round",
-            dir.path().display()
-        )),
-        // The whole file is unreadable, so the fault is reported for the first record.
-        Some(StoreError::Damaged(_) | StoreError::Database(_)) => unreadable(Round(1), &error).into(),
-        _ => error,
+    if let Some(settings) = dir.protocol_8() {
+        let checked = verify_protocol_8(&settings, &records_to_verify(dir)?.store).map_err(Bad::from)?;
+        let (round, record, last) = checked.ok_or_else(|| no_records(dir))?;
+        return Ok(Verified {
+            records: round.0,
+            record,
+            ledger_root: last.ledger_root,
+            accounts: last.ledger.accounts,
+        });
+    }
+    let (agreed, records) = (dir.agreed_config()?, records_to_verify(dir)?);
+    let genesis = genesis(dir, &agreed, &records.store).map_err(|error| Bad {
+        round: 1,
+        what: error.to_string(),
+        expected: "the run of the records".into(),
+        found: agreed.id().to_string(),
     })?;
-    let genesis = ChainState::genesis(&config);
-    let state = replay(&config, &records.store, genesis, Round(u64::MAX), |_, _, _, _| ())?;
+    let state = replay(
+        &agreed.settings,
+        &records.store,
+        genesis,
+        Round(u64::MAX),
+        |_, _, _, _| (),
+    )?;
     stored_state(&records.store, &state)?;
     Ok(Verified {
         records: state.agreed.round.0,
@@ -131,6 +156,31 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
         ledger_root: state.ledger.root(),
         accounts: state.ledger.accounts,
     })
+}
+
+fn records_to_verify(dir: &PeerDir) -> Result<Records> {
+    open_records(dir.path()).map_err(|error| match error.downcast_ref() {
+        Some(StoreError::Missing { .. }) => no_records(dir),
+        // The whole file is unreadable, so the fault is reported for the first record.
+        Some(StoreError::Damaged(_) | StoreError::Database(_)) => unreadable(Round(1), &error).into(),
+        _ => error,
+    })
+}
+
+fn no_records(dir: &PeerDir) -> anyhow::Error {
+    usage(format!(
+        "{} has no records yet; they appear with the first round",
+        dir.path().display()
+    ))
+}
+
+/// Returns the state before the first record of a peer's directory.
+///
+/// # Errors
+/// Somebody has edited `run.toml` (exit code 2).
+pub fn genesis(dir: &PeerDir, agreed: &AgreedConfig, store: &Store) -> Result<ChainState> {
+    dir.must_be_unchanged(agreed, store)?;
+    Ok(ChainState::genesis_of(agreed.id(), &agreed.settings))
 }
 
 /// Checks and applies the records after `state`, up to round `last` or the last record. Calls `each` for each record,
@@ -236,14 +286,19 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
     let started = Instant::now();
     let result = verify(dir);
     let secs = started.elapsed().as_secs_f64();
+    let rules_checked = dir.protocol_8().is_none();
     match result {
         Ok(verified) if json => print_json(&json!({
             "ok": true, "records": verified.records, "record": verified.record, "ledger_root": verified.ledger_root,
-            "first_bad": null, "secs": secs,
+            "first_bad": null, "secs": secs, "rules_checked": rules_checked,
         })),
         Ok(verified) => {
+            let checked = match rules_checked {
+                true => "signatures, votes, rules and results",
+                false => "hashes and signatures; in a run of protocol 8, rules and points are not checked",
+            };
             println!(
-                "records      {}, all correct: signatures, votes, rules and results ({secs:.1} s)",
+                "records      {}, all correct: {checked} ({secs:.1} s)",
                 verified.records
             );
             println!("record       {}", verified.record);
@@ -258,6 +313,7 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
                 let records = bad.round.saturating_sub(1);
                 print_json(&json!({
                     "ok": false, "records": records, "record": null, "ledger_root": null, "first_bad": bad, "secs": secs,
+                    "rules_checked": rules_checked,
                 }))?;
             }
             bail!("{bad}");
@@ -270,21 +326,34 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
 /// # Errors
 /// There are no records yet (exit code 2), or they are damaged.
 pub fn state_after(dir: &PeerDir, round: Option<Round>) -> Result<ChainState> {
+    let agreed = dir.agreed_config()?;
     let store = Store::open_read_only(dir.path()).map_err(usage)?;
-    let Some((_, last, _)) = store.tip()? else {
-        return Err(usage(format!(
-            "{} has no records yet; they appear with the first round",
-            dir.path().display()
-        )));
-    };
-    let (config, round) = (dir.run_config()?, round.map_or(last, |round| round.min(last)));
+    let (_, last, _) = store.tip()?.ok_or_else(|| no_records(dir))?;
+    let (genesis, round) = (
+        genesis(dir, &agreed, &store)?,
+        round.map_or(last, |round| round.min(last)),
+    );
     // The store has the states after a few rounds. Starts from the latest of them up to `round`, so that few records
     // have to be replayed.
     let start = match store.state_at_or_below(round)? {
         Some((_, bytes)) => ChainState::from_bytes(&bytes)?,
-        None => ChainState::genesis(&config),
+        None => genesis,
     };
-    replay(&config, &store, start, round, |_, _, _, _| ())
+    replay(&agreed.settings, &store, start, round, |_, _, _, _| ())
+}
+
+/// Returns the balances after `round`, or after the last record if `round` is `None` or later, with their round. A run
+/// of protocol 8 has balances only for a few rounds; for other rounds this returns its last ones.
+///
+/// # Errors
+/// See [`state_after`].
+pub fn balances_after(dir: &PeerDir, round: Option<Round>) -> Result<(Round, Ledger)> {
+    if dir.protocol_8().is_none() {
+        return state_after(dir, round).map(|state| (state.agreed.round, state.ledger));
+    }
+    let store = Store::open_read_only(dir.path()).map_err(usage)?;
+    let balances = protocol_8::balances_after(&store, round)?.ok_or_else(|| no_records(dir))?;
+    Ok((balances.round, balances.ledger))
 }
 
 /// Returns the item whose member id begins with `digits`. `place` says in the error message where the items come from.
@@ -313,11 +382,23 @@ pub fn find_member<'a, T>(digits: &str, items: &'a [T], id: impl Fn(&T) -> PeerI
 
 /// Says when points vest (become final), such as "after 1,500 rounds, once 3 audits have confirmed the member's work".
 pub fn vesting_terms(config: &RunConfig) -> String {
-    let confirmed = match config.verification.audit_permille {
+    terms(config.rewards.vesting_rounds, config.verification.audit_permille)
+}
+
+/// Says when the points of a peer's run vest; see [`vesting_terms`].
+pub(super) fn vesting_terms_of(dir: &PeerDir) -> Result<String> {
+    Ok(match dir.protocol_8() {
+        Some(settings) => terms(settings.rewards.vesting_rounds, settings.verification.audit_permille),
+        None => vesting_terms(&dir.run_config()?),
+    })
+}
+
+fn terms(vesting_rounds: u64, audit_permille: u32) -> String {
+    let confirmed = match audit_permille {
         0 => String::new(),
         _ => format!(", once {REQUIRED_PROOFS} audits have confirmed the member's work"),
     };
-    format!("after {}{confirmed}", count(config.rewards.vesting_rounds, "round"))
+    format!("after {}{confirmed}", count(vesting_rounds, "round"))
 }
 
 /// Returns the balances after the last round as `murmur ledger show --json` prints them.
@@ -325,24 +406,24 @@ pub fn vesting_terms(config: &RunConfig) -> String {
 /// # Errors
 /// There are no records yet (exit code 2), or they are damaged.
 pub fn balances_json(dir: &PeerDir) -> Result<Value> {
-    let ChainState { agreed, ledger, .. } = state_after(dir, None)?;
+    let (round, ledger) = balances_after(dir, None)?;
+    // `paid` is always 0: contracts count what they have paid, and the ledger does not.
     let members = ledger.accounts.iter().map(|account| json!({
         "id": account.id, "address": account.address, "tokens": account.tokens, "provisional": points(account.provisional_points()),
         "vested": points(account.vested), "slashed": points(account.slashed), "unpaid": points(account.unpaid), "strikes": account.strikes,
-        "audits": account.audits, "proofs": account.proofs,
+        "audits": account.audits, "proofs": account.proofs, "paid": 0,
     }));
     let members: Vec<Value> = members.collect();
-    Ok(json!({"round": agreed.round, "issued": points(ledger.issued), "members": members}))
+    Ok(json!({"round": round, "issued": points(ledger.issued), "members": members}))
 }
 
 fn show(dir: &PeerDir, json: bool) -> Result<()> {
     if json {
         return print_json(&balances_json(dir)?);
     }
-    let ChainState { agreed, ledger, .. } = state_after(dir, None)?;
+    let (round, ledger) = balances_after(dir, None)?;
     println!(
-        "Points after round {}; {} were issued in total.",
-        agreed.round,
+        "Points after round {round}; {} were issued in total.",
         thousands(ledger.issued)
     );
     println!(
@@ -364,10 +445,7 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
         );
         println!("{}", line.trim_end());
     }
-    println!(
-        "provisional  vests (becomes final) {}",
-        vesting_terms(&dir.run_config()?)
-    );
+    println!("provisional  vests (becomes final) {}", vesting_terms_of(dir)?);
     println!("slashed      lost for cheating");
     println!("unpaid       for rounds that nobody could check");
     println!("strikes      failures that do not prove cheating, such as data not shown to an auditor");
@@ -375,12 +453,10 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
     Ok(())
 }
 
-/// Tells how a member came by its points. The lines add up to its balance.
-fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
-    let last = state_after(dir, None)?;
-    let id = find_member(digits, &last.ledger.accounts, |account| account.id, "the run")?.id;
-    let (config, records) = (dir.run_config()?, open_records(dir.path())?);
-    let genesis = ChainState::genesis(&config);
+/// Replays the records up to round `last`. Returns how a member came by its points, and the balances.
+fn history_of(dir: &PeerDir, id: PeerId, last: Round) -> Result<(History, Ledger)> {
+    let (agreed, records) = (dir.agreed_config()?, open_records(dir.path())?);
+    let (genesis, config) = (genesis(dir, &agreed, &records.store)?, agreed.settings);
     let mut history = History::new(id);
     if genesis.is_active(&id) {
         let first = Cause::Event("was one of the run's first members".to_owned());
@@ -389,8 +465,20 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
     let add = |before: &ChainState, _: &Record, after: &ChainState, notices: &[Notice]| {
         history.add_record(&config, before, after, notices);
     };
-    let state = replay(&config, &records.store, genesis, last.agreed.round, add)?;
-    let (round, account) = (state.agreed.round, account_of(&state.ledger, id));
+    let state = replay(&config, &records.store, genesis, last, add)?;
+    Ok((history, state.ledger))
+}
+
+/// Tells how a member came by its points. The lines add up to its balance.
+fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
+    let (round, ledger) = balances_after(dir, None)?;
+    let found = find_member(digits, &ledger.accounts, |account| account.id, "the run")?;
+    let id = found.id;
+    let (history, ledger) = match dir.protocol_8() {
+        Some(_) => (protocol_8::history_of(found, round), ledger),
+        None => history_of(dir, id, round)?,
+    };
+    let account = account_of(&ledger, id);
     let (balance, vested) = (account.provisional_points() + account.vested, account.final_points());
     if json {
         let lines: Vec<Value> = history.lines.iter().map(Line::to_json).collect();

@@ -82,7 +82,7 @@ pub fn run(args: &OfferArgs) -> Result<()> {
         (None, None) => (accepted.first_words(), accepted.first_points.clone()),
     };
     let terms = vec![
-        dir.run_config()?.id().0,
+        dir.checked_config()?.id().0,
         args.token.word(),
         number(args.price),
         args.sponsor.word(),

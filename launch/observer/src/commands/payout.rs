@@ -11,11 +11,12 @@ use std::cmp::Reverse;
 use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::ledger::{Account, Ledger};
+use coordinatorless::evm::Address;
 use coordinatorless::types::{PeerId, Round};
 use serde_json::{Value, json};
 
 use self::collect::ContractCommand;
-use super::ledger::{points, state_after, vesting_terms};
+use super::ledger::{balances_after, points, vesting_terms_of};
 use crate::output::{print_json, thousands, usage};
 use crate::peer_dir::DirArg;
 
@@ -53,14 +54,18 @@ pub fn run(args: &PayoutArgs) -> Result<()> {
 /// Prints each member's share of the final points.
 fn table(args: &TableArgs) -> Result<()> {
     let dir = args.dir.find()?;
-    let state = state_after(&dir, args.round.map(Round))?;
-    let round = state.agreed.round;
+    let (round, ledger) = balances_after(&dir, args.round.map(Round))?;
     if let Some(asked) = args.round.filter(|asked| *asked > round.0) {
         return Err(usage(format!(
             "--round {asked}: this directory's records go from round 1 to {round}"
         )));
     }
-    let shares = shares(&state.ledger, Account::final_points);
+    if let Some(asked) = args.round.filter(|asked| *asked < round.0) {
+        return Err(usage(format!(
+            "--round {asked}: this run of protocol 8 has not stored the points of this round; leave the option out for those after round {round}"
+        )));
+    }
+    let shares = shares(&ledger, Account::final_points);
     let total: u128 = shares.iter().map(|share| share.points).sum();
     if args.json {
         let members = shares.iter().map(|share| {
@@ -74,7 +79,7 @@ fn table(args: &TableArgs) -> Result<()> {
         return Ok(());
     }
     if shares.is_empty() {
-        let terms = vesting_terms(&dir.run_config()?);
+        let terms = vesting_terms_of(&dir)?;
         println!("Nobody has final points after round {round}. Points become final {terms}.");
         return Ok(());
     }
@@ -111,7 +116,8 @@ pub fn shares(ledger: &Ledger, points: impl Fn(&Account) -> u128) -> Vec<Share> 
         let points = points(account);
         Share {
             member: account.id,
-            address: match account.address.is_empty() {
+            // An account of protocol 8 has no signer. Money that is sent to the address of zeros is lost.
+            address: match account.address.is_empty() && account.signer != Address::default() {
                 true => account.signer.to_string(),
                 false => account.address.clone(),
             },

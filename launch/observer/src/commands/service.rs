@@ -40,6 +40,7 @@ pub fn run(command: &ServiceCommand) -> Result<()> {
 
 fn install(dir: &DirArg, print: bool) -> Result<()> {
     let dir = dir.find()?;
+    dir.must_be_continued()?;
     let shown = quoted(dir.path());
     if dir.peer_file()?.alone {
         return Err(usage(format!(

@@ -16,11 +16,12 @@ use observer::output::{count, print_json, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Value, json};
 use tch::Device;
+use trainer::eval::MultipleChoice;
 
 use crate::commands::questions;
 use crate::device::{ComputeArgs, model_for_inference};
 use crate::model_source::{LoadedModel, ModelArgs};
-use crate::peer_files::dataset;
+use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
@@ -61,7 +62,11 @@ pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeA
     let device = compute.prepare()?;
     let proof = read(file)?;
     let loaded = LoadedModel::open(source)?;
-    if let Some(differs) = proof.model.differs_from(&loaded.identity()) {
+    let mut identity = loaded.identity();
+    if loaded.vocabulary.has_hash(proof.model.tokenizer) {
+        identity.tokenizer = proof.model.tokenizer;
+    }
+    if let Some(differs) = proof.model.differs_from(&identity) {
         return Err(usage(format!(
             "{} is about another model than the one given: {differs}; name the right one with --dir or --model",
             file.display()
@@ -152,7 +157,18 @@ fn of_inference(args: &ProofArgs, device: Device, inference: &Inference, loaded:
     let mut model = loaded.writer(device)?;
     model.load_flat(&loaded.params)?;
     let bounds = Bounds::default();
-    let found = match inference.check(&model, &bounds) {
+    let mut checked = inference.check(&model, &bounds);
+    let has_padding = !loaded.vocabulary.ids_without_text(loaded.config.vocab_size).is_empty();
+    if has_padding && !checked.as_ref().is_ok_and(|found| found.holds()) {
+        // The release of protocol 8 also drew the token ids that have no text.
+        model.exclude(Vec::new());
+        checked = inference
+            .check(&model, &bounds)
+            .ok()
+            .filter(|found| found.holds())
+            .map_or(checked, Ok);
+    }
+    let found = match checked {
         Ok(found) => found,
         Err(error) => return Ok(refused(error.to_string(), lines, report)),
     };
@@ -273,27 +289,37 @@ fn inputs(
                 file.display()
             )));
         }
-        let items = questions::read(file, &loaded.vocabulary)?;
-        return Ok(Some(items.into_iter().map(Input::Question).collect()));
+        let as_inputs = |items: Vec<MultipleChoice>| items.into_iter().map(Input::Question).collect::<Vec<_>>();
+        let old = as_inputs(questions::read_as_protocol_8(file, &loaded.vocabulary)?);
+        let is_old = evaluation
+            .items()
+            .iter()
+            .all(|(at, item)| old.get(*at) == Some(&item.input));
+        return match is_old {
+            true => Ok(Some(old)),
+            false => Ok(Some(as_inputs(questions::read(file, &loaded.vocabulary)?))),
+        };
     }
     if source.model.is_some() || evaluation.kind() != Kind::Loss {
         return Ok(None);
     }
     let dir = source.dir.find()?;
-    let run = dir.run_config()?;
-    if run.data.manifest != evaluation.source {
+    if text_root(&dir)? != evaluation.source {
         return Ok(None);
     }
-    let texts = proven_texts(&dataset(&dir, &run)?, evaluation.count as u64)?;
+    let texts = without_marks(held_out_sample(&dir, evaluation.count as u64)?);
     Ok(Some(texts.into_iter().map(Input::Text).collect()))
 }
 
-/// Returns held-out sequences for an evaluation with a proof. Such a proof covers every token, so this removes the mark of
-/// tokens that a model is not trained to predict.
+/// Returns held-out sequences for an evaluation with a proof.
 pub fn proven_texts(data: &Dataset, count: u64) -> Result<Vec<Vec<u32>>> {
-    let mut texts = data.held_out_sample(count)?;
+    Ok(without_marks(data.held_out_sample(count)?))
+}
+
+/// Removes the mark of tokens that a model is not trained to predict. A proof of an evaluation covers every token.
+pub fn without_marks(mut texts: Vec<Vec<u32>>) -> Vec<Vec<u32>> {
     texts.iter_mut().flatten().for_each(|token| *token &= !NO_LOSS);
-    Ok(texts)
+    texts
 }
 
 /// Returns the beginning of a text in quotes or, if the model has no vocabulary, the first token ids.

@@ -51,11 +51,12 @@ pub struct RoundArgs {
 /// # Errors
 /// No such round or member (exit code 2); missing data; or the member did not do the work that it claimed (exit code 1).
 pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &ComputeArgs, json: bool) -> Result<()> {
-    let (config, round) = (dir.run_config()?, Round(round));
+    let (agreed, round) = (dir.agreed_config()?, Round(round));
     let device = compute.prepare()?;
     let records = ledger::open_records(dir.path()).map_err(usage)?;
-    let mut found = find(&config, &records.store, round, member)?;
-    let data = RoundData::open(dir, &config, fetch.then(|| found.likely()))?;
+    let genesis = ledger::genesis(dir, &agreed, &records.store)?;
+    let mut found = find(&agreed.settings, genesis, &records.store, round, member)?;
+    let data = RoundData::open(dir, &agreed, fetch.then(|| found.likely()))?;
     let source = data.model_after(&records.store, found.order.work.round.previous(), round)?;
     let commit = &found.order.contribution.commit;
     let shards = data.shards(commit).with_context(|| {
@@ -64,7 +65,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
             found.order.contribution.member.short()
         )
     })?;
-    let context = RunContext::open(config, dir, threads(compute.threads)?)?;
+    let context = RunContext::open(agreed, dir, threads(compute.threads)?)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
     let agreed = context.rebuild(source)?;
@@ -124,8 +125,8 @@ impl Found {
 
 /// Checks all records, and collects what they say about the round: the member's work, and the auditors' verdicts on it,
 /// which later records contain.
-fn find(config: &RunConfig, store: &Store, round: Round, member: &str) -> Result<Found> {
-    let (mut state, mut order, mut verdicts) = (ChainState::genesis(config), None, Vec::new());
+fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, member: &str) -> Result<Found> {
+    let (mut state, mut order, mut verdicts) = (genesis, None, Vec::new());
     let mut seed = None;
     loop {
         let next = state.agreed.round.next();

@@ -94,6 +94,10 @@ struct Original {
 
 impl Original {
     fn find(entry: &SourceEntry, here: &[SourceFile], dir: &Path) -> Result<Self> {
+        if entry.hash.is_none() {
+            let name = entry.name.clone();
+            return Err(provenance::CheckError::Pipe { name }.into());
+        }
         let known = here.iter().find(|file| file.name == Path::new(&entry.name));
         let place = match known {
             Some(file) => Some(file.place.clone()),

@@ -89,12 +89,7 @@ fn must_be_free(dir: &PeerDir) -> Result<()> {
 /// Returns how many bytes the tokens of a text add to the disk of `dir`. Estimates it if the text is not prepared yet.
 fn text_size(sources: &[PathBuf], plan: &RunPlan, dir: &Path) -> Result<u64> {
     if let Some(folder) = data::prepared(sources) {
-        let bytes = data::manifest_of(folder)?.total_bytes();
-        return Ok(if can_link(&datasets::manifest_path(folder), dir) {
-            0
-        } else {
-            bytes
-        });
+        return data::size_in_run(folder, can_link(&datasets::manifest_path(folder), dir));
     }
     let found = datasets::source::list(sources).map_err(usage)?;
     Ok(datasets::estimate(&found.files, &plan.prepare_options()))

@@ -9,7 +9,7 @@ use coordinatorless::evm::{EvmSignature, Word};
 use coordinatorless::notice::Notice;
 use coordinatorless::types::{Record, Round};
 
-use crate::commands::ledger::{open_records, replay};
+use crate::commands::ledger::{genesis, open_records, replay};
 use crate::peer_dir::PeerDir;
 
 /// A statement with the voters and signatures by which a contract checks it.
@@ -43,8 +43,8 @@ impl Accepted {
     /// # Errors
     /// A record is wrong, or there are none.
     pub fn read(dir: &PeerDir) -> Result<Self> {
-        let (config, records) = (dir.run_config()?, open_records(dir.path())?);
-        let genesis = ChainState::genesis(&config);
+        let (agreed, records) = (dir.agreed_config()?, open_records(dir.path())?);
+        let (genesis, config) = (genesis(dir, &agreed, &records.store)?, agreed.settings);
         let mut accepted = Self {
             first_voters: genesis.agreed.statements.voters.clone(),
             first_points: Vec::new(),

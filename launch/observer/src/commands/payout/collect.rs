@@ -108,7 +108,7 @@ pub fn run(command: &ContractCommand) -> Result<()> {
 }
 
 fn open(args: &ContractArgs, dir: &PeerDir) -> Result<Contract> {
-    Contract::open(&args.rpc, args.contract, dir.run_config()?.id())
+    Contract::open(&args.rpc, args.contract, dir.checked_config()?.id())
 }
 
 /// Returns the fewest statements that bring a contract up to date, oldest first. A contract accepts a statement only

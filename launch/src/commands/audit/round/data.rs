@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
-use coordinatorless::config::RunConfig;
+use coordinatorless::config::AgreedConfig;
 use coordinatorless::net::{BlobsAtRest, Net, Request};
 use coordinatorless::node::{
     AccumulatorOpening, MAX_SHARD, ModelSource, RecordWithShards, leaf_count, leaf_ranges, max_records_after_snapshot,
@@ -62,7 +62,7 @@ struct Visit {
 impl<'a> RoundData<'a> {
     /// Opens the directory's blobs through a copy of their index, because a running peer may be using the original.
     /// Missing data are fetched from `others`, if given.
-    pub(super) fn open(dir: &'a PeerDir, config: &RunConfig, others: Option<Vec<PeerId>>) -> Result<Self> {
+    pub(super) fn open(dir: &'a PeerDir, config: &AgreedConfig, others: Option<Vec<PeerId>>) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -80,7 +80,7 @@ impl<'a> RoundData<'a> {
         let visit = others.map(|others| runtime.block_on(Visit::begin(dir, &fetched, config, others)));
         Ok(Self {
             dir,
-            spacing: config.storage.snapshot_rounds,
+            spacing: config.settings.storage.snapshot_rounds,
             blobs: runtime.block_on(BlobsAtRest::open(&blobs))?,
             visit: visit.transpose()?,
             runtime,
@@ -315,7 +315,7 @@ impl<'a> RoundData<'a> {
 }
 
 impl Visit {
-    async fn begin(dir: &PeerDir, folder: &Path, config: &RunConfig, likely: Vec<PeerId>) -> Result<Self> {
+    async fn begin(dir: &PeerDir, folder: &Path, config: &AgreedConfig, likely: Vec<PeerId>) -> Result<Self> {
         let net = network::visit(dir, folder, config.id()).await?;
         let answers = |peer: PeerId| {
             let net = &net;
