@@ -32,7 +32,7 @@
 //!      share is the quotient.
 //!
 //! Not covered: a peer with many ids that work honestly but little, and sometimes claim much. It risks less than a peer
-//! that always claims much. The simulator's results in `launch/lab/results` have numbers.
+//! that always claims much. `launch/lab/results/audits.md` says when this pays.
 //!
 //! `r`, `c` and `alpha` are [`Assumptions`] of the person who creates the run. They are not part of its configuration.
 

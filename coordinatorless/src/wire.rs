@@ -406,6 +406,8 @@ pub(crate) struct SignatureClaim {
 }
 
 impl SignatureClaim {
+    /// Checks this signature alone. Checking several at once would be about twice as fast, but accepts some signatures
+    /// that a single check refuses, so peers could disagree.
     pub fn is_valid(&self) -> bool {
         match self.scheme {
             Scheme::Ed25519 => verifying_key(self.signer).is_some_and(|key| {

@@ -28,6 +28,15 @@
 //! accept that accumulator. The error shrinks by the factor `beta` each round, and contributions are clipped to the
 //! median norm. Second, the magnitude of the values sent may be off by up to
 //! [`SCALE_SLACK`](crate::verdict::SCALE_SLACK).
+//!
+//! **Two checks are left out.** A test of the signed error over many rounds would convict a member by the numbers of
+//! single auditors, while every other conviction needs replays by more than a third of the weight. A bound on the
+//! length of unaudited accumulators would convict honest members: at the end of a schedule the pseudo-gradient is zero,
+//! but an honest accumulator is not.
+//!
+//! **Accumulators stay in `f32`.** In eight bits they learn as well, but the auditor would have to forgive their
+//! rounding, up to 1/254 of the largest value in a group. A member could then inflate its accumulator in a round
+//! without an audit, and hide any pseudo-gradient in that rounding for many rounds.
 
 use std::ops::Range;
 

@@ -4,9 +4,7 @@
 //! **Distance.** A pseudo-gradient is the model's parameters before a round minus those after it. The measure is the
 //! relative L2 distance `||claim - replay|| / ||replay||` between the pseudo-gradient that the member claims and the
 //! replayed one. Cosine similarity is too weak: it accepts a scaled gradient, and a round with a tenth of its work left
-//! out. In fp32, honest rounds on CPUs are at most 1e-5 away from their replay, and the nearest cheat measured
-//! (training in bf16) is 2.7e-2 away. The default bound is 1e-2. `launch/lab/results/audit-distances.md` has the
-//! measurements.
+//! out. The default bound in fp32 is 1e-2. `launch/lab/results/audits.md` has the distances of honest and false rounds.
 //!
 //! **Floor.** A pseudo-gradient is a difference of `f32` parameters, so it contains their rounding errors. If it is
 //! shorter than [`NOISE_FLOOR`] times the model's parameters (as vectors), it may consist of such errors alone.

@@ -382,7 +382,7 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         .or_insert(Value::Integer((3600.0 / collect_secs.max(1.0)).ceil().max(1.0) as i64));
     // An audit repeats a member's training, and compares the update and the trace (loss and gradient norm of each step)
     // with the member's. Here are the largest differences that pass, first of the updates, then of the traces. They
-    // follow from measurements (`launch/lab/results/audit-distances.md`):
+    // follow from measurements (`launch/lab/results/audits.md`):
     // - bf16: updates of honest members differed by at most 0.067, and about five in ten million would exceed 0.12.
     //   Their traces differed by at most 0.094, and traces of other data by at least 2.2.
     // - TF32: updates from a GPU and a CPU differed by 0.0074. Traces were not measured.

@@ -102,7 +102,7 @@ pub struct OptimizerConfig {
     /// rounds of tens of steps.
     pub beta2: f64,
     /// Momentum of Muon (Nesterov) and SGD. Bound: 0 to below 1. 0.95 is common; short rounds need less
-    /// (`launch/lab/results/algorithms.md`).
+    /// (`launch/lab/results/learning.md`).
     pub momentum: f64,
     /// Added to the root mean square by which AdamW divides, so that it is never zero. Bound: above 0, at most 1e-2.
     pub eps: f64,

@@ -8,7 +8,7 @@
 //! 2. computes the total from the items, if the proof is whole;
 //! 3. compares the inputs with the source (a file of questions, or the run's held-out text), if the caller has it;
 //! 4. computes a sample of the items again, and compares the likelihoods within a measured tolerance
-//!    (`launch/lab/results/evaluation-proofs.md`).
+//!    (`launch/lab/results/proofs.md`).
 //!
 //! **How much a sample shows.** The root and a seed of the checker's choice select the sample. Without that seed, a
 //! prover that falsifies a few items could change them until the root selects a sample without them. That gap remains

@@ -252,7 +252,7 @@ impl Inference {
 }
 
 /// The largest differences that a check allows between the machine that wrote a text and the machine that checks it.
-/// `launch/lab/results/inference-proofs.md` has the measurements behind these limits.
+/// `launch/lab/results/proofs.md` has the measurements behind these limits.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Bounds {
     /// Share of the values in one fingerprint that differ in sign, or by a factor of two or more.

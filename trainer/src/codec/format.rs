@@ -26,6 +26,11 @@
 //! The Rice parameter `p` is the one of four candidates that needs the fewest bits for its block; of equal ones, the
 //! smallest. At k = 64 of 4096, a value takes 7.5 bits for its gap, 1 for its sign and 8/64 for its part of the scale
 //! code. With 0.1% for headers, this makes 0.0169 bytes per parameter.
+//!
+//! Positions are Rice-coded because a better code would save little. A position takes 7.36 bits if all sets of 64 in
+//! 4096 are equally likely, and earlier rounds hardly predict it: the members' accumulators soon divide the parameters
+//! among them. On a small model, ideal adaptive codes for positions and signs would have saved 3% of a contribution.
+//! That does not justify a slower and less strict decoder.
 
 use std::ops::Range;
 
