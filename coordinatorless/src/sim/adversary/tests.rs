@@ -37,18 +37,45 @@ fn holds(scenario: &Scenario) -> Report {
 /// Runs two liars of one kind with several seeds.
 #[track_caller]
 fn survives(kind: LiarKind) -> Vec<Report> {
-    let peers = vec![5, 6];
-    (1..=4)
-        .map(|seed| {
-            holds(&seven(
-                seed,
-                vec![Liars {
-                    kind,
-                    peers: peers.clone(),
-                }],
-            ))
-        })
-        .collect()
+    with_two(kind).map(|scenario| holds(&scenario)).collect()
+}
+
+/// Scenarios with two liars of one kind, one for each seed.
+fn with_two(kind: LiarKind) -> impl Iterator<Item = Scenario> {
+    (1..=4).map(move |seed| {
+        let peers = vec![5, 6];
+        seven(seed, vec![Liars { kind, peers }])
+    })
+}
+
+/// Checks that every record counts the work of exactly the first `peers` peers.
+#[track_caller]
+fn counts_the_first(peers: usize, scenario: &Scenario, world: &World) {
+    assert!(world.records(0).count() as u64 >= scenario.rounds);
+    for decided in world.records(0) {
+        let members = decided.record.contributions.iter();
+        let mut counted: Vec<usize> = members.map(|one| peer_of(scenario, one.member)).collect();
+        counted.sort_unstable();
+        let round = decided.record.slot.round;
+        assert_eq!(counted, Vec::from_iter(0..peers), "{}: round {round}", scenario.name);
+    }
+}
+
+/// Returns how many times as long the rounds take as those of the five honest peers alone. It leaves out the first two
+/// rounds, in which the liars still count as steady members, and checks that these end by their deadline.
+#[track_caller]
+fn slowdown(scenario: &Scenario) -> f64 {
+    let until = |rounds, scenario: &Scenario| {
+        let scenario = scenario.clone();
+        holds(&Scenario { rounds, ..scenario }).virtual_secs
+    };
+    let alone = Scenario {
+        peers: 5,
+        ..seven(scenario.seed, Vec::new())
+    };
+    let start = until(2, scenario);
+    assert!(start < 2.0 * (scenario.timing.collect_secs + 0.5), "{start} s");
+    (until(15, scenario) - start) / (until(15, &alone) - until(2, &alone))
 }
 
 #[test]
@@ -68,9 +95,14 @@ fn a_double_voter_splits_nobody_and_loses_its_weight() {
     }
 }
 
+/// The proposer cannot tell a withheld blob from a slow one, so it waits as long again as the steady members took.
 #[test]
-fn withheld_blobs_are_not_counted_and_delay_nobody() {
-    survives(LiarKind::Withholder);
+fn withheld_blobs_are_not_counted_and_at_most_double_a_round() {
+    for scenario in with_two(LiarKind::Withholder) {
+        counts_the_first(5, &scenario, &played(&scenario));
+        let slowdown = slowdown(&scenario);
+        assert!(slowdown <= 2.0, "{}: {slowdown}", scenario.name);
+    }
 }
 
 #[test]
@@ -85,12 +117,33 @@ fn false_claims_of_holding_blobs_get_nothing_counted_that_honest_peers_lack() {
 
 #[test]
 fn denying_to_hold_blobs_keeps_nothing_from_being_counted() {
-    survives(LiarKind::HaveNothing);
+    for scenario in with_two(LiarKind::HaveNothing) {
+        let world = played(&scenario);
+        assert!(world.records(0).count() as u64 >= scenario.rounds);
+        for decided in world.records(0) {
+            let counted = |peer| {
+                let id = scenario.keys(peer).id();
+                decided.record.contributions.iter().any(|one| one.member == id)
+            };
+            let round = decided.record.slot.round;
+            assert!((0..5).all(counted), "{}: round {round}", scenario.name);
+        }
+    }
 }
 
 #[test]
 fn claiming_to_hear_nobody_evicts_nobody() {
-    survives(LiarKind::HearsNobody);
+    for scenario in with_two(LiarKind::HearsNobody) {
+        let world = played(&scenario);
+        counts_the_first(7, &scenario, &world);
+        for decided in world.records(0) {
+            assert_eq!(decided.record.changes, [], "{}", scenario.name);
+        }
+        for peer in 0..7 {
+            let member = world.chain(0).unwrap().member(&scenario.keys(peer).id());
+            assert_eq!(member.unwrap().status, MemberStatus::Active, "{}", scenario.name);
+        }
+    }
 }
 
 #[test]
@@ -102,13 +155,33 @@ fn records_that_break_a_rule_are_never_decided() {
 
 #[test]
 fn a_silent_proposer_costs_a_deadline_and_no_more() {
-    survives(LiarKind::SilentProposer);
+    for scenario in with_two(LiarKind::SilentProposer) {
+        let world = played(&scenario);
+        counts_the_first(7, &scenario, &world);
+        let time = &scenario.timing;
+        // A view that fails lasts until its deadline for the proposal, and then until the members have voted.
+        let deadline = |view: View| match view {
+            0 => time.collect_secs + time.fetch_secs + time.view_timeout_secs,
+            _ => 2.0 * (time.view_timeout_secs + 0.5 * f64::from(view)) + 0.5,
+        };
+        let views: Vec<View> = world.records(0).map(|one| one.certificate.slot.view).collect();
+        assert!(views.iter().all(|view| *view <= 2), "{}: {views:?}", scenario.name);
+        let allowed: f64 = views.into_iter().flat_map(|view| 0..view).map(deadline).sum();
+        let lost = world.now() as f64 / 1e6 - holds(&seven(scenario.seed, Vec::new())).virtual_secs;
+        assert!(allowed > 0.0, "{}: no liar had a turn", scenario.name);
+        assert!(lost <= allowed, "{}: {lost} s of {allowed} s", scenario.name);
+    }
 }
 
 #[test]
 fn undecodable_blobs_are_not_counted_and_delay_nobody() {
-    for report in survives(LiarKind::GarbageBlobs) {
-        assert!(report.noticed["contribution"] > 0);
+    for scenario in with_two(LiarKind::GarbageBlobs) {
+        let world = played(&scenario);
+        assert!(world.noticed["contribution"] > 0);
+        counts_the_first(5, &scenario, &world);
+        // The links' random delays change a round by less than a hundredth.
+        let slowdown = slowdown(&scenario);
+        assert!(slowdown < 1.02, "{}: {slowdown}", scenario.name);
     }
 }
 
