@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
 # Lets a run pay its members. Four peers train, and one of them cheats. On a chain of this machine alone, two sponsors pay the others at
 # different prices, and the cheat's operator loses its money at stake. In a second run, all members are replaced.
-# Usage: pay.sh MURMUR, where MURMUR is the built program. Exits with 3 if the tools cannot be installed.
-program=$(readlink -f "$1")
+# Usage: pay.sh MURMUR [--short], where MURMUR is the built program. --short leaves out the second run, which takes minutes. Exits
+# with 3 if the tools cannot be downloaded.
+program=$(readlink -f "$1") length=${2:-}
+[[ -z "$length" || "$length" == --short ]] || { echo "usage: pay.sh MURMUR [--short]" >&2 && exit 2; }
 source "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
 source "$source/chain.sh"
 
@@ -87,6 +89,24 @@ stake=$(created "$sponsor" "$("$cast" nonce "$sponsor")")
   'registerOperator(address,address,uint32[],bytes)' "$sponsor" "$stake" '[0]' "0x$cheat" >/dev/null
 send payout slash "$stake" "$sponsor"
 
+# refund CONTRACT...: lets four weeks pass, and checks that the sponsor gets the rest of each contract back.
+refund() {
+  local contract rest before
+  "$cast" rpc evm_increaseTime $((4 * 7 * 86400)) >/dev/null
+  "$cast" rpc evm_mine >/dev/null
+  for contract in "$@"; do
+    rest=$("$cast" call "$contract" 'unearned()(uint256)' | cut -d' ' -f1) before=$(balance "$sponsor")
+    "$cast" send --private-key "$(<"$place/key")" "$contract" 'refund()' >/dev/null
+    [[ "$(balance "$sponsor")" == "$(python3 -c "print($before + $rest)")" ]] || fail "the sponsor did not get $rest back"
+  done
+  echo "the sponsors have the rest of their money back"
+}
+
+if [[ "$length" == --short ]]; then
+  refund "$early" "$late"
+  exit
+fi
+
 # ---- a contract follows a second run while all its members are replaced
 
 # All members can do their whole share of a round, so they have the same weight.
@@ -136,11 +156,4 @@ echo "over $statements statements, the contract has followed the run to four new
 
 # ---- the runs have ended, so the sponsors get the rest back
 
-"$cast" rpc evm_increaseTime $((4 * 7 * 86400)) >/dev/null
-"$cast" rpc evm_mine >/dev/null
-for contract in "$early" "$late" "$lasting"; do
-  rest=$("$cast" call "$contract" 'unearned()(uint256)' | cut -d' ' -f1) before=$(balance "$sponsor")
-  "$cast" send --private-key "$(<"$place/key")" "$contract" 'refund()' >/dev/null
-  [[ "$(balance "$sponsor")" == "$(python3 -c "print($before + $rest)")" ]] || fail "the sponsor did not get $rest back"
-done
-echo "the sponsors have the rest of their money back"
+refund "$early" "$late" "$lasting"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lets a machine find work. Two runs are funded on a chain of this machine alone. `murmur work` joins the one that pays more, and moves to the other when
-# the money is at an end. Usage: work.sh MURMUR, where MURMUR is the built program. Exits with 3 if the tools cannot be installed.
+# the money is at an end. Usage: work.sh MURMUR, where MURMUR is the built program. Exits with 3 if the tools cannot be downloaded.
 program=$(readlink -f "$1")
 source "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
 source "$source/chain.sh"
