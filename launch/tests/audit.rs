@@ -187,6 +187,7 @@ fn a_dispute_is_replayed_by_those_who_hold_what_was_opened_and_an_honest_round_b
 /// replay, so its made-up trace differs from the member's. The demo's report says whether both are caught and lose
 /// their points, and whether nobody honest is accused. `.ci/nightly.sh` runs the slower cheats.
 #[test]
+#[ignore = "nightly"]
 fn who_accuses_the_honest_and_who_vouches_without_a_replay_are_barred_in_a_swarm() {
     let home = tempfile::tempdir().unwrap();
     let report = cheated(home.path(), &["accuse", "guess"], "7");

@@ -9,21 +9,13 @@ use serde_json::Value;
 
 #[test]
 fn a_gpu_that_is_not_there_is_said_before_anything_is_prepared() {
-    if std::path::Path::new("/dev/nvidia0").exists() {
-        eprintln!("skipped: there is a GPU here");
-        return;
-    }
     let home = tempfile::tempdir().unwrap();
     tiny_run(home.path());
-    for command in ["train", "new"] {
-        let args = [command, "run.toml", "--dir", "d", "--device", "cuda"];
-        refused(
-            home.path(),
-            &args,
-            2,
-            &["--device cuda", "0 usable GPUs", "--device cpu"],
-        );
-        assert!(!home.path().join("d").exists(), "{command}");
+    for name in ["train", "new"] {
+        let mut command = command(home.path(), &[name, "run.toml", "--dir", "d", "--device", "cuda"]);
+        command.env("CUDA_VISIBLE_DEVICES", ""); // hides this machine's GPUs
+        common::fails(command, 2, &["--device cuda", "0 usable GPUs", "--device cpu"]);
+        assert!(!home.path().join("d").exists(), "{name}");
     }
 }
 

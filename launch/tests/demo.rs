@@ -7,6 +7,7 @@ use crate::common::{demo_story, events, json, murmur};
 use serde_json::Value;
 
 #[test]
+#[ignore = "nightly"]
 fn a_short_demo_ends_well_and_its_figures_can_be_recomputed() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
@@ -20,12 +21,11 @@ fn a_short_demo_ends_well_and_its_figures_can_be_recomputed() {
         &["--peers", "3", "--rounds", "12", "--algorithm", "diloco"],
         &sets,
     );
-    recomputed(&home.join("demo"), &report);
+    recomputed(&home.join("demo"), &["peer-1", "peer-2", "peer-3", "newcomer"], &report);
 }
 
 /// Checks the report's rounds, tokens and counted work against the peers' own files.
-fn recomputed(demo: &Path, report: &Value) {
-    let names = ["peer-1", "peer-2", "peer-3", "newcomer"];
+pub fn recomputed(demo: &Path, names: &[&str], report: &Value) {
     let mut rounds: BTreeMap<u64, Value> = BTreeMap::new();
     for line in names.iter().flat_map(|name| events(demo, name, "round_decided")) {
         let stands = rounds

@@ -78,16 +78,15 @@ fn signal(peer: &Running, which: &str) {
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Returns `None` if this user may not mount file systems.
-    fn mount(at: &Path) -> Option<Self> {
+    fn mount(at: &Path) -> Self {
         fs::create_dir_all(at).unwrap();
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=48m", "tmpfs"])
             .arg(at)
-            .output();
-        mounted
-            .is_ok_and(|output| output.status.success())
-            .then(|| Self(at.to_owned()))
+            .output()
+            .unwrap();
+        assert!(mounted.status.success(), "{}", common::stderr(&mounted));
+        Self(at.to_owned())
     }
 }
 
@@ -97,23 +96,38 @@ impl Drop for SmallDisk {
     }
 }
 
-#[test]
-fn one_of_four_is_frozen_or_loses_its_disk_and_the_others_go_on() {
-    let home = tempfile::tempdir().unwrap();
-    let home = home.path();
+/// Starts the peers `a` to `d`, and waits until the work of each counts.
+fn four_peers(home: &Path) -> [Running; 4] {
     common::run_file(home, "hard", RUN);
     let a = up(home, "a", &["new", "run.toml"]);
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
-    let ticket = ticket.trim();
-    let disk = SmallDisk::mount(&home.join("d"));
-    let b = up(home, "b", &["join", ticket]);
-    let c = up(home, "c", &["join", ticket]);
-    let d = up(home, "d", &["join", ticket]);
+    let [b, c, d] = ["b", "c", "d"].map(|name| up(home, name, &["join", ticket.trim()]));
     for name in ["b", "c", "d"] {
         wait(home, name, &["members>=4", "tokens>=1"]);
         counts_again(home, name, &id(home, name));
     }
+    [a, b, c, d]
+}
+
+#[test]
+#[ignore = "needs mount"]
+fn one_of_four_has_a_full_disk_and_the_others_go_on() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let disk = SmallDisk::mount(&home.join("d"));
+    let [a, b, c, d] = four_peers(home);
+    let d = full(home, d, &disk);
+    for (name, peer) in [("d", d), ("c", c), ("b", b), ("a", a)] {
+        leave(home, name, peer);
+    }
+}
+
+#[test]
+fn one_of_four_is_frozen_or_loses_its_disk_and_the_others_go_on() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let [a, b, c, d] = four_peers(home);
 
     // The second process in one directory refuses to start and names the first.
     refused(
@@ -124,13 +138,7 @@ fn one_of_four_is_frozen_or_loses_its_disk_and_the_others_go_on() {
     );
 
     frozen(home, &c);
-    match disk {
-        Some(disk) => leave(home, "d", full(home, d, &disk)),
-        None => {
-            println!("skipped: a full disk (this user may not mount a file system)");
-            leave(home, "d", d);
-        }
-    }
+    leave(home, "d", d);
     let both = copied(home, b);
     deleted(home, c);
     for (name, peer) in both {
@@ -222,6 +230,7 @@ snapshot_rounds = 4
 /// more. It also loses points, which tests in `coordinatorless` check: this model is too small to earn a point in a
 /// round.
 #[test]
+#[ignore = "nightly"]
 fn a_peer_that_hid_its_data_and_is_gone_is_reported_and_nobody_else_is() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();

@@ -91,7 +91,7 @@ fn all_leave(home: &Path, hosts: &[&str], peers: Vec<Running>) {
 }
 
 #[test]
-#[ignore = "makes network namespaces: needs root"]
+#[ignore = "needs netns"]
 fn netns_two_peers_that_reach_only_a_relay_count_each_other() {
     let home = tempfile::tempdir().unwrap();
     let (home, mut net) = (home.path(), Namespaces::new("r"));
@@ -113,8 +113,9 @@ fn netns_two_peers_that_reach_only_a_relay_count_each_other() {
     leave(home, "r", relay);
 }
 
+/// Both homes also have slow lines that lose packets.
 #[test]
-#[ignore = "makes network namespaces: needs root"]
+#[ignore = "needs netns, needs nft"]
 fn netns_two_peers_behind_address_translation_count_each_other_and_one_outside() {
     let home = tempfile::tempdir().unwrap();
     let (home, mut net) = (home.path(), Namespaces::new("n"));
@@ -129,13 +130,12 @@ fn netns_two_peers_behind_address_translation_count_each_other_and_one_outside()
         // Both homes use the same private addresses, as many homes do.
         net.plug(host, "eth0", "192.168.7.2/24", &home_switch);
         ip(&format!("-n {} route add default via 192.168.7.1", net.of(host)));
+        net.slow_down(host, &home_switch);
+        net.lose_packets(host);
         let translate = "sysctl -qw net.ipv4.ip_forward=1 && nft 'add table ip nat; \
             add chain ip nat out { type nat hook postrouting priority 100 ; }; add rule ip nat out oifname eth0 masquerade'";
         let (done, words) = net.sh(router, translate);
-        if !done {
-            println!("skipped: no address translation here (nft: {})", words.trim());
-            return;
-        }
+        assert!(done, "{words}");
     }
     net.add("c");
     net.plug("c", "eth0", "10.78.0.3/24", "s");
@@ -150,7 +150,7 @@ fn netns_two_peers_behind_address_translation_count_each_other_and_one_outside()
 /// to become final. The peer says that it is alone, and returns to the others by itself. A newcomer whose firewall
 /// blocks UDP gets a message with the cause and a remedy.
 #[test]
-#[ignore = "makes network namespaces: needs root"]
+#[ignore = "needs netns, needs nft"]
 fn netns_a_member_that_is_cut_off_says_so_and_comes_back() {
     let home = tempfile::tempdir().unwrap();
     let (home, mut net) = (home.path(), Namespaces::new("c"));
@@ -188,16 +188,12 @@ fn netns_a_member_that_is_cut_off_says_so_and_comes_back() {
     });
 
     let (blocks, words) = net.sh("d", "nft 'add table ip f; add chain ip f o { type filter hook output priority 0 ; }; add rule ip f o ip protocol udp drop'");
-    match blocks {
-        true => {
-            let mut d = up("d", &["join", ticket.trim()]);
-            let ended = common::ends_within(&mut d.0, 60);
-            let words = said(home, "d");
-            assert!(ended.is_some_and(|code| code != 0), "{ended:?}: {words}");
-            assert!(words.contains("UDP") && words.contains("--relay"), "{words}");
-        }
-        false => println!("skipped: a firewall without UDP (nft: {})", words.trim()),
-    }
+    assert!(blocks, "{words}");
+    let mut d = up("d", &["join", ticket.trim()]);
+    let ended = common::ends_within(&mut d.0, 60);
+    let words = said(home, "d");
+    assert!(ended.is_some_and(|code| code != 0), "{ended:?}: {words}");
+    assert!(words.contains("UDP") && words.contains("--relay"), "{words}");
 
     let round = || {
         decided(home, "c")

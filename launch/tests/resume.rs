@@ -64,6 +64,7 @@ fn a_run_killed_ten_times_ends_with_the_model_of_one_left_alone() {
 }
 
 #[test]
+#[ignore = "nightly"]
 fn so_does_one_that_carries_its_moments() {
     ends_alike("carry", ALONE);
 }

@@ -1,6 +1,5 @@
-//! Four peers, each in its own network namespace behind a line of 20 Mbit/s with a short queue. If nftables is
-//! installed, each also loses one in fifty packets. One peer is cut off until its connections are closed, and then
-//! comes back. The test needs root. Without root, `.ci/gate.sh` skips it and says so.
+//! Four peers, each in its own network namespace behind a line of 20 Mbit/s with a short queue. Each also loses one in
+//! fifty packets. One peer is cut off until its connections are closed, and then comes back.
 
 #![cfg(target_os = "linux")]
 
@@ -48,12 +47,7 @@ impl Lan {
             let host = name(i);
             names.add(&host);
             names.plug(&host, "eth0", &format!("{}/24", address(i)), SWITCH);
-            for (at, dev) in [(host.as_str(), "eth0"), (SWITCH, host.as_str())] {
-                let at = names.of(at);
-                ip(&format!(
-                    "netns exec {at} tc qdisc add dev {dev} root tbf rate 20mbit burst 16kb limit 48kb"
-                ));
-            }
+            names.slow_down(&host, SWITCH);
         }
         Self { names, hosts }
     }
@@ -61,14 +55,6 @@ impl Lan {
     /// Connects a host (`state` is `up`) or cuts it off (`down`).
     fn plug(&self, host: usize, state: &str) {
         ip(&format!("-n {} link set {} {state}", self.names.of(SWITCH), name(host)));
-    }
-
-    /// From now on, every host loses one in fifty incoming packets. Returns `false` if this machine has no nftables.
-    fn lose(&self) -> bool {
-        let script = "nft add table inet loss && \
-            nft 'add chain inet loss in { type filter hook input priority 0 ; }' && \
-            nft add rule inet loss in ip protocol udp numgen random mod 50 '<' 1 drop";
-        (0..self.hosts).all(|host| self.names.sh(&name(host), script).0)
     }
 
     /// Returns how many packets the queues have dropped so far.
@@ -122,7 +108,7 @@ fn counted(home: &Path, id: &Value, from: u64) -> bool {
 }
 
 #[test]
-#[ignore = "makes network namespaces: needs root"]
+#[ignore = "nightly, needs netns, needs nft"]
 fn netns_a_peer_cut_off_for_45_seconds_comes_back_over_slow_links() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
@@ -141,14 +127,7 @@ fn netns_a_peer_cut_off_for_45_seconds_comes_back_over_slow_links() {
         .collect();
     until(home, "all four count", 90, || ids.iter().all(|id| counted(home, id, 0)));
 
-    println!(
-        "{}",
-        if lan.lose() {
-            "one packet in fifty is lost"
-        } else {
-            "no packets are lost on purpose: nft is not installed"
-        }
-    );
+    (0..4).for_each(|host| lan.names.lose_packets(&name(host)));
 
     let before = last_round(home, 0);
     lan.plug(3, "down");

@@ -73,6 +73,7 @@ fn counts(home: &Path, i: usize, whom: &BTreeSet<String>, since: f64) -> bool {
 }
 
 #[test]
+#[ignore = "nightly"]
 fn one_of_twelve_survives_and_the_eleven_that_come_back_all_count_again() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();

@@ -20,9 +20,8 @@ fn watch(home: &Path, output: &str) -> Running {
     Running(child)
 }
 
-/// Starts `murmur watch` for peer `a` in a terminal of its own. A file records the terminal's output. Returns `None` if
-/// this machine has no `script` (util-linux).
-fn watch_in_terminal(home: &Path, output: &str) -> Option<Running> {
+/// Starts `murmur watch` for peer `a` in a terminal of its own. A file records the terminal's output.
+fn watch_in_terminal(home: &Path, output: &str) -> Running {
     let program = env!("CARGO_BIN_EXE_murmur");
     let shell = format!("stty cols 80 rows 24; exec '{program}' watch --dir a");
     let child = Command::new("script")
@@ -32,7 +31,7 @@ fn watch_in_terminal(home: &Path, output: &str) -> Option<Running> {
         .stdin(Stdio::piped())
         .stdout(File::create(home.join(output)).unwrap())
         .spawn();
-    child.ok().map(Running)
+    Running(child.expect("the program `script` of util-linux"))
 }
 
 /// Waits until a file contains a text.
@@ -63,17 +62,13 @@ fn a_run_is_followed_in_lines_until_the_peer_stops_and_on_a_screen_until_q() {
     interrupt(&interrupted);
     assert_eq!(ends_within(&mut interrupted.0, 10), Some(0));
 
-    match watch_in_terminal(home, "screen.txt") {
-        Some(mut screen) => {
-            let output = home.join("screen.txt");
-            await_text(&output, "Members");
-            screen.0.stdin.as_mut().unwrap().write_all(b"q").unwrap();
-            assert_eq!(ends_within(&mut screen.0, 10), Some(0));
-            // The command has left the alternate screen, so the terminal shows again what it showed before.
-            await_text(&output, "\u{1b}[?1049l");
-        }
-        None => println!("skipped: the screen (apt install util-linux for `script`)"),
-    }
+    let mut screen = watch_in_terminal(home, "screen.txt");
+    let output = home.join("screen.txt");
+    await_text(&output, "Members");
+    screen.0.stdin.as_mut().unwrap().write_all(b"q").unwrap();
+    assert_eq!(ends_within(&mut screen.0, 10), Some(0));
+    // The command has left the alternate screen, so the terminal shows again what it showed before.
+    await_text(&output, "\u{1b}[?1049l");
 
     wait_for_rounds(home, "a", 1);
     leave(home, "a", peer);

@@ -1,9 +1,10 @@
 //! `murmur demo` with several training algorithms and codecs. One peer is killed and comes back, one joins, all end
-//! with the same model, and honest work passes its audits.
+//! with the same model, honest work passes its audits, and the report's figures can be recomputed.
 
 use std::path::Path;
 
 use crate::common::{decided, demo_story, events, json, murmur, stderr};
+use crate::demo::recomputed;
 use serde_json::Value;
 
 fn story(algorithm: &str, rounds: &str, sets: &[&str]) {
@@ -26,8 +27,10 @@ fn told(home: &Path, algorithm: &str, rounds: &str, sets: &[&str]) -> Value {
         &all,
     );
     let demo = home.join("demo");
+    let names = ["peer-1", "peer-2", "peer-3", "peer-4", "newcomer"];
+    recomputed(&demo, &names, &report);
     let mut agreed = 0;
-    for name in ["peer-1", "peer-2", "peer-3", "peer-4", "newcomer"] {
+    for name in names {
         for audit in events(&demo, name, "audit") {
             assert_eq!(audit["verdict"], "match", "{name}: {audit}");
             agreed += 1;
@@ -42,6 +45,7 @@ fn told(home: &Path, algorithm: &str, rounds: &str, sets: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "nightly"]
 fn diloco_with_every_value_in_eight_bits() {
     story("diloco", "12", &["training.compression.algorithm=int8"]);
 }

@@ -1,4 +1,4 @@
-//! `murmur web`: what the page's server answers, and the page itself in a browser if this machine has one.
+//! `murmur web`: what the page's server answers, and the page itself in a browser.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -116,8 +116,7 @@ struct Browser {
 }
 
 impl Browser {
-    /// Returns `None` if this machine has no browser.
-    fn start(width: u32) -> Option<Self> {
+    fn start(width: u32) -> Self {
         let port = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
@@ -127,7 +126,7 @@ impl Browser {
             .arg(format!("--port={port}"))
             .stdout(Stdio::null())
             .spawn()
-            .ok()?;
+            .expect("chromedriver (apt install chromium-driver)");
         let address = format!("127.0.0.1:{port}");
         let begun = Instant::now();
         while TcpStream::connect(&address).is_err() {
@@ -160,7 +159,7 @@ impl Browser {
         let options = json!({"args": args});
         let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}});
         browser.session = browser.call("", &wanted)["sessionId"].as_str().unwrap().to_owned();
-        Some(browser)
+        browser
     }
 
     fn call(&self, path: &str, body: &Value) -> Value {
@@ -230,17 +229,16 @@ impl Drop for Browser {
     }
 }
 
-/// If the environment variable `MURMUR_AXE` names the file `axe.min.js` of axe-core, this test also checks the page's
-/// accessibility.
+/// Also checks the page's accessibility. The environment variable `MURMUR_AXE` must name the file `axe.min.js` of
+/// axe-core.
 #[test]
+#[ignore = "needs browser"]
 fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     tiny_run(home);
-    let Some(browser) = Browser::start(1280) else {
-        println!("skipped: chromedriver is missing (apt install chromium-driver)");
-        return;
-    };
+    let axe = std::env::var("MURMUR_AXE").expect("MURMUR_AXE names axe.min.js");
+    let browser = Browser::start(1280);
     // The first peer must not evict the killed second peer, because the page shows only members as silent.
     let first = up(
         home,
@@ -279,15 +277,10 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
         "No member matches."
     );
 
-    match std::env::var("MURMUR_AXE") {
-        Ok(axe) => {
-            browser.run(&std::fs::read_to_string(axe).unwrap());
-            let check = "const done = arguments[0]; axe.run().then((found) => done(found.violations.map((one) => one.id + ': ' + one.nodes.map((node) => node.html).join(' '))));";
-            let found = browser.call("/execute/async", &json!({"script": check, "args": []}));
-            assert_eq!(found, json!([]));
-        }
-        Err(_) => println!("skipped: accessibility checks (MURMUR_AXE does not name axe.min.js)"),
-    }
+    browser.run(&std::fs::read_to_string(axe).unwrap());
+    let check = "const done = arguments[0]; axe.run().then((found) => done(found.violations.map((one) => one.id + ': ' + one.nodes.map((node) => node.html).join(' '))));";
+    let found = browser.call("/execute/async", &json!({"script": check, "args": []}));
+    assert_eq!(found, json!([]));
     drop(second);
     leave(home, "a", first);
     browser.until("return document.getElementById('health').dataset.state === 'stopped'");

@@ -93,10 +93,7 @@ mod tests {
 
     #[test]
     fn a_machine_without_gpus_is_told_why() {
-        if gpus() > 0 {
-            eprintln!("skipped: there is a GPU here");
-            return;
-        }
+        // With a GPU, this is the message for a driver that shows no device.
         let told = why_no_gpu();
         assert!(told.contains("libtorch"), "{told}");
     }

@@ -1,5 +1,4 @@
-//! On a CUDA device, gradients, rounds and sums equal those of the CPU, within the limits of each precision. Without a
-//! device the tests say so and pass.
+//! On a CUDA device, gradients, rounds and sums equal those of the CPU, within the limits of each precision.
 #![allow(clippy::unwrap_used)]
 
 use tch::Device;
@@ -8,15 +7,6 @@ use trainer::eval::validation_loss;
 use trainer::local_round::{LocalRound, RoundInputs, local_round};
 use trainer::model::{Model, init_flat};
 use trainer::placement::Placement;
-
-/// Returns whether there is a GPU, and prints the reason if not.
-fn gpu() -> bool {
-    let there = trainer::device::gpus() > 0;
-    if !there {
-        println!("skipped: {}", trainer::device::why_no_gpu());
-    }
-    there
-}
 
 fn model(family: Family) -> ModelConfig {
     ModelConfig {
@@ -70,10 +60,8 @@ fn distance(a: &[f32], b: &[f32]) -> f64 {
 }
 
 #[test]
+#[ignore = "needs gpu"]
 fn a_round_on_a_gpu_is_that_of_the_cpu_within_its_precision() {
-    if !gpu() {
-        return;
-    }
     for family in [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2] {
         for kind in [OptimizerKind::Muon, OptimizerKind::AdamW, OptimizerKind::Sgd] {
             for (precision, bound) in [
@@ -104,10 +92,8 @@ fn a_round_on_a_gpu_is_that_of_the_cpu_within_its_precision() {
 }
 
 #[test]
+#[ignore = "needs gpu"]
 fn the_loss_on_a_gpu_is_that_of_the_cpu() {
-    if !gpu() {
-        return;
-    }
     for family in [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2] {
         let config = model(family);
         let params = init_flat(&config, 2);
@@ -119,22 +105,15 @@ fn the_loss_on_a_gpu_is_that_of_the_cpu() {
 
 #[cfg(feature = "nccl")]
 #[test]
+#[ignore = "needs gpu, needs nccl"]
 fn ranks_on_gpus_get_the_sum() {
     use tch::{Kind, Tensor};
     use trainer::collective::Collective;
     use trainer::collective::nccl::Nccl;
 
-    if !gpu() {
-        return;
-    }
     let devices: Vec<usize> = (0..trainer::device::gpus()).collect();
-    let ranks = match Nccl::group(&devices) {
-        Ok(ranks) => ranks,
-        Err(error) => {
-            println!("skipped: {error}");
-            return;
-        }
-    };
+    assert!(!devices.is_empty(), "{}", trainer::device::why_no_gpu());
+    let ranks = Nccl::group(&devices).unwrap();
     let size = ranks.len() as i64;
     println!("{size} ranks");
     let sum = move |rank: Nccl| {

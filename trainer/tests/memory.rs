@@ -36,10 +36,8 @@ fn measured(config: &ModelConfig, training: &TrainingConfig) -> u64 {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "only Linux reports the memory")]
 fn the_prediction_is_within_a_seventh_of_what_is_measured() {
-    if resident().is_none() {
-        return; // only Linux reports it
-    }
     set_threads(1); // threads need little memory, and more of them are slow on a busy machine
     let base = ModelConfig {
         vocab_size: 256,

@@ -118,7 +118,7 @@ const INSIDE: &str = "INSIDE_NETNS";
 /// This test starts itself again in a second process, by its name. The test is in no module, because the name would
 /// have to include the module.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "makes a network namespace: needs root"]
+#[ignore = "needs netns"]
 async fn netns_a_peer_that_comes_into_another_network_tells_its_new_address() {
     if std::env::var_os(INSIDE).is_none() {
         let name = "netns_a_peer_that_comes_into_another_network_tells_its_new_address";
@@ -127,7 +127,10 @@ async fn netns_a_peer_that_comes_into_another_network_tells_its_new_address() {
         let inside = command
             .args(["--exact", name, "--ignored", "--nocapture"])
             .env(INSIDE, "1");
-        return assert!(inside.status().unwrap().success());
+        let output = inside.output().unwrap();
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        // With a wrong name, the second process would run no test and succeed.
+        return assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
     }
     ip("link set lo up");
     ip("link add wifi type veth peer name far");

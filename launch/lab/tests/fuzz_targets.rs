@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 #[macro_export]
-macro_rules! fuzz_target {
+macro_rules! test_target {
     (|$bytes:ident: &[u8]| $body:block) => {
         #[test]
         fn holds_for_random_bytes() {
@@ -21,6 +21,8 @@ macro_rules! fuzz_target {
         }
     };
 }
+
+pub use test_target as fuzz_target;
 
 #[path = "../fuzz/fuzz_targets/contribution.rs"]
 mod contribution;

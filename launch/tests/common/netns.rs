@@ -63,6 +63,25 @@ impl Namespaces {
         ip(&format!("-n {on} link set dev {host} up"));
     }
 
+    /// Limits the line between a host's `eth0` and its switch to 20 Mbit/s in each direction, with a short queue.
+    pub fn slow_down(&self, host: &str, switch: &str) {
+        for (at, dev) in [(host, "eth0"), (switch, host)] {
+            let at = self.of(at);
+            ip(&format!(
+                "netns exec {at} tc qdisc add dev {dev} root tbf rate 20mbit burst 16kb limit 48kb"
+            ));
+        }
+    }
+
+    /// From now on, a host loses one in fifty incoming UDP packets.
+    pub fn lose_packets(&self, host: &str) {
+        let script = "nft add table inet loss && \
+            nft 'add chain inet loss in { type filter hook input priority 0 ; }' && \
+            nft add rule inet loss in ip protocol udp numgen random mod 50 '<' 1 drop";
+        let (done, words) = self.sh(host, script);
+        assert!(done, "{words}");
+    }
+
     /// Runs a shell command in a namespace. Returns whether it succeeded, and its output.
     pub fn sh(&self, host: &str, script: &str) -> (bool, String) {
         let args = ["netns", "exec", &self.of(host), "bash", "-c", script];

@@ -212,6 +212,7 @@ fn shrinking_removes_faults_that_do_not_matter() {
 const COURSES: u64 = 4;
 
 #[test]
+#[ignore = "nightly"]
 fn each_scenario_catches_each_planted_bug() {
     use crate::fault_injection::{Bug, plant};
     let bugs = [

@@ -98,6 +98,7 @@ fn thinning() -> Kind {
 }
 
 #[test]
+#[ignore = "nightly"]
 fn every_algorithm_learns_and_does_the_same_again() {
     let folder = tempfile::tempdir().unwrap();
     let data = data(&folder);
@@ -171,6 +172,7 @@ fn an_arm_changes_single_settings_and_unknown_ones_are_refused() {
 }
 
 #[test]
+#[ignore = "nightly"]
 fn missed_rounds_are_made_up_for_and_one_liar_is_held_to_the_median() {
     let folder = tempfile::tempdir().unwrap();
     let data = data(&folder);

@@ -85,6 +85,7 @@ fn covers(bounds: Bounds, states: usize) {
 }
 
 #[test]
+#[ignore = "nightly"]
 fn three_honest_peers_and_a_liar_keep_the_rules_in_two_attempts_whatever_the_weights() {
     covers(LIED_TO, 46544);
 }
@@ -110,6 +111,7 @@ fn four_honest_peers_keep_the_rules_in_one_attempt_whatever_the_weights() {
 }
 
 #[test]
+#[ignore = "nightly"]
 fn four_honest_peers_of_equal_weight_keep_the_rules_in_two_attempts_with_gaps_and_in_three_without() {
     covers(FOUR, 10606);
     let three = Bounds {
