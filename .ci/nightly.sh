@@ -1,20 +1,35 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # root, binary and lab are launch/murmur's
-# What takes too long for the gate, behind `launch/murmur nightly [DIR]`: storms of many seeds, and the benches whose numbers the READMEs give. Everything
-# that is printed goes to DIR as well, one file a command. Sourced by launch/murmur, which has built murmur-lab.
+# What takes too long for the gate, behind `launch/murmur nightly [DIR]`: long swarms, storms of many seeds, and the benches whose numbers the
+# READMEs give. Everything that is printed goes to DIR as well, one file a step. Sourced by launch/murmur, which has built murmur-lab.
+
+# shellcheck source=steps.sh
+source "$root/.ci/steps.sh"
+# shellcheck source=machine.sh
+source "$root/.ci/machine.sh"
+# shellcheck source=rust_tests.sh
+source "$root/.ci/rust_tests.sh"
+
+# once NAME ARGS...: one command of murmur-lab.
+once() { step "$1" in_root "$lab" "${@:2}"; }
+
+check_wheel_with_transformers() {
+  # shellcheck source=../launch/python/wheel.sh
+  source "$root/launch/python/wheel.sh"
+  try_wheel --transformers
+}
 
 # nightly [DIR]: runs all of it, whatever fails, and returns 1 if anything did.
 nightly() {
-  local out=${1:-$root/target/nightly} failed=()
-  mkdir -p "$out"
-  # once NAME ARGS...: one command of murmur-lab.
-  once() {
-    local name=$1
-    shift
-    printf '\n== murmur-lab %s\n' "$*" >&2
-    (cd "$root" && "$lab" "$@") 2>&1 | tee "$out/$name.txt" >&2 || failed+=("murmur-lab $*")
-  }
-  local scenario
+  local scenario cheat
+  mkdir -p "${1:-$root/target/nightly}"
+  logs=$(readlink -f "${1:-$root/target/nightly}")
+
+  # What the gate names as too long.
+  rust_tests long
+  numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"
+  step "contracts" "$root/launch/contracts/pay.sh" "$binary"
+
   for scenario in smoke churn partition regroup byzantine restart clocks; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100
   done
@@ -29,29 +44,18 @@ nightly() {
   once codec codec --params 16777216 --trained
   once exchange exchange
   # Strangers do all their attacks at once on a run of three: its pace, memory, disk and connections must stay flat.
-  printf '\n== five minutes of attacks by strangers\n' >&2
-  (cd "$root" && MURMUR_FLOOD_SECS=300 CARGO_TARGET_DIR="${release%/release}" \
-    cargo test --release --locked -p coordinatorless --test attacks a_run_goes_on -- --nocapture) 2>&1 |
-    tee "$out/strangers.txt" >&2 || failed+=("attacks by strangers")
-  # Cheats in swarms of real peers. The gate has the quicker ones.
-  local cheat
+  count_tests strangers 1 env MURMUR_FLOOD_SECS=300 cargo test "${WORKSPACE[@]}" --test attacks a_run_goes_on -- --nocapture
+  # Cheats in swarms of real peers. The tests have the quicker ones.
   for cheat in hide collude data copy garbage; do
-    printf '\n== murmur demo --cheat %s\n' "$cheat" >&2
-    (cd "$root" && "$binary" demo --cheat "$cheat" --peers 7 --rounds 40 --kill none) 2>&1 | tee "$out/cheat-$cheat.txt" >&2 ||
-      failed+=("murmur demo --cheat $cheat")
+    step "cheat-$cheat" in_root "$binary" demo --cheat "$cheat" --peers 7 --rounds 40 --kill none
   done
-  printf '\n== damaged files for the readers of text\n' >&2
-  (cd "$root" && PROPTEST_CASES=100000 CARGO_TARGET_DIR="${release%/release}" cargo test --release --locked --workspace --lib fuzz::) 2>&1 |
-    tee "$out/damaged-files.txt" >&2 || failed+=("damaged files")
-  printf '\n== the Python package with transformers (downloads 2.6 GB once)\n' >&2
-  # shellcheck source=../launch/python/wheel.sh
-  source "$root/launch/python/wheel.sh"
-  try_wheel --transformers 2>&1 | tee "$out/wheel.txt" >&2 || failed+=("the Python package with transformers")
+  count_tests damaged-files 1 env PROPTEST_CASES=100000 cargo test "${WORKSPACE[@]}" --lib fuzz::
+  # The fuzz targets with libFuzzer itself. They have their own workspace, so cargo checks their dependencies again.
+  step fuzz-targets in_root cargo check --release --locked --manifest-path launch/lab/fuzz/Cargo.toml
+  # Downloads 2.6 GB once.
+  step wheel check_wheel_with_transformers
   # Last, for it is the longest; it goes on where an earlier night was stopped.
-  once algorithms algorithms --preset short --dir "$out/algorithms"
-  if ((${#failed[@]})); then
-    printf 'murmur: failed: %s\n' "${failed[@]}" >&2
-    return 1
-  fi
-  printf 'murmur: all of it ran; what it printed is in %s\n' "$out" >&2
+  once algorithms algorithms --preset short --dir "$logs/algorithms"
+  say "what the steps printed is in $logs"
+  summary
 }

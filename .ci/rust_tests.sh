@@ -1,0 +1,122 @@
+# shellcheck shell=bash
+# shellcheck disable=SC2154 # root and release are launch/murmur's; the counts, code and output are those of steps.sh
+# Selects, runs and counts the tests in Rust.
+#
+# A test that cannot always run names its conditions: `#[ignore = "nightly, needs netns"]`. `nightly` leaves the test to the nightly
+# run, and machine.sh knows the others. The runner gets the names of the selected tests, and must report a result for each.
+
+readonly NIGHTLY="too long for the gate; run by launch/murmur nightly"
+# With `-p`, cargo would select other features and compile dependencies a second time.
+readonly WORKSPACE=(--release --locked --workspace)
+
+# in_root COMMAND...
+in_root() { (cd "$root" && CARGO_TARGET_DIR="${release%/release}" "$@"); }
+
+has_cargo() { in_root cargo "$1" --version &>/dev/null; }
+
+# Prints a line for each test: its binary, and its name.
+list_tests() {
+  in_root cargo test "${WORKSPACE[@]}" --color never --tests -- --list --format terse 2>&1 | awk '
+    $1 == "Running" { binary = $NF; sub(/.*\//, "", binary); sub(/-[0-9a-f]+\)$/, "", binary) }
+    NF == 2 && sub(/: test$/, "") { print binary, $0 }
+  '
+}
+
+# Prints a line for each function that is marked `#[ignore]`: its name, and its conditions.
+list_conditions() {
+  find "$root" \( -name target -o -name '.?*' \) ! -path "$root" -prune -o -name '*.rs' -exec awk '
+    /^ *#\[ignore/ { conditions = split($0, parts, "\"") > 1 ? parts[2] : "no reason is given" }
+    conditions != "" && match($0, /^ *(async )?fn [A-Za-z0-9_]+/) {
+      name = substr($0, 1, RLENGTH); sub(/.* /, "", name); print name, conditions; conditions = ""
+    }
+  ' {} +
+}
+
+# count_tests NAME LEAST COMMAND...: runs a test runner and counts its tests. It fails unless at least LEAST tests ran.
+count_tests() {
+  local name=$1 least=$2 good bad test
+  capture "$name" in_root "${@:3}"
+  # Adds up nextest's summary, or else each result of cargo test. Nextest repeats such results in the output of failed tests.
+  read -r good bad < <(awk '
+    function before(word,   i) { for (i = 2; i <= NF; i++) if ($i ~ "^" word "[,;]?$") return $(i - 1) + 0; return 0 }
+    /^ *Summary \[/ { gsub(/ \([^)]*\)/, ""); good = before("passed"); bad = before("failed") + before("timed"); exit }
+    /^test result:/ { good += before("passed"); bad += before("failed") }
+    END { print good + 0, bad + 0 }
+  ' <<<"$output")
+  passed=$((passed + good)) failed=$((failed + bad))
+  while read -r test; do
+    skip "$test" "marked as ignored"
+  done < <(sed -n 's/^test \(.*\) \.\.\. ignored.*/\1/p' <<<"$output")
+  if ((bad > 0)); then
+    failures+=("$name: $bad failed"$'\n'"$(sed -nE 's/^test (.*) \.\.\. FAILED$/    \1/p
+      /^ *Summary \[/,$ s/^ *[A-Z][A-Z +-]* \[[^]]*\] (\([^)]*\) )?/    /p' <<<"$output" | sort -u)")
+  elif ((code != 0)); then
+    fail_with_output "$name"
+  elif ((good < least)); then
+    fail "$name: $good tests ran, but at least $least were expected"
+  fi
+}
+
+# run_tests NAME TEST...: runs exactly these tests.
+run_tests() {
+  local name=$1
+  shift
+  if has_cargo nextest; then
+    count_tests "$name" $# cargo nextest run "${WORKSPACE[@]}" --run-ignored all -- --exact "$@"
+  else
+    # Side by side, tests with real peers starve one another, and only nextest can keep them apart.
+    count_tests "$name" $# cargo test "${WORKSPACE[@]}" --no-fail-fast --tests -- --test-threads 1 --include-ignored --exact "$@"
+  fi
+}
+
+# rust_tests short|long|all: runs the tests that match `word` and can run here, and names the others that match as skipped. `short`
+# skips the tests marked `nightly`, and `long` takes only those.
+rust_tests() {
+  local length=$1 listed binary test conditions condition reason all=() selected=()
+  local -A conditions_of=() obstacles=([nightly]="")
+  [[ "$length" != short ]] || obstacles[nightly]=$NIGHTLY
+  if ! listed=$(list_tests) || [[ -z "$listed" ]]; then
+    fail "the tests cannot be listed; \`cargo test ${WORKSPACE[*]} -- --list\` shows why"
+    return
+  fi
+  while read -r test conditions; do conditions_of[$test]=$conditions; done < <(list_conditions)
+  while read -r binary test; do
+    is_wanted "$binary::$test" || continue
+    conditions=${conditions_of[${test##*::}]:-} reason=""
+    [[ "$length" != long || ", $conditions," == *", nightly,"* ]] || continue
+    IFS=, read -ra all <<<"${conditions//, /,}"
+    for condition in "${all[@]}"; do
+      [[ -n "${obstacles[$condition]+known}" ]] || obstacles[$condition]=$(obstacle "$condition")
+      reason=${reason:-${obstacles[$condition]}}
+    done
+    if [[ -n "$reason" ]]; then skip "$binary::$test" "$reason"; else selected+=("$test"); fi
+  done <<<"$listed"
+  if ((${#selected[@]} > 0)); then
+    run_tests "tests" "${selected[@]}"
+  elif [[ -z "$word" ]]; then
+    fail "no test was selected"
+  fi
+}
+
+# numeric_tests NAME FILTER: runs the tests that nextest's FILTER selects as on older processors, because results must not depend on
+# the processor.
+numeric_tests() {
+  with_instructions "$1" "$2" avx2 default SSE4_2 SSE41
+  with_instructions "$1" "$2" avx512f avx2 AVX2 AVX2
+}
+
+# with_instructions NAME FILTER FLAG ATEN MKL ONEDNN: the last three name an instruction set as libtorch, MKL and oneDNN do. FLAG
+# names a newer one, which this processor must have.
+with_instructions() {
+  local name="$1, with $4 instructions" filter=$2
+  shift 2
+  is_wanted "$name" || return 0
+  if ! grep -qw "$1" /proc/cpuinfo; then
+    skip "$name" "needs a processor with $1"
+  elif ! has_cargo nextest; then
+    skip "$name" "needs cargo-nextest; cargo install --locked cargo-nextest"
+  else
+    count_tests "$name" 1 env ATEN_CPU_CAPABILITY="$2" MKL_ENABLE_INSTRUCTIONS="$3" ONEDNN_MAX_CPU_ISA="$4" \
+      cargo nextest run "${WORKSPACE[@]}" --status-level slow -E "$filter"
+  fi
+}
