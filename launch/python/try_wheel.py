@@ -66,11 +66,20 @@ def has_counted(dir):
 def no_folder_of_this_machine_is_in_the_wheel():
     folders = [Path.home() / name for name in (".cargo", ".rustup", ".cache/murmur")]
     folders += [HERE.parents[1] / name for name in ("target/release", ".libtorch", "launch")]
+    if target := os.environ.get("CARGO_TARGET_DIR"):
+        folders.append(Path(target, "release"))
     with zipfile.ZipFile(WHEEL) as archive:
         for name in archive.namelist():
             content = archive.read(name)
             for folder in folders:
-                assert bytes(folder) not in content, f"{name} names {folder}; add it to hide_folders in wheel.sh"
+                assert bytes(folder) not in content, f"{name} names {folder}; run `cargo clean`, or add it to .cargo/rustc.sh"
+
+
+def the_wheel_is_portable_and_has_the_demos_text():
+    assert "-py3-none-manylinux_" in WHEEL.name, WHEEL
+    with zipfile.ZipFile(WHEEL) as archive:
+        shared = [name.split("/share/murmur/")[1] for name in archive.namelist() if "/share/murmur/" in name]
+    assert "plays.LICENSE" in shared and sum(name.endswith(".md") for name in shared) == 38, shared
 
 
 def one_command_joins_a_run():
@@ -104,7 +113,7 @@ def waiting_for_a_failed_peer_gives_its_message():
 
 
 def main():
-    no_folder_of_this_machine_is_in_the_wheel()
+    the_wheel_is_portable_and_has_the_demos_text()
     begun = time.monotonic()
     run("uv", "venv", "env")
     install(*FOR_CPU, WHEEL)
@@ -115,6 +124,7 @@ def main():
     if "--transformers" in sys.argv:
         install(f"{WHEEL}[hf]")
         example("generate.py", prints="(?s)To be, or not.* [a-z]+ ")
+    no_folder_of_this_machine_is_in_the_wheel()
 
 
 if __name__ == "__main__":
