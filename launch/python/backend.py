@@ -29,8 +29,8 @@ def prepare(goal: str) -> None:
 def rustc_options() -> list[str]:
     """Returns the options for each program's last step. All libraries stay as ordinary builds have compiled them."""
     linker = HERE / "linker.sh"
-    # cargo does not read these files. Their hash makes it link again when they change.
-    digest = hashlib.sha256(linker.read_bytes() + (HERE / "old_glibc.c").read_bytes()).hexdigest()
+    # cargo does not read the script. Its hash makes cargo link again when the script changes.
+    digest = hashlib.sha256(linker.read_bytes()).hexdigest()
     return ["-C", f"linker={linker}", "-C", f"metadata={digest}"]
 
 

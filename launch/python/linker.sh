@@ -22,6 +22,5 @@ if [[ "${CARGO_BIN_NAME:-}" == murmur-compute ]]; then
       arguments+=("-Wl,-rpath,\$ORIGIN/../lib/python3.$minor/$place/torch/lib")
     done
   done
-  arguments+=(-O2 -fPIC "$(dirname "${BASH_SOURCE[0]}")/old_glibc.c")
 fi
 exec cc "${arguments[@]}"
