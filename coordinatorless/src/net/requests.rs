@@ -395,7 +395,7 @@ mod tests {
         bytes[0] += 1;
         assert_eq!(Request::read(&bytes), Ok(None));
         // If `rkyv` knows this variant, `KINDS` is too small.
-        let known = rkyv::access::<ArchivedRequest, rkyv::rancor::Error>(&bytes).map(drop);
+        let known = rkyv::access::<ArchivedRequest, rkyv::rancor::BoxedError>(&bytes).map(drop);
         assert!(known.is_err_and(|error| error.to_string().contains("invalid discriminant")));
         assert_eq!(Request::read(&[]), Err(WireError::Invalid));
     }
