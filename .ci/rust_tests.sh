@@ -72,7 +72,7 @@ run_tests() {
 # rust_tests short|long|all: runs the tests that match `word` and can run here, and names the others that match as skipped. `short`
 # skips the tests marked `nightly`, and `long` takes only those.
 rust_tests() {
-  local length=$1 listed binary test conditions condition reason all=() selected=()
+  local length=$1 listed target test conditions condition reason all=() selected=()
   local -A conditions_of=() obstacles=([nightly]="")
   [[ "$length" != short ]] || obstacles[nightly]=$NIGHTLY
   if ! listed=$(list_tests) || [[ -z "$listed" ]]; then
@@ -80,8 +80,8 @@ rust_tests() {
     return
   fi
   while read -r test conditions; do conditions_of[$test]=$conditions; done < <(list_conditions)
-  while read -r binary test; do
-    is_wanted "$binary::$test" || continue
+  while read -r target test; do
+    is_wanted "$target::$test" || continue
     conditions=${conditions_of[${test##*::}]:-} reason=""
     [[ "$length" != long || ", $conditions," == *", nightly,"* ]] || continue
     IFS=, read -ra all <<<"${conditions//, /,}"
@@ -89,7 +89,7 @@ rust_tests() {
       [[ -n "${obstacles[$condition]+known}" ]] || obstacles[$condition]=$(obstacle "$condition")
       reason=${reason:-${obstacles[$condition]}}
     done
-    if [[ -n "$reason" ]]; then skip "$binary::$test" "$reason"; else selected+=("$test"); fi
+    if [[ -n "$reason" ]]; then skip "$target::$test" "$reason"; else selected+=("$test"); fi
   done <<<"$listed"
   if ((${#selected[@]} > 0)); then
     run_tests "tests" "${selected[@]}"
