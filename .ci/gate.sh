@@ -81,8 +81,8 @@ check_with_rustdoc() {
   in_root env RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" nice -n 19 cargo doc "${WORKSPACE[@]}" --no-deps --quiet
 }
 
-# Runs clippy and rustdoc in the time that tests with real peers leave idle. Their steps follow the tests; cargo then has the
-# results ready, or finds the warnings again.
+# Runs clippy and rustdoc in the time that tests and contracts leave idle. When their steps come, cargo has the results ready,
+# or finds the warnings again.
 prepare_lints() {
   # The test runner needs cargo's lock when it starts, and should get it first.
   sleep 45
@@ -158,17 +158,16 @@ gate() {
   else
     prepare_lints &>/dev/null &
     rust_tests short
-    wait
   fi
-  step "lint: Rust (clippy)" check_with_clippy
-  step "lint: Rust's documentation (rustdoc)" check_with_rustdoc
-  numeric_tests "numeric tests of what all peers must compute alike" "$SAME_BITS"
-  left_to_nightly "numeric tests of all of trainer and gradient-verify, with older instructions"
-
-  step "wheel: the Python package trains in a new environment" check_wheel
   step "contracts: their own tests" "$root/launch/contracts/test.sh"
   step "contracts: a run pays its members on a local chain" "$root/launch/contracts/pay.sh" "$binary" --short
   left_to_nightly "contracts: a contract follows a run whose members are all replaced"
   step "contracts: a machine finds the run that pays best" "$root/launch/contracts/work.sh" "$binary"
+  wait # the next steps need cargo's lock
+  step "lint: Rust (clippy)" check_with_clippy
+  step "lint: Rust's documentation (rustdoc)" check_with_rustdoc
+  numeric_tests "numeric tests of what all peers must compute alike" "$SAME_BITS"
+  left_to_nightly "numeric tests of all of trainer and gradient-verify, with older instructions"
+  step "wheel: the Python package trains in a new environment" check_wheel
   summary
 }

@@ -62,7 +62,8 @@ run_tests() {
   local name=$1
   shift
   if has_cargo nextest; then
-    count_tests "$name" $# cargo nextest run "${WORKSPACE[@]}" --run-ignored all -- --exact "$@"
+    # One test more than there are cores, because the one with real peers often waits.
+    count_tests "$name" $# cargo nextest run "${WORKSPACE[@]}" --test-threads $(($(nproc) + 1)) --run-ignored all -- --exact "$@"
   else
     # Side by side, tests with real peers starve one another, and only nextest can keep them apart.
     count_tests "$name" $# cargo test "${WORKSPACE[@]}" --no-fail-fast --tests -- --test-threads 1 --include-ignored --exact "$@"
