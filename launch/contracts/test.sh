@@ -13,6 +13,8 @@ if [[ ! -d eigen ]]; then
 fi
 
 "$forge" fmt --check
+# If `forge test` itself compiles only some files, it does not see the structs of the others, and writes their fields in random order.
+"$forge" build
 rm test/statement.json # Example.t.sol writes it again
 "$forge" test -vv | tee results.txt
 node test/roots.js
