@@ -62,7 +62,8 @@ run_tests() {
   local name=$1
   shift
   if has_cargo nextest; then
-    count_tests "$name" $# cargo nextest run "${WORKSPACE[@]}" --run-ignored all -- --exact "$@"
+    # One test more than there are cores, because the one with real peers often waits.
+    count_tests "$name" $# cargo nextest run "${WORKSPACE[@]}" --test-threads $(($(nproc) + 1)) --run-ignored all -- --exact "$@"
   else
     # Side by side, tests with real peers starve one another, and only nextest can keep them apart.
     count_tests "$name" $# cargo test "${WORKSPACE[@]}" --no-fail-fast --tests -- --test-threads 1 --include-ignored --exact "$@"
@@ -72,7 +73,7 @@ run_tests() {
 # rust_tests short|long|all: runs the tests that match `word` and can run here, and names the others that match as skipped. `short`
 # skips the tests marked `nightly`, and `long` takes only those.
 rust_tests() {
-  local length=$1 listed binary test conditions condition reason all=() selected=()
+  local length=$1 listed target test conditions condition reason all=() selected=()
   local -A conditions_of=() obstacles=([nightly]="")
   [[ "$length" != short ]] || obstacles[nightly]=$NIGHTLY
   if ! listed=$(list_tests) || [[ -z "$listed" ]]; then
@@ -80,8 +81,8 @@ rust_tests() {
     return
   fi
   while read -r test conditions; do conditions_of[$test]=$conditions; done < <(list_conditions)
-  while read -r binary test; do
-    is_wanted "$binary::$test" || continue
+  while read -r target test; do
+    is_wanted "$target::$test" || continue
     conditions=${conditions_of[${test##*::}]:-} reason=""
     [[ "$length" != long || ", $conditions," == *", nightly,"* ]] || continue
     IFS=, read -ra all <<<"${conditions//, /,}"
@@ -89,7 +90,7 @@ rust_tests() {
       [[ -n "${obstacles[$condition]+known}" ]] || obstacles[$condition]=$(obstacle "$condition")
       reason=${reason:-${obstacles[$condition]}}
     done
-    if [[ -n "$reason" ]]; then skip "$binary::$test" "$reason"; else selected+=("$test"); fi
+    if [[ -n "$reason" ]]; then skip "$target::$test" "$reason"; else selected+=("$test"); fi
   done <<<"$listed"
   if ((${#selected[@]} > 0)); then
     run_tests "tests" "${selected[@]}"
