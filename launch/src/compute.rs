@@ -4,6 +4,7 @@ use murmur::commands;
 use observer::output;
 
 fn main() -> ! {
+    observer::commands::lab::hand_over(&std::env::args_os().skip(1).collect::<Vec<_>>());
     let (command, log) = observer::commands::parse(std::env::args_os());
     let code = output::run(&log, || commands::run(command));
     output::exit(code)

@@ -1,6 +1,7 @@
 //! Commands that need no libtorch, and the options that all commands have. Each module defines the arguments of its commands and runs them. The
 //! doc comments of arguments are the `--help` texts.
 
+pub mod lab;
 pub mod ledger;
 mod offer;
 pub mod payout;
