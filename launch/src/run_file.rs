@@ -5,6 +5,7 @@
 //! checked here, before anything is written.
 
 mod choices;
+mod former;
 mod model;
 mod table;
 
@@ -25,9 +26,10 @@ use trainer::memory::MemoryEstimate;
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
 
+pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
-use self::table::{DEMO, accept_former_names, fill_in_algorithm_defaults, lay_over, path_in};
+use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, path_in};
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, trainer_of};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,10 +159,13 @@ impl RunPlan {
         let mut table: Table = text
             .parse()
             .map_err(|error| usage(format!("the run file is not valid TOML: {error}")))?;
+        former::must_have_one_name(&table)?;
+        former::rename(&mut table);
         for set in sets {
-            lay_over(&mut table, set)?;
+            lay_over(&mut table, set, folder)?;
+            former::rename(&mut table);
         }
-        accept_former_names(&mut table)?;
+        former::replace_retired(&mut table)?;
         if let Some(text) = table.get_mut("text").filter(|text| text.is_str()) {
             *text = Value::Array(vec![text.clone()]);
         }
@@ -189,6 +194,7 @@ impl RunPlan {
         if let Some(wrong) = file.economics.out_of_bounds() {
             return Err(usage(wrong));
         }
+        let verdict_rounds = number(&file.verification, "verdict_rounds");
         let tables = [
             file.timing,
             file.membership,
@@ -216,6 +222,12 @@ impl RunPlan {
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
         plan.training = plan.with_choices_of(&plan.best_training());
         plan.shared = shared(&plan.model, &plan.training, tables)?;
+        let used = plan.shared.verification.verdict_rounds;
+        if let Some(given) = verdict_rounds.filter(|given| *given < used as f64) {
+            tracing::warn!(
+                "verification.verdict_rounds = {given}: no audit of a model of this size could end in time, so the run uses {used}"
+            );
+        }
         // Checks that every setting is within its bounds.
         plan.draft()?;
         Ok(plan)
@@ -427,13 +439,11 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         ("storage", storage),
     ];
     let table = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
-    let shared: Shared = table.try_into().map_err(|error| usage(plain(&error)))?;
+    let mut shared: Shared = table.try_into().map_err(|error| usage(plain(&error)))?;
     must_be_auditable(training, shared.verification.audit_permille)?;
-    let rounds = shared.verification.verdict_rounds;
-    if samples && shared.verification.audit_permille > 0 && rounds < 4 {
-        return Err(usage(format!(
-            "verification.verdict_rounds = {rounds}: no audit of a model of this size could end in time; leave it out, or set at least 4"
-        )));
+    // An audit of a sample cannot end in fewer than four rounds.
+    if samples && shared.verification.audit_permille > 0 && matches!(shared.verification.verdict_rounds, 2 | 3) {
+        shared.verification.verdict_rounds = 4;
     }
     let (quota, steps) = (shared.membership.max_quota, u64::from(training.max_inner_steps));
     if quota > steps {

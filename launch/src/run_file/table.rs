@@ -1,5 +1,5 @@
-//! Changes the table of a run file before it is read as settings: applies `--set`, accepts former names, and fills in
-//! the defaults of the training algorithm.
+//! Changes the table of a run file before it is read as settings: applies `--set`, and fills in the defaults of the
+//! training algorithm.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,8 @@ use toml::{Table, Value};
 pub(super) const DEMO: &str = "demo";
 
 /// Changes one setting, as `--set key.path=value` asks. The value is TOML or, if it is not valid TOML, a string.
-pub(super) fn lay_over(table: &mut Table, set: &str) -> Result<()> {
+/// `folder` is the folder of the run file.
+pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()> {
     let wrong = || {
         usage(format!(
             "--set {set}: expected key=value, for example --set training.optimizer.lr=0.001"
@@ -26,7 +27,7 @@ pub(super) fn lay_over(table: &mut Table, set: &str) -> Result<()> {
         .and_then(|mut parsed| parsed.remove("v"))
         .unwrap_or_else(|| Value::String(text.to_owned()));
     let value = match PATHS.contains(&key) {
-        true => from_here(value)?,
+        true => from_here(value, folder)?,
         false => value,
     };
     let mut parts: Vec<&str> = key.split('.').collect();
@@ -54,14 +55,18 @@ pub(super) fn lay_over(table: &mut Table, set: &str) -> Result<()> {
 const PATHS: [&str; 2] = ["text", "model.from"];
 
 /// Makes a path from `--set` absolute. It starts from the current folder, but the paths in a run file start from that
-/// file's folder.
-fn from_here(value: Value) -> Result<Value> {
+/// file's folder. A path that exists only in the run file's `folder` starts from there.
+fn from_here(value: Value, folder: &Path) -> Result<Value> {
     Ok(match value {
+        Value::String(path) if !Path::new(&path).exists() && folder.join(&path).exists() => Value::String(path),
         Value::String(path) if path != DEMO && !path.starts_with("~/") && !path.contains("://") => {
             let absolute = std::path::absolute(&path).with_context(|| format!("cannot find {path}"))?;
             Value::String(absolute.to_string_lossy().into_owned())
         }
-        Value::Array(paths) => Value::Array(paths.into_iter().map(from_here).collect::<Result<_>>()?),
+        Value::Array(paths) => {
+            let paths = paths.into_iter().map(|path| from_here(path, folder));
+            Value::Array(paths.collect::<Result<_>>()?)
+        }
         other => other,
     })
 }
@@ -76,32 +81,6 @@ pub(super) fn path_in(folder: &Path, path: &str) -> PathBuf {
         Some((rest, home)) => home.join(rest),
         None => folder.join(path),
     }
-}
-
-/// Settings that had another name before protocol 9: table, former name, present name.
-const RENAMED: [(&str, &str, &str); 6] = [
-    ("training", "outer_rate", "outer_lr"),
-    ("timing", "view_secs", "view_timeout_secs"),
-    ("timing", "censor_secs", "omission_secs"),
-    ("membership", "lapse_rounds", "evict_after_rounds"),
-    ("verification", "bound", "max_distance"),
-    ("verification", "speed_secs", "speed_test_secs"),
-];
-
-/// Renames settings that have a former name, so that older run files still work.
-pub(super) fn accept_former_names(table: &mut Table) -> Result<()> {
-    for (section, former, present) in RENAMED {
-        let Some(settings) = table.get_mut(section).and_then(Value::as_table_mut) else {
-            continue;
-        };
-        let Some(value) = settings.remove(former) else { continue };
-        if settings.insert(present.to_owned(), value).is_some() {
-            return Err(usage(format!(
-                "{section}.{former} is the former name of {section}.{present}, and both are set; remove the first"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Fills in the defaults that follow from `training.algorithm` and `training.compression`. DiLoCo sends every value
@@ -127,7 +106,7 @@ pub(super) fn fill_in_algorithm_defaults(table: &mut Table) {
 }
 
 /// Sets `inside.key` to `value`, unless the run file has set it. If `inside` is empty, sets `key`.
-fn default(table: &mut Table, inside: &str, key: &str, value: Value) {
+pub(super) fn default(table: &mut Table, inside: &str, key: &str, value: Value) {
     let table = match inside {
         "" => Some(table),
         inside => table
@@ -143,6 +122,7 @@ fn default(table: &mut Table, inside: &str, key: &str, value: Value) {
 #[cfg(test)]
 mod tests {
     use super::super::Text;
+    use super::super::former::RENAMED;
     use super::super::tests::{parse, refused};
     use super::*;
 
@@ -160,6 +140,15 @@ mod tests {
         assert_eq!(paths("", &["text=demo"]), [] as [PathBuf; 0]);
         let home = std::env::home_dir().unwrap();
         assert_eq!(paths("text = [\"~/texts\"]", &[]), [home.join("texts")]);
+    }
+
+    #[test]
+    fn a_path_of_set_may_also_lie_beside_the_run_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let beside = folder.path().join("beside.txt");
+        std::fs::write(&beside, "text").unwrap();
+        let plan = super::super::RunPlan::parse("", &["text=[\"beside.txt\"]".to_owned()], folder.path());
+        assert_eq!(plan.unwrap().text, Text::Paths(vec![beside]));
     }
 
     #[test]
