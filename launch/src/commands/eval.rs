@@ -54,9 +54,9 @@ pub struct EvalArgs {
     /// After a text, add the logits at every token to the JSON object (vocabulary size times number of tokens).
     #[arg(long, requires = "json")]
     pub logits: bool,
-    /// Read this many sequences of the text that the run keeps for evaluation.
-    #[arg(long, default_value_t = 64, value_name = "N", conflicts_with_all = ["text", "file", "ids", "tasks"])]
-    pub sequences: u64,
+    /// Read this many sequences of the text that the run keeps for evaluation [default: 64].
+    #[arg(long, value_name = "N")]
+    pub sequences: Option<u64>,
     #[command(flatten)]
     pub compute: ComputeArgs,
     /// Print one JSON object.
@@ -65,6 +65,10 @@ pub struct EvalArgs {
 }
 
 impl EvalArgs {
+    fn sequences(&self) -> u64 {
+        self.sequences.unwrap_or(64)
+    }
+
     /// Returns whether the arguments name a text. Otherwise, the run's own text for evaluation is read.
     fn name_a_text(&self) -> bool {
         self.text.is_some() || self.file.is_some() || !self.ids.is_empty()
@@ -83,6 +87,11 @@ impl EvalArgs {
 }
 
 pub fn run(args: &EvalArgs) -> Result<()> {
+    if args.sequences.is_some() && (args.name_a_text() || args.tasks.is_some()) {
+        tracing::warn!(
+            "--sequences is only for the text that a run keeps for evaluation; `murmur eval` reads all that you gave it"
+        );
+    }
     let device = args.compute.prepare()?;
     if let Some(file) = &args.tasks {
         return answer_questions(args, device, file);
@@ -126,7 +135,7 @@ fn prove_loss(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
 fn held_out_texts(args: &EvalArgs) -> Result<(Hash, Vec<Vec<u32>>)> {
     let dir = held_out_dir(args)?;
     let run = dir.run_config()?;
-    let texts = proven_texts(&dataset(&dir, &run)?, args.sequences.max(1))?;
+    let texts = proven_texts(&dataset(&dir, &run)?, args.sequences().max(1))?;
     Ok((run.data.manifest, texts))
 }
 
@@ -175,7 +184,7 @@ fn held_out(args: &EvalArgs, device: Device) -> Result<()> {
     let dir = held_out_dir(args)?;
     let mut speaker = Speaker::open(&dir, device)?;
     let data = dataset(&dir, &dir.run_config()?)?;
-    let sequences = args.sequences.clamp(1, data.manifest().held_out_sequences.max(1));
+    let sequences = args.sequences().clamp(1, data.manifest().held_out_sequences.max(1));
     let HeldOut { loss, bits_per_byte } = speaker.held_out(&data, sequences)?;
     let round = speaker.version.map(|version| version.round);
     if args.json {

@@ -72,8 +72,45 @@ pub struct TrainArgs {
     /// Stop after this round [default: train until Ctrl-C].
     #[arg(long, value_name = "N")]
     rounds: Option<u64>,
+    /// Address for payments, recorded with your points.
+    #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
+    payout_address: Option<String>,
     #[command(flatten)]
     machine: MachineOptions,
+    #[command(flatten)]
+    unused: UnusedOptions,
+}
+
+/// Network options that `murmur train` takes, although it has no network.
+#[derive(Debug, Args)]
+struct UnusedOptions {
+    #[arg(long, hide = true)]
+    bind: Option<SocketAddr>,
+    #[arg(long, hide = true)]
+    relay: Option<String>,
+    #[arg(long, hide = true)]
+    max_upload: Option<Bytes>,
+    #[arg(long, hide = true)]
+    max_download: Option<Bytes>,
+}
+
+impl UnusedOptions {
+    /// Prints one warning that names all given options.
+    fn warn(&self) {
+        let options = [
+            self.bind.map(|_| "--bind"),
+            self.relay.as_ref().map(|_| "--relay"),
+            self.max_upload.map(|_| "--max-upload"),
+            self.max_download.map(|_| "--max-download"),
+        ];
+        let given: Vec<&str> = options.into_iter().flatten().collect();
+        if !given.is_empty() {
+            tracing::warn!(
+                "`murmur train` trains alone, without a network, so it ignores {}. Use `murmur new` for a run that others can join",
+                given.join(", ")
+            );
+        }
+    }
 }
 
 /// The run to create.
@@ -337,10 +374,12 @@ fn take_new_key(dir: &PeerDir) -> Result<()> {
 /// Trains alone.
 pub fn train(args: &TrainArgs) -> Result<()> {
     let PlanArgs { run, sets, dir } = &args.plan;
+    args.unused.warn();
     let plan = RunPlan::load(run, sets)?;
     let existing = existing(&plan, dir.as_deref())?.map(|(dir, _)| dir);
     let remembered = existing.as_ref().map(PeerDir::peer_file).transpose()?;
     let mut local = args.machine.over(remembered.unwrap_or_default());
+    replace(&mut local.payout_address, &args.payout_address);
     local.alone = true;
     check(&local)?;
     let dir = match existing {
