@@ -17,6 +17,7 @@ use anyhow::{Context, Result};
 use coordinatorless::notice::printable;
 use coordinatorless::types::{Hash, PeerId, RunId};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::health::Health;
 use crate::output::usage;
@@ -33,6 +34,31 @@ pub struct Line {
     pub t: f64,
     #[serde(flatten)]
     pub event: Event,
+}
+
+impl Line {
+    /// Returns the text for the log. Scripts may know a field or a kind of event by its name in protocol 8. So a renamed
+    /// field appears under both names, and an event of a renamed kind takes two lines.
+    fn with_former_names(&self) -> serde_json::Result<String> {
+        #[derive(Serialize)]
+        struct Both<'a> {
+            #[serde(flatten)]
+            line: &'a Line,
+            #[serde(flatten)]
+            former: serde_json::Value,
+        }
+        let former = match &self.event {
+            Event::Audit { max_distance, .. } => json!({"bound": max_distance}),
+            Event::Speed { requested_in, .. } => json!({"asked": requested_in}),
+            _ => json!({}),
+        };
+        let mut text = serde_json::to_string(&Both { line: self, former })? + "\n";
+        if let Event::MemberEvicted { peer, round, reason } = &self.event {
+            let lapsed = json!({"t": self.t, "ev": "member_lapsed", "peer": peer, "round": round, "reason": reason});
+            text += &format!("{lapsed}\n");
+        }
+        Ok(text)
+    }
 }
 
 /// Losses are in nats per token. `peer` and `member` name the peer that the event is about, `reason` and `text` explain it to people.
@@ -208,8 +234,7 @@ impl EventLog {
     /// # Errors
     /// The disk fails or is full.
     pub fn write(&mut self, event: Event) -> Result<()> {
-        let mut text = serde_json::to_string(&Line { t: now(), event })?;
-        text.push('\n');
+        let text = Line { t: now(), event }.with_former_names()?;
         let size = self
             .file
             .write_all(text.as_bytes())
