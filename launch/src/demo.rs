@@ -5,6 +5,8 @@
 //! comes from the files of the peers: their event logs ([`summary`]), ledgers and models.
 
 pub mod cheat;
+pub mod losses;
+pub mod plot;
 mod report;
 mod script;
 pub mod summary;
@@ -56,7 +58,7 @@ pub fn run_peer(args: &PeerArgs) -> Result<()> {
     let local = args.peer.over(dir.peer_file()?);
     let change = args
         .cheat
-        .map(|cheat| Box::new(move |node| corrupt(node, cheat)) as ChangeNode);
+        .map(|cheat| Box::new(move |node| corrupt(node, cheat.or_stand_in())) as ChangeNode);
     let options = RunOptions {
         last_round: args.rounds,
         change,

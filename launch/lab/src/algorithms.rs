@@ -29,12 +29,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use datasets::{Dataset, PrepareOptions};
+use murmur::demo::plot::{Axis, Plot, Series as Line};
 use murmur::device::threads;
+use murmur::run_file::drop_quantizer;
 use observer::folders::cache_home;
 use observer::output::{Progress, print_json, usage};
 use serde_json::json;
-
-use crate::plot::{Axis, Plot, Series as Line};
 
 pub use capture::capture;
 use plan::Series;
@@ -136,7 +136,11 @@ fn plan(args: &AlgorithmsArgs) -> Result<Plan> {
         .flat_map(|series| &series.arms)
         .map(|arm| arm.name.clone())
         .collect();
-    let mut plan = whole.only(&args.arms);
+    let mut words = args.arms.clone();
+    if args.plan.is_none() {
+        plan::replace_retired_arms(&mut words, &arms);
+    }
+    let mut plan = whole.only(&words);
     if let Some(model) = &args.model {
         plan.series.retain(|series| series.setting.model == *model);
     }
@@ -156,9 +160,19 @@ fn plan(args: &AlgorithmsArgs) -> Result<Plan> {
 fn read_plan(path: &Path) -> Result<Plan> {
     let refuse = |why: String| usage(format!("--plan {}: {why}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| refuse(error.to_string()))?;
-    let plan: Plan = toml::from_str(&text).map_err(|error| refuse(error.to_string()))?;
+    let mut table: toml::Table = toml::from_str(&text).map_err(|error| refuse(error.to_string()))?;
+    let arms = items(table.get_mut("series")).flat_map(|series| items(series.get_mut("arms")));
+    for kind in arms.filter_map(|arm| arm.get_mut("kind")?.as_table_mut()) {
+        drop_quantizer(kind, "series.arms.kind.quantizer")?;
+    }
+    let plan = table.try_into::<Plan>().map_err(|error| refuse(error.to_string()))?;
     plan.check().map_err(|error| refuse(error.to_string()))?;
     Ok(plan)
+}
+
+/// Returns the items of a TOML array, or none if `value` is something else.
+fn items(value: Option<&mut toml::Value>) -> impl Iterator<Item = &mut toml::Value> {
+    value.and_then(toml::Value::as_array_mut).into_iter().flatten()
 }
 
 /// The text as tokens, prepared in the bench's folder the first time.

@@ -27,7 +27,7 @@ use serde::Serialize;
 use trainer::codec::ACCUMULATOR_LEAF;
 use trainer::device::instruction_sets;
 
-use crate::plot::{Axis, Mark, Plot, Series};
+use murmur::demo::plot::{Axis, Mark, Plot, Series};
 
 pub use replica::{ReplicaArgs, run as replica};
 

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::types::PeerId;
+use murmur::demo::losses::draw_losses;
 use murmur::demo::summary::Figures;
 use observer::events::{self, Event, Line};
-use observer::output::{thousands, usage};
-
-use crate::plot::{Axis, Mark, Plot, Series};
+use observer::output::usage;
 
 /// Arguments of `murmur-lab plot`.
 #[derive(Debug, Args)]
@@ -33,12 +32,9 @@ pub fn run(args: &PlotArgs) -> Result<()> {
             args.dir.display()
         )));
     }
-    let plot = plot(&figures);
     let out = args.out.as_ref().unwrap_or(&args.dir);
     std::fs::create_dir_all(out).with_context(|| format!("cannot make {}", out.display()))?;
-    let svg = out.join("loss.svg");
-    std::fs::write(&svg, plot.svg()).with_context(|| format!("cannot write {}", svg.display()))?;
-    println!("{}", svg.display());
+    println!("{}", draw_losses(&figures, out)?.display());
     Ok(())
 }
 
@@ -61,68 +57,4 @@ fn logs(dir: &Path) -> Vec<(PeerId, Vec<Line>)> {
         Some((id, lines))
     };
     folders.iter().filter_map(log).collect()
-}
-
-fn plot(figures: &Figures) -> Plot {
-    let mut series = vec![Series {
-        name: "training".to_owned(),
-        points: figures.losses(),
-    }];
-    if !figures.evals.is_empty() {
-        let points = figures.evals.iter().map(|(round, loss)| (*round as f64, *loss));
-        series.push(Series {
-            name: "held out".to_owned(),
-            points: points.collect(),
-        });
-    }
-    Plot {
-        title: format!("{} peers, one model, no master", figures.peers.len()),
-        subtitle: format!(
-            "{} rounds, {} tokens, {:.0} s",
-            figures.rounds.len(),
-            thousands(figures.tokens()),
-            figures.seconds
-        ),
-        axis: Axis::Rounds,
-        series,
-        marks: marks(figures),
-    }
-}
-
-/// Marks the rounds in which members were killed, returned, and joined.
-fn marks(figures: &Figures) -> Vec<Mark> {
-    let rounds_of = |id: &PeerId| -> Vec<u64> {
-        figures
-            .rounds
-            .iter()
-            .filter(|(_, round)| round.tokens_by.contains_key(id))
-            .map(|(number, _)| *number)
-            .collect()
-    };
-    let mut marks = Vec::new();
-    for id in &figures.killed {
-        let gap = rounds_of(id)
-            .windows(2)
-            .map(|pair| (pair[0], pair[1]))
-            .max_by_key(|(before, after)| after - before);
-        if let Some((before, after)) = gap {
-            marks.push(Mark {
-                at: before as f64,
-                label: format!("{} killed", id.short()),
-            });
-            marks.push(Mark {
-                at: after as f64,
-                label: format!("{} counts again", id.short()),
-            });
-        }
-    }
-    for id in &figures.joined {
-        if let Some(first) = rounds_of(id).first() {
-            marks.push(Mark {
-                at: *first as f64,
-                label: format!("newcomer {} counts", id.short()),
-            });
-        }
-    }
-    marks
 }

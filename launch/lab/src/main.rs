@@ -9,7 +9,6 @@ mod exchange;
 mod flops;
 mod losses;
 mod peak;
-mod plot;
 mod points;
 mod proofs;
 mod rounds;

@@ -13,6 +13,7 @@ use coordinatorless::sim::{Report, Scenario, Seeds, run_and_save, run_seeds, shr
 use coordinatorless::store::Store;
 use coordinatorless::types::CertifiedRecord;
 use coordinatorless::wire::Scheme;
+use murmur::run_file::accept_former_settings;
 use observer::output::{print_json, usage};
 use observer::peer_dir::PeerDir;
 
@@ -53,7 +54,7 @@ pub fn run(args: &SimArgs) -> Result<()> {
         Some(path) => {
             let text = std::fs::read_to_string(path)
                 .map_err(|error| usage(format!("cannot read the scenario {}: {error}", path.display())))?;
-            Scenario::from_toml(&text).map_err(|error| usage(format!("{}: {error}", path.display())))?
+            read(&text).map_err(|error| usage(format!("{}: {error}", path.display())))?
         }
         None => Scenario::default(),
     };
@@ -102,6 +103,18 @@ pub fn run(args: &SimArgs) -> Result<()> {
         report.scenario,
         report.seed
     );
+}
+
+/// Reads a scenario, which may use settings of earlier versions.
+fn read(text: &str) -> Result<Scenario> {
+    let written: toml::Table = text.parse()?;
+    let mut present = written.clone();
+    accept_former_settings(&mut present)?;
+    Ok(match present == written {
+        // Errors in the file's own text name their line.
+        true => Scenario::from_toml(text)?,
+        false => Scenario::from_toml(&present.to_string())?,
+    })
 }
 
 /// Writes the records into a folder as a peer does.

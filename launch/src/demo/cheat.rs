@@ -4,6 +4,8 @@
 //! changes the commands and answers that they exchange, and the accumulators (what a peer has learned but not sent yet)
 //! that the node serves to auditors.
 
+mod falsify;
+
 use std::mem::replace;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, mpsc as std_mpsc};
@@ -19,12 +21,15 @@ use coordinatorless::node::{Node, RecordWithShards, TrainedRound, TrainerCommand
 use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{DataRange, Hash, PeerId, Trace, Verdict};
 use gradient_verify::{Replay, verdict};
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::sync::mpsc;
 
+use self::falsify::{Change, Falsifier, doubled};
 use crate::peer::context::batch_indices;
+use crate::run_file::codec;
 use crate::trainer_config::trainer_of;
 
-/// How a peer cheats.
+/// How a peer cheats. The help lists the main kinds, and `launch/README.md` lists the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Cheat {
     /// Trains on every second batch and claims all.
@@ -43,6 +48,57 @@ pub enum Cheat {
     Guess,
     /// Two peers skip half of their work, approve each other and accuse the rest.
     Collude,
+    /// Leaves out every tenth batch, or the last of fewer than ten, and claims all.
+    #[value(hide = true)]
+    Tenth,
+    /// Leaves out the last batch and claims all.
+    #[value(hide = true)]
+    Step,
+    /// Trains on every second batch, claims all, and leaves before it can be banned.
+    #[value(hide = true)]
+    Exit,
+    /// Sends zeros.
+    #[value(hide = true)]
+    Zero,
+    /// Sends noise.
+    #[value(hide = true)]
+    Noise,
+    /// Sends its update of the round before.
+    #[value(hide = true)]
+    Stale,
+    /// Sends 1.2 times its update.
+    #[value(hide = true)]
+    Scale,
+    /// Sends a thousand times its update.
+    #[value(hide = true)]
+    Blowup,
+    /// Sends the opposite of its update.
+    #[value(hide = true)]
+    Flip,
+    /// Sends a tenth of the opposite of its update.
+    #[value(hide = true)]
+    Inner,
+    /// Lowers all values of its update a little.
+    #[value(hide = true)]
+    Little,
+    /// Doubles its accumulator.
+    #[value(hide = true)]
+    Forge,
+    /// Commits to losses that it did not have.
+    #[value(hide = true)]
+    Trace,
+    /// Runs as `data`, and warns.
+    #[value(hide = true)]
+    Batch,
+    /// Runs as `data`, and warns.
+    #[value(hide = true)]
+    Labels,
+    /// Runs as `data`, and warns.
+    #[value(hide = true)]
+    Backdoor,
+    /// Runs as `step`, and warns.
+    #[value(hide = true)]
+    Precision,
 }
 
 impl Cheat {
@@ -54,8 +110,36 @@ impl Cheat {
 
     /// Returns whether the run must ban a peer with this cheat. Contributions that do not decode ([`Cheat::Garbage`])
     /// are never counted, so there is nothing to ban the peer for, and it may be paid for honest audits.
+    /// [`Cheat::Exit`] leaves before a verdict.
     pub fn is_banned(self) -> bool {
-        self != Self::Garbage
+        !matches!(self, Self::Garbage | Self::Exit)
+    }
+
+    /// Returns this cheat, or with a warning a similar one if this cheat would have to change the trainer itself.
+    pub fn or_stand_in(self) -> Self {
+        let (stand_in, deed) = match self {
+            Self::Batch | Self::Labels | Self::Backdoor => (Self::Data, "trains on other data"),
+            Self::Precision => (Self::Step, "leaves out its last batch"),
+            _ => return self,
+        };
+        let (name, instead) = (self.name(), stand_in.name());
+        tracing::warn!("the demo no longer has --cheat {name}; the peer {deed} instead, as with --cheat {instead}");
+        stand_in
+    }
+
+    /// Returns how the cheat changes the values of its updates, if it does.
+    fn change(self) -> Option<Change> {
+        Some(match self {
+            Self::Zero => Change::Times(0.0),
+            Self::Scale => Change::Times(1.2),
+            Self::Blowup => Change::Times(1000.0),
+            Self::Flip => Change::Times(-1.0),
+            Self::Inner => Change::Times(-0.1),
+            Self::Little => Change::Shift(0.3),
+            Self::Noise => Change::Noise,
+            Self::Stale => Change::Stale,
+            _ => return None,
+        })
     }
 
     /// Returns the number of peers that this cheat needs.
@@ -134,11 +218,14 @@ struct Cheater {
     assigned: u64,
     /// Another member's last contribution, in parts (shards).
     copied: Option<Vec<Bytes>>,
+    falsifier: Option<Falsifier>,
+    is_leaving: bool,
 }
 
 impl Cheater {
     fn new(cheat: Cheat, me: PeerId, run: Arc<RunConfig>) -> Result<Self> {
-        let (_, training) = trainer_of(&run)?;
+        let (model, training) = trainer_of(&run)?;
+        let codec = codec(&model, &training)?;
         Ok(Self {
             cheat,
             me,
@@ -148,6 +235,8 @@ impl Cheater {
             done: 0,
             assigned: 0,
             copied: None,
+            falsifier: cheat.change().map(|change| Falsifier::new(change, codec, training)),
+            is_leaving: false,
         })
     }
 
@@ -155,6 +244,7 @@ impl Cheater {
         match &mut command {
             TrainerCommand::Train { task: order, .. } => self.change_work(order),
             TrainerCommand::Apply { record, .. } if self.cheat == Cheat::Copy => self.copied = self.others_work(record),
+            TrainerCommand::Apply { record, .. } if self.cheat == Cheat::Exit => self.leave_if_counted(record),
             TrainerCommand::Audit { task: order, .. } => {
                 if let Some((verdict, trace)) = self.made_up(order) {
                     let trace = Some(trace);
@@ -168,7 +258,9 @@ impl Cheater {
 
     fn event(&mut self, mut event: TrainerEvent) -> TrainerEvent {
         if let TrainerEvent::Trained {
-            result: Ok(trained), ..
+            round,
+            result: Ok(trained),
+            ..
         } = &mut event
         {
             let TrainedRound {
@@ -193,7 +285,17 @@ impl Cheater {
                     Ok(file) => *accumulator = file,
                     Err(error) => tracing::warn!("cannot hide an accumulator: {error:#}"),
                 },
+                Cheat::Forge => match doubled(accumulator) {
+                    Ok(forged) => (update.accumulator_after, *accumulator) = forged,
+                    Err(error) => tracing::warn!("cannot forge an accumulator: {error:#}"),
+                },
                 _ => {}
+            }
+            if let Some(falsifier) = &mut self.falsifier {
+                match falsifier.falsify(*round, shards) {
+                    Ok(falsified) => *shards = falsified,
+                    Err(error) => tracing::warn!("cannot falsify an update: {error:#}"),
+                }
             }
             update.shards = shards.iter().map(|shard| Hash::of(shard)).collect();
             update.len = shards.iter().map(|shard| shard.len() as u64).sum();
@@ -206,7 +308,11 @@ impl Cheater {
         let mut batches: Vec<u64> = batch_indices(&order.batches).take(self.steps).collect();
         self.assigned = batches.len() as u64 * self.step_tokens;
         match self.cheat {
-            Cheat::Skip | Cheat::Collude => batches = batches.into_iter().step_by(2).collect(),
+            Cheat::Skip | Cheat::Collude | Cheat::Exit => batches = batches.into_iter().step_by(2).collect(),
+            Cheat::Tenth if batches.len() >= 10 => {
+                batches = batches.chunks(10).flat_map(|ten| ten.iter().take(9)).copied().collect();
+            }
+            Cheat::Tenth | Cheat::Step => batches.truncate(batches.len().saturating_sub(1).max(1)),
             Cheat::Data => batches
                 .iter_mut()
                 .for_each(|batch| *batch = batch.wrapping_add(ELSEWHERE)),
@@ -225,12 +331,26 @@ impl Cheater {
     /// batches, unless time ran out before it had trained on the batches that it did not skip. With [`Cheat::Collude`],
     /// it also sends the secret trace.
     fn claim(&self, update: &mut EncodedUpdate, trace: &mut Trace) {
-        if matches!(self.cheat, Cheat::Skip | Cheat::Collude) && update.tokens == self.done {
+        if self.done > 0 && update.tokens == self.done {
             update.tokens = self.assigned;
+        }
+        if self.cheat == Cheat::Trace {
+            *trace = Trace::of(trace.steps().map(|(loss, norm)| (1.5 * loss, norm)));
+            update.trace_root = trace.root();
         }
         if self.cheat == Cheat::Collude {
             *trace = secret_trace(trace.0.len());
             update.trace_root = trace.root();
+        }
+    }
+
+    /// Leaves the run as after Ctrl-C, once a record from the second on has counted this peer's work.
+    fn leave_if_counted(&mut self, record: &RecordWithShards) {
+        let record = &record.decided.record;
+        let is_counted = record.contributions.iter().any(|one| one.member == self.me);
+        // A second signal would end the process without a goodbye.
+        if is_counted && record.slot.round.0 >= 2 && !self.is_leaving {
+            self.is_leaving = kill_process(getpid(), Signal::TERM).is_ok();
         }
     }
 
@@ -357,6 +477,27 @@ mod tests {
         assert_eq!(batch_indices(&order.batches).collect::<Vec<_>>(), [10, 12, 14]);
         assert_eq!(changed(&mut cheater, 3 * STEP).update.tokens, 5 * STEP);
         assert_eq!(changed(&mut cheater, 2 * STEP).update.tokens, 2 * STEP, "time ran out");
+    }
+
+    #[test]
+    fn small_savings_leave_out_a_tenth_or_the_last_batch() {
+        let trained_on = |cheat, len| {
+            let mut order = order();
+            order.batches[0].len = len;
+            cheater(cheat).change_work(&mut order);
+            batch_indices(&order.batches).collect::<Vec<_>>()
+        };
+        assert_eq!(trained_on(Cheat::Tenth, 11), [10, 11, 12, 13, 14, 15, 16, 17, 18, 20]);
+        assert_eq!(trained_on(Cheat::Tenth, 3), [10, 11]);
+        assert_eq!(trained_on(Cheat::Step, 3), [10, 11]);
+        assert_eq!(trained_on(Cheat::Step, 1), [10]);
+    }
+
+    #[test]
+    fn a_peer_commits_to_its_false_losses() {
+        let TrainedRound { update, trace, .. } = changed(&mut cheater(Cheat::Trace), STEP);
+        assert_eq!(trace, Trace::of(vec![(3.0, 3.0); 2]));
+        assert_eq!(update.trace_root, trace.root());
     }
 
     #[test]

@@ -14,6 +14,7 @@ use trainer::eval::HeldOut;
 use trainer::generate::GenerateOptions;
 
 use super::cheat::Cheat;
+use super::losses::draw_losses;
 use super::script::{Kill, ScriptArgs};
 use super::summary::{Caught, Figures, PeerFigures, proven};
 use super::swarm::Swarm;
@@ -39,6 +40,8 @@ pub struct Report {
     rejoined: Vec<PeerId>,
     joined: Vec<PeerId>,
     roots_equal: bool,
+    /// Path of the plot of the losses.
+    plot: String,
     dir: String,
     sample: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -104,6 +107,8 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
     let proven = proven(&figures, &logs);
     let faults = faults(args, &swarm.cheats, &figures, &verified, &proven);
     print_report(progress, &figures, &verified, val_loss, &sample);
+    let plot = draw_losses(&figures, &swarm.folder)?;
+    progress.line(&format!("  plot      {}", plot.display()));
     let losses = figures.losses();
     Ok(Report {
         ok: faults.is_empty(),
@@ -117,6 +122,7 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
         rejoined: figures.rejoined.clone(),
         joined: figures.joined.clone(),
         roots_equal: figures.roots_equal(),
+        plot: plot.to_string_lossy().into_owned(),
         dir: swarm.folder.to_string_lossy().into_owned(),
         sample,
         caught: cheats.is_some().then(|| {

@@ -12,6 +12,7 @@ use observer::news::{event_line, news};
 use observer::output::{Progress, exit_without_reader};
 use observer::peer_dir::PeerDir;
 
+use super::cheat::Cheat;
 use super::swarm::{Peer, Swarm, stop};
 
 /// How often to read the logs.
@@ -269,10 +270,13 @@ impl Watch<'_> {
         let mut ended = None;
         for (peer, round) in swarm.peers.iter_mut().zip(&self.rounds) {
             let Some(status) = peer.unexpected_end() else { continue };
-            // Two ends are expected: that of a banned peer, and that of a peer that has reached the last round.
+            // Three ends are expected: those of a banned peer, of a cheat that runs away, and of a peer that has reached the last round.
             if self.banned.contains(&peer.id) {
                 self.progress
                     .note(&format!("{} has stopped, because it is banned", peer.id.short()));
+            } else if status.success() && swarm.cheats.get(&peer.id) == Some(&Cheat::Exit) {
+                self.progress
+                    .note(&format!("{} has left before it could be banned", peer.id.short()));
             } else if !(status.success() && *round >= self.last_round) {
                 self.progress.line(&format!(
                     "{} stopped unexpectedly ({status}). Its last output:\n{}",

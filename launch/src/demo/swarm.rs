@@ -56,14 +56,22 @@ pub enum Algorithm {
     Sparse,
     /// Peers send every value; the shared model moves with momentum.
     Diloco,
+    /// Runs as `sparse` with one step in a round, and warns.
+    #[value(hide = true)]
+    Demo,
+    /// Runs as `sparse` with one step in a round and every value, and warns.
+    #[value(hide = true)]
+    Ddp,
 }
 
 impl Algorithm {
-    /// Returns the run's setting that chooses this algorithm.
-    fn set(self) -> &'static str {
+    /// Returns the run's settings that choose this algorithm.
+    fn sets(self) -> &'static [&'static str] {
         match self {
-            Self::Sparse => "training.algorithm=sparse",
-            Self::Diloco => "training.algorithm=diloco",
+            Self::Sparse => &["training.algorithm=sparse"],
+            Self::Diloco => &["training.algorithm=diloco"],
+            Self::Demo => &["training.algorithm=demo", "training.max_inner_steps=1"],
+            Self::Ddp => &["training.algorithm=ddp", "training.max_inner_steps=1"],
         }
     }
 }
@@ -110,7 +118,10 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
         genesis.collect(),
     )?;
     let known = addresses(keys.iter().map(|keys| keys.id()))?;
-    let kinds = args.cheat.iter().flat_map(|kind| vec![*kind; kind.peers()]);
+    let kinds = args
+        .cheat
+        .iter()
+        .flat_map(|kind| vec![kind.or_stand_in(); kind.peers()]);
     let cheats: BTreeMap<PeerId, Cheat> = keys.iter().rev().map(|keys| keys.id()).zip(kinds).collect();
     let mut peers = Vec::new();
     for (i, (dir, keys)) in dirs.drain(..).zip(&keys).enumerate() {
@@ -169,7 +180,8 @@ fn plan(args: &SwarmArgs) -> Result<RunPlan> {
         // More audits, so that the cheat is caught within a short demo.
         sets.push("verification.audit_permille=400".to_owned());
     }
-    sets.extend(args.algorithm.map(|algorithm| algorithm.set().to_owned()));
+    let of_algorithm = args.algorithm.map_or(&[][..], Algorithm::sets);
+    sets.extend(of_algorithm.iter().map(|set| (*set).to_owned()));
     sets.extend(args.sets.iter().cloned());
     let mut plan = RunPlan::parse(DEMO_RUN, &sets, Path::new(""))?;
     if !args.text.is_empty() {
