@@ -18,6 +18,7 @@ mod python;
 mod resume;
 mod slow_links;
 mod stop;
+mod surface;
 mod survivors;
 mod text;
 mod two_peers;

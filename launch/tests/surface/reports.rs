@@ -1,0 +1,224 @@
+//! Lets the program print its reports and write its events, and compares their fields with the lists `fields-*.txt`.
+
+use std::fs;
+use std::path::Path;
+
+use coordinatorless::types::{Hash, PeerId};
+use observer::events::{Doing, Event, EventLog, Stage};
+use observer::health::{Health, State};
+use serde_json::Value;
+
+use super::fields::Fields;
+use super::{in_parallel, run, warned_once};
+use crate::common::{events, json, stderr, text, tiny_run};
+
+/// Runs commands side by side, and adds their reports. Each command comes after the name of its report.
+fn add_reports(fields: &mut Fields, home: &Path, commands: &[(&str, &str)]) {
+    let outputs = in_parallel(commands, |(_, line)| run(home, &format!("{line} --json")));
+    for ((name, line), output) in commands.iter().zip(outputs) {
+        assert!(!output.stdout.is_empty(), "{line}: {}", stderr(&output));
+        fields.add(name, &json(&output));
+    }
+}
+
+fn add_events(fields: &mut Fields, dir: &Path) {
+    for line in fs::read_to_string(dir.join("events.jsonl")).unwrap().lines() {
+        let event: Value = serde_json::from_str(line).unwrap();
+        fields.add(&format!("event {}", event["ev"].as_str().unwrap()), &event);
+    }
+}
+
+#[test]
+fn reports_about_a_peer_and_its_model_have_their_released_fields() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let question = r#"{"question": "the quick", "choices": [" brown", " lazy"], "answer": 0}"#;
+    fs::write(home.join("tasks.jsonl"), question).unwrap();
+    let short =
+        "--set verification.verdict_rounds=2 --set rewards.vesting_rounds=2 --set rewards.flops_per_token=1000000000";
+    let train = format!("train run.toml --dir peer --rounds 6 --threads 1 --device cpu --payout-address mine {short}");
+    let trained = run(home, &train);
+    assert!(trained.status.success(), "{}", stderr(&trained));
+
+    let mut fields = Fields::default();
+    let status: Value = serde_json::from_slice(&fs::read(home.join("peer/status.json")).unwrap()).unwrap();
+    fields.add("status.json", &status);
+    let me = status["me"]["id"].as_str().unwrap();
+    let (account, round) = (
+        format!("ledger show --dir peer --member {me}"),
+        format!("audit --dir peer --round 6 --member {me}"),
+    );
+    let address = "0x0000000000000000000000000000000000000001";
+    let offer = format!(
+        "offer --dir peer --offers {address} --token {address} --sponsor {address} --price 1 --amount 1 --ticket any"
+    );
+    let first = [
+        ("status", "status --dir peer"),
+        ("ledger show", "ledger show --dir peer"),
+        ("ledger show --member", &account),
+        ("ledger verify", "ledger verify --dir peer"),
+        ("payout", "payout --dir peer"),
+        ("offer", &offer),
+        ("audit --round", &round),
+        ("doctor", "doctor --device cpu --relay none"),
+        ("data prepare", "data prepare text.txt --out prepared"),
+        ("data batches", "data batches peer --tokens"),
+        ("generate", "generate --dir peer line --max-tokens 8 --prove text.proof"),
+        ("eval", "eval --dir peer --sequences 2"),
+        ("eval TEXT", "eval --dir peer line --logits"),
+        ("eval --prove", "eval --dir peer --sequences 2 --prove loss.proof"),
+        (
+            "eval --tasks",
+            "eval --dir peer --tasks tasks.jsonl --prove tasks.proof",
+        ),
+    ];
+    add_reports(&mut fields, home, &first);
+    let second = [
+        ("data inspect", "data inspect prepared"),
+        ("data verify", "data verify prepared"),
+        ("data check", "data check prepared text.txt"),
+        ("audit of a text", "audit text.proof --dir peer"),
+        ("audit of a loss", "audit loss.proof --dir peer"),
+        ("audit of tasks", "audit tasks.proof --dir peer"),
+    ];
+    add_reports(&mut fields, home, &second);
+    fields.must_include("fields-peer.txt");
+
+    let ledger = json(&run(home, "ledger show --dir peer --json"));
+    assert_eq!(ledger["members"][0]["address"], "mine", "{ledger}");
+    warned_once(&run(home, "eval --dir peer line --sequences 2"), "--sequences");
+}
+
+#[test]
+fn the_report_of_the_demo_has_its_released_fields() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    text(home);
+    let sets = [
+        "model.dim=32 model.layers=1 model.heads=2 model.ffn=64 training.seq_len=32 training.batch_sequences=2",
+        "membership.round_batches=8000 training.max_inner_steps=1000 verification.audit_permille=1000",
+        "timing.train_secs=0.4 timing.collect_secs=4.0",
+    ];
+    let sets: String = sets.join(" ").split(' ').map(|set| format!(" --set {set}")).collect();
+    let demo = format!("demo --json --dir demo --text text.txt --peers 4 --rounds 10 --kill none --cheat flip{sets}");
+    // The exit code is left to the tests of the demo: this one is so short that the newcomer may not be counted.
+    let report = json(&run(home, &demo));
+    let mut fields = Fields::default();
+    fields.add("demo", &report);
+    let caught = &report["caught"][0];
+    assert_eq!(caught["cheat"], "flip", "{report}");
+    let (round, member) = (&caught["round"], caught["id"].as_str().unwrap());
+    // A peer that has judged the round has the data for it.
+    let verdicts = events(home, "demo/peer-1", "audit");
+    let is_about = |line: &&Value| line["member"] == member && line["round"] == *round && line["verdict"] == "mismatch";
+    let judges: Vec<&Value> = verdicts.iter().filter(is_about).map(|line| &line["auditor"]).collect();
+    let mut peers = report["peers"].as_array().unwrap().iter();
+    let number = 1 + peers.position(|peer| judges.contains(&&peer["id"])).unwrap();
+    let audit = format!("audit --dir demo/peer-{number} --round {round} --member {member}");
+    add_reports(&mut fields, home, &[("audit --round", &audit)]);
+    fields.must_include("fields-demo.txt");
+    let plot = fs::read_to_string(report["plot"].as_str().unwrap()).unwrap();
+    assert!(plot.contains("<svg") && plot.contains("training"), "{plot}");
+}
+
+/// `bench audits` takes a minute, so a test in `lab/src/audits.rs` checks `fields-audits.txt`.
+#[test]
+fn reports_of_the_lab_have_their_released_fields() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let trained = run(home, "train run.toml --dir peer --rounds 1 --threads 1 --device cpu");
+    assert!(trained.status.success(), "{}", stderr(&trained));
+    let plan = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/surface/protocol-8/plan.toml");
+    fs::copy(plan, home.join("plan.toml")).unwrap();
+    let trainer = "bench trainer --dim 32 --layers 1 --heads 2 --ffn 64 --seq 32 --batch 2 --steps 1 --threads 1 --precision fp32";
+    let commands = [
+        (
+            "audit calibrate",
+            "audit calibrate run.toml --out calibration --rounds 1 --steps 2",
+        ),
+        ("sim", "sim --rounds 2"),
+        ("sim --seeds", "sim --rounds 2 --seeds 2"),
+        ("bench rounds", "bench rounds --max-peers 4"),
+        (
+            "bench codec",
+            "bench codec --params 100000 --contributions 2 --threads 1",
+        ),
+        ("bench trainer", trainer),
+        (
+            "bench algorithms",
+            "bench algorithms --plan plan.toml --dir report --text text.txt --threads 1",
+        ),
+        ("bench exchange", "bench exchange --peers 2 --mib 1 --rounds 1"),
+        (
+            "bench proofs",
+            "bench proofs line --dir peer --max-tokens 4 --threads 1 --device cpu",
+        ),
+        ("bench flops", "bench flops --seconds 0.1 --threads 1 --device cpu"),
+    ];
+    let mut fields = Fields::default();
+    add_reports(&mut fields, home, &commands);
+    fields.must_include("fields-lab.txt");
+}
+
+/// Returns one event of each kind. Many kinds need a long run with faults, so the test gives them to the log itself.
+#[rustfmt::skip]
+fn all_events() -> Vec<Event> {
+    let (peer, member, auditor) = (PeerId([1; 32]), PeerId([2; 32]), PeerId([3; 32]));
+    let (round, branch, text) = (7, 1, || "text".to_owned());
+    vec![
+        Event::Started { peer, pid: 1 },
+        Event::RoundDecided {
+            round, branch, record: Hash::default(), model_root: Hash::default(), contributors: vec![peer],
+            tokens_by: [(peer, 8)].into(), tokens: 8, loss: 2.5, train_secs: 1.0, exchange_secs: 1.0, agree_secs: 1.0,
+            round_secs: 3.0, utilisation: 0.3, bytes_sent: 9, bytes_received: 9,
+        },
+        Event::MemberJoined { peer, round, reason: text() },
+        Event::MemberEvicted { peer, round, reason: text() },
+        Event::MemberLeft { peer, round, reason: text() },
+        Event::Resynced { from_round: 1, to_round: round, bytes: 9, secs: 1.0, reason: text() },
+        Event::Regrouped { branch, round, survivors: vec![peer] },
+        Event::Audit { round, auditor, member, verdict: text(), rel_l2: 0.5, max_distance: 0.25, steps_agree: Some(1) },
+        Event::Speed { member, requested_in: 5, gflops: Some(1.0) },
+        Event::Slashed { member, points: 1, evidence: text(), round },
+        Event::Unpaid { member, points: 1, finding: text(), round },
+        Event::Rejected { from: peer, kind: text(), reason: text(), count: 1 },
+        Event::Health(Health { state: State::Healthy, text: text() }),
+        Event::DoubleVote { member, round },
+        Event::Eval { round, val_loss: 2.5, bits_per_byte: 3.5 },
+        Event::Sample { round, prompt: text(), text: text() },
+        Event::Warning { text: text() },
+        Event::Stopped { reason: text() },
+    ]
+}
+
+#[test]
+fn events_have_their_released_names_and_fields() {
+    let home = tempfile::tempdir().unwrap();
+    let mut log = EventLog::open(home.path()).unwrap();
+    all_events().into_iter().for_each(|event| log.write(event).unwrap());
+    let mut fields = Fields::default();
+    add_events(&mut fields, home.path());
+    // A peer that has stopped has no stage.
+    let stage = Stage {
+        round: 1,
+        doing: Doing::Training,
+        since: 1.0,
+        until: Some(2.0),
+    };
+    fields.add("status.json", &serde_json::json!({"stage": stage}));
+    fields.must_include("fields-events.txt");
+
+    let line = |kind| events(home.path(), "", kind).remove(0);
+    assert_eq!(
+        (&line("audit")["bound"], &line("speed")["asked"]),
+        (&0.25.into(), &5.into())
+    );
+    // Murmur's own readers get each event once, in spite of the former names.
+    let read = observer::events::read(home.path()).into_iter().map(|line| line.event);
+    assert_eq!(
+        Vec::from_iter(read.filter(|event| *event != Event::Other)),
+        all_events()
+    );
+}
