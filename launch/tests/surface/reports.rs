@@ -103,7 +103,11 @@ fn the_report_of_the_demo_has_its_released_fields() {
     let sets: String = sets.join(" ").split(' ').map(|set| format!(" --set {set}")).collect();
     let demo = format!("demo --json --dir demo --text text.txt --peers 4 --rounds 10 --kill none --cheat flip{sets}");
     // The exit code is left to the tests of the demo: this one is so short that the newcomer may not be counted.
-    let report = json(&run(home, &demo));
+    let mut report = json(&run(home, &demo));
+    // Whether these two lists have items depends on the newcomer too.
+    for list in ["joined", "faults"] {
+        report[list].as_array_mut().unwrap().clear();
+    }
     let mut fields = Fields::default();
     fields.add("demo", &report);
     let caught = &report["caught"][0];
