@@ -19,6 +19,7 @@ mod released;
 mod resume;
 mod slow_links;
 mod stop;
+mod surface;
 mod survivors;
 mod text;
 mod two_peers;
