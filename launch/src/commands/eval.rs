@@ -24,6 +24,9 @@ use crate::model_source::{LoadedModel, ModelArgs};
 use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
 
+/// The default of `--sequences`.
+const SEQUENCES: u64 = 64;
+
 #[derive(Debug, Args)]
 pub struct EvalArgs {
     /// The text to read [default: the text that the run keeps for evaluation]. A text longer than the model's context is read in consecutive
@@ -54,9 +57,9 @@ pub struct EvalArgs {
     /// After a text, add the logits at every token to the JSON object (vocabulary size times number of tokens).
     #[arg(long, requires = "json")]
     pub logits: bool,
-    /// Read this many sequences of the text that the run keeps for evaluation [default: 64].
-    #[arg(long, value_name = "N")]
-    pub sequences: Option<u64>,
+    /// Read this many sequences of the text that the run keeps for evaluation.
+    #[arg(long, default_value_t = SEQUENCES, value_name = "N")]
+    pub sequences: u64,
     #[command(flatten)]
     pub compute: ComputeArgs,
     /// Print one JSON object.
@@ -65,10 +68,6 @@ pub struct EvalArgs {
 }
 
 impl EvalArgs {
-    fn sequences(&self) -> u64 {
-        self.sequences.unwrap_or(64)
-    }
-
     /// Returns whether the arguments name a text. Otherwise, the run's own text for evaluation is read.
     fn name_a_text(&self) -> bool {
         self.text.is_some() || self.file.is_some() || !self.ids.is_empty()
@@ -87,7 +86,7 @@ impl EvalArgs {
 }
 
 pub fn run(args: &EvalArgs) -> Result<()> {
-    if args.sequences.is_some() && (args.name_a_text() || args.tasks.is_some()) {
+    if args.sequences != SEQUENCES && (args.name_a_text() || args.tasks.is_some()) {
         tracing::warn!(
             "--sequences is only for the text that a run keeps for evaluation; `murmur eval` reads all that you gave it"
         );
@@ -134,7 +133,7 @@ fn prove_loss(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
 /// Returns the held-out sequences to read, and the root of the data that they come from.
 fn held_out_texts(args: &EvalArgs) -> Result<(Hash, Vec<Vec<u32>>)> {
     let dir = held_out_dir(args)?;
-    let texts = without_marks(held_out_sample(&dir, args.sequences().max(1))?);
+    let texts = without_marks(held_out_sample(&dir, args.sequences.max(1))?);
     Ok((text_root(&dir)?, texts))
 }
 
@@ -182,7 +181,7 @@ fn prove(
 fn held_out(args: &EvalArgs, device: Device) -> Result<()> {
     let dir = held_out_dir(args)?;
     let mut speaker = Speaker::open(&dir, device)?;
-    let texts = held_out_sample(&dir, args.sequences().max(1))?;
+    let texts = held_out_sample(&dir, args.sequences.max(1))?;
     let (HeldOut { loss, bits_per_byte }, sequences) = (speaker.loss(&texts)?, texts.len());
     let round = speaker.version.map(|version| version.round);
     if args.json {

@@ -8,11 +8,13 @@ use coordinatorless::net::RelayServer;
 
 use crate::output::{Bytes, complain, usage};
 
+const DEFAULT_BIND: &str = "0.0.0.0:3340";
+
 #[derive(Debug, Args)]
 pub struct RelayArgs {
-    /// Address and TCP port to listen on [default: 0.0.0.0:3340].
-    #[arg(long, value_name = "ADDR:PORT")]
-    pub bind: Option<SocketAddr>,
+    /// Address and TCP port to listen on.
+    #[arg(long, default_value = DEFAULT_BIND, value_name = "ADDR:PORT")]
+    pub bind: SocketAddr,
     /// Take at most this many bytes per second from one peer, such as 5M [default: no limit].
     #[arg(long, value_name = "BYTES")]
     pub max_rate: Option<Bytes>,
@@ -20,8 +22,8 @@ pub struct RelayArgs {
 
 /// Serves until Ctrl-C.
 pub fn run(args: &RelayArgs) -> Result<()> {
-    let bind = args.bind.unwrap_or(SocketAddr::from(([0, 0, 0, 0], 3340)));
-    if args.bind.is_none() && std::env::var_os("MURMUR_BIND").is_some() {
+    let bind = args.bind;
+    if bind.to_string() == DEFAULT_BIND && std::env::var_os("MURMUR_BIND").is_some() {
         complain(&format!(
             "MURMUR_BIND is only for peers, so the relay listens on {bind}; choose another address with --bind"
         ));
