@@ -526,6 +526,11 @@ impl Net {
         self.inner.blobs.disk_bytes().boxed()
     }
 
+    /// Bytes that blobs took on disk some seconds ago, or minutes in a large store. This call does not wait for the disk.
+    pub fn recent_disk_bytes(&self) -> u64 {
+        self.inner.blobs.recent_disk_bytes()
+    }
+
     /// Bytes sent and received over all connections since the start.
     pub fn traffic(&self) -> (u64, u64) {
         self.inner.meter.totals()

@@ -6,14 +6,15 @@
 //! - `excerpt`: stores only some chunks of a long file.
 //! - `fetch`: fetches a blob from one provider after the other.
 //! - `pieces`: fetches a long blob from several providers at once.
+//! - `upkeep`: deletes the files that the store leaves behind, and measures its folder.
 
 mod excerpt;
 mod fetch;
 mod pieces;
+mod upkeep;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -40,6 +41,7 @@ use crate::types::{Hash, PeerId};
 pub use excerpt::HashedFile;
 use fetch::Counters;
 pub use fetch::{FetchCounters, FetchError};
+use upkeep::Upkeep;
 
 /// Maximum number of whole blobs that are fetched at once.
 const MAX_TRANSFERS: usize = 32;
@@ -86,6 +88,7 @@ pub(super) struct Blobs {
     download: Option<Arc<Rate>>,
     transfers: Semaphore,
     counters: Counters,
+    upkeep: Upkeep,
 }
 
 impl Blobs {
@@ -109,6 +112,7 @@ impl Blobs {
         let pool = Pool::new(endpoint, iroh_blobs::ALPN.to_vec());
         let transfers = Semaphore::new(MAX_TRANSFERS);
         Ok(Self {
+            upkeep: Upkeep::start(store.clone(), folder.clone()),
             store,
             folder,
             keep,
@@ -260,10 +264,12 @@ impl Blobs {
 
     /// Bytes that the store takes on disk.
     pub async fn disk_bytes(&self) -> u64 {
-        let folder = self.folder.clone();
-        tokio::task::spawn_blocking(move || folder_bytes(&folder))
-            .await
-            .unwrap_or(0)
+        upkeep::disk_bytes(&self.folder).await
+    }
+
+    /// Bytes that the store took on disk when it was measured last.
+    pub fn recent_disk_bytes(&self) -> u64 {
+        self.upkeep.bytes()
     }
 
     fn protect(&self, hash: Hash) {
@@ -329,19 +335,6 @@ fn mark(keep: &mut Keep, live: &mut HashSet<iroh_blobs::Hash>, fresh: Duration) 
     } else {
         ProtectOutcome::Abort
     }
-}
-
-fn folder_bytes(folder: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(folder) else {
-        return 0;
-    };
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => folder_bytes(&entry.path()),
-        // The file of an incomplete blob has holes, which take no space.
-        Ok(metadata) => metadata.len().min(metadata.blocks() * 512),
-        Err(_) => 0,
-    };
-    entries.flatten().map(size).sum()
 }
 
 /// The blobs in a folder that no process uses, for reading only.

@@ -286,7 +286,7 @@ impl Driver {
                 // If the channel is closed, nobody could stop this peer later.
                 Some(Command::Leave) | None = self.commands.recv() => self.leave()?,
                 () = tokio::time::sleep(wake) => {}
-                _ = report.tick() => self.report().await?,
+                _ = report.tick() => self.report()?,
             }
             self.clock.read(self.elapsed());
             self.fire_timers()?;
@@ -699,7 +699,7 @@ impl Driver {
     }
 
     /// Publishes the status, and checks that this peer may go on.
-    async fn report(&mut self) -> Result<(), NodeError> {
+    fn report(&mut self) -> Result<(), NodeError> {
         // If the peer's directory was deleted, its key is lost. Further work would be paid to that lost key.
         self.context.store.must_be_there()?;
         self.keep_connections();
@@ -713,7 +713,7 @@ impl Driver {
             alive: self.state.alive(self.now()),
             weights: self.state.voters().iter().collect(),
             traffic: self.context.net.traffic(),
-            disk: self.context.net.disk_bytes().await,
+            disk: self.context.net.recent_disk_bytes(),
         };
         if let Some(budget) = self.context.config.disk_budget.filter(|budget| status.disk > *budget) {
             tracing::warn!(
