@@ -31,8 +31,12 @@
 //!      audit to the next, an id claims `1 + r + .. + r^(k-1)` spans on average, and is paid for `k * r^k`. The paid
 //!      share is the quotient.
 //!
-//! Not covered: a peer with many ids that work honestly but little, and sometimes claim much. It risks less than a peer
-//! that always claims much. `launch/lab/results/audits.md` says when this pays.
+//! Two more cheats are [`Loophole`]s: `murmur new` warns of them, and creates the run all the same.
+//!
+//! - **Sleeping ids.** A peer has many ids that work honestly but little: one batch in a round. Each claims the largest
+//!   quota for once. It risks the pay of only `V` batches, so this pays if the quota exceeds `q * V`.
+//! - **Small savings.** Audits allow a distance between a member's result and its replay. With a bound wider than that
+//!   of fp32, a member may leave out some work without any risk.
 //!
 //! `r`, `c` and `alpha` are [`Assumptions`] of the person who creates the run. They are not part of its configuration.
 
@@ -45,6 +49,9 @@ use crate::config::{RewardConfig, VerificationConfig, unopened_costs};
 const SURETY: f64 = 0.99;
 /// Largest `vesting_rounds` that [`Economics::vesting_needed`] tries.
 const MOST_ROUNDS: u32 = 1 << 16;
+
+/// The bound of audits in fp32. No measured saving of work has passed it (`launch/lab/results/audits.md`).
+const SHARP_DISTANCE: f64 = 0.01;
 
 /// Assumptions about participants and machines.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -163,6 +170,27 @@ pub enum Objection {
     },
 }
 
+/// A cheat that pays although all six conditions hold. The text says what to change.
+#[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
+pub enum Loophole {
+    #[error(
+        "a peer with many identities that mostly sleep gains if each claims {quota} steps for once. To prevent it, set rewards.vesting_rounds = {vesting_needed}, or membership.max_quota = {quota_allowed}"
+    )]
+    SleepingIds {
+        /// The most batches that a member gets in a round.
+        quota: u64,
+        /// The smallest `vesting_rounds` with which this quota does not pay.
+        vesting_needed: u64,
+        /// The largest quota that does not pay with the run's `vesting_rounds`.
+        quota_allowed: u64,
+    },
+    #[error(
+        "audits accept a result that differs by {}%, so a member may save some work unnoticed. To prevent it, train in fp32 and leave verification.max_distance out",
+        percent(.max_distance)
+    )]
+    SmallSavings { max_distance: f64 },
+}
+
 impl Economics {
     #[must_use]
     pub fn of(verification: &VerificationConfig, rewards: &RewardConfig, assumed: Assumptions) -> Self {
@@ -270,6 +298,27 @@ impl Economics {
         } else {
             None
         }
+    }
+
+    /// The smallest `vesting_rounds` with which sleeping ids gain nothing by claiming `quota` batches for once.
+    #[must_use]
+    pub fn vesting_against_sleepers(&self, quota: u64) -> u64 {
+        (quota as f64 / self.caught()).ceil() as u64
+    }
+
+    /// Returns the cheats that pay beside those of [`Self::objection`]. `quota` is the most batches that a member gets in
+    /// a round, and `max_distance` the bound of audits.
+    #[must_use]
+    pub fn loopholes(&self, quota: u64, max_distance: f64) -> Vec<Loophole> {
+        // With a quota of one batch, an id cannot claim more than it usually works.
+        let quota_allowed = ((self.caught() * self.vesting_rounds) as u64).max(1);
+        let sleeping = (quota > quota_allowed).then(|| Loophole::SleepingIds {
+            quota,
+            vesting_needed: self.vesting_against_sleepers(quota),
+            quota_allowed,
+        });
+        let savings = (max_distance > SHARP_DISTANCE).then_some(Loophole::SmallSavings { max_distance });
+        sleeping.into_iter().chain(savings).collect()
     }
 
     /// Settings with which cheating would not pay, as advice for the user.
@@ -512,6 +561,25 @@ mod tests {
         assert!(
             told.contains("Audits recompute 10% of the work") && told.contains("within 70 rounds"),
             "{told}"
+        );
+    }
+
+    #[test]
+    fn sleeping_ids_pay_until_either_advised_setting_is_taken() {
+        let with = |vesting| economics(100, vesting, Assumptions::default());
+        // `q = 1 - e^-(0.1 * 2/3) = 0.064493`, so `q * 64 = 4.1` and `60 / q = 930.3`.
+        let sleeping = Loophole::SleepingIds {
+            quota: 60,
+            vesting_needed: 931,
+            quota_allowed: 4,
+        };
+        assert_eq!(with(64).loopholes(60, 0.01), [sleeping]);
+        let pays = |vesting, quota| !with(vesting).loopholes(quota, 0.01).is_empty();
+        assert_eq!([pays(930, 60), pays(931, 60)], [true, false]);
+        assert_eq!([pays(64, 5), pays(64, 4), pays(2, 1)], [true, false, false]);
+        assert_eq!(
+            with(931).loopholes(60, 0.24),
+            [Loophole::SmallSavings { max_distance: 0.24 }]
         );
     }
 

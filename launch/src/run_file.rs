@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use coordinatorless::chain::audits::is_sampled;
 use coordinatorless::config::{DataConfig, GenesisMember, PROTOCOL, RunConfig};
-use coordinatorless::economics::{Assumptions, Economics};
+use coordinatorless::economics::{Assumptions, Economics, Loophole};
 use coordinatorless::types::Hash;
 use datasets::{PrepareOptions, Reading, Vocabulary};
 use observer::output::{Bytes, thousands, usage};
@@ -31,6 +31,9 @@ pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, path_in};
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, stored_tables, trainer_of};
+
+/// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.
+const MAX_CHOSEN_VESTING: u64 = 20_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Text {
@@ -194,6 +197,7 @@ impl RunPlan {
         if let Some(wrong) = file.economics.out_of_bounds() {
             return Err(usage(wrong));
         }
+        let names_vesting = file.rewards.contains_key("vesting_rounds");
         let verdict_rounds = number(&file.verification, "verdict_rounds");
         let tables = [
             file.timing,
@@ -222,6 +226,9 @@ impl RunPlan {
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
         plan.training = plan.with_choices_of(&plan.best_training());
         plan.shared = shared(&plan.model, &plan.training, tables)?;
+        if !names_vesting {
+            plan.vest_late_enough();
+        }
         let used = plan.shared.verification.verdict_rounds;
         if let Some(given) = verdict_rounds.filter(|given| *given < used as f64) {
             tracing::warn!(
@@ -324,15 +331,40 @@ impl RunPlan {
         Economics::of(&self.shared.verification, &self.shared.rewards, self.assumed)
     }
 
+    /// Returns the most batches that a member gets in a round.
+    fn largest_quota(&self) -> u64 {
+        let membership = &self.shared.membership;
+        membership.max_quota.min(membership.round_batches)
+    }
+
+    /// Raises `vesting_rounds` until ids that mostly sleep gain nothing, unless wrong audits would then cost honest
+    /// members too much.
+    fn vest_late_enough(&mut self) {
+        let needed = self.economics().vesting_against_sleepers(self.largest_quota());
+        let mut later = self.shared.rewards.clone();
+        later.vesting_rounds = later.vesting_rounds.max(needed);
+        let objection = Economics::of(&self.shared.verification, &later, self.assumed).objection();
+        if later.vesting_rounds <= MAX_CHOSEN_VESTING && objection.is_none() {
+            self.shared.rewards = later;
+        }
+    }
+
     /// Checks that cheating does not pay (rule R28 in `coordinatorless/README.md`). Returns the result as a sentence
-    /// for the user.
+    /// for the user, or a warning for each loophole.
     ///
     /// # Errors
     /// Cheating pays, and `allow_unsafe` is not set (exit code 2).
     pub fn check_economics(&self, allow_unsafe: bool) -> Result<String> {
         let economics = self.economics();
         match economics.objection() {
-            None => Ok("Cheating does not pay in this run.".to_owned()),
+            None => {
+                let loopholes = economics.loopholes(self.largest_quota(), self.shared.verification.max_distance);
+                let warn = |loophole: &Loophole| format!("Warning: some cheating pays in this run: {loophole}.");
+                Ok(match loopholes.is_empty() {
+                    true => "Cheating does not pay in this run.".to_owned(),
+                    false => loopholes.iter().map(warn).collect::<Vec<_>>().join("\n"),
+                })
+            }
             Some(objection) if allow_unsafe => Ok(format!("Cheating pays in this run: {objection}.")),
             Some(objection) => Err(usage(format!(
                 "cheating would pay in this run: {objection}. To prevent it, {}. If you trust everybody who will join, add --unsafe-economics",
@@ -591,6 +623,27 @@ mod tests {
             let numbers = plan.economics().to_string();
             assert!(numbers.contains("is caught within"), "{numbers}");
         }
+    }
+
+    #[test]
+    fn loopholes_are_closed_by_default_and_give_a_warning_otherwise() {
+        let long = ["training.max_inner_steps=200", "membership.round_batches=2000"];
+        let said = |more: &[&str]| {
+            let plan = parse("", &[&long[..], more].concat()).unwrap();
+            (plan.shared.rewards.vesting_rounds, plan.check_economics(false).unwrap())
+        };
+        // `200 / 0.064493 = 3101.1`
+        assert_eq!(said(&[]), (3102, "Cheating does not pay in this run.".to_owned()));
+        assert_eq!(said(&["membership.round_batches=60"]).0, 1500);
+        // The second file would be refused with a longer wait, because of wrong audits.
+        for set in ["rewards.vesting_rounds=1500", "economics.false_positives=0.001"] {
+            let (vesting, warning) = said(&[set]);
+            assert!(
+                vesting == 1500 && warning.contains("mostly sleep"),
+                "{vesting}: {warning}"
+            );
+        }
+        assert!(said(&["training.precision=bf16"]).1.contains("differs by 24.0%"));
     }
 
     #[test]
