@@ -33,8 +33,10 @@
 //!
 //! Two more cheats are [`Loophole`]s: `murmur new` warns of them, and creates the run all the same.
 //!
-//! - **Sleeping ids.** A peer has many ids that work honestly but little: one batch in a round. Each claims the largest
-//!   quota for once. It risks the pay of only `V` batches, so this pays if the quota exceeds `q * V`.
+//! - **Sleeping ids.** A peer has many ids that work honestly but little: one batch in a round. Each falsely claims the
+//!   largest quota once. It risks the pay of only `V` batches, so this pays if the quota exceeds `q * V`. An id that is
+//!   younger than `V` rounds risks less still, which no condition covers. Only probation and the slow growth of its
+//!   quota hinder such an id.
 //! - **Small savings.** Audits allow a distance between a member's result and its replay. With a bound wider than that
 //!   of fp32, a member may leave out some work without any risk.
 //!
@@ -50,7 +52,7 @@ const SURETY: f64 = 0.99;
 /// Largest `vesting_rounds` that [`Economics::vesting_needed`] tries.
 const MOST_ROUNDS: u32 = 1 << 16;
 
-/// The bound of audits in fp32. No measured saving of work has passed it (`launch/lab/results/audits.md`).
+/// The bound of audits in fp32. Every measured way to save work exceeds it (`launch/lab/results/audits.md`).
 const SHARP_DISTANCE: f64 = 0.01;
 
 /// Assumptions about participants and machines.
@@ -174,13 +176,14 @@ pub enum Objection {
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum Loophole {
     #[error(
-        "a peer with many identities that mostly sleep gains if each claims {quota} steps for once. To prevent it, set rewards.vesting_rounds = {vesting_needed}, or membership.max_quota = {quota_allowed}"
+        "a peer can keep many identities that mostly sleep, and let each falsely claim {quota} steps once. To make that harder, set membership.max_quota = {quota_allowed}{}",
+        .vesting_needed.map_or(String::new(), |rounds| format!(", or rewards.vesting_rounds = {rounds}"))
     )]
     SleepingIds {
         /// The most batches that a member gets in a round.
         quota: u64,
-        /// The smallest `vesting_rounds` with which this quota does not pay.
-        vesting_needed: u64,
+        /// See [`Economics::vesting_against_sleepers`].
+        vesting_needed: Option<u64>,
         /// The largest quota that does not pay with the run's `vesting_rounds`.
         quota_allowed: u64,
     },
@@ -300,10 +303,18 @@ impl Economics {
         }
     }
 
-    /// The smallest `vesting_rounds` with which sleeping ids gain nothing by claiming `quota` batches for once.
+    /// The smallest `vesting_rounds` with which sleeping ids gain nothing by claiming `quota` batches once, and at least
+    /// the present one. `None` if one of the six conditions would not hold with it.
     #[must_use]
-    pub fn vesting_against_sleepers(&self, quota: u64) -> u64 {
-        (quota as f64 / self.caught()).ceil() as u64
+    pub fn vesting_against_sleepers(&self, quota: u64) -> Option<u64> {
+        let vesting_rounds = (quota as f64 / self.caught()).ceil().max(self.vesting_rounds);
+        let is_sound = Self {
+            vesting_rounds,
+            ..*self
+        }
+        .objection()
+        .is_none();
+        (is_sound && vesting_rounds <= f64::from(MOST_ROUNDS)).then_some(vesting_rounds as u64)
     }
 
     /// Returns the cheats that pay beside those of [`Self::objection`]. `quota` is the most batches that a member gets in
@@ -570,7 +581,7 @@ mod tests {
         // `q = 1 - e^-(0.1 * 2/3) = 0.064493`, so `q * 64 = 4.1` and `60 / q = 930.3`.
         let sleeping = Loophole::SleepingIds {
             quota: 60,
-            vesting_needed: 931,
+            vesting_needed: Some(931),
             quota_allowed: 4,
         };
         assert_eq!(with(64).loopholes(60, 0.01), [sleeping]);

@@ -526,7 +526,8 @@ impl Net {
         self.inner.blobs.disk_bytes().boxed()
     }
 
-    /// Bytes that blobs took on disk some seconds ago, or minutes in a large store. This call does not wait for the disk.
+    /// Bytes that blobs took on disk some seconds ago, or minutes in a large store; 0 until the first measurement.
+    /// This call does not wait for the disk.
     pub fn recent_disk_bytes(&self) -> u64 {
         self.inner.blobs.recent_disk_bytes()
     }

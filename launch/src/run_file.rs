@@ -341,11 +341,8 @@ impl RunPlan {
     /// members too much.
     fn vest_late_enough(&mut self) {
         let needed = self.economics().vesting_against_sleepers(self.largest_quota());
-        let mut later = self.shared.rewards.clone();
-        later.vesting_rounds = later.vesting_rounds.max(needed);
-        let objection = Economics::of(&self.shared.verification, &later, self.assumed).objection();
-        if later.vesting_rounds <= MAX_CHOSEN_VESTING && objection.is_none() {
-            self.shared.rewards = later;
+        if let Some(rounds) = needed.filter(|rounds| *rounds <= MAX_CHOSEN_VESTING) {
+            self.shared.rewards.vesting_rounds = rounds;
         }
     }
 
@@ -642,6 +639,7 @@ mod tests {
                 vesting == 1500 && warning.contains("mostly sleep"),
                 "{vesting}: {warning}"
             );
+            assert_eq!(warning.contains("vesting_rounds = 3102"), set.starts_with("rewards"));
         }
         assert!(said(&["training.precision=bf16"]).1.contains("differs by 24.0%"));
     }

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The shortest pause between two passes over the folder.
 const MIN_PAUSE: Duration = Duration::from_secs(5);
-/// A pause is this many times as long as the pass before it, so that a large folder takes 2% of a core at most.
+/// A pause is this many times as long as the pass before it, so that a large folder takes about 2% of a core.
 const PAUSE_FACTOR: u32 = 50;
 /// The longest pause. The first pass may take long if it finds the leftovers of an earlier release.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
@@ -170,7 +170,18 @@ mod tests {
         delete_leftovers(&store, dir.path(), Duration::from_secs(3600)).await;
         assert_eq!(owners(dir.path()), all, "young files stay");
 
-        delete_leftovers(&store, dir.path(), Duration::ZERO).await;
+        for file in fs::read_dir(dir.path().join("data")).unwrap() {
+            let file = fs::File::open(file.unwrap().path()).unwrap();
+            file.set_modified(std::time::SystemTime::now() - 2 * MIN_AGE).unwrap();
+        }
+        let upkeep = Upkeep::start(store.clone(), dir.path().to_owned());
+        while owners(dir.path()).contains(&fetched[1].to_hex()) {
+            assert!(Instant::now() < deadline, "the leftovers stay");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert!(upkeep.bytes() > 100_000);
+        // A whole pass ends here, whatever the background task has reached.
+        delete_leftovers(&store, dir.path(), MIN_AGE).await;
         assert_eq!(
             owners(dir.path()),
             [fetched[0], snapshot].map(|hash| hash.to_hex()).into()
