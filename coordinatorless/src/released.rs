@@ -1,4 +1,4 @@
-//! What earlier releases stored, in their frozen layouts. Nothing in this folder may change its meaning: users have
+//! Reads the data of earlier releases in their frozen layouts. Nothing in this folder may change its meaning: users have
 //! these bytes on their disks, and members have signed them.
 //!
 //! | release | what this program does with its runs | frozen here |

@@ -1,4 +1,4 @@
-//! What each release stored opens with today's program. `released/store.sh` made the archives with the release's own
+//! Today's program opens the data of each release. `released/store.sh` made the archives with the release's own
 //! program, and kept in `expected/` what that program said.
 
 mod protocol_15;

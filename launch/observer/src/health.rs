@@ -79,8 +79,23 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Returns the peer's worst problem. Without a problem, says that the peer is starting or healthy.
+    /// Returns the peer's worst problem. Without a problem, says that the peer is starting or healthy. Adds that a member
+    /// runs another release, since the others may have too few votes without that member.
     pub fn verdict(&self) -> Health {
+        let mut health = self.worst();
+        let is_other_release = |failure: &&DialError| matches!(failure, DialError::OtherVersion { .. });
+        if let Some(failure) = self
+            .failures
+            .iter()
+            .find(is_other_release)
+            .filter(|_| health.state != State::Alone)
+        {
+            health.text += &format!(" One member cannot take part: {failure}.");
+        }
+        health
+    }
+
+    fn worst(&self) -> Health {
         if let Some(health) = &self.disk {
             return health.clone();
         }
@@ -232,6 +247,20 @@ mod tests {
         says(&founder, State::Healthy, &["only member"]);
         let missed_one = Facts { missed: 1, ..well() };
         says(&missed_one, State::Healthy, &[]);
+    }
+
+    #[test]
+    fn a_peer_in_company_names_a_member_that_has_not_updated() {
+        let facts = Facts {
+            heard: 2,
+            failures: vec![DialError::NoAnswer, DialError::OtherVersion { theirs: Some(15) }],
+            ..well()
+        };
+        says(
+            &facts,
+            State::Healthy,
+            &["2 of 3", "older version", "ask its owner to update"],
+        );
     }
 
     #[test]

@@ -120,7 +120,7 @@ impl From<Fault> for Bad {
 }
 
 /// Checks every record of a peer's directory, from the first one on: its signatures, the votes for it, and whether it
-/// follows from the record before by the rules. Of a run of protocol 8, checks only hashes and signatures.
+/// follows from the record before by the rules. In a run of protocol 8, it checks only hashes and signatures.
 ///
 /// # Errors
 /// A record is wrong, or the directory has none (exit code 2).
