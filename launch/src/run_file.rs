@@ -29,7 +29,7 @@ use trainer::outer_step::agreed_layout;
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
-use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, path_in};
+use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in};
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, stored_tables, trainer_of};
 
 /// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.
@@ -507,13 +507,6 @@ pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
 
 fn integer(value: u64) -> Value {
     Value::Integer(i64::try_from(value).unwrap_or(i64::MAX))
-}
-
-fn number(table: &Table, key: &str) -> Option<f64> {
-    let value = table.get(key)?;
-    value
-        .as_float()
-        .or_else(|| value.as_integer().map(|value| value as f64))
 }
 
 fn text_of(text: Vec<String>, folder: &Path) -> Result<Text> {

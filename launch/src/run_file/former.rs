@@ -5,8 +5,7 @@ use anyhow::Result;
 use observer::output::usage;
 use toml::{Table, Value};
 
-use super::number;
-use super::table::default;
+use super::table::{default, number};
 
 /// Settings that had another name before protocol 9: table, former name, present name.
 pub(super) const RENAMED: [(&str, &str, &str); 6] = [

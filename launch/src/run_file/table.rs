@@ -119,6 +119,13 @@ pub(super) fn default(table: &mut Table, inside: &str, key: &str, value: Value) 
     }
 }
 
+pub(super) fn number(table: &Table, key: &str) -> Option<f64> {
+    let value = table.get(key)?;
+    value
+        .as_float()
+        .or_else(|| value.as_integer().map(|value| value as f64))
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::Text;
