@@ -326,7 +326,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         let config = dir.agreed_config()?;
         if let Some(ticket) = ticket.as_ref().filter(|ticket| ticket.run != config.id()) {
             // An edited `run.toml` has another id, too.
-            dir.checked_config()?;
+            dir.checked_config()
+                .map_err(|edited| usage(format!("the ticket is for run {}, but {edited:#}", ticket.run.short())))?;
             return Err(usage(format!(
                 "{} holds a peer of run {}, but the ticket is for run {}; choose another --dir",
                 dir.path().display(),
