@@ -151,6 +151,7 @@ fn one_of_four_is_frozen_or_loses_its_disk_and_the_others_go_on() {
 /// separate continuation of the run), for more rounds than `finality_rounds`. The branch still does not become final,
 /// because the peer has too few votes. Then the others start, and all train together again.
 #[test]
+#[ignore = "nightly"]
 fn the_first_one_back_in_the_morning_is_alone_and_then_joined_by_the_others() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
