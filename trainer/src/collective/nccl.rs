@@ -4,16 +4,60 @@
 //! Tested with one rank on one H100 (NCCL 2.28). It has **never run with several ranks**, for lack of a machine with
 //! more than one GPU.
 
-use std::ffi::c_void;
+use std::ffi::{c_int, c_void};
+use std::sync::OnceLock;
 
 use cudarc::nccl::{result, sys};
+use libloading::Library;
 use tch::{Device, Kind, Tensor};
 
 use super::{Collective, CollectiveError};
 
+/// The functions that Murmur calls, as `nccl.h` declares them. cudarc cannot load them: it never tries `libnccl.so.2`,
+/// which is the only name in PyTorch's package.
+#[derive(Debug)]
+struct Functions {
+    init_all: unsafe extern "C" fn(*mut sys::ncclComm_t, c_int, *const c_int) -> sys::ncclResult_t,
+    all_reduce: unsafe extern "C" fn(
+        *const c_void,
+        *mut c_void,
+        usize,
+        sys::ncclDataType_t,
+        sys::ncclRedOp_t,
+        sys::ncclComm_t,
+        sys::cudaStream_t,
+    ) -> sys::ncclResult_t,
+    destroy: unsafe extern "C" fn(sys::ncclComm_t) -> sys::ncclResult_t,
+    /// Keeps the functions in memory.
+    _library: Library,
+}
+
+impl Functions {
+    /// Returns the functions of the first library that has them all. It stays loaded until the process ends.
+    fn get() -> Option<&'static Self> {
+        static LOADED: OnceLock<Option<Functions>> = OnceLock::new();
+        let first = || ["libnccl.so.2", "libnccl.so"].into_iter().find_map(Self::load);
+        LOADED.get_or_init(first).as_ref()
+    }
+
+    fn load(name: &str) -> Option<Self> {
+        // SAFETY: a library of this name is NCCL, whose functions have these types.
+        unsafe {
+            let library = Library::new(name).ok()?;
+            Some(Self {
+                init_all: *library.get("ncclCommInitAll").ok()?,
+                all_reduce: *library.get("ncclAllReduce").ok()?,
+                destroy: *library.get("ncclCommDestroy").ok()?,
+                _library: library,
+            })
+        }
+    }
+}
+
 /// A rank on one CUDA device.
 #[derive(Debug)]
 pub struct Nccl {
+    functions: &'static Functions,
     comm: sys::ncclComm_t,
     rank: usize,
     size: usize,
@@ -27,11 +71,10 @@ unsafe impl Send for Nccl {}
 impl Nccl {
     /// Creates a group with a rank on each of these CUDA devices, in order.
     pub fn group(devices: &[usize]) -> Result<Vec<Self>, CollectiveError> {
-        // SAFETY: this only looks for the shared library.
-        if !unsafe { sys::is_culib_present() } {
+        let Some(functions) = Functions::get() else {
             let reason = "libnccl.so.2 is not found; install NCCL, or train on one device";
             return Err(CollectiveError::Nccl(reason.to_owned()));
-        }
+        };
         let size = i32::try_from(devices.len()).map_err(refused)?;
         let ordinals = devices
             .iter()
@@ -39,8 +82,11 @@ impl Nccl {
             .collect::<Result<Vec<_>, _>>()?;
         let mut comms = vec![std::ptr::null_mut(); devices.len()];
         // SAFETY: both arrays hold `size` elements and outlive the call, which writes that many communicators.
-        unsafe { result::comm_init_all(comms.as_mut_ptr(), size, ordinals.as_ptr()) }.map_err(failed)?;
+        unsafe { (functions.init_all)(comms.as_mut_ptr(), size, ordinals.as_ptr()) }
+            .result()
+            .map_err(failed)?;
         let rank = |(rank, (comm, &device))| Self {
+            functions,
             comm,
             rank,
             size: devices.len(),
@@ -72,7 +118,7 @@ impl Collective for Nccl {
         // the synchronisation below. libtorch queues this thread's operations on the null stream, and so does this
         // call. So the sum runs after all earlier operations and before all later ones.
         unsafe {
-            result::all_reduce(
+            (self.functions.all_reduce)(
                 memory,
                 memory,
                 values.numel(),
@@ -82,6 +128,7 @@ impl Collective for Nccl {
                 std::ptr::null_mut(),
             )
         }
+        .result()
         .map_err(failed)?;
         tch::Cuda::synchronize(self.device as i64);
         Ok(())
@@ -90,8 +137,8 @@ impl Collective for Nccl {
 
 impl Drop for Nccl {
     fn drop(&mut self) {
-        // SAFETY: the communicator came from `comm_init_all` and is not used after this.
-        let ended = unsafe { result::comm_destroy(self.comm) };
+        // SAFETY: the communicator came from `init_all` and is not used after this.
+        let ended = unsafe { (self.functions.destroy)(self.comm) }.result();
         if let Err(error) = ended {
             tracing::warn!(code = ?error.0, "NCCL did not end well");
         }
