@@ -15,6 +15,7 @@ pub(crate) mod auditor;
 pub(crate) mod capacity;
 pub(crate) mod checkpoints;
 pub mod context;
+mod learning;
 pub(crate) mod memory;
 pub mod mirrors;
 mod model;

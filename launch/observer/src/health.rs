@@ -35,7 +35,7 @@ pub enum State {
     NotCounted,
     /// The peer's disk is nearly full.
     DiskFull,
-    /// A state that only a newer version of Murmur knows.
+    /// Another problem, which the text names: the model's loss has exploded, or only a newer version of Murmur knows the state.
     #[serde(other)]
     Other,
 }

@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::auditor::Evaluation;
 use super::context::RunContext;
+use super::learning::{Learning, Trouble};
 
 /// Number of rounds over which speeds are averaged.
 const PACE_ROUNDS: usize = 16;
@@ -68,6 +69,9 @@ pub struct Reporter {
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
     reason: Option<Reason>,
+    learning: Learning,
+    /// The model's troubles at the last check.
+    troubles: Vec<Trouble>,
     /// This peer's health at the last check.
     health: Option<Health>,
     /// When this peer last printed a message about its health.
@@ -92,6 +96,8 @@ impl Reporter {
             has_decided: false,
             missed: 0,
             reason: None,
+            learning: Learning::new(&context),
+            troubles: Vec::new(),
             health: None,
             told_at: None,
             ticket_printed: false,
@@ -138,6 +144,7 @@ impl Reporter {
                 },
                 Some(Evaluation { round, found, sample }) = evals.recv() => {
                     self.val_loss = Some(found.loss);
+                    self.learning.evaluated(round, found.loss, self.loss);
                     self.write(Event::Eval {
                         round,
                         val_loss: found.loss,
@@ -344,16 +351,19 @@ impl Reporter {
             reason: self.reason.clone(),
             disk: disk_health(&self.dir),
         };
-        let health = facts.verdict();
+        let mut health = facts.verdict();
+        let troubles = self.learning.judge(node.chain.agreed.tokens, &mut health);
+        let has_new_trouble = troubles.iter().any(|trouble| !self.troubles.contains(trouble));
+        self.troubles = troubles;
         let is_bad = |health: &Health| !matches!(health.state, State::Healthy | State::Starting);
         let was_bad = self.health.as_ref().is_some_and(is_bad);
         let is_news = self.health.as_ref().map(|last| last.state) != Some(health.state);
         let is_due = self.told_at.is_none_or(|at| at.elapsed() >= REMIND);
-        if (is_bad(&health) && (is_news || is_due)) || (was_bad && is_news) {
+        if (is_bad(&health) && (is_news || is_due)) || (was_bad && is_news) || has_new_trouble {
             self.progress.note(&health.text);
             self.told_at = Some(Instant::now());
         }
-        if is_news {
+        if is_news || has_new_trouble {
             self.write(Event::Health(health.clone()));
         }
         self.health = Some(health.clone());

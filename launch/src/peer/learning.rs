@@ -1,0 +1,207 @@
+//! Judges whether the run's model still learns, for the peer's health. It trusts only the held-out loss that this peer
+//! has measured since its start. The training loss, which members report, only tells two kinds of rise apart.
+
+use observer::health::{Health, State};
+use trainer::config::ScheduleShape;
+
+use super::context::RunContext;
+
+/// A held-out loss above this multiple of a blind guess's loss has exploded. A new model is near 1.
+const EXPLODED: f64 = 2.0;
+/// The held-out loss has risen if it exceeds its best value by this much. That is a perplexity higher by 10%.
+const RISE: f64 = 0.1;
+/// A rise counts after this many evaluations in a row, because short spikes are normal.
+const LASTING: u32 = 3;
+/// Up to this many passes, repeated text is almost as good as new text (Muennighoff et al., arXiv 2305.16264).
+const USEFUL_PASSES: u64 = 4;
+
+/// Something that hinders the model's learning.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trouble {
+    Exploded,
+    Overfits,
+    Rises,
+    TextRepeats,
+    ScheduleOver,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Losses {
+    round: u64,
+    held_out: f64,
+    training: Option<f64>,
+}
+
+/// What a peer has seen of the model's learning.
+#[derive(Debug, Default)]
+pub struct Learning {
+    /// The loss of a model that finds all tokens equally likely.
+    guess: f64,
+    /// Tokens in one pass over the training text.
+    text_tokens: u64,
+    /// Tokens after which the learning rate stays at its lowest. `None` if the rate never falls.
+    schedule_tokens: Option<u64>,
+    /// The evaluation with the lowest held-out loss, and the last one.
+    seen: Option<(Losses, Losses)>,
+    /// Evaluations in a row that were well above the best.
+    worse: u32,
+}
+
+impl Learning {
+    pub fn new(context: &RunContext) -> Self {
+        let (data, schedule) = (&context.config.data, &context.training.schedule);
+        Self {
+            guess: (context.model.vocab_size as f64).ln(),
+            text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
+            schedule_tokens: (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens),
+            ..Self::default()
+        }
+    }
+
+    /// Takes note of an evaluation, and of the training loss at its time.
+    pub fn evaluated(&mut self, round: u64, held_out: f64, training: Option<f64>) {
+        let new = Losses {
+            round,
+            held_out,
+            training,
+        };
+        // After a switch of branch, rounds come again and the earlier losses belong to another model.
+        let best = self
+            .seen
+            .filter(|(best, last)| last.round < round && best.held_out <= held_out)
+            .map_or(new, |(best, _)| best);
+        self.worse = match held_out > best.held_out + RISE {
+            true => self.worse.saturating_add(1),
+            false => 0,
+        };
+        self.seen = Some((best, new));
+    }
+
+    /// Adds the model's troubles to `health`, and returns them. `tokens` is what the run has trained on.
+    ///
+    /// Only an exploded loss ends the state "healthy": with the other troubles, the run may be as its creator wants it.
+    pub fn judge(&self, tokens: u64, health: &mut Health) -> Vec<Trouble> {
+        let troubles = [self.of_loss(), self.of_text(tokens), self.of_schedule(tokens)];
+        let mut found = Vec::new();
+        for (trouble, text) in troubles.into_iter().flatten() {
+            if trouble == Trouble::Exploded && health.state == State::Healthy {
+                *health = Health {
+                    state: State::Other,
+                    text,
+                };
+            } else {
+                health.text = format!("{} {text}", health.text);
+            }
+            found.push(trouble);
+        }
+        found
+    }
+
+    fn of_loss(&self) -> Option<(Trouble, String)> {
+        let (best, last) = self.seen?;
+        if last.held_out.is_nan() || last.held_out > EXPLODED * self.guess {
+            let text = format!(
+                "The model's loss has exploded: it is {:.1} on held-out text, and guessing gives {:.1}. The run needs a new start with a lower learning rate.",
+                last.held_out, self.guess
+            );
+            return Some((Trouble::Exploded, text));
+        }
+        if self.worse < LASTING {
+            return None;
+        }
+        let (trouble, meaning) = match best.training.zip(last.training) {
+            Some((then, now)) if now < then => (
+                Trouble::Overfits,
+                "The model overfits: it learns its text by heart. The run needs more text, or a smaller model.",
+            ),
+            _ => (Trouble::Rises, "The run's learning rate may be too high."),
+        };
+        let text = format!(
+            "The held-out loss has risen from {:.2} in round {} to {:.2}. {meaning}",
+            best.held_out, best.round, last.held_out
+        );
+        Some((trouble, text))
+    }
+
+    fn of_text(&self, tokens: u64) -> Option<(Trouble, String)> {
+        let passes = tokens
+            .checked_div(self.text_tokens)
+            .filter(|passes| *passes > USEFUL_PASSES)?;
+        let text = format!("The run has read its text {passes} times, and learns less each time. It needs more text.");
+        Some((Trouble::TextRepeats, text))
+    }
+
+    fn of_schedule(&self, tokens: u64) -> Option<(Trouble, String)> {
+        self.schedule_tokens.filter(|total| tokens > *total)?;
+        let text = "The run has passed its total_tokens, so the learning rate stays at its lowest. You can export the model and stop.";
+        Some((Trouble::ScheduleOver, text.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges a healthy peer of a run with 256 kinds of token, a text of 1,000 tokens and a schedule of 8,000.
+    fn after(tokens: u64, evaluations: &[(u64, f64, f64)]) -> (Vec<Trouble>, Health) {
+        let mut learning = Learning {
+            guess: 256_f64.ln(),
+            text_tokens: 1000,
+            schedule_tokens: Some(8000),
+            ..Learning::default()
+        };
+        for &(round, held_out, training) in evaluations {
+            learning.evaluated(round, held_out, Some(training));
+        }
+        let mut health = Health {
+            state: State::Healthy,
+            text: "Healthy.".to_owned(),
+        };
+        (learning.judge(tokens, &mut health), health)
+    }
+
+    #[test]
+    fn an_exploded_loss_is_not_healthy_until_it_has_fallen_again() {
+        for loss in [150.0, f64::INFINITY, f64::NAN] {
+            let (troubles, health) = after(0, &[(1, 3.0, 3.0), (2, loss, 3.0)]);
+            assert_eq!((troubles, health.state), (vec![Trouble::Exploded], State::Other));
+            assert!(health.text.starts_with("The model's loss has exploded"), "{health:?}");
+            assert_eq!(after(0, &[(1, loss, 3.0), (2, 3.0, 3.0)]).0, []);
+        }
+        assert_eq!(
+            after(0, &[(1, 5.7, 5.7)]).1.text,
+            "Healthy.",
+            "a new model only guesses"
+        );
+    }
+
+    #[test]
+    fn a_lasting_rise_is_named_with_its_cause_and_a_spike_is_not() {
+        let rise = |training| {
+            [
+                (1, 2.0, 1.9),
+                (2, 2.2, training),
+                (3, 2.3, training),
+                (4, 2.4, training),
+            ]
+        };
+        let (troubles, health) = after(0, &rise(1.0));
+        assert_eq!((troubles, health.state), (vec![Trouble::Overfits], State::Healthy));
+        assert!(health.text.contains("from 2.00 in round 1 to 2.40"), "{health:?}");
+        assert_eq!(after(0, &rise(2.5)).0, [Trouble::Rises]);
+        assert_eq!(after(0, &rise(1.0)[..3]).0, []);
+        let (recovered, other_branch) = ((5, 2.05, 1.0), (3, 2.5, 1.0));
+        for last in [recovered, other_branch] {
+            assert_eq!(after(0, &[&rise(1.0)[..], &[last]].concat()).0, []);
+        }
+    }
+
+    #[test]
+    fn repeated_text_and_the_end_of_the_schedule_are_named() {
+        assert_eq!(after(4999, &[]).0, []);
+        assert_eq!(after(8000, &[]).0, [Trouble::TextRepeats]);
+        let (troubles, health) = after(57_000, &[]);
+        assert_eq!(troubles, [Trouble::TextRepeats, Trouble::ScheduleOver]);
+        assert!(health.text.contains("its text 57 times"), "{health:?}");
+    }
+}
