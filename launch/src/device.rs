@@ -1,9 +1,12 @@
 //! The options `--device` and `--threads`.
 
+use std::io::Write;
+use std::sync::LazyLock;
+
 use anyhow::Result;
 use clap::Args;
 use observer::output::usage;
-use tch::Device;
+use tch::{Device, Kind, Tensor};
 use trainer::config::ModelConfig;
 use trainer::device::gpu_memory;
 use trainer::local_round::set_threads;
@@ -49,7 +52,7 @@ impl ComputeArgs {
     }
 }
 
-/// Returns the devices that a list of names means: `cpu`, `cuda` (the first GPU), `cuda:N`, `cuda:all`, `auto` (the first GPU if there is one; also
+/// Returns the devices that a list of names means: `cpu`, `cuda` (the first GPU), `cuda:N`, `cuda:all`, `auto` (the first GPU if it can compute; also
 /// without a list), or several separated by commas. A peer spreads its batches over several devices.
 ///
 /// # Errors
@@ -88,7 +91,11 @@ pub fn device(name: Option<&str>) -> Result<Device> {
         false => Err(no_gpu(name)),
     };
     match name {
-        "auto" => Ok(if gpus > 0 { Device::Cuda(0) } else { Device::Cpu }),
+        "auto" => Ok(if gpus > 0 && first_gpu_fault().is_none() {
+            Device::Cuda(0)
+        } else {
+            Device::Cpu
+        }),
         "cuda" => gpu(0),
         other => match other.strip_prefix("cuda:").and_then(|index| index.parse().ok()) {
             Some(index) => gpu(index),
@@ -97,6 +104,32 @@ pub fn device(name: Option<&str>) -> Result<Device> {
             ))),
         },
     }
+}
+
+/// Returns why the first GPU cannot compute, and tells the user once that `auto` passes over it. A GPU that is only full
+/// has no fault: its memory may soon be free again.
+pub(crate) fn first_gpu_fault() -> Option<&'static str> {
+    static FAULT: LazyLock<Option<String>> = LazyLock::new(|| {
+        let ones = Tensor::f_ones([8, 8], (Kind::Float, Device::Cuda(0)));
+        let product = ones.and_then(|ones| ones.f_matmul(&ones)?.f_double_value(&[0, 0]));
+        let fault = gpu_fault(&product.err()?.to_string())?;
+        let _ = writeln!(std::io::stderr(), "Warning: Murmur uses the CPU, because {fault}.");
+        Some(fault)
+    });
+    FAULT.as_deref()
+}
+
+/// Explains an error of libtorch after which a GPU cannot be used in this process. Returns `None` for other errors, and
+/// for lack of memory.
+pub(crate) fn gpu_fault(error: &str) -> Option<String> {
+    let error = error.split_once("CUDA error: ")?.1.lines().next()?;
+    if error.contains("out of memory") || error.contains("ALLOC_FAILED") {
+        return None;
+    }
+    Some(match error.contains("no kernel image") {
+        true => "this PyTorch cannot compute on the GPU. It needs an NVIDIA card of compute capability 7.5 or higher, such as a GTX 16xx or an RTX".to_owned(),
+        false => format!("the GPU has failed ({error}). Check it with `nvidia-smi`, then start Murmur again"),
+    })
 }
 
 fn no_gpu(name: &str) -> anyhow::Error {
@@ -128,6 +161,27 @@ pub fn threads(given: Option<usize>) -> Result<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_gpu_that_is_old_or_lost_has_a_fault_and_a_full_one_has_none() {
+        let fault = |error| {
+            gpu_fault(&format!(
+                "Internal torch error: {error}\nCUDA kernel errors might be reported later"
+            ))
+        };
+        let old = fault("CUDA error: no kernel image is available for execution on the device");
+        assert!(old.unwrap().contains("capability 7.5"));
+        let lost = fault("CUDA error: unspecified launch failure");
+        assert!(lost.unwrap().contains("(unspecified launch failure)"));
+        for passing in [
+            "CUDA out of memory. Tried to allocate 2.00 GiB",
+            "CUDA error: out of memory",
+            "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
+            "shapes cannot be multiplied",
+        ] {
+            assert_eq!(fault(passing), None, "{passing}");
+        }
+    }
 
     #[test]
     fn devices_go_by_their_usual_names() {

@@ -67,7 +67,7 @@ pub fn gpu_memory(device: tch::Device) -> Option<u64> {
 pub fn why_no_gpu() -> String {
     match &*REFUSAL {
         Some(refusal) => format!("this libtorch computes on CPUs only ({refusal})"),
-        None => "libtorch has its CUDA part, but the driver shows no device".to_owned(),
+        None => "libtorch has its CUDA part, but no NVIDIA driver of version 580 or newer shows a device".to_owned(),
     }
 }
 

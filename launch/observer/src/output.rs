@@ -40,7 +40,7 @@ pub fn exit(code: u8) -> ! {
 
 /// Runs a command: logs to stderr by the filter `log`, prints the error if there is one, and returns the exit code.
 pub fn run(log: &str, command: impl FnOnce() -> Result<()>) -> u8 {
-    exit_on_broken_pipe();
+    handle_panics();
     let filter = match EnvFilter::try_new(log) {
         Ok(filter) => filter,
         Err(error) => {
@@ -75,13 +75,19 @@ pub fn complain(message: &str) {
 /// Ends the process quietly when `println!` fails because the reader has closed the pipe, as in `murmur ledger show | head -3`. Running peers print
 /// with [`Progress`], which ignores a closed pipe, so they continue.
 ///
-/// A command that waits between its lines also calls [`exit_without_reader`].
-fn exit_on_broken_pipe() {
+/// A command that waits between its lines also calls [`exit_without_reader`]. Other panics are printed, without libtorch's backtrace.
+fn handle_panics() {
     let default = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         let message = info.payload_as_str().unwrap_or_default();
         if message.starts_with("failed printing to stdout") && message.contains("Broken pipe") {
             exit(BROKEN_PIPE);
+        }
+        let short = without_backtrace(message);
+        if short.len() < message.len() {
+            let thread = std::thread::current();
+            let name = thread.name().unwrap_or("?");
+            return complain(&format!("the thread {name} panicked: {}", printable(short)));
         }
         default(info);
     }));
@@ -146,14 +152,22 @@ fn lines(text: &str) -> String {
 
 /// Returns the error with its causes in one line. Leaves out causes that the text before them contains.
 pub fn describe(error: &anyhow::Error) -> String {
-    let mut text = error.to_string();
+    let mut text = without_backtrace(&error.to_string()).to_owned();
     for cause in error.chain().skip(1).map(ToString::to_string) {
-        if !text.contains(&cause) {
+        let cause = without_backtrace(&cause);
+        if !text.contains(cause) {
             text.push_str(": ");
-            text.push_str(&cause);
+            text.push_str(cause);
         }
     }
     lines(&text)
+}
+
+/// Cuts off the C++ backtrace with which libtorch ends its messages. In the message of a panic, line breaks are escaped.
+fn without_backtrace(message: &str) -> &str {
+    let starts = ["\nException raised from ", "\\nException raised from "];
+    let start = starts.into_iter().find_map(|start| message.find(start));
+    start.map_or(message, |start| message[..start].trim_end())
 }
 
 /// Returns a path as a shell reads it: in quotes if it has blanks or other special characters.
@@ -472,5 +486,13 @@ mod tests {
             [0_u64, 1, 2000].map(|n| count(n, "peer")),
             ["0 peers", "1 peer", "2,000 peers"]
         );
+    }
+
+    #[test]
+    fn errors_of_libtorch_lose_their_backtrace() {
+        let raw = "CUDA out of memory.\nException raised from malloc at a.cpp:1 (most recent call first):\nframe #0: c10::Error";
+        let error = anyhow::anyhow!(raw).context("cannot train");
+        assert_eq!(describe(&error), "cannot train: CUDA out of memory.");
+        assert_eq!(without_backtrace(&format!("{raw:?}")), "\"CUDA out of memory.");
     }
 }

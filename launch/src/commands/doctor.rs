@@ -29,7 +29,7 @@ use tokio::time::timeout;
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::device::{gpus, multiply, why_no_gpu};
 
-use crate::device::{ComputeArgs, threads};
+use crate::device::{ComputeArgs, first_gpu_fault, threads};
 use crate::peer::{memory, network, place};
 use crate::run_file::memory_on_cpu;
 
@@ -115,7 +115,7 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         checks.push(check);
     };
     add(check_program());
-    add(check_device(device, threads));
+    add(check_device(device, threads, args.compute.device == "auto"));
     add(check_memory());
     add(check_disk(&dir));
     if let Some(check) = check_clock() {
@@ -157,7 +157,7 @@ fn libtorch_version() -> Option<String> {
     Some(version.to_owned())
 }
 
-fn check_device(device: Device, threads: usize) -> Check {
+fn check_device(device: Device, threads: usize, is_auto: bool) -> Check {
     let name = match device {
         Device::Cuda(index) => format!("cuda:{index} (this machine has {})", count(gpus() as u64, "GPU")),
         _ => format!("{} of {}", count(threads as u64, "thread"), processor()),
@@ -174,9 +174,15 @@ fn check_device(device: Device, threads: usize) -> Check {
             return Check::new("device", State::Problem, text);
         }
     };
-    if gpus() == 0 && Path::new("/dev/nvidia0").exists() {
+    if let Some(fault) = (is_auto && gpus() > 0).then(first_gpu_fault).flatten() {
+        let text = format!("{text}. Murmur uses the CPU, because {fault}.");
+        return Check::new("device", State::Warning, text);
+    }
+    // WSL2 has no `/dev/nvidia0`. There, NVIDIA's driver for Windows brings this library.
+    let signs = ["/dev/nvidia0", "/usr/lib/wsl/lib/libcuda.so.1"];
+    if gpus() == 0 && signs.iter().any(|sign| Path::new(sign).exists()) {
         let text = format!(
-            "{text}. This machine has a GPU that cannot be used: {}. Check that `nvidia-smi` works, and that PyTorch is installed with its libraries for GPUs.",
+            "{text}. This machine has a GPU that cannot be used: {}. Check that `nvidia-smi` shows a driver of version 580 or newer, and that PyTorch is installed with its libraries for GPUs.",
             why_no_gpu()
         );
         return Check::new("device", State::Warning, text);

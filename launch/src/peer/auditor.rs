@@ -15,6 +15,7 @@ use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent, leaf_
 use coordinatorless::types::{BatchIndex, Trace, Verdict};
 use datasets::NO_LOSS;
 use gradient_verify::{Audit, Replay, ReplayError, explain, malformed, replay, verdict};
+use observer::output::describe;
 use trainer::data_parallel::Replicas;
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::{GenerateOptions, generate};
@@ -141,7 +142,7 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
                             .ok();
                         let _ = setup.evals.blocking_send(Evaluation { round, found, sample });
                     }
-                    Err(error) => tracing::warn!(round, "no evaluation: {error:#}"),
+                    Err(error) => tracing::warn!(round, "no evaluation: {}", describe(&error)),
                 }
                 setup.backlog.leave();
             }
@@ -243,7 +244,7 @@ fn audit(
     let agreed = match context.rebuild(source) {
         Ok(agreed) => agreed,
         Err(error) => {
-            tracing::warn!("an audit could not be done: {error:#}");
+            tracing::warn!("an audit could not be done: {}", describe(&error));
             return None;
         }
     };

@@ -24,6 +24,7 @@ use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, PeerId, Round, Trace};
 use memmap2::Mmap;
 use observer::events::{Doing, Stage, now};
+use observer::output::describe;
 use observer::peer_dir::{PeerDir, write_whole};
 use tch::Device;
 use trainer::codec::{Codec, accumulator_as_bytes, accumulator_from_bytes, accumulator_root, accumulator_zero_root};
@@ -34,6 +35,7 @@ use super::capacity::kept_accumulators;
 use super::context::{RunContext, batch_indices};
 use super::speed_test::{self, Prover};
 use super::turns::Turns;
+use crate::device::gpu_fault;
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
 const POLL: Duration = Duration::from_millis(20);
@@ -100,6 +102,8 @@ struct Trainer {
     /// The newest round that arrived while this thread was busy. Each round cancels those before it.
     waiting: Option<Job>,
     diverged: DivergedRounds,
+    /// Why the GPU cannot be used any more. Only a new process can use it again.
+    fault: Option<String>,
     /// How long this thread took to encode the last result. With a large model, that may be longer than the other
     /// members wait.
     encoding: Duration,
@@ -132,7 +136,7 @@ impl DivergedRounds {
 /// Carries out tasks until all senders are gone.
 ///
 /// # Errors
-/// The disk failed, or the model diverges again and again.
+/// The disk or the GPU failed, or the model diverges again and again.
 pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     set_threads(setup.threads);
     let context = &setup.context;
@@ -145,6 +149,7 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         prover: Prover::new(setup.me, context.training.precision, setup.device),
         waiting: None,
         diverged: DivergedRounds::default(),
+        fault: None,
         encoding: Duration::ZERO,
         last_start: None,
         setup,
@@ -154,6 +159,11 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
             Task::Train(job) => trainer.train(job, tasks),
             Task::Speed(task) => trainer.prover.take(task),
         };
+        if let Some(fault) = trainer.fault.take() {
+            return Err(anyhow!(
+                "this peer stops, because {fault}. With --device cpu it trains without the GPU"
+            ));
+        }
         if let Some(answer) = answer
             && trainer.setup.done.blocking_send(answer).is_err()
         {
@@ -199,10 +209,12 @@ impl Trainer {
         let began = Instant::now();
         let result = trained.and_then(|local| self.encode(&mut replicas, &job, local));
         self.encoding = began.elapsed();
+        let result = result.map_err(|error| describe(&error));
+        self.fault = result.as_ref().err().and_then(|error| gpu_fault(error));
         Some(TrainerEvent::Trained {
             branch: task.branch,
             round: task.round,
-            result: result.map_err(|error| format!("{error:#}")),
+            result,
         })
     }
 
