@@ -1,9 +1,11 @@
 //! Peers that cannot connect to each other directly: they train together through a relay (`murmur relay`).
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::common::netns::{Namespaces, ip};
 use crate::common::{self, Running, decided, events, leave, said, until};
+use rustix::process::Signal;
 use serde_json::Value;
 
 const RUN: &str = r#"
@@ -146,6 +148,28 @@ fn netns_two_peers_behind_address_translation_count_each_other_and_one_outside()
     leave(home, "r", relay);
 }
 
+/// Calls `cut` at a moment when the peer `name` has applied every record that it knows. The others may decide a record
+/// without its vote, before it has their contributions. A peer that is cut off just then has no model to train on alone.
+fn when_up_to_date(home: &Path, name: &str, others: [&Running; 2], cut: impl Fn()) {
+    let signal_others = |signal| {
+        for other in others {
+            common::signal(other, signal);
+        }
+    };
+    until(home, "it has applied all its records", 60, || {
+        signal_others(Signal::STOP);
+        // Long enough for a new status, and too short for anybody to count as gone.
+        std::thread::sleep(Duration::from_millis(1500));
+        let status = common::json(&common::murmur(home, &["status", "--dir", name, "--json"]));
+        let is_up_to_date = decided(home, name).last().unwrap()["record"] == status["record"];
+        if is_up_to_date {
+            cut();
+        }
+        signal_others(Signal::CONT);
+        is_up_to_date
+    });
+}
+
 /// A peer loses its network, and trains alone for more rounds than a branch (a separate continuation of the run) needs
 /// to become final. The peer says that it is alone, and returns to the others by itself. A newcomer whose firewall
 /// blocks UDP gets a message with the cause and a remedy.
@@ -175,7 +199,9 @@ fn netns_a_member_that_is_cut_off_says_so_and_comes_back() {
     let [b, c] = ["b", "c"].map(|host| up(host, &["join", ticket.trim()]));
     common::wait(home, "c", &["members>=3", "tokens>=1", "healthy"]);
 
-    ip(&format!("-n {} link set dev c down", net.of("s")));
+    when_up_to_date(home, "c", [&a, &b], || {
+        ip(&format!("-n {} link set dev c down", net.of("s")));
+    });
     let health = || common::events(home, "c", "health").pop().unwrap_or_default();
     until(home, "it says that it is alone", 60, || health()["state"] == "alone");
     let text = health()["text"].as_str().unwrap().to_owned();
