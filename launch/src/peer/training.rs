@@ -159,15 +159,15 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
             Task::Train(job) => trainer.train(job, tasks),
             Task::Speed(task) => trainer.prover.take(task),
         };
-        if let Some(fault) = trainer.fault.take() {
-            return Err(anyhow!(
-                "this peer stops, because {fault}. With --device cpu it trains without the GPU"
-            ));
-        }
         if let Some(answer) = answer
             && trainer.setup.done.blocking_send(answer).is_err()
         {
             break;
+        }
+        if let Some(fault) = trainer.fault.take() {
+            return Err(anyhow!(
+                "this peer stops, because {fault}. With --device cpu it trains without the GPU"
+            ));
         }
         if let Some(reason) = trainer.diverged.reason_to_stop() {
             return Err(anyhow!(reason));
