@@ -1,4 +1,4 @@
-//! What peers send to each other: frames, requests, blobs and blocks, and the limits on these.
+//! Transfers between peers: frames, requests, blobs and blocks, and the limits on these.
 
 use std::collections::HashSet;
 use std::time::Duration;

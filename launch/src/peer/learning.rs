@@ -32,7 +32,7 @@ struct Losses {
     training: Option<f64>,
 }
 
-/// What a peer has seen of the model's learning.
+/// The losses that a peer has measured, and the run's figures by which it judges them.
 #[derive(Debug, Default)]
 pub struct Learning {
     /// The loss of a model that finds all tokens equally likely.
