@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
-use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent, leaf_count};
-use coordinatorless::types::{BatchIndex, Trace, Verdict};
+use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
 use datasets::NO_LOSS;
-use gradient_verify::{Audit, Replay, ReplayError, explain, malformed, replay, verdict};
 use observer::output::describe;
 use trainer::data_parallel::Replicas;
 use trainer::eval::{HeldOut, held_out_loss};
@@ -22,12 +20,15 @@ use trainer::generate::{GenerateOptions, generate};
 use trainer::local_round::set_threads;
 use trainer::model::Model;
 
+mod audit;
 mod waiting;
 
+use self::audit::audit;
+pub use self::audit::replayed;
 use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
-use super::context::{RunContext, batch_indices};
+use super::context::RunContext;
 use super::turns::Turns;
 
 /// Number of held-out sequences in an evaluation.
@@ -228,86 +229,4 @@ fn log_error(result: Result<()>) {
     if let Err(error) = result {
         tracing::warn!("{error:#}");
     }
-}
-
-/// Replays a round and returns the verdict with the replayed trace. Returns `None` if this peer or the network may be
-/// at fault, since then nobody may be accused.
-fn audit(
-    context: &RunContext,
-    model: &mut Model,
-    order: &AuditTask,
-    source: ModelSource,
-    shards: &[Bytes],
-    accumulators: &AccumulatorOpening,
-) -> Option<(Verdict, Option<Trace>)> {
-    let bound = context.config.verification.max_distance;
-    let agreed = match context.rebuild(source) {
-        Ok(agreed) => agreed,
-        Err(error) => {
-            tracing::warn!("an audit could not be done: {}", describe(&error));
-            return None;
-        }
-    };
-    let result = replayed(context, model, order, agreed, shards, accumulators);
-    match result {
-        Ok(replay) => {
-            tracing::info!("{}", explain(order, &replay, bound));
-            Some((verdict(order, &replay, bound), Some(replay.trace)))
-        }
-        Err(error) if error.blames_member() => {
-            tracing::info!("audit of {}: {error}", order.contribution.member.short());
-            Some((malformed(order), None))
-        }
-        Err(error) => {
-            tracing::warn!(
-                "an audit of {} could not be done: {error}",
-                order.contribution.member.short()
-            );
-            None
-        }
-    }
-}
-
-/// Replays a member's round and compares the result with the member's contribution (`shards`). `agreed` is the model
-/// before the round, and `opened` has the member's accumulators before and after the round.
-///
-/// # Errors
-/// See [`replay()`].
-pub fn replayed(
-    context: &RunContext,
-    model: &mut Model,
-    order: &AuditTask,
-    mut agreed: Vec<f32>,
-    shards: &[Bytes],
-    opened: &AccumulatorOpening,
-) -> Result<Replay, ReplayError> {
-    let indices: Vec<BatchIndex> = batch_indices(&order.work.batches)
-        .take(context.training.max_inner_steps as usize)
-        .collect();
-    let (leaves, before, after) = match opened {
-        AccumulatorOpening::Whole(before, after) => (None, before, after),
-        AccumulatorOpening::Leaves(before, after) => {
-            (order.leaves(leaf_count(4 * context.layout.total as u64)), before, after)
-        }
-    };
-    let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
-    agreed.truncate(context.layout.total);
-    replay(Audit {
-        model,
-        training: &context.training,
-        codec: &context.codec.in_round(&context.training, order.work.round.0),
-        params: agreed,
-        order,
-        batches: &mut |step| {
-            let batch = context.batch(*indices.get(step as usize)?, Instant::now() + PATIENCE);
-            // Without the batch, the replay fails, and the auditor accuses nobody.
-            let log = |error: &anyhow::Error| tracing::warn!("{error:#}");
-            batch.inspect_err(log).ok()
-        },
-        shards: &shards,
-        leaves: leaves.as_deref(),
-        accumulator_before: before,
-        accumulator_after: after,
-        accumulator_zero: context.config.verification.accumulator_zero,
-    })
 }
