@@ -165,7 +165,9 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
                     &shards,
                     &accumulators,
                 );
-                if let Some((verdict, trace)) = found
+                let member = order.contribution.member.short();
+                let log = |error: &_| tracing::warn!("an audit of {member} could not be done: {}", describe(error));
+                if let Ok((verdict, trace)) = found.inspect_err(log)
                     && setup
                         .done
                         .blocking_send(TrainerEvent::Audited { verdict, trace })

@@ -2,19 +2,21 @@
 
 use std::time::Instant;
 
+use anyhow::Result;
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, leaf_count};
 use coordinatorless::types::{BatchIndex, Trace, Verdict};
 use gradient_verify::{Audit, Replay, ReplayError, explain, malformed, replay, verdict};
-use observer::output::describe;
 use trainer::model::Model;
 
 use super::PATIENCE;
 use crate::peer::context::{RunContext, batch_indices};
 
-/// Replays a round and returns the verdict with the replayed trace. Returns `None` if this peer or the network may be
-/// at fault, since then nobody may be accused.
+/// Replays a round and returns the verdict with the replayed trace.
+///
+/// # Errors
+/// This peer or the network may be at fault, so nobody may be accused.
 pub fn audit(
     context: &RunContext,
     model: &mut Model,
@@ -22,32 +24,20 @@ pub fn audit(
     source: ModelSource,
     shards: &[Bytes],
     accumulators: &AccumulatorOpening,
-) -> Option<(Verdict, Option<Trace>)> {
+) -> Result<(Verdict, Option<Trace>)> {
     let bound = context.config.verification.max_distance;
-    let agreed = match context.rebuild(source) {
-        Ok(agreed) => agreed,
-        Err(error) => {
-            tracing::warn!("an audit could not be done: {}", describe(&error));
-            return None;
-        }
-    };
+    let agreed = context.rebuild(source)?;
     let result = replayed(context, model, order, agreed, shards, accumulators);
     match result {
         Ok(replay) => {
             tracing::info!("{}", explain(order, &replay, bound));
-            Some((verdict(order, &replay, bound), Some(replay.trace)))
+            Ok((verdict(order, &replay, bound), Some(replay.trace)))
         }
         Err(error) if error.blames_member() => {
             tracing::info!("audit of {}: {error}", order.contribution.member.short());
-            Some((malformed(order), None))
+            Ok((malformed(order), None))
         }
-        Err(error) => {
-            tracing::warn!(
-                "an audit of {} could not be done: {error}",
-                order.contribution.member.short()
-            );
-            None
-        }
+        Err(error) => Err(error.into()),
     }
 }
 
