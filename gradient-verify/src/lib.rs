@@ -10,22 +10,28 @@
 //! 2. [`mod@replay`]: repeat the member's training from the agreed model. This gives the pseudo-gradient: the
 //!    parameters before the round minus those after it. The bytes that the member sent say which pseudo-gradient it
 //!    claims.
-//! 3. [`mod@verdict`]: compare the two pseudo-gradients, and decide between match and mismatch.
+//! 3. [`mod@verdict`]: compare the two pseudo-gradients, and check what the member sent.
+//! 4. [`noise`]: if they differ, measure how far rounding alone moves this round, and decide between match and
+//!    mismatch.
+//!
+//! [`examine()`] takes all four steps.
 //!
 //! **Proofs for others.** A proof file lets any machine with the same model check a result:
 //!
-//! 4. [`proof`]: the file format and its signature.
-//! 5. [`proof::inference`]: a model wrote this text. [`proof::fingerprint`] compresses the evidence.
-//! 6. [`proof::evaluation`]: a model gives these likelihoods to these texts or answers.
+//! 5. [`proof`]: the file format and its signature.
+//! 6. [`proof::inference`]: a model wrote this text. [`proof::fingerprint`] compresses the evidence.
+//! 7. [`proof::evaluation`]: a model gives these likelihoods to these texts or answers.
 //!
 //! **Speed tests.**
 //!
-//! 7. [`speed`]: a peer shows how many operations per second its machine can do.
+//! 8. [`speed`]: a peer shows how many operations per second its machine can do.
 
 #![allow(missing_docs)] // Items with clear names need no doc comment.
 
 mod bytes;
+mod examination;
 mod merkle;
+pub mod noise;
 pub mod openings;
 pub mod proof;
 pub mod replay;
@@ -33,6 +39,7 @@ pub mod speed;
 pub mod verdict;
 
 pub use bytes::DecodeError;
+pub use examination::{Examination, Examiner, examine};
 pub use openings::{OpeningError, accumulator_bytes};
 pub use replay::{Audit, ReplayError, replay};
 pub use verdict::{Replay, explain, judge, malformed, verdict};

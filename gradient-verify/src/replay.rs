@@ -44,11 +44,16 @@ use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::types::{Commit, Hash, Trace};
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, CodecError, DecodeError, DenseCodec};
 use trainer::config::TrainingConfig;
-use trainer::local_round::{LocalError, LocalRound, RoundInputs, local_round};
+use trainer::local_round::{LocalError, LocalRound, RoundInputs, sketched_round};
 use trainer::model::Model;
+use trainer::sketch::{Jitter, Sketch};
 
-use crate::openings::{Opening, OpeningError, Which, open_leaves};
-use crate::verdict::{Distance, Replay, Selection, Sums};
+use self::claim::{Claim, Opened};
+use crate::noise::Gap;
+use crate::openings::{OpeningError, Which};
+use crate::verdict::{Replay, distance};
+
+mod claim;
 
 /// A member's round and everything needed to replay it.
 pub struct Audit<'a> {
@@ -136,79 +141,96 @@ impl ReplayError {
     }
 }
 
-/// Repeats the member's training and compares the result with its claim.
+/// Repeats the member's training once and compares the result with its claim, in a run without sketches.
+///
+/// [`examine`](crate::examine()) does the whole audit.
 ///
 /// # Errors
 /// All bytes are checked before the training starts. See [`ReplayError`].
-pub fn replay<'a>(audit: Audit<'a>) -> Result<Replay, ReplayError> {
-    let Audit { codec, params, .. } = audit;
-    let commit = &audit.order.contribution.commit;
-    let models = [
-        ("the agreed model", params.len()),
-        ("the model", audit.model.layout().total),
-    ];
-    if let Some((what, found)) = models.into_iter().find(|(_, found)| *found != codec.params()) {
-        let expected = codec.params();
-        return Err(ReplayError::Params { what, expected, found });
-    }
-    let steps = claimed_steps(audit.order, audit.training)?;
-    check_shards(commit, audit.shards)?;
-    let parts = parts(codec, audit.leaves)?;
-    let zero = audit.accumulator_zero;
-    let open = |which, bytes: &'a [u8], root: &Hash| -> Result<Opened<'a>, OpeningError> {
-        if bytes.is_empty() && *root == zero {
-            return Ok(Opened::Leaves(vec![0.0; parts.iter().map(|part| part.len()).sum()]));
-        }
-        match audit.leaves {
-            None => Opening::open(which, bytes, root, codec.params()).map(Opened::Whole),
-            Some(leaves) => open_leaves(which, bytes, root, codec.params(), leaves).map(Opened::Leaves),
-        }
-    };
-    let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
-    let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;
-    let sent = within(&parts, &codec.to_dense(audit.shards)?);
+pub fn replay(audit: Audit<'_>) -> Result<Replay, ReplayError> {
+    Ok(Replayed::of(audit, 0)?.replay)
+}
 
-    audit.model.load_flat(&params).map_err(LocalError::from)?;
-    let start = within(&parts, &params);
-    drop(params);
-    let round = train(audit.model, audit.training, audit.order, audit.batches, steps)?;
-    let end = audit.model.with_flat(|local| within(&parts, local));
-    let delta: Vec<f32> = end.into_iter().zip(&start).map(|(end, start)| start - end).collect();
-    let mut indexed = parts.iter().cloned().flatten().zip(&delta);
-    if let Some((index, &value)) = indexed.find(|(_, value)| !value.is_finite()) {
-        return Err(ReplayError::Diverged { index, value });
-    }
-    let claim = Claim {
-        before,
-        after,
-        sent: &sent,
-        parts: &parts,
-    };
-    let trace_root = round.trace_root;
-    let trace = Trace::of(round.numbers);
-    let reproduced = || match audit.leaves {
-        None => claim.is_reproduced(codec, audit.shards, &delta),
-        Some(_) => claim.is_reproduced_in_part(codec, &delta),
-    };
-    if trace_root == commit.trace_root.0 && reproduced() {
-        return Ok(Replay {
+/// A round that was replayed, with what it takes to replay it again.
+pub(crate) struct Replayed<'a> {
+    audit: Audit<'a>,
+    parts: Vec<Range<usize>>,
+    /// The agreed parameters and the replayed pseudo-gradient, both within `parts`.
+    start: Vec<f32>,
+    delta: Vec<f32>,
+    /// The sketches of the replay, as many as the member stores.
+    sketches: Vec<Sketch>,
+    pub(crate) replay: Replay,
+    /// The gap between the member's round and the replay.
+    pub(crate) gap: Gap,
+}
+
+impl<'a> Replayed<'a> {
+    /// Checks all bytes, and replays the round. The accumulators end with the sketches of `sketched_steps` steps.
+    pub(crate) fn of(mut audit: Audit<'a>, sketched_steps: usize) -> Result<Self, ReplayError> {
+        let (codec, params) = (audit.codec, std::mem::take(&mut audit.params));
+        let commit = &audit.order.contribution.commit;
+        let models = [
+            ("the agreed model", params.len()),
+            ("the model", audit.model.layout().total),
+        ];
+        if let Some((what, found)) = models.into_iter().find(|(_, found)| *found != codec.params()) {
+            let expected = codec.params();
+            return Err(ReplayError::Params { what, expected, found });
+        }
+        let steps = claimed_steps(audit.order, audit.training)?;
+        check_shards(commit, audit.shards)?;
+        let parts = parts(codec, audit.leaves)?;
+        let open = |which, bytes, root| Opened::new(&audit, which, bytes, root, &parts, sketched_steps);
+        let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
+        let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;
+        let sent = within(&parts, &codec.to_dense(audit.shards)?);
+
+        let start = within(&parts, &params);
+        let (round, mut sketches, delta) = train(&mut audit, params, (&parts, &start), steps, None)?;
+        sketches.truncate(sketched_steps);
+        let claim = Claim {
+            before,
+            after,
+            sent: &sent,
+            parts: &parts,
+        };
+        let reproduced = || match audit.leaves {
+            None => claim.is_reproduced(codec, audit.shards, &delta),
+            Some(_) => claim.is_reproduced_in_part(codec, &delta),
+        };
+        let mut replay = Replay {
             distance: 0.0,
             norm_ratio: 1.0,
-            exact: true,
+            exact: round.trace_root == commit.trace_root.0 && reproduced(),
             selection_ok: true,
             steps,
-            trace,
-        });
+            trace: Trace::of(round.numbers),
+        };
+        let delta = rounded(codec, delta)?;
+        if !replay.exact {
+            let (distance, selection_ok) = claim.compare(codec, &delta, &start);
+            (replay.distance, replay.norm_ratio) = (distance.relative, distance.norm_ratio);
+            replay.selection_ok = selection_ok;
+        }
+        Ok(Self {
+            gap: Gap::new(replay.distance, &claim.after.sketches(), &sketches),
+            audit,
+            parts,
+            start,
+            delta,
+            sketches,
+            replay,
+        })
     }
-    let (distance, selection_ok) = claim.compare(codec, &rounded(codec, delta)?, &start);
-    Ok(Replay {
-        distance: distance.relative,
-        norm_ratio: distance.norm_ratio,
-        exact: false,
-        selection_ok,
-        steps,
-        trace,
-    })
+
+    /// Replays the round again from the agreed `params`, and returns the gap from the first replay.
+    pub(crate) fn probe(&mut self, params: Vec<f32>, jitter: Jitter) -> Result<Gap, ReplayError> {
+        let (compared, steps) = ((&self.parts[..], &self.start[..]), self.replay.steps);
+        let (_, sketches, delta) = train(&mut self.audit, params, compared, steps, Some(jitter))?;
+        let whole = distance(&rounded(self.audit.codec, delta)?, &self.delta, &self.start);
+        Ok(Gap::new(whole, &sketches, &self.sketches))
+    }
 }
 
 /// Returns the number of steps that the commit claims. There must be at least one, and no more than were assigned or
@@ -255,32 +277,42 @@ fn rounded(codec: &AnyCodec, vector: Vec<f32>) -> Result<Vec<f32>, ReplayError> 
     }
 }
 
-/// Trains the model from its current parameters for exactly `steps` steps, without a time limit.
+/// Trains from `params` for exactly `steps` steps, without a time limit. Also returns the pseudo-gradient within
+/// `parts`, where the parameters were `start`.
 fn train(
-    model: &mut Model,
-    training: &TrainingConfig,
-    order: &AuditTask,
-    batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>,
+    audit: &mut Audit<'_>,
+    params: Vec<f32>,
+    (parts, start): (&[Range<usize>], &[f32]),
     steps: u32,
-) -> Result<LocalRound, ReplayError> {
+    jitter: Option<Jitter>,
+) -> Result<(LocalRound, Vec<Sketch>, Vec<f32>), ReplayError> {
+    audit.model.load_flat(&params).map_err(LocalError::from)?;
+    drop(params);
     let mut missing = None;
     let inputs = RoundInputs {
         params: None,
         state: &[],
-        tokens_seen: order.work.tokens_seen,
+        tokens_seen: audit.order.work.tokens_seen,
         batches: &mut |step| {
-            let batch = batches(step);
+            let batch = (audit.batches)(step);
             missing = missing.or(batch.is_none().then_some(step));
             batch
         },
         keep_going: &mut |done| done < steps,
         observe: &mut |step, loss| tracing::debug!(step, loss, "replayed"),
     };
-    let result = local_round(model, training, inputs);
+    let result = sketched_round(audit.model, audit.training, inputs, jitter);
     if let Some(step) = missing {
         return Err(ReplayError::MissingBatch { step, claimed: steps });
     }
-    Ok(result?)
+    let (round, sketches) = result?;
+    let end = audit.model.with_flat(|local| within(parts, local));
+    let delta: Vec<f32> = end.into_iter().zip(start).map(|(end, start)| start - end).collect();
+    let mut indexed = parts.iter().cloned().flatten().zip(&delta);
+    match indexed.find(|(_, value)| !value.is_finite()) {
+        Some((index, &value)) => Err(ReplayError::Diverged { index, value }),
+        None => Ok((round, sketches, delta)),
+    }
 }
 
 /// Returns the values in these ranges, one range after the other.
@@ -311,106 +343,7 @@ fn parts(codec: &AnyCodec, leaves: Option<&[u64]>) -> Result<Vec<Range<usize>>, 
         });
     }
     let from = |leaf: &u64| usize::try_from(*leaf).map_or(codec.params(), |leaf| leaf.saturating_mul(chunk));
-    Ok(leaves.iter().map(|leaf| part(from(leaf).min(codec.params()))).collect())
-}
-
-/// A member's accumulator (what it has learned but not sent yet), as the auditor received it: all values, or those of
-/// the sampled parts (leaves), in order.
-enum Opened<'a> {
-    Whole(Opening<'a>),
-    Leaves(Vec<f32>),
-}
-
-impl Opened<'_> {
-    fn values(&self) -> Box<dyn Iterator<Item = f32> + '_> {
-        match self {
-            Self::Whole(opening) => Box::new(opening.values()),
-            Self::Leaves(values) => Box::new(values.iter().copied()),
-        }
-    }
-}
-
-/// The member's accumulators and the values that it sent, decoded from its bytes.
-struct Claim<'a> {
-    before: Opened<'a>,
-    after: Opened<'a>,
-    /// One value per parameter of `parts`; zero at the positions that were not sent.
-    sent: &'a [f32],
-    /// The ranges of parameters to compare.
-    parts: &'a [Range<usize>],
-}
-
-impl Claim<'_> {
-    /// Returns the range of each part in a vector that [`within`] made.
-    fn places(&self) -> impl Iterator<Item = Range<usize>> {
-        self.parts.iter().scan(0, |end, part| {
-            *end += part.len();
-            Some(*end - part.len()..*end)
-        })
-    }
-
-    /// Returns whether encoding `delta`, the replayed pseudo-gradient, gives the member's shards and new accumulator
-    /// bit for bit.
-    fn is_reproduced(&self, codec: &AnyCodec, shards: &[&[u8]], delta: &[f32]) -> bool {
-        let before: Vec<f32> = self.before.values().collect();
-        // Encoding fails if accumulator and pseudo-gradient add up to an infinite value. An honest member would then
-        // have published nothing, so this round is not reproduced.
-        let Ok(encoded) = codec.encode(&before, delta) else {
-            return false;
-        };
-        encoded.shards == shards && self.keeps(&encoded.accumulator)
-    }
-
-    /// Like `is_reproduced`, but only for the leaves that the member showed: returns whether `delta` gives their values
-    /// in the new accumulator bit for bit, and whether the codec selects the values that the member sent from these
-    /// leaves.
-    fn is_reproduced_in_part(&self, codec: &AnyCodec, delta: &[f32]) -> bool {
-        let AnyCodec::Sparse(codec) = codec else { return false };
-        let before: Vec<f32> = self.before.values().collect();
-        codec.for_part(delta.len()).is_ok_and(|codec| {
-            codec.encode_with(&before, delta, 1).is_ok_and(|encoded| {
-                self.keeps(&encoded.accumulator) && codec.to_dense(&encoded.shards).is_ok_and(|sent| sent == self.sent)
-            })
-        })
-    }
-
-    /// Returns whether the member's new accumulator has these bits.
-    fn keeps(&self, accumulator: &[f32]) -> bool {
-        accumulator
-            .iter()
-            .map(|value| value.to_bits())
-            .eq(self.after.values().map(f32::to_bits))
-    }
-
-    /// Returns the distance between the claimed pseudo-gradient and `delta`, and whether the member sent the values
-    /// that the codec selects, in every chunk.
-    fn compare(&self, codec: &AnyCodec, delta: &[f32], params: &[f32]) -> (Distance, bool) {
-        let (mut before, mut after) = (self.before.values(), self.after.values());
-        let (mut sums, mut selection, mut selection_ok) = (Sums::default(), Selection::default(), true);
-        let (mut kept, mut claim, rotation) = (Vec::new(), Vec::new(), codec.rotation());
-        // Dense codecs send everything: they ignore the old accumulator, and the new one is zero.
-        let beta = match codec {
-            AnyCodec::Sparse(codec) => codec.beta(),
-            AnyCodec::Dense(_) => 0.0,
-        };
-        for part in self.places() {
-            let [sent, delta, params] = [self.sent, delta, params].map(|all| &all[part.clone()]);
-            kept.clear();
-            kept.extend(after.by_ref().take(sent.len()));
-            claim.clear();
-            let mut moved = sent.to_vec();
-            rotation.backward(&mut moved);
-            let values = kept.iter().zip(&moved).zip(before.by_ref());
-            claim.extend(values.map(|((kept, sent), before)| {
-                // The product is rounded to `f32`, as the member rounded it. The sum is not, to add no further error.
-                f64::from(*kept) + f64::from(*sent) - f64::from(beta * before)
-            }));
-            sums.add(&claim, delta, params);
-            selection_ok &= match codec {
-                AnyCodec::Sparse(codec) => selection.follows(&mut kept, sent, codec.k(), &rotation),
-                AnyCodec::Dense(_) => kept.iter().all(|kept| *kept == 0.0),
-            };
-        }
-        (sums.distance(), selection_ok)
-    }
+    // The leaves behind the parameters hold sketches.
+    let starts = leaves.iter().map(from).filter(|from| *from < codec.params());
+    Ok(starts.map(part).collect())
 }

@@ -4,7 +4,7 @@
 //! **Distance.** A pseudo-gradient is the model's parameters before a round minus those after it. The measure is the
 //! relative L2 distance `||claim - replay|| / ||replay||` between the pseudo-gradient that the member claims and the
 //! replayed one. Cosine similarity is too weak: it accepts a scaled gradient, and a round with a tenth of its work left
-//! out. The default bound in fp32 is 1e-2. `launch/lab/results/audits.md` has the distances of honest and false rounds.
+//! out. Up to the run's bound, 1e-2 in fp32, a distance is always a match. [`crate::noise`] judges greater ones.
 //!
 //! **Floor.** A pseudo-gradient is a difference of `f32` parameters, so it contains their rounding errors. If it is
 //! shorter than [`NOISE_FLOOR`] times the model's parameters (as vectors), it may consist of such errors alone.
@@ -24,7 +24,7 @@
 
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::types::{Finding, Slot, Trace, Verdict};
-use trainer::codec::{Rotation, scale_value};
+use trainer::codec::{ACCUMULATOR_LEAF, Rotation, scale_value};
 
 /// The smallest length by which distances are divided, relative to the length of the model's parameters as a vector:
 /// `2^-16`, which is 256 times the largest relative rounding error of `f32`.
@@ -94,6 +94,22 @@ impl Sums {
             norm_ratio: relative(self.claim, 1.0),
         }
     }
+}
+
+/// Returns [`Distance::relative`] of two pseudo-gradients. `params` are the parameters before the round.
+#[must_use]
+pub fn distance(claim: &[f32], replay: &[f32], params: &[f32]) -> f64 {
+    let mut sums = Sums::default();
+    let chunks = [claim, replay, params].map(|all| all.chunks(ACCUMULATOR_LEAF));
+    let [claims, replays, params] = chunks;
+    for ((claim, replay), params) in claims.zip(replays).zip(params) {
+        sums.add(
+            &claim.iter().copied().map(f64::from).collect::<Vec<_>>(),
+            replay,
+            params,
+        );
+    }
+    sums.distance().relative
 }
 
 /// Checks that the member sent the values that the codec selects, chunk by chunk. The buffer is reused for each chunk.
@@ -211,7 +227,8 @@ pub struct Replay {
 }
 
 /// Returns [`Finding::Match`] if the distance is within `bound` and the member sent the values that the codec selects.
-/// Distance and bound are compared in billionths, the unit of the verdict.
+/// Distance and bound are compared in billionths, the unit of the verdict. Rounding alone can exceed any bound in a long
+/// round, so peers accuse only after [`examine`](crate::examine()).
 #[must_use]
 pub fn judge(replay: &Replay, bound: f64) -> Finding {
     if replay.selection_ok && nanos(replay.distance) <= nanos(bound) {
@@ -234,7 +251,7 @@ pub fn malformed(order: &AuditTask) -> Verdict {
     about(order, Finding::Mismatch, u64::MAX)
 }
 
-fn about(order: &AuditTask, finding: Finding, distance_nanos: u64) -> Verdict {
+pub(crate) fn about(order: &AuditTask, finding: Finding, distance_nanos: u64) -> Verdict {
     let contribution = &order.contribution;
     Verdict {
         slot: Slot {
@@ -251,7 +268,7 @@ fn about(order: &AuditTask, finding: Finding, distance_nanos: u64) -> Verdict {
 }
 
 /// Converts a distance to billionths. Distances that are too large, or not a number, give `u64::MAX`.
-fn nanos(value: f64) -> u64 {
+pub(crate) fn nanos(value: f64) -> u64 {
     if value.is_nan() {
         u64::MAX
     } else {
@@ -286,7 +303,7 @@ pub fn explain(order: &AuditTask, replay: &Replay, bound: f64) -> String {
 
 /// Formats a share in percent with three significant digits, so that a distance just above the bound does not read as
 /// the bound.
-fn percent(share: f64) -> String {
+pub(crate) fn percent(share: f64) -> String {
     let percent = share * 100.0;
     if percent >= 1e6 {
         return "more than a million %".to_owned();

@@ -12,10 +12,10 @@ mod table;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use coordinatorless::chain::audits::is_sampled;
-use coordinatorless::config::{DataConfig, GenesisMember, PROTOCOL, RunConfig};
+use coordinatorless::chain::audits::{SKETCHED_STEPS, is_sampled};
+use coordinatorless::config::{DataConfig, GenesisMember, PROTOCOL, RunConfig, VerificationConfig};
 use coordinatorless::economics::{Assumptions, Economics, Loophole};
-use coordinatorless::types::Hash;
+use coordinatorless::types::{Hash, MAX_STEPS};
 use datasets::{PrepareOptions, Reading, Vocabulary};
 use observer::output::{Bytes, thousands, usage};
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,7 @@ use trainer::config::{ModelConfig, Precision, TrainingConfig};
 use trainer::memory::MemoryEstimate;
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
+use trainer::sketch::SKETCH_VALUES;
 
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
@@ -282,7 +283,9 @@ impl RunPlan {
     ) -> Result<RunConfig> {
         genesis.sort();
         let tables = stored_tables(&self.model, &self.training);
-        let (mut model, training) = tables.context("the settings cannot be written as TOML")?;
+        let (mut model, mut training) = tables.context("the settings cannot be written as TOML")?;
+        let sketched = steps_to_sketch(&self.training, &self.shared.verification);
+        training.extend((sketched > 0).then(|| (SKETCHED_STEPS.to_owned(), integer(sketched))));
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
         let config = RunConfig {
@@ -449,11 +452,8 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         (train_secs / 10.0).min(3.0)
     };
     verification.entry("speed_test_secs").or_insert(Value::Float(asks));
-    let kept = Layout::trained(model, training).total + training.carried(model);
-    verification.insert(
-        "accumulator_zero".to_owned(),
-        Value::String(Hash(accumulator_zero_root(kept)).to_string()),
-    );
+    // Murmur sets this hash itself, once it knows whether the run has audits.
+    verification.remove("accumulator_zero");
     // An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more make up for that.
     let samples = samples_accumulators(model, training)?;
     if samples && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 10.0) {
@@ -471,6 +471,9 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     let table = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
     let mut shared: Shared = table.try_into().map_err(|error| usage(plain(&error)))?;
     must_be_auditable(training, shared.verification.audit_permille)?;
+    let sketches = steps_to_sketch(training, &shared.verification) as usize * SKETCH_VALUES;
+    let kept = Layout::trained(model, training).total + training.carried(model) + sketches;
+    shared.verification.accumulator_zero = Hash(accumulator_zero_root(kept));
     // An audit of a sample cannot end in fewer than four rounds.
     if samples && shared.verification.audit_permille > 0 && matches!(shared.verification.verdict_rounds, 2 | 3) {
         shared.verification.verdict_rounds = 4;
@@ -482,6 +485,14 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         )));
     }
     Ok(shared)
+}
+
+/// Returns for how many steps the members of a new run store sketches: all, if the run has audits.
+fn steps_to_sketch(training: &TrainingConfig, verification: &VerificationConfig) -> u64 {
+    match verification.audit_permille {
+        0 => 0,
+        _ => u64::from(training.max_inner_steps).min(MAX_STEPS),
+    }
 }
 
 /// Returns the codec, which compresses a run's contributions (members' updates).

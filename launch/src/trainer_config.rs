@@ -1,9 +1,10 @@
 //! Reads the trainer's settings out of the configuration that all peers of a run share.
 
 use anyhow::Result;
+use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
 use coordinatorless::config::RunConfig;
 use coordinatorless::released::fill_absent;
-use coordinatorless::types::Hash;
+use coordinatorless::types::{Hash, MAX_STEPS};
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::config::{InnerState, ModelConfig, TrainingConfig};
@@ -17,8 +18,16 @@ pub const START_KEY: &str = "start";
 /// This version cannot train the run (exit code 2). Another peer may have written the configuration.
 pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
     let model = model_of(&config.model)?;
-    let training = fill_absent("training", &config.training).try_into();
-    let training: TrainingConfig = training.map_err(|error| unknown("training", &error))?;
+    let mut training = fill_absent("training", &config.training);
+    let sketched = training.remove(SKETCHED_STEPS);
+    let training: TrainingConfig = training.try_into().map_err(|error| unknown("training", &error))?;
+    // The optimizer's state would lie where auditors look for the sketches.
+    let is_valid = sketched_steps(config) > 0 && training.optimizer.state == InnerState::Reset;
+    if let Some(found) = sketched.filter(|found| !is_valid || found.as_integer() > Some(MAX_STEPS as i64)) {
+        return Err(usage(format!(
+            "[training] of the run: {SKETCHED_STEPS} is {found}, expected 1 to {MAX_STEPS} and optimizer.state = \"reset\"; this run cannot be joined"
+        )));
+    }
     training.validate_with(&model).map_err(usage)?;
     let (seq, batch) = (config.data.seq_len as usize, config.data.batch_sequences as usize);
     if (training.seq_len, training.batch_sequences) != (seq, batch) {

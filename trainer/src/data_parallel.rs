@@ -22,8 +22,11 @@ use crate::collective::nccl::Nccl;
 use crate::collective::{Collective, CollectiveError, Threads};
 use crate::config::TrainingConfig;
 use crate::gradient::{Gradients, targets_of};
-use crate::local_round::{LocalError, LocalRound, RoundInputs, Stepper, reusing_round, set_threads, take_steps};
+use crate::local_round::{
+    LocalError, LocalRound, RoundInputs, SketchedStep, Stepper, reusing_round, set_threads, take_steps,
+};
 use crate::model::{Model, ModelError};
+use crate::sketch::{Sketch, StepSums};
 
 /// A model on each device of a peer.
 pub struct Replicas {
@@ -80,9 +83,18 @@ impl Replicas {
         training: &TrainingConfig,
         inputs: RoundInputs<'_>,
     ) -> Result<LocalRound, LocalError> {
+        Ok(self.sketched_round(training, inputs)?.0)
+    }
+
+    /// Does the same as [`Self::local_round`], and also returns the sketch of each step.
+    pub fn sketched_round(
+        &mut self,
+        training: &TrainingConfig,
+        inputs: RoundInputs<'_>,
+    ) -> Result<(LocalRound, Vec<Sketch>), LocalError> {
         if let [model] = &mut self.models[..] {
             let buffers = self.buffers.take().filter(|(settings, _)| settings == training);
-            let (round, buffers) = reusing_round(model, training, inputs, buffers.map(|(_, buffers)| buffers))?;
+            let (round, buffers) = reusing_round(model, training, inputs, None, buffers.map(|(_, buffers)| buffers))?;
             self.buffers = Some((training.clone(), buffers));
             return Ok(round);
         }
@@ -187,7 +199,7 @@ struct RankHandle {
     batches: SyncSender<(Vec<Vec<u32>>, f64)>,
     losses: Receiver<Result<f64, ()>>,
     mean_loss: SyncSender<f64>,
-    norms: Receiver<f64>,
+    norms: Receiver<(f64, StepSums)>,
 }
 
 /// The other ends of the channels in [`RankHandle`], as the rank's own thread uses them.
@@ -195,7 +207,7 @@ struct RankChannels {
     batches: Receiver<(Vec<Vec<u32>>, f64)>,
     losses: SyncSender<Result<f64, ()>>,
     mean_loss: Receiver<f64>,
-    norms: SyncSender<f64>,
+    norms: SyncSender<(f64, StepSums)>,
 }
 
 fn rank_channels() -> (RankHandle, RankChannels) {
@@ -224,15 +236,15 @@ fn ask_all<T>(handles: &[RankHandle], ask: impl Fn(&RankHandle) -> Option<T>) ->
     handles.iter().enumerate().map(answer).collect()
 }
 
-/// Runs one step on all ranks. Returns the mean loss and the norm of the mean gradient. `step` is the number of the
-/// step, from 0; errors contain it.
+/// Runs one step on all ranks. Returns the mean loss, the norm of the mean gradient, and the sketch. `step` is the number
+/// of the step, from 0; errors contain it.
 fn one_step(
     handles: &[RankHandle],
     step: u32,
     batch: &[Vec<u32>],
     share: usize,
     training: &TrainingConfig,
-) -> Result<(f32, f64), LocalError> {
+) -> SketchedStep {
     if batch.len() != training.batch_sequences {
         return Err(LocalError::Shape {
             step,
@@ -250,8 +262,11 @@ fn one_step(
     let losses = ask_all(handles, |handle| handle.losses.recv().ok()?.ok())?;
     let loss = losses.iter().sum::<f64>() / losses.len() as f64;
     ask_all(handles, |handle| handle.mean_loss.send(loss).ok())?;
-    let norms = ask_all(handles, |handle| handle.norms.recv().ok())?;
-    Ok((loss as f32, norms[0]))
+    let mut ranks = ask_all(handles, |handle| handle.norms.recv().ok())?;
+    // All ranks have the mean gradient of the weights, and each has its own tokens.
+    let (norm, mut sums) = ranks.remove(0);
+    sums.inputs.extend(ranks.into_iter().flat_map(|(_, sums)| sums.inputs));
+    Ok(((loss as f32, norm), sums.sketch()))
 }
 
 /// One rank during a round, as its thread sees it.
@@ -279,7 +294,7 @@ impl Rank<'_> {
                 Ok(mean)
             };
             match stepper.start_step(model, &share, targets, &mut between) {
-                Ok((_, norm)) => drop(channels.norms.send(norm)),
+                Ok((_, norm)) => drop(channels.norms.send((norm, stepper.sums(model)?))),
                 // Another rank failed and reports the reason.
                 Err(_) if gone => break,
                 Err(error) => return Err(error),

@@ -13,6 +13,7 @@ use tch::{Device, TchError, Tensor};
 use crate::config::{Precision, TrainingConfig};
 use crate::cpu::{Bf16, Buffer, Number};
 use crate::model::{Model, token_tensor};
+use crate::sketch::{InputSums, StepSums};
 
 mod autograd;
 mod blockwise;
@@ -44,6 +45,7 @@ enum Path {
 struct CpuPath {
     pass: Box<dyn Pass>,
     flat: Buffer<f32>,
+    sums: InputSums,
     inputs: Vec<i64>,
     targets: Vec<i64>,
 }
@@ -51,11 +53,16 @@ struct CpuPath {
 /// A [`CpuBackward`] in either precision, fp32 or bf16.
 trait Pass: Send {
     fn run(&mut self, model: &Model, batch: &Batch<'_>, gradient: &mut Buffer<f32>) -> Result<f64, TchError>;
+    fn input_gradient(&self) -> Tensor;
 }
 
 impl<N: Number> Pass for CpuBackward<N> {
     fn run(&mut self, model: &Model, batch: &Batch<'_>, gradient: &mut Buffer<f32>) -> Result<f64, TchError> {
         Self::run(self, model, batch, gradient)
+    }
+
+    fn input_gradient(&self) -> Tensor {
+        Self::input_gradient(self)
     }
 }
 
@@ -92,6 +99,7 @@ impl Gradients {
         let cpu_path = CpuPath {
             pass,
             flat: Buffer::in_arena(model.layout().total)?,
+            sums: InputSums::new(model.config().dim, Device::Cpu)?,
             inputs: Vec::new(),
             targets: Vec::new(),
         };
@@ -120,6 +128,16 @@ impl Gradients {
         }
     }
 
+    /// Returns the sums for the [sketch](crate::sketch) of the gradient that was computed last.
+    pub fn sums(&self, model: &Model) -> Result<StepSums, TchError> {
+        let inputs = match &self.path {
+            Path::Cpu(own) => &own.sums,
+            Path::Blockwise(blocks) => &blocks.sums,
+            Path::Autograd(autograd) => &autograd.sums,
+        };
+        inputs.with_weights(self.last(), model.layout())
+    }
+
     /// Returns the gradient that was computed last.
     pub(crate) fn last(&self) -> &Tensor {
         match &self.path {
@@ -139,6 +157,7 @@ pub(crate) fn targets_of(batch: &[Vec<u32>]) -> f64 {
 impl CpuPath {
     fn compute(&mut self, model: &Model, batch: &[Vec<u32>], micro: usize, targets: f64) -> Result<f64, TchError> {
         let mut loss = 0.0;
+        self.sums.clear();
         for (i, piece) in batch.chunks(micro).enumerate() {
             self.inputs.clear();
             self.targets.clear();
@@ -155,6 +174,7 @@ impl CpuPath {
                 first: i == 0,
             };
             loss += self.pass.run(model, &piece, &mut self.flat)?;
+            self.sums.add(&self.pass.input_gradient())?;
         }
         Ok(loss / targets)
     }

@@ -6,8 +6,8 @@
 //! follows from the number of tokens on which the run has trained. The optimizer starts from zero, so an auditor (a
 //! peer that checks the work of another) can repeat the steps without data from the peer. (With `state = "carry"` the
 //! optimizer continues with the peer's own state, and others cannot repeat the round.) The repetition gives the same
-//! bits on one machine with the same number of threads. On other machines the numbers agree within the tolerance of the
-//! run's precision.
+//! bits on one CPU with the same number of threads. Other machines round differently, and the difference grows from step
+//! to step; [`crate::sketch`] says what still agrees then.
 //!
 //! **Trace.** The peer keeps the loss and the gradient norm of each step and hashes them. The hashes are the leaves of
 //! a Merkle tree (a tree of hashes, each over its two children), whose root the peer publishes. Loss and norm depend on
@@ -26,7 +26,7 @@
 //! sizes differ.
 
 use datasets::NO_LOSS;
-use tch::{Device, Tensor};
+use tch::{Device, TchError, Tensor};
 
 use crate::collective::CollectiveError;
 use crate::config::{ConfigError, InnerState, TrainingConfig};
@@ -34,6 +34,7 @@ use crate::gradient::{Gradients, has_cpu_backward, targets_of};
 use crate::memory::{MemoryError, MemoryEstimate};
 use crate::model::{Model, ModelError};
 use crate::optimizer::{Optimizer, clip_scale, learning_rate};
+use crate::sketch::{Jitter, Sketch, StepSums};
 
 /// The inputs of a round.
 pub struct RoundInputs<'a> {
@@ -137,46 +138,67 @@ pub fn local_round(
     training: &TrainingConfig,
     inputs: RoundInputs<'_>,
 ) -> Result<LocalRound, LocalError> {
-    Ok(reusing_round(model, training, inputs, None)?.0)
+    Ok(sketched_round(model, training, inputs, None)?.0)
 }
 
-/// Does the same as [`local_round`], with the buffers of an earlier round of this model and these settings, if there are
+/// Does the same as [`local_round`], and also returns the sketch of each step. Only auditors add `jitter`.
+pub fn sketched_round(
+    model: &mut Model,
+    training: &TrainingConfig,
+    inputs: RoundInputs<'_>,
+    jitter: Option<Jitter>,
+) -> Result<(LocalRound, Vec<Sketch>), LocalError> {
+    Ok(reusing_round(model, training, inputs, jitter, None)?.0)
+}
+
+/// Does the same as [`sketched_round`], with the buffers of an earlier round of this model and these settings, if there are
 /// any. Also returns the buffers.
 pub(crate) fn reusing_round(
     model: &mut Model,
     training: &TrainingConfig,
     inputs: RoundInputs<'_>,
+    jitter: Option<Jitter>,
     buffers: Option<Gradients>,
-) -> Result<(LocalRound, Gradients), LocalError> {
+) -> Result<((LocalRound, Vec<Sketch>), Gradients), LocalError> {
     training.validate_with(model.config())?;
     let params = inputs.params;
     let mut stepper = Stepper::begin(model, training, inputs.state, params, inputs.tokens_seen, buffers)?;
     let log = take_steps(training.max_inner_steps, inputs, &mut |batch| {
-        stepper.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))
+        let numbers = stepper.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
+        let sketch = stepper.sums(model)?.sketch();
+        if let Some(jitter) = jitter {
+            let gradient = stepper.gradients.last();
+            jitter.add(gradient, model.layout(), training.precision, stepper.done)?;
+        }
+        Ok((numbers, sketch))
     })?;
     let (state, buffers) = stepper.finish(model)?;
     Ok((log.round(training, params, model, state)?, buffers))
 }
 
-/// Losses, norms and trace of a round's steps.
+/// Losses, norms, trace and sketches of a round's steps.
 pub(crate) struct StepLog {
     numbers: Vec<(f32, f64)>,
     trace: Vec<[u8; 32]>,
+    sketches: Vec<Sketch>,
 }
 
 /// The loss before the step, and the gradient's norm before clipping.
 type StepResult = Result<(f32, f64), LocalError>;
+/// The numbers of [`StepResult`], and the step's sketch.
+pub(crate) type SketchedStep = Result<((f32, f64), Sketch), LocalError>;
 
 /// Runs up to `most` inner steps. Stops early if there is no further batch, or if `keep_going` returns false.
 pub(crate) fn take_steps(
     most: u32,
     inputs: RoundInputs<'_>,
-    take: &mut dyn FnMut(&[Vec<u32>]) -> StepResult,
+    take: &mut dyn FnMut(&[Vec<u32>]) -> SketchedStep,
 ) -> Result<StepLog, LocalError> {
-    let (mut numbers, mut trace) = (Vec::new(), Vec::new());
+    let (mut numbers, mut trace, mut sketches) = (Vec::new(), Vec::new(), Vec::new());
     for step in 0..most {
         let Some(batch) = (inputs.batches)(step) else { break };
-        let (loss, norm) = take(&batch)?;
+        let ((loss, norm), sketch) = take(&batch)?;
+        sketches.push(sketch);
         numbers.push((loss, norm));
         trace.push(trace_leaf(step, loss, norm));
         (inputs.observe)(step, f64::from(loss));
@@ -184,7 +206,11 @@ pub(crate) fn take_steps(
             break;
         }
     }
-    Ok(StepLog { numbers, trace })
+    Ok(StepLog {
+        numbers,
+        trace,
+        sketches,
+    })
 }
 
 impl StepLog {
@@ -195,8 +221,12 @@ impl StepLog {
         params: Option<&[f32]>,
         model: &Model,
         state: Vec<f32>,
-    ) -> Result<LocalRound, LocalError> {
-        let Self { numbers, trace } = self;
+    ) -> Result<(LocalRound, Vec<Sketch>), LocalError> {
+        let Self {
+            numbers,
+            trace,
+            sketches,
+        } = self;
         let losses: Vec<f64> = numbers.iter().map(|(loss, _)| f64::from(*loss)).collect();
         let (Some(&first_loss), Some(&last_loss)) = (losses.first(), losses.last()) else {
             return Err(LocalError::NoBatch);
@@ -204,7 +234,7 @@ impl StepLog {
         let moved = |agreed: &[f32]| {
             model.with_flat(|local| agreed.iter().zip(local).map(|(agreed, local)| agreed - local).collect())
         };
-        Ok(LocalRound {
+        let round = LocalRound {
             pseudo_gradient: params.map(moved).unwrap_or_default(),
             state,
             steps: trace.len() as u32,
@@ -215,7 +245,8 @@ impl StepLog {
             trace_root: trace_root(&trace),
             numbers,
             trace,
-        })
+        };
+        Ok((round, sketches))
     }
 }
 
@@ -329,6 +360,11 @@ impl Stepper {
         self.pending_clip = Some(clip_scale(norm, self.training.grad_clip));
         self.done += 1;
         Ok((loss as f32, norm))
+    }
+
+    /// Returns the sums for the sketch of the step that was started last.
+    pub(crate) fn sums(&self, model: &Model) -> Result<StepSums, TchError> {
+        self.gradients.sums(model)
     }
 
     /// Moves the parameters by the last gradient, if that has not happened yet.

@@ -295,13 +295,24 @@ impl Model {
         &self,
         pieces: &[Tensor],
         tokens: &Tensor,
-        mut cache: Option<&mut KvCache>,
+        cache: Option<&mut KvCache>,
         kind: Kind,
     ) -> (Tensor, Tensor) {
         let start = cache.as_ref().map_or(0, |cache| cache.positions);
-        let positions = start..start + tokens.size()[1];
+        let x = self.embed(&self.weights(pieces, Stage::Embedding).on(self.device()), tokens, start);
+        self.hidden_after(pieces, x, start..start + tokens.size()[1], cache, kind)
+    }
+
+    /// Does the same as [`Self::hidden`], from the embedding's output `x` on.
+    pub(crate) fn hidden_after(
+        &self,
+        pieces: &[Tensor],
+        mut x: Tensor,
+        positions: Range<i64>,
+        mut cache: Option<&mut KvCache>,
+        kind: Kind,
+    ) -> (Tensor, Tensor) {
         let weights = |stage| self.weights(pieces, stage).on(self.device());
-        let mut x = self.embed(&weights(Stage::Embedding), tokens, start);
         for block in 0..self.config.layers {
             let cached = cache.as_mut().map(|cache| cache.block(block));
             x = self.block(&weights(Stage::Block(block)), &x, positions.clone(), cached, kind);

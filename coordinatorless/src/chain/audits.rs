@@ -291,6 +291,21 @@ pub fn opened_leaves(seed: &[u8; 32], count: u64) -> Option<Vec<u64>> {
     Some(chosen.into_iter().collect())
 }
 
+/// The key in a run's `[training]` table for the number of sketches that members store behind each accumulator. A sketch
+/// shows that a training step had its backward pass (`trainer::sketch`). Without the key, a run has no sketches.
+pub const SKETCHED_STEPS: &str = "sketched_steps";
+/// The length of a sketch.
+pub const SKETCH_BYTES: u64 = 512;
+
+/// Returns the run's [`SKETCHED_STEPS`], at most [`MAX_STEPS`].
+pub fn sketched_steps(config: &RunConfig) -> u64 {
+    let steps = config.training.get(SKETCHED_STEPS).and_then(toml::Value::as_integer);
+    steps
+        .and_then(|steps| u64::try_from(steps).ok())
+        .unwrap_or(0)
+        .min(MAX_STEPS)
+}
+
 /// Identifies a verdict within a branch: the audited round and member, the draw (0 for an audit by a selected auditor,
 /// 1 for a vote in a dispute), and the auditor.
 pub type Key = (Round, PeerId, u8, PeerId);

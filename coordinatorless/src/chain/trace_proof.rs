@@ -69,6 +69,10 @@ pub const TRACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest allowed difference between two losses is this many times smaller than that between two gradient norms.
 const LOSS_SCALE: f64 = 100.0;
 
+/// Honest traces are at most this many times as far apart as the pseudo-gradients of their rounds, with a wide margin
+/// (`launch/lab/results/audits.md`).
+const TRACE_PER_DISTANCE: f64 = 20.0;
+
 /// One in this many steps of a trace may differ by more than the bound.
 const OUTLIERS: usize = 4;
 
@@ -386,6 +390,12 @@ impl ReplayProof {
     pub fn first_difference(&self, bound: f64) -> Option<usize> {
         self.trace.first_difference(&self.member_trace, bound)
     }
+}
+
+/// Returns the [`Trace::distance`] that rounding may cause in a round whose work matches, given the verdict's distance.
+/// If traces are nearer than this, but not within `verification.trace_bound`, nobody is accused or paid.
+pub fn rounding_in_traces(verdict: &Verdict) -> f64 {
+    TRACE_PER_DISTANCE * verdict.distance_nanos as f64 / 1e9
 }
 
 /// Describes in words where two traces begin to differ. `step` is the first step that differs, counted from 0.

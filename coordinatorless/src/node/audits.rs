@@ -16,7 +16,7 @@ use super::context::{Context, Next, NodeError};
 use super::fetch::fetch_contribution;
 use super::model_sync::model_source;
 use super::retry::{OPENING_TIMEOUT, RetryDecision, RetryState};
-use super::trainer::{AccumulatorOpening, ModelSource, TrainerCommand, leaf_count, leaf_ranges};
+use super::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerCommand, leaf_ranges};
 use crate::chain::ChainState;
 use crate::chain::audits::{AuditTask, leaf_seed};
 use crate::chain::trace_proof::{
@@ -293,7 +293,7 @@ impl Audits {
         Opener {
             net: context.net.clone(),
             zero: context.config.run.verification.accumulator_zero,
-            limit: context.config.accumulator_bytes,
+            shape: context.config.accumulator_shape(),
             by_leaf: context.config.opens_leaves,
             decided: self.decided.clone(),
         }
@@ -393,12 +393,13 @@ fn on_trace(
         ..
     } = query;
     let bound = context.config.run.verification.trace_bound;
+    let rounding = bound.max(trace_proof::rounding_in_traces(&verdict));
     if verdict.draw > 0 {
         let Some(claim) = chain.dispute(&verdict).map(|open| open.claim) else {
             return Vec::new();
         };
         verdict.finding = match answer {
-            Some(answer) => question.finding(&claim, &answer, bound, Scheme::Ed25519),
+            Some(answer) => question.finding(&claim, &answer, rounding, Scheme::Ed25519),
             None if refused => Finding::TraceWithheld,
             None => return Vec::new(),
         };
@@ -414,6 +415,16 @@ fn on_trace(
     });
     let agrees = verdict.finding == Finding::Match;
     match heard {
+        // A record would refuse these traces as proof of a match. An accuser allows twice as much as the voters, so that
+        // they do not refute it.
+        TraceCheck::Differs(_, shown)
+            if agrees && shown.first_difference(2.0 * rounding).is_none() && rounding > bound =>
+        {
+            let (member, round) = (member.short(), slot.round);
+            vec![Next::warn(format!(
+                "{member} did its work of round {round}, but rounding moved the losses too far to prove this audit, so it is not paid. If that happens often, the run needs fewer steps in a round or a larger verification.trace_bound"
+            ))]
+        }
         TraceCheck::Differs(step, shown) => {
             let (member, round, steps) = (member.short(), slot.round, trace_proof::describe_difference(step));
             let warning = match agrees {
@@ -444,8 +455,7 @@ struct Opener {
     net: Net,
     /// The root hash of an accumulator of zeros.
     zero: Hash,
-    /// The length of an accumulator in bytes.
-    limit: u64,
+    shape: AccumulatorShape,
     /// Whether auditors can check single leaves (parts of 16 KiB) of an accumulator.
     by_leaf: bool,
     /// The last decided round.
@@ -483,8 +493,8 @@ impl Opener {
         } else {
             OPENING_TIMEOUT
         };
-        let leaves = audit.task.leaves(leaf_count(self.limit)).filter(|_| self.by_leaf);
-        let ranges = leaves.map(|leaves| leaf_ranges(&leaves, self.limit));
+        let leaves = self.shape.opened_leaves(&audit.task.leaf_seed).filter(|_| self.by_leaf);
+        let ranges = leaves.map(|leaves| leaf_ranges(&leaves, self.shape.bytes()));
         let mut found = Vec::new();
         for root in [commit.accumulator_before, commit.accumulator_after] {
             found.push(self.fetch(root, ranges.as_deref(), &audit.providers, timeout).await?);
@@ -496,8 +506,8 @@ impl Opener {
         })
     }
 
-    /// Fetches one accumulator. Without `ranges`, fetches all of it, at most `limit` bytes. With `ranges`, fetches only
-    /// these chunks and the hashes that prove them, and the accumulator must have exactly `limit` bytes.
+    /// Fetches one accumulator. Without `ranges`, fetches all of it, unless it is too long. With `ranges`, fetches only
+    /// these chunks and the hashes that prove them, and the accumulator must have exactly the run's length.
     async fn fetch(
         &self,
         root: Hash,
@@ -511,11 +521,11 @@ impl Opener {
             return Some(Bytes::new());
         }
         if let Some(ranges) = ranges {
-            let proof = net.fetch_ranges(root, self.limit, ranges, providers, timeout);
+            let proof = net.fetch_ranges(root, self.shape.bytes(), ranges, providers, timeout);
             return proof.await.ok();
         }
         if !net.has(root).await {
-            let fetched = net.fetch(root, self.limit, providers.to_vec(), timeout);
+            let fetched = net.fetch(root, self.shape.bytes(), providers.to_vec(), timeout);
             fetched.await.ok()?;
         }
         net.get(root).await.ok()?

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
 
 use super::providers::connected_first;
-use super::trainer::{TrainerCommand, leaf_count};
+use super::trainer::{AccumulatorShape, TrainerCommand, leaf_count};
 use crate::chain::audits::is_sampled;
 use crate::config::RunConfig;
 use crate::net::{Net, NetError};
@@ -26,7 +26,7 @@ pub struct NodeConfig {
     /// The address for payments to this peer.
     pub payout_address: String,
     /// Length of an accumulator (what a member has learned but not sent yet) in bytes: 4 for each parameter. Auditors
-    /// fetch no more than this.
+    /// fetch no more than this and the run's sketches.
     pub accumulator_bytes: u64,
     /// Whether auditors can check single leaves (parts of 16 KiB) of an accumulator. If so, they fetch only some leaves
     /// of a long accumulator.
@@ -49,6 +49,10 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    pub(super) fn accumulator_shape(&self) -> AccumulatorShape {
+        AccumulatorShape::new(&self.run, self.accumulator_bytes)
+    }
+
     /// Whether audits check only a sample of each accumulator.
     pub(super) fn samples_accumulators(&self) -> bool {
         self.opens_leaves && is_sampled(leaf_count(self.accumulator_bytes))

@@ -15,8 +15,8 @@ use std::sync::{Arc, mpsc};
 
 use tokio::runtime::Handle;
 
-use super::trainer::{leaf_count, leaf_ranges};
-use crate::chain::audits::{leaf_seed, opened_leaves};
+use super::trainer::{AccumulatorShape, leaf_ranges};
+use crate::chain::audits::leaf_seed;
 use crate::chain::{Agreed, ChainState};
 use crate::net::{HashedFile, Net};
 use crate::store::{Store, StoreError};
@@ -91,13 +91,13 @@ pub fn read_sample(peer_dir: &Path, root: Hash, seed: [u8; 32]) -> Option<Vec<u8
 }
 
 /// Starts the thread, which keeps each sample for `kept_rounds`. It ends when the sender is dropped.
-pub(super) fn start(net: Net, store: Arc<Store>, accumulator_bytes: u64, kept_rounds: u64) -> mpsc::Sender<News> {
+pub(super) fn start(net: Net, store: Arc<Store>, shape: AccumulatorShape, kept_rounds: u64) -> mpsc::Sender<News> {
     let (sender, news) = mpsc::channel();
     let mut openings = Openings {
         runtime: Handle::current(),
         net,
         store,
-        accumulator_bytes,
+        shape,
         kept_rounds,
         files: BTreeMap::new(),
         served: BTreeSet::new(),
@@ -124,7 +124,7 @@ struct Openings {
     runtime: Handle,
     net: Net,
     store: Arc<Store>,
-    accumulator_bytes: u64,
+    shape: AccumulatorShape,
     kept_rounds: u64,
     /// The accumulators that this peer still has whole, with their hashes unless reading has failed.
     files: BTreeMap<PathBuf, (AccumulatorFile, Option<HashedFile>)>,
@@ -170,8 +170,8 @@ impl Openings {
         if self.served.contains(&sample) {
             return Ok(());
         }
-        let leaves = opened_leaves(&sample.seed.0, leaf_count(self.accumulator_bytes)).unwrap_or_default();
-        let ranges = leaf_ranges(&leaves, self.accumulator_bytes);
+        let leaves = self.shape.opened_leaves(&sample.seed.0).unwrap_or_default();
+        let ranges = leaf_ranges(&leaves, self.shape.bytes());
         let (folder, name) = (folder(&self.net), sample.name());
         if !folder.join(&name).exists() {
             // An accumulator of zeros has no file, and auditors do not ask for it.

@@ -53,7 +53,7 @@ impl Storage {
             openings::start(
                 net.clone(),
                 store.clone(),
-                config.accumulator_bytes,
+                config.accumulator_shape(),
                 kept_rounds(config),
             )
         };

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::chain::TrainingTask;
-use crate::chain::audits::AuditTask;
+use crate::chain::audits::{AuditTask, SKETCH_BYTES, opened_leaves, sketched_steps};
 use crate::chain::speed_tests::{self, SpeedTest};
+use crate::config::RunConfig;
 use crate::protocol::event::{EncodedUpdate, SpeedAnswer, SpeedTask};
 use crate::types::*;
 
@@ -165,7 +166,7 @@ pub struct ModelSource {
 pub enum AccumulatorOpening {
     /// Both accumulators in full.
     Whole(Bytes, Bytes),
-    /// Only the leaves (parts of [`LEAF_BYTES`]) that [`AuditTask::leaves`] names, with the hashes that prove them.
+    /// Only the leaves (parts of [`LEAF_BYTES`]) that [`AccumulatorShape::opened_leaves`] names, with their proofs.
     Leaves(Bytes, Bytes),
 }
 
@@ -175,6 +176,36 @@ pub const LEAF_BYTES: u64 = 16 << 10;
 /// The number of leaves of an accumulator.
 pub fn leaf_count(accumulator_bytes: u64) -> u64 {
     accumulator_bytes.div_ceil(LEAF_BYTES)
+}
+
+/// The file of an accumulator: its values, and behind them the sketches of the round's steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AccumulatorShape {
+    value_bytes: u64,
+    sketch_bytes: u64,
+}
+
+impl AccumulatorShape {
+    pub fn new(config: &RunConfig, value_bytes: u64) -> Self {
+        Self {
+            value_bytes,
+            sketch_bytes: sketched_steps(config) * SKETCH_BYTES,
+        }
+    }
+
+    /// Returns the length of the file.
+    pub fn bytes(self) -> u64 {
+        self.value_bytes.saturating_add(self.sketch_bytes)
+    }
+
+    /// Returns the leaves that audits check, in ascending order: the sample of [`opened_leaves`], and all sketches.
+    /// `None` stands for the whole file.
+    pub fn opened_leaves(self, seed: &[u8; 32]) -> Option<Vec<u64>> {
+        // The sample has the last leaf of the values, in which the sketches may begin.
+        let mut leaves = opened_leaves(seed, leaf_count(self.value_bytes))?;
+        leaves.extend(leaf_count(self.value_bytes)..leaf_count(self.bytes()));
+        Some(leaves)
+    }
 }
 
 /// The positions of these leaves, counted in BLAKE3's chunks of 1024 bytes. The last leaf may be short.

@@ -15,6 +15,7 @@ mod rounds;
 mod sim;
 mod size;
 mod trainer_speed;
+mod verdicts;
 
 use std::process::ExitCode;
 
@@ -73,6 +74,11 @@ enum Command {
     /// Measures the distances between honest and false rounds on this machine, and suggests a run's bound.
     #[command(after_help = "Example:\n  murmur-lab calibrate launch/runs/demo.toml --out calibration")]
     Calibrate(calibrate::CalibrateArgs),
+    /// Counts how audits judge honest and false rounds, with real training (half an hour).
+    #[command(
+        after_help = "Examples:\n  murmur-lab verdicts --seed 7\n  murmur-lab verdicts demo,bf16,60,4 --cheats demo,bf16,60,4 --savings 10"
+    )]
+    Verdicts(verdicts::VerdictsArgs),
     /// Checks proofs of texts and evaluations that were made in many ways, honest and not (exit code 1 if one is judged
     /// wrongly).
     #[command(
@@ -115,6 +121,7 @@ fn main() -> ExitCode {
         Command::Rounds(args) => rounds::run(&args),
         Command::Audits(args) => audits::run(&args),
         Command::Calibrate(args) => calibrate::run(&args),
+        Command::Verdicts(args) => verdicts::run(&args),
         Command::Proofs(args) => proofs::run(&args),
         Command::Flops(args) => flops::run(&args),
         Command::Points(args) => points::run(&args),

@@ -506,10 +506,18 @@ pub fn free_disk(folder: &Path) -> Result<u64> {
 /// # Errors
 /// The disk fails.
 pub fn write_whole(path: &Path, bytes: &[u8]) -> Result<()> {
+    write_in_parts(path, &[bytes])
+}
+
+/// Does the same as [`write_whole`] for bytes that lie in several places.
+///
+/// # Errors
+/// The disk fails.
+pub fn write_in_parts(path: &Path, parts: &[&[u8]]) -> Result<()> {
     let aside = path.with_extension("new");
     let write = || -> std::io::Result<()> {
         let mut file = fs::File::create(&aside)?;
-        file.write_all(bytes)?;
+        parts.iter().try_for_each(|part| file.write_all(part))?;
         file.sync_all()?;
         fs::rename(&aside, path)
     };

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
 use datasets::NO_LOSS;
+use gradient_verify::noise::NoiseMemory;
 use observer::output::describe;
 use trainer::data_parallel::Replicas;
 use trainer::eval::{HeldOut, held_out_loss};
@@ -24,7 +25,7 @@ mod audit;
 mod waiting;
 
 use self::audit::audit;
-pub use self::audit::replayed;
+pub use self::audit::{Evidence, examined};
 use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
@@ -131,6 +132,7 @@ pub struct Evaluation {
 pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
     set_threads(setup.threads);
     let mut waiting = Waiting::new(setup.context.config.verification.verdict_rounds);
+    let mut noise = NoiseMemory::default();
     while let Some(task) = next(tasks, &mut waiting) {
         match task {
             Task::Evaluate { round, agreed } => {
@@ -157,17 +159,21 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
                 shards,
                 accumulators,
             } => {
+                let evidence = Evidence {
+                    order: &order,
+                    shards: &shards,
+                    opened: &accumulators,
+                };
                 let found = audit(
                     &setup.context,
                     setup.replicas.take().lend(),
-                    &order,
-                    source,
-                    &shards,
-                    &accumulators,
+                    &source,
+                    evidence,
+                    &mut noise,
                 );
                 let member = order.contribution.member.short();
                 let log = |error: &_| tracing::warn!("an audit of {member} could not be done: {}", describe(error));
-                if let Ok((verdict, trace)) = found.inspect_err(log)
+                if let Ok(Some((verdict, trace))) = found.inspect_err(log)
                     && setup
                         .done
                         .blocking_send(TrainerEvent::Audited { verdict, trace })

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::config::{AgreedConfig, RunConfig};
-use coordinatorless::node::{ModelSource, RecordWithShards};
+use coordinatorless::node::{AccumulatorShape, ModelSource, RecordWithShards};
 use coordinatorless::types::{BatchIndex, DataRange, Hash, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
@@ -18,6 +19,7 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::model::{Layout, Model, init_adapters, init_flat};
 use trainer::outer_step::{OuterStep, agreed_layout};
 use trainer::placement::Placement;
+use trainer::sketch::SKETCH_VALUES;
 
 use super::text::Text;
 use crate::model_source;
@@ -92,9 +94,14 @@ impl RunContext {
     }
 
     /// Returns how many numbers a peer keeps from round to round: its accumulator (what it has learned but not sent
-    /// yet), and the optimizer's state if the run carries it over.
+    /// yet), the optimizer's state if the run carries it over, and the sketches of its last round.
     pub fn local_state_len(&self) -> usize {
-        self.layout.total + self.training.carried(&self.model)
+        self.layout.total + self.training.carried(&self.model) + sketched_steps(&self.config) as usize * SKETCH_VALUES
+    }
+
+    /// Returns the shape of the accumulators that auditors ask for.
+    pub fn accumulator_shape(&self) -> AccumulatorShape {
+        AccumulatorShape::new(&self.config, 4 * self.layout.total as u64)
     }
 
     /// Returns whether auditors can check single leaves of an accumulator (4096 values each) instead of the whole. For

@@ -19,17 +19,19 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
 use coordinatorless::chain::TrainingTask;
+use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::node::{ACCUMULATOR_BRANCHES, Check, Stop, TrainedRound, TrainerEvent};
 use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, PeerId, Round, Trace};
 use memmap2::Mmap;
 use observer::events::{Doing, Stage, now};
 use observer::output::describe;
-use observer::peer_dir::{PeerDir, write_whole};
+use observer::peer_dir::{PeerDir, write_in_parts};
 use tch::Device;
-use trainer::codec::{Codec, accumulator_as_bytes, accumulator_from_bytes, accumulator_root, accumulator_zero_root};
+use trainer::codec::{Codec, accumulator_as_bytes, accumulator_from_bytes, accumulator_zero_root};
 use trainer::data_parallel::Replicas;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, set_threads};
+use trainer::sketch::Sketch;
 
 use super::capacity::kept_accumulators;
 use super::context::{RunContext, batch_indices};
@@ -245,7 +247,12 @@ impl Trainer {
     /// Takes the steps of a local round, until the deadline. On a slow machine it stops earlier, so that the
     /// contribution is encoded at the latest halfway between the deadline and the time at which the members begin to
     /// agree on the round.
-    fn steps(&mut self, replicas: &mut Replicas, job: &Job, tasks: &Receiver<Task>) -> Result<LocalRound> {
+    fn steps(
+        &mut self,
+        replicas: &mut Replicas,
+        job: &Job,
+        tasks: &Receiver<Task>,
+    ) -> Result<(LocalRound, Vec<Sketch>)> {
         let (context, task, deadline) = (self.setup.context.clone(), &job.task, job.deadline);
         replicas.load_flat(context.parameters(&job.agreed()?))?;
         let state = match context.training.carried(&context.model) {
@@ -281,7 +288,7 @@ impl Trainer {
             },
             observe: &mut |step, loss| tracing::debug!(round = %task.round, step, loss, "trained"),
         };
-        let local = replicas.local_round(&context.training, inputs);
+        let local = replicas.sketched_round(&context.training, inputs);
         if let Some(error) = lacking {
             // The finished steps count. A later round assigns the remaining batches again.
             tracing::warn!(round = %task.round, "the round ends early: {error:#}");
@@ -303,17 +310,20 @@ impl Trainer {
 
     /// Encodes the result of a local round and saves the new accumulator. The memory of the trained parameters holds
     /// first the pseudo-gradient, and then the new accumulator.
-    fn encode(&self, replicas: &mut Replicas, job: &Job, local: LocalRound) -> Result<TrainedRound> {
+    fn encode(
+        &self,
+        replicas: &mut Replicas,
+        job: &Job,
+        (local, sketches): (LocalRound, Vec<Sketch>),
+    ) -> Result<TrainedRound> {
         let (context, task) = (&self.setup.context, &job.task);
+        let sketches = Sketch::to_values(&sketches, sketched_steps(&context.config) as usize);
         let codec = context.codec.in_round(&context.training, task.round.0);
         let encode_and_save = |values: &mut [f32]| {
             let encode = |before: &[f32]| codec.encode_in_place(context.parameters(before), values, self.setup.threads);
             let (shards, before) = self.accumulators.read(task.accumulator, encode);
             let shards: Vec<Bytes> = shards?.into_iter().map(Bytes::from).collect();
-            let after = match &local.state[..] {
-                [] => self.accumulators.save(task.branch, values),
-                state => self.accumulators.save(task.branch, &[values, state].concat()),
-            };
+            let after = self.accumulators.save(task.branch, &[values, &local.state, &sketches]);
             anyhow::Ok((shards, before, after?))
         };
         let (shards, accumulator_before, (accumulator_after, accumulator)) = replicas
@@ -366,7 +376,7 @@ fn expected_next(batches: &[DataRange], last_start: &mut Option<BatchIndex>) -> 
 /// This peer's accumulators on disk, as `accumulator/<branch>/<root>`: one little-endian `f32` per parameter. The root
 /// is the file's BLAKE3 hash, which the peer's commits (signed descriptions of its updates) name, so auditors can fetch
 /// the file by it. If the run carries the inner optimizer's state from round to round, this state follows in the same
-/// file.
+/// file. In a run with audits, the sketches of the round's steps follow.
 ///
 /// Each branch (a separate continuation of the run after a split) has its own files, and rounds on one branch do not
 /// delete those of another. So a peer that changes to another branch can still be audited on the branch that it left.
@@ -412,13 +422,16 @@ impl Accumulators {
         (bytes.len() == 4 * self.len && Hash::of(&bytes) == root).then_some(bytes)
     }
 
-    /// Writes an accumulator and returns its root and its path.
-    fn save(&self, branch: Branch, values: &[f32]) -> Result<(Hash, PathBuf)> {
-        let root = Hash(accumulator_root(values));
+    /// Writes the parts of an accumulator one after the other, and returns its root and its path.
+    fn save(&self, branch: Branch, parts: &[&[f32]]) -> Result<(Hash, PathBuf)> {
+        let parts: Vec<&[u8]> = parts.iter().map(|part| accumulator_as_bytes(part)).collect();
+        let mut hasher = blake3::Hasher::new();
+        parts.iter().for_each(|part| _ = hasher.update(part));
+        let root = Hash(*hasher.finalize().as_bytes());
         let folder = self.folder.join(branch.to_string());
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let path = folder.join(root.to_string());
-        write_whole(&path, accumulator_as_bytes(values))?;
+        write_in_parts(&path, &parts)?;
         self.prune(&folder, &path);
         Ok((root, path))
     }
@@ -525,7 +538,7 @@ mod tests {
     fn an_accumulator_reads_back_by_its_root_and_a_torn_one_is_zeros() {
         let temp = tempfile::tempdir().unwrap();
         let all = Accumulators::open(temp.path().to_owned(), 3, 2).unwrap();
-        let (root, path) = all.save(0, &[1.0, -2.0, 3.5]).unwrap();
+        let (root, path) = all.save(0, &[&[1.0, -2.0], &[3.5]]).unwrap();
         assert_eq!(
             Hash::of(&fs::read(&path).unwrap()),
             root,
@@ -544,7 +557,7 @@ mod tests {
         let all = Accumulators::open(temp.path().to_owned(), 1, 2).unwrap();
         let save = |branch, value: f32| {
             std::thread::sleep(std::time::Duration::from_millis(10));
-            all.save(branch, &[value]).unwrap().0
+            all.save(branch, &[&[value]]).unwrap().0
         };
         let kept = |roots: &[Hash]| {
             roots

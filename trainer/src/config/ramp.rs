@@ -32,7 +32,7 @@ impl Default for RampConfig {
 
 impl RampConfig {
     /// Returns the share of the round's learning rate for a step, counted from 0.
-    pub(crate) fn ratio(self, step: u32, is_last: bool) -> f64 {
+    pub fn ratio(self, step: u32, is_last: bool) -> f64 {
         let left = f64::from(self.steps.saturating_sub(step)) / f64::from(self.steps);
         let share = 1.0 - (1.0 - self.first) * left;
         if is_last { share * self.last } else { share }

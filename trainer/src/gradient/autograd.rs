@@ -15,7 +15,8 @@ use tch::{Device, Kind, TchError, Tensor};
 use crate::config::Precision;
 use crate::cpu::widened;
 use crate::device::allow_tf32;
-use crate::model::{Model, inputs_and_targets};
+use crate::model::{Model, Stage, inputs_and_targets};
+use crate::sketch::InputSums;
 
 /// Greatest memory for the fp32 logits that exist at the same time, in bytes.
 pub(crate) const BYTES_ON_HOST: usize = 128 << 20;
@@ -26,6 +27,7 @@ pub(crate) struct Autograd {
     kind: Kind,
     /// The gradient of the last batch, `[total]`, fp32. The optimizer may change it; the next batch overwrites it.
     pub(super) gradient: Tensor,
+    pub(super) sums: InputSums,
 }
 
 /// The parameters, split into the tensors (leaves) for which autograd computes the gradients of one batch.
@@ -77,6 +79,7 @@ impl Autograd {
         Ok(Self {
             kind: precision.kind(),
             gradient: Tensor::f_zeros(model.flat().size(), (Kind::Float, model.device()))?,
+            sums: InputSums::new(model.config().dim, model.device())?,
         })
     }
 
@@ -92,6 +95,7 @@ impl Autograd {
         targets: f64,
     ) -> Result<(f64, &Tensor), TchError> {
         let leaves = Leaves::of(model, self.kind)?;
+        self.sums.clear();
         let mut loss = Tensor::f_zeros([], (Kind::Float, model.device()))?;
         for (i, tokens) in batch.iter().enumerate() {
             let _ = loss.f_add_(&self.piece(model, &leaves, tokens, 1.0 / targets, i == 0)?)?;
@@ -110,7 +114,8 @@ impl Autograd {
         first: bool,
     ) -> Result<Tensor, TchError> {
         let (inputs, targets) = inputs_and_targets(tokens);
-        let (hidden, _) = model.hidden(&leaves.pieces, &inputs, None, self.kind);
+        let x = model.embed(&model.weights(&leaves.pieces, Stage::Embedding), &inputs, 0);
+        let (hidden, _) = model.hidden_after(&leaves.pieces, x.shallow_clone(), 0..inputs.size()[1], None, self.kind);
         let (loss, dhidden, dhead) = tch::no_grad(|| cross_entropy(&hidden.detach(), &leaves.head, &targets, scale))?;
         // The library `tch` starts a backward pass only at a scalar. `end` is a scalar whose gradient with respect to
         // `hidden` is `dhidden`, as computed above.
@@ -118,8 +123,9 @@ impl Autograd {
         let untied = !model.config().tied_embeddings;
         let in_graph = |i: &usize| !untied || *i != leaves.head_piece;
         let reached: Vec<usize> = (0..leaves.pieces.len()).filter(in_graph).collect();
-        let inputs: Vec<&Tensor> = reached.iter().map(|&i| &leaves.pieces[i]).collect();
+        let inputs: Vec<&Tensor> = reached.iter().map(|&i| &leaves.pieces[i]).chain([&x]).collect();
         let gradients = Tensor::f_run_backward(&[&end], &inputs, false, false)?;
+        self.sums.add(&gradients[reached.len()])?;
         for (i, gradient) in reached.iter().zip(&gradients) {
             self.put(leaves.places[*i], gradient, first)?;
         }

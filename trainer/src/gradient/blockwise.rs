@@ -15,6 +15,7 @@ use super::ring::Ring;
 use crate::config::Precision;
 use crate::device::allow_tf32;
 use crate::model::{Model, Stage, Weights, inputs_and_targets};
+use crate::sketch::InputSums;
 
 type Result<T> = std::result::Result<T, TchError>;
 
@@ -29,6 +30,7 @@ pub(crate) struct Blockwise {
     kind: Kind,
     /// The gradient of the last batch, `[total]`, fp32.
     pub(super) gradient: Tensor,
+    pub(super) sums: InputSums,
 }
 
 impl Blockwise {
@@ -38,6 +40,7 @@ impl Blockwise {
         Ok(Self {
             kind: precision.kind(),
             gradient: model.placement().zeros(model.layout().total, Kind::Float)?,
+            sums: InputSums::new(model.config().dim, model.device())?,
         })
     }
 
@@ -58,6 +61,7 @@ impl Blockwise {
             _ => 1,
         };
         let mut loss = 0.0;
+        self.sums.clear();
         for group in batch.chunks(together) {
             let micros = group
                 .iter()
@@ -65,7 +69,7 @@ impl Blockwise {
                 .map(|(i, tokens)| MicroBatch::new(model, i, tokens));
             let mut micros = micros.collect::<Result<Vec<_>>>()?;
             pass.forward(&mut micros)?;
-            loss += pass.backward(&mut micros, 1.0 / targets)?;
+            loss += pass.backward(&mut micros, 1.0 / targets, &mut self.sums)?;
         }
         Ok((loss / targets, &self.gradient))
     }
@@ -159,7 +163,7 @@ impl Pass<'_> {
     }
 
     /// Returns the summed loss, and adds `scale` times its gradient.
-    fn backward(&mut self, micros: &mut [MicroBatch], scale: f64) -> Result<f64> {
+    fn backward(&mut self, micros: &mut [MicroBatch], scale: f64, sums: &mut InputSums) -> Result<f64> {
         let (model, kind, mut losses) = (self.model, self.kind, Vec::new());
         self.turn_back(model.config().layers, micros, |weights, micro| {
             let (hidden, head) = model.head(weights, &micro.x.set_requires_grad(true), kind);
@@ -180,6 +184,7 @@ impl Pass<'_> {
                 micro.differentiate(&micro.through_block(model, weights, kind), &weights.trained)
             })?;
         }
+        micros.iter().try_for_each(|micro| sums.add(&micro.dy))?;
         if !model.has_adapters() {
             self.turn(None, micros, |weights, micro| {
                 // Tokens have no gradient, so the embedding's output stands in for its input.

@@ -261,6 +261,11 @@ impl<N: Number> CpuBackward<N> {
         })
     }
 
+    /// Returns the gradient at the input of the first block, `[rows, dim]`, for the last batch.
+    pub(crate) fn input_gradient(&self) -> Tensor {
+        self.dx.view(&self.s.shape(self.s.dim))
+    }
+
     /// Sets to zero the parts of the gradient to which the backward pass only adds: norms, and an embedding that is not
     /// also the head.
     fn clear(&self, gradient: &mut Buffer<f32>) {

@@ -23,7 +23,8 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::store::Store;
 use coordinatorless::types::{CertifiedRecord, Finding, PeerId, Round, SignedVerdict};
 use coordinatorless::wire::Scheme;
-use gradient_verify::{Replay, ReplayError, explain, judge};
+use gradient_verify::noise::{self, NoiseMemory};
+use gradient_verify::{Examination, Replay, ReplayError};
 use observer::commands::ledger;
 use observer::output::{count, print_json, usage};
 use observer::peer_dir::PeerDir;
@@ -31,7 +32,7 @@ use serde_json::json;
 
 use self::data::RoundData;
 use crate::device::{ComputeArgs, threads};
-use crate::peer::auditor;
+use crate::peer::auditor::{Evidence, examined};
 use crate::peer::capacity::placements;
 use crate::peer::context::RunContext;
 
@@ -68,21 +69,26 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let context = RunContext::open(agreed, dir, threads(compute.threads)?)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
-    let agreed = context.rebuild(source)?;
     let mut model = context.model_on(placements(&context.model, &context.training, &[device], None)?.remove(0))?;
     let began = Instant::now();
-    let replayed = auditor::replayed(&context, &mut model, &found.order, agreed, &shards, &opened);
+    let evidence = Evidence {
+        order: &found.order,
+        shards: &shards,
+        opened: &opened,
+    };
+    let replayed = examined(&context, &mut model, &source, evidence, &mut NoiseMemory::default());
     let secs = began.elapsed().as_secs_f64();
     let bound = context.config.verification.max_distance;
-    let traces = Traced::of(&found, &records.store, &context.config, replayed.as_ref().ok());
+    let replay = replayed.as_ref().ok().map(|examination| &examination.replay);
+    let traces = Traced::of(&found, &records.store, &context.config, replay);
     let outcome = match replayed {
-        Ok(replay) => Outcome::of(&found.order, &replay, bound),
-        Err(error) if error.blames_member() => Outcome {
-            finding: Finding::Mismatch,
-            replay: None,
+        Ok(examination) => Outcome::of(&found.order, examination, bound),
+        Err(error) if error.downcast_ref().is_some_and(ReplayError::blames_member) => Outcome {
+            finding: noise::Outcome::Mismatch,
+            examination: None,
             words: format!("peer {}: {error}", found.order.contribution.member.short()),
         },
-        Err(error @ ReplayError::MissingBatch { .. }) if !fetch => {
+        Err(error) if !fetch && matches!(error.downcast_ref(), Some(ReplayError::MissingBatch { .. })) => {
             return Err(error).context(
                 "this directory does not have the text of this round; --fetch downloads it from peers that are running",
             );
@@ -92,8 +98,8 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let bounds = (bound, context.config.verification.trace_bound);
     print_outcome(json, &found, &outcome, &traces, bounds, secs)?;
     match outcome.finding {
-        Finding::Match => Ok(()),
-        _ => Err(anyhow!("the replay differs from what was claimed")),
+        noise::Outcome::Mismatch => Err(anyhow!("the replay differs from what was claimed")),
+        _ => Ok(()),
     }
 }
 
@@ -232,17 +238,17 @@ impl Traced {
 }
 
 struct Outcome {
-    finding: Finding,
-    replay: Option<Replay>,
+    finding: noise::Outcome,
+    examination: Option<Examination>,
     words: String,
 }
 
 impl Outcome {
-    fn of(order: &AuditTask, replay: &Replay, bound: f64) -> Self {
+    fn of(order: &AuditTask, examination: Examination, bound: f64) -> Self {
         Self {
-            finding: judge(replay, bound),
-            replay: Some(replay.clone()),
-            words: explain(order, replay, bound),
+            finding: examination.weighed.outcome,
+            words: examination.explain(order, bound),
+            examination: Some(examination),
         }
     }
 }
@@ -261,7 +267,10 @@ fn print_outcome(
     secs: f64,
 ) -> Result<()> {
     let contribution = &found.order.contribution;
-    let replay = outcome.replay.as_ref();
+    let examination = outcome.examination.as_ref();
+    let replay = examination.map(|found| &found.replay);
+    let noise = examination.and_then(|found| Some(found.weighed.noise.as_ref()?.whole));
+    let replays = examination.map_or(0, |found| 1 + found.weighed.probes);
     if json {
         let verdicts: Vec<_> = found.verdicts.iter().map(|(at, one)| json!({
             "record": at, "auditor": one.auditor, "draw": one.verdict.draw, "verdict": one.verdict.finding.word(),
@@ -272,6 +281,7 @@ fn print_outcome(
             "rel_l2": replay.map(|replay| replay.distance), "norm_ratio": replay.map(|replay| replay.norm_ratio),
             "selection_ok": replay.map(|replay| replay.selection_ok), "exact": replay.map(|replay| replay.exact),
             "steps": replay.map(|replay| replay.steps), "steps_agree": traces.agree(), "bound": bound, "words": outcome.words, "recorded": verdicts, "secs": secs,
+            "noise": noise, "replays": replays, "false_steps": examination.map(Examination::false_steps),
         }));
     }
     println!("{}", outcome.words);
@@ -279,10 +289,11 @@ fn print_outcome(
         println!("  steps      {words}");
     }
     if let Some(replay) = replay {
-        println!(
-            "  distance   {:.3e} (relative L2 norm; {bound} allowed)",
-            replay.distance
-        );
+        let allowed = match noise {
+            Some(noise) => format!("rounding alone moves this round by {noise:.3e}"),
+            None => format!("{bound} allowed"),
+        };
+        println!("  distance   {:.3e} (relative L2 norm; {allowed})", replay.distance);
         println!("  length     {:.6} times that of the replay", replay.norm_ratio);
         println!(
             "  selection  {}",
@@ -295,7 +306,11 @@ fn print_outcome(
         println!(
             "  replayed   {} in {secs:.1} s{}",
             count(replay.steps, "step"),
-            if replay.exact { ", bit for bit equal" } else { "" }
+            match replays {
+                1 if replay.exact => ", bit for bit equal".to_owned(),
+                1 => String::new(),
+                _ => format!(", {replays} times"),
+            }
         );
     }
     for (at, one) in &found.verdicts {

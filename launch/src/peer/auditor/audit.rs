@@ -4,72 +4,89 @@ use std::time::Instant;
 
 use anyhow::Result;
 use bytes::Bytes;
-use coordinatorless::chain::audits::AuditTask;
-use coordinatorless::node::{AccumulatorOpening, ModelSource, leaf_count};
+use coordinatorless::chain::audits::{AuditTask, sketched_steps};
+use coordinatorless::node::{AccumulatorOpening, ModelSource};
 use coordinatorless::types::{BatchIndex, Trace, Verdict};
-use gradient_verify::{Audit, Replay, ReplayError, explain, malformed, replay, verdict};
+use gradient_verify::noise::{NoiseMemory, Outcome};
+use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine, malformed};
 use trainer::model::Model;
 
 use super::PATIENCE;
 use crate::peer::context::{RunContext, batch_indices};
 
-/// Replays a round and returns the verdict with the replayed trace.
+/// A member's round, as an auditor receives it.
+#[derive(Clone, Copy)]
+pub struct Evidence<'a> {
+    /// The assigned work, and the member's commit.
+    pub order: &'a AuditTask,
+    /// The member's contribution.
+    pub shards: &'a [Bytes],
+    /// The member's accumulators before and after the round.
+    pub opened: &'a AccumulatorOpening,
+}
+
+/// Audits a round, and returns the verdict with the replayed trace. Returns `None` if rounding leaves the case open.
 ///
 /// # Errors
 /// This peer or the network may be at fault, so nobody may be accused.
 pub fn audit(
     context: &RunContext,
     model: &mut Model,
-    order: &AuditTask,
-    source: ModelSource,
-    shards: &[Bytes],
-    accumulators: &AccumulatorOpening,
-) -> Result<(Verdict, Option<Trace>)> {
-    let bound = context.config.verification.max_distance;
-    let agreed = context.rebuild(source)?;
-    let result = replayed(context, model, order, agreed, shards, accumulators);
-    match result {
-        Ok(replay) => {
-            tracing::info!("{}", explain(order, &replay, bound));
-            Ok((verdict(order, &replay, bound), Some(replay.trace)))
-        }
-        Err(error) if error.blames_member() => {
+    source: &ModelSource,
+    evidence: Evidence<'_>,
+    memory: &mut NoiseMemory,
+) -> Result<Option<(Verdict, Option<Trace>)>> {
+    let order = evidence.order;
+    let found = match examined(context, model, source, evidence, memory) {
+        Ok(found) => found,
+        Err(error) if error.downcast_ref().is_some_and(ReplayError::blames_member) => {
             tracing::info!("audit of {}: {error}", order.contribution.member.short());
-            Ok((malformed(order), None))
+            return Ok(Some((malformed(order), None)));
         }
-        Err(error) => Err(error.into()),
+        Err(error) => return Err(error),
+    };
+    let words = found.explain(order, context.config.verification.max_distance);
+    match found.weighed.outcome {
+        Outcome::Match | Outcome::Mismatch => tracing::info!("{words}"),
+        _ => tracing::warn!("{words}. If that happens often, the run needs a lower training.max_inner_steps"),
     }
+    Ok(found.verdict(order).map(|verdict| (verdict, Some(found.replay.trace))))
 }
 
-/// Replays a member's round and compares the result with the member's contribution (`shards`). `agreed` is the model
-/// before the round, and `opened` has the member's accumulators before and after the round.
+/// Audits a round that began with the model of `source`.
 ///
 /// # Errors
-/// See [`replay()`].
-pub fn replayed(
+/// A [`ReplayError`], or the model cannot be rebuilt.
+pub fn examined(
     context: &RunContext,
     model: &mut Model,
-    order: &AuditTask,
-    mut agreed: Vec<f32>,
-    shards: &[Bytes],
-    opened: &AccumulatorOpening,
-) -> Result<Replay, ReplayError> {
+    source: &ModelSource,
+    evidence: Evidence<'_>,
+    memory: &mut NoiseMemory,
+) -> Result<Examination> {
+    let Evidence { order, shards, opened } = evidence;
+    let mut params = || {
+        let mut agreed = context.rebuild(source.clone())?;
+        agreed.truncate(context.layout.total);
+        Ok(agreed)
+    };
     let indices: Vec<BatchIndex> = batch_indices(&order.work.batches)
         .take(context.training.max_inner_steps as usize)
         .collect();
     let (leaves, before, after) = match opened {
         AccumulatorOpening::Whole(before, after) => (None, before, after),
-        AccumulatorOpening::Leaves(before, after) => {
-            (order.leaves(leaf_count(4 * context.layout.total as u64)), before, after)
-        }
+        AccumulatorOpening::Leaves(before, after) => (
+            context.accumulator_shape().opened_leaves(&order.leaf_seed),
+            before,
+            after,
+        ),
     };
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
-    agreed.truncate(context.layout.total);
-    replay(Audit {
+    let audit = Audit {
         model,
         training: &context.training,
         codec: &context.codec.in_round(&context.training, order.work.round.0),
-        params: agreed,
+        params: params()?,
         order,
         batches: &mut |step| {
             let batch = context.batch(*indices.get(step as usize)?, Instant::now() + PATIENCE);
@@ -82,5 +99,13 @@ pub fn replayed(
         accumulator_before: before,
         accumulator_after: after,
         accumulator_zero: context.config.verification.accumulator_zero,
-    })
+    };
+    let examiner = Examiner {
+        bound: context.config.verification.max_distance,
+        sketched_steps: sketched_steps(&context.config) as usize,
+        seed: rand::random(),
+        memory,
+        params: &mut params,
+    };
+    examine(audit, examiner)
 }

@@ -11,7 +11,7 @@ use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::config::AgreedConfig;
 use coordinatorless::net::{BlobsAtRest, Net, Request};
 use coordinatorless::node::{
-    AccumulatorOpening, MAX_SHARD, ModelSource, RecordWithShards, leaf_count, leaf_ranges, max_records_after_snapshot,
+    AccumulatorOpening, MAX_SHARD, ModelSource, RecordWithShards, leaf_ranges, max_records_after_snapshot,
     model_source, read_sample, snapshots, transfer_timeout,
 };
 use coordinatorless::store::Store;
@@ -240,9 +240,9 @@ impl<'a> RoundData<'a> {
         if let Some((before, after)) = both(&whole) {
             return Ok(AccumulatorOpening::Whole(before, after));
         }
-        let bytes = 4 * context.layout.total as u64;
+        let (shape, bytes) = (context.accumulator_shape(), context.accumulator_shape().bytes());
         order.leaf_seed = leaf_seed.unwrap_or_default();
-        if let Some(leaves) = order.leaves(leaf_count(bytes)).filter(|_| context.opens_leaves()) {
+        if let Some(leaves) = shape.opened_leaves(&order.leaf_seed).filter(|_| context.opens_leaves()) {
             if leaf_seed.is_none() {
                 bail!(
                     "the next record selects which parts of this work are checked; try again once this directory has it"

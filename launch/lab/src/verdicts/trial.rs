@@ -1,0 +1,282 @@
+//! One run of `murmur-lab verdicts`: trains each round as auditor, honest members and cheats, and judges the results.
+
+use std::time::Instant;
+
+use anyhow::Result;
+use coordinatorless::config::VerificationConfig;
+use coordinatorless::types::Trace;
+use gradient_verify::noise::{Gap, NoiseMemory, Outcome, weigh};
+use gradient_verify::verdict::distance;
+use murmur::peer::context::RunContext;
+use murmur::run_file::{RunPlan, codec};
+use serde::Serialize;
+use tch::Device;
+use trainer::aggregate::Weighted;
+use trainer::codec::{AnyCodec, Codec};
+use trainer::config::TrainingConfig;
+use trainer::device::gpus;
+use trainer::local_round::{RoundInputs, sketched_round};
+use trainer::model::{Model, init_flat};
+use trainer::outer_step::OuterStep;
+use trainer::placement::Placement;
+use trainer::sketch::{Jitter, Sketch};
+
+use super::cheats::Saving;
+
+/// The sequences of one step.
+pub type Batch = Vec<Vec<u32>>;
+
+/// The audit of one member's round.
+#[derive(Serialize)]
+pub struct Case {
+    pub run: String,
+    pub round: u64,
+    pub member: String,
+    pub is_honest: bool,
+    #[serde(serialize_with = "word")]
+    pub outcome: Outcome,
+    pub probes: u32,
+    pub distance: f64,
+    /// The distance between the auditor's own replays, and the member's excess over their noise.
+    noise: Option<f64>,
+    excess: Option<f64>,
+    trace_distance: f64,
+    pub traces_agree: bool,
+}
+
+fn word<S: serde::Serializer>(outcome: &Outcome, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(outcome.word())
+}
+
+/// The result of training a round.
+#[derive(Clone)]
+pub struct Trained {
+    pub delta: Vec<f32>,
+    pub sketches: Vec<Sketch>,
+    pub trace: Trace,
+}
+
+/// A run between two rounds.
+pub struct Trial<'a> {
+    text: &'a RunContext,
+    plan: &'a RunPlan,
+    name: String,
+    seed: u32,
+    has_sketches: bool,
+    bounds: VerificationConfig,
+    codec: AnyCodec,
+    /// The round in work, from 1, and the parameters and the accumulator before it.
+    round: u64,
+    params: Vec<f32>,
+    accumulator: Vec<f32>,
+    last: Option<Trained>,
+    /// The memory of each honest member's auditor. An auditor of cheats remembers every round's noise.
+    memories: [NoiseMemory; 4],
+}
+
+/// The auditor's replays of one round.
+struct Replays {
+    batches: Vec<Batch>,
+    first: Trained,
+    probes: Vec<Gap>,
+}
+
+impl<'a> Trial<'a> {
+    pub fn new(text: &'a RunContext, plan: &'a RunPlan, name: String, seed: u32, has_sketches: bool) -> Result<Self> {
+        let params = init_flat(&plan.model, plan.training.init_seed);
+        Ok(Self {
+            text,
+            plan,
+            name,
+            seed,
+            has_sketches,
+            bounds: plan.draft()?.verification,
+            codec: codec(&plan.model, &plan.training)?,
+            round: 0,
+            accumulator: vec![0.0; params.len()],
+            params,
+            last: None,
+            memories: Default::default(),
+        })
+    }
+
+    /// Judges the next round of up to `ways` honest members, and of cheats that save these percentages.
+    pub fn next_round(&mut self, ways: usize, savings: &[u32]) -> Result<Vec<Case>> {
+        self.round += 1;
+        let (training, batches) = (&self.plan.training, self.batches(0)?);
+        let first = self.train(Device::Cpu.into(), training, &batches, None)?;
+        let mut replays = Replays {
+            batches,
+            first,
+            probes: Vec::new(),
+        };
+        let mut cases = Vec::new();
+        for (i, (name, placement, training)) in honest_ways(training).into_iter().take(ways).enumerate() {
+            let member = self.train(placement, &training, &replays.batches, None)?;
+            let mut memory = std::mem::take(&mut self.memories[i]);
+            cases.push(self.judge(&mut replays, (name, true), &member, &mut memory)?);
+            self.memories[i] = memory;
+        }
+        if !savings.is_empty() {
+            let mut memory = self.memories[0].clone();
+            for (name, member) in self.cheats(&replays, savings)? {
+                memory = self.memories[0].clone();
+                cases.push(self.judge(&mut replays, (&name, false), &member, &mut memory)?);
+            }
+            self.memories[0] = memory;
+        }
+        self.advance(replays.first)?;
+        Ok(cases)
+    }
+
+    /// Returns the rounds of all cheats, each with its name.
+    fn cheats(&self, replays: &Replays, savings: &[u32]) -> Result<Vec<(String, Trained)>> {
+        let mut all = Vec::new();
+        for saving in savings.iter().flat_map(|percent| Saving::all(*percent)) {
+            let trained = saving.train(self.plan, &self.params, self.tokens_seen(), &replays.batches)?;
+            all.push((saving.to_string(), trained));
+        }
+        let elsewhere = self.train(Device::Cpu.into(), &self.plan.training, &self.batches(1)?, None)?;
+        all.push(("other data".to_owned(), elsewhere));
+        all.extend(
+            self.last
+                .clone()
+                .map(|last| ("a copy of the last round".to_owned(), last)),
+        );
+        let mut garbage = replays.first.clone();
+        garbage.delta.reverse();
+        all.push(("garbage with true sketches".to_owned(), garbage.clone()));
+        garbage.delta.fill(0.0);
+        all.push(("zeros with true sketches".to_owned(), garbage));
+        Ok(all)
+    }
+
+    fn judge(
+        &self,
+        replays: &mut Replays,
+        who: (&str, bool),
+        member: &Trained,
+        memory: &mut NoiseMemory,
+    ) -> Result<Case> {
+        let (training, bound) = (&self.plan.training, self.bounds.max_distance);
+        let (claim, steps) = (self.gap(member, &replays.first), training.max_inner_steps);
+        let known = memory.recall(self.round, steps);
+        let weighed = weigh(&claim, bound, known.as_ref(), &mut |number| {
+            if replays.probes.len() <= number as usize {
+                let seed = u64::from(self.seed) * 1000 + self.round * 10 + u64::from(number);
+                let probe = self.train(Device::Cpu.into(), training, &replays.batches, Some(Jitter { seed }))?;
+                replays.probes.push(self.gap(&probe, &replays.first));
+            }
+            anyhow::Ok(replays.probes[number as usize].clone())
+        })?;
+        memory.keep(self.round, steps, &weighed);
+        tracing::debug!(self.name, self.round, member = who.0, ?claim, noise = ?replays.probes, "judged");
+        let trace_distance = member.trace.distance(&replays.first.trace);
+        Ok(Case {
+            run: self.name.clone(),
+            round: self.round,
+            member: who.0.to_owned(),
+            is_honest: who.1,
+            outcome: weighed.outcome,
+            probes: weighed.probes,
+            distance: claim.whole,
+            noise: weighed.noise.as_ref().map(|noise| noise.whole),
+            excess: weighed.noise.as_ref().map(|noise| claim.excess(noise, bound)),
+            trace_distance,
+            traces_agree: trace_distance <= self.bounds.trace_bound,
+        })
+    }
+
+    fn gap(&self, member: &Trained, replay: &Trained) -> Gap {
+        let sketches = if self.has_sketches { &member.sketches[..] } else { &[] };
+        Gap::new(
+            distance(&member.delta, &replay.delta, &self.params),
+            sketches,
+            &replay.sketches,
+        )
+    }
+
+    fn tokens_seen(&self) -> u64 {
+        let training = &self.plan.training;
+        (self.round - 1) * u64::from(training.max_inner_steps) * training.tokens_per_step()
+    }
+
+    /// Draws the batches of this round. Each `draw` gives others.
+    fn batches(&self, draw: u64) -> Result<Vec<Batch>> {
+        let key = [u64::from(self.seed), self.round, draw].map(u64::to_le_bytes);
+        let mut random = blake3::Hasher::new().update(key.as_flattened()).finalize_xof();
+        let mut sequence = || {
+            let mut bytes = [0; 8];
+            random.fill(&mut bytes);
+            let index = u64::from_le_bytes(bytes) % self.text.config.data.sequences;
+            self.text.text.train(index, Instant::now())
+        };
+        let training = &self.plan.training;
+        let batch = |_| (0..training.batch_sequences).map(|_| sequence()).collect();
+        (0..training.max_inner_steps).map(batch).collect()
+    }
+
+    fn train(
+        &self,
+        on: Placement,
+        training: &TrainingConfig,
+        batches: &[Batch],
+        jitter: Option<Jitter>,
+    ) -> Result<Trained> {
+        let inputs = RoundInputs {
+            params: Some(&self.params),
+            state: &[],
+            tokens_seen: self.tokens_seen(),
+            batches: &mut |step| batches.get(step as usize).cloned(),
+            keep_going: &mut |_| true,
+            observe: &mut |_, _| (),
+        };
+        let (round, sketches) = sketched_round(&mut Model::new(&self.plan.model, on)?, training, inputs, jitter)?;
+        Ok(Trained {
+            delta: round.pseudo_gradient,
+            sketches,
+            trace: Trace::of(round.numbers),
+        })
+    }
+
+    /// Compresses the round and moves the model, as a run with one member does.
+    fn advance(&mut self, round: Trained) -> Result<()> {
+        let training = &self.plan.training;
+        let codec = self.codec.in_round(training, self.round);
+        let encoded = codec.encode_with(&self.accumulator, &round.delta, 1)?;
+        let only = Weighted {
+            tokens: 1,
+            shards: &encoded.shards,
+        };
+        OuterStep::new(training, self.round)?.advance(&mut self.params, &*codec, &[only], training.rule, 1)?;
+        (self.accumulator, self.last) = (encoded.accumulator, Some(round));
+        Ok(())
+    }
+}
+
+/// Returns the ways in which honest members compute, the most different from the auditor's first.
+fn honest_ways(training: &TrainingConfig) -> Vec<(&'static str, Placement, TrainingConfig)> {
+    let in_pieces = |micro| TrainingConfig {
+        micro_batch: Some(micro),
+        ..training.clone()
+    };
+    let on_gpu = (gpus() > 0).then(|| ("GPU", Device::Cuda(0).into(), training.clone()));
+    let on_cpu = [
+        (
+            "autograd's kernels",
+            Placement::streamed(&[Device::Cpu]),
+            training.clone(),
+        ),
+        ("half batches", Device::Cpu.into(), in_pieces(4)),
+        ("quarter batches", Device::Cpu.into(), in_pieces(2)),
+    ];
+    match training.precision {
+        // A CPU computes TF32 as fp32.
+        trainer::config::Precision::Tf32 => [8, 4, 2]
+            .into_iter()
+            .zip(["GPU", "GPU, half batches", "GPU, quarter batches"])
+            .map(|(micro, name)| (name, Device::Cuda(0).into(), in_pieces(micro)))
+            .collect(),
+        _ => on_gpu.into_iter().chain(on_cpu).collect(),
+    }
+}
