@@ -44,8 +44,8 @@ pub fn examine<E: From<ReplayError>>(audit: Audit<'_>, examiner: Examiner<'_, E>
         // The accuser has measured this very round. The noise of another must not refute it.
         let known = examiner.memory.recall(round, steps).filter(|_| !is_dispute);
         weigh(&gap, examiner.bound, known.as_ref(), &mut |number| {
-            let seed = examiner.seed.wrapping_add(number.into());
-            Ok::<_, E>(replayed.probe((examiner.params)()?, Jitter { seed })?)
+            let seed = examiner.seed;
+            Ok::<_, E>(replayed.probe((examiner.params)()?, Jitter { seed, number })?)
         })?
     } else {
         Weighed::plainly(Outcome::Mismatch)

@@ -8,34 +8,38 @@
 //!
 //! A [`Gap`] has three kinds of measures: the distance of the whole round, and each step's two
 //! [`Flips`]. Each measure has a floor, up to which it never counts. Above the floor, its *excess* is how far it lies
-//! beyond the noise, in units of that noise, or of a largest unit if the noise is greater. Of the steps, the worst
-//! thirtieth is ignored, because honest steps differ much now and then.
+//! beyond the noise, in units of that noise. Of the steps, the worst thirtieth is ignored, because honest steps differ
+//! much now and then.
 //!
 //! | largest excess | outcome |
 //! |---|---|
 //! | up to 0.5 | [`Outcome::Match`], or [`Outcome::TooNoisy`] if a guess would be as near |
 //! | up to 1, after three probes | [`Outcome::Unclear`] |
-//! | above 1 after three probes, or above 3 after any | [`Outcome::Mismatch`] |
+//! | above 30 after one probe, 3 after two, or 1 after three | [`Outcome::Mismatch`] |
+//!
+//! A round is also a mismatch if most of its steps have an excess above 1 after any probe, or if its first step is wrong.
 //!
 //! The zone between match and mismatch protects honest accusers: a member cannot aim at a distance that one auditor
 //! calls false and the voters call right. `launch/lab/results/audits.md` has the measurements behind these numbers.
+
+use std::ops::RangeInclusive;
 
 use trainer::sketch::{Flips, Sketch};
 
 const MATCH: f64 = 0.5;
 const MISMATCH: f64 = 1.0;
-const BLATANT: f64 = 3.0;
-/// The most probes in one audit.
-pub const PROBES: u32 = 3;
+/// The excess above which a round is a mismatch, after each probe. A single probe may find little noise by chance.
+const ENOUGH: [f64; 3] = [30.0, 3.0, MISMATCH];
 
 /// The floors of a step's flips. The floor of the whole distance is the run's `verification.max_distance`.
 const FLOOR: Flips = Flips {
-    inputs: 0.25,
-    weights: 0.25,
+    inputs: 0.15,
+    weights: 0.15,
 };
-/// The largest units of the excess. They keep zeros (distance 1) and guesses (flips 0.5) beyond reach in noisy rounds.
-const WHOLE_UNIT: f64 = 0.3;
-const FLIPS_UNIT: f64 = 0.12;
+/// The ranges of the excess's unit. Their upper ends keep zeros (distance 1) and guesses (flips 0.5) beyond reach in
+/// noisy rounds. The lower end allows for the few signs that a sketch has.
+const WHOLE_UNIT: RangeInclusive<f64> = 0.0..=0.3;
+const FLIPS_UNIT: RangeInclusive<f64> = 0.05..=0.12;
 /// One in this many steps is ignored. A member that saves a tenth of its work changes three times as many.
 const OUTLIERS: usize = 30;
 /// The noise of a step is the largest up to this many steps later, since it sets in earlier in some replays.
@@ -145,7 +149,7 @@ impl Gap {
 
     /// Returns whether the first step differs. No rounding has grown by then.
     fn starts_wrong(&self) -> bool {
-        let is_wrong = |first: &Flips| first.inputs > FLOOR.inputs && first.weights > FLOOR.weights;
+        let is_wrong = |first: &Flips| first.inputs > 2.0 * FLOOR.inputs && first.weights > FLOOR.weights;
         self.whole > SHARP && self.steps.first().is_some_and(is_wrong)
     }
 
@@ -174,11 +178,11 @@ fn wider(a: Flips, b: Flips) -> Flips {
     }
 }
 
-fn excess(found: f64, noise: f64, floor: f64, largest_unit: f64) -> f64 {
+fn excess(found: f64, noise: f64, floor: f64, unit: RangeInclusive<f64>) -> f64 {
     match found <= floor.max(noise) {
         true => 0.0,
         false if found.is_nan() => f64::INFINITY,
-        false => (found - noise) / noise.min(largest_unit),
+        false => (found - noise) / noise.clamp(*unit.start(), *unit.end()),
     }
 }
 
@@ -211,17 +215,17 @@ pub fn weigh<E>(
     }
     let (mut noise, mut probes) = (probe(0)?, 1);
     loop {
+        let is_mostly_false = 2 * claim.false_steps(&noise).len() > claim.steps.len();
         let outcome = match claim.excess(&noise, bound) {
             excess if excess <= MATCH && noise.is_blind() => Outcome::TooNoisy,
             excess if excess <= MATCH => Outcome::Match,
-            excess if excess > BLATANT => Outcome::Mismatch,
-            _ if probes < PROBES => {
+            excess if excess > ENOUGH[probes as usize - 1] || is_mostly_false => Outcome::Mismatch,
+            _ if probes as usize == ENOUGH.len() => Outcome::Unclear,
+            _ => {
                 noise = noise.widened(probe(probes)?);
                 probes += 1;
                 continue;
             }
-            excess if excess > MISMATCH => Outcome::Mismatch,
-            _ => Outcome::Unclear,
         };
         return Ok(weighed(outcome, noise, probes));
     }
@@ -270,3 +274,6 @@ impl NoiseMemory {
         });
     }
 }
+
+#[cfg(test)]
+mod tests;

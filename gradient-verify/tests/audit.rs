@@ -12,6 +12,9 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::local_round::{LocalRound, RoundInputs, local_round, set_threads};
 use trainer::model::{Model, init_flat};
 
+#[path = "audit/examination.rs"]
+mod examination;
+
 const STEPS: u32 = 8;
 const BOUND: f64 = 0.02;
 

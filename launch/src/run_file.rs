@@ -425,26 +425,9 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     rewards
         .entry("statement_rounds")
         .or_insert(Value::Integer((3600.0 / collect_secs.max(1.0)).ceil().max(1.0) as i64));
-    // An audit repeats a member's training, and compares the update and the trace (loss and gradient norm of each step)
-    // with the member's. Here are the largest differences that pass, first of the updates, then of the traces. They
-    // follow from measurements (`launch/lab/results/audits.md`):
-    // - bf16: updates of honest members differed by at most 0.067, and about five in ten million would exceed 0.12.
-    //   Their traces differed by at most 0.094, and traces of other data by at least 2.2.
-    // - TF32: updates from a GPU and a CPU differed by 0.0074. Traces were not measured.
-    // - fp32: the defaults of `[verification]` apply. They leave room for differences between devices.
-    // - With a ramp, honest updates in bf16 differed by up to 0.10, and those with a step left out by at least 0.26. TF32
-    //   was not measured with a ramp; its bound grows by the same factor.
-    let bounds = match (training.precision, training.optimizer.ramp) {
-        (Precision::Bf16, None) => Some((0.12, 0.3)),
-        (Precision::Bf16, Some(_)) => Some((0.24, 0.3)),
-        (Precision::Tf32, None) => Some((0.02, 0.04)),
-        (Precision::Tf32, Some(_)) => Some((0.04, 0.04)),
-        (Precision::Fp32, _) => None,
-    };
-    if let Some((bound, trace_bound)) = bounds {
-        verification.entry("max_distance").or_insert(Value::Float(bound));
-        verification.entry("trace_bound").or_insert(Value::Float(trace_bound));
-    }
+    let (bound, trace_bound) = audit_bounds(training, number(&membership, "max_quota").unwrap_or(f64::MAX));
+    verification.entry("max_distance").or_insert(Value::Float(bound));
+    verification.entry("trace_bound").or_insert(Value::Float(trace_bound));
     // Rounds under 10 s have no speed tests: sending the messages would take a large part of such a short test.
     let asks = if train_secs < 10.0 {
         0.0
@@ -485,6 +468,21 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         )));
     }
     Ok(shared)
+}
+
+/// Returns `verification.max_distance` and `trace_bound` for rounds of up to `steps` steps, from the measurements in
+/// `launch/lab/results/audits.md`.
+///
+/// The first holds honest rounds of 15 steps; beyond it, an auditor measures the round's noise. The second must hold
+/// most rounds of the run's length, because a record takes only traces within it as proof of an audit.
+fn audit_bounds(training: &TrainingConfig, steps: f64) -> (f64, f64) {
+    let ramp = if training.optimizer.ramp.is_some() { 2.0 } else { 1.0 };
+    let (bound, by_length) = match training.precision {
+        Precision::Fp32 => (0.01, [1e-3, 1e-3, 0.15]),
+        Precision::Tf32 => (0.02 * ramp, [0.04, 0.15, 0.8]),
+        Precision::Bf16 => (0.12 * ramp, [0.3, 0.8, 0.8]),
+    };
+    (bound, by_length[usize::from(steps > 15.0) + usize::from(steps > 60.0)])
 }
 
 /// Returns for how many steps the members of a new run store sketches: all, if the run has audits.

@@ -150,6 +150,8 @@ impl InputSums {
 pub struct Jitter {
     /// Selects the noise.
     pub seed: u64,
+    /// The number of replays with jitter that the auditor has done for this round. Later ones get more noise.
+    pub number: u32,
 }
 
 impl Jitter {
@@ -158,12 +160,16 @@ impl Jitter {
 
     /// Returns the size of the noise relative to the gradient. It moves rounds at least as far as other kernels do
     /// (`launch/lab/results/audits.md`).
-    fn size(precision: Precision) -> f64 {
-        match precision {
-            Precision::Fp32 => 2f64.powi(-18),
-            Precision::Tf32 => 2f64.powi(-9),
-            Precision::Bf16 => 2f64.powi(-7),
-        }
+    ///
+    /// A small difference may grow along one direction alone, so its final size is a matter of luck. The precisions with
+    /// small differences therefore get a wide margin, which doubles with each replay.
+    fn size(self, precision: Precision) -> f64 {
+        let first = match precision {
+            Precision::Fp32 => -16.0,
+            Precision::Tf32 => -9.0,
+            Precision::Bf16 => -7.0,
+        };
+        (first + f64::from(self.number)).min(-7.0).exp2()
     }
 
     /// Adds the noise of a step to the flat gradient, without temporary memory of its size.
@@ -176,8 +182,8 @@ impl Jitter {
     ) -> Result<(), TchError> {
         let len = Self::ROW.min(layout.matrices.len());
         let mut rows = matrices_in_rows(gradient, layout, len)?;
-        let signs = signs("jitter", self.seed ^ (u64::from(step) << 32), len);
-        let noise = Tensor::f_from_slice(&signs)?.f_mul_scalar(Self::size(precision) / (len as f64).sqrt())?;
+        let signs = signs(&format!("jitter {} {step}", self.number), self.seed, len);
+        let noise = Tensor::f_from_slice(&signs)?.f_mul_scalar(self.size(precision) / (len as f64).sqrt())?;
         let sizes = row_norms(&rows)?;
         rows.f_addcmul_(&sizes, &noise.f_to_device(gradient.device())?)
             .map(drop)

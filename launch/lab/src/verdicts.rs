@@ -8,6 +8,8 @@ mod cheats;
 mod trial;
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Result;
 use clap::Args;
@@ -21,26 +23,21 @@ use serde::Serialize;
 use trainer::device::gpus;
 use trainer::local_round::set_threads;
 
-use self::trial::{Case, Trial};
+use self::trial::{Case, Members, Trial};
 
 /// Arguments of `murmur-lab verdicts`.
 #[derive(Debug, Args)]
 pub struct VerdictsArgs {
-    /// The runs, each as MODEL,PRECISION,STEPS,ROUNDS. TF32 needs a GPU. By default 18 runs.
-    #[arg(value_name = "RUN", value_parser = Run::parse)]
+    /// Runs with honest members, each as MODEL,PRECISION,STEPS,ROUNDS,MEMBERS. TF32 needs a GPU. Without any run named,
+    /// the runs of the published table.
+    #[arg(value_name = "RUN", value_parser = |text: &str| Run::parse(text, Members::Honest))]
     runs: Vec<Run>,
+    /// A run with cheats, as MODEL,PRECISION,STEPS,ROUNDS,PERCENT. They save this percentage of the operations.
+    #[arg(long, value_name = "RUN", value_parser = |text: &str| Run::parse(text, Members::Saving))]
+    cheats: Vec<Run>,
     /// Selects the first parameters, the text and the jitter.
     #[arg(long, default_value_t = 1)]
     seed: u32,
-    /// Runs with cheats, as MODEL,PRECISION,STEPS,ROUNDS. Without any run named, demo,bf16,60,10.
-    #[arg(long, value_name = "RUN", value_parser = Run::parse)]
-    cheats: Vec<Run>,
-    /// Percentages of the operations that cheats save.
-    #[arg(long, value_name = "P", value_delimiter = ',', default_value = "10,5,2", value_parser = clap::value_parser!(u32).range(1..=12))]
-    savings: Vec<u32>,
-    /// The most honest ways to train each round.
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    ways: usize,
     /// Judge as in a run that has no sketches.
     #[arg(long)]
     no_sketches: bool,
@@ -55,31 +52,41 @@ struct Run {
     precision: String,
     steps: u32,
     rounds: u64,
+    members: Members,
 }
 
 impl Run {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str, members: fn(u32) -> Members) -> Result<Self, String> {
         let run = || match text.split(',').collect::<Vec<_>>()[..] {
-            [model, precision, steps, rounds] => Some(Self {
+            [model, precision, steps, rounds, number] => Some(Self {
                 model: model.to_owned(),
                 precision: precision.to_owned(),
                 steps: steps.parse().ok()?,
                 rounds: rounds.parse().ok()?,
+                members: members(number.parse().ok()?),
             }),
             _ => None,
         };
-        run().ok_or_else(|| "expected MODEL,PRECISION,STEPS,ROUNDS, such as demo,bf16,60,8".to_owned())
+        let run = run().ok_or("expected a model, a precision and three numbers, such as demo,bf16,60,8,4")?;
+        match run.members {
+            Members::Honest(1..=4) | Members::Saving(1..=12) => Ok(run),
+            _ => Err("expected 1 to 4 honest members, or cheats that save 1 to 12 percent".to_owned()),
+        }
     }
 
     fn name(&self) -> String {
         format!("{}, {}, {} steps", self.model, self.precision, self.steps)
     }
 
-    /// Returns the example `small` with this model and length. Other models than its own get the default rate.
+    /// Returns the example `small` with this model and length. Other models than its own get the default rate. A run of
+    /// one round has no warm-up, which would keep that round calm.
     fn plan(&self, seed: u32) -> Result<RunPlan> {
         let mut text = murmur::run_file::run_text("small".as_ref())?;
         if self.model != "demo" {
             text = text.replace("optimizer.lr =", "# optimizer.lr =");
+        }
+        if self.rounds == 1 {
+            text = text.replace("warmup_tokens =", "warmup_tokens = 0 #");
         }
         let sets = [
             format!("model={}", self.model),
@@ -96,23 +103,35 @@ impl Run {
     }
 }
 
-/// Returns the default runs. Fewer rounds of the long and large kinds keep the time near half an hour.
+/// Returns the runs of the published table, the slowest of each precision first.
 fn standard_runs() -> Vec<Run> {
-    let lengths = [
-        ("demo", [(15, 8), (60, 8), (240, 3)]),
-        ("5m", [(15, 4), (60, 3), (240, 1)]),
+    let run = |model: &str, precision: &str, steps, rounds, members| Run {
+        model: model.to_owned(),
+        precision: precision.to_owned(),
+        steps,
+        rounds,
+        members,
+    };
+    let honest = [
+        ("5m", 240, 1, 1),
+        ("demo", 240, 2, 3),
+        ("5m", 60, 2, 2),
+        ("demo", 60, 6, 4),
+        ("demo", 15, 14, 4),
+        ("5m", 15, 2, 4),
     ];
-    let precisions = ["fp32", "tf32", "bf16"].into_iter();
-    let mut runs = Vec::new();
-    for precision in precisions.filter(|precision| *precision != "tf32" || gpus() > 0) {
-        for (model, lengths) in lengths {
-            runs.extend(lengths.map(|(steps, rounds)| Run {
-                model: model.to_owned(),
-                precision: precision.to_owned(),
-                steps,
-                rounds,
-            }));
-        }
+    let cheats = [(20, 10), (6, 5), (6, 2)];
+    let mut runs = Vec::from(cheats.map(|(rounds, saved)| run("demo", "bf16", 60, rounds, Members::Saving(saved))));
+    for precision in ["bf16", "tf32", "fp32"]
+        .into_iter()
+        .filter(|one| *one != "tf32" || gpus() > 0)
+    {
+        // Only a GPU computes TF32, and a simulated one is slow.
+        let most = if precision == "tf32" { 1 } else { 4 };
+        let of = |(model, steps, rounds, ways): (_, _, _, u32)| {
+            run(model, precision, steps, rounds, Members::Honest(ways.min(most)))
+        };
+        runs.extend(honest.map(of));
     }
     runs
 }
@@ -130,6 +149,7 @@ struct Tally {
     /// Mean number of replays for a match.
     replays: f64,
     largest_distance: f64,
+    largest_trace_distance: f64,
 }
 
 impl Tally {
@@ -138,6 +158,7 @@ impl Tally {
         for case in cases {
             tally.rounds += 1;
             tally.largest_distance = tally.largest_distance.max(case.distance);
+            tally.largest_trace_distance = tally.largest_trace_distance.max(case.trace_distance);
             match case.outcome {
                 Outcome::Match => {
                     tally.matches += 1;
@@ -158,37 +179,56 @@ impl Tally {
 /// # Errors
 /// A run is not valid (exit code 2), or training fails.
 pub fn run(args: &VerdictsArgs) -> Result<()> {
-    let (mut honest, mut cheated) = (args.runs.clone(), args.cheats.clone());
-    if honest.is_empty() && cheated.is_empty() {
-        (honest, cheated) = (standard_runs(), vec![Run::parse("demo,bf16,60,10").map_err(usage)?]);
+    let mut runs = [&args.runs[..], &args.cheats].concat();
+    if runs.is_empty() {
+        runs = standard_runs();
     }
-    let with = |runs: Vec<Run>, cheats| runs.into_iter().map(move |run| (run, cheats));
-    let runs: Vec<(Run, bool)> = with(honest, false).chain(with(cheated, true)).collect();
-    let plans = runs.iter().map(|(run, _)| run.plan(args.seed));
-    let plans = plans.collect::<Result<Vec<_>>>()?;
-    if runs.iter().any(|(run, _)| run.precision == "tf32") && gpus() == 0 {
+    let first = runs[0].plan(args.seed)?;
+    runs.iter().try_for_each(|run| run.plan(args.seed).map(drop))?;
+    if runs.iter().any(|run| run.precision == "tf32") && gpus() == 0 {
         return Err(usage(
             "a CPU computes TF32 as fp32, so such a run needs a GPU; name another precision",
         ));
     }
     let (folder, progress) = (tempfile::tempdir()?, Progress::new(args.json));
-    let (dir, _) = member::create(&plans[0], Some(&folder.path().join("peer")), &PeerFile::default())?;
+    let (dir, _) = member::create(&first, Some(&folder.path().join("peer")), &PeerFile::default())?;
     let context = RunContext::open(dir.agreed_config()?, &dir, 1)?;
-    set_threads(1);
+    let judge = |run: &Run| {
+        set_threads(1);
+        let plan = run.plan(args.seed)?;
+        let mut trial = Trial::new(&context, &plan, run.name(), args.seed, !args.no_sketches)?;
+        let rounds = (0..run.rounds).map(|_| trial.next_round(run.members));
+        let cases = rounds.collect::<Result<Vec<_>>>()?;
+        progress.note(&format!("{}: done", run.name()));
+        anyhow::Ok(cases.into_iter().flatten().collect::<Vec<Case>>())
+    };
     let mut cases = Vec::new();
-    for ((run, cheats), plan) in runs.iter().zip(&plans) {
-        progress.stage(&run.name());
-        let mut trial = Trial::new(&context, plan, run.name(), args.seed, !args.no_sketches)?;
-        for _ in 0..run.rounds {
-            let (ways, savings) = if *cheats {
-                (0, &args.savings[..])
-            } else {
-                (args.ways, &[][..])
-            };
-            cases.extend(trial.next_round(ways, savings)?);
+    // The switch for TF32 holds for the whole process, so only runs of one precision go side by side.
+    for alike in runs.chunk_by(|a, b| a.precision == b.precision) {
+        for found in on_all_cores(alike, judge) {
+            cases.extend(found?);
         }
     }
     report(&cases, args.json)
+}
+
+/// Returns the results in the order of the runs.
+fn on_all_cores<R: Send + Sync>(runs: &[Run], work: impl Fn(&Run) -> R + Sync) -> Vec<R> {
+    let (next, results) = (
+        AtomicUsize::new(0),
+        Vec::from_iter(runs.iter().map(|_| OnceLock::new())),
+    );
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| {
+                let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+                for at in indices.take_while(|at| *at < runs.len()) {
+                    results[at].get_or_init(|| work(&runs[at]));
+                }
+            });
+        }
+    });
+    results.into_iter().filter_map(OnceLock::into_inner).collect()
 }
 
 fn report(cases: &[Case], json: bool) -> Result<()> {
@@ -202,16 +242,17 @@ fn report(cases: &[Case], json: bool) -> Result<()> {
     }
     if !honest.is_empty() {
         println!(
-            "| honest | rounds | mismatch | undecided | match | proven | replays for a match | largest distance |"
+            "| honest | rounds | mismatch | undecided | match | proven | replays for a match | largest distance | of traces |"
         );
-        println!("|---|---|---|---|---|---|---|---|");
+        println!("|---|---|---|---|---|---|---|---|---|");
         for (name, t) in by_run {
             let counts = [t.rounds, t.mismatches, t.undecided, t.matches, t.proven].map(|count| count.to_string());
             println!(
-                "| {name} | {} | {:.2} | {:.1e} |",
+                "| {name} | {} | {:.2} | {:.1e} | {:.1e} |",
                 counts.join(" | "),
                 t.replays,
-                t.largest_distance
+                t.largest_distance,
+                t.largest_trace_distance
             );
         }
     }

@@ -1,5 +1,6 @@
 //! One run of `murmur-lab verdicts`: trains each round as auditor, honest members and cheats, and judges the results.
 
+use std::collections::HashMap;
 use std::time::Instant;
 
 use anyhow::Result;
@@ -13,18 +14,26 @@ use serde::Serialize;
 use tch::Device;
 use trainer::aggregate::Weighted;
 use trainer::codec::{AnyCodec, Codec};
-use trainer::config::TrainingConfig;
+use trainer::config::{Precision, TrainingConfig};
 use trainer::device::gpus;
 use trainer::local_round::{RoundInputs, sketched_round};
 use trainer::model::{Model, init_flat};
 use trainer::outer_step::OuterStep;
-use trainer::placement::Placement;
 use trainer::sketch::{Jitter, Sketch};
 
 use super::cheats::Saving;
 
 /// The sequences of one step.
 pub type Batch = Vec<Vec<u32>>;
+
+/// The members whose rounds are judged.
+#[derive(Clone, Copy, Debug)]
+pub enum Members {
+    /// Up to so many, each with another order of sums.
+    Honest(u32),
+    /// All cheats. Some save this percentage of the operations.
+    Saving(u32),
+}
 
 /// The audit of one member's round.
 #[derive(Serialize)]
@@ -40,7 +49,7 @@ pub struct Case {
     /// The distance between the auditor's own replays, and the member's excess over their noise.
     noise: Option<f64>,
     excess: Option<f64>,
-    trace_distance: f64,
+    pub trace_distance: f64,
     pub traces_agree: bool,
 }
 
@@ -70,8 +79,8 @@ pub struct Trial<'a> {
     params: Vec<f32>,
     accumulator: Vec<f32>,
     last: Option<Trained>,
-    /// The memory of each honest member's auditor. An auditor of cheats remembers every round's noise.
-    memories: [NoiseMemory; 4],
+    /// The memory of each member's auditor, which audits this member in every round.
+    memories: HashMap<String, NoiseMemory>,
 }
 
 /// The auditor's replays of one round.
@@ -96,47 +105,66 @@ impl<'a> Trial<'a> {
             accumulator: vec![0.0; params.len()],
             params,
             last: None,
-            memories: Default::default(),
+            memories: HashMap::new(),
         })
     }
 
-    /// Judges the next round of up to `ways` honest members, and of cheats that save these percentages.
-    pub fn next_round(&mut self, ways: usize, savings: &[u32]) -> Result<Vec<Case>> {
+    /// Trains and judges the next round.
+    pub fn next_round(&mut self, members: Members) -> Result<Vec<Case>> {
         self.round += 1;
         let (training, batches) = (&self.plan.training, self.batches(0)?);
-        let first = self.train(Device::Cpu.into(), training, &batches, None)?;
+        let first = self.train(Device::Cpu, training, &batches, None)?;
         let mut replays = Replays {
             batches,
             first,
             probes: Vec::new(),
         };
-        let mut cases = Vec::new();
-        for (i, (name, placement, training)) in honest_ways(training).into_iter().take(ways).enumerate() {
-            let member = self.train(placement, &training, &replays.batches, None)?;
-            let mut memory = std::mem::take(&mut self.memories[i]);
-            cases.push(self.judge(&mut replays, (name, true), &member, &mut memory)?);
-            self.memories[i] = memory;
-        }
-        if !savings.is_empty() {
-            let mut memory = self.memories[0].clone();
-            for (name, member) in self.cheats(&replays, savings)? {
-                memory = self.memories[0].clone();
-                cases.push(self.judge(&mut replays, (&name, false), &member, &mut memory)?);
-            }
-            self.memories[0] = memory;
+        let rounds = match members {
+            Members::Honest(most) => self.honest(&replays, most)?,
+            Members::Saving(percent) => self.cheats(&replays, percent)?,
+        };
+        let (mut cases, is_honest) = (Vec::new(), matches!(members, Members::Honest(_)));
+        for (name, member) in rounds {
+            let mut memory = self.memories.remove(&name).unwrap_or_default();
+            cases.push(self.judge(&mut replays, (&name, is_honest), &member, &mut memory)?);
+            self.memories.insert(name, memory);
         }
         self.advance(replays.first)?;
         Ok(cases)
     }
 
+    /// Returns the rounds of honest members, each with its name: a GPU if there is one, and CPUs that take the batch in
+    /// pieces. A CPU computes TF32 as fp32, so there all members have GPUs.
+    fn honest(&self, replays: &Replays, most: u32) -> Result<Vec<(String, Trained)>> {
+        let (gpu, training) = (Device::Cuda(0), &self.plan.training);
+        let other = if training.precision == Precision::Tf32 {
+            gpu
+        } else {
+            Device::Cpu
+        };
+        let ways = (gpus() > 0)
+            .then_some((gpu, 8))
+            .into_iter()
+            .chain([4, 2, 1].map(|micro| (other, micro)));
+        let train = |(device, micro)| {
+            let training = TrainingConfig {
+                micro_batch: Some(micro),
+                ..training.clone()
+            };
+            let name = format!("{device:?}, micro_batch {micro}");
+            Ok((name, self.train(device, &training, &replays.batches, None)?))
+        };
+        ways.take(most as usize).map(train).collect()
+    }
+
     /// Returns the rounds of all cheats, each with its name.
-    fn cheats(&self, replays: &Replays, savings: &[u32]) -> Result<Vec<(String, Trained)>> {
+    fn cheats(&self, replays: &Replays, percent: u32) -> Result<Vec<(String, Trained)>> {
         let mut all = Vec::new();
-        for saving in savings.iter().flat_map(|percent| Saving::all(*percent)) {
+        for saving in Saving::all(percent) {
             let trained = saving.train(self.plan, &self.params, self.tokens_seen(), &replays.batches)?;
             all.push((saving.to_string(), trained));
         }
-        let elsewhere = self.train(Device::Cpu.into(), &self.plan.training, &self.batches(1)?, None)?;
+        let elsewhere = self.train(Device::Cpu, &self.plan.training, &self.batches(1)?, None)?;
         all.push(("other data".to_owned(), elsewhere));
         all.extend(
             self.last
@@ -163,15 +191,15 @@ impl<'a> Trial<'a> {
         let known = memory.recall(self.round, steps);
         let weighed = weigh(&claim, bound, known.as_ref(), &mut |number| {
             if replays.probes.len() <= number as usize {
-                let seed = u64::from(self.seed) * 1000 + self.round * 10 + u64::from(number);
-                let probe = self.train(Device::Cpu.into(), training, &replays.batches, Some(Jitter { seed }))?;
+                let seed = (u64::from(self.seed) << 32) + self.round;
+                let probe = self.train(Device::Cpu, training, &replays.batches, Some(Jitter { seed, number }))?;
                 replays.probes.push(self.gap(&probe, &replays.first));
             }
             anyhow::Ok(replays.probes[number as usize].clone())
         })?;
         memory.keep(self.round, steps, &weighed);
-        tracing::debug!(self.name, self.round, member = who.0, ?claim, noise = ?replays.probes, "judged");
         let trace_distance = member.trace.distance(&replays.first.trace);
+        tracing::debug!(trace_distance, outcome = weighed.outcome.word(), self.name, self.round, member = who.0, ?claim, noise = ?replays.probes, "judged");
         Ok(Case {
             run: self.name.clone(),
             round: self.round,
@@ -218,7 +246,7 @@ impl<'a> Trial<'a> {
 
     fn train(
         &self,
-        on: Placement,
+        on: Device,
         training: &TrainingConfig,
         batches: &[Batch],
         jitter: Option<Jitter>,
@@ -251,32 +279,5 @@ impl<'a> Trial<'a> {
         OuterStep::new(training, self.round)?.advance(&mut self.params, &*codec, &[only], training.rule, 1)?;
         (self.accumulator, self.last) = (encoded.accumulator, Some(round));
         Ok(())
-    }
-}
-
-/// Returns the ways in which honest members compute, the most different from the auditor's first.
-fn honest_ways(training: &TrainingConfig) -> Vec<(&'static str, Placement, TrainingConfig)> {
-    let in_pieces = |micro| TrainingConfig {
-        micro_batch: Some(micro),
-        ..training.clone()
-    };
-    let on_gpu = (gpus() > 0).then(|| ("GPU", Device::Cuda(0).into(), training.clone()));
-    let on_cpu = [
-        (
-            "autograd's kernels",
-            Placement::streamed(&[Device::Cpu]),
-            training.clone(),
-        ),
-        ("half batches", Device::Cpu.into(), in_pieces(4)),
-        ("quarter batches", Device::Cpu.into(), in_pieces(2)),
-    ];
-    match training.precision {
-        // A CPU computes TF32 as fp32.
-        trainer::config::Precision::Tf32 => [8, 4, 2]
-            .into_iter()
-            .zip(["GPU", "GPU, half batches", "GPU, quarter batches"])
-            .map(|(micro, name)| (name, Device::Cuda(0).into(), in_pieces(micro)))
-            .collect(),
-        _ => on_gpu.into_iter().chain(on_cpu).collect(),
     }
 }

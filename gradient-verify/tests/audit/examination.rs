@@ -1,0 +1,122 @@
+//! Whole audits of members that store sketches behind their accumulators.
+
+use gradient_verify::noise::{NoiseMemory, Outcome};
+use gradient_verify::{Examination, Examiner, examine};
+use trainer::local_round::sketched_round;
+use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch};
+
+use super::*;
+
+/// More than the round has, and so many that the sketches fill leaves of their own.
+const SKETCHED: usize = 70;
+
+/// Returns the round of a member that rounds differently from the auditor, and trains on these batches.
+fn member(batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>) -> Case {
+    set_threads(1);
+    let inputs = RoundInputs {
+        params: Some(&theta()),
+        state: &[],
+        tokens_seen: 5000,
+        batches,
+        keep_going: &mut |_| true,
+        observe: &mut |_, _| (),
+    };
+    let (mut model, jitter) = (Model::new(&tiny(), Device::Cpu).unwrap(), Jitter { seed: 9, number: 0 });
+    let (round, sketches) = sketched_round(&mut model, &training(), inputs, Some(jitter)).unwrap();
+    let mut case = Case::new(&theta(), &accumulator(), &round.pseudo_gradient, round.trace_root);
+    case.before.extend(accumulator_bytes(&Sketch::to_values(&[], SKETCHED)));
+    case.order.contribution.commit.accumulator_before = Hash::of(&case.before);
+    let after = [
+        &case.after[..],
+        &accumulator_bytes(&Sketch::to_values(&sketches, SKETCHED)),
+    ]
+    .concat();
+    case.keeping(after)
+}
+
+fn examined(
+    case: &Case,
+    bound: f64,
+    leaves: Option<&[u64]>,
+    memory: &mut NoiseMemory,
+) -> Result<Examination, ReplayError> {
+    let shown = |bytes: &Vec<u8>| leaves.map_or(bytes.clone(), |leaves| prove_leaves(bytes, leaves).unwrap());
+    let shards: Vec<&[u8]> = case.shards.iter().map(Vec::as_slice).collect();
+    let audit = Audit {
+        model: &mut Model::new(&tiny(), Device::Cpu).unwrap(),
+        training: &training(),
+        codec: &case.codec,
+        params: theta(),
+        order: &case.order,
+        batches: &mut |step| Some(batch(step)),
+        shards: &shards,
+        leaves,
+        accumulator_before: &shown(&case.before),
+        accumulator_after: &shown(&case.after),
+        accumulator_zero: Hash::default(),
+    };
+    let examiner = Examiner {
+        bound,
+        sketched_steps: SKETCHED,
+        seed: 1,
+        memory,
+        params: &mut || Ok(theta()),
+    };
+    examine(audit, examiner)
+}
+
+/// Returns one leaf of the parameters, and all leaves from their last on.
+fn sample() -> Vec<u64> {
+    let params = tiny().param_count();
+    let last = leaf_count(params) - 1..leaf_count(params + SKETCHED * SKETCH_VALUES);
+    [1].into_iter().chain(last).collect()
+}
+
+#[test]
+fn an_honest_round_beyond_the_bound_matches_after_a_probe_whole_or_by_leaves() {
+    let case = member(&mut |step| Some(batch(step)));
+    for leaves in [None, Some(&sample()[..])] {
+        let found = examined(&case, 1e-9, leaves, &mut NoiseMemory::default()).unwrap();
+        assert_eq!(judge(&found.replay, 1e-9), Finding::Mismatch);
+        assert!(found.weighed.probes > 0 && found.gap.steps.len() == STEPS as usize);
+        assert_eq!(found.verdict(&case.order).unwrap().finding, Finding::Match, "{found:?}");
+        let words = found.explain(&case.order, 1e-9);
+        assert!(words.contains("rounding alone") && words.ends_with("it did the work it claimed"));
+    }
+}
+
+#[test]
+fn a_step_on_other_data_is_named_although_the_bound_would_let_it_pass() {
+    let case = member(&mut |step| Some(batch(if step == 7 { 99 } else { step })));
+    for leaves in [None, Some(&sample()[..])] {
+        let found = examined(&case, 0.9, leaves, &mut NoiseMemory::default()).unwrap();
+        assert_eq!(judge(&found.replay, 0.9), Finding::Match);
+        assert_eq!(
+            (found.weighed.outcome, found.false_steps()),
+            (Outcome::Mismatch, vec![7])
+        );
+        assert!(found.explain(&case.order, 0.9).contains("first in step 8"));
+    }
+}
+
+#[test]
+fn a_voter_in_a_dispute_measures_the_noise_although_it_remembers_some() {
+    let (mut case, mut memory) = (member(&mut |step| Some(batch(step))), NoiseMemory::default());
+    let mut probes = |case: &Case| examined(case, 1e-9, None, &mut memory).unwrap().weighed.probes;
+    assert!(probes(&case) > 0);
+    assert_eq!(probes(&case), 0);
+    case.order.draw = 1;
+    assert!(probes(&case) > 0);
+}
+
+#[test]
+fn an_accumulator_without_sketches_blames_its_member_and_missing_leaves_do_not() {
+    let case = member(&mut |step| Some(batch(step)));
+    let mut leaves = sample();
+    leaves.remove(2);
+    let error = examined(&case, BOUND, Some(&leaves), &mut NoiseMemory::default()).unwrap_err();
+    assert!(!error.blames_member(), "{error}");
+    let bare = case.after[..4 * tiny().param_count()].to_vec();
+    let error = examined(&case.keeping(bare), BOUND, None, &mut NoiseMemory::default()).unwrap_err();
+    assert!(error.blames_member(), "{error}");
+}
