@@ -184,10 +184,12 @@ impl<'a> Replayed<'a> {
         let open = |which, bytes, root| Opened::new(&audit, which, bytes, root, &parts, sketched_steps);
         let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
         let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;
+        let start = within(&parts, &params);
+        // The parameters are freed first, since the decoded shards are as large.
+        load(audit.model, params)?;
         let sent = within(&parts, &codec.to_dense(audit.shards)?);
 
-        let start = within(&parts, &params);
-        let (round, mut sketches, delta) = train(&mut audit, params, (&parts, &start), steps, None)?;
+        let (round, mut sketches, delta) = train(&mut audit, (&parts, &start), steps, None)?;
         sketches.truncate(sketched_steps);
         let claim = Claim {
             before,
@@ -227,7 +229,8 @@ impl<'a> Replayed<'a> {
     /// Replays the round again from the agreed `params`, and returns the gap from the first replay.
     pub(crate) fn probe(&mut self, params: Vec<f32>, jitter: Jitter) -> Result<Gap, ReplayError> {
         let (compared, steps) = ((&self.parts[..], &self.start[..]), self.replay.steps);
-        let (_, sketches, delta) = train(&mut self.audit, params, compared, steps, Some(jitter))?;
+        load(self.audit.model, params)?;
+        let (_, sketches, delta) = train(&mut self.audit, compared, steps, Some(jitter))?;
         let whole = distance(&rounded(self.audit.codec, delta)?, &self.delta, &self.start);
         Ok(Gap::new(whole, &sketches, &self.sketches))
     }
@@ -277,17 +280,19 @@ fn rounded(codec: &AnyCodec, vector: Vec<f32>) -> Result<Vec<f32>, ReplayError> 
     }
 }
 
-/// Trains from `params` for exactly `steps` steps, without a time limit. Also returns the pseudo-gradient within
+/// Moves the parameters into the model.
+fn load(model: &mut Model, params: Vec<f32>) -> Result<(), LocalError> {
+    Ok(model.load_flat(&params)?)
+}
+
+/// Trains the model for exactly `steps` steps, without a time limit. Also returns the pseudo-gradient within
 /// `parts`, where the parameters were `start`.
 fn train(
     audit: &mut Audit<'_>,
-    params: Vec<f32>,
     (parts, start): (&[Range<usize>], &[f32]),
     steps: u32,
     jitter: Option<Jitter>,
 ) -> Result<(LocalRound, Vec<Sketch>, Vec<f32>), ReplayError> {
-    audit.model.load_flat(&params).map_err(LocalError::from)?;
-    drop(params);
     let mut missing = None;
     let inputs = RoundInputs {
         params: None,

@@ -137,9 +137,11 @@ impl Replicas {
             });
             drop(handles); // closes the channels, which ends the threads of all ranks
             let mut states = Vec::with_capacity(ranks);
-            for (rank, worker) in workers.into_iter().enumerate() {
+            // A panic of libtorch reaches the caller, as it does with one device.
+            let ended: Vec<_> = workers.into_iter().map(|worker| worker.join()).collect();
+            for result in ended {
                 // The error that a rank returns says why it failed. `log` would only say that the rank ended.
-                states.push(worker.join().map_err(|_| LocalError::Rank { rank })??);
+                states.push(result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
             }
             Ok::<_, LocalError>((log?, states.into_iter().next().unwrap_or_default()))
         })?;

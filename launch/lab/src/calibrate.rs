@@ -192,7 +192,7 @@ pub fn run(args: &CalibrateArgs) -> Result<()> {
     std::fs::create_dir_all(&args.out).with_context(|| format!("cannot make {}", args.out.display()))?;
     let progress = Progress::new(args.json);
     let began = Instant::now();
-    let (dir, config) = member::create(&plan, Some(&args.out.join("peer")), &PeerFile::default())?;
+    let (dir, config) = member::create_telling(&plan, Some(&args.out.join("peer")), &PeerFile::default(), progress)?;
     let folder = args.out.join("rounds");
     std::fs::create_dir_all(&folder)?;
     let trial = Trial {

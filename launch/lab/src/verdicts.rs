@@ -190,8 +190,13 @@ pub fn run(args: &VerdictsArgs) -> Result<()> {
             "a CPU computes TF32 as fp32, so such a run needs a GPU; name another precision",
         ));
     }
-    let (folder, progress) = (tempfile::tempdir()?, Progress::new(args.json));
-    let (dir, _) = member::create(&first, Some(&folder.path().join("peer")), &PeerFile::default())?;
+    let (folder, progress) = (tempfile::tempdir()?, Progress::new(true));
+    let (dir, _) = member::create_telling(
+        &first,
+        Some(&folder.path().join("peer")),
+        &PeerFile::default(),
+        progress,
+    )?;
     let context = RunContext::open(dir.agreed_config()?, &dir, 1)?;
     let judge = |run: &Run| {
         set_threads(1);

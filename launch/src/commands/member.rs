@@ -22,7 +22,7 @@ use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, usage};
 use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
 
-pub use self::create::create;
+pub use self::create::{create, create_telling};
 use crate::device::{devices, threads};
 use crate::peer::{self, RunOptions, Start, capacity, network, place};
 use crate::peer_files::delete_damaged;

@@ -31,6 +31,19 @@ const PARTS: [&str; 4] = ["data", "key", "peer.toml", "start.safetensors"];
 /// The text cannot be used, or this machine cannot hold the run (exit code 2), or the disk fails. Nothing is left behind but text whose
 /// preparation can continue.
 pub fn create(plan: &RunPlan, dir: Option<&Path>, local: &PeerFile) -> Result<(PeerDir, RunConfig)> {
+    create_telling(plan, dir, local, Progress::new(false))
+}
+
+/// Does the same as [`create`], and prints its lines about the text through `progress`.
+///
+/// # Errors
+/// See [`create`].
+pub fn create_telling(
+    plan: &RunPlan,
+    dir: Option<&Path>,
+    local: &PeerFile,
+    progress: Progress,
+) -> Result<(PeerDir, RunConfig)> {
     let place = match dir {
         Some(dir) => PeerDir::new(dir),
         None => PeerDir::new(data_home()?.join("peers")),
@@ -47,7 +60,7 @@ pub fn create(plan: &RunPlan, dir: Option<&Path>, local: &PeerFile) -> Result<(P
     let was_there = place.path().exists();
     let aside = PeerDir::new(place.path().join(UNFINISHED));
     let _lock = clear(&aside)?;
-    let made = fill(plan, &aside, &sources, local).and_then(|config| {
+    let made = fill(plan, &aside, &sources, local, progress).and_then(|config| {
         let dir = match dir {
             Some(_) => place.clone(),
             None => PeerDir::default_for(config.id())?,
@@ -158,7 +171,7 @@ fn publish(aside: &PeerDir, dir: &PeerDir, config: &RunConfig) -> Result<()> {
     remove(aside.path())
 }
 
-fn fill(plan: &RunPlan, dir: &PeerDir, sources: &[PathBuf], local: &PeerFile) -> Result<RunConfig> {
+fn fill(plan: &RunPlan, dir: &PeerDir, sources: &[PathBuf], local: &PeerFile, progress: Progress) -> Result<RunConfig> {
     let keys = dir.key()?;
     // Checks the start model first, because preparing the text may take hours.
     let start = model_source::install_start_model(plan, dir)?;
@@ -172,7 +185,6 @@ fn fill(plan: &RunPlan, dir: &PeerDir, sources: &[PathBuf], local: &PeerFile) ->
     };
     let config = plan.agree(Hash(manifest.root()), manifest.train_sequences, start, vec![founder])?;
     dir.write_peer_file(local)?;
-    let progress = Progress::new(false);
     if let Some(earlier) = &report.earlier {
         progress.line(earlier);
     }
