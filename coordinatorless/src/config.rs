@@ -172,11 +172,11 @@ pub struct VerificationConfig {
     /// Expected number of auditors per counted contribution, in thousandths; 0 to 1000. Auditors are selected
     /// independently: at 100, about one contribution in ten is audited, and a few by two auditors.
     pub audit_permille: u32,
-    /// Largest relative L2 distance between a contribution and an auditor's recomputation of it (a replay) at which
-    /// both match.
+    /// Largest relative L2 distance between a contribution and an auditor's recomputation of it (a replay) that never
+    /// counts against the member. Beyond it, the auditor measures how far rounding moves the round.
     pub max_distance: f64,
     /// Largest relative difference in a training step's gradient norm between the member's trace (loss and gradient
-    /// norm of each step) and the auditor's; for losses, a hundredth of it. A quarter of the steps may differ by more.
+    /// norm of each step) and that of an auditor that is paid; for losses, a hundredth of it. A quarter of the steps may differ by more.
     pub trace_bound: f64,
     /// Number of rounds after a round in which records may contain auditors' verdicts on it. If an auditor accuses a
     /// member, all voters get the same number of rounds, from the accusation, to report theirs.

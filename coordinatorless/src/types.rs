@@ -266,7 +266,7 @@ pub struct Leave {
 /// The result of an audit.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Finding {
-    /// The replay (the auditor's repetition of the work) matches the contribution within `verification.max_distance`.
+    /// The replay (the auditor's repetition of the work) matches the contribution within rounding.
     Match,
     /// The replay does not match.
     Mismatch,

@@ -6,10 +6,10 @@
 //! [`Jitter`](trainer::sketch::Jitter) (a *probe*), and compares its own two results. Probes start from agreed data, so
 //! a member cannot make its rounds look noisy.
 //!
-//! A [`Gap`] has three kinds of measures: the distance of the whole round, and each step's two
-//! [`Flips`]. Each measure has a floor, up to which it never counts. Above the floor, its *excess* is how far it lies
-//! beyond the noise, in units of that noise. Of the steps, the worst thirtieth is ignored, because honest steps differ
-//! much now and then.
+//! A [`Gap`] has three kinds of measures: the distance of the whole round, and each step's two [`Flips`]. A measure's
+//! *excess* is how far it lies beyond the noise, in units of that noise. Each measure has a floor, up to which it is a
+//! match whatever the noise. Of the steps, the worst thirtieth is ignored, because honest steps differ much now and then.
+//! The first step always counts.
 //!
 //! | largest excess | outcome |
 //! |---|---|
@@ -17,12 +17,11 @@
 //! | up to 1, after three probes | [`Outcome::Unclear`] |
 //! | above 30 after one probe, 3 after two, or 1 after three | [`Outcome::Mismatch`] |
 //!
-//! A round is also a mismatch if most of its steps have an excess above 1 after any probe, or if its first step is wrong.
+//! A round is also a mismatch if most of its steps have an excess above 1 after any probe. If its first step is a guess,
+//! it needs no probe.
 //!
 //! The zone between match and mismatch protects honest accusers: a member cannot aim at a distance that one auditor
 //! calls false and the voters call right. `launch/lab/results/audits.md` has the measurements behind these numbers.
-
-use std::ops::RangeInclusive;
 
 use trainer::sketch::{Flips, Sketch};
 
@@ -31,25 +30,23 @@ const MISMATCH: f64 = 1.0;
 /// The excess above which a round is a mismatch, after each probe. A single probe may find little noise by chance.
 const ENOUGH: [f64; 3] = [30.0, 3.0, MISMATCH];
 
-/// The floors of a step's flips. The floor of the whole distance is the run's `verification.max_distance`.
-const FLOOR: Flips = Flips {
-    inputs: 0.15,
-    weights: 0.15,
-};
-/// The ranges of the excess's unit. Their upper ends keep zeros (distance 1) and guesses (flips 0.5) beyond reach in
-/// noisy rounds. The lower end allows for the few signs that a sketch has.
-const WHOLE_UNIT: RangeInclusive<f64> = 0.0..=0.3;
-const FLIPS_UNIT: RangeInclusive<f64> = 0.05..=0.12;
+/// The floor of a step's flips. The floor of the whole distance is the run's `verification.max_distance`.
+const FLIPS_FLOOR: f64 = 0.135;
+/// The largest units of the excess. They keep zeros (distance 1) and guesses (flips 0.5) beyond reach in noisy rounds.
+const WHOLE_UNIT: f64 = 0.3;
+const FLIPS_UNIT: f64 = 0.12;
+/// Flips of the inputs that rounding cannot cause in a first step.
+const GUESS: f64 = 0.36;
 /// One in this many steps is ignored. A member that saves a tenth of its work changes three times as many.
 const OUTLIERS: usize = 30;
 /// The noise of a step is the largest up to this many steps later, since it sets in earlier in some replays.
 const EARLY: usize = 3;
-/// Up to this distance of the whole round, sketches have nothing to add.
+/// Up to this distance of the whole round, the work was done, whatever the sketches say.
 const SHARP: f64 = 0.01;
-/// A round proves nothing if its noise exceeds these values: in the weights' flips of half of its steps, or without
-/// sketches in the whole distance.
-const BLIND_FLIPS: f64 = 0.38;
-const BLIND_WHOLE: f64 = 0.6;
+/// A round proves nothing if its noise exceeds these flips in most steps, or this whole distance.
+const BLIND_FLIPS: f64 = 0.5 - FLIPS_UNIT;
+const BLIND_WHOLE: f64 = 0.8;
+const BLIND_WITHOUT_SKETCHES: f64 = 0.6;
 
 /// How far two computations of one round are apart.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -94,6 +91,8 @@ pub struct Weighed {
     /// The widest gap between the auditor's own replays, if the outcome needed it.
     pub noise: Option<Gap>,
     pub probes: u32,
+    /// The first probe's gap. Only it is remembered, because a member can provoke the others, which find more noise.
+    first: Option<Gap>,
 }
 
 impl Weighed {
@@ -104,6 +103,7 @@ impl Weighed {
             outcome,
             noise: None,
             probes: 0,
+            first: None,
         }
     }
 }
@@ -115,12 +115,15 @@ impl Gap {
         Self { whole, steps }
     }
 
-    /// Returns the largest excess of this gap over `noise`, or 0 if all measures are within their floors.
+    /// Returns the largest excess of this gap over `noise`.
     #[must_use]
     pub fn excess(&self, noise: &Self, bound: f64) -> f64 {
         let mut steps = self.step_excesses(noise);
+        let first = steps.first().copied().unwrap_or(0.0);
         steps.sort_by(|a, b| b.total_cmp(a));
-        let of_steps = steps.get(steps.len() / OUTLIERS).copied().unwrap_or(0.0);
+        let of_steps = steps
+            .get(steps.len() / OUTLIERS)
+            .map_or(first, |worst| worst.max(first));
         excess(self.whole, noise.whole, bound, WHOLE_UNIT).max(of_steps)
     }
 
@@ -134,31 +137,28 @@ impl Gap {
     }
 
     fn step_excesses(&self, noise: &Self) -> Vec<f64> {
-        if self.whole <= SHARP {
-            return Vec::new();
-        }
-        let mut later = noise.steps.iter().copied();
-        let mut level = later.by_ref().take(EARLY).fold(Flips::default(), wider);
-        let of_step = |flips: &Flips| {
-            level = later.next().into_iter().fold(level, wider);
-            let inputs = excess(flips.inputs, level.inputs, FLOOR.inputs, FLIPS_UNIT);
-            inputs.max(excess(flips.weights, level.weights, FLOOR.weights, FLIPS_UNIT))
-        };
-        self.steps.iter().map(of_step).collect()
+        let of = |found, level| excess(found, level, FLIPS_FLOOR, FLIPS_UNIT);
+        let each = self.steps.iter().zip(noise.levels());
+        each.map(|(flips, level)| of(flips.inputs, level.inputs).max(of(flips.weights, level.weights)))
+            .collect()
     }
 
-    /// Returns whether the first step differs. No rounding has grown by then.
-    fn starts_wrong(&self) -> bool {
-        let is_wrong = |first: &Flips| first.inputs > 2.0 * FLOOR.inputs && first.weights > FLOOR.weights;
-        self.whole > SHARP && self.steps.first().is_some_and(is_wrong)
+    /// Returns the noise that is allowed for each step, without end: the largest so far.
+    fn levels(&self) -> impl Iterator<Item = Flips> {
+        let mut later = self.steps.iter().copied();
+        let mut level = later.by_ref().take(EARLY).fold(Flips::default(), wider);
+        std::iter::repeat_with(move || {
+            level = later.next().into_iter().fold(level, wider);
+            level
+        })
     }
 
     /// Returns whether a guess would be within this noise.
     fn is_blind(&self) -> bool {
-        let blind = self.steps.iter().filter(|flips| flips.weights > BLIND_FLIPS).count();
+        let is_blind = |level: &Flips| level.inputs.min(level.weights) > BLIND_FLIPS;
         match self.steps.len() {
-            0 => self.whole > BLIND_WHOLE,
-            steps => 2 * blind > steps,
+            0 => self.whole > BLIND_WITHOUT_SKETCHES,
+            steps => self.whole > BLIND_WHOLE || 2 * self.levels().take(steps).filter(is_blind).count() > steps,
         }
     }
 
@@ -178,17 +178,21 @@ fn wider(a: Flips, b: Flips) -> Flips {
     }
 }
 
-fn excess(found: f64, noise: f64, floor: f64, unit: RangeInclusive<f64>) -> f64 {
-    match found <= floor.max(noise) {
-        true => 0.0,
-        false if found.is_nan() => f64::INFINITY,
-        false => (found - noise) / noise.clamp(*unit.start(), *unit.end()),
+/// The noise counts as so large at least that the floor is a match. The excess then has no jump at which a member could
+/// aim.
+fn excess(found: f64, noise: f64, floor: f64, largest_unit: f64) -> f64 {
+    let noise = noise.max(floor - MATCH * (floor / (1.0 + MATCH)).min(largest_unit));
+    match (found - noise) / noise.min(largest_unit) {
+        _ if found <= noise => 0.0,
+        beyond if found <= floor => beyond.min(MATCH),
+        beyond if beyond.is_nan() => f64::INFINITY,
+        beyond => beyond,
     }
 }
 
 /// Decides about a member whose round has the gap `claim` from the auditor's replay.
 ///
-/// `known` is the noise of a similar round. It saves the probe for a match, and never leads to another outcome. `probe`
+/// `known` is the noise of a similar round. It can show a match without a probe, and never accuses. `probe`
 /// replays the round with the jitter of that number, and returns the gap from the first replay.
 ///
 /// # Errors
@@ -199,21 +203,23 @@ pub fn weigh<E>(
     known: Option<&Gap>,
     probe: &mut dyn FnMut(u32) -> Result<Gap, E>,
 ) -> Result<Weighed, E> {
-    if claim.excess(&Gap::default(), bound) == 0.0 {
+    if claim.excess(&Gap::default(), bound) <= MATCH {
         return Ok(Weighed::plainly(Outcome::Match));
     }
-    if claim.starts_wrong() {
+    if claim.whole <= SHARP.min(bound) {
+        return Ok(Weighed::plainly(Outcome::Unclear));
+    }
+    if claim.steps.first().is_some_and(|first| first.inputs > GUESS) {
         return Ok(Weighed::plainly(Outcome::Mismatch));
     }
-    let weighed = |outcome, noise, probes| Weighed {
-        outcome,
-        noise: Some(noise),
-        probes,
-    };
     if let Some(known) = known.filter(|known| !known.is_blind() && claim.excess(known, bound) <= MATCH) {
-        return Ok(weighed(Outcome::Match, known.clone(), 0));
+        return Ok(Weighed {
+            noise: Some(known.clone()),
+            ..Weighed::plainly(Outcome::Match)
+        });
     }
-    let (mut noise, mut probes) = (probe(0)?, 1);
+    let first = probe(0)?;
+    let (mut noise, mut probes) = (first.clone(), 1);
     loop {
         let is_mostly_false = 2 * claim.false_steps(&noise).len() > claim.steps.len();
         let outcome = match claim.excess(&noise, bound) {
@@ -227,7 +233,12 @@ pub fn weigh<E>(
                 continue;
             }
         };
-        return Ok(weighed(outcome, noise, probes));
+        return Ok(Weighed {
+            outcome,
+            noise: Some(noise),
+            probes,
+            first: Some(first),
+        });
     }
 }
 
@@ -261,7 +272,7 @@ impl NoiseMemory {
 
     /// Keeps the noise that an audit has measured, if it has.
     pub fn keep(&mut self, round: u64, steps: u32, weighed: &Weighed) {
-        let Some(noise) = weighed.noise.clone().filter(|_| weighed.probes > 0) else {
+        let Some(noise) = weighed.first.clone() else {
             return;
         };
         self.0.retain(|one| one.steps != steps);

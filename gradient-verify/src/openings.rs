@@ -2,8 +2,8 @@
 //! learned but not sent yet.
 //!
 //! The member's commit (its signed description of the round) names the accumulators before and after the round by their
-//! BLAKE3 hashes. Such a hash covers the `f32` values in little-endian order and nothing else, so an accumulator is an
-//! ordinary blob that any peer can fetch by its hash.
+//! BLAKE3 hashes. Such a hash covers the `f32` values in little-endian order, and behind them the round's sketches
+//! ([`trainer::sketch`]) if the run has any. So an accumulator is an ordinary blob that any peer can fetch by its hash.
 //!
 //! **Small models.** The member shows the whole accumulator ([`Opening`]).
 //!

@@ -46,7 +46,7 @@ use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, CodecError, DecodeError,
 use trainer::config::TrainingConfig;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, sketched_round};
 use trainer::model::Model;
-use trainer::sketch::{Jitter, Sketch};
+use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch};
 
 use self::claim::{Claim, Opened};
 use crate::noise::Gap;
@@ -141,14 +141,21 @@ impl ReplayError {
     }
 }
 
-/// Repeats the member's training once and compares the result with its claim, in a run without sketches.
+/// Repeats the member's training once and compares the result with its claim. Passes over sketches behind whole
+/// accumulators.
 ///
-/// [`examine`](crate::examine()) does the whole audit.
+/// [`examine`](crate::examine()) does the whole audit, and also takes leaves with sketches.
 ///
 /// # Errors
 /// All bytes are checked before the training starts. See [`ReplayError`].
 pub fn replay(audit: Audit<'_>) -> Result<Replay, ReplayError> {
-    Ok(Replayed::of(audit, 0)?.replay)
+    let behind = audit.accumulator_after.len().saturating_sub(4 * audit.codec.params());
+    let sketched_steps = if audit.leaves.is_none() {
+        behind / (4 * SKETCH_VALUES)
+    } else {
+        0
+    };
+    Ok(Replayed::of(audit, sketched_steps)?.replay)
 }
 
 /// A round that was replayed, with what it takes to replay it again.

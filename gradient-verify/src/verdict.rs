@@ -4,7 +4,7 @@
 //! **Distance.** A pseudo-gradient is the model's parameters before a round minus those after it. The measure is the
 //! relative L2 distance `||claim - replay|| / ||replay||` between the pseudo-gradient that the member claims and the
 //! replayed one. Cosine similarity is too weak: it accepts a scaled gradient, and a round with a tenth of its work left
-//! out. Up to the run's bound, 1e-2 in fp32, a distance is always a match. [`crate::noise`] judges greater ones.
+//! out. A distance up to the run's bound, 1e-2 in fp32, never counts against a member. [`crate::noise`] judges the rest.
 //!
 //! **Floor.** A pseudo-gradient is a difference of `f32` parameters, so it contains their rounding errors. If it is
 //! shorter than [`NOISE_FLOOR`] times the model's parameters (as vectors), it may consist of such errors alone.

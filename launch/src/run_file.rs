@@ -425,7 +425,8 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     rewards
         .entry("statement_rounds")
         .or_insert(Value::Integer((3600.0 / collect_secs.max(1.0)).ceil().max(1.0) as i64));
-    let (bound, trace_bound) = audit_bounds(training, number(&membership, "max_quota").unwrap_or(f64::MAX));
+    let steps = number(&membership, "max_quota").unwrap_or(f64::MAX);
+    let (bound, trace_bound) = audit_bounds(training, steps);
     verification.entry("max_distance").or_insert(Value::Float(bound));
     verification.entry("trace_bound").or_insert(Value::Float(trace_bound));
     // Rounds under 10 s have no speed tests: sending the messages would take a large part of such a short test.
@@ -439,6 +440,11 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     verification.remove("accumulator_zero");
     // An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more make up for that.
     let samples = samples_accumulators(model, training)?;
+    // In rounds that are noisy, an audit may take several replays.
+    let is_noisy = trace_bound > 0.1 && steps > 15.0;
+    if is_noisy && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 1000.0) {
+        verification.entry("verdict_rounds").or_insert(Value::Integer(16));
+    }
     if samples && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 10.0) {
         verification.entry("verdict_rounds").or_insert(Value::Integer(10));
     }
@@ -485,11 +491,12 @@ fn audit_bounds(training: &TrainingConfig, steps: f64) -> (f64, f64) {
     (bound, by_length[usize::from(steps > 15.0) + usize::from(steps > 60.0)])
 }
 
-/// Returns for how many steps the members of a new run store sketches: all, if the run has audits.
+/// Returns for how many steps the members of a new run store sketches: all, if the run has audits and the sparse codec.
+/// With other codecs, an accumulator is all zeros and need not be sent, so sketches cannot travel with it.
 fn steps_to_sketch(training: &TrainingConfig, verification: &VerificationConfig) -> u64 {
-    match verification.audit_permille {
-        0 => 0,
-        _ => u64::from(training.max_inner_steps).min(MAX_STEPS),
+    match verification.audit_permille > 0 && training.compression.algorithm == "sparse" {
+        true => u64::from(training.max_inner_steps).min(MAX_STEPS),
+        false => 0,
     }
 }
 

@@ -143,7 +143,7 @@ fn stored_sketches_keep_their_bits_and_are_finite() {
     // The signs of a real step, within rounding.
     let real = Sketch::to_values(&[sketch(vec![on_cpu(&shape())], &training(), &batch(0))], 1);
     let found = [0, 63, 64, 127].map(|at| real[at].to_bits());
-    let stored: [u32; 4] = [0, 0, 0, 0];
+    let stored: [u32; 4] = [247_306_258, 294_043_228, 976_344_925, 731_867_315];
     let flips: u32 = found.iter().zip(stored).map(|(a, b)| (a ^ b).count_ones()).sum();
     assert!(flips <= 2, "{found:?}");
 }

@@ -38,7 +38,7 @@
 //! training step, [`super::trace_proof`]), they ask it for the trace instead. More than a third of the weight decides,
 //! so at least one honest voter agrees: liars with less can neither convict an honest member, nor clear a cheat, nor
 //! refute an honest accuser. It takes at least two voters, so that neither of two members can convict the other. A
-//! dispute costs each voter one replay. An accuser is banned after three refuted accusations.
+//! dispute costs each voter one to four replays (`gradient_verify::noise`). An accuser is banned after three refuted accusations.
 //!
 //! A finding of more than a third of the weight has these consequences:
 //! - **Mismatch**: the member is banned and loses all unvested points. An accuser that reported the mismatch is paid
@@ -251,7 +251,8 @@ pub struct Accusation {
 }
 
 impl AuditTask {
-    /// Returns the leaves that this audit checks of an accumulator with `count` leaves; see [`opened_leaves`].
+    /// Returns the leaves that this audit checks of an accumulator with `count` leaves, without those of its sketches
+    /// ([`AccumulatorShape`](crate::node::AccumulatorShape)); see [`opened_leaves`].
     pub fn leaves(&self, count: u64) -> Option<Vec<u64>> {
         opened_leaves(&self.leaf_seed, count)
     }

@@ -25,12 +25,15 @@
 //! longer.
 //!
 //! **A member that withholds its trace** is accused ([`Finding::TraceWithheld`], [`super::audits`]). Either it was
-//! online and did not respond in time, or its trace differs from the auditor's although its work matches the replay. In
+//! online and did not respond in time, or its trace is far from the auditor's although its work matches the replay. In
 //! the second case the verdict shows both traces. After the deadline the member answers every voter that asks about the
 //! dispute. If the accuser got no response, voters only ask for the trace. If the accuser got a trace that differs,
 //! voters replay the round and compare. So a member that withholds its trace from all, or commits to a false one, loses
 //! the round's pay and gets a strike. A member that answers all but one auditor costs that auditor its pay, and the
 //! voters one message each.
+//!
+//! **Rounding** can drive honest traces beyond `verification.trace_bound`. A record then refuses them as proof, so the
+//! auditor is not paid. It accuses only if they differ by far more ([`TraceLimits`]).
 //!
 //! **If the work itself differs**, the auditor also asks for the member's trace, once and for at most a second. The
 //! verdict then shows both traces, so that anyone can read from the record which step differs first
@@ -47,7 +50,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::audits::{AuditTask, Claim, Dispute, trace_request_deadline};
 use super::{ChainState, beacon};
-use crate::config::RunConfig;
+use crate::config::{RunConfig, VerificationConfig};
 use crate::types::*;
 use crate::wire::{Keys, Scheme, verify_bytes};
 
@@ -392,10 +395,31 @@ impl ReplayProof {
     }
 }
 
-/// Returns the [`Trace::distance`] that rounding may cause in a round whose work matches, given the verdict's distance.
-/// If traces are nearer than this, but not within `verification.trace_bound`, nobody is accused or paid.
-pub fn rounding_in_traces(verdict: &Verdict) -> f64 {
-    TRACE_PER_DISTANCE * verdict.distance_nanos as f64 / 1e9
+/// The [`Trace::distance`]s by which a peer judges a member whose work matches the peer's replay.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct TraceLimits {
+    /// Up to here, a voter clears the member. It is the same for all peers, so that a member cannot aim at a trace that an
+    /// honest auditor accuses and the voters clear.
+    pub clear: f64,
+    /// Beyond this, a voter finds the trace false. In between it does not vote.
+    pub convict: f64,
+    /// Beyond this, an auditor accuses.
+    pub accuse: f64,
+}
+
+impl TraceLimits {
+    /// `verdict` has the distance of the member's work from this peer's replay.
+    pub fn new(verification: &VerificationConfig, verdict: &Verdict) -> Self {
+        let clear = verification
+            .trace_bound
+            .max(TRACE_PER_DISTANCE * verification.max_distance);
+        let convict = clear.max(TRACE_PER_DISTANCE * verdict.distance_nanos as f64 / 1e9);
+        Self {
+            clear,
+            convict,
+            accuse: 2.0 * convict,
+        }
+    }
 }
 
 /// Describes in words where two traces begin to differ. `step` is the first step that differs, counted from 0.

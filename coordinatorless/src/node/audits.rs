@@ -20,8 +20,8 @@ use super::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerC
 use crate::chain::ChainState;
 use crate::chain::audits::{AuditTask, leaf_seed};
 use crate::chain::trace_proof::{
-    self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceRequest, TraceResponse,
-    Traces, request_deadline,
+    self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest,
+    TraceResponse, Traces, request_deadline,
 };
 use crate::net::{Net, Request, Response};
 use crate::protocol::event::Event;
@@ -393,13 +393,19 @@ fn on_trace(
         ..
     } = query;
     let bound = context.config.run.verification.trace_bound;
-    let rounding = bound.max(trace_proof::rounding_in_traces(&verdict));
+    let limits = TraceLimits::new(&context.config.run.verification, &verdict);
     if verdict.draw > 0 {
         let Some(claim) = chain.dispute(&verdict).map(|open| open.claim) else {
             return Vec::new();
         };
         verdict.finding = match answer {
-            Some(answer) => question.finding(&claim, &answer, rounding, Scheme::Ed25519),
+            Some(answer) => {
+                let finding = |limit| question.finding(&claim, &answer, limit, Scheme::Ed25519);
+                match [limits.clear, limits.convict].map(finding) {
+                    [strict, mild] if strict == mild => strict,
+                    _ => return Vec::new(),
+                }
+            }
             None if refused => Finding::TraceWithheld,
             None => return Vec::new(),
         };
@@ -415,14 +421,10 @@ fn on_trace(
     });
     let agrees = verdict.finding == Finding::Match;
     match heard {
-        // A record would refuse these traces as proof of a match. An accuser allows twice as much as the voters, so that
-        // they do not refute it.
-        TraceCheck::Differs(_, shown)
-            if agrees && shown.first_difference(2.0 * rounding).is_none() && rounding > bound =>
-        {
+        TraceCheck::Differs(_, shown) if agrees && shown.first_difference(limits.accuse).is_none() => {
             let (member, round) = (member.short(), slot.round);
             vec![Next::warn(format!(
-                "{member} did its work of round {round}, but rounding moved the losses too far to prove this audit, so it is not paid. If that happens often, the run needs fewer steps in a round or a larger verification.trace_bound"
+                "{member} did its work of round {round}, but rounding moved the losses beyond verification.trace_bound, so this audit is not paid and confirms nobody"
             ))]
         }
         TraceCheck::Differs(step, shown) => {

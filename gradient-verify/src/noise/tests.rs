@@ -56,7 +56,7 @@ fn a_round_far_beyond_the_bound_matches_if_the_auditors_own_replays_differ_as_mu
 
 #[test]
 fn one_probe_that_found_little_noise_by_chance_convicts_nobody() {
-    let (claim, lucky, usual) = (without_sketches(0.33), without_sketches(0.02), without_sketches(0.3));
+    let [claim, lucky, usual] = [0.7, 0.02, 0.58].map(without_sketches);
     assert_eq!(weighed(&claim, None, &[&lucky, &usual]), (Outcome::Match, 2));
     assert_eq!(weighed(&claim, None, &[&lucky, &lucky]), (Outcome::Mismatch, 2));
 }
@@ -88,8 +88,44 @@ fn a_round_in_which_a_guess_would_pass_confirms_nobody_but_zeros_still_fail() {
     // Sketches still prove the work of such a round, unless they are that noisy, too.
     let sketched = growing(0.65, 0.4);
     assert_eq!(weighed(&sketched, None, &[&sketched]), (Outcome::Match, 1));
-    let blind = guessing(sketched, 10..60);
+    let blind = guessing(sketched, 10..11);
     assert_eq!(weighed(&blind, None, &[&blind]), (Outcome::TooNoisy, 1));
+}
+
+#[test]
+fn a_member_finds_no_edge_between_a_match_and_a_mismatch() {
+    let calm = growing(0.05, 0.02);
+    let with_flips = |steps: std::ops::Range<usize>, inputs| {
+        let mut claim = calm.clone();
+        claim.steps[steps].iter_mut().for_each(|flips| flips.inputs = inputs);
+        claim
+    };
+    let claims: [&dyn Fn(f64) -> Gap; 3] = [
+        &|flips| with_flips(0..1, flips),
+        &|flips| with_flips(30..40, flips),
+        &|whole| Gap { whole, ..calm.clone() },
+    ];
+    for claim in claims {
+        let outcome = |hundredths| weighed(&claim(f64::from(hundredths) / 100.0), None, &[&calm; 3]).0;
+        let outcomes: Vec<Outcome> = (2..50).map(outcome).collect();
+        let runs: Vec<&[Outcome]> = outcomes.chunk_by(|a, b| a == b).collect();
+        let firsts: Vec<Outcome> = runs.iter().map(|run| run[0]).collect();
+        assert_eq!(firsts, [Outcome::Match, Outcome::Unclear, Outcome::Mismatch]);
+        assert!(runs[1].len() >= 4);
+    }
+    // An auditor with the member's kernels must not refute the others.
+    let exact = guessing(growing(0.0, 0.0), 0..60);
+    assert_eq!(weighed(&exact, None, &[]), (Outcome::Unclear, 0));
+}
+
+#[test]
+fn a_member_that_provokes_three_probes_leaves_only_the_first_in_memory() {
+    let (probes, mut memory) = ([0.2, 0.21, 0.22].map(without_sketches), NoiseMemory::default());
+    let found = weigh(&without_sketches(0.4), BOUND, None, &mut |number| {
+        Ok::<_, ()>(probes[number as usize].clone())
+    });
+    memory.keep(100, 60, &found.unwrap());
+    assert_eq!(memory.recall(100, 60).as_ref(), Some(&probes[0]));
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub(super) struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Returns the range of each part in a vector that [`within`] made.
+    /// Returns the range of each part in a vector that [`within`](super::within) made.
     fn places(&self) -> impl Iterator<Item = Range<usize>> {
         self.parts.iter().scan(0, |end, part| {
             *end += part.len();

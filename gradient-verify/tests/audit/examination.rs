@@ -75,6 +75,7 @@ fn sample() -> Vec<u64> {
 #[test]
 fn an_honest_round_beyond_the_bound_matches_after_a_probe_whole_or_by_leaves() {
     let case = member(&mut |step| Some(batch(step)));
+    assert_eq!(judge(&case.replay().unwrap(), BOUND), Finding::Match);
     for leaves in [None, Some(&sample()[..])] {
         let found = examined(&case, 1e-9, leaves, &mut NoiseMemory::default()).unwrap();
         assert_eq!(judge(&found.replay, 1e-9), Finding::Mismatch);

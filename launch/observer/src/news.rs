@@ -98,14 +98,14 @@ pub fn news(event: &Event) -> Option<String> {
             member,
             verdict,
             rel_l2,
-            max_distance,
             steps_agree,
+            ..
         } => {
             let (auditor, member) = (auditor.short(), member.short());
             if verdict == "mismatch" {
                 let from = steps_agree.map_or(String::new(), |step| format!("; {}", describe_difference(step)));
                 format!(
-                    "{auditor} recomputed round {round} of {member}, and the result differs by {rel_l2:.3} ({max_distance} allowed){from}"
+                    "{auditor} recomputed round {round} of {member}, and the result differs by {rel_l2:.3}, which rounding does not explain{from}"
                 )
             } else {
                 format!("{member} did not show {auditor} {}", withheld(verdict, *round)?)

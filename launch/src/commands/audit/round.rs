@@ -50,7 +50,7 @@ pub struct RoundArgs {
 }
 
 /// # Errors
-/// No such round or member (exit code 2); missing data; or the member did not do the work that it claimed (exit code 1).
+/// No such round or member (exit code 2); missing data; or the member's work is not confirmed (exit code 1).
 pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &ComputeArgs, json: bool) -> Result<()> {
     let (agreed, round) = (dir.agreed_config()?, Round(round));
     let device = compute.prepare()?;
@@ -98,8 +98,11 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let bounds = (bound, context.config.verification.trace_bound);
     print_outcome(json, &found, &outcome, &traces, bounds, secs)?;
     match outcome.finding {
+        noise::Outcome::Match => Ok(()),
         noise::Outcome::Mismatch => Err(anyhow!("the replay differs from what was claimed")),
-        _ => Ok(()),
+        _ => Err(anyhow!(
+            "this round can be neither confirmed nor refuted; it is no evidence against the member, so check another round"
+        )),
     }
 }
 
