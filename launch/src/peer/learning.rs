@@ -23,6 +23,8 @@ pub enum Trouble {
     Rises,
     TextRepeats,
     ScheduleOver,
+    /// Audits seldom come to a verdict, so false updates may enter the model.
+    FewVerdicts,
 }
 
 #[derive(Clone, Copy, Debug)]

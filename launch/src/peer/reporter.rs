@@ -18,6 +18,9 @@ use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
 
+mod verdicts;
+
+use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
 use super::context::RunContext;
 use super::learning::{Learning, Trouble};
@@ -70,6 +73,7 @@ pub struct Reporter {
     missed: u64,
     reason: Option<Reason>,
     learning: Learning,
+    verdicts: Verdicts,
     /// The model's troubles at the last check.
     troubles: Vec<Trouble>,
     /// This peer's health at the last check.
@@ -97,6 +101,7 @@ impl Reporter {
             missed: 0,
             reason: None,
             learning: Learning::new(&context),
+            verdicts: Verdicts::default(),
             troubles: Vec::new(),
             health: None,
             told_at: None,
@@ -352,7 +357,14 @@ impl Reporter {
             disk: disk_health(&self.dir),
         };
         let mut health = facts.verdict();
-        let troubles = self.learning.judge(node.chain.agreed.tokens, &mut health);
+        let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
+        let mut troubles = self.learning.judge(agreed.tokens, &mut health);
+        self.verdicts
+            .count(verification, agreed.round, &agreed.auditable_rounds);
+        if let Some(text) = self.verdicts.trouble() {
+            health.text = format!("{} {text}", health.text);
+            troubles.push(Trouble::FewVerdicts);
+        }
         let has_new_trouble = troubles.iter().any(|trouble| !self.troubles.contains(trouble));
         self.troubles = troubles;
         let is_bad = |health: &Health| !matches!(health.state, State::Healthy | State::Starting);

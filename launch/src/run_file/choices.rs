@@ -106,6 +106,29 @@ mod tests {
     }
 
     #[test]
+    fn long_rounds_get_sketches_a_wider_bound_for_traces_and_time_for_probes() {
+        let of = |sets: &[&str]| {
+            let config = parse("", sets).unwrap().draft().unwrap();
+            let sketched = coordinatorless::chain::audits::sketched_steps(&config);
+            (
+                sketched,
+                config.verification.trace_bound,
+                config.verification.verdict_rounds,
+            )
+        };
+        let (bf16, long) = ("training.precision=bf16", "training.max_inner_steps=60");
+        assert_eq!(of(&[]), (15, 1e-3, 8));
+        assert_eq!(of(&[bf16]), (15, 0.3, 8));
+        assert_eq!(of(&[long]), (60, 1e-3, 8));
+        assert_eq!(of(&[bf16, long]), (60, 0.8, 16));
+        // Points must not become final before a dispute can end.
+        assert_eq!(of(&[bf16, long, "rewards.vesting_rounds=20"]), (60, 0.8, 8));
+        // Their accumulators are zeros, which nobody has to send.
+        assert_eq!(of(&["training.algorithm=diloco"]).0, 0);
+        assert_eq!(of(&["verification.audit_permille=0"]).0, 0);
+    }
+
+    #[test]
     fn the_length_is_told_with_the_settings_of_the_first_and_last_round() {
         assert_eq!(
             parse("", &[]).unwrap().length(),

@@ -166,3 +166,37 @@ fn a_selection_proof_is_valid_for_one_key_seed_round_and_member() {
         assert!(vrf.prove_selection(&seed, round, &member, |_| false).is_none());
     }
 }
+
+#[test]
+fn no_voter_clears_a_trace_that_an_honest_auditor_accuses() {
+    use crate::chain::trace_proof::TraceLimits;
+    for (max_distance, trace_bound) in [(0.01, 1e-3), (0.24, 0.3), (1e-9, 1.0)] {
+        let verification = VerificationConfig {
+            max_distance,
+            trace_bound,
+            ..VerificationConfig::default()
+        };
+        let at = |distance: f64| {
+            let verdict = Verdict {
+                slot: Slot {
+                    run: RunId([0; 32]),
+                    branch: 0,
+                    round: Round(1),
+                    view: 0,
+                },
+                member: PeerId([1; 32]),
+                draw: 0,
+                selection: None,
+                finding: Finding::Match,
+                distance_nanos: (distance * 1e9) as u64,
+                replay_proof: None,
+            };
+            TraceLimits::new(&verification, &verdict)
+        };
+        // The auditor has the member's kernels, and the voter has others.
+        let (auditor, voter) = (at(0.0), at(0.7));
+        assert!(auditor.accuse >= 2.0 * voter.clear && voter.clear >= trace_bound);
+        // Honest traces of such a round differ by about 1. A member that claims losses higher by half is 33 away.
+        assert!(voter.convict > 5.0 && voter.accuse < 33.0);
+    }
+}
