@@ -1,6 +1,7 @@
 //! Helpers for tests that run the program `murmur`. It uses none of the user's own folders, and its runs train in
 //! seconds.
 
+pub mod gpu;
 pub mod netns;
 
 use std::fs;
@@ -191,18 +192,22 @@ pub fn start(home: &Path, name: &str, bind: &str, args: &[&str]) -> Running {
 
 /// Does the same as [`start`] with another program.
 pub fn start_program(program: &Path, home: &Path, name: &str, bind: &str, args: &[&str]) -> Running {
+    let command = away(home, Command::new(program), &[args, &LOCAL].concat());
+    spawn_peer(command, home, name, bind, args[0])
+}
+
+/// Starts the command `murmur VERB …` of a peer, without a relay and with its output in `NAME.log`.
+fn spawn_peer(mut command: Command, home: &Path, name: &str, bind: &str, verb: &str) -> Running {
     let log = fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(home.join(format!("{name}.log")))
         .unwrap();
     // `murmur train` has no options for the network.
-    let network: &[&str] = if args[0] == "train" {
-        &[]
-    } else {
-        &["--relay", "none", "--bind", bind]
-    };
-    let child = away(home, Command::new(program), &[args, &LOCAL, network].concat())
+    if verb != "train" {
+        command.args(["--relay", "none", "--bind", bind]);
+    }
+    let child = command
         .stdout(log.try_clone().unwrap())
         .stderr(log)
         .stdin(Stdio::null())

@@ -1,0 +1,114 @@
+//! Runs the program on a GPU. `trainer/tests/simulated_gpu/README.md` describes the simulated one, and its settings.
+
+use std::fmt::Display;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+use super::{Running, away, spawn_peer, stderr, text};
+
+#[path = "../../../trainer/tests/simulated_gpu/mod.rs"]
+mod simulated_gpu;
+
+/// The GPUs on which a test runs the program.
+#[derive(Clone, Debug)]
+pub struct Gpu {
+    /// The settings of the simulation, or `None` for the machine's own cards.
+    settings: Option<Vec<(String, String)>>,
+}
+
+impl Gpu {
+    /// Returns one simulated GPU with the default settings.
+    pub fn simulated() -> Self {
+        // The first build must not count against a test's deadlines.
+        simulated_gpu::folder();
+        Self {
+            settings: Some(Vec::new()),
+        }
+    }
+
+    /// Returns the machine's own cards if it has `count` of them, and else `count` simulated ones.
+    pub fn any(count: usize) -> Self {
+        match trainer::device::gpus() >= count {
+            true => Self { settings: None },
+            false => Self::simulated().with("COUNT", count),
+        }
+    }
+
+    /// Sets the variable `SIMULATED_GPU_{name}`.
+    pub fn with(mut self, name: &str, value: impl Display) -> Self {
+        let settings = self.settings.as_mut().expect("a real card has no settings");
+        settings.push((format!("SIMULATED_GPU_{name}"), value.to_string()));
+        self
+    }
+
+    fn program(&self) -> Command {
+        let murmur = env!("CARGO_BIN_EXE_murmur");
+        let Some(settings) = &self.settings else {
+            return Command::new(murmur);
+        };
+        let mut command = simulated_gpu::command(murmur);
+        command.envs(settings.iter().cloned());
+        command
+    }
+
+    /// Returns the command `murmur ARGS…`, with one thread. It runs in `home`.
+    pub fn command(&self, home: &Path, args: &[&str]) -> Command {
+        let mut command = away(home, self.program(), args);
+        command.env("MURMUR_THREADS", "1");
+        command
+    }
+
+    /// Runs `murmur ARGS…`.
+    pub fn murmur(&self, home: &Path, args: &[&str]) -> Output {
+        self.command(home, args).output().unwrap()
+    }
+
+    /// Runs `murmur ARGS…`, and checks that it succeeds without an error of the GPU.
+    pub fn succeeds(&self, home: &Path, args: &[&str]) -> Output {
+        let output = self.murmur(home, args);
+        let said = stderr(&output);
+        assert!(output.status.success(), "{args:?}: {}: {said}", output.status);
+        for trouble in ["CUDA out of memory", "CUDA error", "simulated GPU:", "panicked"] {
+            assert!(!said.contains(trouble), "{args:?}: {said}");
+        }
+        output
+    }
+
+    /// Starts a peer in the folder `name`, as [`super::up`] does. Its device is `cuda`, unless `args` name another.
+    pub fn up(&self, home: &Path, name: &str, args: &[&str]) -> Running {
+        let mut command = self.command(home, &[args, &["--dir", name]].concat());
+        command.env("MURMUR_DEVICE", "cuda");
+        spawn_peer(command, home, name, "127.0.0.1:0", args[0])
+    }
+}
+
+/// Reads the file that the setting `REPORT` names.
+pub fn counters(file: &Path) -> Value {
+    serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
+}
+
+/// Turns settings of a run into options: each gets a `--set`.
+pub fn set<'a>(settings: &[&'a str]) -> Vec<&'a str> {
+    settings.iter().flat_map(|setting| ["--set", setting]).collect()
+}
+
+/// The table `[training]` of [`gpu_run`].
+pub const TRAINING: &str = "[training]\nseq_len = 32\nbatch_sequences = 4\nmicro_batch = 2\nmax_inner_steps = 4\n";
+
+/// Writes `run.toml` and its text: a tiny model with enough blocks for streaming, and with grouped attention. Returns
+/// the path of `run.toml`.
+pub fn gpu_run(home: &Path) -> PathBuf {
+    text(home);
+    let head = r#"
+name = "tiny"
+text = ["text.txt"]
+tokenizer = "bytes"
+model = { preset = "demo", dim = 64, layers = 3, heads = 4, kv_heads = 2, ffn = 128 }
+"#;
+    let path = home.join("run.toml");
+    fs::write(&path, [head, TRAINING].concat()).unwrap();
+    path
+}

@@ -1,0 +1,4 @@
+//! The program on a GPU.
+
+mod faults;
+mod training;

@@ -1,0 +1,1 @@
+//! A peer whose GPU is full, small or unusual.

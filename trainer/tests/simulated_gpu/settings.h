@@ -1,0 +1,40 @@
+// The settings of the simulated GPU. README.md explains each.
+#pragma once
+
+#include <cstdint>
+#include <cstdlib>
+#include <string>
+
+namespace simulated {
+inline const char* text_setting(const std::string& name) { return std::getenv(("SIMULATED_GPU_" + name).c_str()); }
+
+inline double setting(const std::string& name, double otherwise) {
+  const char* text = text_setting(name);
+  return text != nullptr ? std::stod(text) : otherwise;
+}
+
+constexpr double NEVER = 1e18;
+constexpr int MOST_GPUS = 8;
+// CUDA 13.0, which libtorch needs.
+constexpr int NEEDED_DRIVER = 13000;
+
+inline const int COUNT = static_cast<int>(setting("COUNT", 1));
+inline const int DRIVER = static_cast<int>(setting("DRIVER", NEEDED_DRIVER));
+inline const int CAPABILITY = static_cast<int>(setting("CAPABILITY", 89));
+inline const auto MEMORY = static_cast<size_t>(setting("MEMORY", 24e9));
+inline const auto TAKEN = static_cast<size_t>(setting("TAKEN", 0));
+inline const char* const TAKEN_FILE = text_setting("TAKEN_FILE");
+inline const auto REFUSE_FROM = static_cast<size_t>(setting("REFUSE_FROM", NEVER));
+inline const auto REFUSE_COUNT = static_cast<size_t>(setting("REFUSE_COUNT", 1));
+inline const auto LOST_AFTER = static_cast<size_t>(setting("LOST_AFTER", NEVER));
+inline const double PRODUCT_ERROR = setting("PRODUCT_ERROR", 0);
+inline const bool DRY = setting("DRY", 0) != 0;
+inline const bool SPLIT_BF16 = setting("SPLIT_BF16", 0) != 0;
+inline const bool IGNORE_SYNCHRONIZE = setting("IGNORE_SYNCHRONIZE", 0) != 0;
+
+// A device address is the host's with this bit set. No processor can read there, so host code that tries crashes.
+constexpr uintptr_t HIDDEN = uintptr_t{1} << 62;
+
+// Turns a host address into a device address, or back.
+inline void* other_side(void* address) { return reinterpret_cast<void*>(reinterpret_cast<uintptr_t>(address) ^ HIDDEN); }
+}  // namespace simulated
