@@ -6,20 +6,34 @@
 //! registers itself when it is loaded, which must happen before libtorch first looks for devices. So all code counts
 //! GPUs through [`gpus`], which loads it first.
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, c_char, c_int};
 use std::sync::LazyLock;
 
-use tch::{TchError, Tensor};
+use tch::{Device, TchError, Tensor};
 
 use crate::cpu::product;
+
+mod driver;
+
+use driver::Gpu;
+pub use driver::driver_version;
+
+/// The version of CUDA that libtorch's CUDA part needs of the driver.
+const CUDA: (u32, u32) = (13, 0);
 
 unsafe extern "C" {
     fn murmur_load_cuda() -> *const c_char;
     fn murmur_allow_tf32(allowed: bool);
+    fn murmur_allows_tf32() -> bool;
+    fn murmur_round_bf16_sums_once();
+    fn murmur_release_gpu_cache();
+    fn murmur_use_side_stream(gpu: c_int);
 }
 
 /// The reason why libtorch's CUDA part did not load, or `None` if it did.
 static REFUSAL: LazyLock<Option<String>> = LazyLock::new(|| {
+    // SAFETY: this sets one flag of libtorch's. It throws nothing.
+    unsafe { murmur_round_bf16_sums_once() };
     // SAFETY: this loads a library of libtorch's, whose initialisers only register operators. It throws nothing.
     let refusal = unsafe { murmur_load_cuda() };
     // SAFETY: the pointer is null, or a string that ends in a zero and lives until this thread's next `dl` call. It is
@@ -51,24 +65,88 @@ pub fn gpus() -> usize {
     }
 }
 
+/// What the driver tells about a GPU.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GpuInfo {
+    pub name: String,
+    /// The compute capability, such as `(8, 9)`.
+    pub capability: (u32, u32),
+    /// Bytes of memory.
+    pub memory: u64,
+    /// Bytes that no program holds; see [`release_gpu_cache`]. Zero if the GPU is too full to tell, or has failed.
+    pub free: u64,
+}
+
+fn gpu(device: Device) -> Option<Gpu> {
+    Gpu::new((0..gpus()).find(|index| device == Device::Cuda(*index))?)
+}
+
+/// Describes a GPU. Returns `None` if `device` is no GPU or its driver does not tell.
+pub fn gpu_info(device: Device) -> Option<GpuInfo> {
+    let gpu = gpu(device)?;
+    Some(GpuInfo {
+        name: gpu.name()?,
+        capability: gpu.capability()?,
+        memory: gpu.memory()?,
+        free: gpu.free().unwrap_or(0),
+    })
+}
+
 /// Returns the bytes of memory that a GPU has, or `None` if `device` is no GPU or its driver does not tell.
-#[cfg(feature = "nccl")]
-pub fn gpu_memory(device: tch::Device) -> Option<u64> {
-    use cudarc::driver::result as driver;
-    // cudarc panics on a machine without the driver.
-    let index = (0..gpus()).find(|index| device == tch::Device::Cuda(*index))?;
-    driver::init().ok()?;
-    let gpu = driver::device::get(index as i32).ok()?;
-    // SAFETY: the driver has just returned this handle.
-    unsafe { driver::device::total_mem(gpu) }.ok().map(|bytes| bytes as u64)
+pub fn gpu_memory(device: Device) -> Option<u64> {
+    gpu(device)?.memory()
+}
+
+/// Returns whether `device` is a GPU below compute capability 8.0. It has no TF32, and no fused attention in bf16.
+pub(crate) fn is_before_ampere(device: Device) -> bool {
+    static OLD: LazyLock<Vec<bool>> = LazyLock::new(|| {
+        let is_old = |index| {
+            Gpu::new(index)
+                .and_then(Gpu::capability)
+                .is_some_and(|(major, _)| major < 8)
+        };
+        (0..gpus()).map(is_old).collect()
+    });
+    matches!(device, Device::Cuda(index) if OLD.get(index) == Some(&true))
+}
+
+/// Returns the memory of freed tensors to the driver. libtorch otherwise keeps it for later tensors, so it does not
+/// count as free.
+pub fn release_gpu_cache() {
+    if gpus() > 0 {
+        // SAFETY: libtorch's allocator has a lock, and frees only memory that no tensor uses. It throws nothing.
+        unsafe { murmur_release_gpu_cache() };
+    }
+}
+
+/// Gives this thread a stream of its own on a GPU, so that its copies run beside the computations of other threads.
+pub(crate) fn use_side_stream(gpu: usize) {
+    // SAFETY: the function changes only this thread's current stream, and throws nothing.
+    unsafe { murmur_use_side_stream(gpu as c_int) };
 }
 
 /// Explains to a user why there is no GPU.
 pub fn why_no_gpu() -> String {
     match &*REFUSAL {
         Some(refusal) => format!("this libtorch computes on CPUs only ({refusal})"),
-        None => "libtorch has its CUDA part, but no NVIDIA driver of version 580 or newer shows a device".to_owned(),
+        None => old_driver().unwrap_or_else(|| {
+            "libtorch has its CUDA part, but no NVIDIA driver of version 580 or newer shows a device".to_owned()
+        }),
     }
+}
+
+/// Explains to a user that the driver is too old for libtorch's CUDA part, if that is why there is no GPU.
+pub fn old_driver() -> Option<String> {
+    let lacks_driver = |version: &(u32, u32)| *version < CUDA && REFUSAL.is_none() && gpus() == 0;
+    let (major, minor) = driver_version().filter(lacks_driver)?;
+    // WSL2 shows the GPU as this file, and uses the driver of Windows.
+    let is_wsl = std::path::Path::new("/dev/dxg").exists();
+    let place = if is_wsl { " on Windows, not inside WSL2" } else { "" };
+    Some(format!(
+        "the NVIDIA driver supports CUDA {major}.{minor}, but libtorch needs {}.{}: install driver 580 or newer{place}",
+        CUDA.0, CUDA.1
+    ))
 }
 
 /// Writes the matrix product `a b` into `out`, by the same code as in training. Benchmarks use it to measure this
@@ -85,6 +163,12 @@ pub fn multiply(out: &Tensor, a: &Tensor, b: &Tensor) -> Result<(), TchError> {
 pub fn allow_tf32(allowed: bool) {
     // SAFETY: this sets one flag of libtorch's. It throws nothing.
     unsafe { murmur_allow_tf32(allowed) };
+}
+
+/// Returns the setting of [`allow_tf32`].
+pub(crate) fn allows_tf32() -> bool {
+    // SAFETY: this reads one flag of libtorch's. It throws nothing.
+    unsafe { murmur_allows_tf32() }
 }
 
 #[cfg(test)]

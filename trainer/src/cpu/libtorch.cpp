@@ -5,6 +5,7 @@
 #include <ATen/ops/from_blob.h>
 #include <ATen/ops/ones.h>
 #include <c10/core/CPUAllocator.h>
+#include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/core/impl/alloc_cpu.h>
 #include <dlfcn.h>
@@ -67,6 +68,35 @@ extern "C" void murmur_allow_tf32(bool allowed) noexcept {
     at::globalContext().setAllowTF32CuBLAS(allowed);
   } catch (...) {
     // The setting stays as it was; libtorch starts without TF32.
+  }
+}
+
+// Returns whether fp32 products on CUDA devices may round their factors to TF32. If libtorch does not tell, they may.
+extern "C" bool murmur_allows_tf32() noexcept {
+  try {
+    return at::globalContext().allowTF32CuBLAS();
+  } catch (...) {
+    return true;
+  }
+}
+
+// Lets bf16 products on CUDA devices round their sums only once, in the whole process. By default, cuBLAS may split a
+// sum and round each part to bf16.
+extern "C" void murmur_round_bf16_sums_once() noexcept {
+  try {
+    at::globalContext().setAllowBF16ReductionCuBLAS(false);
+  } catch (...) {
+    // libtorch refuses only settings that forbid the split itself.
+  }
+}
+
+// Returns the memory of freed tensors, which libtorch keeps for later ones, to the driver.
+extern "C" void murmur_release_gpu_cache() noexcept {
+  try {
+    c10::DeviceAllocator* allocator = c10::getDeviceAllocator(c10::kCUDA);
+    if (allocator->initialized()) allocator->emptyCache();
+  } catch (...) {
+    // The GPU has failed. The next operator reports that.
   }
 }
 
