@@ -15,7 +15,9 @@ pub(crate) mod attention;
 mod buffer;
 pub(crate) mod passes;
 
-pub(crate) use buffer::{Bf16, Buffer, Number, has_onednn, host_slice, host_slice_mut, host_vec, product, widened};
+pub(crate) use buffer::{
+    Bf16, Buffer, Number, download, has_onednn, host_slice, host_slice_mut, host_vec, product, upload, widened,
+};
 
 /// Defines a function and compiles its body three times: for AVX-512, for AVX2, and for the minimal target. The widest
 /// supported version runs. Rust never contracts or reorders floating-point arithmetic, so all three give the same bits.

@@ -75,6 +75,7 @@ impl Gradients {
     /// # Errors
     /// There is too little memory.
     pub fn new(model: &Model, training: &TrainingConfig) -> Result<Self, TchError> {
+        let training = &model.placement().limit(training);
         let share = training.batch_sequences.div_ceil(model.placement().devices().len());
         let micro = training.sequences_at_once().min(share);
         if !has_cpu_backward(model) {

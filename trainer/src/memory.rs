@@ -4,12 +4,18 @@
 //! parameters, gradient, optimizer state and the buffers of the pass. The estimate leaves out libtorch itself and,
 //! apart from [`MemoryEstimate::temporary`], the temporary memory of its operators. It covers what training adds to a
 //! process that has already loaded the code.
+//!
+//! [`on_gpu`] is the estimate for a GPU.
 
 use crate::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use crate::cpu::{Bf16, has_onednn};
 use crate::gradient::{CpuBackward, Head, LOGITS_ON_GPU, LOGITS_ON_HOST, streamed_together};
 use crate::model::Layout;
 use crate::optimizer::muon_temporary_bytes;
+
+mod gpu;
+
+pub use gpu::on_gpu;
 
 /// Memory of one local round, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,7 +146,7 @@ fn streamed_rows(training: &TrainingConfig, devices: usize) -> [usize; 2] {
 }
 
 /// Estimates the bytes that a streamed model ([`crate::placement`]) needs on each of `devices` devices. The depth of the
-/// model does not matter. The estimate is for fp32; bf16 needs less on a GPU.
+/// model does not matter. The estimate is for fp32 on any device; [`on_gpu`] is closer for a GPU.
 pub fn streamed_on_device(model: &ModelConfig, training: &TrainingConfig, devices: usize) -> u64 {
     let [rows, all_rows] = streamed_rows(training, devices).map(|n| n as u128);
     let [dim, vocab, block] = [model.dim, model.vocab_size, model.layer_matrix_params()].map(|n| n as u128);

@@ -21,7 +21,8 @@ use datasets::NO_LOSS;
 use tch::{Device, Kind, Reduction, Tensor};
 
 use crate::config::{ConfigError, Family, LoraConfig, ModelConfig, Precision, RopeScaling};
-use crate::cpu::{host_slice, host_slice_mut, host_vec, widened};
+use crate::cpu::{host_slice, host_slice_mut, host_vec, upload, widened};
+use crate::device::is_before_ampere;
 use crate::placement::Placement;
 
 mod layout;
@@ -106,8 +107,8 @@ impl Model {
             } else {
                 Kind::Float
             };
-            let mut piece = placement.zeros(len as usize, kind)?;
-            piece.f_copy_(&Tensor::f_from_slice(&base[start..][..len as usize])?)?;
+            let piece = placement.zeros(len as usize, kind)?;
+            upload(&base[start..][..len as usize], &piece)?;
             pieces.push(piece);
             start += len as usize;
         }
@@ -184,9 +185,7 @@ impl Model {
             own.copy_from_slice(params);
             return Ok(());
         }
-        let source = Tensor::f_from_slice(params)?;
-        tch::no_grad(|| self.flat.f_copy_(&source))?;
-        Ok(())
+        Ok(upload(params, &self.flat)?)
     }
 
     /// Returns a copy of all parameters, in the order of [`Layout`].
@@ -405,12 +404,15 @@ impl Model {
         }
         let qk = qk.to_kind(qkv.kind()).split_with_sizes([heads, kv_heads], 2);
         let by_head = |t: &Tensor| t.transpose(1, 2); // [batch, heads, seq, hd]
-        let (q, mut k, mut v) = (by_head(&qk[0]), by_head(&qk[1]), by_head(&parts[1]));
+        let (mut q, mut k, mut v) = (by_head(&qk[0]), by_head(&qk[1]), by_head(&parts[1]));
         if let Some(cached) = cached {
             (k, v) = cached.with(&k, &v);
         }
-        let mut shared = kv_heads != heads;
-        if shared && self.device().is_cuda() && qkv.kind() == Kind::Float {
+        let (mut shared, in_fp32) = (kv_heads != heads, attends_in_fp32(&self.config, q.kind(), q.device()));
+        if in_fp32 {
+            [q, k, v] = [q, k, v].map(|t| t.to_kind(Kind::Float));
+        }
+        if shared && in_fp32 {
             // In fp32 on CUDA, attention with shared key heads needs memory that grows with the square of the length.
             // So each key and value head is repeated for its query heads.
             let repeated = |t: &Tensor| t.repeat_interleave_self_int(heads / kv_heads, 1, None);
@@ -454,6 +456,13 @@ impl Model {
         let mut gradients = Tensor::f_run_backward(&[&loss], &[&self.flat], false, false)?;
         Ok((loss.detach(), gradients.swap_remove(0)))
     }
+}
+
+/// Returns whether attention on a GPU is computed in fp32 if the working precision is `kind`. libtorch's fused kernel
+/// for bf16 needs compute capability 8.0, and heads of at most 256 numbers. Without a fused kernel, libtorch would keep
+/// the scores of all pairs of positions for the backward pass.
+pub(crate) fn attends_in_fp32(config: &ModelConfig, kind: Kind, device: Device) -> bool {
+    device.is_cuda() && (kind == Kind::Float || config.head_dim() > 256 || is_before_ampere(device))
 }
 
 /// Keys and values of the text so far. With them, the model reads only the new tokens.

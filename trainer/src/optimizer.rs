@@ -23,7 +23,7 @@ use tch::{TchError, Tensor};
 use crate::config::{
     InnerState, ModelConfig, OptimizerConfig, OptimizerKind, Precision, ScheduleConfig, ScheduleShape, TrainingConfig,
 };
-use crate::cpu::host_vec;
+use crate::cpu::{host_vec, upload};
 use crate::model::Layout;
 use crate::placement::Placement;
 
@@ -35,7 +35,8 @@ mod sgd;
 use adamw::AdamW;
 use group::Group;
 use muon::Muon;
-pub(crate) use muon::muon_temporary_bytes;
+pub(crate) use muon::{muon_bytes_on_gpu, muon_temporary_bytes};
+pub(crate) use sgd::SGD_PIECE;
 use sgd::Sgd;
 
 /// An inner optimizer with its state.
@@ -153,7 +154,7 @@ impl Optimizer {
         }
         for tensor in self.tensors() {
             let (own, others) = rest.split_at(tensor.numel());
-            tensor.shallow_clone().f_copy_(&Tensor::f_from_slice(own)?)?;
+            upload(own, tensor)?;
             rest = others;
         }
         Ok(())

@@ -3,10 +3,14 @@
 //! A *resident* model keeps them on the device that computes. A *streamed* model keeps them in main memory, in the
 //! *host arena*, and its devices hold only the block in work and the next one (MegaTrain, arXiv 2604.05091). Device
 //! memory then does not grow with the model's depth. This is each peer's own choice: the results agree within rounding.
+//!
+//! A placement may also lower the run's `micro_batch`, and switch on `recompute`. These, too, change only the rounding.
 
 use std::ffi::c_void;
 
 use tch::{Device, Kind, TchError, Tensor};
+
+use crate::config::TrainingConfig;
 
 unsafe extern "C" {
     fn murmur_arena_bytes(bytes: usize) -> *mut c_void;
@@ -21,6 +25,9 @@ pub struct Placement {
     /// At least one.
     devices: Vec<Device>,
     is_streamed: bool,
+    /// The most sequences that go through the model at once.
+    micro_batch: Option<usize>,
+    recompute: bool,
 }
 
 impl From<Device> for Placement {
@@ -28,6 +35,8 @@ impl From<Device> for Placement {
         Self {
             devices: vec![device],
             is_streamed: false,
+            micro_batch: None,
+            recompute: false,
         }
     }
 }
@@ -42,6 +51,32 @@ impl Placement {
         Self {
             devices: devices.to_vec(),
             is_streamed: true,
+            ..devices[0].into()
+        }
+    }
+
+    /// Lets training take at most `micro_batch` sequences at once, and switches on `recompute` if that is set.
+    ///
+    /// # Panics
+    /// `micro_batch` is zero.
+    #[must_use]
+    pub fn with_limits(self, micro_batch: usize, recompute: bool) -> Self {
+        assert!(micro_batch > 0, "a micro-batch needs a sequence");
+        Self {
+            micro_batch: Some(micro_batch),
+            recompute,
+            ..self
+        }
+    }
+
+    /// Applies the limits of [`Self::with_limits`] to a run's settings. The last micro-batch of a step may then be
+    /// smaller than the others.
+    pub(crate) fn limit(&self, training: &TrainingConfig) -> TrainingConfig {
+        let lowered = self.micro_batch.map(|most| most.min(training.sequences_at_once()));
+        TrainingConfig {
+            micro_batch: lowered.or(training.micro_batch),
+            recompute: training.recompute || self.recompute,
+            ..training.clone()
         }
     }
 

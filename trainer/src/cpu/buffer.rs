@@ -9,6 +9,7 @@
 use std::ffi::c_void;
 use std::marker::PhantomData;
 
+use tch::kind::Element;
 use tch::{Device, Kind, TchError, Tensor};
 
 use super::lacks_avx512_by_request;
@@ -158,11 +159,34 @@ pub(crate) fn host_vec(tensor: &Tensor) -> Vec<f32> {
     if let Some(values) = host_slice(tensor) {
         return values.to_vec();
     }
-    let host = tensor.detach().to_device(Device::Cpu).to_kind(Kind::Float).contiguous();
-    let mut values = vec![0.0; host.numel()];
-    let count = values.len();
-    host.copy_data(&mut values, count);
+    let mut values = vec![0.0; tensor.numel()];
+    // This panics if libtorch fails, as its operators do.
+    download(tensor, &mut values).unwrap_or_else(|error| panic!("{error:?}"));
     values
+}
+
+/// Copies the elements of a tensor on any device into `values`, without another copy in main memory.
+///
+/// # Errors
+/// The lengths differ, or the device failed.
+pub(crate) fn download<T: Element>(tensor: &Tensor, values: &mut [T]) -> Result<(), TchError> {
+    let (data, len) = (values.as_mut_ptr().cast_const().cast(), values.len() as i64);
+    // SAFETY: the tensor covers exactly `values`, which is borrowed for writing. It ends with this function, and a
+    // blocking copy is complete when it returns.
+    let host = unsafe { Tensor::f_from_blob(data, &[len], &[1], T::KIND, Device::Cpu) }?;
+    host.f_view(tensor.size().as_slice())?.f_copy_(&tensor.f_detach()?)
+}
+
+/// Copies `values` into a flat tensor on any device, without another copy in main memory.
+///
+/// # Errors
+/// The lengths differ, or the device failed.
+pub(crate) fn upload(values: &[f32], tensor: &Tensor) -> Result<(), TchError> {
+    let (data, len) = (values.as_ptr().cast(), values.len() as i64);
+    // SAFETY: the tensor covers exactly `values`, and is only read. It ends with this function, and a blocking copy
+    // has read its source when it returns.
+    let host = unsafe { Tensor::f_from_blob(data, &[len], &[1], Kind::Float, Device::Cpu) }?;
+    tensor.f_detach()?.f_copy_(&host)
 }
 
 unsafe extern "C" {

@@ -11,7 +11,7 @@
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use crate::config::OptimizerConfig;
+use crate::config::{OptimizerConfig, Precision};
 use crate::cpu::product;
 use crate::model::Layout;
 use crate::placement::Placement;
@@ -85,19 +85,13 @@ impl Muon {
         kind: Kind,
         placement: &Placement,
     ) -> Result<Self, TchError> {
-        let device = placement.devices()[0];
-        let most = match device {
-            _ if placement.is_streamed() => 1,
-            Device::Cpu => BATCH_ON_HOST,
-            _ => BATCH_ON_GPU,
-        };
         Ok(Self {
             momentum: config.momentum,
             weight_decay: config.weight_decay,
             mean: placement.zeros(layout.matrices.len(), Kind::Float)?,
-            batches: batches(layout, most),
+            batches: batches(layout, most_elements(placement)),
             kind,
-            device,
+            device: placement.devices()[0],
             start: layout.matrices.start as i64,
         })
     }
@@ -133,6 +127,30 @@ impl Muon {
 pub(crate) fn muon_temporary_bytes(layout: &Layout) -> u64 {
     let bytes = |batch: &Batch| 4 * 3 * batch.matrices() * batch.short * (batch.long + batch.short);
     batches(layout, BATCH_ON_HOST).iter().map(bytes).max().unwrap_or(0) as u64
+}
+
+/// Returns the temporary bytes of a step on a GPU: two copies of the largest batch and three square matrices for each
+/// of its matrices in the working precision, or the copies that exist while the batch is converted.
+pub(crate) fn muon_bytes_on_gpu(layout: &Layout, precision: Precision, placement: &Placement) -> u64 {
+    let width = precision.kind().elt_size_in_bytes() as i64;
+    let bytes = |batch: &Batch| {
+        let iterating = width * (2 * batch.long + 3 * batch.short);
+        batch.matrices() * batch.short * iterating.max(8 * batch.long + 2 * width * batch.short)
+    };
+    batches(layout, most_elements(placement))
+        .iter()
+        .map(bytes)
+        .max()
+        .unwrap_or(0) as u64
+}
+
+/// Returns the most elements in a batch of several matrices.
+fn most_elements(placement: &Placement) -> i64 {
+    match placement.devices()[0] {
+        _ if placement.is_streamed() => 1,
+        Device::Cpu => BATCH_ON_HOST,
+        _ => BATCH_ON_GPU,
+    }
 }
 
 /// Divides the blocks' matrices into batches. A batch has at most `most` elements, or a single matrix.

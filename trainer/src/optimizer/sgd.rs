@@ -13,6 +13,9 @@ use crate::config::OptimizerConfig;
 use crate::cpu::{host_slice, host_slice_mut, rows_per_job, run, vectorised};
 use crate::placement::Placement;
 
+/// Most elements that tensor operations update at once. They make three temporary copies of them.
+pub(crate) const SGD_PIECE: usize = 1 << 24;
+
 pub(super) struct Sgd {
     momentum: f32,
     pub(super) buffer: Tensor,
@@ -46,7 +49,9 @@ impl Sgd {
                 lr: lr as f32,
             };
             if self.fused(range, params, gradient, scalars).is_none() {
-                self.by_tensors(range, params, gradient, scalars);
+                for start in range.clone().step_by(SGD_PIECE) {
+                    self.by_tensors(&(start..range.end.min(start + SGD_PIECE)), params, gradient, scalars);
+                }
             }
         }
     }
