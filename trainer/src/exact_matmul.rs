@@ -9,12 +9,16 @@
 //! precision does not: in fp32 the numbers need 12 bits, but bf16 has only 8 and TF32 only 11.
 //!
 //! On a CPU, the work between two products is a single pass on libtorch's own threads, because the test should measure
-//! the products.
+//! the products. For the same reason, a GPU does not wait for the host (`exact_matmul/gpu.rs`).
 
 use tch::{Device, Kind, TchError, Tensor};
 
 use crate::config::Precision;
-use crate::cpu::{Bf16, Buffer, Number, host_vec, product, rows_per_job, run, vectorised};
+use crate::cpu::{Bf16, Buffer, Number, product, rows_per_job, run, vectorised};
+
+mod gpu;
+
+use gpu::{OnGpu, fetched};
 
 /// A chain of exact matrix products on one device, with its current rows.
 pub struct Chain {
@@ -28,7 +32,7 @@ pub struct Chain {
 enum Rows {
     Single(Here<f32>),
     Half(Here<Bf16>),
-    Elsewhere(Tensor),
+    Elsewhere(OnGpu),
 }
 
 /// Rows in host memory, and a buffer for the next product.
@@ -40,7 +44,8 @@ struct Here<N> {
 
 impl Chain {
     /// Starts a chain with the rows `x` `[rows * side]` and the right factor `b` `[side * side]`, both row by row. The
-    /// caller checks the lengths.
+    /// caller checks the lengths. [`Precision::Tf32`] gives the numbers of fp32, also if another thread allows TF32
+    /// later.
     pub fn new(
         x: &[f32],
         b: &[f32],
@@ -60,7 +65,7 @@ impl Chain {
             x: match (device, kind) {
                 (Device::Cpu, Kind::Float) => Rows::Single(Here::new(x, side)?),
                 (Device::Cpu, Kind::BFloat16) => Rows::Half(Here::new(x, side)?),
-                _ => Rows::Elsewhere(place(x)?),
+                _ => Rows::Elsewhere(OnGpu::new(place(x)?, precision)),
             },
             b: place(b)?,
             modulus: modulus as f32,
@@ -72,11 +77,26 @@ impl Chain {
         match &mut self.x {
             Rows::Single(rows) => rows.step(&self.b, self.modulus),
             Rows::Half(rows) => rows.step(&self.b, self.modulus),
-            Rows::Elsewhere(x) => {
-                let sums = x.f_matmul(&self.b)?.f_to_kind(Kind::Float)?;
-                *x = remainder_elsewhere(&sums, self.modulus).f_to_kind(x.kind())?;
-                Ok(())
-            }
+            Rows::Elsewhere(rows) => rows.step(&self.b, self.modulus),
+        }
+    }
+
+    /// Computes a link of `products` products, and passes its result, as [`Self::numbers`] returns it, to `take`. A GPU
+    /// passes each result two links later, so that it computes while `take` works. [`Self::finish`] passes the rest.
+    pub fn link(&mut self, products: usize, take: &mut dyn FnMut(&[i16])) -> Result<(), TchError> {
+        if let Rows::Elsewhere(rows) = &mut self.x {
+            return rows.link(&self.b, self.modulus, products, take);
+        }
+        (0..products).try_for_each(|_| self.step())?;
+        take(&self.numbers());
+        Ok(())
+    }
+
+    /// Passes the results that [`Self::link`] has not passed yet to `take`, in order.
+    pub fn finish(self, take: &mut dyn FnMut(&[i16])) -> Result<(), TchError> {
+        match self.x {
+            Rows::Elsewhere(rows) => rows.finish(take),
+            Rows::Single(_) | Rows::Half(_) => Ok(()),
         }
     }
 
@@ -85,7 +105,7 @@ impl Chain {
         match &self.x {
             Rows::Single(rows) => whole(rows.x.slice(), rows.side),
             Rows::Half(rows) => whole(rows.x.slice(), rows.side),
-            Rows::Elsewhere(x) => fetched(x),
+            Rows::Elsewhere(rows) => fetched(&rows.x),
         }
     }
 
@@ -95,7 +115,7 @@ impl Chain {
         match &self.x {
             Rows::Single(rows) => whole(&rows.x.slice()[some(rows.side)], rows.side),
             Rows::Half(rows) => whole(&rows.x.slice()[some(rows.side)], rows.side),
-            Rows::Elsewhere(x) => fetched(&x.narrow(0, from as i64, count as i64)),
+            Rows::Elsewhere(rows) => fetched(&rows.x.narrow(0, from as i64, count as i64)),
         }
     }
 }
@@ -150,21 +170,6 @@ fn whole<N: Number>(numbers: &[N], side: usize) -> Vec<i16> {
     let jobs = numbers.chunks(per).zip(out.chunks_mut(per));
     run(jobs.map(|(numbers, out)| move || whole_numbers(numbers, out)).collect());
     out
-}
-
-/// Copies whole numbers from another device, as a flat vector.
-fn fetched(numbers: &Tensor) -> Vec<i16> {
-    let numbers = numbers.contiguous().to_kind(Kind::Float);
-    host_vec(&numbers).into_iter().map(|value| value as i16).collect()
-}
-
-/// Computes [`remainder`] with tensor operations.
-fn remainder_elsewhere(sums: &Tensor, modulus: f32) -> Tensor {
-    let m = f64::from(modulus);
-    let half = (m - 1.0) / 2.0;
-    let near = sums - (sums * (1.0 / m)).round() * m;
-    let (above, below) = (near.gt(half).to_kind(Kind::Float), near.lt(-half).to_kind(Kind::Float));
-    near - above * m + below * m
 }
 
 /// Returns the remainder of a whole number below 2^24 by an odd `m`, closest to zero. The result is exact: the computed
@@ -233,10 +238,22 @@ mod tests {
                 some.rows(0, 1).iter().zip(&exact).all(|(a, b)| i64::from(*a) == *b),
                 "{precision:?}"
             );
-            let sums = Tensor::from_slice(&[0.0_f32, 4_096_000.0, -16_777_215.0, 255.0, 4096.0]);
-            let copies = remainder_elsewhere(&sums, m as f32);
-            let expected = [0.0, 4_096_000.0, -16_777_215.0, 255.0, 4096.0].map(|value| remainder(value, m as f32));
-            assert_eq!(host_vec(&copies), expected);
+            let sums = [
+                0.0,
+                4_096_000.0,
+                -16_777_215.0,
+                16_777_215.0,
+                255.0,
+                -255.0,
+                4095.0,
+                4096.0,
+            ];
+            let mut copies = Tensor::from_slice(&sums);
+            gpu::reduce(&mut copies, m as f32).unwrap();
+            assert_eq!(
+                crate::cpu::host_vec(&copies),
+                sums.map(|value| remainder(value, m as f32))
+            );
         }
     }
 }

@@ -39,10 +39,11 @@ pub fn answer(challenge: &Challenge, start: &StartChain<'_>) -> Result<Answer, A
     for (number, spec) in challenge.chains().iter().enumerate() {
         let rows: Vec<usize> = (0..spec.side).collect();
         let mut chain = begin(challenge, number, &rows, start)?;
+        let mut hash = |numbers: &[i16]| hash_blocks(numbers, ROWS * spec.side, &mut leaves);
         for _ in 0..spec.links() {
-            advance(&mut chain, spec.depth)?;
-            hash_blocks(&chain.numbers(), ROWS * spec.side, &mut leaves);
+            chain.link(spec.depth, &mut hash).map_err(failed)?;
         }
+        chain.finish(&mut hash).map_err(failed)?;
     }
     Ok(Answer::of_leaves(challenge, leaves))
 }
@@ -66,8 +67,8 @@ pub fn answer_while(
     for (kind, &(side, depth)) in kinds.iter().enumerate() {
         // Leave room among the `MAX_LEAVES` hashes for one link of each later chain.
         let later: usize = kinds[kind + 1..].iter().map(|(side, _)| side / ROWS).sum();
-        let room = |leaves: &Vec<Hash>| leaves.len() + side / ROWS + later <= MAX_LEAVES;
-        if !room(&leaves) || !more(kind, 0) {
+        let room = MAX_LEAVES.saturating_sub(leaves.len() + later) / (side / ROWS).max(1);
+        if room == 0 || !more(kind, 0) {
             continue;
         }
         let first = ChainSpec {
@@ -80,11 +81,12 @@ pub fn answer_while(
         let (number, rows): (usize, Vec<usize>) = (specs.len() - 1, (0..side).collect());
         let mut chain = begin(&challenge, number, &rows, start)?;
         let mut links = 0;
-        while links == 0 || (links < MAX_PRODUCTS / depth && room(&leaves) && more(kind, links)) {
-            advance(&mut chain, depth)?;
-            hash_blocks(&chain.numbers(), ROWS * side, &mut leaves);
+        let mut hash = |numbers: &[i16]| hash_blocks(numbers, ROWS * side, &mut leaves);
+        while links == 0 || (links < room.min(MAX_PRODUCTS / depth) && more(kind, links)) {
+            chain.link(depth, &mut hash).map_err(failed)?;
             links += 1;
         }
+        chain.finish(&mut hash).map_err(failed)?;
         specs[number].products = links * depth;
     }
     if specs.is_empty() {
@@ -141,9 +143,11 @@ fn begin(challenge: &Challenge, number: usize, rows: &[usize], start: &StartChai
 }
 
 fn advance(chain: &mut Chain, products: usize) -> Result<(), AnswerError> {
-    (0..products)
-        .try_for_each(|_| chain.step())
-        .map_err(|error| AnswerError::Device(error.to_string()))
+    (0..products).try_for_each(|_| chain.step()).map_err(failed)
+}
+
+fn failed(error: impl ToString) -> AnswerError {
+    AnswerError::Device(error.to_string())
 }
 
 impl Answer {
