@@ -14,6 +14,7 @@ use anyhow::Result;
 use clap::Subcommand;
 
 use crate::demo::{self, DemoArgs};
+use crate::device::fault;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -88,6 +89,10 @@ fn program() -> clap::Command {
 }
 
 pub fn run(command: Command) -> Result<()> {
+    fault::explained(|| dispatch(command))
+}
+
+fn dispatch(command: Command) -> Result<()> {
     match command {
         Command::Peer(args) => demo::run_peer(&args),
         Command::Demo(args) => demo::run(&args),

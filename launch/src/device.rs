@@ -1,32 +1,54 @@
 //! The options `--device` and `--threads`.
 
 use std::io::Write;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Once};
 
 use anyhow::Result;
 use clap::Args;
 use observer::output::usage;
 use tch::{Device, Kind, Tensor};
 use trainer::config::ModelConfig;
-use trainer::device::gpu_memory;
+use trainer::device::{gpu_info, old_driver, release_gpu_cache};
 use trainer::local_round::set_threads;
 use trainer::model::Model;
 use trainer::placement::Placement;
 
-/// Bytes of a GPU's memory that are left for the driver, its libraries and a display.
+pub(crate) mod fault;
+
+use self::fault::Fault;
+
+/// Bytes of a GPU's free memory that are left for the workspaces of its libraries, and for other programs.
 pub const GPU_RESERVE: u64 = 1 << 30;
 
-/// Creates a model for generating or evaluating. If its parameters would take most of the GPU, they are streamed from
-/// main memory.
+/// Creates a model for generating or evaluating. If its parameters would take most of the GPU's free memory, they are
+/// streamed from main memory.
 ///
 /// # Errors
 /// There is too little memory.
 pub fn model_for_inference(config: &ModelConfig, device: Device) -> Result<Model> {
-    let needed = 5 * config.param_count() as u64 + GPU_RESERVE;
-    Ok(match gpu_memory(device) {
-        Some(memory) if memory < needed => Model::new(config, Placement::streamed(&[device]))?,
-        _ => Model::new(config, device)?,
+    Ok(match holds_for_inference(config, device) {
+        true => Model::new(config, device)?,
+        false => Model::new(config, Placement::streamed(&[device]))?,
     })
+}
+
+fn holds_for_inference(config: &ModelConfig, device: Device) -> bool {
+    release_gpu_cache();
+    gpu_info(device).is_none_or(|gpu| gpu.free >= 5 * config.param_count() as u64 + GPU_RESERVE)
+}
+
+/// Returns the device for generating text. A streamed model crosses the bus once for every token, which is slower than
+/// a CPU reads it. So `auto` takes the CPU if the model does not fit on `device`.
+pub(crate) fn device_for_generating(config: &ModelConfig, device: Device, name: &str) -> Device {
+    if name != "auto" || holds_for_inference(config, device) {
+        return device;
+    }
+    warn_of_cpu("the GPU has too little free memory for this model");
+    Device::Cpu
+}
+
+fn warn_of_cpu(reason: &str) {
+    let _ = writeln!(std::io::stderr(), "Warning: Murmur uses the CPU, because {reason}.");
 }
 
 /// The device and the number of threads of a command.
@@ -91,11 +113,12 @@ pub fn device(name: Option<&str>) -> Result<Device> {
         false => Err(no_gpu(name)),
     };
     match name {
-        "auto" => Ok(if gpus > 0 && first_gpu_fault().is_none() {
-            Device::Cuda(0)
-        } else {
-            Device::Cpu
-        }),
+        "auto" if gpus > 0 && first_gpu_fault().is_none() => gpu(0),
+        "auto" => {
+            static TOLD: Once = Once::new();
+            TOLD.call_once(|| old_driver().into_iter().for_each(|reason| warn_of_cpu(&reason)));
+            Ok(Device::Cpu)
+        }
         "cuda" => gpu(0),
         other => match other.strip_prefix("cuda:").and_then(|index| index.parse().ok()) {
             Some(index) => gpu(index),
@@ -106,30 +129,32 @@ pub fn device(name: Option<&str>) -> Result<Device> {
     }
 }
 
-/// Returns why the first GPU cannot compute, and tells the user once that `auto` passes over it. A GPU that is only full
-/// has no fault: its memory may soon be free again.
+/// Returns why the first GPU cannot compute, and tells the user once that `auto` passes over it.
 pub(crate) fn first_gpu_fault() -> Option<&'static str> {
-    static FAULT: LazyLock<Option<String>> = LazyLock::new(|| {
-        let ones = Tensor::f_ones([8, 8], (Kind::Float, Device::Cuda(0)));
-        let product = ones.and_then(|ones| ones.f_matmul(&ones)?.f_double_value(&[0, 0]));
-        let fault = gpu_fault(&product.err()?.to_string())?;
-        let _ = writeln!(std::io::stderr(), "Warning: Murmur uses the CPU, because {fault}.");
-        Some(fault)
-    });
+    static FAULT: LazyLock<Option<String>> =
+        LazyLock::new(|| gpu_fault(Device::Cuda(0)).inspect(|reason| warn_of_cpu(reason)));
     FAULT.as_deref()
 }
 
-/// Explains an error of libtorch after which a GPU cannot be used in this process. Returns `None` for other errors, and
-/// for lack of memory.
-pub(crate) fn gpu_fault(error: &str) -> Option<String> {
-    let error = error.split_once("CUDA error: ")?.1.lines().next()?;
-    if error.contains("out of memory") || error.contains("ALLOC_FAILED") {
-        return None;
+/// Tries a product on a GPU, and returns why it cannot compute. A GPU that is only full has no fault: its memory may
+/// soon be free again.
+fn gpu_fault(gpu: Device) -> Option<String> {
+    let ones = Tensor::f_ones([8, 8], (Kind::Float, gpu));
+    let product = ones.and_then(|ones| ones.f_matmul(&ones)?.f_double_value(&[0, 0]));
+    match Fault::in_message(&product.err()?.to_string())? {
+        Fault::Broken(reason) => Some(reason),
+        Fault::Full => None,
     }
-    Some(match error.contains("no kernel image") {
-        true => "this PyTorch cannot compute on the GPU. It needs an NVIDIA card of compute capability 7.5 or higher, such as a GTX 16xx or an RTX".to_owned(),
-        false => format!("the GPU has failed ({error}). Check it with `nvidia-smi`, then start Murmur again"),
-    })
+}
+
+/// Checks that a peer's GPUs can compute.
+///
+/// # Errors
+/// A GPU is too old, or has failed.
+pub(crate) fn must_compute(devices: &[Device]) -> Result<()> {
+    let mut gpus = devices.iter().copied().filter(|device| device.is_cuda());
+    gpus.find_map(gpu_fault)
+        .map_or(Ok(()), |reason| Err(fault::peer_stops(&reason)))
 }
 
 fn no_gpu(name: &str) -> anyhow::Error {
@@ -161,27 +186,6 @@ pub fn threads(given: Option<usize>) -> Result<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_gpu_that_is_old_or_lost_has_a_fault_and_a_full_one_has_none() {
-        let fault = |error| {
-            gpu_fault(&format!(
-                "Internal torch error: {error}\nCUDA kernel errors might be reported later"
-            ))
-        };
-        let old = fault("CUDA error: no kernel image is available for execution on the device");
-        assert!(old.unwrap().contains("capability 7.5"));
-        let lost = fault("CUDA error: unspecified launch failure");
-        assert!(lost.unwrap().contains("(unspecified launch failure)"));
-        for passing in [
-            "CUDA out of memory. Tried to allocate 2.00 GiB",
-            "CUDA error: out of memory",
-            "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
-            "shapes cannot be multiplied",
-        ] {
-            assert_eq!(fault(passing), None, "{passing}");
-        }
-    }
 
     #[test]
     fn devices_go_by_their_usual_names() {

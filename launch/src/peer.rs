@@ -15,12 +15,14 @@ pub(crate) mod auditor;
 pub(crate) mod capacity;
 pub(crate) mod checkpoints;
 pub mod context;
+mod ladder;
 mod learning;
 pub(crate) mod memory;
 pub mod mirrors;
 mod model;
 pub(crate) mod network;
 pub(crate) mod place;
+mod placed;
 mod reporter;
 pub mod speed_test;
 pub mod text;
@@ -39,7 +41,7 @@ use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
 use datasets::vocabulary::vocabulary_path;
 use observer::events::{Event, EventLog};
-use observer::output::{complain, exit};
+use observer::output::{complain, describe, exit};
 use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir, PeerFile};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -91,6 +93,16 @@ pub type ChangeNode = Box<dyn FnOnce(Node) -> Result<Node> + Send>;
 /// # Errors
 /// The disk, the network or the model fails; or the configuration contradicts itself (exit code 2).
 pub async fn run(start: Start) -> Result<()> {
+    let net = start.net.clone();
+    let outcome = take_part(start).await;
+    // The node closes the network, but an error may end the peer before the node runs.
+    if outcome.is_err() {
+        net.shutdown().await;
+    }
+    outcome
+}
+
+async fn take_part(start: Start) -> Result<()> {
     let Start {
         dir,
         store,
@@ -180,9 +192,10 @@ pub async fn run(start: Start) -> Result<()> {
     listening.abort();
     let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
     let mut log = reporting.await.context("the reporter failed")?;
-    let reason = match &outcome {
-        Ok(()) => "left in good order".to_owned(),
-        Err(error) => error.to_string(),
+    let reason = match (&computed, &outcome) {
+        (Err(error), _) => describe(error),
+        (_, Err(error)) => error.to_string(),
+        _ => "left in good order".to_owned(),
     };
     log.write(Event::Stopped { reason })?;
     computed?;

@@ -21,7 +21,7 @@ use trainer::model::{Layout, Model};
 use trainer::outer_step::agreed_layout;
 
 use super::audit::proof;
-use crate::device::ComputeArgs;
+use crate::device::{ComputeArgs, device_for_generating};
 use crate::model_source::{LoadedModel, ModelArgs};
 use crate::peer_files::{ModelVersion, load_model};
 use crate::trainer_config::trainer_of;
@@ -78,6 +78,7 @@ pub fn generate(args: &GenerateArgs) -> Result<()> {
         prompt => tokens_of(&loaded.vocabulary, prompt.as_deref(), &args.ids)?,
     };
     let loaded = loaded.for_tokens(tokens.len().saturating_add(args.max_tokens));
+    let device = device_for_generating(&loaded.config, device, &args.compute.device);
     let mut speaker = Speaker::new(loaded, device)?;
     let options = GenerateOptions {
         max_tokens: args.max_tokens,

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -14,7 +14,6 @@ use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
 use datasets::NO_LOSS;
 use observer::output::describe;
-use trainer::data_parallel::Replicas;
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::{GenerateOptions, generate};
 use trainer::local_round::set_threads;
@@ -29,12 +28,17 @@ use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
 use super::context::RunContext;
+use super::placed::Placed;
 use super::turns::Turns;
+use crate::device::fault::{Fault, catch, peer_stops};
 
 /// Number of held-out sequences in an evaluation.
 pub const EVALUATED: u64 = 200;
 /// Most tokens in the evaluation of a large model, because training waits for it.
 const EVALUATED_IN_TURN: u64 = 32_768;
+/// The first and the longest pause before the next attempt of an audit that had too little memory. Each pause is twice
+/// as long as the last.
+const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
 /// A task for the auditor's thread. Tasks may wait, because no round needs their results to go on.
 pub enum Task {
@@ -103,7 +107,7 @@ pub struct Setup {
     /// The run's settings and data.
     pub context: Arc<RunContext>,
     /// The model for replays and evaluations.
-    pub replicas: Arc<Turns<Replicas>>,
+    pub model: Arc<Turns<Placed>>,
     /// The number of CPU threads, as for training. If the audited member uses as many, an honest replay gives the same
     /// bits.
     pub threads: usize,
@@ -128,28 +132,58 @@ pub struct Evaluation {
 }
 
 /// Carries out tasks until all senders are gone.
-pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
+///
+/// # Errors
+/// The GPU failed.
+pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     set_threads(setup.threads);
     let mut waiting = Waiting::new(setup.context.config.verification.verdict_rounds);
+    let mut pause = PAUSES[0];
     while let Some(task) = next(tasks, &mut waiting) {
+        let Err(error) = setup.carry_out(&task) else {
+            pause = PAUSES[0];
+            continue;
+        };
+        match (Fault::of(&error), &task) {
+            (Some(Fault::Broken(reason)), _) => return Err(peer_stops(&reason)),
+            (Some(Fault::Full), Task::Audit { order, .. }) => {
+                if pause == PAUSES[0] {
+                    let (member, round) = (order.contribution.member.short(), order.work.round);
+                    tracing::warn!("the audit of {member} in round {round} waits, because {}", Fault::Full);
+                }
+                waiting.put_back(task.urgency(), task);
+                match tasks.recv_timeout(pause) {
+                    Ok(task) => waiting.add(task.urgency(), task),
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => break,
+                }
+                pause = PAUSES[1].min(2 * pause);
+            }
+            (_, Task::Audit { order, .. }) => {
+                let member = order.contribution.member.short();
+                tracing::warn!("an audit of {member} could not be done: {}", describe(&error));
+            }
+            (_, Task::Evaluate { round, .. }) => tracing::warn!(round, "no evaluation: {}", describe(&error)),
+            (_, Task::Keep { .. }) => log_error(Err(error)),
+        }
+    }
+    Ok(())
+}
+
+impl Setup {
+    /// Carries out a task, and sends its result. Sending fails only while the process ends.
+    fn carry_out(&mut self, task: &Task) -> Result<()> {
+        let context = self.context.clone();
         match task {
             Task::Evaluate { round, agreed } => {
-                let (mut turn, params) = (setup.replicas.take(), setup.context.parameters(&agreed));
-                match evaluate(&setup.context, turn.lend(), params) {
-                    Ok(found) => {
-                        log_error(setup.checkpoints.consider(round, found, params));
-                        let sample = write_sample(&setup.context, turn.lend(), params)
-                            .inspect_err(|error| tracing::debug!(round, "no sample: {error:#}"))
-                            .ok();
-                        let _ = setup.evals.blocking_send(Evaluation { round, found, sample });
-                    }
-                    Err(error) => tracing::warn!(round, "no evaluation: {}", describe(&error)),
-                }
-                setup.backlog.leave();
+                let evaluated = self.evaluate(*round, context.parameters(agreed));
+                self.backlog.leave();
+                evaluated
             }
             Task::Keep { round, agreed } => {
-                log_error(setup.checkpoints.keep(round, setup.context.parameters(&agreed)));
-                setup.backlog.leave();
+                let kept = self.checkpoints.keep(*round, context.parameters(agreed));
+                self.backlog.leave();
+                kept
             }
             Task::Audit {
                 order,
@@ -157,26 +191,31 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) {
                 shards,
                 accumulators,
             } => {
-                let found = audit(
-                    &setup.context,
-                    setup.replicas.take().lend(),
-                    &order,
-                    source,
-                    &shards,
-                    &accumulators,
-                );
-                let member = order.contribution.member.short();
-                let log = |error: &_| tracing::warn!("an audit of {member} could not be done: {}", describe(error));
-                if let Ok((verdict, trace)) = found.inspect_err(log)
-                    && setup
-                        .done
-                        .blocking_send(TrainerEvent::Audited { verdict, trace })
-                        .is_err()
-                {
-                    break;
-                }
+                let (verdict, trace) = self
+                    .model
+                    .take()
+                    .run(|replicas| audit(&context, replicas.lend(), order, source.clone(), shards, accumulators))?;
+                let _ = self.done.blocking_send(TrainerEvent::Audited { verdict, trace });
+                Ok(())
             }
         }
+    }
+
+    fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
+        let context = &self.context;
+        let (found, sample) = self.model.take().run(|replicas| {
+            let found = evaluate(context, replicas.lend(), params)?;
+            // A full GPU costs only the sample.
+            match catch(|| write_sample(context, replicas.lend(), params)) {
+                Err(error) if matches!(Fault::of(&error), Some(Fault::Broken(_))) => Err(error),
+                sample => Ok((found, sample)),
+            }
+        })?;
+        let log = |error: &anyhow::Error| tracing::debug!(round, "no sample: {}", describe(error));
+        let sample = sample.inspect_err(log).ok();
+        log_error(self.checkpoints.consider(round, found, params));
+        let _ = self.evals.blocking_send(Evaluation { round, found, sample });
+        Ok(())
     }
 }
 

@@ -16,14 +16,14 @@ use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, free_disk};
 use tch::Device;
 use trainer::codec::Codec;
 use trainer::config::{ModelConfig, TrainingConfig};
-use trainer::device::gpu_memory;
-use trainer::memory::{MemoryEstimate, streamed_on_device};
+use trainer::memory::MemoryEstimate;
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
 use trainer::placement::Placement;
 
+use super::ladder::{Ladder, Room};
 use super::memory::{self, Free};
-use crate::device::{GPU_RESERVE, devices};
+use crate::device::{devices, must_compute};
 use crate::run_file::{codec, memory_on_cpu, samples_accumulators};
 use crate::trainer_config::{start_root, trainer_of};
 
@@ -75,8 +75,8 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     Ok(parts.into_iter().fold(0, u64::saturating_add))
 }
 
-/// Returns where this peer's models live: a whole replica on each device, or one model that is streamed to all of them.
-/// `stream_blocks` is the user's choice, if there is one.
+/// Returns the fastest placement for which there is free memory: a whole replica on each device, or one model that is
+/// streamed to all of them. `stream_blocks` is the user's choice, if there is one.
 ///
 /// # Errors
 /// A GPU is too small even for one block at a time (exit code 2).
@@ -86,69 +86,15 @@ pub fn placements(
     devices: &[Device],
     stream_blocks: Option<bool>,
 ) -> Result<Vec<Placement>> {
-    let smallest = devices.iter().filter_map(|device| gpu_memory(*device)).min();
-    let host = memory::free().map_or(u64::MAX, |free| free.bytes);
-    let streams = stream_blocks.map_or_else(|| must_stream(model, training, devices.len(), smallest, host), Ok)?;
-    Ok(match streams {
-        true => vec![Placement::streamed(devices)],
-        false => devices.iter().map(|device| (*device).into()).collect(),
-    })
+    let mut ladder = Ladder::new(model, training, devices, stream_blocks)?;
+    ladder.settle(Room::now(devices));
+    Ok(ladder.rung().placements.clone())
 }
 
-/// Returns whether the whole model is too large for GPUs with `memory` bytes each. Fails if a streamed one is, too.
-/// A model that may just fit is streamed only if the `host` bytes of main memory hold it.
-fn must_stream(
-    model: &ModelConfig,
-    training: &TrainingConfig,
-    gpus: usize,
-    memory: Option<u64>,
-    host: u64,
-) -> Result<bool> {
-    let sequences = training.batch_sequences.div_ceil(gpus);
-    let share = TrainingConfig {
-        micro_batch: Some(training.micro_batch.map_or(sequences, |micro| micro.min(sequences))),
-        ..training.clone()
-    };
-    let whole = MemoryEstimate::of_training(model, &share).total();
-    // A GPU held 1.3 to 1.8 times the estimate, which is made for CPUs.
-    let Some(memory) = memory.filter(|memory| memory / 18 < whole / 10) else {
-        return Ok(false);
-    };
-    let may_fit = memory / 13 >= whole / 10;
-    match streamed_on_device(model, training, gpus).saturating_add(GPU_RESERVE) {
-        needed if needed <= memory => Ok(!may_fit || streamed_on_host(model, training, gpus) <= host),
-        _ if may_fit => Ok(false),
-        needed => Err(usage(format!(
-            "training in this run needs about {} on a GPU, even one block at a time, and this GPU has {}; use --device cpu or a larger GPU. A run with a smaller micro_batch in [training] needs less",
-            Bytes(needed),
-            Bytes(memory)
-        ))),
-    }
-}
-
-/// Returns the bytes of the agreed model, from which every round starts. It is always in main memory.
-fn agreed_bytes(model: &ModelConfig, training: &TrainingConfig) -> u64 {
-    // A run with LoRA reads its whole start model once.
-    4 * agreed_layout(model, training).total.max(model.param_count()) as u64
-}
-
-/// Returns the bytes of main memory for a model that is streamed to GPUs.
-fn streamed_on_host(model: &ModelConfig, training: &TrainingConfig, gpus: usize) -> u64 {
-    let arena = MemoryEstimate::of_streaming(model, training, gpus).total();
-    arena.saturating_add(agreed_bytes(model, training))
-}
-
-/// Returns the bytes of main memory that training on these devices needs.
+/// Returns the bytes of main memory that training on these devices needs, while no other program uses the GPUs.
 fn memory_for(config: &RunConfig, devices: &[Device], stream_blocks: Option<bool>) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
-    let is_streamed = placements(&model, &training, devices, stream_blocks)?[0].is_streamed();
-    let host = || streamed_on_host(&model, &training, devices.len());
-    Ok(match (is_streamed, devices.contains(&Device::Cpu)) {
-        (false, false) => agreed_bytes(&model, &training),
-        (false, true) => memory_on_cpu(&model, &training),
-        (true, false) => host(),
-        (true, true) => host().saturating_add(streamed_on_device(&model, &training, 1)),
-    })
+    Ok(Ladder::new(&model, &training, devices, stream_blocks)?.rung().on_host)
 }
 
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
@@ -168,12 +114,12 @@ pub fn must_fit(config: &RunConfig, data: u64, dir: &PeerDir, local: &PeerFile) 
 }
 
 /// # Errors
-/// Training needs more memory than this process can have, or this version cannot train the run (exit code 2).
+/// Training needs more memory than this process can have, or this version cannot train the run (exit code 2). Or a GPU
+/// cannot compute.
 pub fn must_fit_in_memory(config: &RunConfig, local: &PeerFile) -> Result<()> {
-    let (needed, free) = (
-        memory_for(config, &devices(local.device.as_deref())?, local.stream_blocks)?,
-        memory::free(),
-    );
+    let devices = devices(local.device.as_deref())?;
+    must_compute(&devices)?;
+    let (needed, free) = (memory_for(config, &devices, local.stream_blocks)?, memory::free());
     compare_memory(needed, free).map_err(
         |error| match free.and_then(|free| smaller_settings(config, free.bytes)) {
             Some(advice) => usage(format!("{error}. {advice}")),
@@ -284,7 +230,7 @@ mod tests {
         let small = run(&[]);
         let needs = |config, device| memory_for(config, &[device], None).unwrap();
         let model = 4 * 885_888;
-        assert_eq!(needs(&small, Device::Cuda(0)), model);
+        assert_eq!(needs(&small, Device::Cuda(0)), 2 * model);
         assert!(needs(&small, Device::Cpu) > 4 * model);
         let long = run(&["training.batch_sequences=4096", "training.seq_len=4096"]);
         assert!(needs(&long, Device::Cpu) > 1 << 34);
@@ -341,41 +287,5 @@ mod tests {
         let long = run(&["training.batch_sequences=4096", "training.seq_len=4096"]);
         assert!(smaller_settings(&long, 1 << 30).unwrap().contains("micro_batch = 1"));
         assert_eq!(smaller_settings(&long, 1 << 20), None);
-    }
-
-    #[test]
-    fn a_model_that_is_too_large_for_the_gpu_is_streamed() {
-        let training = TrainingConfig {
-            seq_len: 2048,
-            batch_sequences: 16,
-            micro_batch: Some(1),
-            ..TrainingConfig::default()
-        };
-        let streams = |preset, gib: u64| {
-            must_stream(
-                &ModelConfig::preset(preset).unwrap(),
-                &training,
-                1,
-                Some(gib << 30),
-                u64::MAX,
-            )
-        };
-        assert!(!streams("135m", 12).unwrap());
-        assert!(streams("3b", 12).unwrap() && streams("8b", 24).unwrap());
-        assert!(streams("8b", 6).unwrap_err().to_string().contains("micro_batch"));
-    }
-
-    #[test]
-    fn a_model_stays_resident_if_that_may_work_and_streaming_cannot_or_if_gpus_share_the_batch() {
-        let model = ModelConfig::preset("135m").unwrap();
-        let training = TrainingConfig {
-            seq_len: 1024,
-            batch_sequences: 32,
-            ..TrainingConfig::default()
-        };
-        let memory = MemoryEstimate::of_training(&model, &training).total() * 3 / 2;
-        let streams = |gpus, host| must_stream(&model, &training, gpus, Some(memory), host).unwrap();
-        assert!(streams(1, u64::MAX));
-        assert!(!streams(1, 1 << 30) && !streams(8, u64::MAX));
     }
 }

@@ -21,11 +21,13 @@ use coordinatorless::types::{PeerId, Round, SpeedChain};
 use gradient_verify::speed::{
     Answer, Challenge, RUN_SAMPLES, StartChain, answer_while, max_depth, test_precision, verify,
 };
+use observer::output::describe;
 use tch::Device;
 use trainer::config::Precision;
 use trainer::exact_matmul::Chain;
 
 use super::context::RunContext;
+use crate::device::fault::{Fault, catch};
 
 /// The share of the time until the deadline that is used for computing.
 const SHARE: f64 = 0.75;
@@ -36,6 +38,9 @@ const ENDS: [f64; 4] = [0.1, 0.3, 0.6, 1.0];
 /// size the share of the test's time after which the next size begins.
 const SIDES_ELSEWHERE: [usize; 2] = [2048, 4096];
 const ENDS_ELSEWHERE: [f64; 2] = [0.3, 1.0];
+/// The side in bf16 on GPUs. Its links have four products, so the host hashes half as many bytes for each operation as
+/// with the largest side, whose links have one.
+const SIDE_IN_BF16: usize = 2048;
 /// Number of products per link. There are fewer if the precision allows fewer, or if the check of one row would take
 /// more than [`MAX_ROW`] multiplications.
 const DEPTH: usize = 4;
@@ -65,10 +70,13 @@ pub fn start(device: Device) -> impl Fn(&[f32], &[f32], usize, u32, Precision) -
 /// Computes this peer's speed tests, and keeps the answers until it has proven the selected products.
 pub struct Prover {
     me: PeerId,
+    /// The precision of the run's training.
     precision: Precision,
     /// The device that computes the answers: the first one of this peer.
     device: Device,
     answers: VecDeque<(Round, Answer)>,
+    /// Why the GPU cannot be used any more.
+    fault: Option<String>,
 }
 
 impl Prover {
@@ -76,9 +84,10 @@ impl Prover {
     pub fn new(me: PeerId, precision: Precision, device: Device) -> Self {
         Self {
             me,
-            precision: test_precision(precision),
+            precision,
             device,
             answers: VecDeque::new(),
+            fault: None,
         }
     }
 
@@ -89,16 +98,50 @@ impl Prover {
             Task::Open(test) => (test.requested_in, self.open(&test)),
         };
         done.unwrap_or_else(|error| {
-            tracing::warn!(%asked, "no proof of this peer's speed: {error:#}");
+            match Fault::of(&error) {
+                Some(Fault::Broken(reason)) => self.fault = Some(reason),
+                _ => tracing::warn!(%asked, "no proof of this peer's speed: {}", describe(&error)),
+            }
             None
         })
     }
 
+    /// Returns why the GPU cannot be used any more, if a task has found that.
+    pub(crate) fn fault(&self) -> Option<&str> {
+        self.fault.as_deref()
+    }
+
+    /// Runs `work` on this peer's device. If that is a full GPU, the CPU does the work, which gets the same numbers.
+    fn compute<T>(&self, work: impl Fn(Device, &StartChain<'_>) -> Result<T>) -> Result<T> {
+        let precision = self.precision;
+        let on = |device| {
+            // The chain must know whether the run allows TF32, which is not the precision of its tests.
+            let start = move |x: &[f32], b: &[f32], side, modulus, _| start(device)(x, b, side, modulus, precision);
+            catch(|| work(device, &start))
+        };
+        match on(self.device) {
+            Err(error) if Fault::of(&error) == Some(Fault::Full) => {
+                tracing::warn!("the GPU is short of memory; the CPU computes this part of a speed test");
+                on(Device::Cpu)
+            }
+            result => result,
+        }
+    }
+
     fn prove(&mut self, order: &SpeedTask, deadline: Instant) -> Result<Option<TrainerEvent>> {
         let begun = Instant::now();
-        let time = deadline.saturating_duration_since(begun).mul_f64(SHARE);
-        let start = start(self.device);
-        let Some(answer) = prove(self.me, &order.seed, self.precision, self.device, time, &start)? else {
+        let answer = self.compute(|device, start| {
+            let time = deadline.saturating_duration_since(Instant::now()).mul_f64(SHARE);
+            prove(
+                self.me,
+                &order.seed,
+                test_precision(self.precision),
+                device,
+                time,
+                start,
+            )
+        })?;
+        let Some(answer) = answer else {
             return Err(anyhow!(
                 "it was due {:?} after it was asked for here",
                 deadline.saturating_duration_since(begun)
@@ -129,7 +172,7 @@ impl Prover {
                 "what was computed for it is gone; this peer was started again since"
             ));
         };
-        let opening = answer.open(&drawn.seed, RUN_SAMPLES, &start(self.device))?;
+        let opening = self.compute(|_, start| Ok(answer.open(&drawn.seed, RUN_SAMPLES, start)?))?;
         Ok(Some(TrainerEvent::SpeedOpened {
             key: test.key(),
             opening: Bytes::from(opening),
@@ -148,6 +191,7 @@ fn prove(
 ) -> Result<Option<Answer>> {
     let (sides, ends) = match device {
         Device::Cpu => (&SIDES[..], &ENDS[..]),
+        _ if precision == Precision::Bf16 => (&[SIDE_IN_BF16][..], &[1.0][..]),
         _ => (&SIDES_ELSEWHERE[..], &ENDS_ELSEWHERE[..]),
     };
     let kinds: Vec<(usize, usize)> = sides.iter().map(|side| (*side, depth(*side, precision))).collect();

@@ -9,16 +9,17 @@ use anyhow::{Result, anyhow};
 use coordinatorless::node::{Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
 use observer::events::Stage;
+use observer::output::Progress;
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
-use trainer::data_parallel::Replicas;
-use trainer::placement::Placement;
 
 use super::auditor::{self, Backlog, Evaluation};
 use super::checkpoints::{CheckpointStore, Policy};
 use super::context::RunContext;
+use super::placed::Placed;
 use super::turns::Turns;
 use super::{capacity, memory, model, training};
+use crate::device::fault::catch;
 use crate::device::{devices, threads};
 
 /// The priority of the threads (nice value, from 0 to 19). If such a thread competes with an ordinary one for a core,
@@ -58,21 +59,18 @@ impl Threads {
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
         let devices = devices(local.device.as_deref())?;
         let threads = threads(local.threads)?;
-        let placements = capacity::placements(&context.model, &context.training, &devices, local.stream_blocks)?;
+        let mut trained = Placed::new(context, &devices, local.stream_blocks, threads)?;
+        Progress::new(false).line(&trained.describe());
         let takes_turns = capacity::takes_turns(&context.model, &context.training, memory::free());
-        let replicas = |placements: &[Placement]| {
-            let models: Result<_> = placements
-                .iter()
-                .map(|placement| context.model_on(placement.clone()))
-                .collect();
-            anyhow::Ok(Arc::new(Turns::new(Replicas::new(models?, threads)?)))
+        // The auditor's own model is on the first device.
+        let audited = match takes_turns || !trained.fits_twice() {
+            true => None,
+            false => Placed::new(context, &devices[..1], local.stream_blocks, threads).ok(),
         };
-        let trained = replicas(&placements)?;
-        let audited = if takes_turns {
-            trained.clone()
-        } else {
-            replicas(&placements[..1])?
-        };
+        trained.prepare()?;
+        let trained = Arc::new(Turns::new(trained));
+        let audited = audited.map_or_else(|| trained.clone(), |own| Arc::new(Turns::new(own)));
+        let auditor_lives = Arc::new(());
         let keeping = Policy::of(local);
         let backlog = Backlog::default();
         let (commands_sender, commands) = std_mpsc::channel();
@@ -80,7 +78,7 @@ impl Threads {
         let (tasks_sender, tasks) = std_mpsc::channel();
         let auditor = auditor::Setup {
             context: context.clone(),
-            replicas: audited,
+            model: audited,
             threads,
             backlog: backlog.clone(),
             checkpoints: CheckpointStore::open(dir, context.clone(), keeping),
@@ -91,7 +89,7 @@ impl Threads {
             context: context.clone(),
             dir: dir.clone(),
             me,
-            replicas: trained,
+            model: trained,
             device: devices[0],
             threads,
             stop,
@@ -109,6 +107,7 @@ impl Threads {
             done: results.events,
             training: tasks_sender,
             auditor: audits_sender,
+            auditor_lives: Arc::downgrade(&auditor_lives),
         };
         // `join` returns the first error in this order. If several threads fail, that of the training thread names the
         // cause.
@@ -116,8 +115,8 @@ impl Threads {
             spawn("training", move || training::work(training, &tasks))?,
             spawn("model", move || model::work(model, &commands))?,
             spawn("auditor", move || {
-                auditor::work(auditor, &audits);
-                Ok(())
+                let _lives = auditor_lives;
+                auditor::work(auditor, &audits)
             })?,
         ];
         Ok((Self(handles), commands_sender))
@@ -153,7 +152,7 @@ impl Threads {
 fn spawn(name: &str, work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<JoinHandle<Result<()>>> {
     let thread = thread::Builder::new().name(name.into()).spawn(move || {
         lower_priority();
-        work()
+        catch(work)
     })?;
     Ok(thread)
 }

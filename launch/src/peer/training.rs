@@ -26,19 +26,23 @@ use memmap2::Mmap;
 use observer::events::{Doing, Stage, now};
 use observer::output::describe;
 use observer::peer_dir::{PeerDir, write_whole};
-use tch::Device;
+use tch::{Device, TchError};
 use trainer::codec::{Codec, accumulator_as_bytes, accumulator_from_bytes, accumulator_root, accumulator_zero_root};
+use trainer::collective::CollectiveError;
 use trainer::data_parallel::Replicas;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, set_threads};
 
 use super::capacity::kept_accumulators;
 use super::context::{RunContext, batch_indices};
+use super::placed::Placed;
 use super::speed_test::{self, Prover};
 use super::turns::Turns;
-use crate::device::gpu_fault;
+use crate::device::fault::{Fault, catch, peer_stops};
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
 const POLL: Duration = Duration::from_millis(20);
+/// A peer stops after so many rounds in a row in which its GPU failed in an unknown way.
+const MOST_FAILURES: u32 = 5;
 
 /// Everything that the thread needs from the start.
 pub struct Setup {
@@ -49,7 +53,7 @@ pub struct Setup {
     /// This peer's id.
     pub me: PeerId,
     /// The model on each device. The devices share every batch.
-    pub replicas: Arc<Turns<Replicas>>,
+    pub model: Arc<Turns<Placed>>,
     /// The device for speed tests.
     pub device: Device,
     /// The number of CPU threads for computing.
@@ -104,6 +108,8 @@ struct Trainer {
     diverged: DivergedRounds,
     /// Why the GPU cannot be used any more. Only a new process can use it again.
     fault: Option<String>,
+    /// Number of rounds in a row in which the GPU failed in an unknown way.
+    failures: u32,
     /// How long this thread took to encode the last result. With a large model, that may be longer than the other
     /// members wait.
     encoding: Duration,
@@ -150,6 +156,7 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         waiting: None,
         diverged: DivergedRounds::default(),
         fault: None,
+        failures: 0,
         encoding: Duration::ZERO,
         last_start: None,
         setup,
@@ -164,10 +171,8 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         {
             break;
         }
-        if let Some(fault) = trainer.fault.take() {
-            return Err(anyhow!(
-                "this peer stops, because {fault}. With --device cpu it trains without the GPU"
-            ));
+        if let Some(reason) = trainer.fault.as_deref().or(trainer.prover.fault()) {
+            return Err(peer_stops(reason));
         }
         if let Some(reason) = trainer.diverged.reason_to_stop() {
             return Err(anyhow!(reason));
@@ -187,35 +192,57 @@ impl Trainer {
 
     /// Trains a round and encodes the result. Returns `None` if the task was cancelled meanwhile.
     fn train(&mut self, job: Job, tasks: &Receiver<Task>) -> Option<TrainerEvent> {
-        let replicas = self.setup.replicas.clone();
-        let mut replicas = replicas.take_while(|| {
+        let model = self.setup.model.clone();
+        let mut model = model.take_while(|| {
             std::thread::sleep(POLL);
             self.receive(tasks);
         });
         // This thread keeps its turn for the newest round if others have ended during an audit.
         let job = self.waiting.take().unwrap_or(job);
-        let (id, task) = (job.id, &job.task);
-        if !self.setup.stop.wants(id) {
-            return None;
+        let result = model.run(|replicas| self.attempt(replicas, &job, tasks)).transpose()?;
+        self.judge(result.as_ref().err());
+        self.setup.stop.wants(job.id).then(|| TrainerEvent::Trained {
+            branch: job.task.branch,
+            round: job.task.round,
+            result: result.map_err(|error| describe(&error)),
+        })
+    }
+
+    /// Trains and encodes with one placement of the model. Returns `None` if the task is cancelled.
+    fn attempt(&mut self, replicas: &mut Replicas, job: &Job, tasks: &Receiver<Task>) -> Result<Option<TrainedRound>> {
+        if !self.setup.stop.wants(job.id) {
+            return Ok(None);
         }
         let left = job.deadline.saturating_duration_since(Instant::now());
-        self.show(task.round, Doing::Training, Some(now() + left.as_secs_f64()));
+        self.show(job.task.round, Doing::Training, Some(now() + left.as_secs_f64()));
         // Batches that stay unfinished are assigned again in a later round.
-        let trained = self.steps(&mut replicas, &job, tasks);
-        self.show(task.round, Doing::Exchanging, None);
-        if !self.setup.stop.wants(id) {
-            return None;
+        let local = catch(|| self.steps(replicas, job, tasks));
+        self.show(job.task.round, Doing::Exchanging, None);
+        let local = local?;
+        if !self.setup.stop.wants(job.id) {
+            return Ok(None);
         }
         let began = Instant::now();
-        let result = trained.and_then(|local| self.encode(&mut replicas, &job, local));
+        let trained = self.encode(replicas, job, local);
         self.encoding = began.elapsed();
-        let result = result.map_err(|error| describe(&error));
-        self.fault = result.as_ref().err().and_then(|error| gpu_fault(error));
-        Some(TrainerEvent::Trained {
-            branch: task.branch,
-            round: task.round,
-            result,
-        })
+        trained.map(Some)
+    }
+
+    /// Decides after a round whether the GPU can still be used.
+    fn judge(&mut self, error: Option<&anyhow::Error>) {
+        let Some(error) = error else {
+            self.failures = 0;
+            return;
+        };
+        match Fault::of(error) {
+            Some(Fault::Broken(reason)) => self.fault = Some(reason),
+            None if self.setup.device.is_cuda() && error.chain().any(is_of_devices) => self.failures += 1,
+            Some(Fault::Full) | None => {}
+        }
+        if self.failures >= MOST_FAILURES {
+            let error = describe(error);
+            self.fault = Some(format!("{MOST_FAILURES} rounds in a row failed on the GPU ({error})"));
+        }
     }
 
     /// Takes the tasks that have arrived: answers speed tests at once, and keeps a round for later.
@@ -336,6 +363,13 @@ impl Trainer {
             trace,
         })
     }
+}
+
+/// Returns whether an error comes from the devices, and not from the text, the disk or the model's numbers.
+fn is_of_devices(error: &(dyn std::error::Error + 'static)) -> bool {
+    use LocalError::{Collective, Rank, Shares};
+    let of_ranks = matches!(error.downcast_ref(), Some(Collective(_) | Rank { .. } | Shares { .. }));
+    of_ranks || error.is::<TchError>() || error.is::<CollectiveError>()
 }
 
 /// Returns a function with which the protocol checks that a member's contribution decodes.

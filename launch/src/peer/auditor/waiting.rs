@@ -55,6 +55,11 @@ impl<T> Waiting<T> {
         });
     }
 
+    /// Adds a task again that has to be repeated.
+    pub fn put_back(&mut self, urgency: Urgency, task: T) {
+        self.tasks.push((urgency, task));
+    }
+
     /// Takes the most urgent task.
     pub fn next(&mut self) -> Option<T> {
         let is_model = |urgency| matches!(urgency, Urgency::Model(_));
