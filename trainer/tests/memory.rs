@@ -1,12 +1,16 @@
-//! Compares the predicted memory of a local round with the measured one. Each case runs in its own process, because
-//! memory that one case leaves behind would count for the next.
+//! Compares the predicted memory of a local round with the measured one, on the CPU and on the simulated GPU. Each case
+//! runs in its own process, because memory that one case leaves behind would count for the next.
 #![allow(clippy::unwrap_used)]
 
 use tch::Device;
-use trainer::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
+use trainer::config::{Family, LoraConfig, ModelConfig, OptimizerKind, Precision, TrainingConfig};
+use trainer::device::gpus;
 use trainer::local_round::{RoundInputs, local_round, set_threads};
-use trainer::memory::{MemoryEstimate, forget_peak, peak, resident};
+use trainer::memory::{MemoryEstimate, forget_peak, on_gpu, peak, resident};
 use trainer::model::{Model, init_flat};
+use trainer::placement::Placement;
+
+mod simulated_gpu;
 
 /// The environment variable that tells a process which case to measure.
 const CASE: &str = "MURMUR_TEST_MEMORY_CASE";
@@ -151,4 +155,132 @@ fn measured_apart(case: &str) -> u64 {
         .trim()
         .parse()
         .unwrap()
+}
+
+/// The runs whose memory on a GPU is measured: a preset, then what differs from one micro-batch of 8 sequences of 1,024
+/// tokens with Muon in fp32. `blocks` shortens the model; a streamed one would otherwise fill the main memory.
+const ON_GPU: [&str; 26] = [
+    "135m adamw batch=16",
+    "135m bf16",
+    "135m bf16 turing",
+    "135m bf16 batch=1",
+    "135m bf16 micro=1 recompute",
+    "135m tf32 recompute",
+    "135m bf16 lora",
+    "135m bf16 streamed blocks=3",
+    "135m bf16 streamed blocks=3 turing seq=4096 micro=1",
+    "135m streamed blocks=3 micro=2 adamw",
+    "16m",
+    "16m vocab=50257",
+    "16m vocab=50257 bf16 recompute",
+    "60m sgd batch=1 seq=128",
+    "60m batch=1 seq=128",
+    "60m bf16 streamed blocks=3 lora",
+    "60m streamed blocks=3 micro=1 seq=256",
+    "gpt2 bf16",
+    "gpt2 micro=4 turing",
+    "qwen3-0.6b bf16 micro=2",
+    "qwen3-0.6b lora micro=4",
+    "qwen3-0.6b micro=2 adamw",
+    "1b bf16 micro=1 recompute",
+    "1b bf16 micro=4 adamw",
+    "1b bf16 lora turing seq=4096 micro=1",
+    "1b bf16 streamed blocks=2 vocab=32000 micro=1 sgd",
+];
+
+fn gpu_case(case: &str) -> (ModelConfig, TrainingConfig, Placement) {
+    let words: Vec<&str> = case.split(' ').collect();
+    let has = |word| words.contains(&word);
+    let number = |name: &str| words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok());
+    let preset = ModelConfig::preset(words[0]).unwrap();
+    let model = ModelConfig {
+        layers: number("blocks=").unwrap_or(preset.layers),
+        vocab_size: number("vocab=").unwrap_or(preset.vocab_size),
+        ..preset
+    };
+    let mut precisions = [Precision::Bf16, Precision::Tf32].into_iter();
+    let mut training = TrainingConfig {
+        seq_len: number("seq=").unwrap_or(1024),
+        batch_sequences: number("batch=").unwrap_or(8),
+        precision: precisions.find(|one| has(one.name())).unwrap_or(Precision::Fp32),
+        lora: has("lora").then(LoraConfig::default),
+        ..TrainingConfig::default()
+    };
+    training.optimizer.kind = match (has("adamw"), has("sgd")) {
+        (true, _) => OptimizerKind::AdamW,
+        (_, true) => OptimizerKind::Sgd,
+        _ => OptimizerKind::Muon,
+    };
+    let micro = number("micro=").unwrap_or(training.batch_sequences);
+    // A second micro-batch needs as much as any later one.
+    training.batch_sequences = training.batch_sequences.min(2 * micro);
+    let placement = match has("streamed") {
+        true => Placement::streamed(&[Device::Cuda(0)]),
+        false => Device::Cuda(0).into(),
+    };
+    (model, training, placement.with_limits(micro, has("recompute")))
+}
+
+/// Takes a step on the simulated GPU, and prints the estimate.
+fn step_on_gpu(case: &str) {
+    assert_eq!(gpus(), 1);
+    let (config, training, placement) = gpu_case(case);
+    println!("\nestimated {}", on_gpu(&config, &training, &placement));
+    let mut model = match training.lora {
+        Some(lora) => {
+            let base = vec![0.0; config.param_count()];
+            Model::with_adapters(&config, lora, &base, training.precision, placement)
+        }
+        None => Model::new(&config, placement),
+    };
+    let batch = vec![vec![0; training.seq_len + 1]; training.batch_sequences];
+    let inputs = RoundInputs {
+        params: None,
+        state: &[],
+        tokens_seen: 0,
+        batches: &mut |step| (step == 0).then(|| batch.clone()),
+        keep_going: &mut |_| true,
+        observe: &mut |_, _| (),
+    };
+    local_round(model.as_mut().unwrap(), &training, inputs).unwrap();
+    // The simulated GPU writes its counters when the host waits.
+    tch::Cuda::synchronize(0);
+}
+
+#[test]
+fn the_estimate_for_a_gpu_is_within_a_fifth_of_the_simulated_peak() {
+    set_threads(1);
+    if let Ok(case) = std::env::var(CASE) {
+        return step_on_gpu(&case);
+    }
+    simulated_gpu::folder();
+    let report = tempfile::NamedTempFile::new().unwrap();
+    let is_off = |case: &&str| {
+        let output = simulated_gpu::command(std::env::current_exe().unwrap())
+            .args(["--exact", std::thread::current().name().unwrap(), "--nocapture"])
+            .env(CASE, case)
+            .env("SIMULATED_GPU_DRY", "1")
+            .env("SIMULATED_GPU_MEMORY", "80e9")
+            .env(
+                "SIMULATED_GPU_CAPABILITY",
+                if case.contains("turing") { "75" } else { "89" },
+            )
+            .env("SIMULATED_GPU_REPORT", report.path())
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{case}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        let told = String::from_utf8(output.stdout).unwrap();
+        let estimate = told.lines().find_map(|line| line.strip_prefix("estimated "));
+        let estimate: f64 = estimate.unwrap().parse().unwrap();
+        let counters: serde_json::Value = serde_json::from_slice(&std::fs::read(report.path()).unwrap()).unwrap();
+        let peak = counters["peak"].as_f64().unwrap();
+        let off = estimate / peak - 1.0;
+        println!("{case}: peak {:.3} GB, estimate {:+.1}%", peak / 1e9, 100.0 * off);
+        off.abs() > 0.2
+    };
+    assert_eq!(ON_GPU.into_iter().filter(is_off).collect::<Vec<_>>(), [""; 0]);
 }
