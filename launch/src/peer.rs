@@ -135,10 +135,12 @@ async fn take_part(start: Start) -> Result<()> {
     let (events_sender, trainer_events) = mpsc::channel(64);
     let (evals_sender, evals) = mpsc::channel(16);
     let (stage_sender, stage) = watch::channel(None);
+    let (commands_sender, commands) = mpsc::channel(4);
     let results = Results {
         events: events_sender,
         evals: evals_sender,
         stage: stage_sender,
+        leave: commands_sender.clone(),
     };
     let (computing, trainer_commands) = Threads::start(
         &context,
@@ -165,7 +167,6 @@ async fn take_part(start: Start) -> Result<()> {
     let reporting = tokio::spawn(reporter.run(notices, evals, status, stage));
 
     // The node takes part in the run until the user or the last round ends it.
-    let (commands_sender, commands) = mpsc::channel(4);
     let listening = tokio::spawn(leave_on_signal(commands_sender));
     let mut node = Node {
         config: node_config(&context, &dir, &keys, local, options.last_round),

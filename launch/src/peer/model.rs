@@ -9,8 +9,8 @@
 //! CPU's memory. GPUs compute with copies.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
@@ -60,8 +60,6 @@ pub struct Setup {
     pub training: Sender<training::Task>,
     /// Sends audits and evaluations to the auditor's thread.
     pub auditor: Sender<auditor::Task>,
-    /// Expires when the auditor's thread ends.
-    pub auditor_lives: Weak<()>,
 }
 
 /// The state of this thread.
@@ -75,8 +73,8 @@ struct AgreedModel {
     save_took: Duration,
 }
 
-/// The error if the thread that trains or the one that audits has ended. That thread reports the reason itself.
-struct ThreadEnded;
+/// The error if the training thread has ended. That thread reports the reason itself.
+struct TrainingEnded;
 
 /// Carries out commands until the node closes the channel, then saves the model.
 ///
@@ -111,8 +109,7 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
 
 impl AgreedModel {
     /// Carries out a command. Returns the answer for the node, or `None` if another thread sends it.
-    fn carry_out(&mut self, command: TrainerCommand) -> Result<Option<TrainerEvent>, ThreadEnded> {
-        self.setup.auditor_lives.upgrade().ok_or(ThreadEnded)?;
+    fn carry_out(&mut self, command: TrainerCommand) -> Result<Option<TrainerEvent>, TrainingEnded> {
         let task = match command {
             TrainerCommand::Load { epoch, branch, source } => {
                 return Ok(Some(answer(epoch, self.load(epoch, branch, source))));
@@ -162,7 +159,7 @@ impl AgreedModel {
             TrainerCommand::OpenSpeed(test) => training::Task::Speed(speed_test::Task::Open(test)),
         };
         let sent = self.setup.training.send(task);
-        sent.map(|()| None).map_err(|_| ThreadEnded)
+        sent.map(|()| None).map_err(|_| TrainingEnded)
     }
 
     fn load(&mut self, epoch: u64, branch: Branch, source: ModelSource) -> Result<TrainerEvent> {

@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use coordinatorless::node::{Stop, TrainerCommand, TrainerEvent};
+use coordinatorless::node::{Command, Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
 use observer::events::Stage;
 use observer::output::Progress;
@@ -38,6 +38,25 @@ pub struct Results {
     pub evals: mpsc::Sender<Evaluation>,
     /// Tells the reporter what the training thread does.
     pub stage: watch::Sender<Option<Stage>>,
+    /// Tells the node to leave the run if a thread ends.
+    pub leave: mpsc::Sender<Command>,
+}
+
+/// Ends the peer when a thread ends, also by a panic. The peer would otherwise go on without training or audits.
+struct Alarm {
+    events: mpsc::Sender<TrainerEvent>,
+    leave: mpsc::Sender<Command>,
+}
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        // The node first takes the thread's last result, which may report a failed round.
+        while !self.events.is_closed() && self.events.capacity() < self.events.max_capacity() {
+            thread::sleep(Duration::from_millis(5));
+        }
+        // Sending fails only if the node has ended, or is about to.
+        let _ = self.leave.try_send(Command::Leave);
+    }
 }
 
 /// The running threads.
@@ -70,7 +89,10 @@ impl Threads {
         trained.prepare()?;
         let trained = Arc::new(Turns::new(trained));
         let audited = audited.map_or_else(|| trained.clone(), |own| Arc::new(Turns::new(own)));
-        let auditor_lives = Arc::new(());
+        let alarm = || Alarm {
+            events: results.events.clone(),
+            leave: results.leave.clone(),
+        };
         let keeping = Policy::of(local);
         let backlog = Backlog::default();
         let (commands_sender, commands) = std_mpsc::channel();
@@ -104,20 +126,16 @@ impl Threads {
             keeping,
             last_round,
             backlog,
-            done: results.events,
+            done: results.events.clone(),
             training: tasks_sender,
             auditor: audits_sender,
-            auditor_lives: Arc::downgrade(&auditor_lives),
         };
         // `join` returns the first error in this order. If several threads fail, that of the training thread names the
         // cause.
         let handles = vec![
-            spawn("training", move || training::work(training, &tasks))?,
-            spawn("model", move || model::work(model, &commands))?,
-            spawn("auditor", move || {
-                let _lives = auditor_lives;
-                auditor::work(auditor, &audits)
-            })?,
+            spawn("training", alarm(), move || training::work(training, &tasks))?,
+            spawn("model", alarm(), move || model::work(model, &commands))?,
+            spawn("auditor", alarm(), move || auditor::work(auditor, &audits))?,
         ];
         Ok((Self(handles), commands_sender))
     }
@@ -149,8 +167,13 @@ impl Threads {
     }
 }
 
-fn spawn(name: &str, work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<JoinHandle<Result<()>>> {
+fn spawn(
+    name: &str,
+    alarm: Alarm,
+    work: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Result<JoinHandle<Result<()>>> {
     let thread = thread::Builder::new().name(name.into()).spawn(move || {
+        let _alarm = alarm;
         lower_priority();
         catch(work)
     })?;
