@@ -144,6 +144,7 @@ gate() {
   step "formatting (rustfmt)" check_formatting
   lint_steps
   step "the gate notices failures" "$root/.ci/selftest"
+  step "launcher: libtorch follows the machine's GPU" "$root/launch/tests/libtorch.sh"
   step "dependencies: licences, bans, sources (cargo-deny)" check_dependencies
   step "dependencies: advisories (cargo-deny)" check_advisories
   step "docs: commands in README.md and the book exist" shown_commands_exist

@@ -5,10 +5,13 @@
 # libtorch is looked for in this order: LIBTORCH in the environment, what `.libtorch` already names, an installed PyTorch,
 # the cache. Else it is fetched once with pip. What was found is left as the link `.libtorch` in the project's root, which
 # .cargo/config.toml names to cargo, so that plain `cargo build` and `cargo nextest run` work afterwards. A machine with an
-# NVIDIA GPU gets the CUDA libraries too; MURMUR_LIBTORCH=cpu or =cuda overrules what this script sees.
+# NVIDIA GPU gets the CUDA libraries too; MURMUR_LIBTORCH=cpu or =cuda overrules what this script sees. `match_flavour`
+# replaces the link when that answer changes.
 
 readonly TORCH_VERSION=2.13.0
 readonly link="$root/.libtorch"
+# Exists if MURMUR_LIBTORCH was `cpu` when it was last set.
+readonly cpu_chosen="$cache/libtorch-cpu-chosen"
 
 # The wheels libtorch needs on a machine without a GPU: name==version, SHA-256. torch is built for CUDA; its CPU library
 # still loads two small NVIDIA libraries, which need no GPU.
@@ -29,11 +32,14 @@ need_space() {
     "  fix: free some space, or point XDG_CACHE_HOME at a larger disk"
 }
 
+# Under WSL2, NVIDIA's driver for Windows brings the library.
+has_driver() { [[ -e /dev/nvidia0 || -e /usr/lib/wsl/lib/libcuda.so.1 ]] || { command -v nvidia-smi >/dev/null && nvidia-smi -L >/dev/null 2>&1; }; }
+
 has_gpu() {
   case "${MURMUR_LIBTORCH:-}" in
     cpu) return 1 ;;
     cuda) return 0 ;;
-    "") [[ -e /dev/nvidia0 ]] || { command -v nvidia-smi >/dev/null && nvidia-smi -L >/dev/null 2>&1; } ;;
+    "") has_driver ;;
     *) die "MURMUR_LIBTORCH is '${MURMUR_LIBTORCH}'; it may be cpu or cuda, or unset for what this machine has." ;;
   esac
 }
@@ -243,11 +249,12 @@ choose_libtorch() {
   if has_gpu; then flavour=cuda; fi
 
   torch=$(installed_torch)
-  if [[ -n "$torch" ]]; then
+  if [[ -n "$torch" && "$flavour" == cuda && ! -e "$torch/lib/libtorch_cuda.so" ]]; then
+    say "the PyTorch installed in $torch cannot use a GPU; looking further"
+  elif [[ -n "$torch" ]]; then
     folder="$cache/libtorch-$TORCH_VERSION-installed-$flavour"
-    [[ "$flavour" == cpu || -e "$torch/lib/libtorch_cuda.so" ]] || folder="$cache/libtorch-$TORCH_VERSION-installed-cpu"
     rm -rf "$folder"
-    assemble "$folder" "$torch" "$(dirname "$torch")/nvidia" "${folder##*-}"
+    assemble "$folder" "$torch" "$(dirname "$torch")/nvidia" "$flavour"
     fault=$(fault_of "$folder")
     missing=$(unloadable "$folder")
     if [[ -z "$fault$missing" ]]; then
@@ -276,8 +283,41 @@ ensure_libtorch() {
   else
     folder=$(choose_libtorch)
   fi
+  point_link "$folder"
+}
+
+# Replaces a libtorch of the wrong flavour: if MURMUR_LIBTORCH asks for the other one, or if a driver has been installed since
+# this script chose the one for the CPU. LIBTORCH in the environment wins. Call it after `ensure_libtorch`.
+match_flavour() {
+  local found=cpu folder code
+  [[ -z "${LIBTORCH:-}" || "$LIBTORCH" == "$link" ]] || return 0
+  [[ ! -e "$link/lib/libtorch_cuda.so" ]] || found=cuda
+  case "${MURMUR_LIBTORCH:-}" in
+    cpu) mkdir -p "$cache" && touch "$cpu_chosen" ;;
+    cuda) rm -f "$cpu_chosen" ;;
+  esac
+  if [[ -n "${MURMUR_LIBTORCH:-}" ]]; then
+    [[ "$MURMUR_LIBTORCH" != "$found" ]] || return 0
+    folder=$(choose_libtorch)
+    point_link "$folder"
+  elif [[ ! -e "$cpu_chosen" && "$(readlink "$link")" == */murmur/libtorch-"$TORCH_VERSION"*-cpu ]] && has_driver; then
+    say "this machine has an NVIDIA GPU now, so Murmur changes to libtorch with CUDA; MURMUR_LIBTORCH=cpu prevents that"
+    # Without a network, the program must still start. Within `||`, bash would ignore errors in all that this runs.
+    set +e
+    folder=$(
+      set -e
+      choose_libtorch
+    )
+    code=$?
+    set -e
+    if ((code == 0)); then point_link "$folder"; else say "going on without the GPU; the next start tries again"; fi
+  fi
+}
+
+# point_link FOLDER
+point_link() {
   [[ ! -e "$link" || -L "$link" ]] || die "$link is in the way: a link belongs there." "  fix: move it"
   # A link made aside and renamed: a start beside this one never sees none.
-  ln -sfn "$folder" "$link.$$"
+  ln -sfn "$1" "$link.$$"
   mv -fT "$link.$$" "$link"
 }
