@@ -1,11 +1,11 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # the script that sources this one sets root and cache
-# The linters for Python, shell, Solidity and JavaScript. They check every file that git tracks or would add, except those in
+# The linters for Python, shell, Solidity, JavaScript and C++. They check every file that git tracks or would add, except those in
 # .config/lint-exempt.txt. Each linter is installed into Murmur's cache when a file first needs it. Needs steps.sh and machine.sh.
 
-readonly RUFF=0.17.8 MYPY=2.5.0 SHELLCHECK=0.11.0 OXLINT=1.99.0 # launch/contracts/package.json pins forge
+readonly RUFF=0.17.8 MYPY=2.5.0 SHELLCHECK=0.11.0 OXLINT=1.99.0 CLANG_TOOLS=22.1.0 # launch/contracts/package.json pins forge
 
-# language_of FILE: prints python, shell, solidity, javascript or nothing, by the file's ending or else by its first line.
+# language_of FILE: prints python, shell, solidity, javascript, c++ or nothing, by the file's ending or else by its first line.
 language_of() {
   local first=""
   case "$1" in
@@ -13,6 +13,7 @@ language_of() {
     *.sh | *.bash) echo shell ;;
     *.sol) echo solidity ;;
     *.js | *.mjs | *.cjs) echo javascript ;;
+    *.cpp | *.cc) echo c++ ;;
     *.rs | *.md | *.toml) ;;
     *)
       read -r -n 200 first <"$1" || true
@@ -126,10 +127,23 @@ lint_javascript() {
   "$tool/node_modules/.bin/oxlint" --deny-warnings --config "$root/.config/oxlint.json" .
 }
 
+# Checks each header with the files that include it.
+lint_cpp() {
+  local headers="${LIBTORCH:-$root/.libtorch}/include"
+  select_files c++
+  [[ -d "$headers" ]] || cannot_run "needs libtorch's headers; launch/murmur fetches them"
+  use_tool from_conda clang-tools "$CLANG_TOOLS"
+  # The package has no standard headers, so clang-tidy gets those of the system's compiler.
+  "$tool/bin/clang-tidy" --quiet --config-file .config/clang-tidy.yaml "${files[@]}" -- -std=c++20 -Wall -Wextra \
+    --target="$("${CXX:-c++}" -dumpmachine)" --sysroot=/ --gcc-toolchain=/usr \
+    -idirafter "$("${CXX:-c++}" -print-file-name=include)" -isystem "$headers"
+}
+
 lint_steps() {
   step "lint: Python (ruff)" lint_python
   step "lint: Python's types (mypy)" check_types
   step "lint: shell (shellcheck)" lint_shell
   step "lint: Solidity (forge lint)" lint_solidity
   step "lint: JavaScript (oxlint)" lint_javascript
+  step "lint: C++ (clang-tidy)" lint_cpp
 }

@@ -23,8 +23,6 @@ obstacle() {
     "needs mount") can_mount || echo "needs root and the right to mount a file system" ;;
     "needs browser") has_browser || echo "needs chromedriver, and axe.min.js in MURMUR_AXE; .ci/run installs both" ;;
     "needs pypi") reaches_pypi || echo "pip cannot reach its package index" ;;
-    "needs gpu") has_gpu || echo "needs an NVIDIA GPU" ;;
-    "needs nccl") has_nccl || echo "needs NCCL" ;;
     "needs no nccl") ! has_nccl || echo "needs a machine without NCCL" ;;
     *) echo "marked as ignored: $1" ;;
   esac

@@ -51,6 +51,7 @@ inline void run_operator(const c10::OperatorHandle& op, Stack* stack) {
     }));
     if (writes(i)) results.push_back(given[i]);
   }
+  const int gpu = device.has_value() ? device->index() : current_device;
   {
     const at::AutoDispatchBelowADInplaceOrView below_autograd;
     const bool has_its_shape = !written.empty() && written[0].first.numel() > 0;
@@ -67,10 +68,10 @@ inline void run_operator(const c10::OperatorHandle& op, Stack* stack) {
     if (schema.returns()[i].alias_info() != nullptr) {
       stack->push_back(results.at(i));
     } else {
-      stack->push_back(map_tensors(work[i], [&](const Tensor& result) { return to_device(result, device->index()); }));
+      stack->push_back(map_tensors(work[i], [&](const Tensor& result) { return to_device(result, gpu); }));
     }
   }
-  if (is_among(name, {"_local_scalar_dense", "equal", "nonzero", "masked_select"})) wait_for(device->index(), false);
+  if (is_among(name, {"_local_scalar_dense", "equal", "nonzero", "masked_select"})) wait_for(gpu, false);
 }
 
 // Runs an operator that only makes a view. The CPU's kernel does not touch the memory.
