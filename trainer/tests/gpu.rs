@@ -1,32 +1,87 @@
 //! On a CUDA device, gradients, rounds and sums equal those of the CPU, within the limits of each precision.
+//!
+//! The tests use the machine's own GPUs if it has enough, and else simulated ones.
 #![allow(clippy::unwrap_used)]
+
+mod simulated_gpu;
+
+use std::sync::{Mutex, PoisonError};
 
 use tch::Device;
 use trainer::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
+use trainer::device::gpus;
 use trainer::eval::validation_loss;
 use trainer::local_round::{LocalRound, RoundInputs, local_round};
 use trainer::model::{Model, init_flat};
 use trainer::placement::Placement;
 
-fn model(family: Family) -> ModelConfig {
+const FAMILIES: [Family; 4] = [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2];
+
+/// Runs `test` with at least `count` GPUs. If this process has fewer, another one repeats the calling test on simulated
+/// GPUs. `test` must be a closure of that test's function, because the closure's type gives the test's name.
+fn with_gpus(count: usize, test: impl FnOnce()) {
+    if gpus() >= count {
+        // The switch for TF32 holds for the whole process.
+        static ALONE: Mutex<()> = Mutex::new(());
+        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        return test();
+    }
+    let is_repetition = std::env::var_os("SIMULATED_GPU_COUNT").is_some();
+    assert!(!is_repetition, "{}", trainer::device::why_no_gpu());
+    let name = std::any::type_name_of_val(&test).split("::").nth(1).unwrap();
+    let mut again = simulated_gpu::command(std::env::current_exe().unwrap());
+    again.env("SIMULATED_GPU_COUNT", count.to_string());
+    again.args(["--exact", name, "--include-ignored", "--nocapture", "--color=never"]);
+    let output = again.output().unwrap();
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    // The gate counts the lines that begin with `test result`.
+    let said = said.replace('\n', "\n  ");
+    assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
+    println!("On the simulated GPU:{said}");
+}
+
+/// The size of a model and its round. `dim` is also the length of the sequences.
+#[derive(Clone, Copy)]
+struct Size {
+    dim: usize,
+    sequences: usize,
+    steps: u32,
+    /// The bound of distances in TF32. The first steps of AdamW magnify rounding the most.
+    tf32_bound: f64,
+}
+
+const SHORT: Size = Size {
+    dim: 32,
+    sequences: 4,
+    steps: 3,
+    tf32_bound: 4e-2,
+};
+const LONGER: Size = Size {
+    dim: 128,
+    sequences: 8,
+    steps: 15,
+    tf32_bound: 2e-2,
+};
+
+fn model(family: Family, size: Size) -> ModelConfig {
     ModelConfig {
         family,
         vocab_size: 512,
-        dim: 128,
+        dim: size.dim,
         layers: 3,
         heads: 4,
         kv_heads: if family == Family::Gpt2 { 4 } else { 2 },
-        ffn: 256,
-        max_seq_len: 128,
+        ffn: 2 * size.dim,
+        max_seq_len: size.dim,
         ..ModelConfig::demo()
     }
 }
 
-fn training(kind: OptimizerKind, precision: Precision) -> TrainingConfig {
+fn training(kind: OptimizerKind, precision: Precision, size: Size) -> TrainingConfig {
     let mut training = TrainingConfig {
-        seq_len: 128,
-        batch_sequences: 8,
-        max_inner_steps: 15,
+        seq_len: size.dim,
+        batch_sequences: size.sequences,
+        max_inner_steps: size.steps,
         precision,
         ..TrainingConfig::default()
     };
@@ -36,9 +91,11 @@ fn training(kind: OptimizerKind, precision: Precision) -> TrainingConfig {
     training
 }
 
-fn batch(step: u32) -> Vec<Vec<u32>> {
+fn batch(step: u32, sequences: usize, seq_len: usize) -> Vec<Vec<u32>> {
     let token = |i: u32, j: u32| (step * 17 + i * 31 + j * j * (i + 3) + j) % 97 * 5;
-    (0..8).map(|i| (0..129).map(|j| token(i, j)).collect()).collect()
+    (0..sequences as u32)
+        .map(|i| (0..=seq_len as u32).map(|j| token(i, j)).collect())
+        .collect()
 }
 
 fn round(config: &ModelConfig, training: &TrainingConfig, placement: impl Into<Placement>) -> LocalRound {
@@ -47,7 +104,7 @@ fn round(config: &ModelConfig, training: &TrainingConfig, placement: impl Into<P
         params: Some(&init_flat(config, 1)),
         state: &[],
         tokens_seen: 0,
-        batches: &mut |step| Some(batch(step)),
+        batches: &mut |step| Some(batch(step, training.batch_sequences, training.seq_len)),
         keep_going: &mut |_| true,
         observe: &mut |_, _| (),
     };
@@ -59,63 +116,95 @@ fn distance(a: &[f32], b: &[f32]) -> f64 {
     norm(&mut a.iter().zip(b).map(|(a, b)| a - b)) / norm(&mut b.iter().copied())
 }
 
-#[test]
-#[ignore = "needs gpu"]
-fn a_round_on_a_gpu_is_that_of_the_cpu_within_its_precision() {
-    for family in [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2] {
+/// Compares rounds on GPUs with the CPU's: resident, with `recompute`, and streamed to all GPUs.
+fn compare_rounds(size: Size) {
+    let all: Vec<Device> = (0..gpus()).map(Device::Cuda).collect();
+    for family in FAMILIES {
         for kind in [OptimizerKind::Muon, OptimizerKind::AdamW, OptimizerKind::Sgd] {
             for (precision, bound) in [
                 (Precision::Fp32, 1e-3),
-                (Precision::Tf32, 2e-2),
+                (Precision::Tf32, size.tf32_bound),
                 (Precision::Bf16, 2e-1),
             ] {
-                let (config, training) = (model(family), training(kind, precision));
+                let (config, training) = (model(family, size), training(kind, precision, size));
+                let recomputing = TrainingConfig {
+                    recompute: true,
+                    ..training.clone()
+                };
                 let here = round(&config, &training, Device::Cpu);
-                let there = round(&config, &training, Device::Cuda(0));
-                let again = round(&config, &training, Device::Cuda(0));
-                let (apart, own) = (
-                    distance(&there.pseudo_gradient, &here.pseudo_gradient),
-                    distance(&there.pseudo_gradient, &again.pseudo_gradient),
+                let there = [
+                    round(&config, &training, Device::Cuda(0)),
+                    round(&config, &recomputing, Device::Cuda(0)),
+                    round(&config, &training, Placement::streamed(&all)),
+                ];
+                let apart = there.map(|there| distance(&there.pseudo_gradient, &here.pseudo_gradient));
+                let [resident, recomputed, streamed] = apart;
+                let found = format!(
+                    "{family:?} {kind:?} {precision:?}: resident {resident:.1e}, recomputed {recomputed:.1e}, streamed {streamed:.1e}"
                 );
-                println!(
-                    "{family:?} {kind:?} {precision:?}: loss {:.4} and {:.4}, apart {apart:.1e}, from its own repetition {own:.1e}",
-                    here.last_loss, there.last_loss
-                );
-                assert!(apart < bound, "{family:?} {kind:?} {precision:?}: {apart:e}");
-                let all: Vec<Device> = (0..trainer::device::gpus()).map(Device::Cuda).collect();
-                let streamed = round(&config, &training, Placement::streamed(&all));
-                let apart = distance(&streamed.pseudo_gradient, &here.pseudo_gradient);
-                assert!(apart < bound, "streamed {family:?} {kind:?} {precision:?}: {apart:e}");
+                println!("{found}");
+                assert!(apart.iter().all(|apart| *apart < bound), "{found}");
             }
         }
     }
 }
 
 #[test]
-#[ignore = "needs gpu"]
+fn a_round_on_a_gpu_is_that_of_the_cpu_within_its_precision() {
+    with_gpus(1, || compare_rounds(SHORT));
+}
+
+#[test]
+#[ignore = "nightly"]
+fn longer_rounds_on_a_gpu_are_those_of_the_cpu() {
+    with_gpus(1, || compare_rounds(LONGER));
+}
+
+#[test]
 fn the_loss_on_a_gpu_is_that_of_the_cpu() {
-    for family in [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2] {
-        let config = model(family);
-        let params = init_flat(&config, 2);
-        let loss = |device| validation_loss(&mut Model::new(&config, device).unwrap(), &params, &batch(0)).unwrap();
-        let (here, there) = (loss(Device::Cpu), loss(Device::Cuda(0)));
-        assert!((here - there).abs() < 1e-5 * here, "{family:?}: {here} {there}");
-    }
+    with_gpus(1, || {
+        // Another test of this process may have trained in TF32.
+        trainer::device::allow_tf32(false);
+        for family in FAMILIES {
+            let config = model(family, LONGER);
+            let (params, batch) = (init_flat(&config, 2), batch(0, LONGER.sequences, LONGER.dim));
+            let loss = |device| validation_loss(&mut Model::new(&config, device).unwrap(), &params, &batch).unwrap();
+            let (here, there) = (loss(Device::Cpu), loss(Device::Cuda(0)));
+            assert!((here - there).abs() < 1e-5 * here, "{family:?}: {here} {there}");
+        }
+    });
+}
+
+#[test]
+fn the_simulated_gpu_finds_the_mistakes_that_it_should() {
+    let mut self_test = simulated_gpu::command(simulated_gpu::folder().join("self_test"));
+    self_test.envs([("SIMULATED_GPU_COUNT", "2"), ("SIMULATED_GPU_MEMORY", "1e6")]);
+    let output = self_test.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// On a machine with one card, this is the only test of the real NCCL.
+#[cfg(feature = "nccl")]
+#[test]
+fn one_rank_gets_its_own_values() {
+    with_gpus(1, || sum_over(1));
 }
 
 #[cfg(feature = "nccl")]
 #[test]
-#[ignore = "needs gpu, needs nccl"]
 fn ranks_on_gpus_get_the_sum() {
+    with_gpus(2, || sum_over(gpus()));
+}
+
+#[cfg(feature = "nccl")]
+fn sum_over(count: usize) {
     use tch::{Kind, Tensor};
     use trainer::collective::Collective;
     use trainer::collective::nccl::Nccl;
 
-    let devices: Vec<usize> = (0..trainer::device::gpus()).collect();
-    assert!(!devices.is_empty(), "{}", trainer::device::why_no_gpu());
+    let devices: Vec<usize> = (0..count).collect();
     let ranks = Nccl::group(&devices).unwrap();
     let size = ranks.len() as i64;
-    println!("{size} ranks");
     let sum = move |rank: Nccl| {
         let own = (Kind::Float, Device::Cuda(rank.rank()));
         for _ in 0..20 {

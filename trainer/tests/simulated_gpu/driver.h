@@ -20,8 +20,8 @@ Result answer(Value* place, Value value) {
 }
 
 extern "C" {
-Result cuInit(unsigned) { return COUNT > 0 ? SUCCESS : NO_DEVICE; }
-Result cuDriverGetVersion(int* version) { return answer(version, DRIVER); }
+Result cuInit(unsigned) { return DRIVER > 0 && COUNT > 0 ? SUCCESS : NO_DEVICE; }
+Result cuDriverGetVersion(int* version) { return DRIVER > 0 ? answer(version, DRIVER) : NO_DEVICE; }
 Result cuDeviceGetCount(int* count) { return answer(count, COUNT); }
 Result cuDeviceGet(int* device, int index) { return index < COUNT ? answer(device, index) : INVALID_DEVICE; }
 Result cuDeviceTotalMem_v2(size_t* bytes, int) { return answer(bytes, MEMORY); }
