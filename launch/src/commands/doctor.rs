@@ -1,11 +1,14 @@
 //! `murmur doctor`: checks whether this machine can take part in a run, and says what to change if not.
 
-use std::fmt;
+mod check;
+mod device;
+mod rounds;
+
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
@@ -19,22 +22,20 @@ use iroh_relay::RelayQuicConfig;
 use iroh_relay::client::ClientBuilder;
 use iroh_relay::tls::{CaTlsConfig, default_provider};
 use observer::folders::data_home;
-use observer::output::{Bytes, count, describe, print_json, usage};
+use observer::output::{Bytes, describe, print_json, usage};
 use observer::peer_dir::{PeerDir, free_disk};
-use serde::Serialize;
 use serde_json::json;
-use tch::{Device, Kind, TchError, Tensor};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use trainer::config::{ModelConfig, TrainingConfig};
-use trainer::device::{gpus, multiply, why_no_gpu};
 
-use crate::device::{ComputeArgs, first_gpu_fault, threads};
+use self::check::{Check, State};
+use self::device::{check_device, check_gpu, is_wsl};
+use self::rounds::{Rounds, precisions};
+use crate::device::{ComputeArgs, threads};
 use crate::peer::{memory, network, place};
 use crate::run_file::memory_on_cpu;
 
-/// How long matrix products are timed in each precision.
-const MEASURED: Duration = Duration::from_millis(300);
 /// How long to wait for a relay's answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -53,45 +54,13 @@ pub struct DoctorArgs {
     /// Folder for a peer's files [default: ~/.local/share/murmur/peers].
     #[arg(long, env = "MURMUR_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
+    /// Also train a few rounds in each precision, and repeat them on the CPU. Takes up to a minute, and prints a report
+    /// that you can share. Tries no public relay.
+    #[arg(long)]
+    full: bool,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
-}
-
-/// The result of one check.
-#[derive(Debug, Serialize)]
-struct Check {
-    name: &'static str,
-    state: State,
-    /// The finding, and advice on it.
-    text: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum State {
-    Ok,
-    /// The machine can take part, but not as well as it could.
-    Warning,
-    /// The machine cannot take part.
-    Problem,
-}
-
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Ok => "ok",
-            Self::Warning => "warning",
-            Self::Problem => "problem",
-        })
-    }
-}
-
-impl Check {
-    fn new(name: &'static str, state: State, text: impl Into<String>) -> Self {
-        let text = text.into();
-        Self { name, state, text }
-    }
 }
 
 /// Prints one line for each check.
@@ -99,7 +68,9 @@ impl Check {
 /// # Errors
 /// The machine cannot take part, or an option is wrong (exit code 2).
 pub fn run(args: &DoctorArgs) -> Result<()> {
-    let relays = relays(network::relay(Some(&args.relay))?)?;
+    let relay = network::relay(Some(&args.relay))?;
+    let checks_network = !(args.full && matches!(relay, Relay::Default));
+    let relays = relays(relay)?;
     let dir = match &args.dir {
         Some(dir) => dir.clone(),
         None => data_home()?.join("peers"),
@@ -115,23 +86,44 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         checks.push(check);
     };
     add(check_program());
-    add(check_device(device, threads, args.compute.device == "auto"));
-    add(check_memory());
-    add(check_disk(&dir));
+    add(check_device(device, threads, args.compute.device == "auto", !args.full));
+    if let Some(check) = check_gpu(device) {
+        add(check);
+    }
+    add(check_memory(is_wsl()));
+    add(check_disk(&dir, !args.full));
     if let Some(check) = check_clock() {
         add(check);
     }
-    add(check_network(&relays)?);
+    if checks_network {
+        add(check_network(&relays)?);
+    }
+    let mut trained = Vec::new();
+    for &precision in if args.full { precisions(device) } else { &[] } {
+        let rounds = Rounds::train(device, precision)?;
+        add(rounds.check());
+        trained.push(rounds);
+    }
 
     let can_take_part = checks.iter().all(|check| check.state != State::Problem);
     if args.json {
-        print_json(&json!({"ok": can_take_part, "checks": checks}))?;
+        let mut report = json!({"ok": can_take_part, "checks": checks});
+        if args.full {
+            report["versions"] = json!({"murmur": env!("CARGO_PKG_VERSION"), "libtorch": libtorch_version()});
+            report["machine"] = self::device::describe(device, threads);
+            report["training"] = json!(trained);
+        }
+        print_json(&report)?;
     }
     if !can_take_part {
         bail!("this machine cannot take part yet: each `problem` above says what to do");
     }
     if !args.json {
-        println!("This machine can take part.");
+        let rest = match checks_network {
+            true => "",
+            false => " To check its network too, leave out --full.",
+        };
+        println!("This machine can take part.{rest}");
     }
     Ok(())
 }
@@ -157,66 +149,7 @@ fn libtorch_version() -> Option<String> {
     Some(version.to_owned())
 }
 
-fn check_device(device: Device, threads: usize, is_auto: bool) -> Check {
-    let name = match device {
-        Device::Cuda(index) => format!("cuda:{index} (this machine has {})", count(gpus() as u64, "GPU")),
-        _ => format!("{} of {}", count(threads as u64, "thread"), processor()),
-    };
-    let speeds = gflops(device, Kind::Float).and_then(|fp32| Ok((fp32, gflops(device, Kind::BFloat16)?)));
-    let text = match speeds {
-        Ok((fp32, bf16)) => format!("{name}: {fp32:.0} GFLOP/s in fp32, {bf16:.0} in bf16"),
-        Err(error) => {
-            // The other lines of libtorch's messages are for its developers.
-            let error = error.to_string();
-            let error = error.lines().next().unwrap_or_default();
-            let text =
-                format!("{name} cannot multiply matrices ({error}). Choose another device, such as --device cpu.");
-            return Check::new("device", State::Problem, text);
-        }
-    };
-    if let Some(fault) = (is_auto && gpus() > 0).then(first_gpu_fault).flatten() {
-        let text = format!("{text}. Murmur uses the CPU, because {fault}.");
-        return Check::new("device", State::Warning, text);
-    }
-    // WSL2 has no `/dev/nvidia0`. There, NVIDIA's driver for Windows brings this library.
-    let signs = ["/dev/nvidia0", "/usr/lib/wsl/lib/libcuda.so.1"];
-    if gpus() == 0 && signs.iter().any(|sign| Path::new(sign).exists()) {
-        let text = format!(
-            "{text}. This machine has a GPU that cannot be used: {}. Check that `nvidia-smi` shows a driver of version 580 or newer, and that PyTorch is installed with its libraries for GPUs.",
-            why_no_gpu()
-        );
-        return Check::new("device", State::Warning, text);
-    }
-    Check::new("device", State::Ok, text)
-}
-
-/// Returns the processor's name.
-fn processor() -> String {
-    let table = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let name = table.lines().find_map(|line| line.strip_prefix("model name"));
-    name.map_or("this processor".to_owned(), |name| {
-        name.trim_start_matches(['\t', ' ', ':']).to_owned()
-    })
-}
-
-/// Measures how fast a device multiplies matrices, in billions of operations per second. The fastest product counts.
-fn gflops(device: Device, kind: Kind) -> Result<f64, TchError> {
-    let side: i64 = if device == Device::Cpu { 1024 } else { 4096 };
-    let factor = Tensor::f_randn([side, side], (kind, device))?;
-    let product = factor.f_zeros_like()?;
-    let begun = Instant::now();
-    let mut best = f64::INFINITY;
-    while begun.elapsed() < MEASURED {
-        let start = Instant::now();
-        multiply(&product, &factor, &factor)?;
-        // A GPU works in the background. Reading a value waits for it.
-        product.f_double_value(&[0, 0])?;
-        best = best.min(start.elapsed().as_secs_f64());
-    }
-    Ok(2.0 * (side as f64).powi(3) / best / 1e9)
-}
-
-fn check_memory() -> Check {
+fn check_memory(is_wsl: bool) -> Check {
     let Some(free) = memory::free() else {
         return Check::new("memory", State::Ok, "this system does not say how much is free");
     };
@@ -230,24 +163,38 @@ fn check_memory() -> Check {
         let needed = ModelConfig::preset(name).map(|model| memory_on_cpu(&model, &training));
         needed.is_some_and(|needed| needed <= free.bytes)
     };
+    let more = match is_wsl {
+        true => {
+            " WSL2 gets half of the computer's memory, unless you raise `memory` in the file `.wslconfig` on Windows."
+        }
+        false => "",
+    };
     match ModelConfig::presets().filter(|(name, _)| fits(name)).last() {
         Some((largest, _)) => {
             let text = format!("{found}, enough to train models up to the size `{largest}` on the processor");
-            Check::new("memory", State::Ok, text)
+            Check::new(
+                "memory",
+                State::Ok,
+                if is_wsl { format!("{text}.{more}") } else { text },
+            )
         }
         None => {
-            let text = format!("{found}, too little for any model. End other programs, or raise the limit.");
+            let text = format!("{found}, too little for any model. End other programs, or raise the limit.{more}");
             Check::new("memory", State::Problem, text)
         }
     }
 }
 
 /// Checks the disk on which a peer's files would be. The folder need not exist yet.
-fn check_disk(dir: &Path) -> Check {
+fn check_disk(dir: &Path, names_folder: bool) -> Check {
     let free = place::must_be_usable(&PeerDir::new(dir)).and_then(|()| free_disk(dir));
     let free = match free {
         Ok(free) => free,
-        Err(error) => return Check::new("disk", State::Problem, describe(&error)),
+        Err(error) if names_folder => return Check::new("disk", State::Problem, describe(&error)),
+        Err(_) => {
+            let text = "the folder for a peer's files cannot be used. To see why, leave out --full.";
+            return Check::new("disk", State::Problem, text);
+        }
     };
     let (state, advice) = match free {
         0..100_000_000 => (
@@ -260,7 +207,11 @@ fn check_disk(dir: &Path) -> Check {
         ),
         _ => (State::Ok, ""),
     };
-    let text = format!("{} free for {}{advice}", Bytes(free), dir.display());
+    let folder = match names_folder {
+        true => dir.to_string_lossy(),
+        false => "a peer's files".into(),
+    };
+    let text = format!("{} free for {folder}{advice}", Bytes(free));
     Check::new("disk", state, text)
 }
 
@@ -464,11 +415,15 @@ mod tests {
     #[test]
     fn a_disk_says_what_is_wrong_with_it() {
         let home = tempfile::tempdir().unwrap();
-        assert_ne!(check_disk(&home.path().join("not/there/yet")).state, State::Problem);
+        assert_ne!(
+            check_disk(&home.path().join("not/there/yet"), true).state,
+            State::Problem
+        );
         let file = home.path().join("file");
         fs::write(&file, "").unwrap();
-        let check = check_disk(&file);
+        let check = check_disk(&file, true);
         assert_eq!(check.state, State::Problem);
         assert!(check.text.contains("is a file"), "{}", check.text);
+        assert!(!check_disk(&file, false).text.contains('/'));
     }
 }
