@@ -79,9 +79,14 @@ impl Gpu {
 
     /// Starts a peer in the folder `name`, as [`super::up`] does. Its device is `cuda`, unless `args` name another.
     pub fn up(&self, home: &Path, name: &str, args: &[&str]) -> Running {
-        let mut command = self.command(home, &[args, &["--dir", name]].concat());
+        self.start(home, name, "127.0.0.1:0", &[args, &["--dir", name]].concat())
+    }
+
+    /// Does the same as [`Self::up`] at the address `bind`. `args` name the folder.
+    pub fn start(&self, home: &Path, name: &str, bind: &str, args: &[&str]) -> Running {
+        let mut command = self.command(home, args);
         command.env("MURMUR_DEVICE", "cuda");
-        spawn_peer(command, home, name, "127.0.0.1:0", args[0])
+        spawn_peer(command, home, name, bind, args[0])
     }
 }
 

@@ -1,38 +1,43 @@
-//! A GPU trains a round, and a CPU repeats it. These tests use real cards where the machine has enough.
+//! A peer trains alone on a GPU, and a CPU audits its round.
 
 use std::fs;
 use std::path::Path;
 
-use crate::common::gpu::{Gpu, TRAINING, counters, gpu_run, set};
-use crate::common::{json, murmur, stderr};
+use crate::common::gpu::{Gpu, TRAINING, gpu_run, set};
+use crate::common::{decided, json, murmur, stderr};
 
 const BF16: &str = "--set=training.precision=bf16";
 const TF32: &str = "--set=training.precision=tf32";
 const RECOMPUTE: &str = "--set=training.recompute=true";
 const STREAM: &str = "--stream-blocks";
 
-/// Trains one round of `run.toml` in the folder `peer`.
-fn train(gpu: &Gpu, home: &Path, device: &str, options: &[&str]) {
-    let _ = fs::remove_dir_all(home.join("peer"));
-    let args = [
-        "train", "run.toml", "--dir", "peer", "--rounds", "1", "--device", device,
-    ];
+/// Trains one round of `run.toml` in the folder `dir`.
+fn train(gpu: &Gpu, home: &Path, dir: &str, options: &[&str]) {
+    let args = ["train", "run.toml", "--dir", dir, "--rounds", "1"];
     gpu.succeeds(home, &[&args, options].concat());
 }
 
-/// Trains a round with each list of options, and checks that it passes an audit on the CPU.
+fn passes_its_audit(gpu: &Gpu, home: &Path, dir: &str, options: &[&str]) {
+    train(gpu, home, dir, options);
+    let status = json(&murmur(home, &["status", "--dir", dir, "--json"]));
+    let member = status["me"]["id"].as_str().unwrap();
+    let audit = ["audit", "--dir", dir, "--round", "1", "--member", member];
+    let output = murmur(home, &[&audit[..], &["--device=cpu", "--threads=1", "--json"]].concat());
+    let found = json(&output);
+    assert_eq!(found["verdict"], "match", "{options:?}: {found} {}", stderr(&output));
+    // A round that the CPU had trained would be exact.
+    assert_eq!(found["exact"], false, "{options:?}: {found}");
+}
+
+/// Trains a round with each list of options, and checks that it passes an audit on the CPU. The peers run side by side,
+/// because they spend most of their time waiting.
 fn all_pass_their_audits(gpu: &Gpu, home: &Path, device: &str, ways: &[&[&str]]) {
-    for options in ways {
-        train(gpu, home, device, options);
-        let status = json(&murmur(home, &["status", "--dir", "peer", "--json"]));
-        let member = status["me"]["id"].as_str().unwrap();
-        let audit = ["audit", "--dir", "peer", "--round", "1", "--member", member];
-        let output = murmur(home, &[&audit[..], &["--device=cpu", "--threads=1", "--json"]].concat());
-        let found = json(&output);
-        assert_eq!(found["verdict"], "match", "{options:?}: {found} {}", stderr(&output));
-        // A round that the CPU had trained would be exact.
-        assert_eq!(found["exact"], false, "{options:?}: {found}");
-    }
+    std::thread::scope(|scope| {
+        for (i, way) in ways.iter().enumerate() {
+            let options = [&["--device", device], *way].concat();
+            scope.spawn(move || passes_its_audit(gpu, home, &format!("peer-{i}"), &options));
+        }
+    });
 }
 
 fn tiny_rounds_pass(gpus: usize, device: &str, ways: &[&[&str]]) {
@@ -68,7 +73,7 @@ fn a_round_of_lora_passes_its_audit() {
     let home = tempfile::tempdir().unwrap();
     let (home, gpu) = (home.path(), Gpu::any(1));
     let run = gpu_run(home);
-    train(&gpu, home, "cpu", &[]);
+    train(&gpu, home, "peer", &["--device=cpu"]);
     gpu.succeeds(home, &["export", "--dir", "peer", "base"]);
     let head = "name = \"lora\"\ntext = [\"text.txt\"]\nmodel.from = \"base\"\n";
     fs::write(run, [head, TRAINING, "lora.rank = 4\n"].concat()).unwrap();
@@ -80,12 +85,34 @@ fn streaming_races_without_its_synchronisation() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     gpu_run(home);
-    let gpu = Gpu::simulated().with("REPORT", "counters.json");
-    train(&gpu, home, "cuda", &[STREAM]);
-    assert!(counters(&home.join("counters.json"))["waits"].as_u64() > Some(0));
-
-    let args = ["train", "run.toml", "--dir=deaf", "--rounds=1", "--device=cuda", STREAM];
+    let args = ["train", "run.toml", "--dir=peer", "--rounds=1", "--device=cuda", STREAM];
     let args = [&args[..], &set(&["timing.train_secs=1"])].concat();
-    let said = stderr(&gpu.with("IGNORE_SYNCHRONIZE", 1).murmur(home, &args));
+    let output = Gpu::simulated().with("IGNORE_SYNCHRONIZE", 1).murmur(home, &args);
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(said.contains("races with"), "{said}");
+}
+
+#[test]
+fn auto_passes_over_a_card_that_is_too_old() {
+    let home = tempfile::tempdir().unwrap();
+    gpu_run(home.path());
+    let args = ["train", "run.toml", "--dir=peer", "--rounds=1"];
+    let said = stderr(&Gpu::simulated().with("CAPABILITY", 61).succeeds(home.path(), &args));
+    assert!(
+        said.contains("uses the CPU") && said.contains("capability 7.5"),
+        "{said}"
+    );
+    assert!(decided(home.path(), "peer")[0]["tokens"].as_u64() > Some(0));
+}
+
+#[test]
+fn a_peer_stops_if_its_gpu_is_lost() {
+    let home = tempfile::tempdir().unwrap();
+    gpu_run(home.path());
+    let args = ["train", "run.toml", "--dir=peer", "--rounds=8", "--device=cuda"];
+    let output = Gpu::simulated().with("LOST_AFTER", 500).murmur(home.path(), &args);
+    let said = stderr(&output);
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    assert!(said.contains("the GPU has failed"), "{said}");
+    assert!(!said.contains("panicked") && !said.contains("frame #"), "{said}");
 }

@@ -1,0 +1,35 @@
+//! `generate` and `eval` on a GPU, and audits of their proofs on both kinds of device.
+
+use crate::common::gpu::{Gpu, gpu_run};
+use crate::common::json;
+
+fn proofs_pass_their_audits(gpu: &Gpu) {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    gpu_run(home);
+    let run = |line: &str| gpu.succeeds(home, &[line.split(' ').collect(), vec!["--dir", "peer"]].concat());
+    run("train run.toml --rounds 1 --device cpu");
+    run("generate line --max-tokens 20 --prove text.proof --device cuda");
+    run("eval --sequences 8 --prove loss.proof --device cuda");
+    for proof in ["text.proof", "loss.proof"] {
+        for device in ["cpu", "cuda"] {
+            run(&format!("audit {proof} --device {device}"));
+        }
+    }
+    let [here, there] = ["cpu", "cuda"].map(|device| {
+        let report = json(&run(&format!("eval --sequences 8 --json --device {device}")));
+        report["loss"].as_f64().unwrap()
+    });
+    assert!((here - there).abs() < 1e-4 * here, "{here} {there}");
+}
+
+#[test]
+fn proofs_of_a_gpu_pass_their_audits() {
+    proofs_pass_their_audits(&Gpu::any(1));
+}
+
+/// Murmur reserves more than this GPU's memory for other uses, so it streams even a tiny model.
+#[test]
+fn proofs_of_a_streamed_model_pass_their_audits() {
+    proofs_pass_their_audits(&Gpu::simulated().with("MEMORY", 1e9));
+}

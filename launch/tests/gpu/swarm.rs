@@ -1,0 +1,165 @@
+//! Peers on GPUs and on CPUs train in one run, and audit each other.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use murmur::demo::cheat::Cheat;
+use murmur::demo::swarm::{Peer, SwarmArgs, prepare};
+use observer::output::Progress;
+use serde_json::Value;
+
+use crate::common::gpu::Gpu;
+use crate::common::{Running, decided, events, text, until};
+
+/// Auditors check every contribution. A round lasts until all members have finished, however slow the machine is.
+const PATIENT: [&str; 7] = [
+    "verification.audit_permille=1000",
+    "timing.train_secs=900",
+    "timing.collect_secs=1000",
+    "timing.fetch_secs=60",
+    "timing.view_timeout_secs=10",
+    "timing.omission_secs=10",
+    "membership.regroup_secs=300",
+];
+
+/// A peer in the folder `peer-N`.
+struct Member {
+    id: String,
+    is_on_gpu: bool,
+    _process: Running,
+}
+
+/// Returns the arguments of the demo's run with these peers and settings.
+fn run(home: &Path, peers: u64, sets: &[&str]) -> SwarmArgs {
+    SwarmArgs {
+        peers,
+        text: vec![text(home)],
+        seed: 0,
+        dir: Some(home.join("swarm")),
+        cheat: Vec::new(),
+        algorithm: None,
+        sets: PATIENT.iter().chain(sets).map(|set| (*set).to_owned()).collect(),
+    }
+}
+
+/// Starts the peers. Every second one computes on the GPU, and so does a cheat, which comes last.
+fn start(run: &SwarmArgs, gpu: &Gpu) -> Vec<Member> {
+    let swarm = prepare(run, &Progress::new(true)).unwrap();
+    let start = |(i, peer): (usize, &Peer)| {
+        let (name, is_on_gpu) = (format!("peer-{}", i + 1), i % 2 == 1);
+        let bind = peer.dir.peer_file().unwrap().bind.unwrap().to_string();
+        let mut args = vec!["peer", "--dir", &name];
+        args.extend(peer.extra.iter().map(String::as_str));
+        let process = match is_on_gpu {
+            true => gpu.start(&swarm.folder, &name, &bind, &args),
+            false => crate::common::start(&swarm.folder, &name, &bind, &args),
+        };
+        Member {
+            id: serde_json::to_value(peer.id).unwrap().as_str().unwrap().to_owned(),
+            is_on_gpu,
+            _process: process,
+        }
+    };
+    swarm.peers.iter().enumerate().map(start).collect()
+}
+
+fn verdicts(swarm: &Path) -> Vec<Value> {
+    events(swarm, "peer-1", "audit")
+}
+
+fn accusations(swarm: &Path) -> Vec<Value> {
+    let verdicts = verdicts(swarm).into_iter();
+    verdicts.filter(|audit| audit["verdict"] != "match").collect()
+}
+
+/// Waits until each member's first rounds have their verdicts. Checks that nobody is accused, that each of these rounds
+/// has `tokens` of each member, and that GPUs and CPUs have audited each other.
+fn nobody_is_accused(swarm: &Path, members: &[Member], rounds: u64, tokens: u64, secs: u64) {
+    let audited = || {
+        let early = verdicts(swarm)
+            .into_iter()
+            .filter(|audit| audit["round"].as_u64() <= Some(rounds));
+        let work = early.map(|audit| (audit["round"].as_u64(), audit["member"].to_string()));
+        work.collect::<BTreeSet<_>>().len() as u64
+    };
+    let is_on_gpu = |id: &Value| members.iter().any(|member| member.is_on_gpu && *id == member.id);
+    // A replay on the member's own kind of device could be exact.
+    let is_crossed = |from_gpu: bool| {
+        let mut rounded = verdicts(swarm)
+            .into_iter()
+            .filter(|audit| audit["rel_l2"].as_f64() > Some(0.0));
+        rounded.any(|audit| is_on_gpu(&audit["auditor"]) == from_gpu && is_on_gpu(&audit["member"]) != from_gpu)
+    };
+    until(swarm, "all rounds are audited, also across devices", secs, || {
+        assert_eq!(accusations(swarm), [Value::Null; 0]);
+        audited() == rounds * members.len() as u64 && is_crossed(true) && is_crossed(false)
+    });
+    for round in &decided(swarm, "peer-1")[..rounds as usize] {
+        let is_whole = |member: &Member| round["tokens_by"][&member.id] == tokens;
+        assert!(members.iter().all(is_whole), "{round}");
+    }
+    let distances = verdicts(swarm).into_iter().filter_map(|audit| audit["rel_l2"].as_f64());
+    let distances: Vec<f64> = distances.collect();
+    let largest = distances.iter().copied().fold(0.0, f64::max);
+    println!("{} verdicts, largest distance {largest:.3}", distances.len());
+    assert_eq!(accusations(swarm), [Value::Null; 0]);
+}
+
+#[test]
+fn a_gpu_and_a_cpu_audit_each_other() {
+    let home = tempfile::tempdir().unwrap();
+    let tiny = [
+        "model={ dim = 64, layers = 2, heads = 4, kv_heads = 2, ffn = 128 }",
+        "training.seq_len=32",
+        "training.max_inner_steps=8",
+    ];
+    let members = start(&run(home.path(), 2, &tiny), &Gpu::any(1));
+    nobody_is_accused(&home.path().join("swarm"), &members, 2, 8 * 8 * 32, 120);
+}
+
+/// Four peers train the demo's model in bf16, 60 steps a round. Rounding then moves a round by a third of its length.
+mod long_rounds {
+    use super::*;
+
+    /// Returns the number of rounds, which `GPU_SWARM_ROUNDS` can change.
+    fn rounds() -> u64 {
+        std::env::var("GPU_SWARM_ROUNDS").map_or(30, |rounds| rounds.parse().unwrap())
+    }
+
+    fn four_peers(home: &Path, cheat: &[Cheat]) -> Vec<Member> {
+        // With so many batches, even the slowest member gets the most steps that a round allows.
+        let mut run = run(home, 4, &["training.precision=bf16", "membership.round_batches=2400"]);
+        // Rounding grows less on the tests' usual text.
+        run.text = datasets::demo::iambic(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap();
+        run.cheat = cheat.to_vec();
+        start(&run, &Gpu::simulated())
+    }
+
+    #[test]
+    #[ignore = "nightly, needs pypi"]
+    fn nobody_is_accused_in_bf16() {
+        let home = tempfile::tempdir().unwrap();
+        let members = four_peers(home.path(), &[]);
+        let secs = 300 * (rounds() + 4);
+        nobody_is_accused(&home.path().join("swarm"), &members, rounds(), 60 * 1024, secs);
+    }
+
+    #[test]
+    #[ignore = "nightly, needs pypi"]
+    fn a_cheat_that_skips_batches_is_banned_in_bf16() {
+        let home = tempfile::tempdir().unwrap();
+        let members = four_peers(home.path(), &[Cheat::Skip]);
+        let (swarm, cheat) = (home.path().join("swarm"), &members[3].id);
+        let is_banned = |name: &&str| {
+            events(&swarm, name, "slashed")
+                .iter()
+                .any(|ban| ban["member"] == *cheat)
+        };
+        until(&swarm, "all honest peers ban the cheat", 3600, || {
+            ["peer-1", "peer-2", "peer-3"].iter().all(is_banned)
+        });
+        for accusation in accusations(&swarm) {
+            assert_eq!(accusation["member"], *cheat, "{accusation}");
+        }
+    }
+}
