@@ -13,6 +13,7 @@ use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
 use datasets::NO_LOSS;
+use gradient_verify::noise::NoiseMemory;
 use observer::output::describe;
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::{GenerateOptions, generate};
@@ -23,7 +24,7 @@ mod audit;
 mod waiting;
 
 use self::audit::audit;
-pub use self::audit::replayed;
+pub use self::audit::{Evidence, examined};
 use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
@@ -138,9 +139,10 @@ pub struct Evaluation {
 pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     set_threads(setup.threads);
     let mut waiting = Waiting::new(setup.context.config.verification.verdict_rounds);
+    let mut noise = NoiseMemory::default();
     let mut pause = PAUSES[0];
     while let Some(task) = next(tasks, &mut waiting) {
-        let Err(error) = setup.carry_out(&task) else {
+        let Err(error) = setup.carry_out(&task, &mut noise) else {
             pause = PAUSES[0];
             continue;
         };
@@ -172,7 +174,7 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
 
 impl Setup {
     /// Carries out a task, and sends its result. Sending fails only while the process ends.
-    fn carry_out(&mut self, task: &Task) -> Result<()> {
+    fn carry_out(&mut self, task: &Task, noise: &mut NoiseMemory) -> Result<()> {
         let context = self.context.clone();
         match task {
             Task::Evaluate { round, agreed } => {
@@ -191,11 +193,18 @@ impl Setup {
                 shards,
                 accumulators,
             } => {
-                let (verdict, trace) = self
+                let evidence = || Evidence {
+                    order,
+                    shards,
+                    opened: accumulators,
+                };
+                let found = self
                     .model
                     .take()
-                    .run(|replicas| audit(&context, replicas.lend(), order, source.clone(), shards, accumulators))?;
-                let _ = self.done.blocking_send(TrainerEvent::Audited { verdict, trace });
+                    .run(|replicas| audit(&context, replicas.lend(), source, evidence(), noise))?;
+                if let Some((verdict, trace)) = found {
+                    let _ = self.done.blocking_send(TrainerEvent::Audited { verdict, trace });
+                }
                 Ok(())
             }
         }

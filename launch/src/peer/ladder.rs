@@ -238,10 +238,9 @@ fn on_host(model: &ModelConfig, training: &TrainingConfig, devices: &[Device], i
     match (is_streamed, devices.contains(&Device::Cpu)) {
         (false, true) => memory_on_cpu(model, training),
         (false, false) => {
-            // A round ends with a download of the parameters. A carried state is copied once more, together with them.
-            let carried = training.carried(model) as u64;
-            let downloaded = 4 * (Layout::trained(model, training).total as u64 + carried);
-            agreed + start.max(if carried > 0 { 2 * downloaded } else { downloaded })
+            // A round ends with a download of the parameters, and holds the old and the new carried state then.
+            let downloaded = Layout::trained(model, training).total + 2 * training.carried(model);
+            agreed + start.max(4 * downloaded as u64)
         }
         (true, has_cpu) => {
             let block = u64::from(has_cpu) * streamed_on_device(model, training, 1);
