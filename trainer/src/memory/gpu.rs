@@ -2,7 +2,8 @@
 //! estimate with the simulated GPU. CUDA's context, workspaces and the gaps in libtorch's allocator come on top.
 //!
 //! Parameters, gradient and optimizer state stay during the whole step. On top of them, the step has several phases
-//! that follow each other, so only the largest of these counts.
+//! that follow each other, so only the largest of these counts. On a busy machine, autograd's own thread may free its
+//! gradients a little late; the peak is then higher by up to their size.
 
 use super::{MemoryEstimate, streamed_rows};
 use crate::config::{ModelConfig, OptimizerKind, TrainingConfig};
@@ -68,7 +69,7 @@ impl Step<'_> {
     fn blockwise(&self) -> u128 {
         let gradients = self.if_trained(4 * self.block());
         let converted = self.if_trained(self.if_converted(self.width * self.block()));
-        let in_block = self.kept_by_block() + self.block_temporaries() + converted + gradients / 2;
+        let in_block = gradients.max(self.kept_by_block() + self.block_temporaries() + converted + gradients / 2);
         let after_loss = self
             .if_trained(self.if_converted(4 * self.head()))
             .max(self.cross_entropy());
@@ -81,9 +82,9 @@ impl Step<'_> {
     fn streamed(&self, all_rows: u128) -> u128 {
         let (block, head, has_sums) = (self.block(), self.head(), u128::from(all_rows > self.rows));
         let sums = |numbers: u128| self.if_trained(4 * numbers);
-        let at_work = self.kept_by_block() + self.block_temporaries();
-        let in_block = self.width * block + at_work + has_sums * sums(block) + sums(block) / 2;
-        let beside_block = (self.width * block + sums(head)).max(4 * head + sums(block));
+        let at_work = sums(block).max(self.kept_by_block() + self.block_temporaries() + sums(block) / 2);
+        let in_block = self.width * block + at_work + has_sums * sums(block);
+        let beside_block = (self.width * block + sums(head.max(block))).max(4 * head + sums(block));
         let in_head = self.width * (head + block) + self.cross_entropy() + has_sums * sums(head);
         let in_embedding = 4 * head + (1 + has_sums) * sums(head) + sums(block);
         // Every token has its input to this block and to the next one, and its gradient.
