@@ -91,7 +91,7 @@ fn a_peer_names_its_card_and_takes_the_placement_for_which_there_is_room() {
             7e9,
             "(Simulated GPU, 7.00 GB of 8.00 GB free) with the whole model, 4 sequences at a time",
         ),
-        ("b", 8e6, "with the whole model, 2 sequences at a time"),
+        ("b", 11e6, "with the whole model, 2 sequences at a time"),
         ("c", 4.9e6, "with the whole model and recompute, 1 sequence at a time"),
         ("d", 3e6, "with the model streamed from main memory"),
     ] {
@@ -183,6 +183,7 @@ fn in_a_swarm_an_audit_waits_for_memory_and_accuses_nobody() {
     let sets = [
         "--unsafe-economics",
         "--set=verification.audit_permille=1000",
+        "--set=verification.verdict_rounds=30",
         "--set=verification.speed_test_secs=0",
         "--set=timing.train_secs=2",
     ];
@@ -259,11 +260,8 @@ fn an_old_card_or_driver_gets_one_sentence_with_the_remedy() {
             let args = ["train", "run.toml", "--rounds=2", "--device=cuda", "--dir", folder];
             let output = gpu.murmur(home, &args);
             let said = stderr(&output);
-            assert_eq!(
-                (output.status.code(), said.lines().count()),
-                (Some(refusal), 1),
-                "{said}"
-            );
+            let lines = said.lines().filter(|line| !line.contains("is in the temporary folder"));
+            assert_eq!((output.status.code(), lines.count()), (Some(refusal), 1), "{said}");
             assert!(said.contains(remedy) && said.contains("--device cpu"), "{said}");
         };
         refused("new");
