@@ -15,7 +15,7 @@ use trainer::placement::Placement;
 
 pub(crate) mod fault;
 
-use self::fault::Fault;
+use self::fault::{Fault, NO_CUBLAS};
 
 /// Bytes of a GPU's free memory that are left for the workspaces of its libraries, and for other programs.
 pub const GPU_RESERVE: u64 = 1 << 30;
@@ -141,8 +141,13 @@ pub(crate) fn first_gpu_fault() -> Option<&'static str> {
 fn gpu_fault(gpu: Device) -> Option<String> {
     let ones = Tensor::f_ones([8, 8], (Kind::Float, gpu));
     let product = ones.and_then(|ones| ones.f_matmul(&ones)?.f_double_value(&[0, 0]));
-    match Fault::in_message(&product.err()?.to_string())? {
+    let message = product.err()?.to_string();
+    let has_room = || gpu_info(gpu).is_some_and(|gpu| gpu.free > GPU_RESERVE);
+    match Fault::in_message(&message)? {
         Fault::Broken(reason) => Some(reason),
+        Fault::Full if message.contains(NO_CUBLAS) && has_room() => {
+            Some("NVIDIA's library cuBLAS does not start. Unset LD_LIBRARY_PATH, or install Murmur again".to_owned())
+        }
         Fault::Full => None,
     }
 }

@@ -8,12 +8,16 @@ use anyhow::Result;
 use gradient_verify::speed::AnswerError;
 use tch::TchError;
 
-/// Words by which libtorch, cuBLAS and cuDNN report a full GPU. cuBLAS cannot initialise without memory of its own.
-const FULL: [&str; 4] = [
+/// cuBLAS reports this if it gets no memory of its own, and also if it is installed wrongly.
+pub const NO_CUBLAS: &str = "CUBLAS_STATUS_NOT_INITIALIZED";
+/// Words by which libtorch and NVIDIA's libraries report a full GPU.
+const FULL: [&str; 6] = [
     "CUDA out of memory",
     "CUDA error: out of memory",
+    "CUDA driver error: out of memory",
     "_STATUS_ALLOC_FAILED",
-    "CUBLAS_STATUS_NOT_INITIALIZED",
+    "_DEVICE_ALLOCATION_FAILED",
+    NO_CUBLAS,
 ];
 
 /// Why a GPU cannot compute.
