@@ -46,7 +46,7 @@ use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, CodecError, DecodeError,
 use trainer::config::TrainingConfig;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, sketched_round};
 use trainer::model::Model;
-use trainer::sketch::{Jitter, Sketch};
+use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch};
 
 use self::claim::{Claim, Opened};
 use crate::noise::Gap;
@@ -141,14 +141,21 @@ impl ReplayError {
     }
 }
 
-/// Repeats the member's training once and compares the result with its claim, in a run without sketches.
+/// Repeats the member's training once and compares the result with its claim. Passes over sketches behind whole
+/// accumulators.
 ///
-/// [`examine`](crate::examine()) does the whole audit.
+/// [`examine`](crate::examine()) does the whole audit, and also takes leaves with sketches.
 ///
 /// # Errors
 /// All bytes are checked before the training starts. See [`ReplayError`].
 pub fn replay(audit: Audit<'_>) -> Result<Replay, ReplayError> {
-    Ok(Replayed::of(audit, 0)?.replay)
+    let behind = audit.accumulator_after.len().saturating_sub(4 * audit.codec.params());
+    let sketched_steps = if audit.leaves.is_none() {
+        behind / (4 * SKETCH_VALUES)
+    } else {
+        0
+    };
+    Ok(Replayed::of(audit, sketched_steps)?.replay)
 }
 
 /// A round that was replayed, with what it takes to replay it again.
@@ -184,10 +191,12 @@ impl<'a> Replayed<'a> {
         let open = |which, bytes, root| Opened::new(&audit, which, bytes, root, &parts, sketched_steps);
         let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
         let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;
+        let start = within(&parts, &params);
+        // The parameters are freed first, since the decoded shards are as large.
+        load(audit.model, params)?;
         let sent = within(&parts, &codec.to_dense(audit.shards)?);
 
-        let start = within(&parts, &params);
-        let (round, mut sketches, delta) = train(&mut audit, params, (&parts, &start), steps, None)?;
+        let (round, mut sketches, delta) = train(&mut audit, (&parts, &start), steps, None)?;
         sketches.truncate(sketched_steps);
         let claim = Claim {
             before,
@@ -227,7 +236,8 @@ impl<'a> Replayed<'a> {
     /// Replays the round again from the agreed `params`, and returns the gap from the first replay.
     pub(crate) fn probe(&mut self, params: Vec<f32>, jitter: Jitter) -> Result<Gap, ReplayError> {
         let (compared, steps) = ((&self.parts[..], &self.start[..]), self.replay.steps);
-        let (_, sketches, delta) = train(&mut self.audit, params, compared, steps, Some(jitter))?;
+        load(self.audit.model, params)?;
+        let (_, sketches, delta) = train(&mut self.audit, compared, steps, Some(jitter))?;
         let whole = distance(&rounded(self.audit.codec, delta)?, &self.delta, &self.start);
         Ok(Gap::new(whole, &sketches, &self.sketches))
     }
@@ -277,17 +287,19 @@ fn rounded(codec: &AnyCodec, vector: Vec<f32>) -> Result<Vec<f32>, ReplayError> 
     }
 }
 
-/// Trains from `params` for exactly `steps` steps, without a time limit. Also returns the pseudo-gradient within
+/// Moves the parameters into the model.
+fn load(model: &mut Model, params: Vec<f32>) -> Result<(), LocalError> {
+    Ok(model.load_flat(&params)?)
+}
+
+/// Trains the model for exactly `steps` steps, without a time limit. Also returns the pseudo-gradient within
 /// `parts`, where the parameters were `start`.
 fn train(
     audit: &mut Audit<'_>,
-    params: Vec<f32>,
     (parts, start): (&[Range<usize>], &[f32]),
     steps: u32,
     jitter: Option<Jitter>,
 ) -> Result<(LocalRound, Vec<Sketch>, Vec<f32>), ReplayError> {
-    audit.model.load_flat(&params).map_err(LocalError::from)?;
-    drop(params);
     let mut missing = None;
     let inputs = RoundInputs {
         params: None,
