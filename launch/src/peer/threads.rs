@@ -6,19 +6,20 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use coordinatorless::node::{Stop, TrainerCommand, TrainerEvent};
+use coordinatorless::node::{Command, Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
 use observer::events::Stage;
+use observer::output::Progress;
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
-use trainer::data_parallel::Replicas;
-use trainer::placement::Placement;
 
 use super::auditor::{self, Backlog, Evaluation};
 use super::checkpoints::{CheckpointStore, Policy};
 use super::context::RunContext;
+use super::placed::Placed;
 use super::turns::Turns;
 use super::{capacity, memory, model, training};
+use crate::device::fault::catch;
 use crate::device::{devices, threads};
 
 /// The priority of the threads (nice value, from 0 to 19). If such a thread competes with an ordinary one for a core,
@@ -37,6 +38,25 @@ pub struct Results {
     pub evals: mpsc::Sender<Evaluation>,
     /// Tells the reporter what the training thread does.
     pub stage: watch::Sender<Option<Stage>>,
+    /// Tells the node to leave the run if a thread ends.
+    pub leave: mpsc::Sender<Command>,
+}
+
+/// Ends the peer when a thread ends, also by a panic. The peer would otherwise go on without training or audits.
+struct Alarm {
+    events: mpsc::Sender<TrainerEvent>,
+    leave: mpsc::Sender<Command>,
+}
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        // The node first takes the thread's last result, which may report a failed round.
+        while !self.events.is_closed() && self.events.capacity() < self.events.max_capacity() {
+            thread::sleep(Duration::from_millis(5));
+        }
+        // Sending fails only if the node has ended, or is about to.
+        let _ = self.leave.try_send(Command::Leave);
+    }
 }
 
 /// The running threads.
@@ -58,20 +78,20 @@ impl Threads {
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
         let devices = devices(local.device.as_deref())?;
         let threads = threads(local.threads)?;
-        let placements = capacity::placements(&context.model, &context.training, &devices, local.stream_blocks)?;
+        let mut trained = Placed::new(context, &devices, local.stream_blocks, threads)?;
+        Progress::new(false).line(&trained.describe());
         let takes_turns = capacity::takes_turns(&context.model, &context.training, memory::free());
-        let replicas = |placements: &[Placement]| {
-            let models: Result<_> = placements
-                .iter()
-                .map(|placement| context.model_on(placement.clone()))
-                .collect();
-            anyhow::Ok(Arc::new(Turns::new(Replicas::new(models?, threads)?)))
+        // The auditor's own model is on the first device.
+        let audited = match takes_turns || !trained.fits_twice() {
+            true => None,
+            false => Placed::new(context, &devices[..1], local.stream_blocks, threads).ok(),
         };
-        let trained = replicas(&placements)?;
-        let audited = if takes_turns {
-            trained.clone()
-        } else {
-            replicas(&placements[..1])?
+        trained.prepare()?;
+        let trained = Arc::new(Turns::new(trained));
+        let audited = audited.map_or_else(|| trained.clone(), |own| Arc::new(Turns::new(own)));
+        let alarm = || Alarm {
+            events: results.events.clone(),
+            leave: results.leave.clone(),
         };
         let keeping = Policy::of(local);
         let backlog = Backlog::default();
@@ -80,7 +100,7 @@ impl Threads {
         let (tasks_sender, tasks) = std_mpsc::channel();
         let auditor = auditor::Setup {
             context: context.clone(),
-            replicas: audited,
+            model: audited,
             threads,
             backlog: backlog.clone(),
             checkpoints: CheckpointStore::open(dir, context.clone(), keeping),
@@ -91,7 +111,7 @@ impl Threads {
             context: context.clone(),
             dir: dir.clone(),
             me,
-            replicas: trained,
+            model: trained,
             device: devices[0],
             threads,
             stop,
@@ -106,19 +126,16 @@ impl Threads {
             keeping,
             last_round,
             backlog,
-            done: results.events,
+            done: results.events.clone(),
             training: tasks_sender,
             auditor: audits_sender,
         };
         // `join` returns the first error in this order. If several threads fail, that of the training thread names the
         // cause.
         let handles = vec![
-            spawn("training", move || training::work(training, &tasks))?,
-            spawn("model", move || model::work(model, &commands))?,
-            spawn("auditor", move || {
-                auditor::work(auditor, &audits);
-                Ok(())
-            })?,
+            spawn("training", alarm(), move || training::work(training, &tasks))?,
+            spawn("model", alarm(), move || model::work(model, &commands))?,
+            spawn("auditor", alarm(), move || auditor::work(auditor, &audits))?,
         ];
         Ok((Self(handles), commands_sender))
     }
@@ -150,10 +167,15 @@ impl Threads {
     }
 }
 
-fn spawn(name: &str, work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<JoinHandle<Result<()>>> {
+fn spawn(
+    name: &str,
+    alarm: Alarm,
+    work: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Result<JoinHandle<Result<()>>> {
     let thread = thread::Builder::new().name(name.into()).spawn(move || {
+        let _alarm = alarm;
         lower_priority();
-        work()
+        catch(work)
     })?;
     Ok(thread)
 }
