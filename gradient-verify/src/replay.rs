@@ -48,7 +48,7 @@ use trainer::local_round::{LocalError, LocalRound, RoundInputs, sketched_round};
 use trainer::model::Model;
 use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch};
 
-use self::claim::{Claim, Opened};
+use self::claim::{Asked, Claim, Opened};
 use crate::noise::Gap;
 use crate::openings::{OpeningError, Which};
 use crate::verdict::{Replay, distance};
@@ -188,7 +188,14 @@ impl<'a> Replayed<'a> {
         let steps = claimed_steps(audit.order, audit.training)?;
         check_shards(commit, audit.shards)?;
         let parts = parts(codec, audit.leaves)?;
-        let open = |which, bytes, root| Opened::new(&audit, which, bytes, root, &parts, sketched_steps);
+        let asked = Asked {
+            params: codec.params(),
+            compared: parts.iter().map(Range::len).sum(),
+            sketched_steps,
+            leaves: audit.leaves,
+            zero: audit.accumulator_zero,
+        };
+        let open = |which, bytes, root| Opened::new(&asked, which, bytes, root);
         let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
         let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;
         let start = within(&parts, &params);

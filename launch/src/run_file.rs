@@ -322,7 +322,7 @@ impl RunPlan {
         let params = self.model.param_count() as u64;
         let flops = self.model.flops_per_token_at(self.training.seq_len) as f64;
         format!(
-            "The model has {} parameters. Training needs about {} of memory and {:.1} million operations per token.",
+            "The model has {} parameters. Training needs about {} of memory on a CPU, and {:.1} million operations per token.",
             thousands(params),
             Bytes(memory_on_cpu(&self.model, &self.training)),
             flops / 1e6

@@ -6,9 +6,20 @@ use coordinatorless::types::Hash;
 use trainer::codec::{AnyCodec, Codec};
 use trainer::sketch::{SKETCH_VALUES, Sketch};
 
-use super::Audit;
 use crate::openings::{Opening, OpeningError, Which, open_leaves};
 use crate::verdict::{Distance, Selection, Sums};
+
+/// What an auditor asks for of each accumulator.
+pub(super) struct Asked<'a> {
+    /// The number of the model's parameters, and of those in `leaves`.
+    pub(super) params: usize,
+    pub(super) compared: usize,
+    pub(super) sketched_steps: usize,
+    /// `None` stands for the whole accumulator.
+    pub(super) leaves: Option<&'a [u64]>,
+    /// The hash of an accumulator of zeros, which members need not send.
+    pub(super) zero: Hash,
+}
 
 /// A member's accumulator (what it has learned but not sent yet), as the auditor received it.
 pub(super) struct Opened<'a> {
@@ -25,18 +36,11 @@ enum Received<'a> {
 
 impl<'a> Opened<'a> {
     /// Checks `bytes` against the `root` in the member's commit.
-    pub(super) fn new(
-        audit: &Audit<'_>,
-        which: Which,
-        bytes: &'a [u8],
-        root: &Hash,
-        parts: &[Range<usize>],
-        sketched_steps: usize,
-    ) -> Result<Self, OpeningError> {
-        let (len, behind) = (parts.iter().map(Range::len).sum(), sketched_steps * SKETCH_VALUES);
-        let all = audit.codec.params() + behind;
-        let received = match audit.leaves {
-            _ if bytes.is_empty() && *root == audit.accumulator_zero => Received::Leaves(vec![0.0; len + behind]),
+    pub(super) fn new(asked: &Asked<'_>, which: Which, bytes: &'a [u8], root: &Hash) -> Result<Self, OpeningError> {
+        let (len, behind) = (asked.compared, asked.sketched_steps * SKETCH_VALUES);
+        let all = asked.params + behind;
+        let received = match asked.leaves {
+            _ if bytes.is_empty() && *root == asked.zero => Received::Leaves(vec![0.0; len + behind]),
             None => Received::Whole(Opening::open(which, bytes, root, all)?),
             Some(leaves) => Received::Leaves(open_leaves(which, bytes, root, all, leaves)?),
         };
@@ -77,7 +81,7 @@ pub(super) struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Returns the range of each part in a vector that [`within`](super::within) made.
+    /// Returns the range of each part in a vector that has only the parts.
     fn places(&self) -> impl Iterator<Item = Range<usize>> {
         self.parts.iter().scan(0, |end, part| {
             *end += part.len();
