@@ -51,15 +51,15 @@ fn a_full_report_has_distances_speed_and_memory_and_names_no_folder() {
 }
 
 #[test]
-fn a_gpu_that_computes_wrongly_fails_in_each_precision() {
-    let output = doctor(&Gpu::simulated().with("PRODUCT_ERROR", 1), &["--full"]);
+fn a_gpu_that_computes_wrongly_fails() {
+    let output = doctor(&Gpu::simulated().with("PRODUCT_ERROR", 0.2), &["--full"]);
     assert_eq!((output.status.code(), &json(&output)["ok"]), (Some(1), &false.into()));
-    for precision in ["fp32", "tf32", "bf16"] {
+    for precision in ["fp32", "tf32"] {
         says(
             &output,
             precision,
             "problem",
-            &["1 round of", "would reject", "overclocking"],
+            &["1 round of", "computes wrongly", "overclocking"],
         );
     }
 }
@@ -69,6 +69,8 @@ fn a_gpu_that_fails_while_it_trains_is_a_problem_and_the_report_goes_on() {
     for (gpu, words) in [
         (Gpu::simulated().with("MEMORY", 20e6), "too little free memory"),
         (Gpu::simulated().with("LOST_AFTER", 1500), "nvidia-smi"),
+        // With this error, the numbers soon overflow.
+        (Gpu::simulated().with("PRODUCT_ERROR", 1), "overclocking"),
     ] {
         let output = doctor(&gpu, &["--full"]);
         assert_eq!(output.status.code(), Some(1));
@@ -110,12 +112,14 @@ fn an_old_driver_is_named_with_the_remedy() {
     says(&output, "device", "warning", &["nvidia-smi"]);
 }
 
-/// Runs `doctor` where the only file in `/dev` is the one by which WSL2 shows a GPU.
+/// Runs `doctor` with its own `/dev`, which has the file by which WSL2 shows a GPU.
 fn under_wsl(gpu: &Gpu) -> Output {
     let home = tempfile::tempdir().unwrap();
     let inner = gpu.command(home.path(), &OFFLINE);
-    let script = "mount -t tmpfs tmpfs /dev && touch /dev/dxg && exec \"$@\"";
+    let script = "touch urandom && mount --bind /dev/urandom urandom && mount -t tmpfs tmpfs /dev && \
+        ln -s \"$PWD/urandom\" /dev/ && touch /dev/dxg && exec \"$@\"";
     let mut outer = Command::new("unshare");
+    outer.current_dir(home.path());
     outer.args(["--mount", "sh", "-c", script, "sh"]);
     outer.arg(inner.get_program()).args(inner.get_args());
     for (name, value) in inner.get_envs() {

@@ -16,7 +16,7 @@ use trainer::model::{Model, init_flat};
 
 use super::check::{Check, State};
 use super::device::explain;
-use crate::device::fault::catch;
+use crate::device::fault::{Fault, catch};
 use crate::run_file::{DEMO_RUN, RunPlan};
 
 const ROUNDS: usize = 3;
@@ -24,6 +24,7 @@ const ROUNDS: usize = 3;
 const STEPS: u32 = 6;
 /// No further round begins after this time in one precision.
 const PATIENCE: Duration = Duration::from_secs(10);
+const REMEDY: &str = " Undo any overclocking, or choose another --device, and please report this.";
 
 /// Returns the precisions that differ on this device.
 pub fn precisions(device: Device) -> &'static [Precision] {
@@ -48,6 +49,9 @@ pub struct Rounds {
     gpu_bytes: Option<u64>,
     /// Why the rounds ended early.
     error: Option<String>,
+    /// Whether the GPU is full or broken. `error` then has its own remedy.
+    #[serde(skip)]
+    is_fault: bool,
 }
 
 impl Rounds {
@@ -60,6 +64,8 @@ impl Rounds {
             format!("training.precision={}", precision.name()),
             format!("training.max_inner_steps={STEPS}"),
             "training.schedule.warmup_tokens=0".to_owned(),
+            // At the demo's higher rate, a sound device comes too close to the bound of bf16.
+            "training.optimizer.lr=2e-3".to_owned(),
         ];
         let plan = RunPlan::parse(DEMO_RUN, &sets, Path::new(""))?;
         let mut rounds = Self {
@@ -70,9 +76,12 @@ impl Rounds {
             tokens_per_sec: 0.0,
             gpu_bytes: None,
             error: None,
+            is_fault: false,
         };
-        let outcome = catch(|| rounds.measure(device, &plan));
-        rounds.error = outcome.err().map(|error| explain(&format!("{error:#}")));
+        if let Err(error) = catch(|| rounds.measure(device, &plan)) {
+            let error = format!("{error:#}");
+            (rounds.error, rounds.is_fault) = (Some(explain(&error)), Fault::in_message(&error).is_some());
+        }
         Ok(rounds)
     }
 
@@ -113,7 +122,8 @@ impl Rounds {
 
     pub fn check(&self) -> Check {
         if let Some(error) = &self.error {
-            let text = format!("training failed: {error}.");
+            let remedy = if self.is_fault { "" } else { REMEDY };
+            let text = format!("training failed: {error}.{remedy}");
             return Check::new(self.precision, State::Problem, text);
         }
         let distances: Vec<String> = self.distances.iter().map(|apart| format!("{apart:.1e}")).collect();
@@ -129,9 +139,7 @@ impl Rounds {
         if self.all_match() {
             return Check::new(self.precision, State::Ok, text);
         }
-        let text = format!(
-            "{text}. Auditors would reject this device's work and ban it. Undo any overclocking, or choose another --device, and please report this."
-        );
+        let text = format!("{text}. This device computes wrongly, so auditors may ban its peer.{REMEDY}");
         Check::new(self.precision, State::Problem, text)
     }
 }
@@ -155,17 +163,13 @@ fn round(
     local_round(model, training, inputs)
 }
 
-/// Returns `len` bytes of random words, as tokens. The round, the step and the row decide which.
+/// Returns `len` bytes of English as tokens. The round, the step and the row decide where they begin.
 fn sequence(place: (usize, u32, usize), len: usize) -> Vec<u32> {
-    const WORDS: &str = "a flock of starlings turns as one in the evening sky, and no bird leads it. Each watches \
-        six or seven neighbours, keeps its distance, and follows quickly when they swerve from a hawk. ";
-    let words: Vec<&str> = WORDS.split_inclusive(' ').collect();
-    let mut lots = vec![0; len];
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(format!("{place:?}").as_bytes());
-    hasher.finalize_xof().fill(&mut lots);
-    let text = lots
-        .iter()
-        .flat_map(|lot| words[usize::from(*lot) % words.len()].bytes());
+    // This text never changes. Rounding would move rounds of random words further.
+    const TEXT: &str = include_str!("../../../../LICENSE-APACHE");
+    let lot = blake3::hash(format!("{place:?}").as_bytes());
+    let first = u16::from_le_bytes([lot.as_bytes()[0], lot.as_bytes()[1]]) % 2048;
+    let words = TEXT.split_whitespace().cycle().skip(first.into());
+    let text = words.flat_map(|word| word.bytes().chain([b' ']));
     text.take(len).map(u32::from).collect()
 }
