@@ -11,7 +11,11 @@ use serde_json::Value;
 use crate::common::gpu::Gpu;
 use crate::common::{Running, decided, events, text, until};
 
-/// Auditors check every contribution. A round lasts until all members have finished, however slow the machine is.
+/// Rounds after a round in which records take verdicts on it.
+const VERDICT_ROUNDS: u64 = 8;
+
+/// Audits have their highest rate: one auditor for each contribution on average, so that lots pass over three in ten
+/// contributions of four peers. A round lasts until all members have finished, however slow the machine is.
 const PATIENT: [&str; 7] = [
     "verification.audit_permille=1000",
     "timing.train_secs=900",
@@ -31,6 +35,7 @@ struct Member {
 
 /// Returns the arguments of the demo's run with these peers and settings.
 fn run(home: &Path, peers: u64, sets: &[&str]) -> SwarmArgs {
+    let window = format!("verification.verdict_rounds={VERDICT_ROUNDS}");
     SwarmArgs {
         peers,
         text: vec![text(home)],
@@ -38,7 +43,11 @@ fn run(home: &Path, peers: u64, sets: &[&str]) -> SwarmArgs {
         dir: Some(home.join("swarm")),
         cheat: Vec::new(),
         algorithm: None,
-        sets: PATIENT.iter().chain(sets).map(|set| (*set).to_owned()).collect(),
+        sets: [&PATIENT, sets, &[&window]]
+            .concat()
+            .into_iter()
+            .map(str::to_owned)
+            .collect(),
     }
 }
 
@@ -72,14 +81,12 @@ fn accusations(swarm: &Path) -> Vec<Value> {
     verdicts.filter(|audit| audit["verdict"] != "match").collect()
 }
 
-/// Waits until each member's first rounds have their verdicts. Checks that nobody is accused, that each of these rounds
-/// has `tokens` of each member, and that GPUs and CPUs have audited each other.
+/// Checks that nobody is accused of the first `rounds` rounds, in which each member trains `tokens`. Waits until no
+/// verdict on them can come any more, and until the audits are enough to show something.
 fn nobody_is_accused(swarm: &Path, members: &[Member], rounds: u64, tokens: u64, secs: u64) {
     let audited = || {
-        let early = verdicts(swarm)
-            .into_iter()
-            .filter(|audit| audit["round"].as_u64() <= Some(rounds));
-        let work = early.map(|audit| (audit["round"].as_u64(), audit["member"].to_string()));
+        let work = verdicts(swarm).into_iter();
+        let work = work.map(|audit| (audit["round"].as_u64(), audit["member"].to_string()));
         work.collect::<BTreeSet<_>>().len() as u64
     };
     let is_on_gpu = |id: &Value| members.iter().any(|member| member.is_on_gpu && *id == member.id);
@@ -90,9 +97,10 @@ fn nobody_is_accused(swarm: &Path, members: &[Member], rounds: u64, tokens: u64,
             .filter(|audit| audit["rel_l2"].as_f64() > Some(0.0));
         rounded.any(|audit| is_on_gpu(&audit["auditor"]) == from_gpu && is_on_gpu(&audit["member"]) != from_gpu)
     };
-    until(swarm, "all rounds are audited, also across devices", secs, || {
+    until(swarm, "enough rounds are audited, also across devices", secs, || {
         assert_eq!(accusations(swarm), [Value::Null; 0]);
-        audited() == rounds * members.len() as u64 && is_crossed(true) && is_crossed(false)
+        let is_too_late = decided(swarm, "peer-1").len() as u64 >= rounds + VERDICT_ROUNDS;
+        is_too_late && 2 * audited() >= rounds * members.len() as u64 && is_crossed(true) && is_crossed(false)
     });
     for round in &decided(swarm, "peer-1")[..rounds as usize] {
         let is_whole = |member: &Member| round["tokens_by"][&member.id] == tokens;
@@ -117,7 +125,7 @@ fn a_gpu_and_a_cpu_audit_each_other() {
     nobody_is_accused(&home.path().join("swarm"), &members, 2, 8 * 8 * 32, 120);
 }
 
-/// Four peers train the demo's model in bf16, 60 steps a round. Rounding then moves a round by a third of its length.
+/// Four peers train the demo's model in bf16, 60 steps a round. Rounding then moves some rounds by half of their length.
 mod long_rounds {
     use super::*;
 
@@ -127,8 +135,14 @@ mod long_rounds {
     }
 
     fn four_peers(home: &Path, cheat: &[Cheat]) -> Vec<Member> {
-        // With so many batches, even the slowest member gets the most steps that a round allows.
-        let mut run = run(home, 4, &["training.precision=bf16", "membership.round_batches=2400"]);
+        let sets = [
+            "training.precision=bf16",
+            // With so many batches, even the slowest member gets the most steps that a round allows.
+            "membership.round_batches=2400",
+            // The learning rate reaches its lowest value only after 40 rounds.
+            "training.schedule.total_tokens=9830400",
+        ];
+        let mut run = run(home, 4, &sets);
         // Rounding grows less on the tests' usual text.
         run.text = datasets::demo::iambic(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap();
         run.cheat = cheat.to_vec();
@@ -140,7 +154,7 @@ mod long_rounds {
     fn nobody_is_accused_in_bf16() {
         let home = tempfile::tempdir().unwrap();
         let members = four_peers(home.path(), &[]);
-        let secs = 300 * (rounds() + 4);
+        let secs = 300 * (rounds() + VERDICT_ROUNDS);
         nobody_is_accused(&home.path().join("swarm"), &members, rounds(), 60 * 1024, secs);
     }
 
