@@ -51,7 +51,7 @@ inline void run_operator(const c10::OperatorHandle& op, Stack* stack) {
     }));
     if (writes(i)) results.push_back(given[i]);
   }
-  const int gpu = device.has_value() ? device->index() : current_device;
+  const DeviceIndex gpu = device.has_value() ? device->index() : current_device;
   {
     const at::AutoDispatchBelowADInplaceOrView below_autograd;
     const bool has_its_shape = !written.empty() && written[0].first.numel() > 0;
