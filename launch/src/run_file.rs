@@ -358,7 +358,9 @@ impl RunPlan {
         let economics = self.economics();
         match economics.objection() {
             None => {
-                let loopholes = economics.loopholes(self.largest_quota(), self.shared.verification.max_distance);
+                let verification = &self.shared.verification;
+                let has_sketches = steps_to_sketch(&self.training, verification) > 0;
+                let loopholes = economics.loopholes(self.largest_quota(), verification.max_distance, has_sketches);
                 let warn = |loophole: &Loophole| format!("Warning: some cheating pays in this run: {loophole}.");
                 Ok(match loopholes.is_empty() {
                     true => "Cheating does not pay in this run.".to_owned(),
@@ -639,7 +641,9 @@ mod tests {
             (plan.shared.rewards.vesting_rounds, plan.check_economics(false).unwrap())
         };
         // `200 / 0.064493 = 3101.1`
-        assert_eq!(said(&[]), (3102, "Cheating does not pay in this run.".to_owned()));
+        let (vesting, warning) = said(&[]);
+        assert!(vesting == 3102 && !warning.contains("mostly sleep"), "{warning}");
+        assert!(warning.contains("about 4% of its work"), "{warning}");
         assert_eq!(said(&["membership.round_batches=60"]).0, 1500);
         // The second file would be refused with a longer wait, because of wrong audits.
         for set in ["rewards.vesting_rounds=1500", "economics.false_positives=0.001"] {
@@ -650,7 +654,9 @@ mod tests {
             );
             assert_eq!(warning.contains("vesting_rounds = 3102"), set.starts_with("rewards"));
         }
-        assert!(said(&["training.precision=bf16"]).1.contains("differs by 24.0%"));
+        let short = |set| said(&["membership.round_batches=60", set]).1;
+        assert_eq!(short("training.precision=fp32"), "Cheating does not pay in this run.");
+        assert!(short("training.precision=bf16").contains("about 4% of its work"));
     }
 
     #[test]

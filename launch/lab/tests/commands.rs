@@ -316,6 +316,26 @@ fn distances_are_calibrated_between_honest_and_false_rounds() {
 }
 
 #[test]
+#[ignore = "needs pypi"]
+fn honest_rounds_match_and_cheats_do_not() {
+    let home = tempfile::tempdir().unwrap();
+    let runs = ["verdicts", "demo,bf16,4,1,2", "--cheats", "demo,bf16,4,1,12", "--json"];
+    let output = lab(home.path(), &runs);
+    let found: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(found["honest"]["all"]["matches"], 2, "{found}");
+    for cheat in [
+        "other data",
+        "zeros with true sketches",
+        "saves 12%, skips the last steps",
+    ] {
+        let tally = &found["cheats"][format!("demo, bf16, 4 steps: {cheat}")];
+        assert_eq!(tally["mismatches"], 1, "{cheat}: {found}");
+    }
+    refused(home.path(), &["verdicts", "demo,bf16,4"], &["three numbers"]);
+    refused(home.path(), &["verdicts", "demo,fp8,4,1,1"], &["fp8"]);
+}
+
+#[test]
 fn a_machine_proves_its_speed_alone_and_for_two_ids() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();

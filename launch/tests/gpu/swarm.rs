@@ -26,6 +26,12 @@ const PATIENT: [&str; 7] = [
     "membership.regroup_secs=300",
 ];
 
+/// A small model, since the simulated GPU is slow.
+const TINY: [&str; 2] = [
+    "model={ dim = 64, layers = 2, heads = 4, kv_heads = 2, ffn = 128 }",
+    "training.seq_len=32",
+];
+
 /// A peer in the folder `peer-N`.
 struct Member {
     id: String,
@@ -82,8 +88,8 @@ fn accusations(swarm: &Path) -> Vec<Value> {
 }
 
 /// Checks that nobody is accused of the first `rounds` rounds, in which each member trains `tokens`. Waits until no
-/// verdict on them can come any more, and until the audits are enough to show something.
-fn nobody_is_accused(swarm: &Path, members: &[Member], rounds: u64, tokens: u64, secs: u64) {
+/// verdict on them can come any more, and until the audits are enough to show something. Returns their largest distance.
+fn nobody_is_accused(swarm: &Path, members: &[Member], rounds: u64, tokens: u64, secs: u64) -> f64 {
     let audited = || {
         let work = verdicts(swarm).into_iter();
         let work = work.map(|audit| (audit["round"].as_u64(), audit["member"].to_string()));
@@ -111,21 +117,18 @@ fn nobody_is_accused(swarm: &Path, members: &[Member], rounds: u64, tokens: u64,
     let largest = distances.iter().copied().fold(0.0, f64::max);
     println!("{} verdicts, largest distance {largest:.3}", distances.len());
     assert_eq!(accusations(swarm), [Value::Null; 0]);
+    largest
 }
 
 #[test]
 fn a_gpu_and_a_cpu_audit_each_other() {
     let home = tempfile::tempdir().unwrap();
-    let tiny = [
-        "model={ dim = 64, layers = 2, heads = 4, kv_heads = 2, ffn = 128 }",
-        "training.seq_len=32",
-        "training.max_inner_steps=8",
-    ];
+    let tiny = [&TINY[..], &["training.max_inner_steps=8"]].concat();
     let members = start(&run(home.path(), 2, &tiny), &Gpu::any(1));
     nobody_is_accused(&home.path().join("swarm"), &members, 2, 8 * 8 * 32, 120);
 }
 
-/// Four peers train the demo's model in bf16, 60 steps a round. Rounding then moves some rounds by half of their length.
+/// Four peers train in bf16, 60 steps a round, at a learning rate with which rounding moves rounds beyond the run's bound.
 mod long_rounds {
     use super::*;
 
@@ -137,12 +140,13 @@ mod long_rounds {
     fn four_peers(home: &Path, cheat: &[Cheat]) -> Vec<Member> {
         let sets = [
             "training.precision=bf16",
+            "training.optimizer.lr=0.02",
             // With so many batches, even the slowest member gets the most steps that a round allows.
             "membership.round_batches=2400",
             // The learning rate reaches its lowest value only after 40 rounds.
-            "training.schedule.total_tokens=9830400",
+            "training.schedule.total_tokens=2457600",
         ];
-        let mut run = run(home, 4, &sets);
+        let mut run = run(home, 4, &[&TINY[..], &sets].concat());
         // Rounding grows less on the tests' usual text.
         run.text = datasets::demo::iambic(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap();
         run.cheat = cheat.to_vec();
@@ -155,7 +159,8 @@ mod long_rounds {
         let home = tempfile::tempdir().unwrap();
         let members = four_peers(home.path(), &[]);
         let secs = 300 * (rounds() + VERDICT_ROUNDS);
-        nobody_is_accused(&home.path().join("swarm"), &members, rounds(), 60 * 1024, secs);
+        let largest = nobody_is_accused(&home.path().join("swarm"), &members, rounds(), 60 * 8 * 32, secs);
+        assert!(largest > 0.24, "no round needed its noise measured");
     }
 
     #[test]
