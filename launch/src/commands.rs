@@ -68,7 +68,7 @@ pub enum Command {
     Audit(audit::AuditArgs),
     /// Checks whether this machine can take part in a run, and says what to change if not.
     #[command(
-        after_help = "Exit code: 0 it can take part, 1 a problem prevents it, 2 wrong usage.\nExample:\n  murmur doctor\n  murmur doctor --dir /mnt/disk/murmur --relay http://203.0.113.7:3340"
+        after_help = "Exit code: 0 it can take part, 1 a problem prevents it, 2 wrong usage.\nExample:\n  murmur doctor\n  murmur doctor --full\n  murmur doctor --dir /mnt/disk/murmur --relay http://203.0.113.7:3340"
     )]
     Doctor(doctor::DoctorArgs),
     /// Prints a script that completes commands and options in your shell.
