@@ -23,7 +23,7 @@ use trainer::model::Model;
 mod audit;
 mod waiting;
 
-use self::audit::audit;
+use self::audit::{PATIENCE, audit};
 pub use self::audit::{Evidence, examined};
 use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;
@@ -239,9 +239,6 @@ fn next(tasks: &Receiver<Task>, waiting: &mut Waiting<Task>) -> Option<Task> {
         waiting.add(task.urgency(), task);
     }
 }
-
-/// How long an audit or an evaluation waits for text that has to be fetched.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Measures the loss on held-out text.
 fn evaluate(context: &RunContext, model: &mut Model, params: &[f32]) -> Result<HeldOut> {

@@ -1,6 +1,6 @@
 //! One audit: fetches the text of a member's round, replays the round, and gives the verdict.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -11,8 +11,10 @@ use gradient_verify::noise::{NoiseMemory, Outcome};
 use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine, malformed};
 use trainer::model::Model;
 
-use super::PATIENCE;
 use crate::peer::context::{RunContext, batch_indices};
+
+/// How long an audit or an evaluation waits for text that has to be fetched.
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A member's round, as an auditor receives it.
 #[derive(Clone, Copy)]
