@@ -35,7 +35,7 @@
 //! **Rounding** can drive honest traces beyond `verification.trace_bound`. A record then refuses them as proof, so the
 //! auditor is not paid. It accuses only if they differ by far more ([`TraceLimits`]).
 //!
-//! **If the work itself differs**, the auditor also asks for the member's trace, once and for at most a second. The
+//! **If the work itself differs**, the auditor also asks for the member's trace, for at most a few seconds. The
 //! verdict then shows both traces, so that anyone can read from the record which step differs first
 //! ([`ReplayProof::first_difference`]). The auditor sends such a verdict at once: after it, no match on that round is
 //! paid, so nobody gains from copying the trace.

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::context::{Context, Next, NodeError};
 use super::fetch::fetch_contribution;
 use super::model_sync::model_source;
-use super::retry::{OPENING_TIMEOUT, RetryDecision, RetryState};
+use super::retry::{FIRST_PAUSE, OPENING_TIMEOUT, RetryDecision, RetryState};
 use super::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerCommand, leaf_ranges};
 use crate::chain::ChainState;
 use crate::chain::audits::{AuditTask, leaf_seed};
@@ -33,7 +33,8 @@ use crate::wire::Scheme;
 const FINAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member may take to answer a request for its trace.
 const TRACE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member may take to send its trace after a mismatch, which the auditor can report without the trace.
+/// The time limit of each request for a trace after a mismatch, which the auditor can report without the trace. It is
+/// short, so that a member cannot delay the accusation much beyond the deadline for these requests.
 const MISMATCH_TRACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of peers that are asked for an accumulator.
 const MAX_PROVIDERS: usize = 16;
@@ -374,14 +375,16 @@ fn on_trace(
     answer: Option<TraceResponse>,
 ) -> Vec<Next<AuditOutcome>> {
     let (slot, member) = (query.verdict.slot, query.verdict.member);
-    // A mismatch is valid without the member's trace, though it proves more with the trace.
-    let patient = query.verdict.finding != Finding::Mismatch;
     if answer.is_none() {
         let able = could_respond(chain, is_ready, &member, &slot, &query.retry);
         query.retry.failed(able, Instant::now());
-        let waits = query.retry.elapsed() < TRACE_TIMEOUT || !query.retry.has_refused();
-        if patient && waits && chain.agreed.round < query.until {
-            let pause = query.retry.pause();
+        let retry = &query.retry;
+        let (waits, pause) = match query.verdict.finding {
+            // A mismatch is valid without the member's trace, though it proves more with the trace.
+            Finding::Mismatch => (retry.elapsed() < TRACE_RESPONSE_TIMEOUT, FIRST_PAUSE),
+            _ => (retry.elapsed() < TRACE_TIMEOUT || !retry.has_refused(), retry.pause()),
+        };
+        if waits && chain.agreed.round < query.until {
             query.retry.ask_at(Instant::now() + pause);
             return vec![send_query(context, query, pause)];
         }

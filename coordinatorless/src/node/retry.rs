@@ -21,7 +21,7 @@ const MAX_STALLED: u32 = 2;
 /// How long a silent member can still answer before it is accused.
 const GRACE: Duration = Duration::from_secs(10);
 /// Pause after each of the first requests, since rounds may be short.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+pub const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The number of first requests that are each followed by [`FIRST_PAUSE`].
 const FIRST_REQUESTS: u32 = 12;
 /// Pause after later requests.

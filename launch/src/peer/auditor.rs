@@ -23,8 +23,8 @@ use trainer::model::Model;
 mod audit;
 mod waiting;
 
-use self::audit::{PATIENCE, audit};
 pub use self::audit::{Evidence, examined};
+use self::audit::{PATIENCE, audit};
 use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
