@@ -5,6 +5,7 @@
 //! ([`gradient_verify::noise`]). The auditor is one CPU thread. All members of a round share its replay and its probes.
 
 mod cheats;
+mod round;
 mod trial;
 
 use std::collections::BTreeMap;

@@ -16,7 +16,7 @@ use trainer::model::Model;
 use trainer::optimizer::{Optimizer, clip_scale, learning_rate};
 use trainer::sketch::{SUMS_PER_TOKEN, StepSums};
 
-use super::trial::{Batch, Trained};
+use super::round::{Batch, Trained};
 
 /// A way to save operations, and the percentage that it saves.
 #[derive(Clone, Copy, Debug)]

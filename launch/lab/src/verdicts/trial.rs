@@ -19,12 +19,10 @@ use trainer::device::gpus;
 use trainer::local_round::{RoundInputs, sketched_round};
 use trainer::model::{Model, init_flat};
 use trainer::outer_step::OuterStep;
-use trainer::sketch::{Jitter, Sketch};
+use trainer::sketch::Jitter;
 
 use super::cheats::Saving;
-
-/// The sequences of one step.
-pub type Batch = Vec<Vec<u32>>;
+use super::round::{Batch, Trained};
 
 /// The members whose rounds are judged.
 #[derive(Clone, Copy, Debug)]
@@ -55,14 +53,6 @@ pub struct Case {
 
 fn word<S: serde::Serializer>(outcome: &Outcome, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(outcome.word())
-}
-
-/// The result of training a round.
-#[derive(Clone)]
-pub struct Trained {
-    pub delta: Vec<f32>,
-    pub sketches: Vec<Sketch>,
-    pub trace: Trace,
 }
 
 /// A run between two rounds.

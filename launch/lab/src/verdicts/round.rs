@@ -1,0 +1,15 @@
+//! What goes into a round and what comes out, for honest members and cheats alike.
+
+use coordinatorless::types::Trace;
+use trainer::sketch::Sketch;
+
+/// The sequences of one step.
+pub type Batch = Vec<Vec<u32>>;
+
+/// The result of training a round.
+#[derive(Clone)]
+pub struct Trained {
+    pub delta: Vec<f32>,
+    pub sketches: Vec<Sketch>,
+    pub trace: Trace,
+}
