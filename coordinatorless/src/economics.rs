@@ -56,9 +56,9 @@ const MOST_ROUNDS: u32 = 1 << 16;
 const SHARP_DISTANCE: f64 = 0.01;
 /// Up to this many steps, rounding keeps rounds in fp32 within that bound.
 const SHARP_STEPS: u64 = 60;
-/// The share of the work that a member can save in other rounds, with sketches and without. Audits ignore a thirtieth of
-/// the sketches, and find most savings of 5%.
-const UNNOTICED: [f64; 2] = [0.04, 0.1];
+/// The share of the work that a member can save in other rounds without a penalty, by leaving out the weights' gradient
+/// of some steps. Larger savings were not measured; that gradient is a third of the work.
+const UNPUNISHED: f64 = 0.1;
 
 /// Assumptions about participants and machines.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -193,11 +193,11 @@ pub enum Loophole {
         quota_allowed: u64,
     },
     #[error(
-        "rounding hides small differences from audits, so a member may save about {:.0}% of its work unnoticed, and then earns {}% after costs instead of {}%. To prevent it, train in fp32 with at most {SHARP_STEPS} steps in a round, and leave verification.max_distance out",
+        "rounding hides small differences from audits, so a member may save {:.0}% of its work or more without a penalty, and then earns at least {}% after costs instead of {}%. To prevent it, train in fp32 with at most {SHARP_STEPS} steps in a round, and leave verification.max_distance out",
         100.0 * .saved, percent(.earned), percent(.honest)
     )]
     SmallSavings {
-        /// The share of the work that passes unnoticed.
+        /// The share of the work that it saves.
         saved: f64,
         /// The reward after costs, for such a member and for an honest one.
         earned: f64,
@@ -329,9 +329,9 @@ impl Economics {
     }
 
     /// Returns the cheats that pay beside those of [`Self::objection`]. `quota` is the most batches that a member gets in
-    /// a round, and `max_distance` the bound of audits, which check each step if the run `has_sketches`.
+    /// a round, and `max_distance` the bound of audits.
     #[must_use]
-    pub fn loopholes(&self, quota: u64, max_distance: f64, has_sketches: bool) -> Vec<Loophole> {
+    pub fn loopholes(&self, quota: u64, max_distance: f64) -> Vec<Loophole> {
         // With a quota of one batch, an id cannot claim more than it usually works.
         let quota_allowed = ((self.caught() * self.vesting_rounds) as u64).max(1);
         let sleeping = (quota > quota_allowed).then(|| Loophole::SleepingIds {
@@ -339,7 +339,7 @@ impl Economics {
             vesting_needed: self.vesting_against_sleepers(quota),
             quota_allowed,
         });
-        let (saved, cost) = (UNNOTICED[usize::from(!has_sketches)], self.assumed.cost_share);
+        let (saved, cost) = (UNPUNISHED, self.assumed.cost_share);
         let savings = (max_distance > SHARP_DISTANCE || quota > SHARP_STEPS).then_some(Loophole::SmallSavings {
             saved,
             earned: 1.0 - cost + saved * cost,
@@ -600,21 +600,14 @@ mod tests {
             vesting_needed: Some(931),
             quota_allowed: 4,
         };
-        assert_eq!(with(64).loopholes(60, 0.01, true), [sleeping]);
-        let pays = |vesting, quota| !with(vesting).loopholes(quota, 0.01, true).is_empty();
+        assert_eq!(with(64).loopholes(60, 0.01), [sleeping]);
+        let pays = |vesting, quota| !with(vesting).loopholes(quota, 0.01).is_empty();
         assert_eq!([pays(930, 60), pays(931, 60)], [true, false]);
         assert_eq!([pays(64, 5), pays(64, 4), pays(2, 1)], [true, false, false]);
-        for (quota, bound, has_sketches, words) in [
-            (
-                60,
-                0.24,
-                true,
-                "4% of its work unnoticed, and then earns 23.2% after costs instead of 20.0%",
-            ),
-            (60, 0.24, false, "10% of its work unnoticed, and then earns 28.0%"),
-            (61, 0.01, true, "4% of its work"),
-        ] {
-            let found = with(2000).loopholes(quota, bound, has_sketches);
+        let words =
+            "10% of its work or more without a penalty, and then earns at least 28.0% after costs instead of 20.0%";
+        for (quota, bound) in [(60, 0.24), (61, 0.01)] {
+            let found = with(2000).loopholes(quota, bound);
             assert!(found.len() == 1 && found[0].to_string().contains(words), "{found:?}");
         }
     }

@@ -11,14 +11,18 @@
 //! match whatever the noise. Of the steps, the worst thirtieth is ignored, because honest steps differ much now and then.
 //! The first step always counts.
 //!
-//! | largest excess | outcome |
-//! |---|---|
-//! | up to 0.5 | [`Outcome::Match`], or [`Outcome::TooNoisy`] if a guess would be as near |
-//! | up to 1, after three probes | [`Outcome::Unclear`] |
-//! | above 30 after one probe, 3 after two, or 1 after three | [`Outcome::Mismatch`] |
+//! A round is a [`Outcome::Match`] if no excess is above 0.5, or [`Outcome::TooNoisy`] if a guess would be as near.
 //!
-//! A round is also a mismatch if most of its steps have an excess above 1 after any probe. If its first step is a guess,
-//! it needs no probe.
+//! An accusation needs more, because rounding also causes bursts: for some dozen steps, the weights' gradient of one
+//! replay swings against that of another. A burst may come early, late or not at all, so all probes can miss it.
+//! Therefore only the whole distance and the inputs' flips can accuse, and these flips are measured against the worst
+//! step of any probe, and never accuse up to 0.36. A round is a [`Outcome::Mismatch`] if
+//!
+//! - that excess is above 30 after one probe, above 3 after two, or above 1 after three;
+//! - or it is above 1 in most steps;
+//! - or the first step is a guess, which needs no probe.
+//!
+//! All other rounds are [`Outcome::Unclear`] after three probes.
 //!
 //! The zone between match and mismatch protects honest accusers: a member cannot aim at a distance that one auditor
 //! calls false and the voters call right. `launch/lab/results/audits.md` has the measurements behind these numbers.
@@ -35,7 +39,7 @@ const FLIPS_FLOOR: f64 = 0.135;
 /// The largest units of the excess. They keep zeros (distance 1) and guesses (flips 0.5) beyond reach in noisy rounds.
 const WHOLE_UNIT: f64 = 0.3;
 const FLIPS_UNIT: f64 = 0.12;
-/// Flips of the inputs that rounding cannot cause in a first step.
+/// Flips of the inputs that rounding causes only if it moves the whole round far.
 const GUESS: f64 = 0.36;
 /// One in this many steps is ignored. A member that saves a tenth of its work changes three times as many.
 const OUTLIERS: usize = 30;
@@ -115,32 +119,49 @@ impl Gap {
         Self { whole, steps }
     }
 
-    /// Returns the largest excess of this gap over `noise`.
+    /// Returns the largest excess of this gap over `noise`, which decides about a match.
     #[must_use]
     pub fn excess(&self, noise: &Self, bound: f64) -> f64 {
-        let mut steps = self.step_excesses(noise);
+        let of = |found, level| excess(found, level, FLIPS_FLOOR, FLIPS_UNIT);
+        let of_step =
+            |(flips, level): (&Flips, Flips)| of(flips.inputs, level.inputs).max(of(flips.weights, level.weights));
+        self.largest(
+            noise,
+            bound,
+            self.steps.iter().zip(noise.levels()).map(of_step).collect(),
+        )
+    }
+
+    /// Returns the steps, counted from 0, that differ by more than rounding can explain in a round with this noise.
+    #[must_use]
+    pub fn false_steps(&self, noise: &Self) -> Vec<usize> {
+        let each = self.accusing_steps(noise).into_iter().enumerate();
+        each.filter(|(_, excess)| *excess > MISMATCH)
+            .map(|(at, _)| at)
+            .collect()
+    }
+
+    /// Returns the excess of each step that counts for an accusation.
+    fn accusing_steps(&self, noise: &Self) -> Vec<f64> {
+        let worst = noise
+            .steps
+            .iter()
+            .map(|flips| flips.inputs)
+            .fold(GUESS - FLIPS_UNIT, f64::max);
+        self.steps
+            .iter()
+            .map(|flips| (flips.inputs - worst) / FLIPS_UNIT)
+            .collect()
+    }
+
+    /// Returns the largest of the whole distance's excess and the steps' excesses, without the outliers.
+    fn largest(&self, noise: &Self, bound: f64, mut steps: Vec<f64>) -> f64 {
         let first = steps.first().copied().unwrap_or(0.0);
         steps.sort_by(|a, b| b.total_cmp(a));
         let of_steps = steps
             .get(steps.len() / OUTLIERS)
             .map_or(first, |worst| worst.max(first));
         excess(self.whole, noise.whole, bound, WHOLE_UNIT).max(of_steps)
-    }
-
-    /// Returns the steps, counted from 0, that differ by more than `noise` explains.
-    #[must_use]
-    pub fn false_steps(&self, noise: &Self) -> Vec<usize> {
-        let each = self.step_excesses(noise).into_iter().enumerate();
-        each.filter(|(_, excess)| *excess > MISMATCH)
-            .map(|(at, _)| at)
-            .collect()
-    }
-
-    fn step_excesses(&self, noise: &Self) -> Vec<f64> {
-        let of = |found, level| excess(found, level, FLIPS_FLOOR, FLIPS_UNIT);
-        let each = self.steps.iter().zip(noise.levels());
-        each.map(|(flips, level)| of(flips.inputs, level.inputs).max(of(flips.weights, level.weights)))
-            .collect()
     }
 
     /// Returns the noise that is allowed for each step, without end: the largest so far.
@@ -222,10 +243,11 @@ pub fn weigh<E>(
     let (mut noise, mut probes) = (first.clone(), 1);
     loop {
         let is_mostly_false = 2 * claim.false_steps(&noise).len() > claim.steps.len();
+        let accusing = claim.largest(&noise, bound, claim.accusing_steps(&noise));
         let outcome = match claim.excess(&noise, bound) {
             excess if excess <= MATCH && noise.is_blind() => Outcome::TooNoisy,
             excess if excess <= MATCH => Outcome::Match,
-            excess if excess > ENOUGH[probes as usize - 1] || is_mostly_false => Outcome::Mismatch,
+            _ if accusing > ENOUGH[probes as usize - 1] || is_mostly_false => Outcome::Mismatch,
             _ if probes as usize == ENOUGH.len() => Outcome::Unclear,
             _ => {
                 noise = noise.widened(probe(probes)?);

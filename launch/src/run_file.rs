@@ -358,9 +358,7 @@ impl RunPlan {
         let economics = self.economics();
         match economics.objection() {
             None => {
-                let verification = &self.shared.verification;
-                let has_sketches = steps_to_sketch(&self.training, verification) > 0;
-                let loopholes = economics.loopholes(self.largest_quota(), verification.max_distance, has_sketches);
+                let loopholes = economics.loopholes(self.largest_quota(), self.shared.verification.max_distance);
                 let warn = |loophole: &Loophole| format!("Warning: some cheating pays in this run: {loophole}.");
                 Ok(match loopholes.is_empty() {
                     true => "Cheating does not pay in this run.".to_owned(),
@@ -643,7 +641,7 @@ mod tests {
         // `200 / 0.064493 = 3101.1`
         let (vesting, warning) = said(&[]);
         assert!(vesting == 3102 && !warning.contains("mostly sleep"), "{warning}");
-        assert!(warning.contains("about 4% of its work"), "{warning}");
+        assert!(warning.contains("10% of its work"), "{warning}");
         assert_eq!(said(&["membership.round_batches=60"]).0, 1500);
         // The second file would be refused with a longer wait, because of wrong audits.
         for set in ["rewards.vesting_rounds=1500", "economics.false_positives=0.001"] {
@@ -656,7 +654,7 @@ mod tests {
         }
         let short = |set| said(&["membership.round_batches=60", set]).1;
         assert_eq!(short("training.precision=fp32"), "Cheating does not pay in this run.");
-        assert!(short("training.precision=bf16").contains("about 4% of its work"));
+        assert!(short("training.precision=bf16").contains("10% of its work"));
     }
 
     #[test]

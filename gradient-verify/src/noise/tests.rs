@@ -62,6 +62,23 @@ fn one_probe_that_found_little_noise_by_chance_convicts_nobody() {
 }
 
 #[test]
+fn a_burst_that_all_probes_miss_or_have_later_accuses_nobody() {
+    // The figures are those of honest rounds in bf16.
+    let (calm, mut burst) = (growing(0.17, 0.08), growing(0.09, 0.08));
+    burst.steps[30..45].fill(Flips {
+        inputs: 0.29,
+        weights: 0.61,
+    });
+    assert_eq!(weighed(&burst, None, &[&calm; 3]), (Outcome::Unclear, 3));
+    let (late, mut early) = (growing(0.45, 0.25), growing(0.71, 0.32));
+    early.steps[15..].fill(Flips {
+        inputs: 0.32,
+        weights: 0.44,
+    });
+    assert_eq!(weighed(&early, None, &[&late; 3]), (Outcome::Unclear, 3));
+}
+
+#[test]
 fn sketches_convict_a_member_whose_whole_round_is_within_the_noise() {
     let noise = growing(0.4, 0.22);
     let claim = guessing(noise.clone(), 54..60);

@@ -74,7 +74,7 @@ enum Command {
     /// Measures the distances between honest and false rounds on this machine, and suggests a run's bound.
     #[command(after_help = "Example:\n  murmur-lab calibrate launch/runs/demo.toml --out calibration")]
     Calibrate(calibrate::CalibrateArgs),
-    /// Counts how audits judge honest and false rounds, with real training (an hour on two cores).
+    /// Counts how audits judge honest and false rounds, with real training (half an hour on two cores).
     #[command(
         after_help = "Examples:\n  murmur-lab verdicts --seed 7\n  murmur-lab verdicts demo,bf16,60,4,3 --cheats demo,bf16,60,4,10"
     )]

@@ -106,35 +106,34 @@ impl Run {
 
 /// Returns the runs of the published table, the slowest of each precision first.
 fn standard_runs() -> Vec<Run> {
-    let run = |model: &str, precision: &str, steps, rounds, members| Run {
+    use Members::{Honest, Saving};
+    let runs = [
+        ("demo", "bf16", 60, 10, Saving(10)),
+        ("demo", "bf16", 240, 2, Honest(3)),
+        ("5m", "bf16", 60, 2, Honest(1)),
+        ("demo", "bf16", 60, 5, Honest(4)),
+        ("demo", "bf16", 15, 15, Honest(4)),
+        ("5m", "bf16", 15, 2, Honest(4)),
+        ("demo", "fp32", 60, 5, Honest(4)),
+        ("demo", "fp32", 15, 15, Honest(4)),
+        ("demo", "fp32", 240, 1, Honest(1)),
+        ("5m", "fp32", 15, 2, Honest(4)),
+        ("demo", "tf32", 60, 5, Honest(1)),
+        ("demo", "tf32", 240, 1, Honest(1)),
+        ("demo", "tf32", 15, 15, Honest(1)),
+        ("5m", "tf32", 15, 2, Honest(1)),
+    ];
+    let run = |(model, precision, steps, rounds, members): (&str, &str, _, _, _)| Run {
         model: model.to_owned(),
         precision: precision.to_owned(),
         steps,
         rounds,
         members,
     };
-    let honest = [
-        ("5m", 240, 1, 1),
-        ("demo", 240, 2, 3),
-        ("5m", 60, 2, 2),
-        ("demo", 60, 6, 4),
-        ("demo", 15, 14, 4),
-        ("5m", 15, 2, 4),
-    ];
-    let cheats = [(20, 10), (6, 5), (6, 2)];
-    let mut runs = Vec::from(cheats.map(|(rounds, saved)| run("demo", "bf16", 60, rounds, Members::Saving(saved))));
-    for precision in ["bf16", "tf32", "fp32"]
-        .into_iter()
-        .filter(|one| *one != "tf32" || gpus() > 0)
-    {
-        // Only a GPU computes TF32, and a simulated one is slow.
-        let most = if precision == "tf32" { 1 } else { 4 };
-        let of = |(model, steps, rounds, ways): (_, _, _, u32)| {
-            run(model, precision, steps, rounds, Members::Honest(ways.min(most)))
-        };
-        runs.extend(honest.map(of));
-    }
-    runs
+    runs.into_iter()
+        .map(run)
+        .filter(|run| run.precision != "tf32" || gpus() > 0)
+        .collect()
 }
 
 /// The outcomes of some cases.
