@@ -22,10 +22,11 @@
 //! - or it is above 1 in most steps;
 //! - or the first step is a guess, which needs no probe.
 //!
-//! All other rounds are [`Outcome::Unclear`] after three probes.
+//! All other rounds are [`Outcome::Unclear`] after three probes. So is, at once, a round whose work is right within 1% and
+//! whose sketches are false.
 //!
-//! The zone between match and mismatch protects honest accusers: a member cannot aim at a distance that one auditor
-//! calls false and the voters call right. `launch/lab/results/audits.md` has the measurements behind these numbers.
+//! The zone between match and mismatch makes it harder for a member to aim at a distance that one auditor calls false and
+//! the voters call right. `launch/lab/results/audits.md` has the measurements behind these numbers.
 
 use trainer::sketch::{Flips, Sketch};
 
@@ -36,7 +37,7 @@ const ENOUGH: [f64; 3] = [30.0, 3.0, MISMATCH];
 
 /// The floor of a step's flips. The floor of the whole distance is the run's `verification.max_distance`.
 const FLIPS_FLOOR: f64 = 0.135;
-/// The largest units of the excess. They keep zeros (distance 1) and guesses (flips 0.5) beyond reach in noisy rounds.
+/// The largest units of the excess. They keep zeros (distance 1) and guesses (flips 0.5) beyond reach in most noisy rounds.
 const WHOLE_UNIT: f64 = 0.3;
 const FLIPS_UNIT: f64 = 0.12;
 /// Flips of the inputs that rounding causes only if it moves the whole round far.
@@ -45,9 +46,9 @@ const GUESS: f64 = 0.36;
 const OUTLIERS: usize = 30;
 /// The noise of a step is the largest up to this many steps later, since it sets in earlier in some replays.
 const EARLY: usize = 3;
-/// Up to this distance of the whole round, the work was done, whatever the sketches say.
+/// Up to this distance of the whole round, false sketches accuse nobody.
 const SHARP: f64 = 0.01;
-/// A round proves nothing if its noise exceeds these flips in most steps, or this whole distance.
+/// A round confirms nobody if its noise exceeds these flips in most steps, or this whole distance.
 const BLIND_FLIPS: f64 = 0.5 - FLIPS_UNIT;
 const BLIND_WHOLE: f64 = 0.8;
 const BLIND_WITHOUT_SKETCHES: f64 = 0.6;

@@ -438,13 +438,13 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     verification.entry("speed_test_secs").or_insert(Value::Float(asks));
     // Murmur sets this hash itself, once it knows whether the run has audits.
     verification.remove("accumulator_zero");
-    // An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more make up for that.
     let samples = samples_accumulators(model, training)?;
     // In rounds that are noisy, an audit may take several replays.
     let is_noisy = trace_bound > 0.1 && steps > 15.0;
     if is_noisy && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 1000.0) {
         verification.entry("verdict_rounds").or_insert(Value::Integer(16));
     }
+    // An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more make up for that.
     if samples && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 10.0) {
         verification.entry("verdict_rounds").or_insert(Value::Integer(10));
     }

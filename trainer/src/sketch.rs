@@ -9,7 +9,8 @@
 //! 2002). So a blind guess gets half of the signs wrong. Each half of a sketch has 1,920 signs:
 //!
 //! - **Inputs**: the gradient at the input of the first block, scaled to length 1 for each token. The signs follow the
-//!   order of the tokens, so a part of the batch that was left out shows in a part of the signs.
+//!   order of the tokens, so a part of the batch that was left out shows in a part of the signs. A step of fewer than
+//!   240 tokens leaves some signs unused.
 //! - **Weights**: the gradient of the blocks' matrices. The inputs' half can be computed without it.
 //!
 //! Members store sketches behind their accumulators, as `f32` values ([`Sketch::to_values`]).

@@ -28,7 +28,7 @@
 //! online and did not respond in time, or its trace is far from the auditor's although its work matches the replay. In
 //! the second case the verdict shows both traces. After the deadline the member answers every voter that asks about the
 //! dispute. If the accuser got no response, voters only ask for the trace. If the accuser got a trace that differs,
-//! voters replay the round and compare. So a member that withholds its trace from all, or commits to a false one, loses
+//! voters replay the round and compare. So a member that withholds its trace from all, or commits to one far off, loses
 //! the round's pay and gets a strike. A member that answers all but one auditor costs that auditor its pay, and the
 //! voters one message each.
 //!
@@ -398,8 +398,8 @@ impl ReplayProof {
 /// The [`Trace::distance`]s by which a peer judges a member whose work matches the peer's replay.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct TraceLimits {
-    /// Up to here, a voter clears the member. It is the same for all peers, so that a member cannot aim at a trace that an
-    /// honest auditor accuses and the voters clear.
+    /// Up to here, a voter clears the member. It is the same for all peers, and at most half of what any auditor
+    /// allows, so that voters seldom refute an honest accuser.
     pub clear: f64,
     /// Beyond this, a voter finds the trace false. In between it does not vote.
     pub convict: f64,

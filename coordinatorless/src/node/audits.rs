@@ -31,7 +31,7 @@ use crate::wire::Scheme;
 /// Time limit for the last request for accumulators. It begins when the auditor can wait no longer, because only a few
 /// more records can contain its verdict.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a member may take to answer a request for its trace.
+/// How long a member may take to answer a request for its trace. After a mismatch, no request begins later than this.
 const TRACE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit of each request for a trace after a mismatch, which the auditor can report without the trace. It is
 /// short, so that a member cannot delay the accusation much beyond the deadline for these requests.

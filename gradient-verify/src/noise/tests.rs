@@ -84,8 +84,8 @@ fn sketches_convict_a_member_whose_whole_round_is_within_the_noise() {
     let claim = guessing(noise.clone(), 54..60);
     assert_eq!(weighed(&claim, None, &[&noise; 3]), (Outcome::Mismatch, 3));
     assert_eq!(claim.false_steps(&noise), Vec::from_iter(54..60));
-    let every_second = guessing(noise.clone(), 1..60);
-    assert_eq!(weighed(&every_second, None, &[&noise]), (Outcome::Mismatch, 1));
+    let most_steps = guessing(noise.clone(), 1..60);
+    assert_eq!(weighed(&most_steps, None, &[&noise]), (Outcome::Mismatch, 1));
     let spike = guessing(noise.clone(), 40..42);
     assert_eq!(weighed(&spike, None, &[&noise]), (Outcome::Match, 1));
 }

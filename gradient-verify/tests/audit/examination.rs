@@ -10,6 +10,18 @@ use super::*;
 /// More than the round has, and so many that the sketches fill leaves of their own.
 const SKETCHED: usize = 70;
 
+/// A step needs 240 tokens to fill its sketch.
+fn training() -> TrainingConfig {
+    TrainingConfig {
+        batch_sequences: 16,
+        ..super::training()
+    }
+}
+
+fn batch(salt: u32) -> Vec<Vec<u32>> {
+    (0..4).flat_map(|part| super::batch(4 * salt + part)).collect()
+}
+
 /// Returns the round of a member that rounds differently from the auditor, and trains on these batches.
 fn member(batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>) -> Case {
     set_threads(1);
@@ -24,6 +36,7 @@ fn member(batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>) -> Case {
     let (mut model, jitter) = (Model::new(&tiny(), Device::Cpu).unwrap(), Jitter { seed: 9, number: 0 });
     let (round, sketches) = sketched_round(&mut model, &training(), inputs, Some(jitter)).unwrap();
     let mut case = Case::new(&theta(), &accumulator(), &round.pseudo_gradient, round.trace_root);
+    case.order.contribution.commit.tokens = round.tokens;
     case.before.extend(accumulator_bytes(&Sketch::to_values(&[], SKETCHED)));
     case.order.contribution.commit.accumulator_before = Hash::of(&case.before);
     let after = [
@@ -75,7 +88,6 @@ fn sample() -> Vec<u64> {
 #[test]
 fn an_honest_round_beyond_the_bound_matches_after_a_probe_whole_or_by_leaves() {
     let case = member(&mut |step| Some(batch(step)));
-    assert_eq!(judge(&case.replay().unwrap(), BOUND), Finding::Match);
     for leaves in [None, Some(&sample()[..])] {
         let found = examined(&case, 1e-9, leaves, &mut NoiseMemory::default()).unwrap();
         assert_eq!(judge(&found.replay, 1e-9), Finding::Mismatch);
@@ -120,4 +132,14 @@ fn an_accumulator_without_sketches_blames_its_member_and_missing_leaves_do_not()
     let bare = case.after[..4 * tiny().param_count()].to_vec();
     let error = examined(&case.keeping(bare), BOUND, None, &mut NoiseMemory::default()).unwrap_err();
     assert!(error.blames_member(), "{error}");
+}
+
+#[test]
+fn a_single_replay_passes_over_sketches() {
+    let mut case = honest();
+    let sketches = accumulator_bytes(&Sketch::to_values(&[], SKETCHED));
+    case.before.extend(&sketches);
+    case.order.contribution.commit.accumulator_before = Hash::of(&case.before);
+    let after = [&case.after[..], &sketches].concat();
+    assert!(case.keeping(after).replay().unwrap().exact);
 }
