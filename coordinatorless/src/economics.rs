@@ -37,8 +37,8 @@
 //!   largest quota once. It risks the pay of only `V` batches, so this pays if the quota exceeds `q * V`. An id that is
 //!   younger than `V` rounds risks less still, which no condition covers. Only probation and the slow growth of its
 //!   quota hinder such an id.
-//! - **Small savings.** Audits allow the distance that rounding explains. Where that is more than in short rounds in fp32,
-//!   a member may leave out a share `s` of its work without any risk, and then earns `1 - c + s * c`.
+//! - **Small savings.** Audits allow the distance that rounding explains. In bf16, in TF32 and in long rounds,
+//!   a member may therefore leave out a share `s` of its work without any risk, and then earns `1 - c + s * c`.
 //!
 //! `r`, `c` and `alpha` are [`Assumptions`] of the person who creates the run. They are not part of its configuration.
 

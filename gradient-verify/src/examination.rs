@@ -8,7 +8,7 @@ use crate::noise::{Gap, NoiseMemory, Outcome, Weighed, weigh};
 use crate::replay::{Audit, ReplayError, Replayed};
 use crate::verdict::{Replay, about, explain, nanos, percent};
 
-/// What an auditor needs besides the member's round.
+/// The auditor's settings and memory for one audit.
 pub struct Examiner<'a, E> {
     /// The run's `verification.max_distance`.
     pub bound: f64,

@@ -8,7 +8,7 @@
 //!
 //! A [`Gap`] has three kinds of measures: the distance of the whole round, and each step's two [`Flips`]. A measure's
 //! *excess* is how far it lies beyond the noise, in units of that noise. Each measure has a floor, up to which it is a
-//! match whatever the noise. Of the steps, the worst thirtieth is ignored, because honest steps differ much now and then.
+//! match whatever the noise. The rule ignores the worst step in thirty, because honest steps differ much now and then.
 //! The first step always counts.
 //!
 //! A round is a [`Outcome::Match`] if no excess is above 0.5, or [`Outcome::TooNoisy`] if a guess would be as near.
@@ -62,7 +62,7 @@ pub struct Gap {
     pub steps: Vec<Flips>,
 }
 
-/// What an audit says about a member's round.
+/// The result of an audit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {

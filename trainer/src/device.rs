@@ -65,7 +65,7 @@ pub fn gpus() -> usize {
     }
 }
 
-/// What the driver tells about a GPU.
+/// The driver's description of a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GpuInfo {

@@ -1,4 +1,4 @@
-//! What a member's bytes say about its round.
+//! A member's claim: the pseudo-gradient and the sketches that follow from its shards and accumulators.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use trainer::sketch::{SKETCH_VALUES, Sketch};
 use crate::openings::{Opening, OpeningError, Which, open_leaves};
 use crate::verdict::{Distance, Selection, Sums};
 
-/// What an auditor asks for of each accumulator.
+/// The parts of each accumulator that an auditor asks for.
 pub(super) struct Asked<'a> {
     /// The number of the model's parameters, and of those in `leaves`.
     pub(super) params: usize,

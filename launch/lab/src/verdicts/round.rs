@@ -1,4 +1,4 @@
-//! What goes into a round and what comes out, for honest members and cheats alike.
+//! The input and the result of a round, for honest members and cheats alike.
 
 use coordinatorless::types::Trace;
 use trainer::sketch::Sketch;

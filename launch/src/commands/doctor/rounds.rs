@@ -34,7 +34,7 @@ pub fn precisions(device: Device) -> &'static [Precision] {
     }
 }
 
-/// What the rounds in one precision have shown.
+/// The results of the rounds in one precision.
 #[derive(Debug, Serialize)]
 pub struct Rounds {
     precision: &'static str,
