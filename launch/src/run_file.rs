@@ -4,6 +4,7 @@
 //! `timing.train_secs`, for example. `--set key=value` overrides any setting. All relations between settings are
 //! checked here, before anything is written.
 
+mod bounds;
 mod choices;
 mod former;
 mod model;
@@ -21,12 +22,14 @@ use observer::output::{Bytes, thousands, usage};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
-use trainer::config::{ModelConfig, Precision, TrainingConfig};
+use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::memory::MemoryEstimate;
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
 use trainer::sketch::SKETCH_VALUES;
 
+pub use self::bounds::StepBounds;
+use self::bounds::audit_bounds;
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
@@ -474,21 +477,6 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         )));
     }
     Ok(shared)
-}
-
-/// Returns `verification.max_distance` and `trace_bound` for rounds of up to `steps` steps, from the measurements in
-/// `launch/lab/results/audits.md`.
-///
-/// The first holds honest rounds of 15 steps; beyond it, an auditor measures the round's noise. The second must hold
-/// most rounds of the run's length, because a record takes only traces within it as proof of an audit.
-fn audit_bounds(training: &TrainingConfig, steps: f64) -> (f64, f64) {
-    let ramp = if training.optimizer.ramp.is_some() { 2.0 } else { 1.0 };
-    let (bound, by_length) = match training.precision {
-        Precision::Fp32 => (0.01, [1e-3, 1e-3, 0.15]),
-        Precision::Tf32 => (0.02 * ramp, [0.04, 0.15, 0.8]),
-        Precision::Bf16 => (0.12 * ramp, [0.3, 0.8, 0.8]),
-    };
-    (bound, by_length[usize::from(steps > 15.0) + usize::from(steps > 60.0)])
 }
 
 /// Returns for how many steps the members of a new run store sketches: all, if the run has audits and the sparse codec.

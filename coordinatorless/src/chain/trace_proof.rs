@@ -154,9 +154,16 @@ impl Trace {
     /// differ by more than `bound`. Otherwise returns the first step, counted from 0, that differs by more than `bound`
     /// or that one trace lacks.
     pub fn first_difference(&self, other: &Self, bound: f64) -> Option<usize> {
-        let uneven = self.0.len() != other.0.len();
-        let first = || self.distances(other).position(|distance| distance > bound);
-        (uneven || self.distance(other) > bound).then(|| first().unwrap_or(self.0.len().min(other.0.len())))
+        self.first_difference_by(other, |_| bound)
+    }
+
+    /// Like [`Trace::first_difference`], with a bound for each step, counted from 0.
+    pub fn first_difference_by(&self, other: &Self, bound: impl Fn(usize) -> f64) -> Option<usize> {
+        let steps = self.distances(other).enumerate();
+        let mut beyond = steps.filter(|(step, distance)| *distance > bound(*step));
+        let (first, shared) = (beyond.next().map(|(step, _)| step), self.0.len().min(other.0.len()));
+        let count = usize::from(first.is_some()) + beyond.count();
+        (self.0.len() != other.0.len() || count > shared / OUTLIERS).then(|| first.unwrap_or(shared))
     }
 }
 

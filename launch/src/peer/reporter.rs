@@ -24,6 +24,7 @@ use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
 use super::context::RunContext;
 use super::learning::{Learning, Trouble};
+use crate::run_file::StepBounds;
 
 /// Number of rounds over which speeds are averaged.
 const PACE_ROUNDS: usize = 16;
@@ -405,11 +406,11 @@ impl Reporter {
 
     fn audit(&mut self, signed: &SignedVerdict) {
         let verdict = &signed.verdict;
-        let trace_bound = self.context.config.verification.trace_bound;
-        let steps_agree = verdict
-            .replay_proof
-            .as_ref()
-            .and_then(|shown| shown.first_difference(trace_bound));
+        let bounds = StepBounds {
+            training: &self.context.training,
+            trace_bound: self.context.config.verification.trace_bound,
+        };
+        let steps_agree = bounds.of_verdict(verdict);
         self.write(Event::Audit {
             round: verdict.slot.round.0,
             auditor: signed.auditor,

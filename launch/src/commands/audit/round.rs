@@ -24,7 +24,7 @@ use coordinatorless::store::Store;
 use coordinatorless::types::{CertifiedRecord, Finding, PeerId, Round, SignedVerdict};
 use coordinatorless::wire::Scheme;
 use gradient_verify::noise::{self, NoiseMemory};
-use gradient_verify::{Examination, Replay, ReplayError};
+use gradient_verify::{Examination, ReplayError};
 use observer::commands::ledger;
 use observer::output::{count, print_json, usage};
 use observer::peer_dir::PeerDir;
@@ -35,6 +35,7 @@ use crate::device::{ComputeArgs, threads};
 use crate::peer::auditor::{Evidence, examined};
 use crate::peer::capacity::placements;
 use crate::peer::context::RunContext;
+use crate::run_file::StepBounds;
 
 #[derive(Debug, Args)]
 pub struct RoundArgs {
@@ -79,8 +80,11 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let replayed = examined(&context, &mut model, &source, evidence, &mut NoiseMemory::default());
     let secs = began.elapsed().as_secs_f64();
     let bound = context.config.verification.max_distance;
-    let replay = replayed.as_ref().ok().map(|examination| &examination.replay);
-    let traces = Traced::of(&found, &records.store, &context.config, replay);
+    let steps = StepBounds {
+        training: &context.training,
+        trace_bound: context.config.verification.trace_bound,
+    };
+    let traces = Traced::of(&found, &records.store, steps, replayed.as_ref().ok());
     let outcome = match replayed {
         Ok(examination) => Outcome::of(&found.order, examination, bound),
         Err(error) if error.downcast_ref().is_some_and(ReplayError::blames_member) => Outcome {
@@ -95,8 +99,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         }
         Err(error) => return Err(error).context("the round cannot be replayed here"),
     };
-    let bounds = (bound, context.config.verification.trace_bound);
-    print_outcome(json, &found, &outcome, &traces, bounds, secs)?;
+    print_outcome(json, &found, &outcome, &traces, (bound, steps), secs)?;
     match outcome.finding {
         noise::Outcome::Match => Ok(()),
         noise::Outcome::Mismatch => Err(anyhow!("the replay differs from what was claimed")),
@@ -204,7 +207,7 @@ enum Traced {
 }
 
 impl Traced {
-    fn of(found: &Found, store: &Store, config: &RunConfig, replay: Option<&Replay>) -> Self {
+    fn of(found: &Found, store: &Store, steps: StepBounds<'_>, examined: Option<&Examination>) -> Self {
         let root = found.order.contribution.commit.trace_root;
         let shown = found
             .verdicts
@@ -214,10 +217,11 @@ impl Traced {
             .map(|shown| shown.member_trace.clone())
             .find(|trace| trace.root() == root);
         let own = || store.traces().ok()?.find(root);
-        let (Some(claimed), Some(replay)) = (shown.or_else(own), replay) else {
+        let (Some(claimed), Some(examined)) = (shown.or_else(own), examined) else {
             return Self::Unknown;
         };
-        match replay.trace.first_difference(&claimed, config.verification.trace_bound) {
+        let matches = examined.weighed.outcome != noise::Outcome::Mismatch;
+        match steps.first_difference(&examined.replay.trace, &claimed, matches) {
             Some(step) => Self::Parts(step),
             None => Self::Agree,
         }
@@ -256,17 +260,12 @@ impl Outcome {
     }
 }
 
-/// Returns the index of the first step in which the two traces in a verdict differ: the auditor's and the member's.
-fn parted(signed: &SignedVerdict, trace_bound: f64) -> Option<usize> {
-    signed.verdict.replay_proof.as_ref()?.first_difference(trace_bound)
-}
-
 fn print_outcome(
     json: bool,
     found: &Found,
     outcome: &Outcome,
     traces: &Traced,
-    (bound, trace_bound): (f64, f64),
+    (bound, steps): (f64, StepBounds<'_>),
     secs: f64,
 ) -> Result<()> {
     let contribution = &found.order.contribution;
@@ -277,7 +276,7 @@ fn print_outcome(
     if json {
         let verdicts: Vec<_> = found.verdicts.iter().map(|(at, one)| json!({
             "record": at, "auditor": one.auditor, "draw": one.verdict.draw, "verdict": one.verdict.finding.word(),
-            "rel_l2": one.verdict.distance_nanos as f64 / 1e9, "steps_agree": parted(one, trace_bound),
+            "rel_l2": one.verdict.distance_nanos as f64 / 1e9, "steps_agree": steps.of_verdict(&one.verdict),
         })).collect();
         return print_json(&json!({
             "round": contribution.commit.slot.round, "member": contribution.member, "verdict": outcome.finding.word(),
@@ -331,7 +330,7 @@ fn print_outcome(
                 Finding::NotOpened => "the member did not show its accumulators".to_owned(),
                 Finding::TraceWithheld => "the member did not show its training steps, or showed wrong ones".to_owned(),
             },
-            parted(one, trace_bound).map_or(String::new(), |step| format!(
+            steps.of_verdict(&one.verdict).map_or(String::new(), |step| format!(
                 ": {}",
                 trace_proof::describe_difference(step)
             ))
