@@ -84,6 +84,13 @@ impl Examination {
     #[must_use]
     pub fn explain(&self, order: &AuditTask, bound: f64) -> String {
         let (replay, false_steps) = (&self.replay, self.false_steps());
+        if self.weighed.outcome == Outcome::Unclear && self.weighed.noise.is_none() {
+            return format!(
+                "peer {} sent the right result for round {}, but its steps have other gradients than the replay's, so nobody is accused or confirmed",
+                order.contribution.member.short(),
+                order.work.round,
+            );
+        }
         if !replay.selection_ok || (self.weighed.noise.is_none() && false_steps.is_empty()) {
             return explain(order, replay, bound);
         }
