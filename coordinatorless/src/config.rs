@@ -6,7 +6,8 @@
 //! here.
 //!
 //! A key that a stored file lacks means the behaviour from before that key existed. So the `Default` of a new setting
-//! is the old behaviour, and `murmur new` writes the value that it chooses for new runs.
+//! is the old behaviour, and `murmur new` writes the value that it chooses for new runs. A rule that nobody would turn
+//! off has no key, and follows from the run's `protocol`.
 
 mod agreed;
 
@@ -87,7 +88,8 @@ impl DataConfig {
 pub struct TimingConfig {
     /// Seconds after which a member stops training and publishes its work; 0.1 to 86400.
     pub train_secs: f64,
-    /// Seconds after which the first proposer proposes a record at the latest; at least `train_secs`.
+    /// Seconds after which the first proposer proposes a record without those that are missing; at least `train_secs`.
+    /// If [`RunConfig::adapts_deadline`], a slow exchange moves this time.
     pub collect_secs: f64,
     /// Seconds after `collect_secs` in which members fetch missing contributions, before the first view (attempt to
     /// agree on the record) times out.
@@ -360,6 +362,16 @@ pub enum ConfigError {
 }
 
 impl RunConfig {
+    /// Whether a round's deadline waits for a slow exchange of contributions (R10).
+    pub fn adapts_deadline(&self) -> bool {
+        self.protocol >= 16
+    }
+
+    /// Whether fractions of points add up over the rounds (R29). Otherwise each round's are dropped.
+    pub fn carries_fractions(&self) -> bool {
+        self.protocol >= 16
+    }
+
     /// Writes the configuration in canonical form: the text of `run.toml` for a new run.
     pub fn to_canonical_toml(&self) -> String {
         // This cannot fail, because TOML can express every field: strings, integers, finite floats (checked by

@@ -11,8 +11,11 @@
 //! more are merged into spans of a sixteenth of `vesting_rounds`. A span vests with its last round. So an account has a
 //! few dozen entries at most.
 
+mod pay;
+
 use rkyv::{Archive, Deserialize, Serialize};
 
+pub use self::pay::Pay;
 use crate::config::RewardConfig;
 use crate::evm::Address;
 use crate::types::*;
@@ -115,11 +118,9 @@ impl Account {
             }
     }
 
-    /// Points for training on `tokens` tokens, with the current liveness multiplier.
-    fn worth(&self, rewards: &RewardConfig, tokens: u64) -> u128 {
-        let seconds = self.rewarded_rounds.saturating_mul(rewards.nominal_round_secs);
-        let flops = u128::from(tokens).saturating_mul(u128::from(rewards.flops_per_token));
-        (flops / 1_000_000_000).saturating_mul(u128::from(liveness_millionths(seconds))) / 1_000_000
+    /// The current liveness multiplier, in millionths.
+    fn multiplier(&self, pay: Pay<'_>) -> u64 {
+        liveness_millionths(self.rewarded_rounds.saturating_mul(pay.rewards.nominal_round_secs))
     }
 
     /// Adds points to the grant of `round`. Points for training and for audits in one round share one grant.
@@ -193,9 +194,9 @@ impl Ledger {
 
     /// Grants a member the points for its counted work in `round` (R29). `lives` is false if the member failed its last
     /// speed test; its liveness multiplier then does not grow.
-    pub fn grant(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64, lives: bool) {
-        let account = self.open(id);
-        let points = account.worth(rewards, tokens);
+    pub fn grant<'a>(&mut self, pay: impl Into<Pay<'a>>, id: PeerId, round: Round, tokens: u64, lives: bool) {
+        let (account, pay) = (self.open(id), pay.into());
+        let points = pay.training(account.multiplier(pay), account.tokens, tokens);
         account.tokens = account.tokens.saturating_add(tokens);
         account.rounds = account.rounds.saturating_add(1);
         account.rewarded_rounds = account.rewarded_rounds.saturating_add(u64::from(lives));
@@ -205,10 +206,9 @@ impl Ledger {
 
     /// Grants an auditor the reward for a proven audit of `tokens` tokens. `round` is the round whose record settles
     /// the audit. The reward vests or is lost with the auditor's other points of this round.
-    pub fn bounty(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64) {
-        let account = self.open(id);
-        let whole = account.worth(rewards, tokens);
-        let points = whole.saturating_mul(u128::from(rewards.audit_bounty_permille)) / 1000;
+    pub fn bounty<'a>(&mut self, pay: impl Into<Pay<'a>>, id: PeerId, round: Round, tokens: u64) {
+        let (account, pay) = (self.open(id), pay.into());
+        let points = pay.audit(account.multiplier(pay), account.audits, tokens);
         account.audits = account.audits.saturating_add(1);
         account.receive(round, points);
         self.issued = self.issued.saturating_add(points);
@@ -307,14 +307,14 @@ impl Ledger {
     /// Takes `times` as many points as this claim is worth, as far as they have not vested: first those of the round
     /// itself and of earlier rounds, then those of later ones. Afterwards the account needs new audits that prove
     /// its work. Returns the number of points taken.
-    pub fn fail(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64, times: u64) -> u128 {
+    pub fn fail<'a>(&mut self, pay: impl Into<Pay<'a>>, id: PeerId, round: Round, tokens: u64, times: u64) -> u128 {
         let mut points = self.void(id, round);
-        let account = self.open(id);
+        let (account, pay) = (self.open(id), pay.into());
         if account.proofs >= REQUIRED_PROOFS {
             account.proven_until = round;
         }
         account.proofs = 0;
-        let owed = account.worth(rewards, tokens).saturating_mul(u128::from(times));
+        let owed = pay.penalty(account.multiplier(pay), tokens, times);
         let mut left = owed.saturating_sub(points);
         let after = account.provisional.partition_point(|grant| grant.round <= round);
         let (before, after) = account.provisional.split_at_mut(after);

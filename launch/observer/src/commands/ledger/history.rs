@@ -3,9 +3,9 @@
 use std::fmt;
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::ledger::{Account, Ledger};
+use coordinatorless::chain::ledger::{Account, Ledger, Pay};
 use coordinatorless::chain::members::MemberStatus;
-use coordinatorless::config::{RewardConfig, RunConfig};
+use coordinatorless::config::RunConfig;
 use coordinatorless::notice::Notice;
 use coordinatorless::types::{Finding, PeerId, Round};
 use serde_json::{Value, json};
@@ -136,7 +136,7 @@ impl History {
             (false, false) => None,
         };
         let ledgers = [&before.ledger, &after.ledger];
-        self.add_points(&config.rewards, round, ledgers, notices, unchecked);
+        self.add_points(config.into(), round, ledgers, notices, unchecked);
         let is_told = notices.iter().filter_map(event).any(|(member, ..)| member == id);
         if before.is_active(&id) && !after.is_active(&id) && !is_told {
             let cut_off = "was cut off; the others went on without it, on a new branch";
@@ -147,7 +147,7 @@ impl History {
     /// Adds what one record changed in the member's account. `unchecked` is the reason for losses without a notice.
     fn add_points(
         &mut self,
-        rewards: &RewardConfig,
+        pay: Pay<'_>,
         round: Round,
         ledgers: [&Ledger; 2],
         notices: &[Notice],
@@ -161,7 +161,7 @@ impl History {
         let (tokens, audits) = (new.tokens - old.tokens, new.audits - old.audits);
         let trained = match tokens {
             0 => 0,
-            _ => training_points(rewards, &old, round, tokens) as i128,
+            _ => training_points(pay, &old, round, tokens) as i128,
         };
         let audited = if audits > 0 { earned - trained } else { 0 };
         let events: Vec<_> = notices
@@ -240,18 +240,19 @@ pub fn account_of(ledger: &Ledger, id: PeerId) -> Account {
 }
 
 /// Returns the points that a member with this account gets for training on `tokens` tokens.
-fn training_points(rewards: &RewardConfig, account: &Account, round: Round, tokens: u64) -> u128 {
+fn training_points(pay: Pay<'_>, account: &Account, round: Round, tokens: u64) -> u128 {
     let mut alone = Ledger {
         accounts: vec![account.clone()],
         ..Ledger::default()
     };
-    alone.grant(rewards, account.id, round, tokens, true);
+    alone.grant(pay, account.id, round, tokens, true);
     alone.issued
 }
 
 #[cfg(test)]
 mod tests {
     use coordinatorless::chain::ledger::Grant;
+    use coordinatorless::config::RewardConfig;
 
     use super::*;
 
@@ -295,7 +296,7 @@ mod tests {
             }
             ledger.vest(&rewards, round, None, |_| 0);
             let unchecked = (round.0 > 100).then_some("was gone");
-            history.add_points(&rewards, round, [&before, &ledger], &notices, unchecked);
+            history.add_points(Pay::from(&rewards), round, [&before, &ledger], &notices, unchecked);
         }
         (history, ledger)
     }
@@ -343,7 +344,7 @@ mod tests {
         let mut add = |round, change: fn(&mut Ledger)| {
             let before = ledger.clone();
             change(&mut ledger);
-            history.add_points(&rewards, round, [&before, &ledger], &[], None);
+            history.add_points(Pay::from(&rewards), round, [&before, &ledger], &[], None);
         };
         add(Round(1), |ledger| {
             let grant = Grant {
