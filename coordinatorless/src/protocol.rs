@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `peers` | heartbeats: which members are alive, and which contributions they hold |
 //! | `contributions` | this peer's own training; commits and blobs of the round |
+//! | `deadline` | how long the round waits for contributions |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
 //! | `audits` | audits that this peer must do |
@@ -33,7 +34,7 @@
 //! | R7 | quotas are filled from one stream, requeued batches first | [`crate::chain::assignment`] |
 //! | R8 | a member trains until its quota is done or time is up, then commits | `contributions` |
 //! | R9 | members fetch committed blobs at once and say what they hold | `contributions`, `peers`, `context` |
-//! | R10 | the proposer names the contributions that more than 2/3 of the weight hold | `contributions`, [`State`] |
+//! | R10 | the proposer names the contributions that more than 2/3 of the weight hold | `contributions`, `deadline` |
 //! | R11 | a prevote says: I hold every blob, and the record follows the rules | `proposals` |
 //! | R12 | a record that omits an available contribution gets no vote in views 0 and 1 | `contributions` |
 //! | R13 | a decided record is applied; a contribution that it does not count has no effect | `advance` |
@@ -77,6 +78,7 @@ mod audits;
 pub mod clock;
 mod context;
 mod contributions;
+mod deadline;
 pub mod event;
 mod other_branches;
 mod peers;
@@ -101,6 +103,7 @@ use advance::Timing;
 use audits::Audits;
 use context::{Context, Outbox, Topology};
 use contributions::{Contributions, Training};
+use deadline::Deadline;
 use event::{Effect, Event, Timer};
 use peers::Peers;
 use pool::Pool;
@@ -190,6 +193,7 @@ impl State {
             model: None,
             parent_view,
             round_began: 0,
+            deadline: Deadline::default(),
             observing: false,
             leaving: false,
             last_round: setup.last_round,
@@ -256,6 +260,7 @@ impl State {
             Event::Timer(Timer::Collect) => self.propose(),
             Event::Timer(Timer::Heartbeat) => self.send_heartbeat(),
             Event::Timer(Timer::Agreement(timer)) => {
+                self.move_deadline();
                 let outputs = self.proposals.on_timeout(&self.ctx, timer);
                 self.run_engine(outputs);
             }
@@ -568,8 +573,9 @@ impl State {
     }
 
     /// Proposes a record if it is this peer's turn. In view 0, waits until all expected contributions are available or
-    /// `collect_secs` are over (R10).
+    /// the deadline has passed (R10).
     fn propose(&mut self) {
+        self.move_deadline();
         let (Some(view), Some(model_root)) = (self.proposals.awaited_view(), self.ctx.model) else {
             return;
         };
@@ -584,12 +590,15 @@ impl State {
                 return;
             }
         } else if view == 0 {
-            let deadline = self.ctx.round_began + micros(self.ctx.config.timing.collect_secs);
+            let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {
                 let complete = self.contributions.complete_at(&self.ctx, &self.peers);
                 match complete.filter(|at| *at < deadline) {
                     Some(at) if at <= self.ctx.now => {}
                     Some(at) => return self.out.push(Effect::SetTimer(Timer::Collect, at)),
+                    None if self.ctx.deadline.has_moved() => {
+                        return self.out.push(Effect::SetTimer(Timer::Collect, deadline));
+                    }
                     None => return,
                 }
             }

@@ -8,6 +8,7 @@
 
 mod adversary;
 mod check;
+mod conditions;
 mod fault;
 mod scenario;
 mod shrink;
@@ -15,9 +16,10 @@ mod world;
 
 pub use adversary::{LiarKind, Liars};
 pub use check::{Invariant, Violation};
+pub use conditions::{Conditions, Lines};
 pub use fault::{Chaos, Fault, FaultKind};
 pub use scenario::{Link, Scenario, ScenarioError};
-pub use shrink::shrink;
+pub use shrink::{shrink, shrink_under};
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -86,8 +88,13 @@ pub fn run(scenario: &Scenario) -> Report {
 
 /// Like [`run`]. Also returns the run's configuration, and the records that the first peer had stored at the end.
 pub fn run_and_save(scenario: &Scenario) -> (Report, Arc<RunConfig>, Vec<Arc<CertifiedRecord>>) {
+    run_under(&Conditions::default(), scenario)
+}
+
+/// Like [`run_and_save`], under these conditions.
+pub fn run_under(conditions: &Conditions, scenario: &Scenario) -> (Report, Arc<RunConfig>, Vec<Arc<CertifiedRecord>>) {
     let began = std::time::Instant::now();
-    let mut world = world::World::new(scenario);
+    let mut world = world::World::under(conditions, scenario);
     world.run();
     let (digest, violations) = world.finish();
     let per = (scenario.peers as f64 * scenario.rounds as f64).max(1.0);
@@ -144,6 +151,11 @@ pub struct Seeds {
 
 /// Runs `count` seeds, beginning with the scenario's own, on all cores. Starts no further run once one has failed.
 pub fn run_seeds(scenario: &Scenario, count: u64) -> Seeds {
+    run_seeds_under(&Conditions::default(), scenario, count)
+}
+
+/// Like [`run_seeds`], under these conditions.
+pub fn run_seeds_under(conditions: &Conditions, scenario: &Scenario, count: u64) -> Seeds {
     let next = AtomicU64::new(0);
     let (passed, beyond) = (AtomicU64::new(0), AtomicU64::new(0));
     let failed: Mutex<Option<Report>> = Mutex::new(None);
@@ -155,10 +167,11 @@ pub fn run_seeds(scenario: &Scenario, count: u64) -> Seeds {
                 return;
             }
             let seed = scenario.seed.wrapping_add(at);
-            let report = run(&Scenario {
+            let seeded = Scenario {
                 seed,
                 ..scenario.clone()
-            });
+            };
+            let (report, ..) = run_under(conditions, &seeded);
             if report.ok {
                 passed.fetch_add(1, Ordering::Relaxed);
                 beyond.fetch_add(u64::from(report.beyond_model), Ordering::Relaxed);

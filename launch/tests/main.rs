@@ -18,6 +18,7 @@ mod proofs;
 mod python;
 mod released;
 mod resume;
+mod slow_exchange;
 mod slow_links;
 mod stop;
 mod surface;

@@ -28,6 +28,13 @@ pub struct AgreementTimer {
     pub view: View,
 }
 
+impl AgreementTimer {
+    /// Whether this is the timeout [`Timeouts::propose_first`].
+    pub(crate) fn awaits_first_proposal(&self) -> bool {
+        self.view == 0 && self.kind == kind_of(bft::TimeoutKind::Propose)
+    }
+}
+
 /// An instruction to the caller, which must carry out all instructions in the order given.
 #[derive(Clone, Debug)]
 #[allow(

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::context::Topology;
+use super::deadline::Deadline;
 use super::event::{Effect, Timer};
 use super::other_branches::Choice;
 use super::regroup::Regrouping;
@@ -36,12 +37,12 @@ impl State {
         ctx.topology = Topology::new(&ctx.chain, &ctx.voters, &ctx.me()).after(&ctx.topology);
         ctx.assignment = ctx.chain.assignment(&ctx.config);
         ctx.round_began = ctx.now;
+        ctx.deadline = Deadline::new(&ctx.config, ctx.now);
         ctx.observing = !votes;
         self.peers.start_round(&self.ctx);
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
-        let deadline = self.ctx.now + micros(self.ctx.config.timing.collect_secs);
-        self.out.push(Effect::SetTimer(Timer::Collect, deadline));
+        self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
         let outputs = self.proposals.start_round(&self.ctx, votes && !self.ctx.is_finished());
         self.run_engine(outputs);
         early_commits.for_each(|message| self.on_commit(&message));
@@ -50,6 +51,18 @@ impl State {
         self.speed_tests.check_openings(&self.ctx, &self.peers, &mut self.out);
         self.training.start_round(&self.ctx, &mut self.out);
         self.continue_training();
+    }
+
+    /// Lets the round's deadline follow what this peer still waits for (R10).
+    pub(super) fn move_deadline(&mut self) {
+        if !self.ctx.config.adapts_deadline() {
+            return;
+        }
+        let bytes = self.contributions.on_the_way(&self.ctx, &self.peers);
+        self.ctx.deadline.on_exchange(self.ctx.now, bytes);
+        if self.ctx.model.is_none() {
+            self.ctx.deadline.on_applying(self.ctx.now);
+        }
     }
 
     /// Appends a decided record (R13). Either this peer's own engine decided it, or its certificate was checked.
@@ -170,6 +183,7 @@ impl State {
         }
         let tip = self.ctx.chain.agreed.round;
         if round == tip {
+            self.move_deadline();
             self.ctx.model = Some(model_root);
             self.continue_training();
             self.vote_on_ready_proposals();

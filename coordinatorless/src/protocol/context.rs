@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::deadline::Deadline;
 use super::event::Effect;
 use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
@@ -60,8 +61,9 @@ pub(super) struct Context {
     pub model: Option<Hash>,
     /// The view (attempt to agree) in which the last record was decided.
     pub parent_view: View,
-    /// The time at which this peer began the round in progress. The round's deadlines count from here.
+    /// The time at which this peer began the round in progress.
     pub round_began: Micros,
+    pub deadline: Deadline,
     /// Whether this peer lost its log. If so, it signs no commit, vote or regroup statement until the next decision
     /// (restart, R19).
     pub observing: bool,

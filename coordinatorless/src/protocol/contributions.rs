@@ -16,6 +16,10 @@ use crate::wire::{Body, Signed};
 const REPEATED_COMMITS: usize = 4;
 /// Age from which a commit is sent again to members that lack it. A younger one may still be on its way.
 const REPEAT_AFTER: Micros = SECOND / 2;
+/// A member that has missed this many rounds in a row makes a round wait only with its weight.
+const CHANCES: u32 = 4;
+/// The most seconds between two repetitions of a commit.
+const LONGEST_PAUSE: u64 = 16;
 /// For each member, this many voters send its commit again to those that lack it.
 const REPEATERS: usize = 16;
 
@@ -363,18 +367,66 @@ impl Contributions {
         self.commits.values().filter(may_count).cloned().collect()
     }
 
+    /// Whether a contribution is available, or does not decode.
+    fn has_arrived(&self, ctx: &Context, one: &Contribution) -> bool {
+        self.bad.contains(&one.commit.blob) || self.is_available(ctx, one)
+    }
+
+    /// Returns the bytes of the contributions that living members have committed and that are not available yet, if
+    /// these members have more than a third of the weight. So liars alone cannot make a round wait.
+    pub fn on_the_way(&self, ctx: &Context, peers: &Peers) -> Option<u64> {
+        let (mut weight, mut bytes) = (0, 0_u64);
+        for one in self.commits.values() {
+            if !self.has_arrived(ctx, one) && peers.is_alive(ctx, ctx.now, &one.member) {
+                weight += u128::from(ctx.voters.weight_of(&one.member));
+                bytes = bytes.saturating_add(one.commit.len);
+            }
+        }
+        let is_much = 3 * weight > u128::from(ctx.voters.total());
+        is_much.then_some(bytes).or_else(|| self.held_up(ctx, peers))
+    }
+
+    /// In a small run before probation, returns the bytes that members wait for, if more than a third of them are still
+    /// sending their own contribution or fetching an available one.
+    ///
+    /// A founder is a quorum by itself. Without this rule, those who join it over slow lines would always be a round
+    /// behind, and never get weight. New keys can abuse the rule, but they can take over such a run anyway.
+    fn held_up(&self, ctx: &Context, peers: &Peers) -> Option<u64> {
+        let working = &ctx.assignment.members;
+        if ctx.chain.agreed.has_probation || working.len() > FULL_MESH_LIMIT {
+            return None;
+        }
+        let awaited = |id: &PeerId| {
+            ctx.chain.member(id).filter(|one| one.missed_rounds < CHANCES)?;
+            let own = self.commits.get(id).filter(|one| !self.has_arrived(ctx, one));
+            let lacking = || {
+                let heartbeat = peers
+                    .heartbeat(id)
+                    .filter(|one| one.slot == ctx.slot() && *id != ctx.me())?;
+                let index = self
+                    .quorum_since
+                    .keys()
+                    .find(|index| !heartbeat.held.contains(**index))?;
+                self.commits.get(&ctx.topology.member_at(*index)?)
+            };
+            let one = own.or_else(lacking).filter(|_| peers.is_alive(ctx, ctx.now, id))?;
+            Some(one.commit.len)
+        };
+        let each: Vec<u64> = working.iter().filter_map(|(id, _)| awaited(id)).collect();
+        (3 * each.len() > working.len()).then(|| each.iter().sum())
+    }
+
     /// Returns the time from which the proposer need not wait for more contributions. That is now if every living
     /// member with assigned work has an available contribution, or one that does not decode. `None`: some contributions
     /// are still expected.
     ///
     /// Joining costs nothing, so a round does not wait long for members that only send heartbeats. Once all steady
     /// members (those that delivered in the last rounds) have delivered, the others get the same time once more: if
-    /// that took 40 seconds, the proposer waits until second 80.
+    /// that took 40 seconds, the proposer waits until second 80, or for the end of a slow exchange.
     pub fn complete_at(&self, ctx: &Context, peers: &Peers) -> Option<Micros> {
         let (mut any, mut missing, mut since) = (false, false, None);
         for (id, _) in &ctx.assignment.members {
-            let is_settled = |one: &Contribution| self.bad.contains(&one.commit.blob) || self.is_available(ctx, one);
-            let settled = self.commits.get(id).is_some_and(is_settled);
+            let settled = self.commits.get(id).is_some_and(|one| self.has_arrived(ctx, one));
             let is_steady = ctx.chain.is_steady(id);
             any |= settled;
             if settled {
@@ -390,7 +442,7 @@ impl Contributions {
         }
         let twice = |since: Micros| since + since.saturating_sub(ctx.round_began);
         match missing {
-            true => since.map(twice),
+            true => since.map(|since| twice(since).max(ctx.deadline.exchange())),
             false => any.then_some(ctx.now),
         }
     }
@@ -441,11 +493,15 @@ impl Contributions {
     }
 
     /// The commit of the member with this index, if this peer holds its blob, and if the commit is so old that all
-    /// members should have it.
+    /// members should have it. In a long exchange, members lack blobs and not commits, so old commits are due ever more
+    /// seldom: otherwise they would take a sixth of a home line in a run of 128.
     fn repeatable(&self, ctx: &Context, index: usize) -> Option<&Contribution> {
         let member = ctx.topology.member_at(index)?;
         let (arrived, one) = (self.arrived.get(&member)?, self.commits.get(&member)?);
-        (ctx.now >= arrived + REPEAT_AFTER && self.held.contains(&one.commit.blob)).then_some(one)
+        let age = ctx.now.saturating_sub(*arrived);
+        let pause = (age / SECOND / 8).clamp(1, LONGEST_PAUSE);
+        let is_due = !ctx.config.adapts_deadline() || (age / SECOND).is_multiple_of(pause);
+        (age >= REPEAT_AFTER && is_due && self.held.contains(&one.commit.blob)).then_some(one)
     }
 
     /// Members whose contribution this peer holds, as indices in the sorted list of active members.

@@ -99,6 +99,10 @@ impl Proposals {
         if (timer.branch, timer.round) != ctx.height() {
             return Vec::new();
         }
+        let due = ctx.deadline.at() + micros(ctx.config.timing.fetch_secs);
+        if timer.awaits_first_proposal() && ctx.deadline.has_moved() && ctx.now < due {
+            return vec![Output::SetTimer(timer, due)];
+        }
         self.agreement.timeout(ctx.now, timer)
     }
 

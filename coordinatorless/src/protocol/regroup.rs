@@ -225,7 +225,7 @@ impl Regrouping {
         let has_begun = |(attempt, id): &(u32, PeerId)| *attempt > self.acted && leads(id);
         let waits = !leads(&ctx.me()) && alive.iter().any(leads) && !self.statements.keys().any(has_begun);
         let patience = if waits { 2 * overdue } else { patience };
-        if ctx.now < ctx.round_began + patience {
+        if ctx.now < ctx.deadline.overdue_from() + patience {
             return false;
         }
         self.state_survivors(ctx, proposals, alive, out);

@@ -229,7 +229,7 @@ pub(super) fn check_next(
 fn may_switch_to(ctx: &Context, peers: &Peers, share: u64) -> bool {
     let time = &ctx.config.timing;
     let overdue = micros(time.collect_secs + time.fetch_secs + ctx.config.membership.regroup_secs);
-    if ctx.now < ctx.round_began + overdue / 2 {
+    if ctx.now < ctx.deadline.overdue_from() + overdue / 2 {
         return false;
     }
     let (me, branch) = (ctx.me(), ctx.chain.agreed.branch);

@@ -256,8 +256,7 @@ impl Scenario {
         let mut genesis: Vec<GenesisMember> = founders.map(|peer| founder(&self.keys(peer))).collect();
         genesis.sort();
         RunConfig {
-            // New behaviour is a setting, so a scenario without such a setting must decide the records of this release.
-            protocol: 15,
+            protocol: OLDEST_PROTOCOL,
             name: "sim".into(),
             nonce: self.seed.to_string(),
             data: DataConfig {

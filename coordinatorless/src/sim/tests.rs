@@ -4,6 +4,7 @@ use super::*;
 mod bench;
 mod digests;
 mod healing;
+mod lines;
 mod records;
 mod regroup;
 mod reunion;

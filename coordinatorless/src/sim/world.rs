@@ -6,6 +6,7 @@
 //! | `processes` | starts, ends and restarts peers |
 //! | `effects` | carries out the effects of a peer's state machine |
 //! | `links` | delivers messages |
+//! | `lines` | shares each peer's line among its messages and transfers |
 //! | `transfers` | transfers blobs, and computes the simulated models |
 //! | `work` | training and audits |
 //! | `speed_tests` | speed tests |
@@ -18,6 +19,7 @@ mod duplicates;
 mod effects;
 mod faults;
 mod liars;
+mod lines;
 mod links;
 mod liveness;
 mod processes;
@@ -34,9 +36,11 @@ use rand_chacha::ChaCha12Rng;
 
 use self::faults::ActiveFaults;
 use self::liars::AllLiars;
+use self::lines::Traffic;
 use self::liveness::Liveness;
 use self::work::TraceQuery;
 use super::check::{Checker, Invariant, Violation};
+use super::conditions::Conditions;
 use super::scenario::Scenario;
 use crate::chain::TrainingTask;
 use crate::chain::audits::AuditTask;
@@ -181,6 +185,8 @@ enum Item {
     PowerOn(usize),
     /// The next check of which peers believe others to be alive.
     MeasureLiveness,
+    /// The transfers on shared lines move on.
+    Flow,
     Exit {
         peer: usize,
         life: u32,
@@ -203,6 +209,8 @@ pub(super) struct World {
     index: BTreeMap<PeerId, usize>,
     /// Each peer's side of a network partition. Peers on different sides cannot reach each other.
     partition: Vec<usize>,
+    /// Only with shared lines.
+    traffic: Option<Traffic>,
     checker: Checker,
     digest: blake3::Hasher,
     /// The digest over every message sent.
@@ -233,9 +241,17 @@ pub(super) struct World {
 }
 
 impl World {
+    #[cfg(test)]
     pub fn new(scenario: &Scenario) -> Self {
+        Self::under(&Conditions::default(), scenario)
+    }
+
+    pub fn under(conditions: &Conditions, scenario: &Scenario) -> Self {
         let scenario = &scenario.expanded();
-        let config = Arc::new(scenario.config());
+        let config = Arc::new(RunConfig {
+            protocol: conditions.protocol,
+            ..scenario.config()
+        });
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();
         let peers: Vec<Peer> = (0..scenario.peers)
             .map(|peer| {
@@ -260,6 +276,7 @@ impl World {
             items: Vec::new(),
             free_items: Vec::new(),
             partition: vec![0; scenario.peers],
+            traffic: conditions.lines.clone().map(Traffic::new),
             index,
             peers,
             checker: Checker::default(),
@@ -290,6 +307,9 @@ impl World {
         founders.into_iter().for_each(|peer| world.start(peer, true));
         if world.scenario.watch {
             world.push(1, Item::MeasureLiveness);
+        }
+        if world.traffic.is_some() {
+            world.push(1, Item::Flow);
         }
         world
     }
@@ -459,6 +479,7 @@ impl World {
             Item::StartUnlessHeard { peer, first } => self.start_unless_heard(peer, first),
             Item::Fault(at) => self.fault(at),
             Item::PowerOn(peer) => self.power_on(peer),
+            Item::Flow => self.flow(),
             Item::MeasureLiveness => self.measure_liveness(),
             Item::Exit { peer, life } if self.peers[peer].life == life => self.crash(peer),
             Item::Exit { .. } => {}

@@ -9,7 +9,7 @@ use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use coordinatorless::config::RunConfig;
-use coordinatorless::sim::{Report, Scenario, Seeds, run_and_save, run_seeds, shrink};
+use coordinatorless::sim::{Conditions, Report, Scenario, Seeds, run_seeds_under, run_under, shrink_under};
 use coordinatorless::store::Store;
 use coordinatorless::types::CertifiedRecord;
 use coordinatorless::wire::Scheme;
@@ -50,13 +50,13 @@ pub struct SimArgs {
 /// # Errors
 /// The file is not a scenario (exit code 2), or the run breaks an invariant of the protocol.
 pub fn run(args: &SimArgs) -> Result<()> {
-    let mut scenario = match &args.scenario {
+    let (conditions, mut scenario) = match &args.scenario {
         Some(path) => {
             let text = std::fs::read_to_string(path)
                 .map_err(|error| usage(format!("cannot read the scenario {}: {error}", path.display())))?;
             read(&text).map_err(|error| usage(format!("{}: {error}", path.display())))?
         }
-        None => Scenario::default(),
+        None => Default::default(),
     };
     scenario.seed = args.seed.unwrap_or(scenario.seed);
     scenario.peers = args.peers.unwrap_or(scenario.peers);
@@ -65,7 +65,7 @@ pub fn run(args: &SimArgs) -> Result<()> {
     scenario.check().map_err(usage)?;
     let report = if args.seeds > 1 {
         let began = Instant::now();
-        let Seeds { passed, beyond, failed } = run_seeds(&scenario, args.seeds);
+        let Seeds { passed, beyond, failed } = run_seeds_under(&conditions, &scenario, args.seeds);
         eprintln!(
             "{}: {passed} of {} seeds from {} on passed in {:.1} s; in {beyond} of them a third of the weight came to lie",
             scenario.name,
@@ -81,7 +81,7 @@ pub fn run(args: &SimArgs) -> Result<()> {
             None => return Ok(()),
         }
     } else {
-        let (report, config, records) = run_and_save(&scenario);
+        let (report, config, records) = run_under(&conditions, &scenario);
         if let Some(folder) = &args.save {
             save(folder, &config, &records)?;
         }
@@ -96,7 +96,7 @@ pub fn run(args: &SimArgs) -> Result<()> {
         return Ok(());
     }
     scenario.seed = report.seed;
-    shorten(&scenario, args.regress.as_deref())?;
+    shorten(&conditions, &scenario, args.regress.as_deref())?;
     bail!(
         "{} violations in {} with seed {}",
         report.violations.len(),
@@ -106,15 +106,17 @@ pub fn run(args: &SimArgs) -> Result<()> {
 }
 
 /// Reads a scenario, which may use settings of earlier versions.
-fn read(text: &str) -> Result<Scenario> {
+fn read(text: &str) -> Result<(Conditions, Scenario)> {
     let written: toml::Table = text.parse()?;
     let mut present = written.clone();
     accept_former_settings(&mut present)?;
-    Ok(match present == written {
+    let conditions = Conditions::take(&mut present)?;
+    let scenario = match present == written {
         // Errors in the file's own text name their line.
         true => Scenario::from_toml(text)?,
         false => Scenario::from_toml(&present.to_string())?,
-    })
+    };
+    Ok((conditions, scenario))
 }
 
 /// Writes the records into a folder as a peer does.
@@ -158,11 +160,11 @@ fn show(report: &Report) -> Result<()> {
 
 /// Looks for a shorter scenario that breaks the same invariant, and writes it into `folder`, or to stderr if no folder
 /// is given.
-fn shorten(scenario: &Scenario, folder: Option<&Path>) -> Result<()> {
-    let Some((short, report)) = shrink(scenario) else {
+fn shorten(conditions: &Conditions, scenario: &Scenario, folder: Option<&Path>) -> Result<()> {
+    let Some((short, report)) = shrink_under(conditions, scenario) else {
         return Ok(());
     };
-    let text = short.to_toml()?;
+    let text = conditions.to_toml(&short)?;
     match folder {
         Some(folder) => {
             std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;

@@ -127,6 +127,7 @@ impl World {
             Item::Fault(_)
             | Item::PowerOn(_)
             | Item::MeasureLiveness
+            | Item::Flow
             | Item::StartIfKeyIsFree(_)
             | Item::StartUnlessHeard { .. }
             | Item::Exit { .. } => return None,

@@ -89,12 +89,14 @@ impl World {
             let frame = message.to_link(self.peers[at].keys.id(), self.genesis.agreed.run);
             return self.send_frame(at, to, &frame);
         }
+        let (now, traffic) = (self.now, self.traffic.as_mut());
+        let queued = traffic.map_or(0, |traffic| traffic.send(now, at, frame.bytes));
         let copies = 1 + u32::from(self.rng.random_bool(self.scenario.link.duplicate));
         for _ in 0..copies {
             if let Some(delay) = self.delay(at, to) {
                 let (life, from) = (self.peers[to].life, self.peers[at].keys.id());
                 self.push(
-                    self.now + delay,
+                    self.now + queued + delay,
                     Item::Deliver {
                         to,
                         life,

@@ -1,5 +1,6 @@
 //! Simulated transfers of blobs, and the models that follow from decided records.
 
+use super::lines::Flow;
 use super::{Item, World};
 use crate::fault_injection::{Bug, planted};
 use crate::node::max_records_after_snapshot;
@@ -22,8 +23,17 @@ impl World {
                 && self.peers[*holder].disk.blobs.contains(&commit.blob)
                 && self.liars.serves(*holder, &commit.blob, &self.peers[at].keys.id())
         });
-        let transfer = (commit.len as f64 / self.scenario.link.bandwidth * 1e6) as Micros;
         let life = self.peers[at].life;
+        if let (Some(traffic), Some(from)) = (&mut self.traffic, holder) {
+            return traffic.start(Flow {
+                from,
+                to: at,
+                life,
+                blob: commit.blob,
+                bytes_left: commit.len as f64,
+            });
+        }
+        let transfer = (commit.len as f64 / self.scenario.link.bandwidth * 1e6) as Micros;
         // The transport sends lost packets again, which takes time.
         let slow = 1.0 + 4.0 * self.scenario.link.loss;
         let delay = ((2.0 * self.scenario.link.latency_ms * 1000.0 + transfer as f64) * slow) as Micros;
@@ -37,6 +47,25 @@ impl World {
                 from,
             },
         );
+    }
+
+    /// Moves the transfers on shared lines on.
+    pub(super) fn flow(&mut self) {
+        let Some(traffic) = &mut self.traffic else { return };
+        let (peers, sides, next) = (&self.peers, &self.partition, self.now + traffic.interval());
+        let ended = traffic.flow(|flow| {
+            peers[flow.to].life != flow.life || peers[flow.from].state.is_none() || sides[flow.from] != sides[flow.to]
+        });
+        for flow in ended {
+            let fetched = Item::Fetched {
+                peer: flow.to,
+                life: flow.life,
+                blob: flow.blob,
+                from: if flow.bytes_left > 0.0 { usize::MAX } else { flow.from },
+            };
+            self.push(self.now + micros(self.scenario.link.latency_ms / 500.0), fetched);
+        }
+        self.push(next, Item::Flow);
     }
 
     /// Whether peer `at` can fetch this blob from the peer with this id.
@@ -104,7 +133,9 @@ impl World {
                 round,
                 model_root,
             });
-            self.push(self.now + 1000, Item::Event { peer: at, life, event });
+            let each = self.traffic.as_ref().map_or(0.0, |traffic| traffic.lines.apply_secs);
+            let took = micros(each * decided.record.contributions.len() as f64);
+            self.push(self.now + 1000 + took, Item::Event { peer: at, life, event });
         }
     }
 

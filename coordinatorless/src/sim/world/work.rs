@@ -12,7 +12,7 @@ use crate::protocol::event::{EncodedUpdate, Event};
 use crate::sim::adversary::audits;
 use crate::types::*;
 
-/// Bytes of a simulated contribution.
+/// Bytes of a simulated contribution, unless the lines name them.
 const BLOB_BYTES: u64 = 50_000;
 /// The time to encode a simulated contribution.
 const ENCODING: Micros = 1000;
@@ -61,9 +61,10 @@ impl World {
         let trace = trace(&task, &peer.keys.id(), done);
         let trace_root = trace.root();
         peer.disk.traces.insert(&self.config, task.branch, task.round, trace);
+        let lines = self.traffic.as_ref().map(|traffic| &traffic.lines);
         let update = EncodedUpdate {
             shards: vec![shard],
-            len: BLOB_BYTES,
+            len: lines.map_or(BLOB_BYTES, |lines| lines.contribution_bytes),
             tokens: done * self.config.data.batch_tokens(),
             loss_micros: 2_000_000,
             trace_root,

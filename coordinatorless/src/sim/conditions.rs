@@ -1,0 +1,105 @@
+//! What a scenario's file may say beside the [`Scenario`]: the run's protocol, and the peers' lines.
+
+use serde::{Deserialize, Serialize};
+
+use super::scenario::{Scenario, ScenarioError};
+use crate::config::{OLDEST_PROTOCOL, is_continued};
+
+/// The conditions under which a scenario runs.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Conditions {
+    /// The protocol with which the run was created. With the default, a scenario decides the records that its release did.
+    pub protocol: u16,
+    /// Without lines, each transfer has `link.bandwidth` for itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lines: Option<Lines>,
+}
+
+/// Each peer's line to the internet, which all its transfers and messages share.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Lines {
+    pub up_mbit: f64,
+    pub down_mbit: f64,
+    /// Relative rates of the peers' lines, in order. Peers beyond the end of the list have 1.
+    pub rates: Vec<f64>,
+    /// The size of a contribution.
+    pub contribution_bytes: u64,
+    /// Seconds that a peer needs to apply one contribution to its model.
+    pub apply_secs: f64,
+}
+
+impl Default for Conditions {
+    fn default() -> Self {
+        Self {
+            protocol: OLDEST_PROTOCOL,
+            lines: None,
+        }
+    }
+}
+
+impl Default for Lines {
+    /// A home line, and a model of a billion parameters on eight cores.
+    fn default() -> Self {
+        Self {
+            up_mbit: 20.0,
+            down_mbit: 100.0,
+            rates: Vec::new(),
+            contribution_bytes: 51_000_000,
+            apply_secs: 0.45,
+        }
+    }
+}
+
+impl Conditions {
+    /// Removes the conditions from a scenario's file, and checks them.
+    ///
+    /// # Errors
+    /// A key is unknown, or a value is out of bounds.
+    pub fn take(file: &mut toml::Table) -> Result<Self, ScenarioError> {
+        let own = ["protocol", "lines"]
+            .into_iter()
+            .filter_map(|key| file.remove_entry(key));
+        let conditions: Self = own.collect::<toml::Table>().try_into()?;
+        let refuse = |field, found, expected| Err(ScenarioError::Value { field, found, expected });
+        if !is_continued(conditions.protocol) {
+            let found = conditions.protocol.to_string();
+            return refuse("protocol", found, "a protocol whose runs this program continues");
+        }
+        if let Some(lines) = &conditions.lines {
+            let mut rates = [&lines.up_mbit, &lines.down_mbit].into_iter().chain(&lines.rates);
+            if !(rates.all(|rate| (1e-3..=1e6).contains(rate))
+                && (1..=1 << 30).contains(&lines.contribution_bytes)
+                && (0.0..=1e4).contains(&lines.apply_secs))
+            {
+                let expected = "rates from 0.001 to 1e6, contributions of 1 byte to 1 GiB, and 0 to 10000 seconds";
+                return refuse("lines", format!("{lines:?}"), expected);
+            }
+        }
+        Ok(conditions)
+    }
+
+    /// Writes a scenario with these conditions as TOML.
+    ///
+    /// # Errors
+    /// None is known.
+    pub fn to_toml(&self, scenario: &Scenario) -> Result<String, toml::ser::Error> {
+        if *self == Self::default() {
+            return scenario.to_toml();
+        }
+        let mut file = toml::Table::try_from(scenario)?;
+        file.extend(toml::Table::try_from(self)?);
+        toml::to_string(&file)
+    }
+}
+
+impl Lines {
+    /// Bytes a second that a peer can send, and receive.
+    pub(super) fn of(&self, peer: usize) -> (f64, f64) {
+        let per_mbit = self.rates.get(peer).unwrap_or(&1.0) * 125_000.0;
+        (self.up_mbit * per_mbit, self.down_mbit * per_mbit)
+    }
+}

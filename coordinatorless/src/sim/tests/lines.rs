@@ -1,0 +1,161 @@
+//! Runs whose peers share slow lines: the deadline follows the exchange, and liars cannot move it.
+
+use super::*;
+use crate::config::PROTOCOL;
+use crate::types::Record;
+
+fn home() -> (Conditions, Scenario) {
+    let mut file: toml::Table = include_str!("../../../scenarios/lines/home.toml").parse().unwrap();
+    let conditions = Conditions::take(&mut file).unwrap();
+    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
+}
+
+fn with_lines(change: impl FnOnce(&mut Lines)) -> (Conditions, Scenario) {
+    let (mut conditions, scenario) = home();
+    change(conditions.lines.as_mut().unwrap());
+    (conditions, scenario)
+}
+
+/// Returns the records, and the mean seconds of a round.
+#[track_caller]
+fn records(conditions: &Conditions, scenario: &Scenario) -> (Vec<Record>, f64) {
+    let (report, _, records) = run_under(conditions, scenario);
+    assert!(report.ok, "{:#?}", report.violations);
+    let records: Vec<Record> = records.iter().map(|one| one.record.clone()).collect();
+    let secs = report.virtual_secs / records.len() as f64;
+    (records, secs)
+}
+
+fn counted(records: &[Record]) -> Vec<usize> {
+    records.iter().map(|record| record.contributions.len()).collect()
+}
+
+#[test]
+fn with_a_fixed_deadline_all_contributions_are_late_together() {
+    let (mut conditions, scenario) = with_lines(|lines| lines.up_mbit = 60.0);
+    conditions.protocol = 15;
+    assert_eq!(counted(&records(&conditions, &scenario).0), [0; 4]);
+}
+
+#[test]
+fn all_members_count_from_the_first_round_however_long_the_exchange_takes() {
+    // The exchange takes 3, 10 and 40 times the 15 seconds that are planned for it.
+    for up_mbit in [60.0, 20.0, 5.0] {
+        let (conditions, scenario) = with_lines(|lines| lines.up_mbit = up_mbit);
+        let (records, secs) = records(&conditions, &scenario);
+        assert_eq!(counted(&records), [8; 4], "{up_mbit}");
+        assert!(records.iter().all(|record| record.parent_view == 0), "{up_mbit}");
+        let needed = 60.0 + 7.0 * 51.0 * 8.0 / up_mbit + 8.0 * 0.45;
+        assert!((secs / needed - 1.0).abs() < 0.05, "{up_mbit}: {secs} s, {needed} s");
+    }
+}
+
+#[test]
+fn a_round_waits_for_a_line_that_is_a_little_slower_but_not_for_any() {
+    for (rate, expected) in [(0.75, 8), (0.2, 7)] {
+        let (conditions, scenario) = with_lines(|lines| lines.rates = vec![1.0, rate]);
+        let (records, _) = records(&conditions, &Scenario { rounds: 1, ..scenario });
+        assert_eq!(counted(&records)[0], expected, "{rate}");
+    }
+}
+
+#[test]
+fn the_time_to_apply_a_record_is_not_taken_from_the_next_round() {
+    let (conditions, scenario) = with_lines(|lines| (lines.contribution_bytes, lines.apply_secs) = (1_000_000, 7.0));
+    assert_eq!(counted(&records(&conditions, &scenario).0), [8; 4]);
+}
+
+#[test]
+fn members_that_join_a_founder_over_slow_lines_count() {
+    let (conditions, scenario) = with_lines(|lines| lines.up_mbit = 2.0);
+    for joiners in [&[1][..], &[1, 2, 3]] {
+        let scenario = Scenario {
+            peers: 1 + joiners.len(),
+            faults: vec![fault(1.0, joiners, FaultKind::Join)],
+            ..scenario.clone()
+        };
+        let counts = counted(&records(&conditions, &scenario).0);
+        assert_eq!(counts.last(), Some(&scenario.peers), "{counts:?}");
+    }
+}
+
+#[test]
+fn liars_that_hold_their_contributions_back_cannot_move_the_deadline() {
+    let (conditions, mut scenario) =
+        with_lines(|lines| (lines.contribution_bytes, lines.apply_secs) = (1_000_000, 0.0));
+    scenario.liars = vec![Liars {
+        kind: LiarKind::Withholder,
+        peers: vec![6, 7],
+    }];
+    let (records, secs) = records(&conditions, &scenario);
+    assert!(
+        counted(&records).iter().all(|count| *count == 6),
+        "{:?}",
+        counted(&records)
+    );
+    assert!(secs < 75.0 + 15.0, "{secs}");
+}
+
+#[test]
+fn a_round_ends_even_if_nothing_arrives() {
+    let (conditions, scenario) = with_lines(|lines| lines.up_mbit = 0.2);
+    let (records, secs) = records(
+        &conditions,
+        &Scenario {
+            peers: 3,
+            rounds: 1,
+            ..scenario
+        },
+    );
+    assert_eq!(counted(&records), [0]);
+    assert!((8.0 * 75.0..8.0 * 75.0 + 3.0 * 102.0 + 5.0).contains(&secs), "{secs}");
+}
+
+#[test]
+fn a_pause_in_a_long_exchange_starts_no_branch() {
+    let (conditions, mut scenario) = with_lines(|lines| lines.up_mbit = 5.0);
+    scenario.rounds = 2;
+    scenario.faults = vec![Fault {
+        secs: 20.0,
+        ..fault(400.0, &[5, 6, 7], FaultKind::Pause)
+    }];
+    let (records, _) = records(&conditions, &scenario);
+    assert!(records.iter().all(|record| record.slot.branch == 0));
+    assert_eq!(counted(&records), [8; 2]);
+}
+
+#[test]
+fn storms_break_no_promise_when_the_exchange_is_slow() {
+    let conditions = Conditions {
+        protocol: PROTOCOL,
+        lines: Some(Lines {
+            contribution_bytes: 1_500_000,
+            apply_secs: 0.05,
+            ..Lines::default()
+        }),
+    };
+    let storms = [
+        include_str!("../../../scenarios/storm.toml"),
+        include_str!("../../../scenarios/storm_of_liars.toml"),
+    ];
+    for storm in storms {
+        let Seeds { failed, .. } = run_seeds_under(&conditions, &Scenario::from_toml(storm).unwrap(), 8);
+        assert_eq!(failed.map(|report| (report.seed, report.violations)), None);
+    }
+}
+
+#[test]
+fn conditions_read_back_and_wrong_ones_are_refused() {
+    let (conditions, scenario) = home();
+    let mut file: toml::Table = conditions.to_toml(&scenario).unwrap().parse().unwrap();
+    assert_eq!(Conditions::take(&mut file).unwrap(), conditions);
+    assert_eq!(Scenario::from_toml(&file.to_string()).unwrap().peers, 8);
+    for wrong in [
+        "protocol = 8",
+        "lines.up_mbit = 0",
+        "lines.rates = [nan]",
+        "lines.up = 1",
+    ] {
+        assert!(Conditions::take(&mut wrong.parse().unwrap()).is_err(), "{wrong}");
+    }
+}

@@ -1,0 +1,76 @@
+//! Shared lines: each peer's messages go out one after another, and its transfers share the rest of the line equally.
+
+use std::collections::BTreeMap;
+
+use crate::sim::conditions::Lines;
+use crate::types::*;
+
+/// A blob on its way from peer `from` to peer `to`.
+pub(super) struct Flow {
+    pub from: usize,
+    pub to: usize,
+    /// The receiver's `life` when it asked.
+    pub life: u32,
+    pub blob: Hash,
+    pub bytes_left: f64,
+}
+
+#[derive(Default)]
+struct Uplink {
+    /// The time at which the last message will have left.
+    free_at: Micros,
+    /// Bytes of messages since the transfers last moved on.
+    message_bytes: f64,
+}
+
+pub(super) struct Traffic {
+    pub lines: Lines,
+    uplinks: BTreeMap<usize, Uplink>,
+    flows: Vec<Flow>,
+}
+
+impl Traffic {
+    pub fn new(lines: Lines) -> Self {
+        Self {
+            lines,
+            uplinks: BTreeMap::new(),
+            flows: Vec::new(),
+        }
+    }
+
+    /// The time between two calls of [`Traffic::flow`]: a twentieth of a transfer that has a line for itself.
+    pub fn interval(&self) -> Micros {
+        let secs = self.lines.contribution_bytes as f64 / (self.lines.up_mbit * 125_000.0);
+        micros((secs / 20.0).clamp(0.01, 1.0))
+    }
+
+    /// Sends a message, and returns the time until it has left.
+    pub fn send(&mut self, now: Micros, from: usize, bytes: u64) -> Micros {
+        let uplink = self.uplinks.entry(from).or_default();
+        uplink.free_at = uplink.free_at.max(now) + micros(bytes as f64 / self.lines.of(from).0);
+        uplink.message_bytes += bytes as f64;
+        uplink.free_at - now
+    }
+
+    pub fn start(&mut self, flow: Flow) {
+        self.flows.push(flow);
+    }
+
+    /// Moves all transfers on by one interval. Returns those that are complete or `is_broken`.
+    pub fn flow(&mut self, is_broken: impl Fn(&Flow) -> bool) -> Vec<Flow> {
+        let secs = self.interval() as f64 / 1e6;
+        let (mut sending, mut receiving) = (BTreeMap::<usize, f64>::new(), BTreeMap::<usize, f64>::new());
+        for flow in &self.flows {
+            *sending.entry(flow.from).or_default() += 1.0;
+            *receiving.entry(flow.to).or_default() += 1.0;
+        }
+        for flow in &mut self.flows {
+            let messages = self.uplinks.get(&flow.from).map_or(0.0, |uplink| uplink.message_bytes);
+            let up = (self.lines.of(flow.from).0 * secs - messages).max(0.0) / sending[&flow.from];
+            flow.bytes_left -= up.min(self.lines.of(flow.to).1 * secs / receiving[&flow.to]);
+        }
+        self.uplinks.values_mut().for_each(|uplink| uplink.message_bytes = 0.0);
+        let has_ended = |flow: &mut Flow| flow.bytes_left <= 0.0 || is_broken(flow);
+        self.flows.extract_if(.., has_ended).collect()
+    }
+}
