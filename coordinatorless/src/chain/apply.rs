@@ -236,7 +236,7 @@ impl ChainState {
                 member.accumulator = contribution.commit.accumulator_after;
                 // A member that this record bans is not paid, though its contribution is in the model.
                 if member.status != MemberStatus::Banned {
-                    self.ledger.grant(config, *id, round, tokens, lives);
+                    self.ledger.grant_by(config.into(), *id, round, tokens, lives);
                 }
                 self.agreed.tokens = self.agreed.tokens.saturating_add(tokens);
             }

@@ -463,7 +463,7 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
     // A match pays its auditor, unless there is a dispute over the member's round.
     let matches = is_audit && verdict.finding == Finding::Match && state.dispute(verdict).is_none();
     if let Some(claim) = claim.filter(|_| matches && !is_published) {
-        state.ledger.bounty(config, auditor, now, claim.tokens);
+        state.ledger.bounty_by(config.into(), auditor, now, claim.tokens);
         state.ledger.prove(member);
         // Members on probation could otherwise confirm each other's invented work.
         if !state.is_on_probation(&auditor)
@@ -504,7 +504,9 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
         let is_banned = |one: &Member| one.status == MemberStatus::Banned;
         let is_right = outcome == open.finding && open.required_replay();
         if is_right && !state.member(&open.accuser).is_some_and(is_banned) {
-            state.ledger.bounty(config, open.accuser, now, open.claim.tokens);
+            state
+                .ledger
+                .bounty_by(config.into(), open.accuser, now, open.claim.tokens);
         }
         match outcome {
             Finding::Mismatch => {
@@ -524,7 +526,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
                 let points = match outcome {
                     Finding::NotOpened => {
                         let (tokens, times) = (open.claim.tokens, config.verification.unopened_costs());
-                        state.ledger.fail(config, member, round, tokens, times)
+                        state.ledger.fail_by(config.into(), member, round, tokens, times)
                     }
                     _ => state.ledger.void(member, round),
                 };

@@ -4,7 +4,7 @@
 //!
 //! **Vesting needs proofs.** A new id costs nothing, so a peer could claim work and leave before an audit. An account's
 //! points therefore vest only after [`REQUIRED_PROOFS`] audits have proven its work. Until then they wait and are not
-//! lost. A member loses points ([`Ledger::fail`]) if it does not open its accumulators, that is, does not show an
+//! lost. A member loses points ([`Ledger::fail_by`]) if it does not open its accumulators, that is, does not show an
 //! auditor what it has learned but not sent yet. Later points then need new proofs.
 //!
 //! **Accounts stay small.** If vesting takes long, grants (the points of single rounds) that no audit can question any
@@ -194,8 +194,8 @@ impl Ledger {
 
     /// Grants a member the points for its counted work in `round` (R29). `lives` is false if the member failed its last
     /// speed test; its liveness multiplier then does not grow.
-    pub fn grant<'a>(&mut self, pay: impl Into<Pay<'a>>, id: PeerId, round: Round, tokens: u64, lives: bool) {
-        let (account, pay) = (self.open(id), pay.into());
+    pub fn grant_by(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64, lives: bool) {
+        let account = self.open(id);
         let points = pay.training(account.multiplier(pay), account.tokens, tokens);
         account.tokens = account.tokens.saturating_add(tokens);
         account.rounds = account.rounds.saturating_add(1);
@@ -206,8 +206,8 @@ impl Ledger {
 
     /// Grants an auditor the reward for a proven audit of `tokens` tokens. `round` is the round whose record settles
     /// the audit. The reward vests or is lost with the auditor's other points of this round.
-    pub fn bounty<'a>(&mut self, pay: impl Into<Pay<'a>>, id: PeerId, round: Round, tokens: u64) {
-        let (account, pay) = (self.open(id), pay.into());
+    pub fn bounty_by(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64) {
+        let account = self.open(id);
         let points = pay.audit(account.multiplier(pay), account.audits, tokens);
         account.audits = account.audits.saturating_add(1);
         account.receive(round, points);
@@ -307,9 +307,9 @@ impl Ledger {
     /// Takes `times` as many points as this claim is worth, as far as they have not vested: first those of the round
     /// itself and of earlier rounds, then those of later ones. Afterwards the account needs new audits that prove
     /// its work. Returns the number of points taken.
-    pub fn fail<'a>(&mut self, pay: impl Into<Pay<'a>>, id: PeerId, round: Round, tokens: u64, times: u64) -> u128 {
+    pub fn fail_by(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64, times: u64) -> u128 {
         let mut points = self.void(id, round);
-        let (account, pay) = (self.open(id), pay.into());
+        let account = self.open(id);
         if account.proofs >= REQUIRED_PROOFS {
             account.proven_until = round;
         }
@@ -327,6 +327,21 @@ impl Ledger {
         }
         account.provisional.retain(|grant| grant.points > 0);
         points
+    }
+
+    /// [`Ledger::grant_by`] in a run that drops fractions of points.
+    pub fn grant(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64, lives: bool) {
+        self.grant_by(rewards.into(), id, round, tokens, lives);
+    }
+
+    /// [`Ledger::bounty_by`] in a run that drops fractions of points.
+    pub fn bounty(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64) {
+        self.bounty_by(rewards.into(), id, round, tokens);
+    }
+
+    /// [`Ledger::fail_by`] in a run that drops fractions of points.
+    pub fn fail(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64, times: u64) -> u128 {
+        self.fail_by(rewards.into(), id, round, tokens, times)
     }
 
     /// Adds a strike (a failure that is no proof of cheating) at round `now`, and returns the number of strikes.

@@ -372,18 +372,26 @@ impl Contributions {
         self.bad.contains(&one.commit.blob) || self.is_available(ctx, one)
     }
 
-    /// Returns the bytes of the contributions that living members have committed and that are not available yet, if
-    /// these members have more than a third of the weight. So liars alone cannot make a round wait.
+    /// Returns the bytes of the contributions that living voters have committed and that are not available yet, if these
+    /// voters have more than a third of the weight. So liars alone cannot make a round wait.
+    ///
+    /// Without a living quorum nothing becomes available, so nothing is on its way, and a regroup (R20) is not delayed.
     pub fn on_the_way(&self, ctx: &Context, peers: &Peers) -> Option<u64> {
         let (mut weight, mut bytes) = (0, 0_u64);
-        for one in self.commits.values() {
-            if !self.has_arrived(ctx, one) && peers.is_alive(ctx, ctx.now, &one.member) {
-                weight += u128::from(ctx.voters.weight_of(&one.member));
+        let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
+        for (id, its_weight) in ctx.voters.iter() {
+            let sent = self.commits.get(&id);
+            if let Some(one) = sent.filter(|one| !self.has_arrived(ctx, one) && is_alive(&id)) {
+                weight += u128::from(its_weight);
                 bytes = bytes.saturating_add(one.commit.len);
             }
         }
         let is_much = 3 * weight > u128::from(ctx.voters.total());
-        is_much.then_some(bytes).or_else(|| self.held_up(ctx, peers))
+        let bytes = is_much.then_some(bytes).or_else(|| self.held_up(ctx, peers))?;
+        let is_here = |id: &PeerId| peers.heartbeat(id).is_none_or(|one| one.slot.branch == ctx.height().0);
+        let living = ctx.voters.iter().filter(|(id, _)| is_alive(id) && is_here(id));
+        let living = living.map(|(_, weight)| weight).sum();
+        ctx.voters.quorum(living).then_some(bytes)
     }
 
     /// In a small run before probation, returns the bytes that members wait for, if more than a third of them are still

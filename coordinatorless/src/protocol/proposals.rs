@@ -13,7 +13,7 @@ use crate::agreement::{Agreement, AgreementTimer, Output, Timeouts};
 use crate::chain::rules::CENSORSHIP_VIEWS;
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
-use crate::wire::Signed;
+use crate::wire::{Body, Signed};
 
 /// The most proposals that wait for this peer's vote. Each view (attempt to agree on the round's record) has at most
 /// two, and only few views matter at a time.
@@ -21,6 +21,8 @@ const MAX_PENDING: usize = 8;
 /// If the round is not decided this long after this peer's first proposal or vote, this peer sends proposals and votes
 /// again.
 const REPEAT_AFTER: Micros = SECOND / 2;
+/// The most bytes a second for repeating a proposal: half of a line of 20 Mbit/s.
+const REPEATED_BYTES: u64 = 1_250_000;
 
 /// A proposal that follows the rules of the chain and waits until this peer can vote for it (R11).
 struct PendingProposal {
@@ -234,7 +236,16 @@ impl Proposals {
             return;
         }
         let listeners = ctx.listeners();
-        for message in self.agreement.repeat() {
+        let waited = self.voting_since.map_or(0, |since| (ctx.now - since) / SECOND);
+        // With 128 voters, a home line needs five seconds to send a proposal to all. Its copies must not pile up there.
+        let is_due = |message: &Signed| {
+            let pause = || {
+                1 + (message.to_link(ctx.me(), ctx.chain.agreed.run).len() * ctx.voters.len()) as u64 / REPEATED_BYTES
+            };
+            let is_large = ctx.config.adapts_deadline() && matches!(message.body, Body::Proposal(_));
+            !is_large || (waited + 1).is_multiple_of(pause())
+        };
+        for message in self.agreement.repeat().into_iter().filter(is_due) {
             if message.signer == ctx.me() || listeners.len() + 1 == ctx.voters.len() {
                 ctx.send(message, out);
             } else {

@@ -125,7 +125,44 @@ fn a_pause_in_a_long_exchange_starts_no_branch() {
 }
 
 #[test]
-fn storms_break_no_promise_when_the_exchange_is_slow() {
+fn without_a_quorum_the_others_regroup_as_soon_as_with_a_fixed_deadline() {
+    let (conditions, mut scenario) = with_lines(|lines| lines.contribution_bytes = 1_000_000);
+    (scenario.peers, scenario.rounds) = (4, 1);
+    scenario.faults = vec![fault(10.0, &[2, 3], FaultKind::Crash)];
+    let [fixed, moving] = [15, 16].map(|protocol| {
+        let (records, secs) = records(
+            &Conditions {
+                protocol,
+                ..conditions.clone()
+            },
+            &scenario,
+        );
+        assert_ne!(records[0].slot.branch, 0);
+        secs
+    });
+    assert!(moving <= fixed + 1.0, "{moving} s, {fixed} s");
+}
+
+#[test]
+fn a_large_proposal_is_not_repeated_faster_than_a_line_sends_it() {
+    let (conditions, mut scenario) = with_lines(|lines| (lines.up_mbit, lines.contribution_bytes) = (5.0, 1000));
+    (scenario.peers, scenario.rounds, scenario.timing.train_secs) = (64, 1, 2.0);
+    let [each_second, paced] = [15, 16].map(|protocol| {
+        let (report, ..) = run_under(
+            &Conditions {
+                protocol,
+                ..conditions.clone()
+            },
+            &scenario,
+        );
+        assert!(report.ok, "{:#?}", report.violations);
+        report.kinds_per_peer_round["proposal"]
+    });
+    assert!(paced < 0.7 * each_second, "{paced} {each_second}");
+}
+
+#[test]
+fn faults_break_no_promise_when_the_deadline_moves() {
     let conditions = Conditions {
         protocol: PROTOCOL,
         lines: Some(Lines {
@@ -140,6 +177,19 @@ fn storms_break_no_promise_when_the_exchange_is_slow() {
     ];
     for storm in storms {
         let Seeds { failed, .. } = run_seeds_under(&conditions, &Scenario::from_toml(storm).unwrap(), 8);
+        assert_eq!(failed.map(|report| (report.seed, report.violations)), None);
+    }
+    // With fast lines, and the faults that need a regroup.
+    let conditions = Conditions {
+        lines: None,
+        ..conditions
+    };
+    for text in [
+        include_str!("../../../scenarios/regroup.toml"),
+        include_str!("../../../scenarios/partition.toml"),
+        include_str!("../../../scenarios/restart.toml"),
+    ] {
+        let Seeds { failed, .. } = run_seeds_under(&conditions, &Scenario::from_toml(text).unwrap(), 2);
         assert_eq!(failed.map(|report| (report.seed, report.violations)), None);
     }
 }

@@ -245,7 +245,7 @@ fn training_points(pay: Pay<'_>, account: &Account, round: Round, tokens: u64) -
         accounts: vec![account.clone()],
         ..Ledger::default()
     };
-    alone.grant(pay, account.id, round, tokens, true);
+    alone.grant_by(pay, account.id, round, tokens, true);
     alone.issued
 }
 
