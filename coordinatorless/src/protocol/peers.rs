@@ -388,7 +388,8 @@ impl Peers {
             .filter(may_be_evicted)
             .filter(|id| Self::is_idle(ctx, id) || ctx.voters.quorum(weight_without_it(id)))
             .partition(|id| ctx.voters.weight_of(id) > 0);
-        match voters.first() {
+        // The only voter stays even if it cannot train, since nobody else could decide a record.
+        match voters.first().filter(|_| ctx.voters.len() > 1) {
             Some(voter) => vec![*voter],
             None => others.into_iter().take(MAX_CHANGES / 2).collect(),
         }

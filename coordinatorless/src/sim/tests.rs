@@ -43,6 +43,20 @@ fn one_peer_alone_finishes_its_run() {
 }
 
 #[test]
+fn the_only_member_stays_although_it_cannot_train() {
+    let (report, _, records) = run_and_save(&Scenario {
+        peers: 1,
+        rounds: 60,
+        batch_secs: 1e6,
+        ..Scenario::default()
+    });
+    assert!(report.ok, "{:#?}", report.violations);
+    for decided in records {
+        assert!(decided.record.contributions.is_empty() && decided.record.changes.is_empty());
+    }
+}
+
+#[test]
 fn a_run_with_real_signatures_and_vrfs_finishes() {
     holds(Scenario {
         real_signatures: true,
