@@ -7,7 +7,12 @@
 //! | `book.rs` | the address book; how peers find each other after their addresses changed |
 //! | `dial.rs` | dials a peer by its key, or says why the peer cannot be reached |
 //! | `lookup.rs` | addresses that peers publish on iroh's servers or on a DHT |
-//! | `links.rs` | one lasting connection to each member; a pool of connections for requests and blobs |
+//! | `nearby.rs` | finds peers in the local network |
+//! | `scope.rs` | public and private addresses |
+//! | `https.rs` | trusted certificates; the proxy |
+//! | `links.rs` | one lasting connection to each member |
+//! | `pool.rs` | the connections for requests and blobs |
+//! | `pace.rs` | ends a transfer when its bytes stop arriving |
 //! | `gossip.rs` | announcements to the whole run |
 //! | `requests.rs` | a request to one peer, and its response |
 //! | `blobs.rs` | contributions and snapshots, addressed by hash |
@@ -50,17 +55,24 @@ mod data;
 mod dial;
 mod endpoint;
 mod gossip;
+mod https;
 mod links;
 mod lookup;
+mod nearby;
+mod pace;
+mod pool;
 mod relay;
 mod requests;
+mod scope;
 
 pub use blobs::{BlobsAtRest, FetchCounters, FetchError, HashedFile};
 pub use book::stored_addresses;
 pub use data::ReadBlock;
 pub use dial::DialError;
+pub use https::{authorities, proxy_for};
 pub(crate) use links::FRAME_HEADER;
-pub use relay::RelayServer;
+pub use pace::Pace;
+pub use relay::{RelayCertificate, RelayServer};
 pub use requests::{Request, Response, SnapshotInfo, StatusInfo};
 
 use bandwidth::{Meter, Rate, Upload};
@@ -70,7 +82,8 @@ use data::DataServer;
 use dial::TellVersion;
 use endpoint::Gate;
 use gossip::Announcer;
-use links::{Links, Pool};
+use links::Links;
+use pool::Pool;
 use requests::Answerer;
 
 /// Maximum number of events that wait for the node's event loop (the driver). While the channel is full, this peer
@@ -278,6 +291,11 @@ impl Net {
             tokio::spawn(stop.clone().run_until_cancelled_owned(book.clone().keep()));
             let moves = announce_moves(endpoint.clone(), book.clone(), links.clone(), announcer.clone(), dht);
             tokio::spawn(stop.clone().run_until_cancelled_owned(moves));
+            if nearby::is_used(&config) {
+                let calls = nearby::call(endpoint.clone(), config.run, links.clone());
+                let both = futures::future::join(calls, nearby::listen(config.run, book.clone()));
+                tokio::spawn(stop.clone().run_until_cancelled_owned(both));
+            }
             let questions = Pool::new(endpoint.clone(), sync_alpn);
             let data_pool = Pool::new(endpoint.clone(), data_alpn);
             let inner = Inner {
@@ -308,6 +326,19 @@ impl Net {
     /// This peer's address. Waits up to two seconds for the first direct address.
     pub fn addr(&self) -> BoxFuture<'_, EndpointAddr> {
         endpoint::address(&self.inner.endpoint).boxed()
+    }
+
+    /// Waits up to `limit` until this peer is connected to its relay, which [`Net::addr`] then names.
+    ///
+    /// # Errors
+    /// Why the relay was not reached. This peer keeps trying.
+    pub fn reach_relay(&self, limit: Duration) -> BoxFuture<'_, Result<(), String>> {
+        endpoint::reach_relay(&self.inner.endpoint, limit).boxed()
+    }
+
+    /// Adds an address to [`Net::addr`] that this peer cannot find out itself, such as a router's forwarded port.
+    pub fn add_public_address(&self, public: SocketAddr) -> BoxFuture<'_, ()> {
+        endpoint::add_address(&self.inner.endpoint, public).boxed()
     }
 
     /// Adds an address from the user to the address book.
@@ -359,6 +390,11 @@ impl Net {
         self.inner.links.connected()
     }
 
+    /// Peers whose link has found no direct path, and goes through a relay.
+    pub fn relayed(&self) -> Vec<PeerId> {
+        self.inner.links.relayed()
+    }
+
     /// Peers with any open connection: a link, or one for requests, data or blobs.
     pub fn reached(&self) -> HashSet<PeerId> {
         let asked = self.inner.questions.connected().into_iter();
@@ -390,7 +426,8 @@ impl Net {
         self.inner.announcer.announce(frame)
     }
 
-    /// Sends a request to one peer and waits for the response.
+    /// Sends a request to one peer and waits for the response. Records may take longer than `deadline`, as long as they
+    /// keep arriving.
     ///
     /// # Errors
     /// [`NetError::Timeout`], [`NetError::Dial`], [`NetError::Unreachable`], [`NetError::BadAnswer`].
@@ -483,9 +520,31 @@ impl Net {
     ) -> BoxFuture<'_, Result<(), FetchError>> {
         async move {
             let others: Vec<PeerId> = providers.into_iter().filter(|&peer| peer != self.id()).collect();
-            self.inner.blobs.fetch(hash, max_len, &others, deadline).await
+            self.inner.blobs.fetch(hash, max_len, &others, Some(deadline)).await
         }
         .boxed()
+    }
+
+    /// Fetches a blob as [`Net::fetch`] does, but for as long as one provider keeps up the [`Pace`].
+    ///
+    /// # Errors
+    /// See [`FetchError`].
+    pub fn fetch_steadily<'a>(
+        &'a self,
+        hash: Hash,
+        max_len: u64,
+        providers: &'a [PeerId],
+    ) -> BoxFuture<'a, Result<(), FetchError>> {
+        async move {
+            let others: Vec<PeerId> = providers.iter().copied().filter(|&peer| peer != self.id()).collect();
+            self.inner.blobs.fetch(hash, max_len, &others, None).await
+        }
+        .boxed()
+    }
+
+    /// The maximum length and the hash of the longest blob above 4 MiB that is being fetched.
+    pub fn longest_download(&self) -> Option<(u64, Hash)> {
+        self.inner.blobs.longest_download()
     }
 
     /// Fetches ranges of chunks (1024 bytes each) of a blob of `len` bytes, from the first provider that delivers them.

@@ -15,6 +15,7 @@ pub(crate) mod auditor;
 pub(crate) mod capacity;
 pub(crate) mod checkpoints;
 pub mod context;
+mod download;
 mod ladder;
 mod learning;
 pub(crate) mod memory;

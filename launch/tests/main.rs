@@ -10,6 +10,7 @@ mod doctor;
 mod gpu;
 mod hardships;
 mod hub;
+mod internet;
 mod large_model;
 mod models;
 mod out_of_reach;

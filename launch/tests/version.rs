@@ -44,7 +44,16 @@ fn a_peer_of_another_version_says_so_whether_it_is_new_or_a_member() {
     wait(home, "b", &["healthy"]);
 
     // Anybody can give out a ticket for a run of any size.
-    let small = ["--dir", "small", "--relay", "none", "--max-disk", "10k"];
+    let small = [
+        "--dir",
+        "small",
+        "--relay",
+        "none",
+        "--bind",
+        "127.0.0.1:0",
+        "--max-disk",
+        "10k",
+    ];
     refused(home, &[&join[..2], &small].concat(), 2, &["--max-disk", "at least"]);
 
     let newcomer = ["join", ticket.trim(), "--dir", "c"];

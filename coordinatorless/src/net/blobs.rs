@@ -3,11 +3,13 @@
 //!
 //! - This file: the store, the serving side, and garbage collection. [`Blobs::retain`] names the blobs to keep; the
 //!   others are deleted.
+//! - `downloads`: lists the long fetches in progress.
 //! - `excerpt`: stores only some chunks of a long file.
 //! - `fetch`: fetches a blob from one provider after the other.
 //! - `pieces`: fetches a long blob from several providers at once.
 //! - `upkeep`: deletes the files that the store leaves behind, and measures its folder.
 
+mod downloads;
 mod excerpt;
 mod fetch;
 mod pieces;
@@ -35,15 +37,16 @@ use tokio_util::sync::CancellationToken;
 use super::NetError;
 use super::bandwidth::{Rate, Upload};
 use super::endpoint::{Gate, peer_id};
-use super::links::Pool;
+use super::pool::Pool;
 use crate::types::{Hash, PeerId};
 
+use downloads::Downloads;
 pub use excerpt::HashedFile;
 use fetch::Counters;
 pub use fetch::{FetchCounters, FetchError};
 use upkeep::Upkeep;
 
-/// Maximum number of whole blobs that are fetched at once.
+/// Maximum number of whole blobs that are fetched at once, not counting slow fetches.
 const MAX_TRANSFERS: usize = 32;
 /// Maximum number of uploads that wait for bandwidth, to established members, other members and strangers. Each holds
 /// data in memory, so further ones are refused.
@@ -55,8 +58,9 @@ const COLLECT: Duration = Duration::from_secs(2);
 const FRESH: Duration = Duration::from_secs(30);
 /// Interval at which the store commits its transactions.
 const COMMIT: Duration = Duration::from_millis(20);
-/// Blobs of at least this many bytes, such as snapshots of large models, are mapped into memory instead of copied.
-const MAPPED: u64 = 16 << 20;
+/// Blobs of at least this many bytes are mapped into memory instead of copied: snapshots, and the shards of large
+/// models, of which one round may have gigabytes.
+const MAPPED: u64 = 1 << 20;
 
 /// Blobs that the garbage collector must keep.
 #[derive(Debug, Default)]
@@ -87,6 +91,7 @@ pub(super) struct Blobs {
     pool: Pool,
     download: Option<Arc<Rate>>,
     transfers: Semaphore,
+    downloads: Downloads,
     counters: Counters,
     upkeep: Upkeep,
 }
@@ -120,6 +125,7 @@ impl Blobs {
             pool,
             download,
             transfers,
+            downloads: Downloads::default(),
             counters: Counters::default(),
         })
     }
@@ -242,6 +248,10 @@ impl Blobs {
     pub async fn held(&self, hash: Hash) -> u64 {
         let observed = self.store.observe(iroh(hash)).await;
         observed.map_or(0, |bitfield| bitfield.total_bytes())
+    }
+
+    pub fn longest_download(&self) -> Option<(u64, Hash)> {
+        self.downloads.longest()
     }
 
     /// Peers with an open connection for blobs.

@@ -17,6 +17,7 @@
 //!   the peer was at this address.
 //! - If the user named a relay, this peer also tries to reach members through it. They may have changed to this relay
 //!   since they signed their cards.
+//! - Peers without a relay call each other in their local network (module `nearby`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -32,6 +33,7 @@ use iroh::{EndpointAddr, PublicKey, RelayUrl, SecretKey, TransportAddr};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::endpoint::{Gate, peer_id, public_key, spare_ports};
+use super::scope::{Network, network};
 use super::{NetConfig, Relay};
 use crate::ticket::{PeerAddr, WireAddr, base32, unbase32};
 use crate::types::{PeerId, RunId, Signature};
@@ -134,6 +136,8 @@ struct Entry {
     card: Vec<u8>,
     /// The other peer's socket address in the last direct connection to it.
     reached: Option<SocketAddr>,
+    /// Where the peer last called from, in the local network. No connection has confirmed this address.
+    nearby: Option<SocketAddr>,
     /// Whether the user named the peer, or it is or was a member. Then all of its addresses are used.
     trusted: bool,
     /// The value of [`Entries::changes`] when this entry last changed.
@@ -196,6 +200,15 @@ impl Book {
         }
     }
 
+    /// Notes a call from the address `at` in the local network, if `is_caller` recognises a trusted peer.
+    pub fn called(&self, at: SocketAddr, is_caller: impl Fn(PeerId) -> bool) {
+        let trusted = |entry: &&Entry| entry.trusted && is_caller(peer_id(entry.addr.id));
+        let caller = self.entries().peers.values().find(trusted).map(|entry| entry.addr.id);
+        if let Some(caller) = caller {
+            self.change(caller, |entry| entry.nearby = Some(at));
+        }
+    }
+
     /// Changes a peer's entry, or adds one. If the book is full, removes the stranger's entry that has not changed for
     /// longest. If there is none, removes that of a former member or of a peer that the user named. Current members'
     /// entries stay.
@@ -227,6 +240,7 @@ impl Book {
             stamp: 0,
             card: Vec::new(),
             reached: None,
+            nearby: None,
             trusted: false,
             changed: 0,
         });
@@ -244,6 +258,7 @@ impl Book {
         }
         let mut addr = entry.addr.clone();
         addr.addrs.extend(self.relay.clone().map(TransportAddr::Relay));
+        addr.addrs.extend(entry.nearby.map(TransportAddr::Ip));
         if let Some(mut at) = entry.reached {
             addr.addrs.insert(TransportAddr::Ip(at));
             for port in spare_ports(self.run, peer_id(addr.id)) {
@@ -423,38 +438,6 @@ impl Book {
 
     fn saved(&self) -> MutexGuard<'_, Vec<Place>> {
         self.saved.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Kinds of networks whose addresses cannot be reached from the internet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Network {
-    Loopback,
-    /// 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 and fc00::/7.
-    Private,
-    /// 100.64.0.0/10, which internet providers (carrier-grade NAT) and overlay networks use.
-    Shared,
-    LinkLocal,
-    /// Addresses that belong to no single machine: broadcast, multicast, unspecified.
-    Nobody,
-}
-
-/// The kind of network that an address belongs to, or `None` for the internet.
-fn network(ip: IpAddr) -> Option<Network> {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => match ip.octets() {
-            [127, ..] => Some(Network::Loopback),
-            [100, 64..=127, ..] => Some(Network::Shared),
-            [169, 254, ..] => Some(Network::LinkLocal),
-            _ if ip.is_private() => Some(Network::Private),
-            [0, ..] | [224..=255, ..] => Some(Network::Nobody),
-            _ => None,
-        },
-        IpAddr::V6(ip) if ip.is_loopback() => Some(Network::Loopback),
-        IpAddr::V6(ip) if ip.is_unique_local() => Some(Network::Private),
-        IpAddr::V6(ip) if ip.is_unicast_link_local() => Some(Network::LinkLocal),
-        IpAddr::V6(ip) if ip.is_multicast() || ip.is_unspecified() => Some(Network::Nobody),
-        IpAddr::V6(_) => None,
     }
 }
 

@@ -19,7 +19,8 @@ use tokio::time::timeout;
 
 use super::bandwidth::{Rank, Rate, Upload};
 use super::endpoint::{Gate, peer_id};
-use super::links::Pool;
+use super::pace::{PAUSE, Pace};
+use super::pool::Pool;
 use super::{NetError, text_of};
 use crate::types::PeerId;
 
@@ -32,14 +33,11 @@ const STRANGERS: usize = 4;
 const ASKING: Duration = Duration::from_secs(5);
 /// Timeout for opening a connection.
 const OPENING: Duration = Duration::from_secs(4);
-/// How long a peer may send nothing, or receive nothing. This includes the time in which a request waits until the
-/// provider has served others.
-const STALL: Duration = Duration::from_secs(10);
 /// Longest time for which a block counts towards [`MEMBERS`] or [`STRANGERS`] after this peer has sent it, while the
 /// receiver has not acknowledged all of it.
 const DRAIN: Duration = Duration::from_secs(20);
-/// Bytes sent or received at a time.
-const CHUNK: usize = 64 << 10;
+/// Bytes sent or received at a time. Blobs have the same unit, so both get equal shares of a limited upload.
+const CHUNK: usize = 16 << 10;
 
 /// Returns the bytes of a block, if this peer has it. It may read from the disk.
 pub type ReadBlock = Box<dyn Fn(u32) -> Option<Bytes> + Send + Sync>;
@@ -100,7 +98,7 @@ impl DataServer {
         let header = (block.len() as u32).to_le_bytes();
         for chunk in std::iter::once(&header[..]).chain(block.chunks(CHUNK)) {
             self.0.upload.take(chunk.len() as u64, rank).await;
-            let sent = timeout(STALL, send.write_all(chunk)).await;
+            let sent = timeout(PAUSE, send.write_all(chunk)).await;
             sent.map_err(text_of)?.map_err(text_of)?;
         }
         send.finish().map_err(text_of)?;
@@ -144,10 +142,11 @@ pub(super) async fn fetch(
     asked.map_err(|error| lost(text_of(error)))?;
     // This fails only if the stream was closed, which the next read reports.
     let _ = send.finish();
-    let silent = |_| NetError::Timeout { peer, limit: STALL };
+    let (mut pace, silent) = (Pace::default(), || NetError::Timeout { peer, limit: PAUSE });
     let mut header = [0; 4];
-    let read = timeout(STALL, receive.read_exact(&mut header)).await;
-    read.map_err(silent)?.map_err(|error| lost(text_of(error)))?;
+    // The request may wait until the provider has served others. That time does not count against the block.
+    let read = Pace::default().wait(receive.read_exact(&mut header)).await;
+    read.ok_or_else(silent)?.map_err(|error| lost(text_of(error)))?;
     let len = u32::from_le_bytes(header) as usize;
     if len as u64 > max_len {
         let reason = format!("expected a block of at most {max_len} bytes, found {len}");
@@ -156,9 +155,10 @@ pub(super) async fn fetch(
     // The vector grows with the data received, not with the announced length.
     let mut bytes = Vec::new();
     while bytes.len() < len {
-        let chunk = timeout(STALL, receive.read_chunk((len - bytes.len()).min(CHUNK))).await;
-        let chunk = chunk.map_err(silent)?.map_err(|error| lost(text_of(error)))?;
+        let chunk = pace.wait(receive.read_chunk((len - bytes.len()).min(CHUNK))).await;
+        let chunk = chunk.ok_or_else(silent)?.map_err(|error| lost(text_of(error)))?;
         let chunk = chunk.ok_or_else(|| lost("the stream ended".to_owned()))?;
+        pace.arrived(chunk.len() as u64);
         bytes.extend_from_slice(&chunk);
         if let Some(rate) = download {
             rate.take(chunk.len() as u64).await;

@@ -25,21 +25,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use iroh::address_lookup::MemoryLookup;
+use iroh::defaults::prod::default_relay_map;
 use iroh::endpoint::{
     AfterHandshakeOutcome, BindError, BindOpts, Builder, Connection, EndpointHooks, PortmapperConfig,
     QuicTransportConfig, Side, VarInt, WeakConnectionHandle, presets,
 };
-use iroh::{Endpoint, EndpointAddr, PublicKey, RelayConfig, RelayMode, RelayUrl, SecretKey, TransportAddr};
+use iroh::{Endpoint, EndpointAddr, PublicKey, RelayConfig, RelayMode, RelayUrl, SecretKey, TransportAddr, Watcher};
 use iroh_relay::RelayQuicConfig;
 use tokio::time::{Instant, timeout};
 
 use super::bandwidth::{Meter, Rank};
-use super::{LINK, NetConfig, NetError, Relay};
+use super::https::{authorities, proxy_for};
+use super::pace::PAUSE;
+use super::scope::network;
+use super::{LINK, NetConfig, NetError, Relay, text_of};
+use crate::ticket::MAX_ADDRESSES;
 use crate::types::{PeerId, RunId};
 use crate::wire::MAX_FRAME;
 
-/// A connection without traffic for this long is lost.
-const IDLE: Duration = Duration::from_secs(5);
+/// A connection without traffic for this long is lost. This is iroh's default.
+const IDLE: Duration = Duration::from_secs(30);
 /// Interval of keep-alive packets on connections without other traffic.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// How long [`address`] waits for the first direct address.
@@ -129,23 +134,31 @@ fn builder(config: &NetConfig, lookup: MemoryLookup, port: u16) -> Result<Builde
     let transport = QuicTransportConfig::builder()
         .max_idle_timeout(Some(idle.into()))
         .keep_alive_interval(KEEP_ALIVE)
-        .default_path_max_idle_timeout(IDLE)
+        .default_path_max_idle_timeout(PAUSE)
         .default_path_keep_alive_interval(KEEP_ALIVE)
         .receive_window(STRANGER_WINDOW.into())
         // Only links and gossip use unidirectional streams. The gate allows such streams on their connections.
-        .max_concurrent_uni_streams(0u32.into())
-        .build();
+        .max_concurrent_uni_streams(0u32.into());
+    // QUIC's default of 1.25 MB allows a stream 100 Mbit/s at a round trip of 100 ms. It stays with a download limit,
+    // since each window is filled at full speed, whatever the limit.
+    let transport = match config.max_download {
+        None => transport.stream_receive_window(WINDOW.into()).build(),
+        Some(_) => transport.build(),
+    };
     let builder = match &config.relay {
         Relay::None => Endpoint::builder(presets::Minimal)
             .relay_mode(RelayMode::Disabled)
             .portmapper_config(PortmapperConfig::Disabled),
         // The module `lookup` adds iroh's address lookup.
-        Relay::Default => Endpoint::builder(presets::N0).clear_address_lookup(),
+        Relay::Default => {
+            let relays: Vec<RelayUrl> = default_relay_map().urls();
+            with_https(Endpoint::builder(presets::N0).clear_address_lookup(), relays.first())
+        }
         Relay::Url(url) => {
             let relay: RelayUrl = url.parse().map_err(|_| NetError::BadRelay { found: url.clone() })?;
             // iroh's address discovery needs TLS.
             let quic = (relay.scheme() == "https").then(RelayQuicConfig::default);
-            Endpoint::builder(presets::Minimal)
+            with_https(Endpoint::builder(presets::Minimal), Some(&relay))
                 .relay_mode(RelayMode::Custom(RelayConfig::new(relay, quic).into()))
                 .portmapper_config(PortmapperConfig::Disabled)
         }
@@ -165,6 +178,53 @@ fn builder(config: &NetConfig, lookup: MemoryLookup, port: u16) -> Result<Builde
         }),
     };
     bound.map_err(|error| NetError::Bind(error.to_string()))
+}
+
+/// Applies this machine's certificates, and its proxy for `relay`.
+fn with_https(builder: Builder, relay: Option<&RelayUrl>) -> Builder {
+    let builder = builder.ca_tls_config(authorities());
+    match relay.and_then(|relay| proxy_for(relay)) {
+        Some(proxy) => builder.proxy_url(proxy),
+        None => builder,
+    }
+}
+
+/// Waits up to `limit` until the endpoint is connected to its relay. The error says why it is not.
+pub(super) async fn reach_relay(endpoint: &Endpoint, limit: Duration) -> Result<(), String> {
+    let reached = async {
+        endpoint.online().await;
+        until_address(endpoint, |addr| addr.relay_urls().next().is_some()).await;
+    };
+    timeout(limit, reached).await.map_err(|_| {
+        let relays = endpoint.home_relay_status().get();
+        let error = relays
+            .iter()
+            .find_map(|relay| relay.last_error().map(|error| text_of(format!("{error:#}"))));
+        error.unwrap_or_else(|| format!("no answer within {} seconds", limit.as_secs()))
+    })
+}
+
+/// Adds an address at which others reach the endpoint, and waits until [`address`] returns it.
+pub(super) async fn add_address(endpoint: &Endpoint, public: SocketAddr) {
+    endpoint.add_external_addr(public).await;
+    let listed = until_address(endpoint, |addr| addr.ip_addrs().any(|at| *at == public));
+    // If the endpoint takes longer, other peers learn the address from a later card.
+    let _ = timeout(FIRST_ADDRESS, listed).await;
+}
+
+async fn until_address(endpoint: &Endpoint, holds: impl Fn(&EndpointAddr) -> bool) {
+    let mut addr = endpoint.watch_addr();
+    while !holds(&addr.get()) && addr.updated().await.is_ok() {}
+}
+
+/// Drops the direct addresses that do not fit into a ticket, private ones first. A machine with containers has many.
+fn fitting(mut addr: EndpointAddr) -> EndpointAddr {
+    let mut direct: Vec<SocketAddr> = addr.ip_addrs().copied().collect();
+    direct.sort_by_key(|at| network(at.ip()).is_some());
+    for spare in direct.into_iter().skip(MAX_ADDRESSES) {
+        addr.addrs.remove(&TransportAddr::Ip(spare));
+    }
+    addr
 }
 
 fn explain(error: BindError, bind: Option<SocketAddr>) -> NetError {
@@ -207,7 +267,7 @@ pub(super) async fn address(endpoint: &Endpoint) -> EndpointAddr {
                 .map(TransportAddr::Ip),
         );
         if !addr.addrs.is_empty() || tokio::time::Instant::now() >= deadline {
-            return addr;
+            return fitting(addr);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -221,8 +281,9 @@ const MAX_EACH: usize = 10;
 /// How long a stranger may send nothing.
 const QUIET: Duration = Duration::from_secs(15);
 /// A stranger that sends nothing counts as active if it receives this many QUIC stream frames, of up to 1.2 kB each,
-/// within [`QUIET`]. It must have acknowledged data, since otherwise this peer could not have sent so many.
-const TAKEN: u64 = 200;
+/// within [`QUIET`]: about 4 KiB a second. It must have acknowledged data, since otherwise this peer could not have sent
+/// so many.
+const TAKEN: u64 = 50;
 /// Maximum number of bytes that a stranger's connection has received and this peer has not yet read, in all streams: a
 /// little more than the longest frame. Every connection starts with this limit; iroh's default is no limit.
 pub(super) const STRANGER_WINDOW: u32 = (MAX_FRAME + (64 << 10)) as u32;
@@ -437,5 +498,20 @@ impl EndpointHooks for Gate {
             });
         }
         AfterHandshakeOutcome::accept()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_public_address_is_kept_among_many_private_ones() {
+        let public: SocketAddr = "203.0.113.7:4000".parse().unwrap();
+        let mut addr = EndpointAddr::new(SecretKey::from_bytes(&[1; 32]).public()).with_ip_addr(public);
+        addr.addrs
+            .extend((16..32).map(|net| TransportAddr::Ip(([172, net, 0, 1], 4000).into())));
+        let direct = crate::ticket::PeerAddr::from(&fitting(addr)).direct;
+        assert!(direct.len() == MAX_ADDRESSES && direct.contains(&public), "{direct:?}");
     }
 }

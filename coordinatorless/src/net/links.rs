@@ -14,10 +14,8 @@
 //! Anybody may open a link, since a new peer asks to join over it. A peer that is not a member is a stranger. A
 //! stranger's long frames are skipped, and all strangers together may send [`STRANGER_FRAMES`] a second, so the driver
 //! always has time for members.
-//!
-//! Requests and blobs use connections of their own. [`Pool`] keeps them open for reuse.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,11 +30,12 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::NetEvent;
 use super::bandwidth::Rate;
 use super::book::{Book, MAX_CARD};
 use super::dial::{DialError, dial};
 use super::endpoint::{Gate, address, peer_id, public_key};
-use super::{NetError, NetEvent, text_of};
+use super::pace::Pace;
 use crate::types::PeerId;
 use crate::wire::{HEADER, MAX_FRAME, MAX_SMALL};
 
@@ -59,7 +58,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 const MISLED: u32 = 4;
 /// Timeout of one dial.
 const DIAL: Duration = Duration::from_secs(4);
-/// Timeout for sending a frame, and for receiving the rest of a frame after its header.
+/// Timeout for queuing a frame in its connection, and the longest pause within a frame that arrives.
 const FRAME: Duration = Duration::from_secs(30);
 /// Two connections made within this time count as dialled at the same time.
 const AT_ONCE: Duration = Duration::from_secs(3);
@@ -74,6 +73,8 @@ const DIAL_STRANGER: Duration = Duration::from_secs(10);
 const REMEMBERED: Duration = Duration::from_secs(60);
 /// Maximum number of peers whose failures are remembered.
 const MAX_FAILURES: usize = 256;
+/// How long a new link may take to find a direct path.
+const PUNCHING: Duration = Duration::from_secs(10);
 /// Bytes read at a time. Memory grows with the data received, not with the announced length.
 const CHUNK: usize = 64 << 10;
 
@@ -176,6 +177,16 @@ impl Link {
         let Some(current) = current.as_ref() else { return false };
         let paths = current.connection.paths();
         !paths.is_empty() && !paths.iter().any(|path| path.is_selected())
+    }
+
+    /// Returns whether the link still goes through a relay after [`PUNCHING`].
+    fn is_relayed(&self) -> bool {
+        let current = self.current();
+        let settled = current.as_ref().filter(|current| current.since.elapsed() >= PUNCHING);
+        settled.is_some_and(|current| {
+            let paths = current.connection.paths();
+            paths.iter().any(|path| path.is_selected() && path.is_relay())
+        })
     }
 
     /// How long the link has been up.
@@ -289,6 +300,15 @@ impl Links {
             .links()
             .values()
             .filter(|link| link.connected())
+            .map(|link| link.peer)
+            .collect()
+    }
+
+    pub fn relayed(&self) -> Vec<PeerId> {
+        let links = self.shared.links();
+        links
+            .values()
+            .filter(|link| link.is_relayed())
             .map(|link| link.peer)
             .collect()
     }
@@ -688,16 +708,18 @@ async fn read_frame(stream: &mut RecvStream, is_stranger: bool) -> Result<Option
         return Err(ReadEnd::Rejected("frame", reason));
     }
     let is_kept = !is_stranger || length <= MAX_STRANGER_FRAME;
-    let body = timeout(FRAME, read_body(stream, length, is_kept)).await;
-    let body = body.map_err(|_| ReadEnd::Rejected("frame", format!("not complete within {FRAME:?}")))??;
+    let body = read_body(stream, length, is_kept).await?;
     Ok(is_kept.then_some((kind, body)))
 }
 
 async fn read_body(stream: &mut RecvStream, length: usize, is_kept: bool) -> Result<Bytes, ReadEnd> {
     let (mut body, mut left) = (BytesMut::with_capacity(length.min(CHUNK)), length);
+    let mut pace = Pace::new(FRAME);
     while left > 0 {
-        let chunk = stream.read_chunk(left.min(CHUNK)).await;
+        let chunk = pace.wait(stream.read_chunk(left.min(CHUNK))).await;
+        let chunk = chunk.ok_or_else(|| ReadEnd::Rejected("frame", format!("not complete within {FRAME:?}")))?;
         let chunk = chunk.ok().flatten().ok_or(ReadEnd::Closed)?;
+        pace.arrived(chunk.len() as u64);
         left -= chunk.len();
         if is_kept {
             body.extend_from_slice(&chunk);
@@ -779,105 +801,6 @@ impl Queue {
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Maximum number of connections in the pool. When it is full, closed connections are removed. If all are open, further
-/// connections are not kept for reuse.
-const MAX_KEPT: usize = 256;
-
-/// Open connections of one protocol, for reuse.
-#[derive(Debug)]
-pub(super) struct Pool {
-    endpoint: Endpoint,
-    alpn: Vec<u8>,
-    entries: Mutex<HashMap<PeerId, Arc<PoolEntry>>>,
-}
-
-/// The connection to one peer. While one caller dials, the others wait for its connection, since the other peer admits
-/// only few connections of one stranger.
-#[derive(Debug, Default)]
-struct PoolEntry {
-    open: Mutex<Option<Connection>>,
-    dialling: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl PoolEntry {
-    fn open(&self) -> Option<Connection> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.as_ref().filter(|open| open.close_reason().is_none()).cloned()
-    }
-}
-
-impl Pool {
-    pub fn new(endpoint: Endpoint, alpn: Vec<u8>) -> Self {
-        Self {
-            endpoint,
-            alpn,
-            entries: Mutex::default(),
-        }
-    }
-
-    /// Returns an open connection to `peer`, dialled within `limit` if there is none.
-    pub async fn get(&self, peer: PeerId, limit: Duration) -> Result<Connection, NetError> {
-        let entry = self.entry(peer);
-        if let Some(open) = entry.open() {
-            return Ok(open);
-        }
-        let opened = tokio::time::timeout(limit, async {
-            let turn = entry.dialling.clone().lock_owned().await;
-            if let Some(open) = entry.open() {
-                return Ok(open);
-            }
-            let (endpoint, alpn, key, entry) = (
-                self.endpoint.clone(),
-                self.alpn.clone(),
-                public_key(peer)?,
-                entry.clone(),
-            );
-            // Dials in a separate task: if this caller stops waiting, the other callers still get the connection.
-            let dialled = tokio::spawn(async move {
-                let _turn = turn;
-                let connection = dial(&endpoint, key, &alpn, limit).await?;
-                *entry.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection.clone());
-                Ok(connection)
-            });
-            match dialled.await {
-                Ok(dialled) => dialled.map_err(|error| NetError::Dial { peer, error }),
-                Err(error) => Err(NetError::Unreachable {
-                    peer,
-                    reason: text_of(error),
-                }),
-            }
-        });
-        let error = DialError::NoAnswer;
-        opened.await.unwrap_or(Err(NetError::Dial { peer, error }))
-    }
-
-    pub fn connected(&self) -> Vec<PeerId> {
-        let open = |(peer, entry): (&PeerId, &Arc<PoolEntry>)| entry.open().map(|_| *peer);
-        self.entries().iter().filter_map(open).collect()
-    }
-
-    fn entry(&self, peer: PeerId) -> Arc<PoolEntry> {
-        let mut entries = self.entries();
-        if let Some(entry) = entries.get(&peer) {
-            return entry.clone();
-        }
-        if entries.len() >= MAX_KEPT {
-            // Callers that dial, or wait for another caller's dial, have a second reference to the entry, which then
-            // stays.
-            entries.retain(|_, entry| Arc::strong_count(entry) > 1 || entry.open().is_some());
-        }
-        let entry = Arc::<PoolEntry>::default();
-        if entries.len() < MAX_KEPT {
-            entries.insert(peer, entry.clone());
-        }
-        entry
-    }
-
-    fn entries(&self) -> MutexGuard<'_, HashMap<PeerId, Arc<PoolEntry>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -20,7 +20,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::endpoint::{Gate, MAX_STRANGERS, peer_id};
-use super::links::Pool;
+use super::pace::Pace;
+use super::pool::Pool;
 use super::{NetError, NetEvent, text_of};
 use crate::chain::trace_proof::{TraceRequest, TraceResponse};
 use crate::types::{Branch, CertifiedRecord, Hash, PeerId, Round, RunId};
@@ -37,6 +38,9 @@ const MAX_PEERS: usize = 2 * MAX_STRANGERS;
 const ASKING: Duration = Duration::from_secs(5);
 /// Timeout for the response of the driver (the node's event loop), and for sending it.
 const ANSWERING: Duration = Duration::from_secs(60);
+/// The lowest rate at which a list of records continues to arrive, in bytes per second. The longest list then takes
+/// four minutes.
+const RECORDS_RATE: u32 = 32 << 10;
 /// Timeout for opening a connection.
 const OPENING: Duration = Duration::from_secs(4);
 /// Bytes read at a time.
@@ -155,7 +159,8 @@ impl Response {
     }
 }
 
-/// Sends a request to `peer` and waits for the response, for at most `deadline` in all.
+/// Sends a request to `peer` and waits for the response, for at most `deadline` in all. A list of records may be
+/// megabytes long, so it may take longer while it keeps arriving.
 pub(super) async fn ask(
     pool: &Pool,
     peer: PeerId,
@@ -163,14 +168,19 @@ pub(super) async fn ask(
     deadline: Duration,
 ) -> Result<Response, NetError> {
     let question = request.to_canonical();
-    let exchange = async {
+    let late = || NetError::Timeout { peer, limit: deadline };
+    let mut pace = Pace::at_least(RECORDS_RATE, deadline);
+    let sent = async {
         let connection = pool.get(peer, OPENING.min(deadline)).await?;
         let lost = |reason: String| NetError::Unreachable { peer, reason };
-        let (mut send, mut receive) = connection.open_bi().await.map_err(|error| lost(text_of(error)))?;
+        let (mut send, receive) = connection.open_bi().await.map_err(|error| lost(text_of(error)))?;
         write(&mut send, &question).await.map_err(lost)?;
-        let bytes = read(&mut receive, MAX_RECORDS)
-            .await
-            .map_err(|error| error.into_net(peer))?;
+        Ok((connection, receive))
+    };
+    let exchange = async {
+        let (_connection, mut receive) = pace.wait(sent).await.ok_or_else(late)??;
+        let bytes = read(&mut receive, MAX_RECORDS, &mut pace).await;
+        let bytes = bytes.map_err(|error| error.into_net(peer, deadline))?;
         let response = Response::from_canonical(&bytes).map_err(|error| NetError::BadAnswer {
             peer,
             reason: error.to_string(),
@@ -183,9 +193,10 @@ pub(super) async fn ask(
             _ => Ok(response),
         }
     };
-    timeout(deadline, exchange)
-        .await
-        .map_err(|_| NetError::Timeout { peer, limit: deadline })?
+    match request {
+        Request::Records { .. } => exchange.await,
+        _ => timeout(deadline, exchange).await.map_err(|_| late())?,
+    }
 }
 
 /// Receives requests and sends responses.
@@ -248,10 +259,10 @@ impl Answerer {
     }
 
     async fn answer(self, _permit: Permit, peer: PeerId, mut send: SendStream, mut receive: RecvStream) {
-        let question = match timeout(ASKING, read(&mut receive, MAX_REQUEST)).await {
-            Ok(Ok(bytes)) => Request::read(&bytes).map_err(|error| error.to_string()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("not complete within {ASKING:?}")),
+        let question = match read(&mut receive, MAX_REQUEST, &mut Pace::at_least(RECORDS_RATE, ASKING)).await {
+            Ok(bytes) => Request::read(&bytes).map_err(|error| error.to_string()),
+            Err(ReadError::Slow) => Err(format!("not complete within {ASKING:?}")),
+            Err(error) => Err(error.to_string()),
         };
         match question {
             Ok(request) => {
@@ -260,7 +271,8 @@ impl Answerer {
                     None => Response::Unknown.fitting(),
                 };
                 // A peer that receives too slowly gets no response.
-                let _ = timeout(ANSWERING, write(&mut send, &bytes)).await;
+                let limit = ANSWERING + Duration::from_secs(bytes.len() as u64) / RECORDS_RATE;
+                let _ = timeout(limit, write(&mut send, &bytes)).await;
             }
             Err(reason) => {
                 let _ = send.reset(1u32.into());
@@ -325,15 +337,18 @@ enum ReadError {
     Long { expected: usize, found: usize },
     #[error("cut off: {0}")]
     Cut(String),
+    #[error("too slow")]
+    Slow,
 }
 
 impl ReadError {
-    fn into_net(self, peer: PeerId) -> NetError {
+    fn into_net(self, peer: PeerId, limit: Duration) -> NetError {
         match self {
             Self::Long { .. } => NetError::BadAnswer {
                 peer,
                 reason: self.to_string(),
             },
+            Self::Slow => NetError::Timeout { peer, limit },
             Self::Cut(reason) => NetError::Unreachable { peer, reason },
         }
     }
@@ -349,11 +364,11 @@ async fn write(stream: &mut SendStream, bytes: &[u8]) -> Result<(), String> {
 }
 
 /// Reads a message. Memory grows with the data received, not with the announced length.
-async fn read(stream: &mut RecvStream, limit: usize) -> Result<Vec<u8>, ReadError> {
+async fn read(stream: &mut RecvStream, limit: usize, pace: &mut Pace) -> Result<Vec<u8>, ReadError> {
     let mut header = [0; 4];
-    stream
-        .read_exact(&mut header)
+    pace.wait(stream.read_exact(&mut header))
         .await
+        .ok_or(ReadError::Slow)?
         .map_err(|error| ReadError::Cut(text_of(error)))?;
     let length = u32::from_le_bytes(header) as usize;
     if length > limit {
@@ -364,9 +379,13 @@ async fn read(stream: &mut RecvStream, limit: usize) -> Result<Vec<u8>, ReadErro
     }
     let mut body = BytesMut::with_capacity(length.min(CHUNK));
     while body.len() < length {
-        let chunk = stream.read_chunk((length - body.len()).min(CHUNK)).await;
-        let chunk = chunk.map_err(|error| ReadError::Cut(text_of(error)))?;
-        body.extend_from_slice(&chunk.ok_or_else(|| ReadError::Cut("the stream ended".to_owned()))?);
+        let chunk = pace.wait(stream.read_chunk((length - body.len()).min(CHUNK))).await;
+        let chunk = chunk
+            .ok_or(ReadError::Slow)?
+            .map_err(|error| ReadError::Cut(text_of(error)))?;
+        let chunk = chunk.ok_or_else(|| ReadError::Cut("the stream ended".to_owned()))?;
+        pace.arrived(chunk.len() as u64);
+        body.extend_from_slice(&chunk);
     }
     Ok(body.to_vec())
 }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::context::{Context, Next, NodeError};
 use super::fetch::fetch_contribution;
 use super::model_sync::model_source;
-use super::retry::{FIRST_PAUSE, OPENING_TIMEOUT, RetryDecision, RetryState};
+use super::retry::{FIRST_PAUSE, RetryDecision, RetryState, opening_timeout};
 use super::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerCommand, leaf_ranges};
 use crate::chain::ChainState;
 use crate::chain::audits::{AuditTask, leaf_seed};
@@ -493,11 +493,7 @@ impl Opener {
 
     async fn ask(&self, audit: &OpenAudit) -> Option<AccumulatorOpening> {
         let commit = &audit.task.contribution.commit;
-        let timeout = if audit.task.draw > 0 {
-            4 * OPENING_TIMEOUT
-        } else {
-            OPENING_TIMEOUT
-        };
+        let timeout = opening_timeout(self.net.members().len()) * if audit.task.draw > 0 { 4 } else { 1 };
         let leaves = self.shape.opened_leaves(&audit.task.leaf_seed).filter(|_| self.by_leaf);
         let ranges = leaves.map(|leaves| leaf_ranges(&leaves, self.shape.bytes()));
         let mut found = Vec::new();

@@ -348,7 +348,10 @@ impl Driver {
                 let next = self.fetcher.fetch(&self.context, commit, providers);
                 self.follow(next, TaskOutcome::Fetch)?;
             }
-            Effect::Apply(decided) => self.sync.apply(decided),
+            Effect::Apply(decided) => {
+                self.fetcher.decided(decided.record.slot.round);
+                self.sync.apply(decided);
+            }
             Effect::Rollback { branch, round } => {
                 self.context.store.truncate_above(round)?;
                 let next = self.sync.restart(&self.context, (branch, round));

@@ -1,13 +1,15 @@
 //! Fetches contributions from other peers: those of the round in progress, which this peer checks before it reports
 //! that it has them, and those that decided records count.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use rand::seq::SliceRandom;
+use tokio::sync::{Semaphore, watch};
 
 use super::context::{Context, Next};
 use super::providers::{connected_first, for_attempt};
@@ -18,8 +20,11 @@ use crate::types::*;
 
 /// Maximum length in bytes of a shard, which is a part of a contribution (commit, R4).
 pub const MAX_SHARD: u64 = 4 << 20;
-/// Time limit for one attempt to fetch one shard.
-const SHARD_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a fetch continues with its first providers before it includes new ones. Each later wait is twice as long,
+/// since a new beginning wastes the bytes that are on their way.
+const FIRST_PROVIDERS: Duration = Duration::from_secs(3);
+/// Maximum number of contributions that are in memory at once to be checked.
+const MAX_CHECKS: usize = 4;
 /// Pause between attempts to fetch a counted contribution, one that a decided record names.
 const PAUSE: Duration = Duration::from_millis(300);
 /// This peer gives up on a counted contribution after this long without new bytes.
@@ -31,7 +36,9 @@ const MAX_PARALLEL: usize = 8;
 /// Fetches the contributions that the protocol asks for, one task for each.
 pub(super) struct Fetcher {
     check: Check,
-    running: HashSet<Hash>,
+    checks: Arc<Semaphore>,
+    /// For each task, the round of its contribution and its providers. Dropping the sender ends the download.
+    running: HashMap<Hash, (Round, watch::Sender<Vec<PeerId>>)>,
 }
 
 /// The result of fetching a contribution of the round in progress.
@@ -48,29 +55,48 @@ impl Fetcher {
     pub fn new(check: Check) -> Self {
         Self {
             check,
-            running: HashSet::new(),
+            checks: Arc::new(Semaphore::new(MAX_CHECKS)),
+            running: HashMap::new(),
         }
     }
 
-    /// Starts to fetch a contribution, unless a task for it is running.
+    /// Starts to fetch a contribution. If a task for it is running, tells the task of new providers.
     pub fn fetch(
         &mut self,
         context: &Context,
         commit: Commit,
         mut providers: Vec<PeerId>,
     ) -> Option<Next<(Hash, FetchOutcome)>> {
-        if !self.running.insert(commit.blob) {
-            return None;
-        }
         providers.retain(|id| *id != context.keys.id());
         // In random order: no peer can choose an id that always comes first.
         providers.shuffle(&mut rand::rng());
         let providers = connected_first(&context.net, providers);
+        if let Some((_, known)) = self.running.get(&commit.blob) {
+            if providers.iter().any(|id| !known.borrow().contains(id)) {
+                let mut all = providers;
+                all.extend(known.borrow().iter());
+                known.send_replace(connected_first(&context.net, all));
+            }
+            return None;
+        }
+        let (known, providers) = watch::channel(providers);
+        self.running.insert(commit.blob, (commit.slot.round, known));
+        let checks = self.checks.clone();
         let (net, check, blob) = (context.net.clone(), self.check.clone(), commit.blob);
         let limit = context.config.run.storage.max_contribution_bytes;
         Some(Next::spawn(async move {
-            (blob, fetch_and_check(net, commit, providers, check, limit).await)
+            if !download_while_wanted(&net, &commit.shards, providers, limit).await {
+                return (blob, FetchOutcome::Missing);
+            }
+            let _permit = checks.acquire().await;
+            (blob, load_and_check(net, commit, check, limit).await)
         }))
+    }
+
+    /// Ends all downloads but those for the round after `decided`. The contributions that a record counts are fetched
+    /// with the record, from where these downloads stopped.
+    pub fn decided(&mut self, decided: Round) {
+        self.running.retain(|_, (round, _)| *round == decided.next());
     }
 
     /// Handles the result of the task for `blob`. Returns an event for the protocol, unless no provider had the
@@ -85,10 +111,50 @@ impl Fetcher {
     }
 }
 
+/// Downloads a contribution from the newest list of providers, until the list's sender is dropped. Returns whether the
+/// contribution has arrived.
+async fn download_while_wanted(
+    net: &Net,
+    shards: &[Hash],
+    mut providers: watch::Receiver<Vec<PeerId>>,
+    limit: u64,
+) -> bool {
+    let (mut wait, mut wanted) = (FIRST_PROVIDERS, providers.clone());
+    loop {
+        let asked = providers.borrow_and_update().clone();
+        let renewed = async {
+            tokio::time::sleep(wait).await;
+            providers.changed().await
+        };
+        tokio::select! {
+            done = download(net, shards, &asked, limit) => return done.is_ok(),
+            Ok(()) = renewed => wait = (2 * wait).min(IDLE_TIMEOUT),
+            _ = wanted.wait_for(|_| false).map(drop) => return false,
+        }
+    }
+}
+
+/// Fetches a contribution's shards into the store. Each is verified by its BLAKE3 hash. Stops once the shards have more
+/// than `limit` bytes together.
+async fn download(net: &Net, shards: &[Hash], providers: &[PeerId], limit: u64) -> Result<(), String> {
+    let mut total = 0;
+    for hash in shards {
+        if !net.has(*hash).await {
+            let fetched = net.fetch_steadily(*hash, MAX_SHARD, providers).await;
+            fetched.map_err(|error| error.to_string())?;
+        }
+        total += net.held(*hash).await;
+        if total > limit {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Does not check the length that the commit states: a liar may name another member's blob with a false length, and the
 /// other member must not suffer from it.
-async fn fetch_and_check(net: Net, commit: Commit, providers: Vec<PeerId>, check: Check, limit: u64) -> FetchOutcome {
-    let Ok(shards) = fetch_contribution(&net, &commit, &providers, limit).await else {
+async fn load_and_check(net: Net, commit: Commit, check: Check, limit: u64) -> FetchOutcome {
+    let Ok(shards) = fetch_contribution(&net, &commit, &[], limit).await else {
         return FetchOutcome::Missing;
     };
     let found: u64 = shards.iter().map(|shard| shard.len() as u64).sum();
@@ -106,21 +172,16 @@ async fn fetch_and_check(net: Net, commit: Commit, providers: Vec<PeerId>, check
     }
 }
 
-/// Fetches a contribution's shards. Each is verified by its BLAKE3 hash. Stops once the shards have more than `limit`
-/// bytes together.
+/// Returns the shards that [`download`] fetches.
 pub(super) async fn fetch_contribution(
     net: &Net,
     commit: &Commit,
     providers: &[PeerId],
     limit: u64,
 ) -> Result<Vec<Bytes>, String> {
+    download(net, &commit.shards, providers, limit).await?;
     let (mut shards, mut total) = (Vec::with_capacity(commit.shards.len()), 0);
     for hash in &commit.shards {
-        if !net.has(*hash).await {
-            net.fetch(*hash, MAX_SHARD, providers.to_vec(), SHARD_DEADLINE)
-                .await
-                .map_err(|error| error.to_string())?;
-        }
         let bytes = net
             .get(*hash)
             .await
@@ -216,4 +277,61 @@ async fn held_bytes(net: &Net, commit: &Commit) -> u64 {
 /// How long a transfer of this size may take: 20 seconds, plus the time that a link of 128 KiB a second needs.
 pub fn transfer_timeout(bytes: u64) -> Duration {
     Duration::from_secs(20 + bytes / (1 << 17))
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+    use crate::net::{NetConfig, Relay};
+
+    async fn start(seed: u8, max_upload: Option<u64>) -> (Net, TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        let config = NetConfig {
+            secret: [seed; 32],
+            run: RunId([1; 32]),
+            bind: Some(([127, 0, 0, 1], 0).into()),
+            relay: Relay::None,
+            dht: None,
+            dir: dir.path().to_owned(),
+            max_upload,
+            max_download: None,
+            known: Vec::new(),
+        };
+        (Net::start(config).await.unwrap().0, dir)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_slow_shard_is_fetched_until_it_is_there_or_no_longer_wanted() {
+        let (me, slow, fast) = (start(1, None).await, start(2, Some(50_000)).await, start(3, None).await);
+        let (me, slow, fast) = (&me.0, &slow.0, &fast.0);
+        me.know(slow.addr().await);
+        me.know(fast.addr().await);
+        let fetch = async |shard: &Bytes, providers| {
+            let shards = [slow.put(shard.clone()).await.unwrap()];
+            let fetched = download_while_wanted(me, &shards, providers, u64::MAX);
+            timeout(Duration::from_secs(60), fetched).await.unwrap()
+        };
+
+        // This shard takes twelve seconds, and the later ones would take eighty.
+        let (known, providers) = watch::channel(vec![slow.id()]);
+        assert!(fetch(&Bytes::from(vec![1; 600_000]), providers.clone()).await);
+
+        let long = Bytes::from(vec![2; 4_000_000]);
+        fast.put(long.clone()).await.unwrap();
+        let (arrived, ()) = tokio::join!(fetch(&long, providers.clone()), async {
+            sleep(Duration::from_secs(1)).await;
+            known.send_replace(vec![slow.id(), fast.id()]);
+        });
+        assert!(arrived, "a new provider takes over");
+
+        let unwanted = Bytes::from(vec![3; 4_000_000]);
+        let (arrived, ()) = tokio::join!(fetch(&unwanted, providers), async move {
+            sleep(Duration::from_secs(1)).await;
+            drop(known);
+        });
+        assert!(!arrived);
+    }
 }

@@ -13,6 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::model_sync::offered_snapshots;
+use super::providers::request_patiently;
 use super::snapshots::set_snapshots;
 use crate::chain::ChainState;
 use crate::chain::branches::fork_share;
@@ -68,7 +69,7 @@ async fn ask<T>(
 ) -> Result<T, JoinError> {
     let (mut wrong, mut last, mut failures) = (None, String::from("no peers"), Vec::new());
     for peer in peers {
-        match net.request(*peer, request.clone(), RESPONSE_TIMEOUT).await {
+        match request_patiently(net, *peer, &request, RESPONSE_TIMEOUT).await {
             Ok(Response::Unknown) => last = format!("{} does not know the run", peer.short()),
             Ok(response) => match read(response) {
                 Ok(found) => return Ok(found),

@@ -1,9 +1,37 @@
-//! The order in which peers are asked for a blob.
+//! The order in which peers are asked, and how often.
 
 use std::collections::{BTreeSet, HashSet};
 
-use crate::net::Net;
+use std::time::Duration;
+
+use crate::net::{DialError, Net, NetError, Request, Response};
 use crate::types::PeerId;
+
+/// How often a new peer tries a request. Three dials outlast a network that pauses for ten seconds.
+const TRIES: usize = 3;
+
+/// Sends a request, and repeats it if the peer does not answer or the connection breaks.
+pub(super) async fn request_patiently(
+    net: &Net,
+    peer: PeerId,
+    request: &Request,
+    deadline: Duration,
+) -> Result<Response, NetError> {
+    for _ in 1..TRIES {
+        match net.request(peer, request.clone(), deadline).await {
+            Err(
+                NetError::Dial {
+                    error: DialError::NoAnswer,
+                    ..
+                }
+                | NetError::Unreachable { .. }
+                | NetError::Timeout { .. },
+            ) => {}
+            outcome => return outcome,
+        }
+    }
+    net.request(peer, request.clone(), deadline).await
+}
 
 /// Returns each of `peers` once, without this peer itself: first those with an open connection, then the others, both
 /// in the given order.

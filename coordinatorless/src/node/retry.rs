@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use crate::chain::trace_proof::{MAX_UNANSWERED, OpeningWindow};
 use crate::types::Round;
 
-/// How long an audited member may take to open an accumulator; four times as long if all voters ask for it.
-pub(super) const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The least time that an audited member gets to open an accumulator.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 /// A member has refused if it began this many openings in a row and finished none.
 const MAX_STALLED: u32 = 2;
 /// How long a silent member can still answer before it is accused.
@@ -28,6 +28,14 @@ const FIRST_REQUESTS: u32 = 12;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Pause after a request to a member that cannot answer now.
 const OFFLINE_PAUSE: Duration = Duration::from_secs(2);
+
+/// How long an audited member may take to open an accumulator; four times as long if all voters ask for it.
+///
+/// The member sends its contribution to all others meanwhile. At 20 Mbit/s, each of them delays an opening of 1.7 MB by
+/// 0.7 seconds. The time has a limit, since a cheat could otherwise delay its audit until no record can contain it.
+pub(super) fn opening_timeout(members: usize) -> Duration {
+    OPENING_TIMEOUT.max(Duration::from_secs(members.min(128) as u64))
+}
 
 /// The requests to one member that got no answer.
 pub(super) struct RetryState {
@@ -154,6 +162,15 @@ mod tests {
         assert_eq!(after(&[(0, true, 0), (4, true, 0), (9, true, 1)], 11), Accuse);
         assert_eq!(after(&thrice, 14), Accuse, "rounds are short");
         assert_eq!(after(&thrice[1..], 14), Ask(FIRST_PAUSE), "twice is not enough");
+    }
+
+    #[test]
+    fn an_opening_arrives_in_time_over_a_line_that_all_members_share() {
+        for members in [2, 30, 64, 128] {
+            let needed = 1_700_000.0 * members as f64 / 2_500_000.0;
+            assert!(opening_timeout(members).as_secs_f64() > needed, "{members}");
+        }
+        assert_eq!(opening_timeout(100_000), opening_timeout(128), "more keys buy no time");
     }
 
     #[test]

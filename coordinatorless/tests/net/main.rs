@@ -3,10 +3,12 @@
 //! | file | tests of |
 //! |---|---|
 //! | `connections.rs` | how peers find and reach each other |
+//! | `slow.rs` | transfers that are slow or drip |
 //! | `transfers.rs` | what they send: frames, requests, blobs and blocks, and the limits on these |
 #![allow(clippy::unwrap_used)]
 
 mod connections;
+mod slow;
 mod transfers;
 
 use std::process::Command;
@@ -115,22 +117,29 @@ fn ip(args: &str) {
 /// The environment variable that tells the test's second process that it runs in a network namespace of its own.
 const INSIDE: &str = "INSIDE_NETNS";
 
-/// This test starts itself again in a second process, by its name. The test is in no module, because the name would
-/// have to include the module.
+/// Returns whether this process has a network namespace of its own. If not, runs the test `name` in a second process
+/// that has one, and checks that it passes. Such tests are in no module, because the name would have to include it.
+fn is_inside(name: &str) -> bool {
+    if std::env::var_os(INSIDE).is_some() {
+        return true;
+    }
+    let mut command = Command::new("unshare");
+    command.arg("--net").arg(std::env::current_exe().unwrap());
+    let inside = command
+        .args(["--exact", name, "--ignored", "--nocapture"])
+        .env(INSIDE, "1");
+    let output = inside.output().unwrap();
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    // With a wrong name, the second process would run no test and succeed.
+    assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
+    false
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs netns"]
 async fn netns_a_peer_that_comes_into_another_network_tells_its_new_address() {
-    if std::env::var_os(INSIDE).is_none() {
-        let name = "netns_a_peer_that_comes_into_another_network_tells_its_new_address";
-        let mut command = Command::new("unshare");
-        command.arg("--net").arg(std::env::current_exe().unwrap());
-        let inside = command
-            .args(["--exact", name, "--ignored", "--nocapture"])
-            .env(INSIDE, "1");
-        let output = inside.output().unwrap();
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        // With a wrong name, the second process would run no test and succeed.
-        return assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
+    if !is_inside("netns_a_peer_that_comes_into_another_network_tells_its_new_address") {
+        return;
     }
     ip("link set lo up");
     ip("link add wifi type veth peer name far");
@@ -167,4 +176,65 @@ async fn netns_a_peer_that_comes_into_another_network_tells_its_new_address() {
     ip("addr del 10.1.0.2/24 dev wifi");
     ip("addr add 10.2.0.7/24 dev wifi");
     knows("10.2.0.7").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs netns"]
+async fn netns_members_that_know_only_old_addresses_call_each_other_and_peers_on_loopback_do_not() {
+    if !is_inside("netns_members_that_know_only_old_addresses_call_each_other_and_peers_on_loopback_do_not") {
+        return;
+    }
+    ip("link set lo up");
+    ip("link add wifi type veth peer name far");
+    ip("addr add 10.2.0.7/24 dev wifi");
+    ip("link set far up");
+    ip("link set wifi up");
+    let (mut near, mut local) = (Vec::new(), Vec::new());
+    for seed in [1, 2] {
+        near.push(Peer::start_with(seed, |config| config.bind = None).await);
+        local.push(Peer::start(seed + 2).await);
+    }
+    for pair in [&near, &local] {
+        for (one, other) in [(&pair[0], &pair[1]), (&pair[1], &pair[0])] {
+            let old = iroh::EndpointAddr::new(other.net.addr().await.id).with_ip_addr(([10, 1, 0, 2], 4000).into());
+            one.net.know(old);
+            one.net.set_members(vec![one.id(), other.id()]);
+        }
+    }
+    let found = async {
+        while near[0].net.connected().is_empty() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(6 * SOON, found).await.expect("they find each other");
+    assert_eq!(near[0].net.connected(), [near[1].id()]);
+    assert!(local.iter().all(|peer| peer.net.connected().is_empty()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs netns"]
+async fn netns_a_link_and_a_fetch_outlast_a_pause_of_the_network() {
+    if !is_inside("netns_a_link_and_a_fetch_outlast_a_pause_of_the_network") {
+        return;
+    }
+    ip("link set lo up");
+    let (a, mut b) = pair_with(|config| config.max_upload = Some(200_000)).await;
+    let hash = a.net.put(Bytes::from(vec![1; 800_000])).await.unwrap();
+    let pause = async {
+        while b.net.held(hash).await == 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        // A queue without room drops every packet.
+        let tc = |args: &str| assert!(Command::new("tc").args(args.split(' ')).status().unwrap().success());
+        tc("qdisc add dev lo root pfifo limit 0");
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        assert!(!b.net.has(hash).await);
+        tc("qdisc del dev lo root");
+    };
+    let providers = [a.id()];
+    let (fetched, ()) = tokio::join!(b.net.fetch_steadily(hash, 800_000, &providers), pause);
+    fetched.unwrap();
+    while let Ok(event) = b.events.try_recv() {
+        assert!(!matches!(event, NetEvent::Disconnected(_)));
+    }
 }

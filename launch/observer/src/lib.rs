@@ -2,6 +2,7 @@
 //!
 //! Each module may import only the modules listed before it (checked by `gradient-verify/tests/import_rules.rs`):
 //!
+//! - [`relay_limit`]: whether a relay limits this process's traffic.
 //! - [`output`]: the output of commands: errors and exit codes, numbers, JSON, progress.
 //! - [`ethereum`]: calls of contracts, through a node of their chain.
 //! - [`folders`]: the user's own folders.
@@ -22,3 +23,4 @@ pub mod health;
 pub mod news;
 pub mod output;
 pub mod peer_dir;
+pub mod relay_limit;

@@ -14,6 +14,7 @@ use coordinatorless::node::NodeError;
 use coordinatorless::notice::printable;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
 
 /// The default of `--log`.
 pub const DEFAULT_LOG: &str =
@@ -50,13 +51,16 @@ pub fn run(log: &str, command: impl FnOnce() -> Result<()>) -> u8 {
             return 2;
         }
     };
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let printer = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .with_target(false)
         // By default, the logger reports a failed write with `eprintln!`, which panics if stderr is closed.
         .log_internal_errors(false)
+        .with_filter(filter);
+    tracing_subscriber::registry()
+        .with(printer)
+        .with(crate::relay_limit::listener())
         .init();
     match command() {
         Ok(()) => 0,

@@ -49,6 +49,9 @@ pub struct PeerDir(PathBuf);
 /// this user can write to.
 pub const UNFINISHED: &str = "murmur-new-unfinished";
 
+/// The key of [`PeerDir::public_address`] in `peer.toml`.
+const PUBLIC_ADDRESS: &str = "public_address";
+
 /// Default limit for the text that a peer has downloaded and keeps, in bytes.
 const DATA_CACHE: u64 = 10_000_000_000;
 
@@ -424,6 +427,7 @@ impl PeerDir {
         let (path, mut unknown) = (self.0.join("peer.toml"), Vec::new());
         let file = serde_ignored::deserialize(self.peer_table()?, |key| unknown.push(printable(&key.to_string())));
         let file = file.map_err(|error| usage(format!("{}: {}", path.display(), error.message())))?;
+        unknown.retain(|key| key != PUBLIC_ADDRESS);
         if !unknown.is_empty() {
             WARNED.call_once(|| {
                 tracing::warn!(
@@ -434,6 +438,29 @@ impl PeerDir {
             });
         }
         Ok(file)
+    }
+
+    /// Reads `public_address` in `peer.toml`: where others reach this peer from the internet.
+    ///
+    /// # Errors
+    /// The file or the address cannot be read (exit code 2).
+    pub fn public_address(&self) -> Result<Option<SocketAddr>> {
+        let found = self.peer_table()?.remove(PUBLIC_ADDRESS).map(toml::Value::try_into);
+        let path = self.0.join("peer.toml");
+        found
+            .transpose()
+            .map_err(|_| usage(format!("{}: expected {PUBLIC_ADDRESS} = \"IP:PORT\"", path.display())))
+    }
+
+    /// Writes or removes `public_address` in `peer.toml`.
+    ///
+    /// # Errors
+    /// The file cannot be read (exit code 2), or the disk fails.
+    pub fn write_public_address(&self, address: Option<SocketAddr>) -> Result<()> {
+        let mut stored = self.peer_table()?;
+        stored.remove(PUBLIC_ADDRESS);
+        stored.extend(address.map(|address| (PUBLIC_ADDRESS.to_owned(), address.to_string().into())));
+        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
     }
 
     fn peer_table(&self) -> Result<Table> {

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use coordinatorless::net::Relay;
+use coordinatorless::net::{Relay, authorities, proxy_for};
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, join, select_ok};
 use iroh::defaults::prod::default_relay_map;
@@ -20,7 +20,7 @@ use iroh::dns::DnsResolver;
 use iroh::{RelayConfig, RelayUrl, SecretKey};
 use iroh_relay::RelayQuicConfig;
 use iroh_relay::client::ClientBuilder;
-use iroh_relay::tls::{CaTlsConfig, default_provider};
+use iroh_relay::tls::default_provider;
 use observer::folders::data_home;
 use observer::output::{Bytes, describe, print_json, usage};
 use observer::peer_dir::{PeerDir, free_disk};
@@ -300,6 +300,13 @@ fn judge_relays(tcp: Result<()>, udp: Option<Result<()>>) -> Check {
             State::Warning,
             "a relay answers, but not over UDP, which a firewall seems to block. This machine can take part, but all its traffic makes a detour over the relay. Allow outgoing UDP to make it faster.".to_owned(),
         ),
+        (Err(error), udp) if describe(&error).contains("invalid peer certificate") => (
+            if matches!(udp, Some(Ok(()))) { State::Warning } else { State::Problem },
+            format!(
+                "the relay's certificate is not trusted ({}). Check the relay's name and this machine's date. If the relay or your network has an authority of its own, name its certificate in SSL_CERT_FILE.",
+                describe(&error)
+            ),
+        ),
         (Err(error), Some(Ok(()))) => (
             State::Warning,
             format!(
@@ -331,9 +338,15 @@ async fn first(attempts: Vec<LocalBoxFuture<'_, Result<()>>>) -> Result<()> {
 
 /// Connects to a relay as a peer does.
 async fn register(relay: &RelayConfig, dns: &DnsResolver) -> Result<()> {
-    let tls = CaTlsConfig::default().client_config(default_provider())?;
+    let tls = authorities().client_config(default_provider())?;
     let client = ClientBuilder::new(relay.url.clone(), SecretKey::generate(), dns.clone()).tls_client_config(tls);
-    client.connect().await?;
+    match proxy_for(&relay.url) {
+        Some(proxy) => {
+            let through = format!("through the proxy {}", proxy.host_str().unwrap_or_default());
+            client.proxy_url(proxy).connect().await.context(through)?
+        }
+        None => client.connect().await?,
+    };
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Keys;
 use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, usage};
-use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
+use observer::peer_dir::{PeerDir, PeerFile, free_disk, is_in_use, write_whole};
 
 pub use self::create::{create, create_telling};
 use crate::device::{devices, threads};
@@ -175,6 +175,10 @@ struct NetworkOptions {
     /// Address and port to listen on [default: any free port, on all networks].
     #[arg(long, env = "MURMUR_BIND", value_name = "ADDR:PORT")]
     bind: Option<SocketAddr>,
+    /// Address at which others reach this peer from the internet, such as a router's forwarded port; none forgets it. Give the
+    /// port on this machine with --bind.
+    #[arg(long, env = "MURMUR_PUBLIC_ADDRESS", value_name = "IP:PORT|none", value_parser = public_address)]
+    public_address: Option<PublicAddress>,
     /// Relay for peers that cannot reach each other directly: default (iroh's public relays), none, or the URL of your own.
     #[arg(long, env = "MURMUR_RELAY", value_name = "default|none|URL")]
     relay: Option<String>,
@@ -191,6 +195,18 @@ struct NetworkOptions {
     /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…); by default to one whose key `murmur payout key` prints.
     #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
     payout_address: Option<String>,
+}
+
+/// The value of `--public-address`.
+#[derive(Clone, Copy, Debug)]
+struct PublicAddress(Option<SocketAddr>);
+
+fn public_address(text: &str) -> Result<PublicAddress, String> {
+    match text.parse::<SocketAddr>() {
+        Ok(at) if at.port() > 0 && !at.ip().is_unspecified() && !at.ip().is_multicast() => Ok(PublicAddress(Some(at))),
+        _ if text == "none" => Ok(PublicAddress(None)),
+        _ => Err("expected one machine's IP address and a port, such as 203.0.113.7:4000, or none".to_owned()),
+    }
 }
 
 fn payout_address(text: &str) -> Result<String, String> {
@@ -217,6 +233,17 @@ impl PeerOptions {
         replace(&mut file.payout_address, &network.payout_address);
         file.alone = false;
         file
+    }
+
+    /// Stores `--public-address`, which is no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    fn remember_address(&self, dir: &PeerDir) -> Result<()> {
+        match self.network.public_address {
+            Some(PublicAddress(address)) if !is_in_use(dir.path()) => {
+                dir.create()?;
+                dir.write_public_address(address)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -271,6 +298,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
             config.id().short(),
             dir.path().display()
         ));
+        args.peer.remember_address(&dir)?;
         return resume(dir, local, up_to(args.rounds));
     }
     let local = args.peer.over(PeerFile::default());
@@ -289,6 +317,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
         config.id().short(),
         dir.path().display()
     ));
+    args.peer.remember_address(&dir)?;
     resume(dir, local, up_to(args.rounds))
 }
 
@@ -343,6 +372,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         if args.new_key {
             take_new_key(&dir)?;
         }
+        args.peer.remember_address(&dir)?;
         let options = RunOptions {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
@@ -359,6 +389,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     let mut local = args.peer.over(dir.peer_file()?);
     local.ticket.clone_from(&args.ticket);
     check(&local)?;
+    args.peer.remember_address(&dir)?;
     in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket))
 }
 

@@ -5,25 +5,26 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use coordinatorless::net::{Pace, authorities};
 use datasets::manifest::BlockPlace;
-use datasets::source::hub::prepare_tls;
+use iroh_relay::tls::default_provider;
 use observer::output::{complain, usage};
 use reqwest::header::RANGE;
 use reqwest::redirect::Policy;
 use reqwest::{Client, StatusCode};
 
-/// Timeout for a connection, and for each part of an answer.
+/// Timeout for a connection.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a mirror is left alone after it failed.
 const REST: Duration = Duration::from_secs(30);
 
 /// The mirrors of a run's text.
 pub struct Mirrors {
-    client: Client,
     all: Vec<Mirror>,
 }
 
 struct Mirror {
+    client: Client,
     /// URL of the folder with the text, with a slash at its end.
     url: String,
     state: Mutex<State>,
@@ -49,7 +50,6 @@ impl Mirrors {
     /// # Errors
     /// A URL is not valid (exit code 2).
     pub fn new(urls: &[String]) -> Result<Self> {
-        prepare_tls();
         let wrong = urls.iter().find(|url| {
             !(url.starts_with("https://") || url.starts_with("http://")) || reqwest::Url::parse(url).is_err()
         });
@@ -57,6 +57,9 @@ impl Mirrors {
             return Err(usage(format!(
                 "--mirror {url}: expected the URL of a folder with the run's text, such as https://example.org/data/"
             )));
+        }
+        if urls.is_empty() {
+            return Ok(Self { all: Vec::new() });
         }
         // The creator of the run may have chosen the mirror, and this peer does not trust the creator. Only redirects
         // to `https` are followed, so that a mirror cannot make this peer send requests to plain `http` services in its
@@ -68,14 +71,17 @@ impl Mirrors {
                     false => attempt.stop(),
                 },
             );
-        let client = Client::builder().redirect(redirects);
-        let client = client.connect_timeout(PATIENCE).read_timeout(PATIENCE).build();
+        // reqwest's own choice of certificates fails on a system that has none.
+        let tls = authorities().client_config(default_provider())?;
+        let client = Client::builder().redirect(redirects).tls_backend_preconfigured(tls);
+        let client = client.connect_timeout(PATIENCE).build();
+        let client = client.context("cannot prepare downloads from mirrors")?;
         let mirror = |url: &String| Mirror {
+            client: client.clone(),
             url: format!("{}/", url.trim_end_matches('/')),
             state: Mutex::new(State::Usable),
         };
         Ok(Self {
-            client: client.context("cannot prepare downloads from mirrors")?,
             all: urls.iter().map(mirror).collect(),
         })
     }
@@ -86,7 +92,7 @@ impl Mirrors {
             if !mirror.is_usable() {
                 continue;
             }
-            let failure = match self.get(&mirror.url, place).await {
+            let failure = match mirror.get(place).await {
                 Ok(bytes) if *blake3::hash(&bytes).as_bytes() == hash => return Some(bytes),
                 Ok(_) => Failure::Lasting("it sent a wrong block".to_owned()),
                 Err(failure) => failure,
@@ -104,13 +110,18 @@ impl Mirrors {
         }
         None
     }
+}
 
-    async fn get(&self, url: &str, place: &BlockPlace) -> Result<Vec<u8>, Failure> {
+impl Mirror {
+    async fn get(&self, place: &BlockPlace) -> Result<Vec<u8>, Failure> {
         let passing = |error: reqwest::Error| Failure::Passing(error.without_url().to_string());
         let (range, expected) = (&place.bytes, place.bytes.end - place.bytes.start);
-        let request = self.client.get(format!("{url}{}", place.file));
+        let request = self.client.get(format!("{}{}", self.url, place.file));
         let request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
-        let mut answer = request.send().await.map_err(passing)?;
+        let (mut pace, stalled) = (Pace::default(), || {
+            Failure::Passing("its bytes stopped arriving".to_owned())
+        });
+        let mut answer = pace.wait(request.send()).await.ok_or_else(stalled)?.map_err(passing)?;
         match answer.status() {
             StatusCode::PARTIAL_CONTENT => {}
             // A server may answer with the whole file if the block is the whole file.
@@ -122,7 +133,8 @@ impl Mirrors {
             status => return Err(Failure::Lasting(format!("it answers {status} for {}", place.file))),
         }
         let mut bytes = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(passing)? {
+        while let Some(chunk) = pace.wait(answer.chunk()).await.ok_or_else(stalled)?.map_err(passing)? {
+            pace.arrived(chunk.len() as u64);
             bytes.extend_from_slice(&chunk);
             if bytes.len() as u64 > expected {
                 return Err(Failure::Lasting(format!(
@@ -132,9 +144,7 @@ impl Mirrors {
         }
         Ok(bytes)
     }
-}
 
-impl Mirror {
     fn is_usable(&self) -> bool {
         match *self.state() {
             State::Usable => true,
@@ -145,5 +155,33 @@ impl Mirror {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_mirror_that_drips_is_given_up() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mirrors = Mirrors::new(&[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
+        tokio::spawn(async move {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let mut next = &b"HTTP/1.1 206 Partial Content\r\nContent-Length: 1000\r\n\r\n"[..];
+            loop {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                let _ = client.write_all(std::mem::replace(&mut next, b"x")).await;
+            }
+        });
+        let place = BlockPlace {
+            file: "text".to_owned(),
+            bytes: 0..1000,
+        };
+        let fetched = tokio::time::timeout(Duration::from_secs(60), mirrors.all[0].get(&place)).await;
+        assert!(matches!(fetched, Ok(Err(Failure::Passing(why))) if why.contains("stopped arriving")));
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::net::{Net, NetConfig, NetEvent, Relay, stored_addresses};
@@ -16,18 +16,19 @@ use datasets::manifest::{MAX_BLOCKS, MAX_MANIFEST_BYTES};
 use datasets::provenance::MAX_PROVENANCE_BYTES;
 use datasets::vocabulary::{MAX_VOCABULARY_BYTES, vocabulary_path};
 use datasets::{Manifest, Vocabulary, install_list, install_manifest};
-use observer::output::{Bytes, Progress, usage};
+use observer::output::{Bytes, Progress, complain, usage};
 use observer::peer_dir::{PeerDir, PeerFile, write_whole};
 use tokio::sync::mpsc;
 use trainer::checkpoint;
 use trainer::model::Layout;
 
 use super::capacity;
+use super::download::{Meter, download};
 use crate::model_source;
 use crate::trainer_config::{start_root, trainer_of};
 
-/// Maximum time to download a file.
-const FETCH: Duration = Duration::from_secs(120);
+/// How long a starting peer waits for its relay.
+const RELAY: Duration = Duration::from_secs(10);
 
 /// Returns the peers to contact first: those of the ticket and of `peer.toml`. The network also remembers the peers
 /// that it has met.
@@ -68,7 +69,8 @@ pub async fn must_have_own_key(
     Ok(key_use::must_be_free(config, keys.id(), chain).await?)
 }
 
-/// Opens the peer's port, through which it connects to others and they to it.
+/// Opens the peer's port, through which it connects to others and they to it. Waits for the relay, so that the first
+/// ticket names it.
 ///
 /// # Errors
 /// The port is in use, or `--relay` is not a URL (exit code 2).
@@ -79,7 +81,18 @@ pub async fn start(
     local: &PeerFile,
     ticket: Option<&Ticket>,
 ) -> Result<(Net, mpsc::Receiver<NetEvent>)> {
-    listen(config(dir.path(), run, keys.secret(), local, &known(local, ticket))?).await
+    let config = config(dir.path(), run, keys.secret(), local, &known(local, ticket))?;
+    let (has_relay, public) = (config.relay != Relay::None, dir.public_address()?);
+    let (net, events) = listen(config).await?;
+    if let Some(public) = public {
+        net.add_public_address(public).await;
+    }
+    if has_relay && let Err(why) = net.reach_relay(RELAY).await {
+        complain(&format!(
+            "the relay cannot be reached ({why}). This peer keeps trying; until then its tickets may work only in its own network. `murmur doctor` with the same --relay names the cause, and `murmur ticket` prints a newer ticket"
+        ));
+    }
+    Ok((net, events))
 }
 
 /// Joins the network a second time, with a random key and port, to download public data while the peer itself may be
@@ -189,15 +202,11 @@ pub async fn fetch_start(
         "Downloading the model that the run starts from: {}.",
         Bytes(size)
     ));
-    write_whole(&path, &fetch(net, root, size, providers).await?)
+    let mut meter = Meter::new(net.held(root).await, size);
+    let model = download(net, root, size, providers, |held| meter.show(held, progress)).await?;
+    write_whole(&path, &model)
 }
 
 async fn fetch(net: &Net, hash: Hash, limit: u64, providers: &[PeerId]) -> Result<bytes::Bytes> {
-    net.fetch(hash, limit, providers.to_vec(), FETCH)
-        .await
-        .with_context(|| format!("no peer of the ticket provides {}, a part of the run's data; check the connection, or ask for a new ticket", hash.short()))?;
-    match net.get(hash).await? {
-        Some(bytes) => Ok(bytes),
-        None => bail!("{} was downloaded, but is missing in the store", hash.short()),
-    }
+    download(net, hash, limit, providers, |_| ()).await
 }

@@ -18,8 +18,10 @@ use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
 
+mod traffic;
 mod verdicts;
 
+use self::traffic::Traffic;
 use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
 use super::context::RunContext;
@@ -68,6 +70,7 @@ pub struct Reporter {
     /// When this peer last heard another member, or when it started.
     heard_at: Instant,
     has_relay: bool,
+    flow: Traffic,
     has_decided: bool,
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
@@ -97,6 +100,7 @@ impl Reporter {
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
             has_relay: local.relay.as_deref() != Some("none"),
+            flow: Traffic::default(),
             has_decided: false,
             missed: 0,
             reason: None,
@@ -378,6 +382,12 @@ impl Reporter {
         if is_news || has_new_trouble {
             self.write(Event::Health(health.clone()));
         }
+        if let Some((text, is_news)) = self.flow.detour(&self.net) {
+            health.text = format!("{} {text}", health.text);
+            if is_news {
+                self.warn(text);
+            }
+        }
         self.health = Some(health.clone());
         health
     }
@@ -440,6 +450,7 @@ impl Reporter {
         let ticket = self.ticket(node, &addr);
         let health = self.judge_health(node);
         self.print_ticket_once(ticket.as_deref());
+        self.flow.show_download(&self.net, &self.progress).await;
         let status = Status {
             run: self.run,
             name: self.context.config.name.clone(),

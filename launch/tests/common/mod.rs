@@ -1,6 +1,7 @@
 //! Helpers for tests that run the program `murmur`. It uses none of the user's own folders, and its runs train in
 //! seconds.
 
+pub mod cable;
 pub mod gpu;
 pub mod netns;
 

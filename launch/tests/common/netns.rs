@@ -1,6 +1,7 @@
 //! Network namespaces for the tests that need root: hosts with cables between them, on one machine.
 
 use std::fs;
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -90,8 +91,20 @@ impl Namespaces {
         (output.status.success(), String::from_utf8_lossy(&text).into_owned())
     }
 
+    /// Moves the calling thread into a host's namespace.
+    pub fn enter(full_name: &str) {
+        let namespace = fs::File::open(format!("/run/netns/{full_name}")).unwrap();
+        // SAFETY: the call takes an open descriptor and a number, and changes only this thread's network.
+        assert_eq!(unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) }, 0);
+    }
+
     /// Starts `murmur ARGS` in a host's namespace, with its output in `HOST.log`.
     pub fn murmur(&self, home: &Path, host: &str, args: &[&str]) -> Running {
+        self.murmur_with(home, host, args, &[])
+    }
+
+    /// Does the same as [`Namespaces::murmur`] with further environment variables.
+    pub fn murmur_with(&self, home: &Path, host: &str, args: &[&str], variables: &[(&str, &str)]) -> Running {
         let log = fs::OpenOptions::new()
             .create(true)
             .append(true)
@@ -100,6 +113,7 @@ impl Namespaces {
         let child = Command::new("ip")
             .args(["netns", "exec", &self.of(host), env!("CARGO_BIN_EXE_murmur")])
             .args(args)
+            .envs(variables.iter().copied())
             .current_dir(home)
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())

@@ -19,11 +19,19 @@ use iroh_blobs::protocol::{ChunkRanges, GetRequest};
 use tokio::time::timeout;
 
 use super::{Blobs, chunks, iroh};
+use crate::net::pace::{PAUSE, Pace};
 use crate::net::text_of;
 use crate::types::{Hash, PeerId};
 
-/// How long a provider (a peer that is asked for a blob) may send nothing.
-const STALL: Duration = Duration::from_secs(3);
+/// Timeout for a connection to a provider (a peer that is asked for a blob), and for its first answer while other
+/// providers are left.
+pub(super) const ANSWER: Duration = Duration::from_secs(3);
+/// The first and the longest turn of a provider in a fetch without a deadline. Each change of provider wastes the bytes
+/// that are on their way, and the slow line may be this peer's own. So each turn is twice as long as the last.
+const TURN: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(32));
+/// A fetch counts against the limit on simultaneous transfers for this long, so that slow providers cannot block the
+/// fetches from all others.
+const COUNTED: Duration = Duration::from_secs(10);
 /// While other providers are left, one provider gets at most 1/`TURNS` of a fetch's time. So at least `TURNS`
 /// providers get a turn, however slow the first ones are.
 const TURNS: u32 = 3;
@@ -87,17 +95,18 @@ pub(super) struct Counters {
 }
 
 impl Blobs {
-    /// Fetches a blob within `deadline`: a long one from several providers at once, a shorter one from the first that
-    /// delivers it. While other providers are left, each attempt gets at most a third of the time ([`TURNS`]).
+    /// Fetches a blob: a long one from several providers at once, a shorter one from the first that delivers it. Without
+    /// a deadline, continues as long as one provider keeps up the [`Pace`].
     pub async fn fetch(
         &self,
         hash: Hash,
         max_len: u64,
         providers: &[PeerId],
-        deadline: Duration,
+        deadline: Option<Duration>,
     ) -> Result<(), FetchError> {
         let mut attempts = Vec::new();
         let fetched = self.fetch_from_any(hash, max_len, providers, deadline, &mut attempts);
+        let Some(deadline) = deadline else { return fetched.await };
         let outcome = timeout(deadline, fetched).await;
         outcome.unwrap_or(Err(FetchError::Timeout {
             hash,
@@ -111,7 +120,7 @@ impl Blobs {
         hash: Hash,
         max_len: u64,
         providers: &[PeerId],
-        deadline: Duration,
+        deadline: Option<Duration>,
         attempts: &mut Vec<(PeerId, String)>,
     ) -> Result<(), FetchError> {
         self.protect(hash);
@@ -123,11 +132,27 @@ impl Blobs {
         if let BlobStatus::Complete { size } = status {
             return self.within(hash, max_len, size);
         }
-        let _permit = self
-            .transfers
-            .acquire()
-            .await
-            .map_err(|error| FetchError::Store(error.to_string()))?;
+        let permit = self.transfers.acquire().await;
+        let counted = async move {
+            tokio::time::sleep(COUNTED).await;
+            drop(permit);
+            std::future::pending().await
+        };
+        let _listed = self.downloads.list(hash, max_len);
+        tokio::select! {
+            fetched = self.fetch_missing(hash, max_len, providers, deadline, attempts) => fetched,
+            never = counted => never,
+        }
+    }
+
+    async fn fetch_missing(
+        &self,
+        hash: Hash,
+        max_len: u64,
+        providers: &[PeerId],
+        deadline: Option<Duration>,
+        attempts: &mut Vec<(PeerId, String)>,
+    ) -> Result<(), FetchError> {
         self.fetch_pieces(hash, max_len, providers, attempts).await?;
         // Providers that have failed are asked again after all others.
         let failed: HashSet<PeerId> = attempts.iter().map(|(peer, _)| *peer).collect();
@@ -159,19 +184,19 @@ impl Blobs {
         hash: Hash,
         asked: Asked<'_>,
         mut providers: VecDeque<PeerId>,
-        deadline: Duration,
+        deadline: Option<Duration>,
         attempts: &mut Vec<(PeerId, String)>,
     ) -> Result<bool, u64> {
+        let mut growing = TURN.0;
         while let Some(provider) = providers.pop_front() {
-            let turn = if providers.is_empty() {
-                deadline
-            } else {
-                deadline / TURNS
+            let (turn, answer) = match providers.is_empty() {
+                true => (Duration::MAX, PAUSE),
+                false => (deadline.map_or(growing, |deadline| deadline / TURNS), ANSWER),
             };
             let give = async {
                 match asked {
-                    Asked::Whole { max_len } => self.fetch_from(hash, max_len, provider).await,
-                    Asked::Part { len, wanted } => self.fetch_part(hash, len, wanted, provider).await,
+                    Asked::Whole { max_len } => self.fetch_from(hash, max_len, provider, answer).await,
+                    Asked::Part { len, wanted } => self.fetch_part(hash, len, wanted, provider, answer).await,
                 }
             };
             let failed = match timeout(turn, give).await {
@@ -183,6 +208,7 @@ impl Blobs {
                 Ok(Err(attempt)) => attempt.to_string(),
                 Err(_) => {
                     providers.push_back(provider);
+                    growing = (2 * growing).min(TURN.1);
                     format!("it took longer than {turn:?}")
                 }
             };
@@ -207,12 +233,12 @@ impl Blobs {
 
     /// Fetches the missing parts of a blob from one provider. Parts that arrived and were verified stay even if the
     /// provider fails.
-    async fn fetch_from(&self, hash: Hash, max_len: u64, provider: PeerId) -> Result<(), Attempt> {
+    async fn fetch_from(&self, hash: Hash, max_len: u64, provider: PeerId, answer: Duration) -> Result<(), Attempt> {
         let local = self.store.remote().local(iroh(hash)).await.map_err(failed)?;
         if local.is_complete() {
             return Ok(());
         }
-        let (connection, size) = self.prove_length(hash, provider).await?;
+        let (connection, size) = self.prove_length(hash, provider, answer).await?;
         if size > max_len {
             return Err(Attempt::TooLong(size));
         }
@@ -266,7 +292,7 @@ impl Blobs {
         }
         let providers = providers.iter().copied().collect();
         let part = Asked::Part { len, wanted };
-        self.by_turns(hash, part, providers, deadline, attempts).await == Ok(true)
+        self.by_turns(hash, part, providers, Some(deadline), attempts).await == Ok(true)
     }
 
     async fn missing_of(&self, hash: Hash, wanted: &ChunkRanges) -> Result<ChunkRanges, Attempt> {
@@ -274,12 +300,19 @@ impl Blobs {
         Ok(wanted.clone() - &held)
     }
 
-    async fn fetch_part(&self, hash: Hash, len: u64, wanted: &ChunkRanges, provider: PeerId) -> Result<(), Attempt> {
+    async fn fetch_part(
+        &self,
+        hash: Hash,
+        len: u64,
+        wanted: &ChunkRanges,
+        provider: PeerId,
+        answer: Duration,
+    ) -> Result<(), Attempt> {
         let missing = self.missing_of(hash, wanted).await?;
         if missing.is_empty() {
             return Ok(());
         }
-        let (connection, size) = self.prove_length(hash, provider).await?;
+        let (connection, size) = self.prove_length(hash, provider, answer).await?;
         if size != len {
             return Err(Attempt::Failed(format!(
                 "it proved a length of {size} bytes, expected {len}"
@@ -299,17 +332,24 @@ impl Blobs {
 
     pub(super) async fn connect(&self, provider: PeerId) -> Result<Connection, Attempt> {
         self.pool
-            .get(provider, STALL)
+            .get(provider, ANSWER)
             .await
             .map_err(|error| Attempt::Failed(error.to_string()))
     }
 
     /// Returns a connection to the provider, and the blob's length, which the blob's last chunk proves. The length is
     /// checked before the contents are requested, since the provider would at once send as much as the receive window
-    /// allows.
-    pub(super) async fn prove_length(&self, hash: Hash, provider: PeerId) -> Result<(Connection, u64), Attempt> {
+    /// allows. The provider must respond within `answer`.
+    pub(super) async fn prove_length(
+        &self,
+        hash: Hash,
+        provider: PeerId,
+        answer: Duration,
+    ) -> Result<(Connection, u64), Attempt> {
         let connection = self.connect(provider).await?;
-        let (size, _) = steady(async { get_verified_size(&connection, &iroh(hash)).await.map_err(|_| none()) }).await?;
+        let proven = timeout(answer, get_verified_size(&connection, &iroh(hash))).await;
+        let proven = proven.map_err(|_| Attempt::Failed(format!("silent for {answer:?}")))?;
+        let (size, _) = proven.map_err(|_| none())?;
         Ok((connection, size))
     }
 
@@ -322,13 +362,14 @@ impl Blobs {
         request: GetRequest,
     ) -> Result<(), Attempt> {
         let request = fsm::start(connection, request, Default::default());
-        let header = steady(async {
+        let mut pace = Pace::default();
+        let header = pace.wait(async {
             match request.next().await.map_err(failed)?.next().await.map_err(failed)? {
                 ConnectedNext::StartRoot(root) => root.next().next().await.map_err(|_| none()),
                 _ => Err(Attempt::Failed("it responded to another request".into())),
             }
         });
-        let (mut content, announced) = header.await?;
+        let (mut content, announced) = header.await.ok_or_else(stalled)??;
         let size = NonZeroU64::new(announced).filter(|_| announced == size);
         // The empty blob is never fetched, since every store has it.
         let size = size
@@ -336,11 +377,12 @@ impl Blobs {
         let import = self.store.import_bao(iroh(hash), size, 64).await.map_err(failed)?;
         let mut received = 0;
         let end = loop {
-            match steady(async { Ok(content.next().await) }).await? {
+            match pace.wait(content.next()).await.ok_or_else(stalled)? {
                 BlobContentNext::More((next, item)) => {
                     import.tx.send(item.map_err(failed)?).await.map_err(failed)?;
                     content = next;
                     let total = content.stats().payload_bytes_read;
+                    pace.arrived(total - received);
                     self.received(total - received).await;
                     received = total;
                     // Protects the blob from garbage collection during a long transfer.
@@ -353,7 +395,7 @@ impl Blobs {
         import.rx.await.map_err(failed)?.map_err(failed)?;
         if let fsm::EndBlobNext::Closing(closing) = end.next() {
             // All requested data has arrived, so errors at the end of the stream do not matter.
-            let _ = timeout(STALL, closing.next()).await;
+            let _ = timeout(ANSWER, closing.next()).await;
         }
         Ok(())
     }
@@ -406,9 +448,6 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Attempt {
     Attempt::Failed(text_of(error))
 }
 
-/// Runs one step of a transfer, for at most [`STALL`].
-async fn steady<T>(step: impl Future<Output = Result<T, Attempt>>) -> Result<T, Attempt> {
-    timeout(STALL, step)
-        .await
-        .unwrap_or_else(|_| Err(Attempt::Failed(format!("silent for {STALL:?}"))))
+fn stalled() -> Attempt {
+    Attempt::Failed("its bytes stopped arriving".to_owned())
 }

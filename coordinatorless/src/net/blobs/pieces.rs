@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt, GetRequest};
 use tokio::time::timeout;
 
-use super::fetch::{Attempt, FetchError, failed};
+use super::fetch::{ANSWER, Attempt, FetchError, failed};
 use super::{Blobs, iroh};
 use crate::types::{Hash, PeerId};
 
@@ -80,7 +80,7 @@ impl Blobs {
         attempts: &mut Vec<(PeerId, String)>,
     ) -> Option<(u64, VecDeque<PeerId>)> {
         for (at, provider) in providers.iter().enumerate() {
-            match self.prove_length(hash, *provider).await {
+            match self.prove_length(hash, *provider, ANSWER).await {
                 Ok((_, size)) => return Some((size, providers[at..].iter().copied().collect())),
                 Err(attempt) => {
                     self.gave_up();

@@ -1,10 +1,11 @@
 //! `murmur relay`: runs a relay, which connects peers that cannot reach each other directly.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use coordinatorless::net::RelayServer;
+use coordinatorless::net::{RelayCertificate, RelayServer};
 
 use crate::output::{Bytes, complain, usage};
 
@@ -18,6 +19,13 @@ pub struct RelayArgs {
     /// Take at most this many bytes per second from one peer, such as 5M [default: no limit].
     #[arg(long, value_name = "BYTES")]
     pub max_rate: Option<Bytes>,
+    /// Certificate for this machine's name, as PEM with its chain. With it, the relay speaks HTTPS and helps peers to direct
+    /// connections, for which it also needs UDP port 7842. The file is read again every hour.
+    #[arg(long, value_name = "FILE", requires = "key")]
+    pub cert: Option<PathBuf>,
+    /// The certificate's private key, as PEM.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    pub key: Option<PathBuf>,
 }
 
 /// Serves until Ctrl-C.
@@ -30,13 +38,39 @@ pub fn run(args: &RelayArgs) -> Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {
-        let server = RelayServer::start(bind, args.max_rate.map(|rate| rate.0))
-            .await
-            .map_err(|error| usage(format!("cannot listen on {bind}: {error}")))?;
-        let at = server.addr().context("the relay has no address")?;
-        println!("http://{at}");
-        eprintln!("The relay is running. Start peers with --relay http://{at}, or with the name by which they reach this machine.");
+        let max_rate = args.max_rate.map(|rate| rate.0);
+        let server = match args.cert.as_ref().zip(args.key.as_ref()) {
+            Some((cert, key)) => {
+                let certificate = RelayCertificate::open(cert, key).await.map_err(usage)?;
+                RelayServer::start_with_tls(bind, max_rate, certificate).await
+            }
+            None => RelayServer::start(bind, max_rate).await,
+        };
+        let server = server.map_err(|error| usage(format!("cannot listen on {bind}: {error}")))?;
+        announce(args, server.addr().context("the relay has no address")?);
         tokio::signal::ctrl_c().await?;
         Ok(server.shutdown().await?)
     })
+}
+
+/// Prints the address for scripts, and tells the user how peers use the relay.
+fn announce(args: &RelayArgs, at: SocketAddr) {
+    let scheme = if args.cert.is_some() { "https" } else { "http" };
+    println!("{scheme}://{at}");
+    let (port, discovery) = (at.port(), RelayServer::DISCOVERY_PORT);
+    let url = match (&args.cert, at.ip().is_unspecified()) {
+        (Some(_), _) => format!("https://HOST:{port}, where HOST is the name in the certificate"),
+        (None, true) => format!("http://HOST:{port}, where HOST is this machine's name or address"),
+        (None, false) => format!("http://{at}, or with the name by which they reach this machine"),
+    };
+    eprintln!("The relay is running. Start peers with --relay {url}.");
+    match args.cert {
+        Some(_) => eprintln!("The firewall must let in TCP port {port} and UDP port {discovery}."),
+        None => eprintln!(
+            "It carries all traffic between peers behind routers. With --cert and --key, it helps them to direct connections."
+        ),
+    }
+    if args.max_rate.is_none() {
+        eprintln!("Every program that uses iroh can use it, at any rate. To limit that, give --max-rate.");
+    }
 }

@@ -137,8 +137,10 @@ fn router(site: Arc<Site>) -> Router {
 /// Unless the page is public, refuses requests whose `Host` header is a domain name. Otherwise another page in the same browser could read this one
 /// (DNS rebinding). Also forbids the page to load anything from other servers.
 async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
+    // Prometheus in a container asks by name. The metrics contain no ticket, key or address.
+    let is_open = site.is_public || request.uri().path() == "/metrics";
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    if !site.is_public && !host.is_some_and(is_address) {
+    if !is_open && !host.is_some_and(is_address) {
         return (
             StatusCode::FORBIDDEN,
             "open this page by its address, or start it with --public\n",
@@ -170,9 +172,9 @@ async fn live(State(site): State<Arc<Site>>) -> Response {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many people are watching\n").into_response();
     };
     let keep_alive = KeepAlive::new().interval(Duration::from_secs(20));
-    Sse::new(updates(site.feed.clone(), place))
-        .keep_alive(keep_alive)
-        .into_response()
+    let events = Sse::new(updates(site.feed.clone(), place)).keep_alive(keep_alive);
+    // Without this header, nginx holds events back until they fill its buffer.
+    ([("x-accel-buffering", "no")], events).into_response()
 }
 
 fn updates(feed: Arc<Feed>, place: OwnedSemaphorePermit) -> impl Stream<Item = Result<Event, axum::Error>> {

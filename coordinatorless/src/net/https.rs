@@ -1,0 +1,84 @@
+//! How this machine reaches relays and web servers: the certificates that it trusts, and its proxy.
+
+use std::net::IpAddr;
+
+use hyper_util::client::proxy::matcher::Matcher;
+use iroh_relay::tls::CaTlsConfig;
+use url::Url;
+
+use super::scope::network;
+
+/// Returns the authorities that Murmur trusts: a built-in list, and those of the system, which may have none or a
+/// company's own. The variables `SSL_CERT_FILE` and `SSL_CERT_DIR` replace those of the system.
+pub fn authorities() -> CaTlsConfig {
+    let system = rustls_native_certs::load_native_certs();
+    for error in &system.errors {
+        tracing::warn!(
+            "some certificates of this system cannot be read, so servers that need them are refused: {error}"
+        );
+    }
+    CaTlsConfig::embedded().with_extra_roots(system.certs)
+}
+
+/// Returns the HTTP proxy for a relay, by the variables `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`. A
+/// relay on this machine or at a private address needs none. iroh's own reading of the variables ignores `NO_PROXY`.
+pub fn proxy_for(relay: &Url) -> Option<Url> {
+    proxy_by(relay, |name| std::env::var(name).ok())
+}
+
+fn proxy_by(relay: &Url, variable: impl Fn(&str) -> Option<String>) -> Option<Url> {
+    let host = relay.host_str()?.trim_matches(['[', ']']).trim_end_matches('.');
+    if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| network(ip).is_some()) {
+        return None;
+    }
+    let setting = |kind: &str| {
+        let name = format!("{kind}_proxy");
+        let mut values = [name.to_uppercase(), name]
+            .into_iter()
+            .filter_map(|name| variable(&name));
+        values.find(|value| !value.is_empty())
+    };
+    let text = setting(relay.scheme()).or_else(|| setting("all"))?;
+    let text = if text.contains("://") {
+        text
+    } else {
+        format!("http://{text}")
+    };
+    let proxy = Url::parse(&text)
+        .ok()
+        .filter(|proxy| matches!(proxy.scheme(), "http" | "https"))?;
+    let rules = Matcher::builder()
+        .all(proxy.as_str())
+        .no(setting("no").unwrap_or_default());
+    // The names of iroh's relays end with a dot, which the entries of `NO_PROXY` lack.
+    let mut plain = relay.clone();
+    plain
+        .set_host(relay.host_str().map(|host| host.trim_end_matches('.')))
+        .ok()?;
+    rules.build().intercept(&plain.as_str().parse().ok()?).map(|_| proxy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proxy_is_used_as_the_variables_say() {
+        let proxy = |relay: &str, variables: &[(&str, &str)]| {
+            let variable = |name: &str| variables.iter().find(|one| one.0 == name).map(|one| one.1.to_owned());
+            proxy_by(&relay.parse().unwrap(), variable).map(String::from)
+        };
+        let (relay, set) = ("https://relay.example.org./", ("https_proxy", "me:secret@proxy:3128"));
+        assert_eq!(proxy(relay, &[set]).unwrap(), "http://me:secret@proxy:3128/");
+        assert_eq!(
+            proxy(relay, &[("HTTPS_PROXY", ""), ("ALL_PROXY", "http://all")]).unwrap(),
+            "http://all/"
+        );
+        assert_eq!(proxy(relay, &[set, ("NO_PROXY", "a.test, .example.org")]), None);
+        assert_eq!(proxy(relay, &[("HTTP_PROXY", "http://plain")]), None);
+        assert_eq!(proxy(relay, &[("ALL_PROXY", "socks5://proxy")]), None);
+        for near in ["https://localhost:3340", "https://192.168.1.2", "https://[::1]"] {
+            assert_eq!(proxy(near, &[set]), None, "{near}");
+        }
+    }
+}

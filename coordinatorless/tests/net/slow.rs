@@ -1,0 +1,86 @@
+//! Transfers that are slow or drip. The tests mostly wait, so one runs them all at once.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coordinatorless::config::PROTOCOL;
+use coordinatorless::net::{FetchError, NetError, Request, Response};
+use coordinatorless::types::{PeerId, Round};
+use coordinatorless::wire::Canonical;
+use iroh::{Endpoint, EndpointAddr, RelayMode};
+use tokio::time::{sleep, timeout};
+
+use crate::{Peer, RUN, SOON};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_ends_when_its_bytes_stop_arriving_and_not_before() {
+    let all = async {
+        tokio::join!(
+            a_dripping_provider_is_given_up(),
+            a_dripping_block_is_given_up(),
+            records_outlast_their_deadline_while_they_arrive(),
+        )
+    };
+    timeout(9 * SOON, all).await.expect("nothing is held for ever");
+}
+
+async fn a_dripping_provider_is_given_up() {
+    let a = Peer::start(1).await;
+    // It sends 16 KiB every twelve seconds, so it is never silent for too long.
+    let drips = Peer::start_with(2, |config| config.max_upload = Some(1400)).await;
+    a.knows(&drips).await;
+    let hash = drips.net.put(Bytes::from(vec![9; 3 << 20])).await.unwrap();
+    let fetched = a.net.fetch_steadily(hash, 3 << 20, &[drips.id()]).await;
+    assert!(matches!(fetched, Err(FetchError::NotFound { .. })), "{fetched:?}");
+}
+
+/// Starts a peer that answers one request of a protocol with `answer` and its length, `step` bytes in each half second.
+async fn trickle(to: &Peer, protocol: &str, answer: Vec<u8>, step: usize) -> PeerId {
+    let builder = Endpoint::builder(iroh::endpoint::presets::Minimal).relay_mode(RelayMode::Disabled);
+    let builder = builder.alpns(vec![format!("murmur/{protocol}/{PROTOCOL}/{RUN}").into_bytes()]);
+    let builder = builder.clear_ip_transports().bind_addr(("127.0.0.1", 0)).unwrap();
+    let endpoint = builder.bind().await.unwrap();
+    let id = endpoint.id();
+    to.net
+        .know(EndpointAddr::new(id).with_ip_addr(endpoint.bound_sockets()[0]));
+    tokio::spawn(async move {
+        let connection = endpoint.accept().await.unwrap().await.unwrap();
+        let (mut send, _receive) = connection.accept_bi().await.unwrap();
+        send.write_all(&(answer.len() as u32).to_le_bytes()).await.unwrap();
+        for part in answer.chunks(step) {
+            sleep(Duration::from_millis(500)).await;
+            if send.write_all(part).await.is_err() {
+                return;
+            }
+        }
+        connection.closed().await;
+    });
+    PeerId(*id.as_bytes())
+}
+
+async fn a_dripping_block_is_given_up() {
+    let a = Peer::start(1).await;
+    let drips = trickle(&a, "data", vec![1; 1 << 20], 1).await;
+    let fetched = a.net.fetch_block(drips, 0, 1 << 20).await;
+    assert!(matches!(fetched, Err(NetError::Timeout { .. })), "{fetched:?}");
+}
+
+async fn records_outlast_their_deadline_while_they_arrive() {
+    let (a, deadline) = (Peer::start(1).await, Duration::from_secs(5));
+    // The transport does not look at the kind of a response, and this kind is easy to make long.
+    let long = Response::RunConfig(vec![7; 1 << 20]);
+    let ask = async |request, step| {
+        let peer = trickle(&a, "sync", long.to_canonical(), step).await;
+        a.net.request(peer, request, deadline).await
+    };
+    let records = Request::Records { from: Round(1), max: 9 };
+    let (steady, drips, other) = tokio::join!(
+        ask(records.clone(), 50_000),
+        ask(records, 10),
+        ask(Request::Status, 50_000)
+    );
+    assert!(steady.unwrap() == long);
+    for late in [drips, other] {
+        assert!(matches!(late, Err(NetError::Timeout { .. })), "{:?}", late.err());
+    }
+}
