@@ -79,6 +79,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "launch/observer",
         &[
+            "relay_limit",
             "output",
             "ethereum",
             "folders",

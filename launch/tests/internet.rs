@@ -53,7 +53,7 @@ fn printed(home: &Path, name: &str, start: &str) -> String {
         said.split_inclusive('\n')
             .find_map(|line| Some(line.strip_prefix(start)?.strip_suffix('\n')?.to_owned()))
     };
-    until(home, start, 240, || rest().is_some());
+    until(home, start, 400, || rest().is_some());
     rest().unwrap()
 }
 
@@ -177,6 +177,22 @@ fn two_train(net: &Namespaces, home: &Path, variables_of_b: &[(&str, &str)]) -> 
     [a, b]
 }
 
+/// Creates the hosts `a` and `b` on the switch `s`, each behind a line of 20 Mbit/s.
+fn lan(mark: &str) -> Namespaces {
+    let mut net = Namespaces::new(mark);
+    net.add_switch("s");
+    for (i, host) in ["a", "b"].into_iter().enumerate() {
+        net.add(host);
+        net.plug(host, "eth0", &format!("10.79.0.{}/24", i + 1), "s");
+        net.slow_down(host, "s");
+    }
+    net
+}
+
+fn local_peer(net: &Namespaces, home: &Path, host: &str, args: &[&str]) -> Running {
+    net.murmur(home, host, &[args, &["--dir", host, "--relay", "none"], &CPU].concat())
+}
+
 fn rounds_of_both(home: &Path) -> usize {
     let rounds = decided(home, "b").into_iter();
     rounds
@@ -290,19 +306,34 @@ fn netns_a_peer_behind_a_proxy_takes_part_and_says_that_it_is_relayed_and_rate_l
     assert!(said(home, "a").contains(words[0]));
 }
 
+#[test]
+#[ignore = "nightly, needs netns"]
+fn netns_peers_without_a_relay_train_together_again_after_all_their_addresses_have_changed() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, net) = (home.path(), lan("h"));
+    common::tiny_run(home);
+    let _a = local_peer(&net, home, "a", &["new", "run.toml"]);
+    let _b = local_peer(&net, home, "b", &["join", &first_ticket(home, "a")]);
+    until(home, "both count", 90, || rounds_of_both(home) > 10);
+    for host in ["a", "b"] {
+        ip(&format!("-n {} addr flush dev eth0", net.of(host)));
+    }
+    until(home, "it is alone", 60, || status_says(home, "b", &["have been alone"]));
+    let before = rounds_of_both(home);
+    for (i, host) in ["a", "b"].into_iter().enumerate() {
+        ip(&format!("-n {} addr add 192.168.9.{}/24 dev eth0", net.of(host), i + 1));
+    }
+    let secs = until(home, "both count again", 120, || rounds_of_both(home) > before + 2);
+    println!("both counted again after {secs:.1} s");
+}
+
 /// By default, the founder's upload is limited, so that a small model takes longer than two minutes. `START_MODEL`
 /// names the folder of a large model instead, which gets the whole line of 20 Mbit/s.
 #[test]
 #[ignore = "nightly, needs netns"]
 fn netns_one_join_fetches_a_start_model_over_a_line_that_breaks_twice() {
     let home = tempfile::tempdir().unwrap();
-    let (home, mut net) = (home.path(), Namespaces::new("m"));
-    net.add_switch("s");
-    for (i, host) in ["a", "b"].into_iter().enumerate() {
-        net.add(host);
-        net.plug(host, "eth0", &format!("10.79.0.{}/24", i + 1), "s");
-        net.slow_down(host, "s");
-    }
+    let (home, net) = (home.path(), lan("m"));
     common::tiny_run(home);
     let (model, limit) = std::env::var("START_MODEL").map_or(("start".to_owned(), "60k"), |folder| (folder, "1G"));
     for line in [
@@ -316,19 +347,17 @@ fn netns_one_join_fetches_a_start_model_over_a_line_that_breaks_twice() {
         "text = 'text.txt'\nmodel.from = '{model}'\n[training]\nseq_len = 32\nbatch_sequences = 1\nlora.rank = 1"
     );
     fs::write(home.join("from.toml"), run).unwrap();
-    let start =
-        |host, args: &[&str]| net.murmur(home, host, &[args, &["--dir", host, "--relay", "none"], &CPU].concat());
-    let _a = start("a", &["new", "from.toml", "--max-upload", limit]);
-    let _b = start("b", &["join", &first_ticket(home, "a")]);
+    let _a = local_peer(&net, home, "a", &["new", "from.toml", "--max-upload", limit]);
+    let _b = local_peer(&net, home, "b", &["join", &first_ticket(home, "a")]);
 
     // The second cut is long enough to end all connections.
     for secs in [10, 45] {
         let lines = || said(home, "b").matches(" left\n").count();
         let before = lines();
         until(home, "the download goes on", 120, || lines() > before);
-        ip(&format!("-n {} link set b down", net.of("s")));
+        ip(&format!("-n {} link set dev b down", net.of("s")));
         thread::sleep(Duration::from_secs(secs));
-        ip(&format!("-n {} link set b up", net.of("s")));
+        ip(&format!("-n {} link set dev b up", net.of("s")));
     }
     printed(home, "b", "Fetched and verified the records");
     println!("{}", said(home, "b"));

@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coordinatorless::config::PROTOCOL;
 use coordinatorless::net::{FetchError, NetError, Request, Response};
-use coordinatorless::types::{PeerId, Round};
+use coordinatorless::node::join::{self, JoinError};
+use coordinatorless::ticket::Ticket;
+use coordinatorless::types::{Hash, PeerId, Round};
 use coordinatorless::wire::Canonical;
 use iroh::{Endpoint, EndpointAddr, RelayMode};
 use tokio::time::{sleep, timeout};
@@ -18,6 +20,7 @@ async fn a_transfer_ends_when_its_bytes_stop_arriving_and_not_before() {
         tokio::join!(
             a_dripping_provider_is_given_up(),
             a_dripping_block_is_given_up(),
+            a_new_peer_asks_again_after_a_dial_without_answer(),
             records_outlast_their_deadline_while_they_arrive(),
         )
     };
@@ -83,4 +86,34 @@ async fn records_outlast_their_deadline_while_they_arrive() {
     for late in [drips, other] {
         assert!(matches!(late, Err(NetError::Timeout { .. })), "{:?}", late.err());
     }
+}
+
+async fn a_new_peer_asks_again_after_a_dial_without_answer() {
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let (at, key) = (
+        silent.local_addr().unwrap(),
+        iroh::SecretKey::from_bytes(&[2; 32]).public(),
+    );
+    let a = Peer::start(1).await;
+    a.net.know(EndpointAddr::new(key).with_ip_addr(at));
+    let ticket = Ticket {
+        run: RUN,
+        checkpoint: (0, Round(0), Hash::default()),
+        peers: Vec::new(),
+    };
+    let late = async {
+        sleep(Duration::from_millis(4500)).await;
+        drop(silent);
+        let mut b = Peer::start_with(2, |config| config.bind = Some(at)).await;
+        // A request that is dropped gets the response "unknown".
+        drop(b.events.recv().await);
+        b
+    };
+    let peers = [PeerId(*key.as_bytes())];
+    let (asked, _b) = tokio::join!(join::agreed_config(&a.net, &ticket, &peers), late);
+    let error = asked.err().unwrap();
+    assert!(
+        matches!(&error, JoinError::NobodyAnswers { last, .. } if last.contains("does not know")),
+        "{error}"
+    );
 }
