@@ -19,6 +19,7 @@ mod proofs;
 mod python;
 mod released;
 mod resume;
+mod slow_exchange;
 mod slow_links;
 mod stop;
 mod surface;
