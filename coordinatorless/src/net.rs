@@ -537,6 +537,15 @@ impl Net {
         self.inner.meter.totals()
     }
 
+    /// Bytes of blobs sent and received since the start. Unlike [`Net::traffic`], they stand still in an idle run.
+    pub fn blob_traffic(&self) -> (u64, u64) {
+        let blobs = &self.inner.blobs;
+        (
+            blobs.sent.load(std::sync::atomic::Ordering::Relaxed),
+            blobs.counters().bytes,
+        )
+    }
+
     pub fn counters(&self) -> NetCounters {
         NetCounters {
             frames_dropped: self.inner.links.dropped(),

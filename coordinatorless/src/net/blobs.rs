@@ -16,6 +16,7 @@ mod upkeep;
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -55,8 +56,9 @@ const COLLECT: Duration = Duration::from_secs(2);
 const FRESH: Duration = Duration::from_secs(30);
 /// Interval at which the store commits its transactions.
 const COMMIT: Duration = Duration::from_millis(20);
-/// Blobs of at least this many bytes, such as snapshots of large models, are mapped into memory instead of copied.
-const MAPPED: u64 = 16 << 20;
+/// Blobs of at least this many bytes are mapped into memory instead of copied: snapshots, and the shards of large models,
+/// of which one round may have more than the memory holds.
+const MAPPED: u64 = 1 << 20;
 
 /// Blobs that the garbage collector must keep.
 #[derive(Debug, Default)]
@@ -89,6 +91,8 @@ pub(super) struct Blobs {
     transfers: Semaphore,
     counters: Counters,
     upkeep: Upkeep,
+    /// Bytes of blobs that other peers have fetched from this one.
+    pub sent: Arc<AtomicU64>,
 }
 
 impl Blobs {
@@ -121,6 +125,7 @@ impl Blobs {
             download,
             transfers,
             counters: Counters::default(),
+            sent: Arc::default(),
         })
     }
 
@@ -132,6 +137,7 @@ impl Blobs {
             ..EventMask::DEFAULT
         };
         let (events, mut messages) = EventSender::channel(256, mask);
+        let sent = self.sent.clone();
         tokio::spawn(async move {
             let mut clients: HashMap<u64, Client> = HashMap::new();
             let places = MAX_WAITING.map(|places| Arc::new(Semaphore::new(places)));
@@ -152,6 +158,7 @@ impl Blobs {
                         let Some(client) = clients.get(&message.connection_id) else {
                             continue;
                         };
+                        sent.fetch_add(message.size, Ordering::Relaxed);
                         let (rank, upload, closed) = (gate.rank(&client.peer), upload.clone(), client.closed.clone());
                         let mut places = [&client.place, &places[rank as usize]].into_iter();
                         let place = places.find_map(|places| places.clone().try_acquire_owned().ok());
@@ -341,6 +348,7 @@ fn mark(keep: &mut Keep, live: &mut HashSet<iroh_blobs::Hash>, fresh: Duration) 
 #[derive(Debug)]
 pub struct BlobsAtRest {
     store: FsStore,
+    folder: PathBuf,
 }
 
 impl BlobsAtRest {
@@ -354,7 +362,10 @@ impl BlobsAtRest {
             folder: folder.to_owned(),
             reason: error.to_string(),
         })?;
-        Ok(Self { store })
+        Ok(Self {
+            store,
+            folder: folder.to_owned(),
+        })
     }
 
     /// Ranges of chunks (1024 bytes each) of a blob with the hashes that prove them, if the folder has all of them.
@@ -371,6 +382,10 @@ impl BlobsAtRest {
 
     /// The bytes of a blob, if the folder has all of it and the hash matches.
     pub async fn get(&self, hash: Hash) -> Option<Bytes> {
+        let path = Options::new(&self.folder).path.data_path(&iroh(hash));
+        if path.metadata().is_ok_and(|file| file.len() >= MAPPED) {
+            return map(&path, hash);
+        }
         let bytes = self.store.get_bytes(iroh_blobs::Hash::from_bytes(hash.0)).await.ok()?;
         (Hash::of(&bytes) == hash).then_some(bytes)
     }

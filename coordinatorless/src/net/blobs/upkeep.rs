@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::join_all;
 use iroh_blobs::Hash;
 use iroh_blobs::api::blobs::BlobStatus;
 use iroh_blobs::store::fs::FsStore;
@@ -19,15 +20,18 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The shortest pause between two passes over the folder.
 const MIN_PAUSE: Duration = Duration::from_secs(5);
-/// A pause is this many times as long as the pass before it, so that a large folder takes about 2% of a core.
+/// A pause is this many times as long as measuring the folder took, so that a large folder takes little of a core. The
+/// time for deleting does not count: a longer pause would bring more leftovers, and so a longer pause again.
 const PAUSE_FACTOR: u32 = 50;
-/// The longest pause. The first pass may take long if it finds the leftovers of an earlier release.
+/// The longest pause. The first pass may take long if the folder has the leftovers of an earlier release.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// A file that changed within this time is no leftover: the store may not have noted its blob yet.
 const MIN_AGE: Duration = Duration::from_secs(30);
 
 /// The most files that one pass considers for deletion. An earlier release may have left millions.
 const MAX_SUSPECTS: usize = 200_000;
+/// Number of files that the store is asked about at once.
+const AT_ONCE: usize = 64;
 
 /// The background task. It ends when this value is dropped.
 #[derive(Debug)]
@@ -44,8 +48,9 @@ impl Upkeep {
             loop {
                 let began = Instant::now();
                 measured.store(disk_bytes(&folder).await, Ordering::Relaxed);
+                let pause = (began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
                 delete_leftovers(&store, &folder, MIN_AGE).await;
-                tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+                tokio::time::sleep(pause).await;
             }
         });
         Self {
@@ -90,12 +95,22 @@ async fn delete_leftovers(store: &FsStore, folder: &Path, min_age: Duration) {
             .take(MAX_SUSPECTS)
             .collect()
     };
-    for (hash, path) in spawn_blocking(list).await.unwrap_or_default() {
+    // Each question may wait for a commit of the store, so many are asked at once.
+    for some in spawn_blocking(list).await.unwrap_or_default().chunks(AT_ONCE) {
+        let known = join_all(some.iter().map(|(hash, _)| store.status(*hash))).await;
         // A large file that the store only refers to, such as a snapshot, has an `.obao4` without a `.data`, too.
-        if matches!(store.status(hash).await, Ok(BlobStatus::NotFound)) {
-            // The file is checked again, because a new fetch of its blob may have begun meanwhile.
-            let _ = spawn_blocking(move || suspect(&path, min_age).map(|_| fs::remove_file(&path))).await;
-        }
+        let unknown = some
+            .iter()
+            .zip(known)
+            .filter(|(_, known)| matches!(known, Ok(BlobStatus::NotFound)));
+        let paths: Vec<PathBuf> = unknown.map(|((_, path), _)| path.clone()).collect();
+        let delete = move || {
+            // Each file is checked again, because a new fetch of its blob may have begun meanwhile.
+            for path in paths.iter().filter(|path| suspect(path, min_age).is_some()) {
+                let _ = fs::remove_file(path);
+            }
+        };
+        let _ = spawn_blocking(delete).await;
     }
 }
 
