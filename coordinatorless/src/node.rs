@@ -3,7 +3,8 @@
 //!
 //! One task, the *driver*, owns the protocol's state. It waits for the next event (a message, a timer, an answer of the
 //! trainer, a finished background task, a user's command), hands it to [`crate::protocol::State::handle`], and carries
-//! out, in order, the effects that it returns.
+//! out, in order, the effects that it returns. It waits for the disk only to store votes and records, which agreement
+//! needs before this peer sends anything. Background tasks do all other reading and writing.
 //!
 //! - `driver`: the event loop.
 //! - `context`: what the driver's parts share.
@@ -14,8 +15,8 @@
 //! - `fetch`: contributions fetched from others. `providers`: which peers to ask first.
 //! - `model_sync`: keeps the trainer's model up to date with the decided records. `snapshots`: the list of snapshots.
 //! - `forks`: after a split of the run, the search for the last record that both branches (continuations) share.
-//! - `storage`: the data kept for other peers, and for how long. `serve`: answers to their requests. `restore`: chain
-//!   and files after a restart.
+//! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
+//! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
 //! - `joiners`: peers that want to join. `refusals`: counts of the messages that this peer refused.
 //! - `shutdown`: when this peer stops.
 //! - [`key_use`]: checks before the start that no other process uses this peer's key.
@@ -29,11 +30,13 @@ mod forks;
 pub mod join;
 mod joiners;
 pub mod key_use;
+mod loans;
 mod model_sync;
 mod openings;
 mod providers;
 mod refusals;
 mod restore;
+mod retention;
 mod retry;
 mod serve;
 mod shutdown;
@@ -43,9 +46,9 @@ mod storage;
 mod trainer;
 
 pub use context::{NodeConfig, NodeError};
-pub use driver::{Command, Node, NodeStatus, run};
+pub use driver::{Command, Node, NodeStatus, run, run_streaming};
 pub use fetch::{MAX_SHARD, transfer_timeout};
-pub use model_sync::{max_records_after_snapshot, model_source};
+pub use model_sync::{max_records_after_snapshot, model_outline, model_source, read_record};
 pub use openings::read_sample;
 pub use snapshots::snapshots;
 pub use storage::ACCUMULATOR_BRANCHES;

@@ -35,6 +35,9 @@ use wal::Wal;
 /// Size of the database's page cache in bytes. The default of 1 GiB would fill with pages that are never read again.
 const CACHE: usize = 4 << 20;
 
+/// Least number of rounds between two states that [`Store::put_keeping`] keeps.
+const STATE_SPACING: u64 = 32;
+
 /// Maps each round to its canonical [`CertifiedRecord`], on the current branch (the run's continuation after a split).
 const RECORDS: TableDefinition<u64, &[u8]> = TableDefinition::new("records");
 /// Maps the hash of each record to its round, on the current branch.
@@ -170,6 +173,7 @@ impl Store {
         let shared = guarded(|| {
             Ok(Builder::new()
                 .set_concurrency_mode(ConcurrencyMode::SingleWriter)
+                .set_cache_size(CACHE)
                 .open_read_only(&path)?)
         });
         let backend = match shared {
@@ -179,7 +183,7 @@ impl Store {
                 let copy = folder.0.join("records.redb");
                 std::fs::copy(&path, &copy)?;
                 let database = guarded(|| {
-                    let database = Builder::new().create(&copy)?;
+                    let database = Builder::new().set_cache_size(CACHE).create(&copy)?;
                     create_tables(&database)?;
                     Ok(database)
                 })?;
@@ -220,37 +224,31 @@ impl Store {
         decided: impl IntoIterator<Item = &'a CertifiedRecord>,
         state: &[u8],
     ) -> Result<(), StoreError> {
+        self.change(|write| append(write, decided, state).map(drop))
+    }
+
+    /// Does the same as [`put_many`](Self::put_many), and keeps some earlier states, of which one is at least `window`
+    /// rounds old. So a peer that looks back `window` rounds after a restart replays few records.
+    pub(crate) fn put_keeping<'a>(
+        &self,
+        decided: impl IntoIterator<Item = &'a CertifiedRecord>,
+        state: &[u8],
+        window: u64,
+    ) -> Result<(), StoreError> {
         self.change(|write| {
-            let mut records = write.open_table(RECORDS)?;
-            let mut index = write.open_table(INDEX)?;
-            let mut tip = tip_of(&records)?.map(|(_, round, hash)| (round, hash));
-            for decided in decided {
-                let (round, hash) = (decided.record.slot.round, decided.record.hash());
-                if let Some(tip) = tip.filter(|tip| *tip != (round, hash) && round != tip.0.next()) {
-                    return Err(StoreError::Order {
-                        expected: tip.0.next(),
-                        found: round,
-                    });
-                }
-                records.insert(round.0, decided.to_canonical().as_slice())?;
-                index.insert(hash.0, round.0)?;
-                tip = Some((round, hash));
+            let Some(Round(tip)) = append(write, decided, state)? else {
+                return Ok(());
+            };
+            let (mut kept, mut states) = (write.open_table(KEPT)?, write.open_table(STATES)?);
+            let newest = kept.last()?.map_or(0, |(round, _)| round.value());
+            if tip < newest.saturating_add(STATE_SPACING) {
+                return Ok(());
             }
-            let Some((round, _)) = tip else { return Ok(()) };
-            let mut states = write.open_table(STATES)?;
-            let kept = write.open_table(KEPT)?;
-            let mut stale = Vec::new();
-            for entry in states.range(..round.0)? {
-                let round = entry?.0.value();
-                if kept.get(round)?.is_none() {
-                    stale.push(round);
-                }
-            }
-            for round in stale {
-                states.remove(round)?;
-            }
-            states.insert(round.0, state)?;
-            Ok(())
+            kept.insert(tip, ())?;
+            let needed = states.range(..=tip.saturating_sub(window))?.next_back().transpose()?;
+            let needed = needed.map_or(0, |(round, _)| round.value());
+            kept.retain_in(..needed, |_, ()| false)?;
+            Ok(states.retain_in(..needed, |_, _| false)?)
         })
     }
 
@@ -472,6 +470,46 @@ impl Store {
             Ok(write.commit()?)
         })
     }
+}
+
+/// Adds records, and the state after the last of them. Returns the latest round.
+fn append<'a>(
+    write: &WriteTransaction,
+    decided: impl IntoIterator<Item = &'a CertifiedRecord>,
+    state: &[u8],
+) -> Result<Option<Round>, StoreError> {
+    let mut records = write.open_table(RECORDS)?;
+    let (mut index, mut void) = (write.open_table(INDEX)?, write.open_table(VOID)?);
+    let mut tip = tip_of(&records)?.map(|(_, round, hash)| (round, hash));
+    for decided in decided {
+        let (round, hash) = (decided.record.slot.round, decided.record.hash());
+        if let Some(tip) = tip.filter(|tip| *tip != (round, hash) && round != tip.0.next()) {
+            return Err(StoreError::Order {
+                expected: tip.0.next(),
+                found: round,
+            });
+        }
+        records.insert(round.0, decided.to_canonical().as_slice())?;
+        index.insert(hash.0, round.0)?;
+        // A peer that fetches the chain again would otherwise store each record twice.
+        void.remove(hash.0)?;
+        tip = Some((round, hash));
+    }
+    let Some((round, _)) = tip else { return Ok(None) };
+    let mut states = write.open_table(STATES)?;
+    let kept = write.open_table(KEPT)?;
+    let mut stale = Vec::new();
+    for entry in states.range(..round.0)? {
+        let round = entry?.0.value();
+        if kept.get(round)?.is_none() {
+            stale.push(round);
+        }
+    }
+    for round in stale {
+        states.remove(round)?;
+    }
+    states.insert(round.0, state)?;
+    Ok(Some(round))
 }
 
 fn create_tables(database: &Database) -> Result<(), StoreError> {

@@ -5,18 +5,23 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use coordinatorless::chain::{ChainState, members};
 use coordinatorless::config::{
     DataConfig, MembershipConfig, PROTOCOL, RewardConfig, RunConfig, StorageConfig, TimingConfig, VerificationConfig,
 };
-use coordinatorless::net::{Net, NetConfig, Relay};
-use coordinatorless::node::{self, Node, NodeConfig, Stop, TrainerCommand, TrainerEvent, TrainerHandle};
-use coordinatorless::protocol::event::{Effect, Event, Timer};
-use coordinatorless::protocol::{Setup, State};
+use coordinatorless::net::{Net, NetConfig, NetEvent, Relay, Request, Response};
+use coordinatorless::node::{
+    self, Command, Node, NodeConfig, Stop, TrainedRound, TrainerCommand, TrainerEvent, TrainerHandle, join,
+};
+use coordinatorless::protocol::event::{Effect, EncodedUpdate, Event, Timer};
+use coordinatorless::protocol::{Setup, State, history_window};
 use coordinatorless::store::Store;
-use coordinatorless::types::{Branch, CertifiedRecord, Hash, Micros, Round};
+use coordinatorless::ticket::Ticket;
+use coordinatorless::types::{Branch, CertifiedRecord, Hash, Micros, Round, Trace};
 use coordinatorless::wire::{Keys, Scheme};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -122,7 +127,7 @@ fn killed_while_deciding(config: &RunConfig, round: Round) -> Disk {
             .unwrap();
         timers.remove(&timer);
         now = at.max(now);
-        assert!(now < 60_000_000, "{round} rounds of a second take no minute");
+        assert!(now < round.0 * 10_000_000, "a round of a second takes no ten");
         effects.extend(state.handle(now, Event::Timer(timer)));
     }
 }
@@ -178,6 +183,65 @@ fn report_all_as_applied(
     }
 }
 
+async fn net_in(dir: &Path, config: &RunConfig, secret: [u8; 32]) -> (Net, mpsc::Receiver<NetEvent>) {
+    let net = NetConfig {
+        secret,
+        run: config.id(),
+        bind: Some(([127, 0, 0, 1], 0).into()),
+        relay: Relay::None,
+        dht: None,
+        dir: dir.to_owned(),
+        max_upload: None,
+        max_download: None,
+        known: Vec::new(),
+    };
+    Net::start(net).await.unwrap()
+}
+
+/// The trainer's and the user's ends of a node's channels.
+struct Ends {
+    orders: std::sync::mpsc::Receiver<TrainerCommand>,
+    done: mpsc::Sender<TrainerEvent>,
+    _user: mpsc::Sender<Command>,
+}
+
+async fn node_in(dir: &Path, config: RunConfig) -> (Node, Ends) {
+    let (net, events) = net_in(dir, &config, SECRET).await;
+    let (work, orders) = std::sync::mpsc::channel();
+    let (done, answers) = mpsc::channel(64);
+    let (_user, commands) = mpsc::channel(1);
+    let (notices, _notices) = mpsc::channel(4096);
+    let (status, _status) = watch::channel(None);
+    let node = Node {
+        config: NodeConfig {
+            run: Arc::new(config),
+            secret: SECRET,
+            payout_address: String::new(),
+            accumulator_bytes: 4096,
+            opens_leaves: false,
+            shared_files: Vec::new(),
+            snapshots: dir.join("snapshots"),
+            accumulators: Vec::new(),
+            last_round: None,
+            disk_budget: None,
+        },
+        store: Arc::new(Store::open(dir).unwrap()),
+        net,
+        events,
+        trainer: TrainerHandle {
+            commands: work,
+            events: answers,
+            stop: Stop::default(),
+            check: Arc::new(|_, _| Ok(())),
+            check_speed: Arc::new(|_, _| Ok(())),
+        },
+        commands,
+        notices,
+        status,
+    };
+    (node, Ends { orders, done, _user })
+}
+
 /// After a restart, the votes in the write-ahead log may decide a record (R19) before the peer has loaded any model.
 /// The peer must apply that record, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,50 +256,7 @@ async fn a_record_that_the_log_decides_at_the_start_is_applied() {
     let dir = tempfile::tempdir().unwrap();
     left.write(dir.path());
 
-    let net = NetConfig {
-        secret: SECRET,
-        run: config.id(),
-        bind: Some(([127, 0, 0, 1], 0).into()),
-        relay: Relay::None,
-        dht: None,
-        dir: dir.path().to_owned(),
-        max_upload: None,
-        max_download: None,
-        known: Vec::new(),
-    };
-    let (net, events) = Net::start(net).await.unwrap();
-    let (work, orders) = std::sync::mpsc::channel();
-    let (done, answers) = mpsc::channel(64);
-    let (_commands, commands) = mpsc::channel(1);
-    let (notices, _notices) = mpsc::channel(4096);
-    let (status, _status) = watch::channel(None);
-    let node = Node {
-        config: NodeConfig {
-            run: Arc::new(config),
-            secret: SECRET,
-            payout_address: String::new(),
-            accumulator_bytes: 4096,
-            opens_leaves: false,
-            shared_files: Vec::new(),
-            snapshots: dir.path().join("snapshots"),
-            accumulators: Vec::new(),
-            last_round: None,
-            disk_budget: None,
-        },
-        store: Arc::new(Store::open(dir.path()).unwrap()),
-        net,
-        events,
-        trainer: TrainerHandle {
-            commands: work,
-            events: answers,
-            stop: Stop::default(),
-            check: Arc::new(|_, _| Ok(())),
-            check_speed: Arc::new(|_, _| Ok(())),
-        },
-        commands,
-        notices,
-        status,
-    };
+    let (node, Ends { orders, done, _user }) = node_in(dir.path(), config).await;
     let (told, mut models) = mpsc::channel(64);
     let trainer = std::thread::spawn(move || report_all_as_applied(orders, done, told));
     let mut running = tokio::spawn(node::run(node));
@@ -257,4 +278,193 @@ async fn a_record_that_the_log_decides_at_the_start_is_applied() {
         "each model is that after the one before it"
     );
     assert!(rounds[0] < Round(4), "{rounds:?}");
+}
+
+/// The only shard of the founder's contribution to a round.
+fn shard(round: Round) -> Bytes {
+    round.0.to_be_bytes().to_vec().into()
+}
+
+/// Does the trainer's work until the model is that after `last`. Calls `each` with every command before it answers.
+/// Training takes `pause`; without a pause, the trainer only applies records.
+fn work_until(dir: &Path, ends: &Ends, last: Round, pause: Option<Duration>, mut each: impl FnMut(&TrainerCommand)) {
+    let write = |name: String, bytes: &[u8]| {
+        std::fs::write(dir.join(&name), bytes).unwrap();
+        dir.join(name)
+    };
+    loop {
+        let order = ends.orders.recv_timeout(SOON).expect("the node goes on");
+        each(&order);
+        let (epoch, round, snapshot) = match (order, pause) {
+            (TrainerCommand::Load { epoch, source, .. }, _) => {
+                (epoch, Round(source.round.0 + source.records.len() as u64), false)
+            }
+            (
+                TrainerCommand::Apply {
+                    epoch,
+                    record,
+                    snapshot,
+                },
+                _,
+            ) => (epoch, record.decided.record.slot.round, snapshot),
+            (TrainerCommand::Train { task, .. }, Some(pause)) => {
+                std::thread::sleep(pause);
+                let (branch, round, trace) = (task.branch, task.round, Trace::default());
+                let update = EncodedUpdate {
+                    shards: vec![Hash::of(&shard(round))],
+                    len: 8,
+                    tokens: 1024,
+                    loss_micros: 1,
+                    trace_root: trace.root(),
+                    accumulator_before: task.accumulator,
+                    accumulator_after: Hash::of(&[0; 4096]),
+                };
+                let result = Ok(TrainedRound {
+                    update,
+                    shards: vec![shard(round)],
+                    accumulator: write("accumulator".into(), &[0; 4096]),
+                    trace,
+                });
+                ends.done
+                    .blocking_send(TrainerEvent::Trained { branch, round, result })
+                    .unwrap();
+                continue;
+            }
+            _ => continue,
+        };
+        let answer = TrainerEvent::Applied {
+            epoch,
+            branch: 0,
+            round,
+            model_root: root(round),
+            snapshot: snapshot.then(|| write(format!("{}.safetensors", root(round)), &round.0.to_le_bytes())),
+        };
+        ends.done.blocking_send(answer).unwrap();
+        if round >= last {
+            return;
+        }
+    }
+}
+
+/// Work on the disk waits here for the runtime's only blocking thread, as it would for a large snapshot.
+#[test]
+fn rounds_go_on_while_a_snapshot_waits_for_the_disk() {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.max_blocking_threads(1).enable_all().build().unwrap();
+    let (dir, mut config) = (tempfile::tempdir().unwrap(), run());
+    config.storage.snapshot_rounds = 1;
+    let (node, ends) = runtime.block_on(node_in(dir.path(), config));
+    let store = node.store.clone();
+    runtime.spawn(node::run(node));
+    work_until(dir.path(), &ends, Round(0), None, |_| ());
+    let (release, held) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || held.recv());
+    work_until(dir.path(), &ends, Round(3), None, |_| ());
+    assert_eq!(node::snapshots(&store), []);
+    drop(release);
+    let began = std::time::Instant::now();
+    while node::snapshots(&store).len() < 3 {
+        assert!(began.elapsed() < SOON, "the snapshots are listed in the end");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Lets the founder train three rounds, and starts it again as a node that streams. Then calls `check` with its network,
+/// the source of its model, and a function that trains up to a round.
+fn restarted_streaming(check: impl FnOnce(&tokio::runtime::Runtime, &Net, node::ModelSource, &dyn Fn(u64))) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (dir, mut config) = (tempfile::tempdir().unwrap(), run());
+    (config.storage.snapshot_rounds, config.verification.audit_permille) = (6, 0);
+    (config.timing.train_secs, config.timing.collect_secs) = (10.0, 15.0);
+    let (node, ends) = runtime.block_on(node_in(dir.path(), config.clone()));
+    let running = runtime.spawn(node::run(node));
+    work_until(dir.path(), &ends, Round(3), Some(Duration::ZERO), |_| ());
+    drop(ends);
+    let _ = runtime.block_on(running).unwrap();
+    drop(runtime);
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (node, ends) = runtime.block_on(node_in(dir.path(), config));
+    let (net, mut loaded) = (node.net.clone(), None);
+    runtime.spawn(node::run_streaming(node));
+    work_until(dir.path(), &ends, Round(3), None, |order| {
+        if let TrainerCommand::Load { source, .. } = order {
+            loaded = Some(source.clone());
+        }
+    });
+    let train = |last| work_until(dir.path(), &ends, Round(last), Some(Duration::from_secs(1)), |_| ());
+    check(&runtime, &net, loaded.unwrap(), &train);
+}
+
+#[test]
+fn a_streaming_node_gives_the_contributions_one_record_at_a_time() {
+    restarted_streaming(|runtime, net, source, _| {
+        assert!(source.records.len() >= 3);
+        for step in source.records {
+            assert!(step.shards.is_empty());
+            let round = step.decided.record.slot.round;
+            let read = runtime.block_on(node::read_record(net, step.decided, &[])).unwrap();
+            assert_eq!(read.shards, [[shard(round)]]);
+        }
+    });
+}
+
+#[test]
+#[ignore = "nightly"]
+fn contributions_stay_for_as_long_as_the_trainer_has_their_record() {
+    restarted_streaming(|runtime, net, mut source, train| {
+        source.records.truncate(1);
+        let has = |round| runtime.block_on(net.has(Hash::of(&shard(Round(round)))));
+        train(56);
+        assert_eq!((has(1), has(2)), (true, false));
+    });
+}
+
+/// The peer of the ticket gives 100 records, fails once, gives 100 more, and fails for good until the second attempt.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_fetches_each_record_once_and_leaves_few_to_check_again() {
+    let (config, dirs) = (run(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let chain = killed_while_deciding(&config, Round(301)).records;
+    let (member, mut requests) = net_in(dirs[0].path(), &config, SECRET).await;
+    let (joiner, _events) = net_in(dirs[1].path(), &config, [8; 32]).await;
+    joiner.know(member.addr().await);
+    let ticket = Ticket {
+        run: config.id(),
+        checkpoint: (0, Round(150), chain[149].0.record.hash()),
+        peers: Vec::new(),
+    };
+    let sent = Arc::new(AtomicU64::new(0));
+    let counter = sent.clone();
+    tokio::spawn(async move {
+        let mut failures = vec![101, 201, 201];
+        while let Some(event) = requests.recv().await {
+            let NetEvent::Request { request, reply, .. } = event else {
+                continue;
+            };
+            let response = match request {
+                Request::Records { from, .. } if failures.first() == Some(&from.0) => {
+                    failures.remove(0);
+                    Response::Unknown
+                }
+                Request::Records { from, .. } => {
+                    let some = chain.iter().skip(from.0 as usize - 1).take(20);
+                    counter.fetch_add(some.len() as u64, Ordering::Relaxed);
+                    Response::Records(some.map(|(decided, _)| (**decided).clone()).collect())
+                }
+                _ => Response::Unknown,
+            };
+            let _ = reply.send(response);
+        }
+    });
+    let (store, peers, mut told) = (Store::open(dirs[1].path()).unwrap(), [member.id()], Vec::new());
+    let mut progress = |done: Round, all: Round| told.push((done.0, all.0));
+    let first = join::chain_with_progress(&joiner, &store, &config, &ticket, &peers, &mut progress).await;
+    assert!(matches!(first, Err(join::JoinError::NobodyAnswers { .. })), "{first:?}");
+    assert_eq!((told[0], told.last()), ((20, 150), Some(&(200, 200))));
+    let second = join::chain(&joiner, &store, &config, &ticket, &peers).await;
+    assert_eq!((second.unwrap(), sent.load(Ordering::Relaxed)), (Round(300), 300));
+    // The node starts from this state, and checks the records after it.
+    let from = 300 - history_window(&config);
+    let (kept, _) = store.state_at_or_below(Round(from)).unwrap().unwrap();
+    assert!(kept.0 + 64 > from, "{kept}");
 }

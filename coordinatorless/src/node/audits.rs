@@ -7,14 +7,15 @@
 //! able if it was online and reported that it has the audited record. It was also able, whatever it reports, if at
 //! least [`MAX_UNANSWERED`] records since the first request have counted its work.
 
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
-use super::context::{Context, Next, NodeError};
+use super::context::{Context, Next, NodeError, on_disk};
 use super::fetch::fetch_contribution;
-use super::model_sync::model_source;
+use super::model_sync::source_for_trainer;
 use super::retry::{FIRST_PAUSE, OPENING_TIMEOUT, RetryDecision, RetryState};
 use super::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerCommand, leaf_ranges};
 use crate::chain::ChainState;
@@ -42,7 +43,9 @@ const MAX_PROVIDERS: usize = 16;
 /// The audits that this peer does, and its own traces, for which its auditors ask.
 pub(super) struct Audits {
     /// This peer's traces, each with the auditors that asked for it.
-    traces: Traces,
+    traces: Arc<Mutex<Traces>>,
+    /// Held while the traces are written, so that older ones never replace newer ones.
+    writing: Arc<tokio::sync::Mutex<()>>,
     /// The last decided round. Background tasks can wait until it reaches some round.
     decided: watch::Receiver<Round>,
 }
@@ -52,8 +55,9 @@ pub(super) type IsReady<'a> = &'a dyn Fn(&PeerId, &Slot) -> bool;
 
 /// The outcome of a request to an audited member.
 pub(super) enum AuditOutcome {
-    /// The record that selects the leaves of this audit is decided, so the first request can be sent.
-    Due(Box<AuditTask>),
+    /// The record that selects the leaves of this audit is decided, so the first request can be sent. `None`:
+    /// this peer has left the record's branch.
+    Due(Result<Option<Box<AuditTask>>, NodeError>),
     /// The member opened its accumulators (sent them to the auditor), or did not.
     Opening(Box<OpenAudit>),
     /// The member sent its trace, or did not.
@@ -91,40 +95,57 @@ pub(super) struct TraceQuery {
 
 impl Audits {
     pub fn new(traces: Traces, decided: watch::Receiver<Round>) -> Self {
-        Self { traces, decided }
+        Self {
+            traces: Arc::new(Mutex::new(traces)),
+            writing: Arc::default(),
+            decided,
+        }
     }
 
-    /// Stores the trace of a round that this peer trained, for its auditors.
+    /// Keeps the trace of a round that this peer trained, for its auditors. The returned task stores it.
     pub fn keep_trace(
-        &mut self,
+        &self,
         context: &Context,
         (branch, round): (Branch, Round),
         trace: Trace,
-    ) -> Result<(), NodeError> {
-        self.traces.insert(&context.config.run, branch, round, trace);
-        Ok(context.store.keep_traces(&self.traces)?)
+    ) -> impl Future<Output = Result<(), NodeError>> + use<> {
+        locked(&self.traces).insert(&context.config.run, branch, round, trace);
+        self.store_traces(context)
+    }
+
+    fn store_traces(&self, context: &Context) -> impl Future<Output = Result<(), NodeError>> + use<> {
+        let (store, traces, writing) = (context.store.clone(), self.traces.clone(), self.writing.clone());
+        async move {
+            let _turn = writing.lock().await;
+            let newest = locked(&traces).clone();
+            on_disk(move || store.keep_traces(&newest)).await
+        }
     }
 
     /// Answers an auditor's request for this peer's trace (verdicts, R25). Each selected auditor gets one answer, which
-    /// is repeated if the auditor asks again. So this peer notes on disk which auditor it answers before it sends the
-    /// answer.
-    pub fn respond(&mut self, context: &Context, chain: &ChainState, auditor: PeerId, ask: &TraceRequest) -> Response {
-        let answer = self
-            .traces
-            .respond(chain, &context.config.run, &context.keys, auditor, ask);
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(why) => {
-                tracing::debug!(auditor = %auditor.short(), round = %ask.slot.round, why, "no trace for an auditor");
-                return Response::Unknown;
-            }
-        };
-        match context.store.keep_traces(&self.traces) {
-            Ok(()) => Response::Trace(answer),
-            Err(error) => {
+    /// is repeated if the auditor asks again. So the returned task notes on disk which auditor this peer answers before
+    /// it sends the answer.
+    pub fn respond(
+        &self,
+        context: &Context,
+        chain: &ChainState,
+        auditor: PeerId,
+        ask: &TraceRequest,
+        reply: oneshot::Sender<Response>,
+    ) -> impl Future<Output = ()> + use<> {
+        let answer = locked(&self.traces).respond(chain, &context.config.run, &context.keys, auditor, ask);
+        let answer = answer.inspect_err(|why| {
+            tracing::debug!(auditor = %auditor.short(), round = %ask.slot.round, why, "no trace for an auditor");
+        });
+        let (mut answer, stored) = (answer.ok(), self.store_traces(context));
+        async move {
+            if answer.is_some()
+                && let Err(error) = stored.await
+            {
                 tracing::warn!(%error, "no trace for an auditor");
-                Response::Unknown
+                answer = None;
             }
+            let _gone = reply.send(answer.map_or(Response::Unknown, Response::Trace));
         }
     }
 
@@ -135,21 +156,22 @@ impl Audits {
             let verdict = trace_proof::matching(&task);
             return query_trace(context, chain, verdict, Trace::default());
         }
-        let member = task.contribution.member;
-        if context.config.samples_accumulators() {
-            let (next, mut decided) = (task.work.round.next(), self.decided.clone());
-            match context.store.record(next) {
-                Ok(Some(next)) => task.leaf_seed = leaf_seed(&next.record, &member),
-                Ok(None) => {
-                    return Next::spawn(async move {
-                        // Fails only when the node stops.
-                        let _ = decided.wait_for(|round| *round >= next).await;
-                        AuditOutcome::Due(Box::new(task))
-                    });
-                }
-                Err(error) => return Next::warn(format!("an audit could not be done: {error}")),
-            }
+        if !context.config.samples_accumulators() {
+            return self.request_opening(context, chain, task);
         }
+        let (round, mut decided, store) = (task.work.round.next(), self.decided.clone(), context.store.clone());
+        Next::spawn(async move {
+            // Fails only when the node stops.
+            let _ = decided.wait_for(|decided| *decided >= round).await;
+            AuditOutcome::Due(on_disk(move || store.record(round)).await.map(|next| {
+                task.leaf_seed = leaf_seed(&next?.record, &task.contribution.member);
+                Some(Box::new(task))
+            }))
+        })
+    }
+
+    fn request_opening(&self, context: &Context, chain: &ChainState, task: AuditTask) -> Next<AuditOutcome> {
+        let member = task.contribution.member;
         // The accuser may have fetched the accumulators from the member. In a dispute (after an accusation) all voters
         // fetch them, so other voters may have them as well, and the member need not serve everyone.
         let others = context.others();
@@ -207,9 +229,12 @@ impl Audits {
         outcome: AuditOutcome,
     ) -> Vec<Next<AuditOutcome>> {
         match outcome {
+            AuditOutcome::Due(Ok(Some(task))) if task.work.branch == chain.agreed.branch => {
+                vec![self.request_opening(context, chain, *task)]
+            }
             // Audits end with their branch.
-            AuditOutcome::Due(task) if task.work.branch != chain.agreed.branch => Vec::new(),
-            AuditOutcome::Due(task) => vec![self.begin(context, chain, *task)],
+            AuditOutcome::Due(Ok(_)) => Vec::new(),
+            AuditOutcome::Due(Err(error)) => vec![Next::warn(format!("an audit could not be done: {error}"))],
             AuditOutcome::Opening(audit) => vec![self.on_opening(context, chain, is_ready, audit)],
             AuditOutcome::Trace(query, answer) => on_trace(context, chain, is_ready, *query, answer),
         }
@@ -301,17 +326,20 @@ impl Audits {
     }
 }
 
+fn locked(traces: &Mutex<Traces>) -> MutexGuard<'_, Traces> {
+    traces.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn report(verdict: Verdict) -> Next<AuditOutcome> {
     Next::Protocol(Event::Audited(verdict))
 }
 
 /// Fetches the input of a replay.
 fn basis(context: &Context, task: &AuditTask) -> impl Future<Output = ReplayInput> + Send + 'static {
-    let (net, store, others) = (context.net.clone(), context.store.clone(), context.others());
-    let spacing = context.config.run.storage.snapshot_rounds;
-    let (base, commit) = (task.work.round.previous(), task.contribution.commit.clone());
+    let (net, others, commit) = (context.net.clone(), context.others(), task.contribution.commit.clone());
+    let source = source_for_trainer(context, task.work.round.previous());
     async move {
-        let source = model_source(&net, &store, base, &others, spacing).await;
+        let source = source.await;
         let shards = fetch_contribution(&net, &commit, &others, u64::MAX).await;
         ReplayInput {
             source,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
 
+use super::loans::Loans;
 use super::providers::connected_first;
 use super::trainer::{AccumulatorShape, TrainerCommand, leaf_count};
 use crate::chain::audits::is_sampled;
@@ -93,6 +94,8 @@ pub(super) struct Context {
     /// The members to which this peer keeps a link, as the protocol named them last. In a large run, that may be only
     /// the voters.
     pub members: Vec<PeerId>,
+    /// Set if the trainer reads the contributions of a model's source from the blob store.
+    pub loans: Option<Loans>,
 }
 
 impl Context {
@@ -106,6 +109,14 @@ impl Context {
         all.extend(connected);
         connected_first(&self.net, all)
     }
+}
+
+/// Runs work that waits for the disk on another thread.
+pub(super) async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, NodeError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    Ok(done.map_err(|error| StoreError::Io(error.into()))??)
 }
 
 /// A step that a part of the driver asks the driver to carry out. `T` is the type of the outcome of the part's

@@ -15,6 +15,7 @@ use super::context::{Context, Next, NodeConfig, NodeError};
 use super::fetch::{FetchOutcome, Fetcher};
 use super::forks::{ForkOutcome, ForkSearch};
 use super::joiners::Joiners;
+use super::loans::Loans;
 use super::model_sync::{ModelSync, SyncOutcome};
 use super::openings::AccumulatorFile;
 use super::refusals::Refusals;
@@ -22,7 +23,7 @@ use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
 use super::shutdown::Shutdown;
 use super::speed_tests::{SpeedOutcome, SpeedTests};
-use super::storage::{Storage, own_files};
+use super::storage::{NewSnapshot, SnapshotOutcome, Storage, own_files};
 use super::trainer::{TrainedRound, TrainerCommand, TrainerEvent, TrainerHandle};
 use crate::chain::ChainState;
 use crate::chain::members::MemberStatus;
@@ -30,8 +31,8 @@ use crate::chain::speed_tests::Key;
 use crate::net::{Net, NetEvent, Request, Response};
 use crate::notice::Notice;
 use crate::protocol::clock::Clock;
-use crate::protocol::event::{Effect, EncodedUpdate, Event, Timer};
-use crate::protocol::{Setup, State, first_sequence};
+use crate::protocol::event::{Effect, Event, Timer};
+use crate::protocol::{Setup, State, first_sequence, history_window};
 use crate::store::Store;
 use crate::types::*;
 use crate::wire::{Body, Keys, Scheme, Signed, WireError};
@@ -100,6 +101,9 @@ enum TaskOutcome {
     Records(PeerId, Vec<CertifiedRecord>),
     Speed((Key, SpeedOutcome)),
     Fork(ForkOutcome),
+    Snapshot(SnapshotOutcome),
+    /// This peer's contribution is stored, and the protocol may learn of it.
+    Kept(Result<Box<Event>, NodeError>),
     Nothing,
 }
 
@@ -140,8 +144,19 @@ struct Driver {
 
 /// Runs a node until its user stops it, its last round is done, or an error ends it.
 pub fn run(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
+    drive(node, None)
+}
+
+/// Does the same as [`run`], but gives the trainer each [`ModelSource`](super::ModelSource) without shards, which may
+/// be more than the memory holds. The trainer gets those of one record at a time from
+/// [`read_record`](super::read_record). They stay in the blob store for as long as the trainer has the record.
+pub fn run_streaming(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
+    drive(node, Some(Loans::default()))
+}
+
+fn drive(node: Node, loans: Option<Loans>) -> BoxFuture<'static, Result<(), NodeError>> {
     async move {
-        let mut driver = Driver::new(node).await?;
+        let mut driver = Driver::new(node, loans).await?;
         let result = driver.run().await;
         driver.trainer.stop.up_to(u64::MAX);
         driver.tasks.abort_all();
@@ -162,7 +177,7 @@ fn next_sequence(store: &Store) -> Result<u64, NodeError> {
 }
 
 impl Driver {
-    async fn new(node: Node) -> Result<Self, NodeError> {
+    async fn new(node: Node, loans: Option<Loans>) -> Result<Self, NodeError> {
         let Node {
             config,
             store,
@@ -216,6 +231,7 @@ impl Driver {
                 store,
                 net,
                 members: Vec::new(),
+                loans,
             },
             state,
             trainer,
@@ -273,11 +289,11 @@ impl Driver {
             });
             tokio::select! {
                 event = self.events.recv() => match event {
-                    Some(event) => self.on_net_event(event).await?,
+                    Some(event) => self.on_net_event(event)?,
                     None => return Err(NodeError::NetEnded),
                 },
                 event = self.trainer.events.recv() => match event {
-                    Some(event) => self.on_trainer_event(event).await?,
+                    Some(event) => self.on_trainer_event(event)?,
                     None => return Err(NodeError::Trainer("its thread ended".into())),
                 },
                 Some(outcome) = self.tasks.join_next(), if !self.tasks.is_empty() => {
@@ -303,7 +319,6 @@ impl Driver {
         if self.state.is_key_in_use() {
             return Err(NodeError::KeyInUse);
         }
-        self.decided.send_replace(self.state.chain().agreed.round);
         self.carry_out(effects)
     }
 
@@ -311,6 +326,8 @@ impl Driver {
         for effect in effects {
             self.effect(effect)?;
         }
+        // The store has the records now, so tasks that wait for a round can read them.
+        self.decided.send_replace(self.tip().1);
         // All effects come first, because they may add many records. `proceed` then loads a snapshot instead of
         // applying each record.
         let next = self.sync.proceed(&self.context, self.tip());
@@ -324,7 +341,11 @@ impl Driver {
             // of later effects only after that.
             Effect::Persist(entry) => self.context.store.wal_append(&entry)?,
             Effect::ClearWal => self.context.store.wal_clear()?,
-            Effect::Store { decided, state } => self.context.store.put(&decided, &state.to_bytes())?,
+            Effect::Store { decided, state } => {
+                let window = history_window(&self.context.config.run);
+                self.context.store.put_keeping([&*decided], &state.to_bytes(), window)?;
+                self.storage.stored(&decided);
+            }
             Effect::Broadcast(message) => self.context.net.broadcast(self.link_frame(&message)),
             Effect::Multicast { to, message } => {
                 let frame = self.link_frame(&message);
@@ -348,7 +369,7 @@ impl Driver {
                 let next = self.fetcher.fetch(&self.context, commit, providers);
                 self.follow(next, TaskOutcome::Fetch)?;
             }
-            Effect::Apply(decided) => self.sync.apply(decided),
+            Effect::Apply(decided) => self.sync.apply(&self.context, decided),
             Effect::Rollback { branch, round } => {
                 self.context.store.truncate_above(round)?;
                 let next = self.sync.restart(&self.context, (branch, round));
@@ -448,7 +469,7 @@ impl Driver {
 
     fn is_over(&mut self) -> bool {
         let (state, now, round) = (&self.state, self.now(), self.tip().1);
-        let finished = state.is_finished() && self.sync.is_at(round);
+        let finished = state.is_finished() && self.sync.is_at(round) && self.storage.is_idle();
         let others_have_it = || {
             let alive = state.alive(now);
             state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id))
@@ -456,7 +477,7 @@ impl Driver {
         self.shutdown.is_due(Instant::now(), finished, others_have_it)
     }
 
-    async fn on_net_event(&mut self, event: NetEvent) -> Result<(), NodeError> {
+    fn on_net_event(&mut self, event: NetEvent) -> Result<(), NodeError> {
         match event {
             NetEvent::Frame { from, bytes } => self.on_frame(from, bytes),
             NetEvent::Connected(_) | NetEvent::Disconnected(_) => Ok(()),
@@ -480,7 +501,10 @@ impl Driver {
                 Some(heartbeat) => Response::Heartbeat(heartbeat.to_frame()),
                 None => Response::Unknown,
             },
-            Request::Trace(ask) => self.audits.respond(&self.context, chain, from, &ask),
+            Request::Trace(ask) => {
+                let answered = self.audits.respond(&self.context, chain, from, &ask, reply);
+                return drop(self.tasks.spawn(answered.map(|()| TaskOutcome::Nothing)));
+            }
             Request::Speed {
                 branch,
                 requested_in,
@@ -565,18 +589,19 @@ impl Driver {
         self.handle(Event::Leave)
     }
 
-    async fn on_trainer_event(&mut self, event: TrainerEvent) -> Result<(), NodeError> {
+    fn on_trainer_event(&mut self, event: TrainerEvent) -> Result<(), NodeError> {
         match event {
-            TrainerEvent::Trained { branch, round, result } => {
-                let update = match result {
-                    Ok(trained) => Some(self.keep_trained((branch, round), trained).await?),
-                    Err(reason) => {
-                        self.notice(Notice::TrainingFailed { round, reason });
-                        None
-                    }
-                };
-                self.handle(Event::Trained { branch, round, update })
-            }
+            TrainerEvent::Trained { branch, round, result } => match result {
+                Ok(trained) => {
+                    self.keep_trained(branch, round, trained);
+                    Ok(())
+                }
+                Err(reason) => {
+                    self.notice(Notice::TrainingFailed { round, reason });
+                    let update = None;
+                    self.handle(Event::Trained { branch, round, update })
+                }
+            },
             TrainerEvent::Applied {
                 epoch,
                 branch,
@@ -588,12 +613,14 @@ impl Driver {
                     return Ok(());
                 }
                 if let Some(file) = snapshot {
-                    let current = self.state.current_shards().collect();
-                    let model = (branch, round, model_root);
-                    let damaged = self.storage.keep_snapshot(&self.context, model, &file, current).await?;
-                    if let Some(notice) = damaged {
-                        self.notice(notice);
-                    }
+                    let snapshot = NewSnapshot {
+                        branch,
+                        round,
+                        model_root,
+                        file,
+                    };
+                    let next = self.storage.keep_snapshot(&self.context, snapshot);
+                    self.follow(next, TaskOutcome::Snapshot)?;
                 }
                 self.handle(Event::Applied {
                     branch,
@@ -617,24 +644,36 @@ impl Driver {
         }
     }
 
-    /// Stores the result of a training task, which other peers will fetch. This must be done before this peer sends its
-    /// commit, the signed description of the result.
-    async fn keep_trained(&mut self, at: (Branch, Round), trained: TrainedRound) -> Result<EncodedUpdate, NodeError> {
+    /// Stores the result of a training task, which other peers will fetch. Only then does the protocol get the result,
+    /// and send this peer's commit, the signed description of it.
+    fn keep_trained(&mut self, branch: Branch, round: Round, trained: TrainedRound) {
         let accumulator = AccumulatorFile {
             root: trained.update.accumulator_after,
-            branch: at.0,
-            round: at.1,
+            branch,
+            round,
             path: trained.accumulator,
         };
-        self.storage
-            .keep_contribution(&self.context, trained.shards, accumulator)
-            .await?;
-        self.audits.keep_trace(&self.context, at, trained.trace)?;
-        Ok(trained.update)
+        let (context, hashes) = (&self.context, &trained.update.shards);
+        let contribution = self
+            .storage
+            .keep_contribution(context, trained.shards, hashes, accumulator);
+        let trace = self.audits.keep_trace(context, (branch, round), trained.trace);
+        let update = Some(trained.update);
+        self.tasks.spawn(async move {
+            let stored = tokio::try_join!(contribution, trace);
+            TaskOutcome::Kept(stored.map(|_| Box::new(Event::Trained { branch, round, update })))
+        });
     }
 
     fn on_task_outcome(&mut self, outcome: TaskOutcome) -> Result<(), NodeError> {
         match outcome {
+            TaskOutcome::Kept(event) => self.handle(*event?),
+            TaskOutcome::Snapshot(outcome) => {
+                let next = self
+                    .storage
+                    .finish(&self.context, outcome, self.state.current_shards())?;
+                self.follow(next, TaskOutcome::Snapshot)
+            }
             TaskOutcome::Fetch((blob, outcome)) => match self.fetcher.finish(blob, outcome) {
                 Some(event) => self.handle(event),
                 None => Ok(()),

@@ -5,12 +5,14 @@
 //! The whole chain is checked from the genesis, which follows from the run's id: every certificate, every rule, every
 //! balance. It must contain the ticket's checkpoint, a recent record that the ticket names. To trust the checkpoint
 //! alone would be less work. But the chain is also the ledger of points, and every member should be able to verify it
-//! (`murmur ledger verify`). The check repeats no training.
+//! (`murmur ledger verify`). The check repeats no training. A join that was interrupted continues where it stopped.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::model_sync::offered_snapshots;
 use super::snapshots::set_snapshots;
@@ -19,6 +21,7 @@ use crate::chain::branches::fork_share;
 use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use crate::config::{AgreedConfig, ConfigError, RunConfig};
 use crate::net::{DialError, Net, NetError, Request, Response};
+use crate::protocol::history_window;
 use crate::store::{Store, StoreError};
 use crate::ticket::Ticket;
 use crate::types::*;
@@ -28,6 +31,11 @@ use crate::wire::Scheme;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of records in one request to a peer.
 const MAX_RECORDS: u32 = 256;
+/// Name of a value in the store: the hash of the checkpoint against which the stored chain was checked.
+const CHECKED_FOR: &str = "checked_for";
+
+/// Takes the last round that is checked, and the last round that the run is known to have.
+pub type OnProgress<'a> = &'a mut (dyn FnMut(Round, Round) + Send);
 
 /// Why joining failed.
 #[derive(Debug, thiserror::Error)]
@@ -132,16 +140,30 @@ pub fn chain<'a>(
     ticket: &'a Ticket,
     peers: &'a [PeerId],
 ) -> BoxFuture<'a, Result<Round, JoinError>> {
+    async move { chain_with_progress(net, store, config, ticket, peers, &mut |_, _| ()).await }.boxed()
+}
+
+/// Does the same as [`chain`], and reports its progress.
+pub fn chain_with_progress<'a>(
+    net: &'a Net,
+    store: &'a Store,
+    config: &'a RunConfig,
+    ticket: &'a Ticket,
+    peers: &'a [PeerId],
+    progress: OnProgress<'a>,
+) -> BoxFuture<'a, Result<Round, JoinError>> {
     async move {
-        let mut chain = Chain::begin(store, config, ticket)?;
-        let (mut wrong, mut last, mut is_whole) = (None, String::from("no peers"), false);
-        let mut failures = Vec::new();
-        for peer in peers {
-            match chain.follow(net, *peer).await {
-                Ok(()) if chain.is_met => {
-                    is_whole = true;
-                    break;
-                }
+        let mut chain = Chain::resume(store, config, ticket)?;
+        let (mut wrong, mut last, mut failures) = (None, String::from("no peers"), Vec::new());
+        let (mut left, mut furthest) = (peers.iter().copied().collect::<VecDeque<_>>(), chain.state.agreed.round);
+        loop {
+            let Some(peer) = left.pop_front() else {
+                let tried = peers.len();
+                return Err(wrong.unwrap_or(JoinError::NobodyAnswers { tried, last, failures }));
+            };
+            let began = chain.state.agreed.round;
+            match chain.follow(net, peer, progress).await {
+                Ok(()) if chain.is_met => break,
                 // The peer has no more records, and the chain has not reached the ticket's checkpoint.
                 Ok(()) => wrong = Some(chain.missed()),
                 Err(JoinError::NobodyAnswers {
@@ -151,19 +173,23 @@ pub fn chain<'a>(
                 }) => {
                     last = reason;
                     failures.extend(more);
+                    // A long download outlasts a lost connection, as long as each attempt brings new records.
+                    if chain.state.agreed.round > furthest {
+                        furthest = chain.state.agreed.round;
+                        left.push_back(peer);
+                    }
                 }
                 Err(error @ JoinError::Store(_)) => return Err(error),
-                // The valid records that the peer sent before this error may be of another branch, too. So the chain
-                // begins again.
+                // The valid records before this error may be of another branch, so the chain begins again. If they came
+                // from elsewhere, this peer may be right.
                 Err(error) => {
+                    if began > Round(0) {
+                        left.push_front(peer);
+                    }
                     wrong = Some(error);
                     chain = Chain::begin(store, config, ticket)?;
                 }
             }
-        }
-        if !is_whole {
-            let tried = peers.len();
-            return Err(wrong.unwrap_or(JoinError::NobodyAnswers { tried, last, failures }));
         }
         let last = chain.state.agreed.round;
         // A young run has no snapshot yet, but peers still have all of its contributions.
@@ -173,6 +199,18 @@ pub fn chain<'a>(
         Ok(last)
     }
     .boxed()
+}
+
+/// Asks a peer for its records from round `from` on, in the background.
+fn request_records(net: &Net, peer: PeerId, from: Round) -> AbortOnDropHandle<Result<Vec<CertifiedRecord>, JoinError>> {
+    let net = net.clone();
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        let records = |response| match response {
+            Response::Records(batch) => Ok(batch),
+            _ => Err(JoinError::Unexpected),
+        };
+        ask(&net, &[peer], Request::Records { from, max: MAX_RECORDS }, records).await
+    }))
 }
 
 /// The chain, as far as it was fetched and checked.
@@ -186,6 +224,30 @@ struct Chain<'a> {
 }
 
 impl<'a> Chain<'a> {
+    /// Continues an earlier attempt with a ticket of the same checkpoint, or begins at the genesis.
+    fn resume(store: &'a Store, config: &'a RunConfig, ticket: &'a Ticket) -> Result<Self, JoinError> {
+        let (_, checkpoint, hash) = ticket.checkpoint;
+        let stored = store.state_at_or_below(Round(u64::MAX))?;
+        let state = stored.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
+        let tip = store.tip()?.map(|(_, _, record)| record);
+        let fits = |state: &ChainState| state.agreed.run == ticket.run && Some(state.agreed.record) == tip;
+        // A chain that ends before the checkpoint is checked alike for all tickets.
+        let is_same = store.meta_get(CHECKED_FOR)?.is_some_and(|noted| noted == hash.0);
+        let state = state.filter(|state| fits(state) && (is_same || state.agreed.round <= checkpoint));
+        let chain = match state {
+            Some(state) if !is_other_branch(store, ticket)? => Self {
+                store,
+                config,
+                ticket,
+                is_met: state.agreed.round >= checkpoint,
+                state,
+            },
+            _ => Self::begin(store, config, ticket)?,
+        };
+        store.meta_put(CHECKED_FOR, &hash.0)?;
+        Ok(chain)
+    }
+
     /// Begins at the genesis. Deletes the stored records of an earlier attempt, which may be of another branch.
     fn begin(store: &'a Store, config: &'a RunConfig, ticket: &'a Ticket) -> Result<Self, JoinError> {
         store.truncate_above(Round(0))?;
@@ -199,19 +261,24 @@ impl<'a> Chain<'a> {
     }
 
     /// Fetches, checks and adds the records that `peer` has after the end of this chain.
-    async fn follow(&mut self, net: &Net, peer: PeerId) -> Result<(), JoinError> {
+    async fn follow(&mut self, net: &Net, peer: PeerId, progress: OnProgress<'_>) -> Result<(), JoinError> {
+        let mut next = request_records(net, peer, self.state.agreed.round.next());
+        let mut claimed = None;
         loop {
-            let from = self.state.agreed.round.next();
-            let records = |response| match response {
-                Response::Records(batch) => Ok(batch),
-                _ => Err(JoinError::Unexpected),
-            };
-            let batch = ask(net, &[peer], Request::Records { from, max: MAX_RECORDS }, records).await?;
-            if batch.is_empty() {
-                return Ok(());
+            let batch = next.await.map_err(|_| JoinError::Unexpected)??;
+            let Some(last) = batch.last() else { return Ok(()) };
+            // The next answer travels while this one is checked.
+            next = request_records(net, peer, Round(last.record.slot.round.0.saturating_add(1)));
+            if claimed.is_none() {
+                claimed = match net.request(peer, Request::Status, RESPONSE_TIMEOUT).await {
+                    Ok(Response::Status(status)) => Some(status.tip_round),
+                    _ => Some(Round(0)),
+                };
             }
             for some in batch.chunks(RECORDS_AT_ONCE) {
                 self.add(some)?;
+                let (done, known) = (self.state.agreed.round, self.ticket.checkpoint.1);
+                progress(done, claimed.map_or(known, |claimed| claimed.max(known)).max(done));
             }
         }
     }
@@ -227,7 +294,8 @@ impl<'a> Chain<'a> {
             self.follow_ticket(decided, &next)?;
             self.state = next;
         }
-        Ok(self.store.put_many(records, &self.state.to_bytes())?)
+        let window = history_window(self.config);
+        Ok(self.store.put_keeping(records, &self.state.to_bytes(), window)?)
     }
 
     /// Checks that the next record belongs to the ticket's branch. `next` is the state after it.

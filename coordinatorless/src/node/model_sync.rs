@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::stream::{self, StreamExt, TryStreamExt};
 
 use super::context::{Context, Next};
 use super::fetch::{fetch_record, fetch_records, transfer_timeout};
@@ -35,6 +36,8 @@ const MIN_ATTEMPT_SECS: u64 = 10;
 /// At most `2 * snapshot_rounds` records are applied after a snapshot, plus this many. The reserve is needed because a
 /// snapshot becomes usable only when the next record is decided, which contains the model's root hash.
 const SPARE_RECORDS: u64 = 4;
+/// Records with fewer contributions than this are fetched side by side, since a fetch over a slow link mostly waits.
+const CONTRIBUTIONS_AT_ONCE: usize = 8;
 
 /// The trainer's model and the records that wait to be applied to it.
 pub(super) struct ModelSync {
@@ -79,8 +82,16 @@ impl ModelSync {
     }
 
     /// Adds a decided record. [`ModelSync::proceed`] applies it.
-    pub fn apply(&mut self, decided: Arc<CertifiedRecord>) {
+    pub fn apply(&mut self, context: &Context, decided: Arc<CertifiedRecord>) {
+        // With so many records, `proceed` loads a snapshot and uses none of them.
+        if self.is_far_behind(context) {
+            self.waiting.pop_front();
+        }
         self.waiting.push_back(decided);
+    }
+
+    fn is_far_behind(&self, context: &Context) -> bool {
+        self.waiting.len() as u64 > max_records_after_snapshot(context.config.run.storage.snapshot_rounds)
     }
 
     /// Starts to apply the next record, if the trainer is free. If so many records wait that other peers may have
@@ -89,7 +100,7 @@ impl ModelSync {
         if self.busy {
             return None;
         }
-        if self.waiting.len() as u64 > max_records_after_snapshot(context.config.run.storage.snapshot_rounds) {
+        if self.is_far_behind(context) {
             return Some(self.restart(context, tip));
         }
         let decided = self.waiting.pop_front()?;
@@ -111,10 +122,9 @@ impl ModelSync {
         self.epoch += 1;
         self.busy = true;
         self.model = None;
-        let (net, store, epoch, others) = (context.net.clone(), context.store.clone(), self.epoch, context.others());
-        let spacing = context.config.run.storage.snapshot_rounds;
+        let (epoch, source) = (self.epoch, source_for_trainer(context, round));
         Next::spawn(async move {
-            let source = model_source(&net, &store, round, &others, spacing).await;
+            let source = source.await;
             if source.is_err() {
                 tokio::time::sleep(RETRY_AFTER).await;
             }
@@ -176,6 +186,50 @@ pub fn max_records_after_snapshot(spacing: u64) -> u64 {
     spacing.saturating_mul(2).saturating_add(SPARE_RECORDS)
 }
 
+/// Where the contributions of a [`ModelSource`] are when it is returned.
+#[derive(Clone, Copy)]
+enum Shards {
+    InMemory,
+    InStore,
+    Anywhere,
+}
+
+/// Finds the source of the model after `round`, in the form that the node's trainer takes.
+pub(super) fn source_for_trainer(
+    context: &Context,
+    round: Round,
+) -> impl Future<Output = Result<ModelSource, String>> + Send + use<> {
+    let (net, store, others) = (context.net.clone(), context.store.clone(), context.others());
+    let (spacing, loans) = (context.config.run.storage.snapshot_rounds, context.loans.clone());
+    async move {
+        let shards = loans.as_ref().map_or(Shards::InMemory, |_| Shards::InStore);
+        let source = find_source(&net, &store, round, &others, spacing, shards).await?;
+        loans.inspect(|loans| loans.add(&source));
+        Ok(source)
+    }
+}
+
+/// Does the same as [`model_source`], but fetches no contributions: the records have no shards. [`read_record`] gives
+/// those of one record at a time.
+pub async fn model_outline(
+    net: &Net,
+    store: &Store,
+    round: Round,
+    others: &[PeerId],
+    spacing: u64,
+) -> Result<ModelSource, String> {
+    find_source(net, store, round, others, spacing, Shards::Anywhere).await
+}
+
+/// Reads a record's contributions from the blob store. Fetches the missing ones, from their holders or from `others`.
+pub async fn read_record(
+    net: &Net,
+    decided: Arc<CertifiedRecord>,
+    others: &[PeerId],
+) -> Result<RecordWithShards, String> {
+    fetch_record(net, decided, others).await
+}
+
 /// Finds the newest usable snapshot at or before `round`, and the records since with their contributions. `spacing` is
 /// the run's `snapshot_rounds`. Tries the snapshots that this peer knows first, unless a newer one must exist. Then
 /// tries those that other peers offer, if the root hash in the next record confirms them.
@@ -186,10 +240,21 @@ pub async fn model_source(
     others: &[PeerId],
     spacing: u64,
 ) -> Result<ModelSource, String> {
+    find_source(net, store, round, others, spacing, Shards::InMemory).await
+}
+
+async fn find_source(
+    net: &Net,
+    store: &Store,
+    round: Round,
+    others: &[PeerId],
+    spacing: u64,
+    shards: Shards,
+) -> Result<ModelSource, String> {
     let mut usable = usable(store, round, snapshots(store));
     let newest = usable.last().map_or(Round(0), |newest| newest.round);
     if round.0.saturating_sub(newest.0) <= spacing {
-        match source_from(net, store, round, others, usable.clone(), spacing).await {
+        match source_from(net, store, round, others, usable.clone(), spacing, shards).await {
             Ok(source) => return Ok(source),
             Err(reason) => tracing::debug!(reason, "no model from the snapshots known here"),
         }
@@ -199,7 +264,7 @@ pub async fn model_source(
     let at_most = if certified { round } else { round.previous() };
     usable.extend(offered_snapshots(net, store, at_most, others, spacing).await);
     let usable = self::usable(store, round, usable);
-    source_from(net, store, round, others, usable, spacing).await
+    source_from(net, store, round, others, usable, spacing, shards).await
 }
 
 /// The snapshots at or before `round` whose root hash the next record confirms, oldest first.
@@ -217,6 +282,7 @@ async fn source_from(
     others: &[PeerId],
     mut usable: Vec<SnapshotEntry>,
     spacing: u64,
+    shards: Shards,
 ) -> Result<ModelSource, String> {
     let mut base = (Round(0), None);
     while let Some(entry) = usable.pop() {
@@ -240,12 +306,41 @@ async fn source_from(
         let decided = store.record(at).map_err(|error| error.to_string())?;
         Ok(Arc::new(decided.ok_or(format!("record {at} is missing"))?))
     });
-    let records = fetch_records(net, since.collect::<Result<_, String>>()?, others).await?;
+    let since: Vec<_> = since.collect::<Result<_, String>>()?;
+    let without_shards = |decided| RecordWithShards {
+        decided,
+        shards: Vec::new(),
+    };
+    if let Shards::InStore = shards {
+        store_contributions(net, &since, others).await?;
+    }
+    let records = match shards {
+        Shards::InMemory => fetch_records(net, since, others).await?,
+        Shards::InStore | Shards::Anywhere => since.into_iter().map(without_shards).collect(),
+    };
     Ok(ModelSource {
         snapshot: base.1,
         round: base.0,
         records,
     })
+}
+
+/// Fetches the contributions of these records that the blob store lacks.
+async fn store_contributions(net: &Net, records: &[Arc<CertifiedRecord>], others: &[PeerId]) -> Result<(), String> {
+    let most = records.iter().map(|decided| decided.record.contributions.len()).max();
+    let at_once = CONTRIBUTIONS_AT_ONCE.div_ceil(most.unwrap_or(0).max(1));
+    let store = |decided: Arc<CertifiedRecord>| async move {
+        let counted = decided.record.contributions.iter();
+        let shards: Vec<Hash> = counted.flat_map(|one| &one.commit.shards).copied().collect();
+        for shard in shards {
+            if !net.has(shard).await {
+                return fetch_record(net, decided, others).await.map(drop);
+            }
+        }
+        Ok(())
+    };
+    let each: Vec<_> = records.iter().cloned().map(store).collect();
+    stream::iter(each).buffered(at_once).try_collect().await
 }
 
 /// Asks peers for their newest snapshot up to `at_most`. Returns only snapshots whose root hash the next record

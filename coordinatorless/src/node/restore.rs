@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use super::context::NodeError;
 use crate::chain::ChainState;
-use crate::chain::branches::{branch_base, verify_next};
+use crate::chain::branches::branch_base;
+use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use crate::config::{AgreedConfig, RunConfig};
 use crate::net::Net;
 use crate::protocol::history_window;
@@ -82,18 +83,22 @@ pub(super) fn read_chain(agreed: &AgreedConfig, store: &Store) -> Result<(ChainS
     }
     let mut history = Vec::new();
     while state.agreed.round < tip {
-        let round = state.agreed.round.next();
-        let decided = store
-            .record(round)?
-            .ok_or_else(|| NodeError::Chain(format!("record {round} is missing")))?;
-        let chain = |reason: String| NodeError::Chain(format!("record {round}: {reason}"));
-        let (next, _) = verify_next(&state, config, &decided, Scheme::Ed25519).map_err(chain)?;
-        // A peer that has just joined has no state near `from`, and may replay the whole chain here.
-        if round > from {
-            let base = branch_base(&state, config, &decided, Scheme::Ed25519).map_err(chain)?;
-            history.push((base, Arc::new(decided)));
+        let first = state.agreed.round.next();
+        let records = store.records(first, RECORDS_AT_ONCE as u32, usize::MAX)?;
+        if records.first().is_none_or(|one| one.record.slot.round != first) {
+            return Err(NodeError::Chain(format!("record {first} is missing")));
         }
-        state = next;
+        let wrong = |round: Round, reason: String| NodeError::Chain(format!("record {round}: {reason}"));
+        let states = verify_many(&state, config, &records, Scheme::Ed25519)
+            .map_err(|invalid| wrong(Round(first.0 + invalid.index as u64), invalid.reason))?;
+        for (decided, (next, _)) in records.into_iter().zip(states) {
+            let round = next.agreed.round;
+            if round > from {
+                let base = branch_base(&state, config, &decided, Scheme::Ed25519);
+                history.push((base.map_err(|reason| wrong(round, reason))?, Arc::new(decided)));
+            }
+            state = next;
+        }
     }
     Ok((state, history))
 }

@@ -1,28 +1,25 @@
 //! Keeps data that other peers may need (snapshots, R17): files for new peers, this peer's accumulators (what it has
 //! learned but not sent yet) for auditors, the last two snapshots, and all contributions since the older one.
+//!
+//! Background tasks do the work on the disk: hashing a large snapshot takes longer than members wait for a heartbeat.
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::{Context, NodeConfig, NodeError};
+use super::context::{Context, Next, NodeConfig, NodeError, on_disk};
 use super::openings::{self, AccumulatorFile, News};
-use super::snapshots::{SnapshotEntry, set_snapshots, snapshots};
+use super::retention::{add_snapshot, blobs_of, snapshot_file};
+use super::snapshots::{SnapshotEntry, snapshots};
 use crate::chain::ChainState;
+use crate::config::RunConfig;
 use crate::net::Net;
-use crate::notice::Notice;
-use crate::protocol::history_window;
 use crate::store::Store;
 use crate::types::*;
 
-/// A new snapshot stays at least this long, since another peer may be fetching it.
-const MIN_SNAPSHOT_AGE: Duration = Duration::from_secs(30);
-/// [`MIN_SNAPSHOT_AGE`] protects at most this many snapshots, the newest ones.
-const MAX_YOUNG_SNAPSHOTS: usize = 8;
 /// Number of branches (continuations of the run after a split) whose accumulators stay for auditors: the current one,
 /// and the one that the peer left and may go back to.
 pub const ACCUMULATOR_BRANCHES: usize = 2;
@@ -40,6 +37,30 @@ pub(super) struct Storage {
     openings: Option<Sender<News>>,
     /// The last record that this thread knows of.
     followed: Hash,
+    /// The shards of this peer's last contribution, which the protocol knows only when they are stored.
+    own_shards: Vec<Hash>,
+    /// New snapshots, oldest first. A task works on the first.
+    unlisted: VecDeque<NewSnapshot>,
+    /// The records that were decided since this task began. It may not have seen them.
+    decided_meanwhile: Vec<Arc<CertifiedRecord>>,
+}
+
+/// A snapshot that the trainer has written.
+#[derive(Clone)]
+pub(super) struct NewSnapshot {
+    pub branch: Branch,
+    pub round: Round,
+    pub model_root: Hash,
+    pub file: PathBuf,
+}
+
+/// The result of the task for a new snapshot.
+pub(super) enum SnapshotOutcome {
+    /// The snapshot is listed. These blobs on the disk must stay.
+    Listed(HashSet<Hash>),
+    /// The file cannot be used, for this reason.
+    Unusable(String),
+    Failed(NodeError),
 }
 
 impl Storage {
@@ -78,6 +99,9 @@ impl Storage {
             accumulators,
             openings,
             followed: Hash::default(),
+            own_shards: Vec::new(),
+            unlisted: VecDeque::new(),
+            decided_meanwhile: Vec::new(),
         })
     }
 
@@ -89,25 +113,23 @@ impl Storage {
         }
     }
 
-    /// Stores this peer's contribution to a round, and its accumulator after the round. When this returns, both are on
-    /// disk, and others can fetch the contribution.
-    pub async fn keep_contribution(
+    /// Returns a task that stores this peer's contribution to a round, and its accumulator after the round. When the
+    /// task ends, both are on disk, and others can fetch the contribution. `hashes` are those of the shards.
+    pub fn keep_contribution(
         &mut self,
         context: &Context,
         shards: Vec<Bytes>,
+        hashes: &[Hash],
         accumulator: AccumulatorFile,
-    ) -> Result<(), NodeError> {
-        for shard in shards {
-            context.net.put(shard).await?;
-        }
+    ) -> impl Future<Output = Result<(), NodeError>> + use<> {
         let AccumulatorFile {
             root, branch, round, ..
         } = accumulator;
-        match &self.openings {
-            Some(openings) => drop(openings.send(News::Written(accumulator))),
-            None => drop(context.net.put_file(&accumulator.path).await?),
+        let whole = self.openings.is_none().then(|| accumulator.path.clone());
+        if let Some(openings) = &self.openings {
+            let _gone = openings.send(News::Written(accumulator));
         }
-        context.net.flush_blobs().await?;
+        self.own_shards = hashes.to_vec();
         let keep = kept_rounds(&context.config);
         let oldest = Round(round.0.saturating_sub(keep));
         // Accumulators of another branch are kept whatever their age, since the peer may go back to that branch.
@@ -116,85 +138,106 @@ impl Storage {
         let most = usize::try_from(keep.saturating_mul(ACCUMULATOR_BRANCHES as u64)).unwrap_or(usize::MAX);
         let over = self.accumulators.len().saturating_sub(most);
         self.accumulators.drain(..over);
-        Ok(())
+        let net = context.net.clone();
+        async move {
+            for shard in shards {
+                net.put(shard).await?;
+            }
+            if let Some(path) = whole {
+                net.put_file(&path).await?;
+            }
+            Ok(net.flush_blobs().await?)
+        }
     }
 
-    /// Offers a new snapshot to other peers, and deletes the snapshots and contributions that are no longer needed.
-    /// `current` are the shards (parts of contributions) of the round in progress. Returns a notice if the file is
-    /// damaged.
-    pub async fn keep_snapshot(
+    /// Takes note of a record that the store has just got.
+    pub fn stored(&mut self, decided: &Arc<CertifiedRecord>) {
+        if !self.is_idle() {
+            self.decided_meanwhile.push(decided.clone());
+        }
+    }
+
+    /// Whether all snapshots are listed.
+    pub fn is_idle(&self) -> bool {
+        self.unlisted.is_empty()
+    }
+
+    /// Offers a new snapshot to other peers, after those that came before it.
+    pub fn keep_snapshot(&mut self, context: &Context, snapshot: NewSnapshot) -> Option<Next<SnapshotOutcome>> {
+        self.unlisted.push_back(snapshot);
+        self.list_next(context).filter(|_| self.unlisted.len() == 1)
+    }
+
+    fn list_next(&self, context: &Context) -> Option<Next<SnapshotOutcome>> {
+        let (net, store, config) = (context.net.clone(), context.store.clone(), context.config.run.clone());
+        let listed = list(net, store, config, self.unlisted.front()?.clone());
+        Some(Next::spawn(async {
+            listed.await.unwrap_or_else(SnapshotOutcome::Failed)
+        }))
+    }
+
+    /// Handles the result of a snapshot's task: deletes all blobs that new peers, auditors and peers that catch up do
+    /// not need (snapshots, R17). `current` are the shards (parts of contributions) of the round in progress.
+    pub fn finish(
         &mut self,
         context: &Context,
-        (branch, round, model_root): (Branch, Round, Hash),
-        file: &Path,
-        current: Vec<Hash>,
-    ) -> Result<Option<Notice>, NodeError> {
-        let Context { config, store, net, .. } = context;
-        let held = net.put_file(file).await?;
-        net.flush_blobs().await?;
-        if held != model_root {
-            let reason = format!("the snapshot file of round {round} is damaged: expected {model_root}, found {held}");
-            return Ok(Some(Notice::Warning(reason)));
-        }
-        let model_len = tokio::fs::metadata(file).await.map(|meta| meta.len()).unwrap_or(0);
-        let mut all = snapshots(store);
-        // The list may have snapshots of this round or later. They belong to a branch that this peer left.
-        let mut dropped: Vec<SnapshotEntry> = all.extract_if(.., |entry| entry.round >= round).collect();
-        all.push(SnapshotEntry {
-            branch,
-            round,
-            model_root,
-            model_len,
-        });
-        let finality = config.run.membership.finality_rounds;
-        let folder = file.parent().unwrap_or(Path::new("."));
-        dropped.extend(superseded(&mut all, MIN_SNAPSHOTS, finality, |entry| {
-            is_young(folder, entry)
-        }));
-        for old in dropped.iter().filter(|old| old.model_root != model_root) {
-            let _gone = tokio::fs::remove_file(snapshot_file(folder, old)).await;
-        }
-        set_snapshots(store, &all)?;
-        store.keep_state(round)?;
-        let back = Round(round.0.saturating_sub(history_window(&config.run)));
-        if let Some((oldest, _)) = store.state_at_or_below(back)? {
-            store.release_states_below(oldest)?;
-        }
-        self.collect_garbage(context, current)?;
-        Ok(None)
-    }
-
-    /// Keeps the blobs that new peers, auditors and peers that catch up may need (snapshots, R17), and the shards of
-    /// the round in progress (`current`). All others are deleted.
-    fn collect_garbage(&self, context: &Context, current: Vec<Hash>) -> Result<(), NodeError> {
-        let mut keep = self.shared.clone();
-        let held = snapshots(&context.store);
-        keep.extend(held.iter().map(|entry| entry.model_root));
-        keep.extend(self.accumulators.iter().map(|(_, _, root)| root));
-        keep.extend(openings::samples(&context.net).map(|sample| sample.root));
-        let least = MIN_SNAPSHOTS;
-        let bases = bases(&held, least, context.config.run.storage.snapshot_rounds);
-        for (i, (branch, base)) in bases.iter().enumerate() {
-            // Keeps the contributions up to the next snapshot, or up to the round in which this peer left the branch.
-            let next = bases.get(i + 1).map(|next| next.1);
-            let mut at = base.next();
-            while next.is_none_or(|next| at <= next)
-                && let Some(decided) = context.store.record(at)?
-            {
-                if i + least < bases.len() && decided.record.slot.branch != *branch {
-                    break;
-                }
-                for one in &decided.record.contributions {
-                    keep.extend(&one.commit.shards);
-                    keep.extend([one.commit.accumulator_before, one.commit.accumulator_after]);
-                }
-                at = at.next();
+        outcome: SnapshotOutcome,
+        current: impl Iterator<Item = Hash>,
+    ) -> Result<Vec<Next<SnapshotOutcome>>, NodeError> {
+        self.unlisted.pop_front();
+        let mut records = std::mem::take(&mut self.decided_meanwhile);
+        let mut next: Vec<_> = self.list_next(context).into_iter().collect();
+        match outcome {
+            SnapshotOutcome::Listed(mut keep) => {
+                records.extend(context.loans.iter().flat_map(|loans| loans.records()));
+                keep.extend(records.iter().flat_map(|decided| blobs_of(decided)));
+                keep.extend(self.accumulators.iter().map(|(_, _, root)| root));
+                keep.extend(self.shared.iter().chain(&self.own_shards));
+                keep.extend(current);
+                context.net.retain(keep);
             }
+            SnapshotOutcome::Unusable(reason) => next.push(Next::warn(reason)),
+            SnapshotOutcome::Failed(error) => return Err(error),
         }
-        keep.extend(current);
-        context.net.retain(keep);
-        Ok(())
+        Ok(next)
     }
+}
+
+/// Puts a snapshot into the blob store and into the list of snapshots.
+async fn list(
+    net: Net,
+    store: Arc<Store>,
+    config: Arc<RunConfig>,
+    snapshot: NewSnapshot,
+) -> Result<SnapshotOutcome, NodeError> {
+    let NewSnapshot {
+        branch,
+        round,
+        model_root,
+        file,
+    } = snapshot;
+    let unusable = |how: String| SnapshotOutcome::Unusable(format!("the snapshot file of round {round} {how}"));
+    let model_len = match tokio::fs::metadata(&file).await {
+        Ok(meta) => meta.len(),
+        Err(error) => return Ok(unusable(format!("cannot be read: {error}"))),
+    };
+    let held = net.put_file(&file).await?;
+    net.flush_blobs().await?;
+    if held != model_root {
+        return Ok(unusable(format!("is damaged: expected {model_root}, found {held}")));
+    }
+    let entry = SnapshotEntry {
+        branch,
+        round,
+        model_root,
+        model_len,
+    };
+    on_disk(move || {
+        let mut keep = add_snapshot(&store, &config, file.parent().unwrap_or(Path::new(".")), entry)?;
+        keep.extend(openings::samples(&net).map(|sample| sample.root));
+        Ok(SnapshotOutcome::Listed(keep))
+    })
+    .await
 }
 
 /// The number of rounds for which this peer answers auditors' requests for an accumulator.
@@ -219,120 +262,4 @@ pub(super) fn own_files(config: &NodeConfig, store: &Store) -> Vec<(Hash, PathBu
 /// Reads the hash that is the name of this file.
 fn hash_in_name(file: &Path) -> Option<Hash> {
     Hash::from_hex(file.file_name()?.to_str()?)
-}
-
-/// Number of snapshots that are always kept, the newest ones (R17).
-const MIN_SNAPSHOTS: usize = 2;
-
-/// Returns branch and round of each snapshot. This peer keeps the contributions after the first of these rounds. If
-/// there are fewer than `least` snapshots, the list begins with the round that the oldest of `least` snapshots would
-/// have. `spacing` is the number of rounds between two snapshots.
-fn bases(snapshots: &[SnapshotEntry], least: usize, spacing: u64) -> Vec<(Branch, Round)> {
-    let missing = least.saturating_sub(snapshots.len()) as u64;
-    let mut held: Vec<_> = snapshots.iter().map(|entry| (entry.branch, entry.round)).collect();
-    if missing > 0 {
-        let (branch, first) = held.first().copied().unwrap_or((0, Round(0)));
-        held.insert(
-            0,
-            (branch, Round(first.0.saturating_sub(missing.saturating_mul(spacing)))),
-        );
-    }
-    held
-}
-
-fn snapshot_file(folder: &Path, entry: &SnapshotEntry) -> PathBuf {
-    folder.join(format!("{}.safetensors", entry.model_root))
-}
-
-/// Returns whether another peer may still be fetching this snapshot, or the contributions since.
-fn is_young(folder: &Path, entry: &SnapshotEntry) -> bool {
-    let written = std::fs::metadata(snapshot_file(folder, entry)).and_then(|meta| meta.modified());
-    written.is_ok_and(|written| written.elapsed().unwrap_or_default() < MIN_SNAPSHOT_AGE)
-}
-
-/// Removes snapshots that need not be kept, and returns them. Three kinds stay: the last `least` (R17); a few more
-/// while they are young, since rounds may be shorter than a transfer; and the last snapshot of a branch that the peer
-/// may still go back to (choice of branch, R21), since the few members there may have no snapshot themselves.
-fn superseded(
-    all: &mut Vec<SnapshotEntry>,
-    least: usize,
-    finality: u64,
-    young: impl Fn(&SnapshotEntry) -> bool,
-) -> Vec<SnapshotEntry> {
-    let Some(newest) = all.last().copied() else {
-        return Vec::new();
-    };
-    let older = all.len().saturating_sub(least);
-    let kept: Vec<bool> = all
-        .iter()
-        .enumerate()
-        .map(|(i, entry)| {
-            let last_of_its_branch = all.get(i + 1).is_some_and(|next| next.branch != entry.branch);
-            let open = newest.round.0 - entry.round.0 <= finality.saturating_mul(2);
-            i >= older || (last_of_its_branch && open) || (i + MAX_YOUNG_SNAPSHOTS >= all.len() && young(entry))
-        })
-        .collect();
-    let mut at = kept.iter();
-    all.extract_if(.., |_| !at.next().copied().unwrap_or(true)).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(branch: u32, round: u64) -> SnapshotEntry {
-        SnapshotEntry {
-            branch,
-            round: Round(round),
-            model_root: Hash::of(&round.to_be_bytes()),
-            model_len: 1,
-        }
-    }
-
-    /// The snapshots that remain when these are written one after the other.
-    fn left(rounds: impl IntoIterator<Item = (u32, u64)>) -> Vec<(u32, u64)> {
-        let mut all = Vec::new();
-        for (branch, round) in rounds {
-            all.push(at(branch, round));
-            superseded(&mut all, 2, 64, |entry| entry.model_len > 1);
-        }
-        all.iter().map(|entry| (entry.branch, entry.round.0)).collect()
-    }
-
-    #[test]
-    fn the_last_two_snapshots_stay() {
-        assert_eq!(left((1..9).map(|i| (0, i * 4))), [(0, 28), (0, 32)]);
-    }
-
-    #[test]
-    fn young_snapshots_stay_up_to_eight() {
-        let mut all: Vec<SnapshotEntry> = (1..=12).map(|i| at(0, i * 4)).collect();
-        superseded(&mut all, 2, 64, |entry| entry.round >= Round(36));
-        assert_eq!(all.first().map(|entry| entry.round), Some(Round(36)));
-        let mut all: Vec<SnapshotEntry> = (1..=12).map(|i| at(0, i * 4)).collect();
-        superseded(&mut all, 2, 64, |_| true);
-        assert_eq!(all.len(), MAX_YOUNG_SNAPSHOTS);
-    }
-
-    #[test]
-    fn contributions_before_the_first_snapshot_stay_until_the_second() {
-        let rounds = |entries: &[SnapshotEntry], least| {
-            let bases = bases(entries, least, 8);
-            bases.iter().map(|(_, round)| round.0).collect::<Vec<_>>()
-        };
-        assert_eq!(rounds(&[], 2), [0]);
-        assert_eq!(rounds(&[at(0, 8)], 2), [0, 8]);
-        assert_eq!(rounds(&[at(0, 8), at(0, 16)], 2), [8, 16]);
-        assert_eq!(rounds(&[at(0, 8), at(0, 16)], 3), [0, 8, 16]);
-        assert_eq!(rounds(&[at(0, 16)], 2), [8, 16], "of a peer that joined in round 9");
-        assert_eq!(rounds(&[at(0, 16)], 3), [0, 16]);
-    }
-
-    #[test]
-    fn the_last_snapshot_of_a_branch_stays_while_the_peer_may_go_back_to_it() {
-        let alone = (1..10).map(|i| (if i <= 3 { 0 } else { 7 }, i * 4));
-        assert_eq!(left(alone), [(0, 12), (7, 32), (7, 36)]);
-        let final_by_now = (1..60).map(|i| (if i <= 3 { 0 } else { 7 }, i * 4));
-        assert_eq!(left(final_by_now), [(7, 232), (7, 236)], "too late to go back");
-    }
 }

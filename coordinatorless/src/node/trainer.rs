@@ -156,7 +156,7 @@ pub struct ModelSource {
     pub snapshot: Option<Bytes>,
     /// The snapshot's round (0: genesis).
     pub round: Round,
-    /// The records since, oldest first.
+    /// The records since, oldest first. They have no shards if the node [streams](super::run_streaming).
     pub records: Vec<RecordWithShards>,
 }
 

@@ -94,6 +94,29 @@ fn a_kept_state_stays_until_it_is_released() {
 }
 
 #[test]
+fn a_state_shortly_before_the_window_stays_and_older_ones_go() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    for last in (8..=400).step_by(8) {
+        let records: Vec<_> = (last - 7..=last).map(|round| decided(0, round)).collect();
+        store.put_keeping(&records, b"state", 66).unwrap();
+        let from = last.saturating_sub(66);
+        let found = store.state_at_or_below(Round(from)).unwrap();
+        assert!(from - found.map_or(0, |(round, _)| round.0) < STATE_SPACING, "{last}");
+    }
+    assert_eq!(store.state_at_or_below(Round(280)).unwrap(), None);
+}
+
+#[test]
+fn a_record_that_returns_is_stored_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, second) = (filled(dir.path(), 2), decided(0, 2));
+    store.truncate_above(Round(1)).unwrap();
+    store.put(&second, b"").unwrap();
+    assert_eq!(store.voided(second.record.hash()).unwrap(), None);
+}
+
+#[test]
 fn a_record_out_of_order_is_refused_but_the_latest_may_be_stored_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = filled(dir.path(), 2);
