@@ -1,5 +1,5 @@
 //! Runs a peer from its start to its end. Its parts work at the same time: `model`, `training` and `auditor` are
-//! threads that compute, the node and the reporter are asynchronous tasks.
+//! threads that compute, the node is an asynchronous task, and the reporter has a thread of its own.
 //!
 //! ```text
 //!            TrainerCommand: train, apply, audit       messages, blobs, records
@@ -15,6 +15,7 @@ pub(crate) mod auditor;
 pub(crate) mod capacity;
 pub(crate) mod checkpoints;
 pub mod context;
+mod contributions;
 mod ladder;
 mod learning;
 pub(crate) mod memory;
@@ -35,7 +36,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Command, Node, NodeConfig, Stop, TrainerHandle, run as run_node};
+use coordinatorless::node::{Command, Node, NodeConfig, Stop, TrainerHandle, run_streaming};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
@@ -48,9 +49,10 @@ use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
 use self::context::RunContext;
+use self::contributions::Contributions;
 use self::reporter::Reporter;
 use self::text::Sources;
-use self::threads::{Results, Threads};
+use self::threads::{Channels, Threads};
 use crate::device::threads;
 
 /// Everything that [`run`] needs to start a peer. The peer's directory already holds the run's configuration and data.
@@ -136,7 +138,8 @@ async fn take_part(start: Start) -> Result<()> {
     let (evals_sender, evals) = mpsc::channel(16);
     let (stage_sender, stage) = watch::channel(None);
     let (commands_sender, commands) = mpsc::channel(4);
-    let results = Results {
+    let channels = Channels {
+        contributions: Contributions::new(net.clone()),
         events: events_sender,
         evals: evals_sender,
         stage: stage_sender,
@@ -149,7 +152,7 @@ async fn take_part(start: Start) -> Result<()> {
         &local,
         options.last_round,
         stop.clone(),
-        results,
+        channels,
     )?;
 
     // The reporter tells the user, and other programs, what happens.
@@ -164,7 +167,9 @@ async fn take_part(start: Start) -> Result<()> {
         &local,
         options.alone,
     );
-    let reporting = tokio::spawn(reporter.run(notices, evals, status, stage));
+    // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
+    let runtime = tokio::runtime::Handle::current();
+    let reporting = tokio::task::spawn_blocking(move || runtime.block_on(reporter.run(notices, evals, status, stage)));
 
     // The node takes part in the run until the user or the last round ends it.
     let listening = tokio::spawn(leave_on_signal(commands_sender));
@@ -187,7 +192,7 @@ async fn take_part(start: Start) -> Result<()> {
     if let Some(change) = options.change {
         node = change(node)?;
     }
-    let outcome = run_node(node).await;
+    let outcome = run_streaming(node).await;
 
     // The node has closed its channels, so the threads save the model and end, and the reporter ends too.
     listening.abort();

@@ -97,6 +97,22 @@ pub fn delete_damaged(dir: &PeerDir) -> Result<Vec<PathBuf>> {
     Ok(differing)
 }
 
+/// Deletes the models that a killed process has left half written. The caller must have locked the directory.
+pub(crate) fn delete_unfinished(dir: &PeerDir) {
+    for path in files(&dir.snapshots(), "part") {
+        // After a failure, the next start tries again.
+        let _ = fs::remove_file(path);
+    }
+    for path in files(&dir.path().join("kept"), "new") {
+        if path
+            .file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+        {
+            let _ = fs::remove_dir_all(path);
+        }
+    }
+}
+
 fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries
@@ -243,6 +259,24 @@ mod tests {
         assert_eq!(delete_damaged(&dir).unwrap(), std::slice::from_ref(&good));
         assert!(!good.exists() && !temp.path().join("blobs").exists());
         assert!(dir.snapshots().join("current.safetensors").exists());
+    }
+
+    #[test]
+    fn a_model_that_a_kill_left_half_written_is_deleted() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = PeerDir::new(temp.path());
+        fs::create_dir_all(dir.snapshots()).unwrap();
+        let [whole, half] =
+            ["current.safetensors", "current.safetensors.4711.part"].map(|name| dir.snapshots().join(name));
+        [&whole, &half]
+            .iter()
+            .for_each(|path| fs::write(path, b"model").unwrap());
+        let [kept, half_kept] = ["kept/best", "kept/.best.new"].map(|name| temp.path().join(name));
+        [&kept, &half_kept]
+            .iter()
+            .for_each(|path| fs::create_dir_all(path).unwrap());
+        delete_unfinished(&dir);
+        assert!(whole.exists() && !half.exists() && kept.exists() && !half_kept.exists());
     }
 
     #[test]

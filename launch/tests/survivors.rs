@@ -192,3 +192,35 @@ fn rounds_to_count(home: &Path, whom: &BTreeSet<String>, since: f64) -> (usize, 
     let times: Vec<f64> = rounds.map(|(at, _)| at).collect();
     (times.len(), times.last().map_or(0.0, |last| last - times[0]))
 }
+
+#[test]
+#[ignore = "nightly"]
+fn peers_of_a_halted_run_are_neither_healthy_nor_its_only_member() {
+    use crate::common::{status_says, tiny_run};
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let a = up(
+        home,
+        "a",
+        &["new", "run.toml", "--set", "membership.on_quorum_loss=halt"],
+    );
+    wait(home, "a", &["round>=1"]);
+    let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
+    let [b, c] = ["b", "c"].map(|name| up(home, name, &["join", ticket.trim()]));
+    wait(home, "b", &["members>=3", "healthy"]);
+    wait(home, "c", &["members>=3", "healthy"]);
+    // The founder still has at least a third of the votes.
+    drop(a);
+    until(home, "the stall is named", 120, || {
+        status_says(home, "b", &["The run has stalled", "of the votes answer"])
+    });
+
+    // Without stored addresses, the peer is like a joiner that has heard nobody yet.
+    drop((b, c));
+    std::fs::remove_file(home.join("b/met.json")).unwrap();
+    let _b = up(home, "b", &["join"]);
+    until(home, "the records name the other members", 60, || {
+        status_says(home, "b", &["none of 2 members answers"])
+    });
+}

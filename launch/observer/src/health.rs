@@ -35,7 +35,7 @@ pub enum State {
     NotCounted,
     /// The peer's disk is nearly full.
     DiskFull,
-    /// Another problem, which the text names: the model's loss has exploded, or only a newer version of Murmur knows the state.
+    /// Another problem, which the text names: the model's loss has exploded, the run has stalled, or only a newer version of Murmur knows the state.
     #[serde(other)]
     Other,
 }
@@ -204,7 +204,7 @@ pub fn explain_missed(reason: Option<&Reason>, others: bool) -> String {
 }
 
 /// Returns a duration in words, such as `14 minutes`.
-fn time(secs: f64) -> String {
+pub fn time(secs: f64) -> String {
     let secs = secs as u64;
     match secs {
         0..120 => count(secs, "second"),

@@ -5,12 +5,13 @@ mod create;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
-use coordinatorless::config::{AgreedConfig, is_payout_address};
+use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
 use coordinatorless::net::Net;
 use coordinatorless::node::join::{self, JoinError};
@@ -19,13 +20,13 @@ use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Keys;
 use observer::health;
-use observer::output::{Bytes, Progress, count, quoted, usage};
+use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
 
 pub use self::create::{create, create_telling};
 use crate::device::{devices, threads};
 use crate::peer::{self, RunOptions, Start, capacity, network, place};
-use crate::peer_files::delete_damaged;
+use crate::peer_files::{delete_damaged, delete_unfinished};
 use crate::run_file::{RunPlan, run_text};
 
 #[derive(Debug, Args)]
@@ -528,6 +529,7 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
     // No other process can write to this directory now, because the open store locks it.
+    delete_unfinished(&dir);
     delete_damaged(&dir)?;
     dir.write_peer_file(&local)?;
     in_runtime(async move {
@@ -572,7 +574,7 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
     let peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
     // Asks the ticket's peers first, so that this peer gives up its records only if somebody answers.
     let config = join::run_config(net, ticket, &peers).await?;
-    let round = join::chain(net, store, &config, ticket, &peers).await?;
+    let round = fetch_chain(net, store, &config, ticket, &peers).await?;
     Progress::new(false).line(&format!(
         "The ticket is from another branch than the records in {}, so this peer has changed to that branch, in round {round}.",
         dir.path().display()
@@ -644,12 +646,28 @@ async fn fetch_all(
     capacity::must_fit_in_memory(config, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;
     network::fetch_start(net, dir, config, &peers, progress).await?;
-    let round = join::chain(net, store, config, ticket, &peers).await?;
+    let round = fetch_chain(net, store, config, ticket, &peers).await?;
     progress.line(&format!(
         "Fetched and verified the records of {}.",
         count(round.0, "round")
     ));
     Ok(agreed)
+}
+
+/// Time between two lines about the progress of fetching the records.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+/// Fetches and checks the records, and tells the user how far that is.
+async fn fetch_chain(net: &Net, store: &Store, config: &RunConfig, ticket: &Ticket, peers: &[PeerId]) -> Result<Round> {
+    let mut told = Instant::now();
+    let mut tell = |done: Round, all: Round| {
+        if told.elapsed() >= PROGRESS_EVERY && done < all {
+            told = Instant::now();
+            let (done, all) = (thousands(done.0), count(all.0, "round"));
+            Progress::new(false).line(&format!("Verified {done} of {all}."));
+        }
+    };
+    Ok(join::chain_with_progress(net, store, config, ticket, peers, &mut tell).await?)
 }
 
 fn in_runtime(work: impl Future<Output = Result<()>>) -> Result<()> {

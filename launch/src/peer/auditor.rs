@@ -29,6 +29,7 @@ use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
 use super::context::RunContext;
+use super::contributions::Contributions;
 use super::placed::Placed;
 use super::turns::Turns;
 use crate::device::fault::{Fault, catch, peer_stops};
@@ -107,6 +108,8 @@ impl Backlog {
 pub struct Setup {
     /// The run's settings and data.
     pub context: Arc<RunContext>,
+    /// Reads the contributions since the last snapshot.
+    pub contributions: Contributions,
     /// The model for replays and evaluations.
     pub model: Arc<Turns<Placed>>,
     /// The number of CPU threads, as for training. If the audited member uses as many, an honest replay gives the same
@@ -193,10 +196,12 @@ impl Setup {
                 shards,
                 accumulators,
             } => {
+                let read = |step: &_| self.contributions.read(step);
                 let evidence = || Evidence {
                     order,
                     shards,
                     opened: accumulators,
+                    earlier: &read,
                 };
                 let found = self
                     .model

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::node::{AccumulatorShape, ModelSource, RecordWithShards};
@@ -26,6 +26,9 @@ use crate::model_source;
 use crate::peer_files::{dataset, vocabulary};
 use crate::run_file::codec;
 use crate::trainer_config::{start_root, trainer_of};
+
+/// Takes a record of a [`ModelSource`], and returns it with its shards.
+pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShards>;
 
 /// Everything that follows from the agreed configuration and the data that it names.
 pub struct RunContext {
@@ -188,6 +191,11 @@ impl RunContext {
     pub fn apply(&self, agreed: &mut [f32], step: &RecordWithShards) -> Result<()> {
         let record = &step.decided.record;
         let failure = || format!("round {} cannot be applied", record.slot.round);
+        ensure!(
+            step.shards.len() == record.contributions.len(),
+            "{}: shards are missing",
+            failure()
+        );
         let pairs = record.contributions.iter().zip(&step.shards);
         let contributions: Vec<_> = pairs
             .map(|(one, shards)| Weighted {
@@ -207,6 +215,14 @@ impl RunContext {
     /// # Errors
     /// The bytes are no snapshot of this model, or a contribution does not decode.
     pub fn rebuild(&self, source: ModelSource) -> Result<Vec<f32>> {
+        self.rebuild_streaming(source, &|step| Ok(step.clone()))
+    }
+
+    /// Does the same as [`Self::rebuild`] for a source without shards. Holds those of one record at a time.
+    ///
+    /// # Errors
+    /// See [`Self::rebuild`]; or `read` fails.
+    pub fn rebuild_streaming(&self, source: ModelSource, read: ReadShards<'_>) -> Result<Vec<f32>> {
         let mut agreed = match source.snapshot {
             Some(bytes) => checkpoint::from_safetensors(&self.agreed, &bytes).context("the snapshot cannot be read")?,
             None => self.genesis()?,
@@ -223,7 +239,7 @@ impl RunContext {
             }
         }
         for step in &source.records {
-            self.apply(&mut agreed, step)?;
+            self.apply(&mut agreed, &read(step)?)?;
         }
         Ok(agreed)
     }

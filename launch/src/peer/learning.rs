@@ -1,7 +1,11 @@
 //! Judges whether the run's model still learns, for the peer's health. It trusts only the held-out loss that this peer
-//! has measured since its start. The training loss, which members report, only tells two kinds of rise apart.
+//! has measured. The training loss, which members report, only tells two kinds of rise apart.
+
+use std::path::PathBuf;
 
 use observer::health::{Health, State};
+use observer::peer_dir::{PeerDir, write_whole};
+use serde::{Deserialize, Serialize};
 use trainer::config::ScheduleShape;
 
 use super::context::RunContext;
@@ -27,7 +31,7 @@ pub enum Trouble {
     FewVerdicts,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Losses {
     round: u64,
     held_out: f64,
@@ -47,15 +51,28 @@ pub struct Learning {
     seen: Option<(Losses, Losses)>,
     /// Evaluations in a row that were well above the best.
     worse: u32,
+    /// The file with the best evaluation. Without it, a restarted peer would take a risen loss for the best one.
+    file: Option<PathBuf>,
 }
 
 impl Learning {
-    pub fn new(context: &RunContext) -> Self {
+    pub fn open(context: &RunContext, dir: &PeerDir) -> Self {
         let (data, schedule) = (&context.config.data, &context.training.schedule);
         Self {
             guess: (context.model.vocab_size as f64).ln(),
             text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
             schedule_tokens: (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens),
+            ..Self::remembering(dir.path().join("best-loss.json"))
+        }
+    }
+
+    fn remembering(file: PathBuf) -> Self {
+        let best: Option<Losses> = std::fs::read(&file)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Self {
+            seen: best.map(|best| (best, best)),
+            file: Some(file),
             ..Self::default()
         }
     }
@@ -77,6 +94,11 @@ impl Learning {
             false => 0,
         };
         self.seen = Some((best, new));
+        if let Some(file) = self.file.as_ref().filter(|_| best.round == round)
+            && let Err(error) = write_whole(file, &serde_json::to_vec(&best).unwrap_or_default())
+        {
+            tracing::warn!("{error:#}");
+        }
     }
 
     /// Adds the model's troubles to `health`, and returns them. `tokens` is what the run has trained on.
@@ -196,6 +218,19 @@ mod tests {
         for last in [recovered, other_branch] {
             assert_eq!(after(0, &[&rise(1.0)[..], &[last]].concat()).0, []);
         }
+    }
+
+    #[test]
+    fn a_restarted_peer_remembers_its_best_loss() {
+        let folder = tempfile::tempdir().unwrap();
+        let start = || Learning {
+            guess: 256_f64.ln(),
+            ..Learning::remembering(folder.path().join("best"))
+        };
+        start().evaluated(5, 2.0, Some(1.9));
+        let mut learning = start();
+        (2..5).for_each(|turn| learning.evaluated(5 * turn, 4.9, Some(0.4)));
+        assert_eq!(learning.of_loss().map(|(trouble, _)| trouble), Some(Trouble::Overfits));
     }
 
     #[test]

@@ -23,12 +23,16 @@ use trainer::local_round::set_threads;
 use super::auditor::{self, Backlog};
 use super::checkpoints::Policy;
 use super::context::RunContext;
+use super::contributions::Contributions;
 use super::speed_test;
 use super::training::{self, Job};
 use crate::peer_files::{ModelVersion, save_model};
 
 /// Number of rounds between two evaluations. The members take turns.
 const EVAL_ROUNDS: u64 = 5;
+/// Most evaluations between two turns of one member. A peer's health trusts only the peer's own evaluations, so in a
+/// large run several members have the same turn.
+const MAX_TURNS: usize = 8;
 /// After a save, the thread waits this many times as long as the save took before it saves again. So saving takes at
 /// most a twentieth of the time.
 const SAVE_SHARE: u32 = 20;
@@ -42,6 +46,8 @@ const DISK_SPEED: f64 = 2e8;
 pub struct Setup {
     /// The run's settings and data.
     pub context: Arc<RunContext>,
+    /// Reads the contributions since the last snapshot.
+    pub contributions: Contributions,
     /// This peer's directory.
     pub dir: PeerDir,
     /// This peer's id.
@@ -165,7 +171,8 @@ impl AgreedModel {
     fn load(&mut self, epoch: u64, branch: Branch, source: ModelSource) -> Result<TrainerEvent> {
         let last = source.records.last().map(|step| step.decided.record.slot.round);
         let round = last.unwrap_or(source.round);
-        let rebuilt = self.setup.context.rebuild(source)?;
+        let read = |step: &_| self.setup.contributions.read(step);
+        let rebuilt = self.setup.context.rebuild_streaming(source, &read)?;
         // A round in progress fails if its agreed state is replaced, so an equal state stays.
         if self
             .at
@@ -224,7 +231,7 @@ impl AgreedModel {
         Ok(path)
     }
 
-    /// Evaluates the model if it is this peer's turn. Every five rounds, the round's number selects one of the round's
+    /// Evaluates the model if it is this peer's turn. Every five rounds, the round's number selects some of the round's
     /// contributors. A peer that keeps the best model for its user evaluates each of these rounds.
     fn evaluate_in_turn(&self, step: &RecordWithShards) {
         let record = &step.decided.record;
@@ -232,8 +239,8 @@ impl AgreedModel {
         if members.is_empty() || !round.is_multiple_of(EVAL_ROUNDS) {
             return;
         }
-        let turn = (round / EVAL_ROUNDS) as usize % members.len();
-        if members[turn].member == self.setup.me || self.setup.keeping.measures() {
+        let mut selected = turn(round, members.len()).map(|at| members[at].member);
+        if selected.any(|member| member == self.setup.me) || self.setup.keeping.measures() {
             self.aside(round, "evaluated", |round, agreed| auditor::Task::Evaluate {
                 round,
                 agreed,
@@ -282,9 +289,32 @@ impl AgreedModel {
     }
 }
 
+/// Returns the positions of the contributors that evaluate after `round`.
+fn turn(round: u64, contributors: usize) -> impl Iterator<Item = usize> {
+    let turns = contributors.clamp(1, MAX_TURNS);
+    ((round / EVAL_ROUNDS) as usize % turns..contributors).step_by(turns)
+}
+
 fn answer(epoch: u64, result: Result<TrainerEvent>) -> TrainerEvent {
     result.unwrap_or_else(|error| TrainerEvent::Failed {
         epoch,
         reason: format!("{error:#}"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_member_evaluates_once_in_forty_rounds_however_many_there_are() {
+        let within = |rounds: u64, members| {
+            let each = (5..=rounds).step_by(5).flat_map(|round| turn(round, members));
+            let mut all: Vec<usize> = each.collect();
+            all.sort_unstable();
+            all
+        };
+        assert_eq!(within(15, 3), [0, 1, 2]);
+        assert_eq!(within(40, 128), (0..128).collect::<Vec<_>>());
+    }
 }

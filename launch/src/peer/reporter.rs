@@ -18,8 +18,10 @@ use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
 
+mod pace;
 mod verdicts;
 
+use self::pace::{Pace, Signs};
 use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
 use super::context::RunContext;
@@ -73,6 +75,7 @@ pub struct Reporter {
     missed: u64,
     reason: Option<Reason>,
     learning: Learning,
+    run_pace: Pace,
     verdicts: Verdicts,
     /// The model's troubles at the last check.
     troubles: Vec<Trouble>,
@@ -100,7 +103,8 @@ impl Reporter {
             has_decided: false,
             missed: 0,
             reason: None,
-            learning: Learning::new(&context),
+            learning: Learning::open(&context, &dir),
+            run_pace: Pace::new(&context.config.timing, Instant::now()),
             verdicts: Verdicts::default(),
             troubles: Vec::new(),
             health: None,
@@ -340,15 +344,15 @@ impl Reporter {
         if !heard.is_empty() {
             (self.company, self.heard_at) = (others(&mut node.chain.active()), Instant::now());
         }
-        let failures = self
-            .net
-            .failures()
-            .into_iter()
-            .filter(|(id, _)| self.company.contains(id));
+        // A joiner may have heard nobody yet.
+        let company = &self.company | &others(&mut node.chain.active());
+        let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
+        self.run_pace.observe(signs, moment);
+        let failures = self.net.failures().into_iter().filter(|(id, _)| company.contains(id));
         let facts = Facts {
-            company: self.company.len(),
+            company: company.len(),
             heard: heard.len(),
-            silent_secs: self.heard_at.elapsed().as_secs_f64(),
+            silent_secs: self.heard_at.max(self.run_pace.moved_at()).elapsed().as_secs_f64(),
             failures: failures.map(|(_, failure)| failure).collect(),
             has_relay: self.has_relay,
             has_decided: self.has_decided,
@@ -357,6 +361,7 @@ impl Reporter {
             disk: disk_health(&self.dir),
         };
         let mut health = facts.verdict();
+        self.run_pace.judge(signs, moment, &mut health);
         let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
         let mut troubles = self.learning.judge(agreed.tokens, &mut health);
         self.verdicts

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 use super::auditor::{self, Backlog, Evaluation};
 use super::checkpoints::{CheckpointStore, Policy};
 use super::context::RunContext;
+use super::contributions::Contributions;
 use super::placed::Placed;
 use super::turns::Turns;
 use super::{capacity, memory, model, training};
@@ -30,8 +31,10 @@ const NICE: i32 = 5;
 /// How long a peer that stops waits for its threads.
 const PATIENCE: Duration = Duration::from_millis(600);
 
-/// The channels for the results of the threads.
-pub struct Results {
+/// Connects the threads to the rest of the peer.
+pub struct Channels {
+    /// Reads contributions from the blob store.
+    pub contributions: Contributions,
     /// Sends results to the node, which runs the protocol.
     pub events: mpsc::Sender<TrainerEvent>,
     /// Sends evaluations of the model to the reporter, which writes the event log.
@@ -74,7 +77,7 @@ impl Threads {
         local: &PeerFile,
         last_round: Option<u64>,
         stop: Stop,
-        results: Results,
+        channels: Channels,
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
         let devices = devices(local.device.as_deref())?;
         let threads = threads(local.threads)?;
@@ -90,8 +93,8 @@ impl Threads {
         let trained = Arc::new(Turns::new(trained));
         let audited = audited.map_or_else(|| trained.clone(), |own| Arc::new(Turns::new(own)));
         let alarm = || Alarm {
-            events: results.events.clone(),
-            leave: results.leave.clone(),
+            events: channels.events.clone(),
+            leave: channels.leave.clone(),
         };
         let keeping = Policy::of(local);
         let backlog = Backlog::default();
@@ -100,12 +103,13 @@ impl Threads {
         let (tasks_sender, tasks) = std_mpsc::channel();
         let auditor = auditor::Setup {
             context: context.clone(),
+            contributions: channels.contributions.clone(),
             model: audited,
             threads,
             backlog: backlog.clone(),
             checkpoints: CheckpointStore::open(dir, context.clone(), keeping),
-            done: results.events.clone(),
-            evals: results.evals,
+            done: channels.events.clone(),
+            evals: channels.evals,
         };
         let training = training::Setup {
             context: context.clone(),
@@ -115,18 +119,19 @@ impl Threads {
             device: devices[0],
             threads,
             stop,
-            done: results.events.clone(),
-            stage: results.stage,
+            done: channels.events.clone(),
+            stage: channels.stage,
         };
         let model = model::Setup {
             context: context.clone(),
             dir: dir.clone(),
             me,
             threads,
+            contributions: channels.contributions,
             keeping,
             last_round,
             backlog,
-            done: results.events.clone(),
+            done: channels.events.clone(),
             training: tasks_sender,
             auditor: audits_sender,
         };

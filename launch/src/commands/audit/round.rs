@@ -17,8 +17,9 @@ use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::audits::{AuditTask, leaf_seed};
-use coordinatorless::chain::branches::{branch_base, verify_next};
+use coordinatorless::chain::branches::branch_base;
 use coordinatorless::chain::trace_proof;
+use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use coordinatorless::config::RunConfig;
 use coordinatorless::store::Store;
 use coordinatorless::types::{CertifiedRecord, Finding, PeerId, Round, SignedVerdict};
@@ -75,6 +76,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         order: &found.order,
         shards: &shards,
         opened: &opened,
+        earlier: &|step| data.with_shards(step),
     };
     let replayed = examined(&context, &mut model, &source, evidence, &mut NoiseMemory::default());
     let secs = began.elapsed().as_secs_f64();
@@ -138,25 +140,31 @@ fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, me
     let (mut state, mut order, mut verdicts) = (genesis, None, Vec::new());
     let mut seed = None;
     loop {
-        let next = state.agreed.round.next();
-        let Some(decided) = store.records(next, 1, usize::MAX)?.into_iter().next() else {
+        let first = state.agreed.round.next();
+        let records = store.records(first, RECORDS_AT_ONCE as u32, usize::MAX)?;
+        if records.is_empty() {
             break;
-        };
-        if next == round {
-            order = Some(ordered(config, &state, &decided, member)?);
         }
-        if let Some(AuditTask { contribution, .. }) = &order {
-            let about =
-                |one: &&SignedVerdict| (one.verdict.slot.round, one.verdict.member) == (round, contribution.member);
-            let said = decided.record.verdicts.iter().filter(about);
-            verdicts.extend(said.map(|one| (next, one.clone())));
-            if next == round.next() {
-                seed = Some(leaf_seed(&decided.record, &contribution.member));
+        let states = verify_many(&state, config, &records, Scheme::Ed25519).map_err(|invalid| {
+            let (wrong, why) = (first.0 + invalid.index as u64, invalid.reason);
+            anyhow!("record {wrong} is wrong: {why}; `murmur ledger verify` shows details")
+        })?;
+        for (decided, (after, _)) in records.iter().zip(states) {
+            let next = after.agreed.round;
+            if next == round {
+                order = Some(ordered(config, &state, decided, member)?);
             }
+            if let Some(AuditTask { contribution, .. }) = &order {
+                let about =
+                    |one: &&SignedVerdict| (one.verdict.slot.round, one.verdict.member) == (round, contribution.member);
+                let said = decided.record.verdicts.iter().filter(about);
+                verdicts.extend(said.map(|one| (next, one.clone())));
+                if next == round.next() {
+                    seed = Some(leaf_seed(&decided.record, &contribution.member));
+                }
+            }
+            state = after;
         }
-        state = verify_next(&state, config, &decided, Scheme::Ed25519)
-            .map_err(|why| anyhow!("record {next} is wrong: {why}; `murmur ledger verify` shows details"))?
-            .0;
     }
     let last = state.agreed.round;
     let order = order.ok_or_else(|| {

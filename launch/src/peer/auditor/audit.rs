@@ -11,7 +11,7 @@ use gradient_verify::noise::{NoiseMemory, Outcome};
 use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine, malformed};
 use trainer::model::Model;
 
-use crate::peer::context::{RunContext, batch_indices};
+use crate::peer::context::{ReadShards, RunContext, batch_indices};
 
 /// How long an audit or an evaluation waits for text that has to be fetched.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -25,6 +25,8 @@ pub struct Evidence<'a> {
     pub shards: &'a [Bytes],
     /// The member's accumulators before and after the round.
     pub opened: &'a AccumulatorOpening,
+    /// Reads the contributions from which the round's model is built.
+    pub earlier: ReadShards<'a>,
 }
 
 /// Audits a round, and returns the verdict with the replayed trace. Returns `None` if rounding leaves the case open.
@@ -66,9 +68,14 @@ pub fn examined(
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Examination> {
-    let Evidence { order, shards, opened } = evidence;
+    let Evidence {
+        order,
+        shards,
+        opened,
+        earlier,
+    } = evidence;
     let mut params = || {
-        let mut agreed = context.rebuild(source.clone())?;
+        let mut agreed = context.rebuild_streaming(source.clone(), earlier)?;
         agreed.truncate(context.layout.total);
         Ok(agreed)
     };

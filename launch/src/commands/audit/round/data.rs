@@ -11,8 +11,8 @@ use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::config::AgreedConfig;
 use coordinatorless::net::{BlobsAtRest, Net, Request};
 use coordinatorless::node::{
-    AccumulatorOpening, MAX_SHARD, ModelSource, RecordWithShards, leaf_ranges, max_records_after_snapshot,
-    model_source, read_sample, snapshots, transfer_timeout,
+    AccumulatorOpening, MAX_SHARD, ModelSource, RecordWithShards, leaf_ranges, model_outline, read_record, read_sample,
+    snapshots, transfer_timeout,
 };
 use coordinatorless::store::Store;
 use coordinatorless::types::{CertifiedRecord, Commit, Hash, PeerId, Round};
@@ -141,16 +141,11 @@ impl<'a> RoundData<'a> {
     }
 
     /// Returns what the model after the round `base` is computed from: the newest snapshot up to then, and the
-    /// contributions counted since. The members started `round` with this model.
+    /// records since. The members started `round` with this model. [`Self::with_shards`] has the contributions.
     pub(super) fn model_after(&self, store: &Store, base: Round, round: Round) -> Result<ModelSource> {
-        let from_here = self.model_from_here(store, base);
-        let source = match &self.visit {
-            Some(visit) if from_here.is_err() && !visit.others.is_empty() => self.runtime.block_on(async {
-                self.lend(&visit.net, store, base).await?;
-                let source = model_source(&visit.net, store, base, &visit.others, self.spacing).await;
-                source.map_err(|why| anyhow!(why))
-            }),
-            _ => from_here,
+        let source = match (self.outline_from_here(store, base), &self.visit) {
+            (Err(_), Some(visit)) if !visit.others.is_empty() => self.outline_from_others(visit, store, base),
+            (from_here, _) => from_here,
         };
         source.with_context(|| {
             format!(
@@ -160,63 +155,89 @@ impl<'a> RoundData<'a> {
         })
     }
 
-    fn model_from_here(&self, store: &Store, base: Round) -> Result<ModelSource> {
-        let mut source = ModelSource {
-            snapshot: None,
-            round: Round(0),
-            records: Vec::new(),
-        };
-        let mut at = base;
-        while at > Round(0) {
-            let root = record(store, at.next())?.record.model_root;
-            let file = std::fs::read(self.snapshot(root)).ok();
-            if let Some(bytes) = file.filter(|bytes| Hash::of(bytes) == root) {
-                (source.snapshot, source.round) = (Some(Bytes::from(bytes)), at);
-                break;
+    /// Returns a record with its contributions, from the directory or from other peers.
+    pub(super) fn with_shards(&self, step: &RecordWithShards) -> Result<RecordWithShards> {
+        let decided = step.decided.clone();
+        match (self.own_shards(&decided), &self.visit) {
+            (Ok(shards), _) => Ok(RecordWithShards { decided, shards }),
+            (Err(_), Some(Visit { net, others, .. })) if !others.is_empty() => {
+                let read = self.runtime.block_on(read_record(net, decided, others));
+                read.map_err(|why| anyhow!(why))
             }
-            at = at.previous();
+            (Err(error), _) => Err(error),
         }
-        while at < base {
-            at = at.next();
+    }
+
+    fn own_shards(&self, decided: &CertifiedRecord) -> Result<Vec<Vec<Bytes>>> {
+        let counted = decided.record.contributions.iter();
+        let own = |commit: &Commit| commit.shards.iter().map(|hash| self.own(*hash)).collect();
+        let shards = counted.map(|one| own(&one.commit)).collect::<Result<_>>();
+        shards.with_context(|| format!("the contributions of round {}", decided.record.slot.round))
+    }
+
+    /// Returns the directory's newest snapshot up to `base`, and the records since, if it has their contributions.
+    fn outline_from_here(&self, store: &Store, base: Round) -> Result<ModelSource> {
+        let (mut at, mut records) = (base, Vec::new());
+        let mut root = record(store, at.next())?.record.model_root;
+        let snapshot = loop {
+            let snapshot = self.mapped_snapshot(root).filter(|_| at > Round(0));
+            if snapshot.is_some() || at == Round(0) {
+                break snapshot;
+            }
             let decided = Arc::new(record(store, at)?);
-            let counted = decided.record.contributions.iter();
-            let own = |commit: &Commit| commit.shards.iter().map(|hash| self.own(*hash)).collect();
-            let shards = counted.map(|one| own(&one.commit)).collect::<Result<_>>();
-            let shards = shards.with_context(|| format!("the contributions of round {at}"))?;
-            source.records.push(RecordWithShards { decided, shards });
-        }
-        Ok(source)
+            self.own_shards(&decided)?;
+            (at, root) = (at.previous(), decided.record.model_root);
+            let shards = Vec::new();
+            records.push(RecordWithShards { decided, shards });
+        };
+        records.reverse();
+        Ok(ModelSource {
+            snapshot,
+            round: at,
+            records,
+        })
+    }
+
+    /// Does the same as [`Self::outline_from_here`], and downloads what is missing before the peers delete it.
+    fn outline_from_others(
+        &self,
+        Visit { net, others, .. }: &Visit,
+        store: &Store,
+        base: Round,
+    ) -> Result<ModelSource> {
+        self.runtime.block_on(self.lend_snapshot(net, store, base));
+        let outline = self
+            .runtime
+            .block_on(model_outline(net, store, base, others, self.spacing));
+        let outline = outline.map_err(|why| anyhow!(why))?;
+        outline
+            .records
+            .iter()
+            .try_for_each(|step| self.with_shards(step).map(drop))?;
+        Ok(outline)
+    }
+
+    fn mapped_snapshot(&self, root: Hash) -> Option<Bytes> {
+        let file = std::fs::File::open(self.snapshot(root)).ok()?;
+        // SAFETY: the file must not change while it is mapped. A peer names a snapshot only when it is complete, and
+        // never writes to it again. Deleting the file leaves the map intact.
+        let bytes = unsafe { memmap2::Mmap::map(&file) }.ok()?;
+        (Hash::of(&bytes) == root).then(|| Bytes::from_owner(bytes))
     }
 
     fn snapshot(&self, root: Hash) -> PathBuf {
         self.dir.snapshots().join(format!("{root}.safetensors"))
     }
 
-    /// Gives the directory's snapshots and contributions to `net`, so that only the missing ones are downloaded.
-    async fn lend(&self, net: &Net, store: &Store, base: Round) -> Result<()> {
-        let mut at = Round(base.0.saturating_sub(max_records_after_snapshot(self.spacing)));
+    /// Gives the directory's newest snapshot up to `base` to `net`, so that it is not downloaded.
+    async fn lend_snapshot(&self, net: &Net, store: &Store, base: Round) {
         for entry in snapshots(store).into_iter().rev().filter(|entry| entry.round <= base) {
             let file = self.snapshot(entry.model_root);
             // A running peer may delete the file at any moment.
             if file.exists() && net.put_file(&file).await.is_ok_and(|hash| hash == entry.model_root) {
-                at = at.max(entry.round);
-                break;
+                return;
             }
         }
-        while at < base {
-            at = at.next();
-            for hash in record(store, at)?
-                .record
-                .contributions
-                .iter()
-                .flat_map(|one| &one.commit.shards)
-            {
-                if let Some(bytes) = self.blobs.get(*hash).await {
-                    net.put(bytes).await?;
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Returns the member's accumulators before and after the round: both in full, or the parts that auditors
