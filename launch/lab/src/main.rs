@@ -14,7 +14,9 @@ mod proofs;
 mod rounds;
 mod sim;
 mod size;
+mod soak;
 mod trainer_speed;
+mod usage;
 mod verdicts;
 
 use std::process::ExitCode;
@@ -54,6 +56,9 @@ enum Command {
     /// Memory, disk and time between rounds of real peers with large models (a quarter of an hour, 17 GB of memory).
     #[command(after_help = "Examples:\n  murmur-lab size\n  murmur-lab size memory --model 60m --json")]
     Size(size::SizeArgs),
+    /// Four real peers for thousands of rounds, with audits and kills (exit code 1 if what they take of the machine grows).
+    #[command(after_help = "Example:\n  murmur-lab soak --rounds 20000 --json")]
+    Soak(soak::SoakArgs),
     /// Peers average a vector over real connections.
     #[command(after_help = "Example:\n  murmur-lab exchange --peers 4 --mib 64")]
     Exchange(exchange::ExchangeArgs),
@@ -94,7 +99,7 @@ enum Command {
     /// Draws the losses of a peer, or of all peers in a demo's folder.
     #[command(after_help = "Example:\n  murmur-lab plot ~/murmur")]
     Plot(losses::PlotArgs),
-    /// One peer of `size`.
+    /// One peer of `size` or `soak`.
     #[command(hide = true)]
     Peer(Box<PeerArgs>),
     /// One peer of `exchange`.
@@ -114,6 +119,7 @@ fn main() -> ExitCode {
         Command::Trainer(args) => trainer_speed::run(&args),
         Command::Codec(args) => codec_speed::run(&args),
         Command::Size(args) => size::run(&args),
+        Command::Soak(args) => soak::run(&args),
         Command::Peer(args) => run_peer(&args),
         Command::Exchange(args) => exchange::run(&args),
         Command::Algorithms(args) => algorithms::run(&args),

@@ -22,6 +22,8 @@ use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir};
 use serde::Serialize;
 use trainer::placement::CountedDevice;
 
+use crate::usage::cpu_secs;
+
 /// The longest time for one case.
 const PATIENCE: Duration = Duration::from_secs(1800);
 
@@ -287,11 +289,4 @@ fn read_log(log: ChildStderr, pid: u32, found: &Sender<Finding>) -> Option<()> {
         }
     }
     Some(())
-}
-
-/// Returns the CPU time of a process. Linux gives its user and system time in hundredths of a second.
-fn cpu_secs(pid: u32) -> Option<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
-    times.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
 }

@@ -384,3 +384,18 @@ fn size_measures_real_peers() {
     }
     assert!(row["beyond_training_secs"].is_f64(), "{row}");
 }
+
+/// The limit on uploads makes the rounds last over a minute together, in which the first blobs must go.
+#[test]
+fn a_short_soak_leaves_no_files_of_early_blobs() {
+    let home = tempfile::tempdir().unwrap();
+    let args = "soak --rounds 80 --max-upload 70k --kill-secs 45 --set storage.snapshot_rounds=2 --json";
+    let soak = report(home.path(), &args.split(' ').collect::<Vec<_>>());
+    assert_eq!(soak["leaked_files"], 0, "{soak}");
+    for (field, least) in [("shard_bytes", 16 << 10), ("audits", 0), ("kills", 0)] {
+        assert!(soak[field].as_u64().unwrap() > least, "{field}: {soak}");
+    }
+    for field in ["files", "descriptors", "threads", "memory_bytes", "disk_bytes"] {
+        assert!(soak["late"][field].as_f64().unwrap() > 4.0, "{field}: {soak}");
+    }
+}
