@@ -16,6 +16,7 @@ pub(crate) mod capacity;
 pub(crate) mod checkpoints;
 pub mod context;
 mod contributions;
+mod download;
 mod ladder;
 mod learning;
 pub(crate) mod memory;
