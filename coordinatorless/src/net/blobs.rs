@@ -18,6 +18,7 @@ mod upkeep;
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -94,6 +95,8 @@ pub(super) struct Blobs {
     downloads: Downloads,
     counters: Counters,
     upkeep: Upkeep,
+    /// Bytes of blobs that other peers have fetched from this one.
+    pub sent: Arc<AtomicU64>,
 }
 
 impl Blobs {
@@ -127,6 +130,7 @@ impl Blobs {
             transfers,
             downloads: Downloads::default(),
             counters: Counters::default(),
+            sent: Arc::default(),
         })
     }
 
@@ -138,6 +142,7 @@ impl Blobs {
             ..EventMask::DEFAULT
         };
         let (events, mut messages) = EventSender::channel(256, mask);
+        let sent = self.sent.clone();
         tokio::spawn(async move {
             let mut clients: HashMap<u64, Client> = HashMap::new();
             let places = MAX_WAITING.map(|places| Arc::new(Semaphore::new(places)));
@@ -158,6 +163,7 @@ impl Blobs {
                         let Some(client) = clients.get(&message.connection_id) else {
                             continue;
                         };
+                        sent.fetch_add(message.size, Ordering::Relaxed);
                         let (rank, upload, closed) = (gate.rank(&client.peer), upload.clone(), client.closed.clone());
                         let mut places = [&client.place, &places[rank as usize]].into_iter();
                         let place = places.find_map(|places| places.clone().try_acquire_owned().ok());
@@ -351,6 +357,7 @@ fn mark(keep: &mut Keep, live: &mut HashSet<iroh_blobs::Hash>, fresh: Duration) 
 #[derive(Debug)]
 pub struct BlobsAtRest {
     store: FsStore,
+    folder: PathBuf,
 }
 
 impl BlobsAtRest {
@@ -364,7 +371,10 @@ impl BlobsAtRest {
             folder: folder.to_owned(),
             reason: error.to_string(),
         })?;
-        Ok(Self { store })
+        Ok(Self {
+            store,
+            folder: folder.to_owned(),
+        })
     }
 
     /// Ranges of chunks (1024 bytes each) of a blob with the hashes that prove them, if the folder has all of them.
@@ -381,6 +391,10 @@ impl BlobsAtRest {
 
     /// The bytes of a blob, if the folder has all of it and the hash matches.
     pub async fn get(&self, hash: Hash) -> Option<Bytes> {
+        let path = Options::new(&self.folder).path.data_path(&iroh(hash));
+        if path.metadata().is_ok_and(|file| file.len() >= MAPPED) {
+            return map(&path, hash);
+        }
         let bytes = self.store.get_bytes(iroh_blobs::Hash::from_bytes(hash.0)).await.ok()?;
         (Hash::of(&bytes) == hash).then_some(bytes)
     }
