@@ -48,10 +48,8 @@ fn tap(namespace: &str, name: &str) -> File {
         }
         request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI) as libc::c_short;
         // SAFETY: the call reads and writes one `ifreq`, which lives until it returns.
-        assert_eq!(
-            unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) },
-            0
-        );
+        let created = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
+        assert_eq!(created, 0);
         file
     };
     thread::scope(|scope| scope.spawn(create).join().unwrap())
