@@ -12,14 +12,15 @@ use super::context::{Context, Next};
 use super::trainer::CheckSpeed;
 use crate::chain::ChainState;
 use crate::chain::speed_tests::Key;
+use crate::chain::weights::MAX_VOTERS;
 use crate::net::{Request, Response};
 use crate::protocol::event::{Event, SpeedCheck};
 use crate::types::*;
 
-/// How long the tested member may take to send its opening, over a slow link and to several members at once.
+/// The least time that the tested member gets to send its opening.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long any other member may take to send the opening.
-const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Any other member gets this part of the tested member's time.
+const PROVIDER_SHARE: u32 = 4;
 /// Maximum number of openings checked at once. Each check takes a core for a good part of a second.
 const MAX_PARALLEL: usize = 2;
 /// Maximum number of other members that are asked before the tested one.
@@ -101,11 +102,7 @@ impl SpeedTests {
                     requested_in: asked,
                     member,
                 };
-                let timeout = if provider == member {
-                    MEMBER_TIMEOUT
-                } else {
-                    PROVIDER_TIMEOUT
-                };
+                let timeout = member_timeout(net.members().len()) / if provider == member { 1 } else { PROVIDER_SHARE };
                 failed.extend(Some(provider).filter(|id| *id != member));
                 let Ok(Response::Speed(opening)) = net.request(provider, request, timeout).await else {
                     continue;
@@ -160,7 +157,26 @@ impl SpeedTests {
     }
 }
 
+/// How long the tested member may take to send its opening. All members share its line, and at 20 Mbit/s each of them
+/// takes 0.7 seconds for an opening of 1.8 MB.
+fn member_timeout(members: usize) -> Duration {
+    MEMBER_TIMEOUT.max(Duration::from_secs(members.min(MAX_VOTERS) as u64))
+}
+
 /// Returns whether this speed test is still in progress.
 fn is_open(chain: &ChainState, key: &Key) -> bool {
     chain.speed_test(&key.0).is_some_and(|test| test.key() == *key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_opening_reaches_all_members_in_time_over_one_line() {
+        for members in [2, 30, 128] {
+            let needed = 1_800_000.0 * members as f64 / 2_500_000.0;
+            assert!(member_timeout(members).as_secs_f64() > needed, "{members}");
+        }
+    }
 }
