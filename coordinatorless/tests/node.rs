@@ -423,7 +423,8 @@ fn contributions_stay_for_as_long_as_the_trainer_has_their_record() {
 /// The peer of the ticket gives 100 records, fails once, gives 100 more, and fails for good until the second attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_fetches_each_record_once_and_leaves_few_to_check_again() {
-    let (config, dirs) = (run(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let (mut config, dirs) = (run(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    config.membership.evict_after_rounds = 1000;
     let chain = killed_while_deciding(&config, Round(301)).records;
     let (member, mut requests) = net_in(dirs[0].path(), &config, SECRET).await;
     let (joiner, _events) = net_in(dirs[1].path(), &config, [8; 32]).await;

@@ -200,17 +200,17 @@ fn peers_of_a_halted_run_are_neither_healthy_nor_its_only_member() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     tiny_run(home);
-    let a = up(
-        home,
-        "a",
-        &["new", "run.toml", "--set", "membership.on_quorum_loss=halt"],
-    );
+    // The founder keeps all votes, because the others' work gives them none in time.
+    let sets = [
+        "--set=membership.on_quorum_loss=halt",
+        "--set=membership.weight_delay=1000",
+    ];
+    let a = up(home, "a", &["new", "run.toml", sets[0], sets[1]]);
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
     let [b, c] = ["b", "c"].map(|name| up(home, name, &["join", ticket.trim()]));
     wait(home, "b", &["members>=3", "healthy"]);
     wait(home, "c", &["members>=3", "healthy"]);
-    // The founder still has at least a third of the votes.
     drop(a);
     until(home, "the stall is named", 120, || {
         status_says(home, "b", &["The run has stalled", "of the votes answer"])

@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(rounds(8, 11), [9, 10, 11]);
         assert_eq!(rounds(0, 9), (1..=9).collect::<Vec<_>>());
         assert_eq!(rounds(8, 100_000), (9..=14).chain(99_995..=100_000).collect::<Vec<_>>());
-        assert_eq!(rounds(8, 4), []);
+        assert!(rounds(8, 4).is_empty());
     }
 
     #[test]
