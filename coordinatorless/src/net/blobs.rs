@@ -3,11 +3,13 @@
 //!
 //! - This file: the store, the serving side, and garbage collection. [`Blobs::retain`] names the blobs to keep; the
 //!   others are deleted.
+//! - `downloads`: lists the long fetches in progress.
 //! - `excerpt`: stores only some chunks of a long file.
 //! - `fetch`: fetches a blob from one provider after the other.
 //! - `pieces`: fetches a long blob from several providers at once.
 //! - `upkeep`: deletes the files that the store leaves behind, and measures its folder.
 
+mod downloads;
 mod excerpt;
 mod fetch;
 mod pieces;
@@ -16,6 +18,7 @@ mod upkeep;
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -35,15 +38,16 @@ use tokio_util::sync::CancellationToken;
 use super::NetError;
 use super::bandwidth::{Rate, Upload};
 use super::endpoint::{Gate, peer_id};
-use super::links::Pool;
+use super::pool::Pool;
 use crate::types::{Hash, PeerId};
 
+use downloads::Downloads;
 pub use excerpt::HashedFile;
 use fetch::Counters;
 pub use fetch::{FetchCounters, FetchError};
 use upkeep::Upkeep;
 
-/// Maximum number of whole blobs that are fetched at once.
+/// Maximum number of whole blobs that are fetched at once, not counting slow fetches.
 const MAX_TRANSFERS: usize = 32;
 /// Maximum number of uploads that wait for bandwidth, to established members, other members and strangers. Each holds
 /// data in memory, so further ones are refused.
@@ -55,8 +59,9 @@ const COLLECT: Duration = Duration::from_secs(2);
 const FRESH: Duration = Duration::from_secs(30);
 /// Interval at which the store commits its transactions.
 const COMMIT: Duration = Duration::from_millis(20);
-/// Blobs of at least this many bytes, such as snapshots of large models, are mapped into memory instead of copied.
-const MAPPED: u64 = 16 << 20;
+/// Blobs of at least this many bytes are mapped into memory instead of copied: snapshots, and the shards of large
+/// models, of which one round may have gigabytes.
+const MAPPED: u64 = 1 << 20;
 
 /// Blobs that the garbage collector must keep.
 #[derive(Debug, Default)]
@@ -87,8 +92,11 @@ pub(super) struct Blobs {
     pool: Pool,
     download: Option<Arc<Rate>>,
     transfers: Semaphore,
+    downloads: Downloads,
     counters: Counters,
     upkeep: Upkeep,
+    /// Bytes of blobs that other peers have fetched from this one.
+    pub sent: Arc<AtomicU64>,
 }
 
 impl Blobs {
@@ -120,7 +128,9 @@ impl Blobs {
             pool,
             download,
             transfers,
+            downloads: Downloads::default(),
             counters: Counters::default(),
+            sent: Arc::default(),
         })
     }
 
@@ -132,6 +142,7 @@ impl Blobs {
             ..EventMask::DEFAULT
         };
         let (events, mut messages) = EventSender::channel(256, mask);
+        let sent = self.sent.clone();
         tokio::spawn(async move {
             let mut clients: HashMap<u64, Client> = HashMap::new();
             let places = MAX_WAITING.map(|places| Arc::new(Semaphore::new(places)));
@@ -152,6 +163,7 @@ impl Blobs {
                         let Some(client) = clients.get(&message.connection_id) else {
                             continue;
                         };
+                        sent.fetch_add(message.size, Ordering::Relaxed);
                         let (rank, upload, closed) = (gate.rank(&client.peer), upload.clone(), client.closed.clone());
                         let mut places = [&client.place, &places[rank as usize]].into_iter();
                         let place = places.find_map(|places| places.clone().try_acquire_owned().ok());
@@ -242,6 +254,10 @@ impl Blobs {
     pub async fn held(&self, hash: Hash) -> u64 {
         let observed = self.store.observe(iroh(hash)).await;
         observed.map_or(0, |bitfield| bitfield.total_bytes())
+    }
+
+    pub fn longest_download(&self) -> Option<(u64, Hash)> {
+        self.downloads.longest()
     }
 
     /// Peers with an open connection for blobs.
@@ -341,6 +357,7 @@ fn mark(keep: &mut Keep, live: &mut HashSet<iroh_blobs::Hash>, fresh: Duration) 
 #[derive(Debug)]
 pub struct BlobsAtRest {
     store: FsStore,
+    folder: PathBuf,
 }
 
 impl BlobsAtRest {
@@ -354,7 +371,10 @@ impl BlobsAtRest {
             folder: folder.to_owned(),
             reason: error.to_string(),
         })?;
-        Ok(Self { store })
+        Ok(Self {
+            store,
+            folder: folder.to_owned(),
+        })
     }
 
     /// Ranges of chunks (1024 bytes each) of a blob with the hashes that prove them, if the folder has all of them.
@@ -371,6 +391,10 @@ impl BlobsAtRest {
 
     /// The bytes of a blob, if the folder has all of it and the hash matches.
     pub async fn get(&self, hash: Hash) -> Option<Bytes> {
+        let path = Options::new(&self.folder).path.data_path(&iroh(hash));
+        if path.metadata().is_ok_and(|file| file.len() >= MAPPED) {
+            return map(&path, hash);
+        }
         let bytes = self.store.get_bytes(iroh_blobs::Hash::from_bytes(hash.0)).await.ok()?;
         (Hash::of(&bytes) == hash).then_some(bytes)
     }

@@ -5,12 +5,13 @@ mod create;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
-use coordinatorless::config::{AgreedConfig, is_payout_address};
+use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
 use coordinatorless::net::Net;
 use coordinatorless::node::join::{self, JoinError};
@@ -19,13 +20,13 @@ use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Keys;
 use observer::health;
-use observer::output::{Bytes, Progress, count, quoted, usage};
-use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
+use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
+use observer::peer_dir::{PeerDir, PeerFile, free_disk, is_in_use, write_whole};
 
 pub use self::create::{create, create_telling};
 use crate::device::{devices, threads};
 use crate::peer::{self, RunOptions, Start, capacity, network, place};
-use crate::peer_files::delete_damaged;
+use crate::peer_files::{delete_damaged, delete_unfinished};
 use crate::run_file::{RunPlan, run_text};
 
 #[derive(Debug, Args)]
@@ -175,6 +176,10 @@ struct NetworkOptions {
     /// Address and port to listen on [default: any free port, on all networks].
     #[arg(long, env = "MURMUR_BIND", value_name = "ADDR:PORT")]
     bind: Option<SocketAddr>,
+    /// Address at which others reach this peer from the internet, such as a router's forwarded port; none forgets it. Give the
+    /// port on this machine with --bind.
+    #[arg(long, env = "MURMUR_PUBLIC_ADDRESS", value_name = "IP:PORT|none", value_parser = public_address)]
+    public_address: Option<PublicAddress>,
     /// Relay for peers that cannot reach each other directly: default (iroh's public relays), none, or the URL of your own.
     #[arg(long, env = "MURMUR_RELAY", value_name = "default|none|URL")]
     relay: Option<String>,
@@ -191,6 +196,18 @@ struct NetworkOptions {
     /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…); by default to one whose key `murmur payout key` prints.
     #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
     payout_address: Option<String>,
+}
+
+/// The value of `--public-address`.
+#[derive(Clone, Copy, Debug)]
+struct PublicAddress(Option<SocketAddr>);
+
+fn public_address(text: &str) -> Result<PublicAddress, String> {
+    match text.parse::<SocketAddr>() {
+        Ok(at) if at.port() > 0 && !at.ip().is_unspecified() && !at.ip().is_multicast() => Ok(PublicAddress(Some(at))),
+        _ if text == "none" => Ok(PublicAddress(None)),
+        _ => Err("expected one machine's IP address and a port, such as 203.0.113.7:4000, or none".to_owned()),
+    }
 }
 
 fn payout_address(text: &str) -> Result<String, String> {
@@ -217,6 +234,17 @@ impl PeerOptions {
         replace(&mut file.payout_address, &network.payout_address);
         file.alone = false;
         file
+    }
+
+    /// Stores `--public-address`, which is no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    fn remember_address(&self, dir: &PeerDir) -> Result<()> {
+        match self.network.public_address {
+            Some(PublicAddress(address)) if !is_in_use(dir.path()) => {
+                dir.create()?;
+                dir.write_public_address(address)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -271,6 +299,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
             config.id().short(),
             dir.path().display()
         ));
+        args.peer.remember_address(&dir)?;
         return resume(dir, local, up_to(args.rounds));
     }
     let local = args.peer.over(PeerFile::default());
@@ -289,6 +318,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
         config.id().short(),
         dir.path().display()
     ));
+    args.peer.remember_address(&dir)?;
     resume(dir, local, up_to(args.rounds))
 }
 
@@ -343,6 +373,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         if args.new_key {
             take_new_key(&dir)?;
         }
+        args.peer.remember_address(&dir)?;
         let options = RunOptions {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
@@ -359,6 +390,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     let mut local = args.peer.over(dir.peer_file()?);
     local.ticket.clone_from(&args.ticket);
     check(&local)?;
+    args.peer.remember_address(&dir)?;
     in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket))
 }
 
@@ -528,6 +560,7 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
     // No other process can write to this directory now, because the open store locks it.
+    delete_unfinished(&dir);
     delete_damaged(&dir)?;
     dir.write_peer_file(&local)?;
     in_runtime(async move {
@@ -572,7 +605,7 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
     let peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
     // Asks the ticket's peers first, so that this peer gives up its records only if somebody answers.
     let config = join::run_config(net, ticket, &peers).await?;
-    let round = join::chain(net, store, &config, ticket, &peers).await?;
+    let round = fetch_chain(net, store, &config, ticket, &peers).await?;
     Progress::new(false).line(&format!(
         "The ticket is from another branch than the records in {}, so this peer has changed to that branch, in round {round}.",
         dir.path().display()
@@ -644,12 +677,28 @@ async fn fetch_all(
     capacity::must_fit_in_memory(config, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;
     network::fetch_start(net, dir, config, &peers, progress).await?;
-    let round = join::chain(net, store, config, ticket, &peers).await?;
+    let round = fetch_chain(net, store, config, ticket, &peers).await?;
     progress.line(&format!(
         "Fetched and verified the records of {}.",
         count(round.0, "round")
     ));
     Ok(agreed)
+}
+
+/// Time between two lines about the progress of fetching the records.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+/// Fetches and checks the records, and tells the user how far that is.
+async fn fetch_chain(net: &Net, store: &Store, config: &RunConfig, ticket: &Ticket, peers: &[PeerId]) -> Result<Round> {
+    let mut told = Instant::now();
+    let mut tell = |done: Round, all: Round| {
+        if told.elapsed() >= PROGRESS_EVERY && done < all {
+            told = Instant::now();
+            let (done, all) = (thousands(done.0), count(all.0, "round"));
+            Progress::new(false).line(&format!("Verified {done} of {all}."));
+        }
+    };
+    Ok(join::chain_with_progress(net, store, config, ticket, peers, &mut tell).await?)
 }
 
 fn in_runtime(work: impl Future<Output = Result<()>>) -> Result<()> {

@@ -18,8 +18,12 @@ use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
 
+mod pace;
+mod traffic;
 mod verdicts;
 
+use self::pace::{Pace, Signs};
+use self::traffic::Traffic;
 use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
 use super::context::RunContext;
@@ -69,11 +73,13 @@ pub struct Reporter {
     /// When this peer last heard another member, or when it started.
     heard_at: Instant,
     has_relay: bool,
+    flow: Traffic,
     has_decided: bool,
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
     reason: Option<Reason>,
     learning: Learning,
+    run_pace: Pace,
     verdicts: Verdicts,
     /// The model's troubles at the last check.
     troubles: Vec<Trouble>,
@@ -98,10 +104,12 @@ impl Reporter {
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
             has_relay: local.relay.as_deref() != Some("none"),
+            flow: Traffic::default(),
             has_decided: false,
             missed: 0,
             reason: None,
-            learning: Learning::new(&context),
+            learning: Learning::open(&context, &dir),
+            run_pace: Pace::new(&context.config.timing, Instant::now()),
             verdicts: Verdicts::default(),
             troubles: Vec::new(),
             health: None,
@@ -341,15 +349,15 @@ impl Reporter {
         if !heard.is_empty() {
             (self.company, self.heard_at) = (others(&mut node.chain.active()), Instant::now());
         }
-        let failures = self
-            .net
-            .failures()
-            .into_iter()
-            .filter(|(id, _)| self.company.contains(id));
+        // A joiner may have heard nobody yet.
+        let company = &self.company | &others(&mut node.chain.active());
+        let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
+        self.run_pace.observe(signs, moment);
+        let failures = self.net.failures().into_iter().filter(|(id, _)| company.contains(id));
         let facts = Facts {
-            company: self.company.len(),
+            company: company.len(),
             heard: heard.len(),
-            silent_secs: self.heard_at.elapsed().as_secs_f64(),
+            silent_secs: self.heard_at.max(self.run_pace.moved_at()).elapsed().as_secs_f64(),
             failures: failures.map(|(_, failure)| failure).collect(),
             has_relay: self.has_relay,
             has_decided: self.has_decided,
@@ -358,6 +366,7 @@ impl Reporter {
             disk: disk_health(&self.dir),
         };
         let mut health = facts.verdict();
+        self.run_pace.judge(signs, moment, &mut health);
         let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
         let mut troubles = self.learning.judge(agreed.tokens, &mut health);
         self.verdicts
@@ -378,6 +387,12 @@ impl Reporter {
         }
         if is_news || has_new_trouble {
             self.write(Event::Health(health.clone()));
+        }
+        if let Some((text, is_news)) = self.flow.detour(&self.net) {
+            health.text = format!("{} {text}", health.text);
+            if is_news {
+                self.warn(text);
+            }
         }
         self.health = Some(health.clone());
         health
@@ -441,6 +456,7 @@ impl Reporter {
         let ticket = self.ticket(node, &addr);
         let health = self.judge_health(node);
         self.print_ticket_once(ticket.as_deref());
+        self.flow.show_download(&self.net, &self.progress).await;
         let status = Status {
             run: self.run,
             name: self.context.config.name.clone(),
