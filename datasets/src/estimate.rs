@@ -45,7 +45,7 @@ fn measured(files: &[SourceFile], options: &PrepareOptions) -> Option<f64> {
         let Ok((document, size)) = document.map(shortened) else {
             break; // The preparation will report this error, or leave the file out.
         };
-        match preprocessor.preprocess(document, 0) {
+        match preprocessor.preprocess(crate::source::Item::Document(document), 0) {
             Ok(Some(document)) => sample.push(document),
             Ok(None) => continue,
             Err(_) if options.skips_bad => {}

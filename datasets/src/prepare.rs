@@ -25,6 +25,7 @@ use crate::dataset::{Dataset, Verified, list_path, manifest_path, write_whole};
 use crate::manifest::{MAX_BLOCK_BYTES, MAX_BLOCKS, MAX_SEQ_LEN, Manifest, Part, VERSION, token_bytes};
 use crate::progress::{self, Progress, Report};
 use crate::provenance::{Provenance, SourceEntry, provenance_path};
+use crate::rules::Rules;
 use crate::shuffle::{FileError, Sequences, shuffle};
 use crate::source::hub::download;
 use crate::source::{self, Found, Place, Reading, SourceError, SourceFile, kind};
@@ -307,14 +308,17 @@ fn write_dataset(
         files: entries,
     };
     let text = (read.documents, read.text_bytes);
-    Ok((write_files(dir, options, &provenance, text, parts)?, report))
+    Ok((
+        write_files(dir, options, (&provenance, Rules::CURRENT), text, parts)?,
+        report,
+    ))
 }
 
 /// Writes the files of a data set to `dir`. `documents` and `text_bytes` give the size of its text.
 fn write_files(
     dir: &Path,
     options: &PrepareOptions,
-    provenance: &Provenance,
+    (provenance, rules): (&Provenance, Rules),
     (documents, text_bytes): (u64, u64),
     parts: Parts,
 ) -> Result<Manifest, PrepareError> {
@@ -323,7 +327,7 @@ fn write_files(
         train,
         held_out,
     } = parts;
-    let provenance = provenance.to_bytes();
+    let provenance = provenance.to_bytes(rules);
     enough("training", &train)?;
     if options.held_out_permille > 0 {
         enough("held-out", &held_out)?;
@@ -393,7 +397,7 @@ fn read_documents(
             (entry.documents, entry.copies) = (begun.documents, begun.copies);
         }
         let done = std::mem::take(&mut read.next);
-        let documents = (0..).zip(source::documents(name, &path, &options.reading));
+        let documents = (0..).zip(source::items(Rules::CURRENT, name, &path, &options.reading));
         for (number, document) in documents.skip(done as usize) {
             let ready = document.and_then(|document| {
                 let ready = preprocessor.preprocess(document, index);

@@ -3,6 +3,7 @@
 //! contains the hash of the manifest. So anyone who has one of the files, or can download it, can check that the run
 //! trains on it: [`check`] reads the file again, and compares its tokens with those at their places in the data set.
 
+use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::manifest::{Manifest, Part};
 use crate::order::Permutation;
+use crate::rules::Rules;
 use crate::source::{self, Place, Reading, SourceError, SourceFile};
 use crate::tokenize::{Preprocessor, Split, tokens};
 use crate::vocabulary::{Vocabulary, VocabularyError};
@@ -28,7 +30,7 @@ pub fn provenance_path(dir: &Path) -> PathBuf {
 
 /// The sources of a data set, and how they were read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(from = "Stored<'static>")]
 pub struct Provenance {
     pub reading: Reading,
     pub held_out_permille: u32,
@@ -87,10 +89,45 @@ pub enum ProvenanceError {
     Malformed { path: PathBuf, reason: String },
 }
 
+/// The content of `sources.json`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Stored<'a> {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rules: Option<u32>,
+    reading: Cow<'a, Reading>,
+    held_out_permille: u32,
+    files: Cow<'a, [SourceEntry]>,
+}
+
+impl From<Stored<'_>> for Provenance {
+    fn from(stored: Stored<'_>) -> Self {
+        Self {
+            reading: stored.reading.into_owned(),
+            held_out_permille: stored.held_out_permille,
+            files: stored.files.into_owned(),
+        }
+    }
+}
+
 impl Provenance {
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self, rules: Rules) -> Vec<u8> {
+        let stored = Stored {
+            rules: rules.number(),
+            reading: Cow::Borrowed(&self.reading),
+            held_out_permille: self.held_out_permille,
+            files: Cow::Borrowed(&self.files),
+        };
         // Cannot fail: all fields are numbers and strings.
-        serde_json::to_vec(self).unwrap_or_else(|e| unreachable!("a list of sources serializes: {e}"))
+        serde_json::to_vec(&stored).unwrap_or_else(|e| unreachable!("a list of sources serializes: {e}"))
+    }
+
+    /// Returns the rules by which the data set of `manifest` was made. The manifest's hash of this list covers them.
+    pub fn rules(&self, manifest: &Manifest) -> Rules {
+        match *blake3::hash(&self.to_bytes(Rules::Second)).as_bytes() == manifest.sources {
+            true => Rules::Second,
+            false => Rules::First,
+        }
     }
 
     /// Reads the list of sources of a data folder.
@@ -107,7 +144,11 @@ impl Provenance {
             path: path.clone(),
             reason,
         };
-        let list: Self = serde_json::from_slice(&bytes).map_err(|error| malformed(error.to_string()))?;
+        let stored: Stored<'_> = serde_json::from_slice(&bytes).map_err(|error| malformed(error.to_string()))?;
+        if stored.rules > Rules::CURRENT.number() {
+            return Err(malformed("a later version of Murmur made it: update Murmur".to_owned()));
+        }
+        let list = Self::from(stored);
         if list.files.iter().any(|file| file.name.contains(char::is_control)) {
             return Err(malformed("a name has control characters".to_owned()));
         }
@@ -199,9 +240,11 @@ pub fn check(
     let mut split = Split::new(list.held_out_permille, manifest.seq_len, starts.iter().sum(), starts[1]);
     let [mut train, mut held_out] = [Part::Train, Part::HeldOut]
         .map(|part| Comparison::new(manifest, part, before(part), entry.tokens(part), most));
+    let rules = list.rules(manifest);
+    let vocabulary = &vocabulary.by_rules(rules)?;
     let preprocessor = Preprocessor::new(vocabulary);
     let mut batch = Vec::new();
-    let mut documents = (0..).zip(source::documents(Path::new(&entry.name), path, &list.reading));
+    let mut documents = (0..).zip(source::items(rules, Path::new(&entry.name), path, &list.reading));
     loop {
         let next = documents.next();
         let is_over = next.is_none();

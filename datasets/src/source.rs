@@ -16,9 +16,11 @@
 
 mod arrow;
 mod columns;
+pub(crate) mod conversation;
 mod documents;
 mod file;
 pub mod hub;
+mod item;
 mod records;
 mod s3;
 mod shards;
@@ -36,6 +38,14 @@ pub use file::{
 };
 use file::{MAX_DEPTH, extension};
 pub(crate) use file::{kind, record};
+pub(crate) use item::{Item, Items};
+
+use crate::rules::Rules;
+
+/// Returns what the file at `path` gives by `rules`; see [`documents`].
+pub(crate) fn items(_rules: Rules, name: &Path, path: &Path, how: &Reading) -> Items {
+    Box::new(documents(name, path, how).map(|document| document.map(Item::Document)))
+}
 
 /// Returns the files of the sources. A file stands for itself; a folder stands for the text files below it, sorted by
 /// path, so that the same folder always gives the same data set. A file that is named twice counts once. `*`, `?` and

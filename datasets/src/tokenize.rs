@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 
 use crate::chat::{ChatError, ChatTemplate, Piece};
 use crate::manifest::NO_LOSS;
-use crate::source::Document;
+use crate::source::{Document, Item};
 use crate::vocabulary::{Vocabulary, VocabularyError};
 
 /// The largest share of the text that may be held out, in thousandths.
@@ -47,7 +47,15 @@ impl<'a> Preprocessor<'a> {
     /// # Errors
     /// A conversation has no answer, the vocabulary has no chat template that can write it, or a token id is outside
     /// the vocabulary.
-    pub fn preprocess(&self, document: Document, file: usize) -> Result<Option<Preprocessed>, String> {
+    pub fn preprocess(&self, item: Item, file: usize) -> Result<Option<Preprocessed>, String> {
+        let document = match item {
+            Item::Document(document) => document,
+            Item::Conversation(conversation) => {
+                let messages = conversation.messages.iter().map(|message| serde_json::json!(message));
+                Document::Chat(messages.collect())
+            }
+            Item::Part(text) => Document::Text(text),
+        };
         let mut hasher = blake3::Hasher::new();
         let body = match document {
             Document::Text(text) if text.trim().is_empty() => return Ok(None),

@@ -8,6 +8,7 @@ use super::{Lock, Parts, PrepareError, PrepareOptions, publish, unfinished_path,
 use crate::manifest::{Manifest, Part};
 use crate::progress::Progress;
 use crate::provenance::{Provenance, SourceEntry};
+use crate::rules::Rules;
 
 /// A data set that is being written. It appears complete with [`finish`](Self::finish), or not at all.
 pub struct FromTokens {
@@ -73,7 +74,8 @@ impl FromTokens {
             }],
         };
         let (dir, text) = (&self.aside.path, (documents, text_bytes));
-        let manifest = write_files(dir, &self.options, &provenance, text, self.parts)?;
+        // No rules apply to finished tokens. Naming none gives the same root as in every release.
+        let manifest = write_files(dir, &self.options, (&provenance, Rules::First), text, self.parts)?;
         publish(manifest, dir, &self.out)
     }
 }
