@@ -15,6 +15,7 @@
 //! lie on this machine, on a web server, in S3, or in a data set on the Hugging Face Hub; see [`hub`].
 
 mod arrow;
+mod card;
 mod columns;
 pub(crate) mod conversation;
 mod documents;
@@ -23,20 +24,21 @@ pub mod hub;
 mod item;
 mod records;
 mod s3;
+mod selection;
 mod shards;
 mod signatures;
 mod tokens;
 
 use std::collections::HashSet;
 use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
 
 pub use documents::documents;
+use file::MAX_DEPTH;
 pub use file::{
     Document, Documents, EXTENSIONS, Found, MAX_DOCUMENT_BYTES, Place, Reading, SourceError, SourceFile, Tally,
 };
-use file::{MAX_DEPTH, extension};
 pub(crate) use file::{kind, record};
 pub(crate) use item::{Item, Items};
 
@@ -47,9 +49,9 @@ pub(crate) fn items(_rules: Rules, name: &Path, path: &Path, how: &Reading) -> I
     Box::new(documents(name, path, how).map(|document| document.map(Item::Document)))
 }
 
-/// Returns the files of the sources. A file stands for itself; a folder stands for the text files below it, sorted by
-/// path, so that the same folder always gives the same data set. A file that is named twice counts once. `*`, `?` and
-/// `[` work as in a shell.
+/// Returns the files of the sources. A file stands for itself; a folder stands for the files below it that are meant for
+/// training, sorted by path, so that the same folder always gives the same data set. A file that is named twice counts
+/// once. `*`, `?` and `[` work as in a shell.
 pub fn list(sources: &[PathBuf]) -> Result<Found, SourceError> {
     let mut found = Found::default();
     for source in sources {
@@ -57,15 +59,10 @@ pub fn list(sources: &[PathBuf]) -> Result<Found, SourceError> {
             hub::list(url, &mut found)?;
             continue;
         }
-        let matching = match source.exists() {
-            true => vec![source.clone()],
-            false => matching(source)?,
-        };
-        for source in matching {
-            let name = PathBuf::from(source.file_name().unwrap_or(source.as_os_str()));
+        for source in matching(source)? {
             match source.is_dir() {
-                true => walk(&source, &name, 0, &mut found)?,
-                false => found.files.push(SourceFile::here(name, source)),
+                true => folder(&source, &mut found)?,
+                false => found.files.push(SourceFile::here(name_of(&source), source)),
             }
         }
     }
@@ -79,8 +76,47 @@ pub fn list(sources: &[PathBuf]) -> Result<Found, SourceError> {
     Ok(found)
 }
 
-/// Returns the paths that a pattern matches, sorted.
+/// Returns the place of the file that a data set's list of sources calls `name`, if it lies among the `sources`. Finds
+/// also the files that [`list`] leaves out, since earlier releases took some of them.
+pub fn find(sources: &[PathBuf], name: &Path) -> Result<Option<Place>, SourceError> {
+    for source in sources {
+        if let Some(url) = hub::url(source) {
+            let named = match name.starts_with(source) && !url.starts_with("http") {
+                true => name,
+                false => source,
+            };
+            match list(&[named.to_owned()])?
+                .files
+                .into_iter()
+                .find(|file| file.name == name)
+            {
+                Some(file) => return Ok(Some(file.place)),
+                None => continue,
+            }
+        }
+        for source in matching(source)? {
+            // The name may come from an untrusted peer, and must not lead out of the folder.
+            let is_below = |rest: &&Path| rest.components().all(|part| matches!(part, Component::Normal(_)));
+            let rest = name.strip_prefix(name_of(&source)).ok().filter(is_below);
+            let path = rest.map(|rest| source.components().chain(rest.components()).collect::<PathBuf>());
+            if let Some(path) = path.filter(|path| path.is_file()) {
+                return Ok(Some(Place::Here(path)));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the name of a file or folder in messages and in the list of sources.
+fn name_of(source: &Path) -> PathBuf {
+    PathBuf::from(source.file_name().unwrap_or(source.as_os_str()))
+}
+
+/// Returns the path itself if it exists, or else the paths that it matches as a pattern, sorted.
 fn matching(pattern: &Path) -> Result<Vec<PathBuf>, SourceError> {
+    if pattern.exists() {
+        return Ok(vec![pattern.to_owned()]);
+    }
     let paths = pattern.to_str().and_then(|pattern| glob::glob(pattern).ok());
     let paths: Vec<PathBuf> = paths.into_iter().flatten().flatten().collect();
     match paths.is_empty() {
@@ -89,34 +125,51 @@ fn matching(pattern: &Path) -> Result<Vec<PathBuf>, SourceError> {
     }
 }
 
-/// Adds the text files below `folder` to `found`. `name` is the folder's name in messages and in the list of sources.
-/// Each level is sorted by name.
-fn walk(folder: &Path, name: &Path, depth: usize, found: &mut Found) -> Result<(), SourceError> {
-    if depth > MAX_DEPTH {
-        return Err(SourceError::TooDeep {
-            path: folder.to_owned(),
-        });
+/// Adds to `found` the files of a folder that [`selection`] chooses.
+fn folder(folder: &Path, found: &mut Found) -> Result<(), SourceError> {
+    let mut paths = Vec::new();
+    walk(folder, Path::new(""), &mut paths, &mut found.skipped)?;
+    let names: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    let mut read = |name: &str| {
+        let mut bytes = Vec::new();
+        let file = fs::File::open(folder.join(name));
+        let read = file.and_then(|file| file.take(selection::MAX_DESCRIPTION_BYTES).read_to_end(&mut bytes));
+        read.map(|_| bytes)
+            .map_err(|error| format!("cannot read {name}: {error}"))
+    };
+    let chosen = selection::choose(&names, false, &mut read, &mut found.skipped);
+    let chosen = chosen.map_err(|reason| SourceError::Remote {
+        name: folder.display().to_string(),
+        reason,
+    })?;
+    let file = |path: &PathBuf| SourceFile::here(name_of(folder).join(path), folder.join(path));
+    found.files.extend(chosen.into_iter().map(|index| file(&paths[index])));
+    Ok(())
+}
+
+/// Adds to `paths` the files below the folder `below` in `root`, by their paths from `root`. Each level is sorted by
+/// name.
+fn walk(root: &Path, below: &Path, paths: &mut Vec<PathBuf>, skipped: &mut Tally) -> Result<(), SourceError> {
+    let folder: PathBuf = root.components().chain(below.components()).collect();
+    if below.components().count() > MAX_DEPTH {
+        return Err(SourceError::TooDeep { path: folder });
     }
-    let mut entries = fs::read_dir(folder)
+    let mut entries = fs::read_dir(&folder)
         .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-        .map_err(|e| SourceError::io(folder, e))?;
-    entries.sort_by_key(fs::DirEntry::file_name);
+        .map_err(|e| SourceError::io(&folder, e))?;
+    entries.sort_by_cached_key(fs::DirEntry::file_name);
     for entry in entries {
-        let (path, name) = (entry.path(), name.join(entry.file_name()));
-        if entry.file_name().as_encoded_bytes().starts_with(b".") {
-            found.skipped.add("hidden");
-            continue;
-        }
         // `file_type` does not follow links, so links to folders cannot make a circle.
-        let own = entry.file_type().map_err(|e| SourceError::io(&path, e))?;
-        if own.is_dir() {
-            walk(&path, &name, depth + 1, found)?;
-        } else if !path.is_file() {
-            found.skipped.add("links to folders or to nothing");
-        } else if EXTENSIONS.contains(&extension(&path).as_str()) || tokens::is_megatron(&path) {
-            found.files.push(SourceFile::here(name, path));
+        let own = entry.file_type().map_err(|e| SourceError::io(&entry.path(), e))?;
+        if selection::is_hidden(&entry.file_name().to_string_lossy()) {
+            skipped.add("hidden");
+        } else if own.is_dir() {
+            walk(root, &below.join(entry.file_name()), paths, skipped)?;
+        } else if own.is_file() || entry.path().is_file() {
+            paths.push(below.join(entry.file_name()));
         } else {
-            found.skipped.add(kind(&path));
+            skipped.add("links to folders or to nothing");
         }
     }
     Ok(())
@@ -164,6 +217,21 @@ mod tests {
         fs::write(&file, "x").unwrap();
         let found = list(&[file.clone(), dir.path().join("./notes")]).unwrap().files;
         assert_eq!(found, [SourceFile::here("notes".into(), file)]);
+    }
+
+    #[test]
+    fn a_file_that_is_left_out_can_be_found_and_no_name_leads_out_of_the_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        let sources = [dir.path().join("set")];
+        fs::create_dir(&sources[0]).unwrap();
+        for name in ["set/train.txt", "set/test.txt", "secret.txt"] {
+            fs::write(dir.path().join(name), "x").unwrap();
+        }
+        assert_eq!(list(&sources).unwrap().skipped.to_string(), "1 for tests");
+        let test = Some(Place::Here(dir.path().join("set/test.txt")));
+        assert_eq!(find(&sources, Path::new("set/test.txt")).unwrap(), test);
+        assert_eq!(find(&[dir.path().join("set/t*")], Path::new("test.txt")).unwrap(), test);
+        assert_eq!(find(&sources, Path::new("set/../secret.txt")).unwrap(), None);
     }
 
     #[test]

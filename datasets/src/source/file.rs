@@ -118,7 +118,7 @@ pub enum SourceError {
     TooLarge { path: PathBuf, limit: u64 },
     #[error("{} lies more than {MAX_DEPTH} folders deep", path.display())]
     TooDeep { path: PathBuf },
-    /// A URL is not valid, or its server did not send the file.
+    /// A URL is not valid, its server did not send the file, or the user must choose among the files of a data set.
     #[error("{name}: {reason}")]
     Remote { name: String, reason: String },
     /// All files were left out, or all are empty.
@@ -231,19 +231,31 @@ pub(super) fn whole_text(path: &Path, reader: Reader) -> Result<String, SourceEr
 
 /// Returns the extension in lower case, without the extension of a compressed file: `txt` for `a.TXT.gz`.
 pub(super) fn extension(path: &Path) -> String {
-    let of = |path: &Path| path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
-    match of(path).as_str() {
-        "gz" | "gzip" | "zst" | "zstd" => of(Path::new(path.file_stem().unwrap_or_default())),
-        own => own.to_owned(),
+    match is_compressed(path) {
+        true => last_extension(&path.with_extension("")),
+        false => last_extension(path),
     }
 }
 
-/// Returns the kind of a file for a report, such as `.md`.
+fn last_extension(path: &Path) -> String {
+    path.extension().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
+/// Returns whether a name ends as that of a compressed file which Murmur reads.
+pub(super) fn is_compressed(path: &Path) -> bool {
+    ["gz", "gzip", "zst", "zstd"].contains(&last_extension(path).as_str())
+}
+
+/// Returns the kind of a file for a report, such as `.md` or `.json.gz`.
 pub(crate) fn kind(path: &Path) -> String {
-    match path.extension() {
-        Some(extension) => format!(".{}", extension.to_string_lossy().to_lowercase()),
-        None => "without an extension".to_owned(),
-    }
+    let (inner, last) = (last_extension(&path.with_extension("")), last_extension(path));
+    let is_packed = is_compressed(path) || ["xz", "bz2", "lz4"].contains(&last.as_str());
+    let kind = match () {
+        () if last.is_empty() => return "without an extension".to_owned(),
+        () if is_packed && inner.starts_with(char::is_alphabetic) => format!(".{inner}.{last}"),
+        () => format!(".{last}"),
+    };
+    kind.replace(char::is_control, "\u{fffd}")
 }
 
 /// Returns the error for one record of a file.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use datasets::provenance::{self, SourceEntry};
-use datasets::source::{self, Place, SourceFile, hub};
+use datasets::source::{self, Place, hub};
 use datasets::{BlockError, Dataset, Manifest, Part, Provenance, Vocabulary};
 use observer::output::{Bytes, count, print_json, thousands, usage};
 use rand::seq::SliceRandom;
@@ -45,10 +45,6 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
     let list = Provenance::open(dir, manifest)?;
     let vocabulary = Vocabulary::of_dataset(dir, &manifest.tokenizer)?;
     let data = Dataset::open(dir, &manifest.root())?;
-    let here = match args.sources.is_empty() {
-        true => Vec::new(),
-        false => source::list(&args.sources).map_err(usage)?.files,
-    };
     let mut drawn: Vec<usize> = (0..list.files.len()).collect();
     if !args.all {
         drawn.shuffle(&mut rand::rng());
@@ -60,7 +56,7 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
     let mut checked = Vec::new();
     for index in drawn {
         let entry = &list.files[index];
-        let original = Original::find(entry, &here, dir)?;
+        let original = Original::find(entry, &args.sources, dir)?;
         let path = &original.path;
         let compared = provenance::check(manifest, &list, index, path, &vocabulary, args.sequences, &mut read);
         let compared = compared.map_err(anyhow::Error::from)?;
@@ -93,14 +89,13 @@ struct Original {
 }
 
 impl Original {
-    fn find(entry: &SourceEntry, here: &[SourceFile], dir: &Path) -> Result<Self> {
+    fn find(entry: &SourceEntry, sources: &[PathBuf], dir: &Path) -> Result<Self> {
         if entry.hash.is_none() {
             let name = entry.name.clone();
             return Err(provenance::CheckError::Pipe { name }.into());
         }
-        let known = here.iter().find(|file| file.name == Path::new(&entry.name));
-        let place = match known {
-            Some(file) => Some(file.place.clone()),
+        let place = match source::find(sources, Path::new(&entry.name)).map_err(usage)? {
+            Some(place) => Some(place),
             None => provenance::place_of(entry)?,
         };
         match place {
