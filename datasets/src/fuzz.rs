@@ -16,7 +16,10 @@ use serde_json::{Value, json};
 use crate::chat::ChatTemplate;
 use crate::{Dataset, Part, PrepareOptions, Provenance, Reading, Vocabulary, prepare, provenance, source};
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 17] = [
+    "lz4.feather",
+    "polars.arrow",
+    "kinds.parquet",
     "chat.arrow",
     "file.arrow",
     "stream.arrow",

@@ -11,6 +11,8 @@
 //! | tar (WebDataset), MDS (MosaicML) | the files or samples in them, read by the same rules |
 //! | `.bin` of nanoGPT, llm.c and Megatron | tokens, which must come from the run's own vocabulary |
 //!
+//! The content of a file shows its format where it can; otherwise its extension does.
+//!
 //! All but Parquet and `.bin` files may be compressed with gzip or zstd, and text may be in UTF-8 or UTF-16. Files may
 //! lie on this machine, on a web server, in S3, or in a data set on the Hugging Face Hub; see [`hub`].
 
@@ -20,13 +22,19 @@ mod columns;
 pub(crate) mod conversation;
 mod documents;
 mod file;
+mod first_rules;
 pub mod hub;
 mod item;
+mod objects;
 mod records;
+mod row;
 mod s3;
 mod selection;
 mod shards;
 mod signatures;
+mod stream;
+mod table;
+mod text;
 mod tokens;
 
 use std::collections::HashSet;
@@ -34,20 +42,14 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 
-pub use documents::documents;
+pub(crate) use documents::items;
+pub use documents::{documents, read_records};
 use file::MAX_DEPTH;
 pub use file::{
     Document, Documents, EXTENSIONS, Found, MAX_DOCUMENT_BYTES, Place, Reading, SourceError, SourceFile, Tally,
 };
 pub(crate) use file::{kind, record};
-pub(crate) use item::{Item, Items};
-
-use crate::rules::Rules;
-
-/// Returns what the file at `path` gives by `rules`; see [`documents`].
-pub(crate) fn items(_rules: Rules, name: &Path, path: &Path, how: &Reading) -> Items {
-    Box::new(documents(name, path, how).map(|document| document.map(Item::Document)))
-}
+pub(crate) use item::Item;
 
 /// Returns the files of the sources. A file stands for itself; a folder stands for the files below it that are meant for
 /// training, sorted by path, so that the same folder always gives the same data set. A file that is named twice counts
@@ -105,6 +107,40 @@ pub fn find(sources: &[PathBuf], name: &Path) -> Result<Option<Place>, SourceErr
         }
     }
     Ok(None)
+}
+
+/// Downloads a source file to `to`, as [`hub::download`] does. If it is a file of tokens with an index of Megatron
+/// beside it, downloads that to `to` with the extension `idx`.
+pub fn fetch(name: &Path, url: &str, limit: u64, to: &Path) -> Result<(), SourceError> {
+    hub::download(name, url, limit, to)?;
+    if name.extension().is_none_or(|extension| extension != "bin") {
+        return Ok(());
+    }
+    let (index, to) = (name.with_extension("idx"), to.with_extension("idx"));
+    let fetched = list(std::slice::from_ref(&index)).and_then(|mut found| match found.files.pop() {
+        Some(SourceFile {
+            place: Place::There(url),
+            bytes,
+            ..
+        }) => hub::download(&index, &url, bytes.unwrap_or(file::MAX_DOCUMENT_BYTES), &to),
+        Some(SourceFile {
+            place: Place::Here(path),
+            ..
+        }) => fs::copy(path, &to)
+            .map(drop)
+            .map_err(|error| SourceError::io(&to, error)),
+        None => Ok(()),
+    });
+    // Servers say in many ways that a file does not exist, and files of nanoGPT have no index.
+    if let Err(error) = fetched {
+        tracing::info!(
+            "{} is read as one stream of tokens, without an index: {error}",
+            name.display()
+        );
+        // Fails only if there is no such file.
+        let _ = fs::remove_file(&to);
+    }
+    Ok(())
 }
 
 /// Returns the name of a file or folder in messages and in the list of sources.

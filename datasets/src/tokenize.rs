@@ -50,6 +50,7 @@ impl<'a> Preprocessor<'a> {
     pub fn preprocess(&self, item: Item, file: usize) -> Result<Option<Preprocessed>, String> {
         let document = match item {
             Item::Document(document) => document,
+            Item::Skipped(_) => return Ok(None),
             Item::Conversation(conversation) => {
                 let messages = conversation.messages.iter().map(|message| serde_json::json!(message));
                 Document::Chat(messages.collect())

@@ -1,395 +1,328 @@
-//! Reads documents from a column of an Arrow file, such as `save_to_disk` of Hugging Face's `datasets` writes.
+//! Reads the rows of an Arrow file, such as `save_to_disk` of Hugging Face's `datasets` or `to_feather` of pandas writes.
 //!
-//! This module reads only texts, lists and structs. It replaces the library `arrow`, which reads the whole format but
-//! takes minutes to compile. The layout is that of Arrow's specification, "IPC streaming format". A file in the "IPC
-//! file format" is such a stream between the bytes `ARROW1` and an index, which is not read.
-//!
-//! ```text
-//! message   0xffffffff; length of the table, i32 LE (0: the end); a FlatBuffers table; values, if it has any
-//! ```
+//! The library decodes each message. This module takes the messages from the file, because the library's readers have
+//! no limit on the size of a batch, and need the positions of the columns before they tell their names.
 
-use std::io::{self, BufRead, Read};
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, BufRead, Read, Seek, SeekFrom};
+use std::iter;
 use std::path::Path;
+use std::sync::Arc;
 
-use serde_json::{Map, Value};
+use arrow_array::cast::AsArray;
+use arrow_array::types::{
+    Date32Type, Date64Type, Float16Type, Float32Type, Float64Type, TimestampMicrosecondType, TimestampMillisecondType,
+    TimestampNanosecondType, TimestampSecondType,
+};
+use arrow_array::{Array, ArrayRef, RecordBatch, downcast_dictionary_array, downcast_integer_array};
+use arrow_buffer::{ArrowNativeType, Buffer};
+use arrow_ipc::convert::try_fb_to_schema;
+use arrow_ipc::reader::{read_dictionary, read_footer_length, read_record_batch};
+use arrow_ipc::{root_as_footer, root_as_message};
+use arrow_schema::{DataType, Schema, TimeUnit};
 
-use super::file::{Documents, MAX_DOCUMENT_BYTES, Reader, SourceError, record};
-use super::records::{column_of, document};
+use super::file::{MAX_DOCUMENT_BYTES, Reader, SourceError};
+use super::row::{At, MAX_ROW_BYTES, Pick, Row, Rows, date, float, guarded, in_header, map, time, too_large, utf8};
+use crate::json::Json;
+use crate::rules::Rules;
 
-/// The first bytes of a file in the "IPC file format". A file in the streaming format begins with a message, and each
-/// message begins with [`STREAM`].
+/// The first bytes of a file in the "IPC file format", which ends with an index. A file in the "IPC streaming format"
+/// begins with a message, and each message begins with [`STREAM`].
 pub(super) const FILE: &[u8] = b"ARROW1\0\0";
 pub(super) const STREAM: &[u8] = b"\xff\xff\xff\xff";
-/// The largest depth of columns within columns.
-const MAX_DEPTH: usize = 16;
-/// The largest number of columns, including those within columns, and the largest size of a column's name in bytes.
-const MAX_FIELDS: usize = 1 << 16;
-const MAX_NAME_BYTES: usize = 1 << 10;
-/// How many times larger than its batch a column may become in memory. A hostile file can describe any number of values
-/// with the same few bytes.
-const MAX_GROWTH: usize = 64;
-
-/// Reads one column, batch by batch.
-pub(super) fn arrow(name: &Path, mut reader: Reader, column: Option<&str>) -> Result<Documents, SourceError> {
-    let failed = |error| SourceError::io(name, error);
-    let damaged = || {
-        record(
-            name,
-            "its header".to_owned(),
-            "not an Arrow file, or one that this version cannot read".to_owned(),
-        )
-    };
-    if reader.fill_buf().map_err(failed)?.starts_with(FILE) {
-        reader.consume(FILE.len());
-    }
-    if !reader.fill_buf().map_err(failed)?.starts_with(STREAM) {
-        return Err(damaged());
-    }
-    let schema = message(&mut reader).map_err(failed)?.ok_or_else(damaged)?;
-    let fields = schema
-        .header(1)
-        .and_then(|schema| fields(schema, 1, 0, &mut 0))
-        .ok_or_else(damaged)?;
-    let names: Vec<&str> = fields.iter().map(|field| field.name.as_str()).collect();
-    let at = column_of(&names, column).map_err(|fault| record(name, "its header".to_owned(), fault))?;
-    let (name, title) = (name.to_owned(), names[at].to_owned());
-    let (mut reader, mut number, mut rows) = (Some(reader), 0_u64, Vec::new().into_iter());
-    Ok(Box::new(std::iter::from_fn(move || {
-        loop {
-            if let Some(value) = rows.next() {
-                number += 1;
-                let read = document(&title, value);
-                return Some(read.map_err(|fault| record(&name, format!("row {number}"), fault)));
-            }
-            let batch = match message(reader.as_mut()?) {
-                Ok(Some(batch)) => batch,
-                Ok(None) => return None,
-                Err(error) => {
-                    reader = None;
-                    return Some(Err(SourceError::io(&name, error)));
-                }
-            };
-            match batch
-                .header(3)
-                .map(|header| column_values(header, &batch.body, &fields, at))
-            {
-                // A dictionary has no rows.
-                None if batch.header(2).is_some() => {}
-                Some(Some(values)) => rows = values.into_iter(),
-                _ => {
-                    reader = None;
-                    let place = format!("after row {number}");
-                    return Some(Err(record(&name, place, "damaged, or not text".to_owned())));
-                }
-            }
-        }
-    })))
-}
 
 struct Message {
-    table: Vec<u8>,
-    body: Vec<u8>,
+    header: Vec<u8>,
+    body: Buffer,
 }
 
-impl Message {
-    /// Returns the header of the message, if the message is of this kind: 1 schema, 2 dictionary, 3 batch of rows.
-    fn header(&self, kind: u8) -> Option<Table<'_>> {
-        let message = Table::root(&self.table)?;
-        (message.byte(1) == Some(kind)).then(|| message.table(2))?
+type Messages = Box<dyn Iterator<Item = Result<Message, String>>>;
+
+/// Reads the picked columns from the first message to the last.
+pub(super) fn stream(rules: Rules, name: &Path, mut reader: Reader, pick: Pick<'_>) -> Result<Rows, SourceError> {
+    let start = reader.fill_buf().map_err(|error| SourceError::io(name, error))?;
+    if let Some(rest) = start.strip_prefix(FILE) {
+        let padding = 8 * rest.chunks(8).take_while(|bytes| *bytes == [0; 8]).count();
+        reader.consume(FILE.len() + padding);
     }
+    let mut messages = iter::from_fn(move || message(&mut reader).transpose());
+    let schema = guarded(|| {
+        let first = messages.next().ok_or("it is empty")??;
+        let schema = root_as_message(&first.header).map_err(damaged)?.header_as_schema();
+        schema_of(schema)
+    });
+    rows(rules, name, schema, Box::new(messages), pick)
+}
+
+/// Reads the picked columns of a file with an index. Files of polars can be read only in this way.
+pub(super) fn indexed(rules: Rules, name: &Path, path: &Path, pick: Pick<'_>) -> Result<Rows, SourceError> {
+    let mut file = File::open(path).map_err(|error| SourceError::io(name, error))?;
+    let mut offsets = Vec::new();
+    let schema = guarded(|| {
+        let mut end = [0; 10];
+        let read = file.seek(SeekFrom::End(-10)).and_then(|_| file.read_exact(&mut end));
+        let length = read.ok().and_then(|()| read_footer_length(end).ok());
+        let length = length.ok_or("its end is missing")?;
+        file.seek(SeekFrom::End(-10 - length as i64)).map_err(damaged)?;
+        let footer = take(&mut file, length as u64)?;
+        let footer = root_as_footer(&footer).map_err(damaged)?;
+        let blocks = [footer.dictionaries(), footer.recordBatches()].into_iter().flatten();
+        offsets.extend(blocks.flatten().map(|block| block.offset() as u64));
+        schema_of(footer.schema())
+    });
+    let messages = offsets.into_iter().map(move |offset| {
+        file.seek(SeekFrom::Start(offset)).map_err(damaged)?;
+        message(&mut file)?.ok_or_else(|| damaged("a batch is missing"))
+    });
+    rows(rules, name, schema, Box::new(messages), pick)
+}
+
+fn schema_of(schema: Option<arrow_ipc::Schema<'_>>) -> Result<Schema, String> {
+    let schema = schema.ok_or("it names no columns")?;
+    match schema.endianness().equals_to_target_endianness() {
+        true => try_fb_to_schema(schema).map_err(damaged),
+        false => Err("its numbers are big-endian".to_owned()),
+    }
+}
+
+fn damaged(error: impl std::fmt::Display) -> String {
+    let reason = error.to_string();
+    format!("it is damaged: {}", reason.lines().next().unwrap_or_default())
 }
 
 /// Reads the next message, or returns `None` at the end.
-fn message(reader: &mut Reader) -> io::Result<Option<Message>> {
-    if reader.fill_buf()?.is_empty() {
-        return Ok(None);
+fn message(reader: &mut impl Read) -> Result<Option<Message>, String> {
+    let mut length = Vec::new();
+    reader.by_ref().take(4).read_to_end(&mut length).map_err(damaged)?;
+    // Files from before 2019 have no marker before the length.
+    if length == STREAM {
+        length = take(reader, 4)?;
     }
-    let start = take(reader, 8)?;
-    if !start.starts_with(STREAM) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged"));
-    }
-    let length = u32::from_le_bytes([start[4], start[5], start[6], start[7]]);
-    if length == 0 {
-        return Ok(None);
-    }
-    let table = take(reader, length.into())?;
-    let body = Table::root(&table).and_then(|message| message.long(3)).unwrap_or(0);
-    let body = take(reader, body)?;
-    Ok(Some(Message { table, body }))
+    let header = match length[..] {
+        [] | [0, 0, 0, 0] => return Ok(None),
+        [a, b, c, d] => take(reader, u32::from_le_bytes([a, b, c, d]).into())?,
+        _ => return Err(damaged("its end is missing")),
+    };
+    let length = root_as_message(&header).map_err(damaged)?.bodyLength();
+    let body = Buffer::from_vec(take(reader, length as u64)?);
+    Ok(Some(Message { header, body }))
 }
 
 /// Reads exactly `length` bytes. Memory grows with the bytes that arrive, since a damaged file may announce any length.
-fn take(reader: &mut Reader, length: u64) -> io::Result<Vec<u8>> {
+fn take(reader: &mut impl Read, length: u64) -> Result<Vec<u8>, String> {
+    must_fit(length)?;
     let mut bytes = Vec::new();
-    reader.take(length.min(MAX_DOCUMENT_BYTES)).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 == length {
-        true => Ok(bytes),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    match reader.take(length).read_to_end(&mut bytes) {
+        Ok(read) if read as u64 == length => Ok(bytes),
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error.to_string()),
+        _ => Err(damaged("its end is missing")),
     }
 }
 
-/// A FlatBuffers table: an offset to a list of its fields' places, then the fields.
-#[derive(Clone, Copy)]
-struct Table<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl<'a> Table<'a> {
-    fn root(bytes: &'a [u8]) -> Option<Self> {
-        let at = number(bytes, 0, 4)?;
-        Some(Self { bytes, at })
-    }
-
-    /// Returns the position of a field in `bytes`, or `None` if the field is left out because it has its default value.
-    fn field(&self, index: usize) -> Option<usize> {
-        let back = i32::from_le_bytes(self.bytes.get(self.at..self.at.checked_add(4)?)?.try_into().ok()?);
-        let places = usize::try_from(i64::try_from(self.at).ok()? - i64::from(back)).ok()?;
-        let entry = 4 + 2 * index;
-        if entry + 2 > number(self.bytes, places, 2)? {
-            return None;
-        }
-        let offset = number(self.bytes, places.checked_add(entry)?, 2)?;
-        (offset > 0).then(|| self.at.checked_add(offset))?
-    }
-
-    fn byte(&self, index: usize) -> Option<u8> {
-        self.bytes.get(self.field(index)?).copied()
-    }
-
-    fn long(&self, index: usize) -> Option<u64> {
-        number(self.bytes, self.field(index)?, 8).map(|number| number as u64)
-    }
-
-    /// Returns the position to which the offset at `place` points.
-    fn follow(&self, place: usize) -> Option<usize> {
-        place.checked_add(number(self.bytes, place, 4)?)
-    }
-
-    fn table(&self, index: usize) -> Option<Self> {
-        let at = self.follow(self.field(index)?)?;
-        Some(Self { at, ..*self })
-    }
-
-    /// Returns the position of a list's first element, and the number of elements.
-    fn list(&self, index: usize) -> Option<(usize, usize)> {
-        let at = self.follow(self.field(index)?)?;
-        let len = number(self.bytes, at, 4)?;
-        // Each element takes at least a byte, so if the list is longer than `bytes`, the file is damaged.
-        (len <= self.bytes.len()).then_some((at + 4, len))
-    }
-
-    fn tables(&self, index: usize) -> Option<Vec<Self>> {
-        let (start, len) = self.list(index)?;
-        let one = |i| {
-            Some(Self {
-                at: self.follow(start + 4 * i)?,
-                ..*self
-            })
-        };
-        (0..len).map(one).collect()
-    }
-
-    fn text(&self, index: usize) -> Option<&'a str> {
-        let (start, len) = self.list(index)?;
-        std::str::from_utf8(self.bytes.get(start..start.checked_add(len)?)?).ok()
+fn must_fit(bytes: u64) -> Result<(), String> {
+    match bytes > MAX_DOCUMENT_BYTES {
+        true => Err(format!(
+            "it is damaged, or has a batch of more than {} GiB: write smaller batches, or Parquet",
+            MAX_DOCUMENT_BYTES >> 30
+        )),
+        false => Ok(()),
     }
 }
 
-/// Reads a little-endian number of `width` bytes.
-fn number(bytes: &[u8], at: usize, width: usize) -> Option<usize> {
-    let bytes = bytes.get(at..at.checked_add(width)?)?;
-    let value = bytes
-        .iter()
-        .rev()
-        .fold(0, |value: u64, &byte| value << 8 | u64::from(byte));
-    usize::try_from(value).ok()
-}
-
-/// A column, or a part of a nested column.
-struct Field {
-    name: String,
-    kind: Kind,
-    parts: Vec<Self>,
-}
-
-#[derive(Clone, Copy)]
-enum Kind {
-    /// `width` is the size of an offset in bytes.
-    Text {
-        width: usize,
-    },
-    List {
-        width: usize,
-    },
-    Struct,
-    /// Another type, which is skipped. The number tells how many buffers it has in each batch.
-    Other(usize),
-}
-
-/// Reads the list of fields that a schema or a field has at `index`. `depth` is their level of
-/// nesting. `count` counts all fields of the file.
-fn fields(table: Table<'_>, index: usize, depth: usize, count: &mut usize) -> Option<Vec<Field>> {
-    let read = |field: Table<'_>| {
-        *count += 1;
-        let name = field.text(0).unwrap_or_default().to_owned();
-        if *count > MAX_FIELDS || name.len() > MAX_NAME_BYTES {
-            return None;
-        }
-        let is_dictionary = field.field(4).is_some();
-        // The numbers are those of the specification's `Type`.
-        let kind = match field.byte(2)? {
-            _ if is_dictionary => Kind::Other(2),
-            4 | 5 => Kind::Text { width: 4 },
-            19 | 20 => Kind::Text { width: 8 },
-            12 | 17 => Kind::List { width: 4 },
-            21 => Kind::List { width: 8 },
-            13 => Kind::Struct,
-            1 | 22 => Kind::Other(0),
-            16 => Kind::Other(1),
-            2 | 3 | 6..=11 | 15 | 18 => Kind::Other(2),
-            _ => return None,
-        };
-        let parts = match is_dictionary || field.field(5).is_none() {
-            true => Vec::new(),
-            false => fields(field, 5, depth + 1, count)?,
-        };
-        Some(Field { name, kind, parts })
+/// Refuses a batch that would take too much memory or time once it is decompressed.
+fn check_size(batch: arrow_ipc::RecordBatch<'_>, body: &[u8]) -> Result<(), String> {
+    // A compressed buffer begins with its full size.
+    let full = |buffer: &arrow_ipc::Buffer| {
+        let size = body.get(buffer.offset() as usize..)?.first_chunk()?;
+        u64::try_from(i64::from_le_bytes(*size)).ok()
     };
-    (depth < MAX_DEPTH).then(|| table.tables(index)?.into_iter().map(read).collect())?
-}
-
-/// The values of a column in one batch, or of a part of a nested column.
-enum Values<'a> {
-    Text {
-        offsets: &'a [u8],
-        width: usize,
-        bytes: &'a [u8],
-    },
-    List {
-        offsets: &'a [u8],
-        width: usize,
-        items: Box<Self>,
-    },
-    Struct(Vec<(&'a str, Self)>),
-    Other,
-}
-
-/// The buffers of a batch, taken in order.
-struct Buffers<'a> {
-    table: Table<'a>,
-    places: (usize, usize),
-    next: usize,
-    body: &'a [u8],
-}
-
-impl<'a> Buffers<'a> {
-    fn take(&mut self) -> Option<&'a [u8]> {
-        let (start, len) = self.places;
-        let place = (self.next < len).then_some(start + 16 * self.next)?;
-        self.next += 1;
-        let [offset, length] = [0, 8].map(|at| number(self.table.bytes, place + at, 8));
-        self.body.get(offset?..offset?.checked_add(length?)?)
+    let compressed = batch.buffers().filter(|_| batch.compression().is_some());
+    let sizes = compressed.into_iter().flatten().filter(|buffer| buffer.length() > 0);
+    let size = sizes.filter_map(full).fold(0, u64::saturating_add);
+    must_fit(size)?;
+    // A row takes at least one bit, unless all its columns are of the type null.
+    match batch.length() as u64 > 8 * (size + body.len() as u64) {
+        true => Err("it is damaged, or has no values".to_owned()),
+        false => Ok(()),
     }
+}
 
-    fn values(&mut self, field: &'a Field) -> Option<Values<'a>> {
-        if let Kind::Other(buffers) = field.kind {
-            for _ in 0..buffers {
-                self.take()?;
+struct Batches {
+    messages: Messages,
+    schema: Arc<Schema>,
+    picked: Vec<usize>,
+    dictionaries: HashMap<i64, ArrayRef>,
+}
+
+impl Batches {
+    fn next(&mut self) -> Result<Option<RecordBatch>, String> {
+        while let Some(Message { header, body }) = self.messages.next().transpose()? {
+            let header = root_as_message(&header).map_err(damaged)?;
+            let version = header.version();
+            if let Some(batch) = header.header_as_record_batch() {
+                check_size(batch, &body)?;
+                let (schema, picked) = (self.schema.clone(), Some(&self.picked[..]));
+                let batch = read_record_batch(&body, batch, schema, &self.dictionaries, picked, &version);
+                return batch.map(Some).map_err(damaged);
             }
-            field.parts.iter().try_for_each(|part| self.values(part).map(drop))?;
-            return Some(Values::Other);
+            let dictionary = header.header_as_dictionary_batch();
+            let dictionary = dictionary.ok_or_else(|| damaged("a message is no batch"))?;
+            dictionary.data().map(|batch| check_size(batch, &body)).transpose()?;
+            read_dictionary(&body, dictionary, &self.schema, &mut self.dictionaries, &version).map_err(damaged)?;
         }
-        // The first buffer tells which values are null. That buffer is not needed, because null texts and lists are
-        // stored as empty ones.
-        self.take()?;
-        Some(match field.kind {
-            Kind::Text { width } => Values::Text {
-                offsets: self.take()?,
-                width,
-                bytes: self.take()?,
-            },
-            Kind::List { width } => Values::List {
-                offsets: self.take()?,
-                width,
-                items: Box::new(self.values(field.parts.first()?)?),
-            },
-            _ => {
-                let parts = field
-                    .parts
-                    .iter()
-                    .map(|part| Some((part.name.as_str(), self.values(part)?)));
-                Values::Struct(parts.collect::<Option<_>>()?)
-            }
-        })
+        Ok(None)
     }
 }
 
-impl Values<'_> {
-    /// Returns a value, and subtracts its size in bytes from `room`. Returns `None` if it is damaged or too large.
-    fn at(&self, i: usize, room: &mut usize) -> Option<Value> {
-        *room = room.checked_sub(size_of::<Value>())?;
-        let range = |offsets: &[u8], width: usize| {
-            let offsets = offsets.get(i.checked_mul(width)?..)?;
-            Some(number(offsets, 0, width)?..number(offsets, width, width)?)
-        };
-        Some(match self {
-            Self::Text { offsets, width, bytes } => {
-                let text = bytes.get(range(offsets, *width)?)?;
-                *room = room.checked_sub(text.len())?;
-                Value::from(std::str::from_utf8(text).ok()?)
+fn rows(
+    rules: Rules,
+    name: &Path,
+    schema: Result<Schema, String>,
+    messages: Messages,
+    pick: Pick<'_>,
+) -> Result<Rows, SourceError> {
+    let schema = schema.map_err(|fault| in_header(name, format!("not an Arrow file that Murmur reads: {fault}")))?;
+    let names: Vec<&str> = schema.fields().iter().map(|field| field.name().as_str()).collect();
+    let picked = pick(&names).map_err(|fault| in_header(name, fault))?;
+    let titles: Vec<String> = picked.iter().map(|at| names[*at].to_owned()).collect();
+    let mut batches = Some(Batches {
+        messages,
+        schema: Arc::new(schema),
+        picked,
+        dictionaries: HashMap::new(),
+    });
+    let (name, mut at, mut columns, mut left) = (name.to_owned(), At("row", 0), Vec::new(), 0..0);
+    Ok(Box::new(iter::from_fn(move || {
+        at.1 += 1;
+        while left.is_empty() {
+            columns.clear();
+            let open = batches.as_mut()?;
+            match guarded(|| open.next()).transpose()? {
+                Ok(batch) => (left, columns) = (0..batch.num_rows(), batch.columns().to_vec()),
+                Err(fault) => {
+                    batches = None;
+                    return Some(Err(at.error(&name, fault)));
+                }
             }
-            Self::List { offsets, width, items } => {
-                let range = range(offsets, *width)?;
-                Value::Array(range.map(|item| items.at(item, room)).collect::<Option<_>>()?)
+        }
+        let (row, room) = (left.next()?, MAX_ROW_BYTES);
+        let mut values = Values { rules, room };
+        let field = |(title, column): (&String, &ArrayRef)| Ok((title.clone(), values.at(column, row)?));
+        let fields = guarded(|| titles.iter().zip(&columns).map(field).collect());
+        let row = fields.map(Json::Object).map(|value| Row { at, value });
+        Some(row.map_err(|fault| at.error(&name, fault)))
+    })))
+}
+
+/// Converts the values of one row.
+struct Values {
+    rules: Rules,
+    /// Number of bytes that the row may still take. A file can describe any number of values with a few bytes.
+    room: usize,
+}
+
+impl Values {
+    fn spend(&mut self, bytes: usize) -> Result<(), String> {
+        self.room = self.room.checked_sub(bytes).ok_or_else(too_large)?;
+        Ok(())
+    }
+
+    fn text(&mut self, bytes: &[u8]) -> Result<Json, String> {
+        self.spend(bytes.len())?;
+        utf8(bytes.to_vec()).map(Json::Text)
+    }
+
+    fn list(&mut self, items: &dyn Array) -> Result<Json, String> {
+        self.spend(items.len().saturating_mul(size_of::<Json>()))?;
+        let items = (0..items.len()).map(|item| self.at(items, item));
+        Ok(Json::List(items.collect::<Result<_, _>>()?))
+    }
+
+    /// The first rules know texts, lists and structs, and read a null one as an empty one. All else is null to them.
+    fn at(&mut self, array: &dyn Array, row: usize) -> Result<Json, String> {
+        let is_first = self.rules == Rules::First;
+        match array.data_type() {
+            _ if !is_first && array.is_null(row) => Ok(Json::Null),
+            DataType::Utf8 => self.text(array.as_string::<i32>().value(row).as_bytes()),
+            DataType::LargeUtf8 => self.text(array.as_string::<i64>().value(row).as_bytes()),
+            DataType::Binary => self.text(array.as_binary::<i32>().value(row)),
+            DataType::LargeBinary => self.text(array.as_binary::<i64>().value(row)),
+            DataType::List(_) => self.list(&array.as_list::<i32>().value(row)),
+            DataType::LargeList(_) => self.list(&array.as_list::<i64>().value(row)),
+            DataType::Struct(parts) => {
+                let mut fields = Vec::new();
+                for (part, values) in parts.iter().zip(array.as_struct().columns()) {
+                    self.spend(part.name().len() + size_of::<(String, Json)>())?;
+                    // If a message lacks a field that others have, the field is null in Arrow.
+                    match self.at(values, row)? {
+                        Json::Null if !is_first => {}
+                        value => fields.push((part.name().clone(), value)),
+                    }
+                }
+                Ok(Json::Object(fields))
             }
-            Self::Struct(parts) => {
-                let each = parts.iter().map(|(name, values)| {
-                    *room = room.checked_sub(name.len())?;
-                    Some(((*name).to_owned(), values.at(i, room)?))
-                });
-                Value::Object(each.collect::<Option<Map<_, _>>>()?)
+            DataType::Map(..) if is_first => self.list(&array.as_map().value(row)),
+            _ if is_first => Ok(Json::Null),
+            DataType::Map(..) => {
+                let all = array.as_map().value(row);
+                self.spend(all.len().saturating_mul(size_of::<(String, Json)>()))?;
+                map((0..all.len()).map(|at| Ok((self.at(all.column(0), at)?, self.at(all.column(1), at)?))))
             }
-            Self::Other => Value::Null,
-        })
+            DataType::Utf8View => self.text(array.as_string_view().value(row).as_bytes()),
+            DataType::BinaryView => self.text(array.as_binary_view().value(row)),
+            DataType::FixedSizeBinary(_) => self.text(array.as_fixed_size_binary().value(row)),
+            DataType::FixedSizeList(..) => self.list(&array.as_fixed_size_list().value(row)),
+            DataType::ListView(_) => self.list(&array.as_list_view::<i32>().value(row)),
+            DataType::LargeListView(_) => self.list(&array.as_list_view::<i64>().value(row)),
+            _ => downcast_dictionary_array!(
+                array => self.at(array.values(), array.keys().value(row).as_usize()),
+                _ => plain(array, row)
+            ),
+        }
     }
 }
 
-/// Returns the values of one column of a batch.
-fn column_values(batch: Table<'_>, body: &[u8], fields: &[Field], column: usize) -> Option<Vec<Value>> {
-    // Compressed batches are not supported: they are rare, and each buffer would have to be decompressed.
-    if batch.field(3).is_some() {
-        return None;
-    }
-    let rows = usize::try_from(batch.long(0).unwrap_or(0)).ok()?;
-    let mut buffers = Buffers {
-        table: batch,
-        places: batch.list(2)?,
-        next: 0,
-        body,
-    };
-    let mut values = Values::Other;
-    for field in &fields[..=column] {
-        values = buffers.values(field)?;
-    }
-    let mut room = MAX_GROWTH * body.len();
-    match values {
-        Values::Other => None,
-        values => (0..rows).map(|row| values.at(row, &mut room)).collect(),
-    }
+/// Converts a value of a fixed size.
+fn plain(array: &dyn Array, row: usize) -> Result<Json, String> {
+    Ok(match array.data_type() {
+        DataType::Null => Json::Null,
+        DataType::Boolean => Json::Bool(array.as_boolean().value(row)),
+        DataType::Float16 => float(array.as_primitive::<Float16Type>().value(row).to_f64()),
+        DataType::Float32 => float(array.as_primitive::<Float32Type>().value(row).into()),
+        DataType::Float64 => float(array.as_primitive::<Float64Type>().value(row)),
+        DataType::Date32 => date(array.as_primitive::<Date32Type>().value(row).into()),
+        DataType::Date64 => date(array.as_primitive::<Date64Type>().value(row).div_euclid(86_400_000)),
+        DataType::Timestamp(unit, _) => match unit {
+            TimeUnit::Second => time(array.as_primitive::<TimestampSecondType>().value(row), 1),
+            TimeUnit::Millisecond => time(array.as_primitive::<TimestampMillisecondType>().value(row), 1_000),
+            TimeUnit::Microsecond => time(array.as_primitive::<TimestampMicrosecondType>().value(row), 1_000_000),
+            TimeUnit::Nanosecond => time(
+                array.as_primitive::<TimestampNanosecondType>().value(row),
+                1_000_000_000,
+            ),
+        },
+        _ => downcast_integer_array!(
+            array => Json::Number(array.value(row).into()),
+            other => return Err(format!("Murmur cannot read values of the type {other}: convert them to text"))
+        ),
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use arrow_array::{ListArray, NullArray};
+    use arrow_buffer::OffsetBuffer;
+    use arrow_schema::Field;
+
     use super::*;
 
     #[test]
     fn eight_bytes_do_not_become_millions_of_values() {
-        let list = Values::List {
-            offsets: &[0, 0, 0, 0, 0, 0, 32, 0],
-            width: 4,
-            items: Box::new(Values::Other),
-        };
-        assert!(list.at(0, &mut (8 * MAX_GROWTH)).is_none());
+        let (item, count) = (Arc::new(Field::new("item", DataType::Null, true)), 1 << 30);
+        let items = Arc::new(NullArray::new(count));
+        let list = ListArray::new(item, OffsetBuffer::from_lengths([count]), items, None);
+        let (rules, room) = (Rules::CURRENT, MAX_ROW_BYTES);
+        assert_eq!(Values { rules, room }.at(&list, 0), Err(too_large()));
     }
 }

@@ -1,117 +1,102 @@
-//! Documents from a column of a Parquet file.
+//! Reads the rows of a Parquet file.
 
 use std::fs::File;
-use std::io::Read;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-use parquet::errors::ParquetError;
 use parquet::file::reader::{FileReader, SerializedFileReader};
+use parquet::record::Field;
 use parquet::record::reader::RowIter;
-use parquet::record::{Field, Row};
-use parquet::schema::types::{Type, TypePtr};
-use serde_json::{Map, Value};
+use parquet::schema::types::Type;
 
-use super::file::{Document, Documents, SourceError, record};
-use super::records::{column_of, document};
+use super::file::SourceError;
+use super::row::{At, Pick, Row, Rows, date, float, guarded, in_header, map, time, utf8};
+use crate::json::Json;
+use crate::rules::Rules;
 
-/// Returns whether a file begins as Parquet files do.
-pub(super) fn is_parquet(path: &Path) -> bool {
-    let mut start = [0; 4];
-    // Only regular files are read here: bytes read from a pipe would be lost.
-    let file = File::open(path)
-        .ok()
-        .filter(|file| file.metadata().is_ok_and(|found| found.is_file()));
-    file.is_some_and(|mut file| file.read_exact(&mut start).is_ok()) && start == *b"PAR1"
-}
+/// The first bytes of a Parquet file.
+pub(super) const PARQUET: &[u8] = b"PAR1";
 
-/// Reads one column, row group by row group.
-pub(super) fn parquet(name: &Path, path: &Path, column: Option<&str>) -> Result<Documents, SourceError> {
-    let damaged = |reason: String| record(name, "its header".to_owned(), format!("not a Parquet file: {reason}"));
+/// Reads the picked columns, row group by row group.
+pub(super) fn rows(rules: Rules, name: &Path, path: &Path, pick: Pick<'_>) -> Result<Rows, SourceError> {
     let file = File::open(path).map_err(|error| SourceError::io(name, error))?;
-    let (column, mut rows) = guarded(|| rows(file, column)).map_err(|fault| match fault {
-        Fault::Column(fault) => record(name, "its header".to_owned(), fault),
-        Fault::Damaged(reason) => damaged(reason),
-    })?;
-    let (name, mut number, mut is_over) = (name.to_owned(), 0_u64, false);
+    let mut rows = Some(guarded(|| open(file, pick)).map_err(|fault| in_header(name, fault))?);
+    let (name, mut at) = (name.to_owned(), At("row", 0));
     Ok(Box::new(std::iter::from_fn(move || {
-        if is_over {
-            return None;
+        at.1 += 1;
+        let open = rows.as_mut()?;
+        let row = guarded(|| open.next().transpose().map_err(|error| error.to_string())).transpose()?;
+        if row.is_err() {
+            // After an error, the library cannot find the next row.
+            rows = None;
         }
-        number += 1;
-        let row = guarded(|| rows.next().transpose().map_err(Fault::from)).transpose()?;
-        // After an error, the reader cannot find the next row.
-        is_over = row.is_err();
-        let read = row.map_err(|fault| fault.to_string());
-        let read = read.and_then(|row| document_of(&column, row));
-        Some(read.map_err(|fault| record(&name, format!("row {number}"), fault)))
+        let column = |(name, field)| match field {
+            Field::Str(text) => Ok((name, Json::Text(text))),
+            field => Ok((name, json(rules, &field)?)),
+        };
+        let fields = row.and_then(|row| guarded(|| row.into_columns().into_iter().map(column).collect()));
+        let row = fields.map(Json::Object).map(|value| Row { at, value });
+        Some(row.map_err(|fault| at.error(&name, fault)))
     })))
 }
 
-/// Why a Parquet file cannot be read.
-enum Fault {
-    /// The column is missing.
-    Column(String),
-    Damaged(String),
-}
-
-impl std::fmt::Display for Fault {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (Self::Column(reason) | Self::Damaged(reason)) = self;
-        f.write_str(reason)
-    }
-}
-
-impl From<ParquetError> for Fault {
-    fn from(error: ParquetError) -> Self {
-        Self::Damaged(error.to_string())
-    }
-}
-
-/// Runs `read`, and turns a panic into an error: the Parquet library panics on some damaged files.
-fn guarded<T>(read: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
-    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| Err(Fault::Damaged("it is damaged".to_owned())))
-}
-
-/// Returns the name of the column with the text, and the rows with this column alone.
-fn rows(file: File, column: Option<&str>) -> Result<(String, RowIter<'static>), Fault> {
-    let reader = SerializedFileReader::new(file)?;
+fn open(file: File, pick: Pick<'_>) -> Result<RowIter<'static>, String> {
+    let damaged = |error| format!("not a Parquet file, or one that was cut short: {error}");
+    let reader = SerializedFileReader::new(file).map_err(damaged)?;
     let schema = reader.metadata().file_metadata().schema_descr().root_schema_ptr();
-    let fields: &[TypePtr] = schema.get_fields();
+    let fields = schema.get_fields();
     let names: Vec<&str> = fields.iter().map(|field| field.name()).collect();
-    let field = fields[column_of(&names, column).map_err(Fault::Column)?].clone();
-    let name = field.name().to_owned();
-    let only = Type::group_type_builder(schema.name())
-        .with_fields(vec![field])
-        .build()?;
-    Ok((name, RowIter::from_file_into(Box::new(reader)).project(Some(only))?))
+    let picked = pick(&names)?.into_iter().map(|at| fields[at].clone());
+    let only = Type::group_type_builder(schema.name()).with_fields(picked.collect());
+    let rows = RowIter::from_file_into(Box::new(reader));
+    rows.project(Some(only.build().map_err(damaged)?)).map_err(damaged)
 }
 
-fn document_of(column: &str, row: Row) -> Result<Document, String> {
-    let (_, field) = row.into_columns().pop().ok_or("it is empty")?;
-    match field {
-        Field::Str(text) => document(column, Value::String(text)),
-        field => document(column, json(&field)),
-    }
-}
-
-/// Returns a value as JSON. Converts only the types that occur in messages; all others become null.
-fn json(field: &Field) -> Value {
-    match field {
-        Field::Str(text) => Value::String(text.clone()),
+fn json(rules: Rules, field: &Field) -> Result<Json, String> {
+    Ok(match field {
+        Field::Null => Json::Null,
+        Field::Str(text) => Json::Text(text.clone()),
         // Older programs do not mark text as such, so it is read as bytes.
-        Field::Bytes(bytes) => std::str::from_utf8(bytes.data()).map_or(Value::Null, Value::from),
-        Field::Bool(value) => Value::Bool(*value),
-        Field::Int(number) => Value::from(*number),
-        Field::Long(number) => Value::from(*number),
-        Field::Double(number) => Value::from(*number),
+        Field::Bytes(bytes) => match utf8(bytes.data().to_vec()) {
+            Err(_) if rules == Rules::First => Json::Null,
+            text => Json::Text(text?),
+        },
+        Field::Bool(value) => Json::Bool(*value),
+        Field::Int(number) => Json::Number((*number).into()),
+        Field::Long(number) => Json::Number((*number).into()),
+        Field::Double(number) => float(*number),
         Field::Group(row) => {
-            let each = row.get_column_iter().map(|(name, field)| (name.clone(), json(field)));
-            // If a message lacks a field that others have, the field is null in Parquet. Null fields are left out,
-            // because chat templates would treat them as present.
-            Value::Object(each.filter(|(_, value)| !value.is_null()).collect::<Map<_, _>>())
+            let mut fields = Vec::new();
+            for (name, field) in row.get_column_iter() {
+                // If a message lacks a field that others have, the field is null in Parquet. Null fields are left out,
+                // because chat templates would treat them as present.
+                match json(rules, field)? {
+                    Json::Null => {}
+                    value => fields.push((name.clone(), value)),
+                }
+            }
+            Json::Object(fields)
         }
-        Field::ListInternal(list) => Value::Array(list.elements().iter().map(json).collect()),
-        _ => Value::Null,
-    }
+        Field::ListInternal(list) => {
+            let items = list.elements().iter().map(|item| json(rules, item));
+            Json::List(items.collect::<Result<_, _>>()?)
+        }
+        _ if rules == Rules::First => Json::Null,
+        Field::Byte(number) => Json::Number((*number).into()),
+        Field::Short(number) => Json::Number((*number).into()),
+        Field::UByte(number) => Json::Number((*number).into()),
+        Field::UShort(number) => Json::Number((*number).into()),
+        Field::UInt(number) => Json::Number((*number).into()),
+        Field::ULong(number) => Json::Number((*number).into()),
+        Field::Float16(number) => float(number.to_f64()),
+        Field::Float(number) => float((*number).into()),
+        Field::Decimal(_) => float(field.to_string().parse().unwrap_or(f64::NAN)),
+        Field::MapInternal(all) => {
+            let entries = all.entries().iter();
+            map(entries.map(|(key, value)| Ok((json(rules, key)?, json(rules, value)?))))?
+        }
+        Field::Date(days) => date((*days).into()),
+        Field::TimestampMillis(ticks) => time(*ticks, 1_000),
+        Field::TimestampMicros(ticks) => time(*ticks, 1_000_000),
+        Field::TimeMillis(_) | Field::TimeMicros(_) => Json::Text(field.to_string()),
+    })
 }

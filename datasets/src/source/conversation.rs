@@ -17,6 +17,12 @@ pub(super) fn needs(name: &str, column: Option<&str>) -> bool {
     column == Some(name) || LISTS.contains(&name)
 }
 
+/// Returns whether a table with these columns may have texts or conversations.
+pub(super) fn fits(names: &[&str]) -> bool {
+    let has = |wanted: &str| names.iter().any(|name| name.trim().eq_ignore_ascii_case(wanted));
+    LISTS.into_iter().any(has) || has("text") || has("content")
+}
+
 /// Returns the conversation in a record, or `None` if the record has no layout of a conversation. `column` is the
 /// column that the user named.
 pub(super) fn read(record: &Json, column: Option<&str>) -> Option<Result<Conversation, String>> {

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The extensions of files that are taken from a folder, compressed or not. A file that the user names is taken with
-/// any extension.
+/// The extensions of the usual files with documents, compressed or not. A file that the user names is taken with any
+/// extension.
 pub const EXTENSIONS: [&str; 9] = ["txt", "md", "rst", "jsonl", "ndjson", "parquet", "arrow", "mds", "tar"];
 
-/// The largest size of a document in bytes. Whole documents are tokenized in memory.
+/// The largest size in bytes of a document, a batch or a shard that is read into memory as a whole.
 pub const MAX_DOCUMENT_BYTES: u64 = 1 << 31;
 
 /// The largest depth of nested folders.
@@ -208,25 +208,6 @@ pub(super) fn too_large(path: &Path) -> SourceError {
         path: path.to_owned(),
         limit: MAX_DOCUMENT_BYTES,
     }
-}
-
-/// Reads a whole file as text. Lines end as on Unix, so that a file from Windows gives the same text.
-pub(super) fn whole_text(path: &Path, reader: Reader) -> Result<String, SourceError> {
-    let bytes = whole(path, reader)?;
-    if let Some(offset) = bytes.iter().position(|&byte| byte == 0) {
-        return Err(SourceError::Binary {
-            path: path.to_owned(),
-            offset,
-        });
-    }
-    let text = String::from_utf8(bytes).map_err(|error| SourceError::NotUtf8 {
-        path: path.to_owned(),
-        offset: error.utf8_error().valid_up_to(),
-    })?;
-    Ok(match text.contains('\r') {
-        true => text.replace("\r\n", "\n"),
-        false => text,
-    })
 }
 
 /// Returns the extension in lower case, without the extension of a compressed file: `txt` for `a.TXT.gz`.

@@ -12,6 +12,7 @@ pub(crate) enum Item {
     /// A part of a long text, cut between any two characters. More parts or a [`Document::Text`] follow, and the latter
     /// ends the text.
     Part(String),
+    Skipped(String),
 }
 
 pub(crate) type Items = Box<dyn Iterator<Item = Result<Item, SourceError>>>;

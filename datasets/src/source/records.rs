@@ -1,180 +1,197 @@
-//! Documents from records: JSON, JSON lines, and tables.
+//! Finds the document in a record: a text, a conversation or tokens.
 
-use std::io::{BufRead, Read};
-use std::iter;
-use std::path::Path;
+use std::mem;
 
-use serde_json::{Map, Value, json};
+use super::conversation;
+use super::file::Document;
+use super::item::Item;
+use crate::json::Json;
 
-use super::file::{Document, Documents, MAX_DOCUMENT_BYTES, Reader, SourceError, record, too_large, whole_text};
+/// The usual names of columns with a text, in any letter case.
+const TEXTS: [&str; 2] = ["text", "content"];
+const TOKENS: &str = "input_ids";
+/// The column that marks padding among tokens with 0.
+const PADDING: &str = "attention_mask";
+/// Columns that mark tokens as not to be learned, each with its mark.
+const MASKS: [(&str, i64); 3] = [("labels", -100), ("completion_mask", 0), ("assistant_masks", 0)];
+/// The largest number of columns in a message, and of characters in the name of each.
+const SHOWN: usize = 20;
+const SHOWN_CHARACTERS: usize = 40;
 
-/// The usual names of columns with a text. Unless the user names a column, the first column that exists is read, of
-/// these and then of [`CHAT_COLUMNS`].
-const COLUMNS: [&str; 2] = ["text", "content"];
-const CHAT_COLUMNS: [&str; 2] = ["messages", "conversations"];
-
-pub(super) fn json_lines(path: &Path, reader: Reader, column: Option<String>) -> Documents {
-    let (path, mut reader, mut number) = (path.to_owned(), Some(reader), 0);
-    Box::new(iter::from_fn(move || {
-        loop {
-            let (mut line, open) = (Vec::new(), reader.as_mut()?);
-            number += 1;
-            match open.take(MAX_DOCUMENT_BYTES + 1).read_until(b'\n', &mut line) {
-                Ok(0) => return None,
-                Ok(_) if line.trim_ascii().is_empty() => continue,
-                Ok(read) if read as u64 > MAX_DOCUMENT_BYTES => {
-                    reader = None;
-                    return Some(Err(too_large(&path)));
-                }
-                Ok(_) => {}
-                Err(error) => {
-                    reader = None;
-                    return Some(Err(SourceError::io(&path, error)));
-                }
-            }
-            let document = serde_json::from_slice(&line)
-                .map_err(|error| format!("not JSON: {error}"))
-                .and_then(|value| field(value, column.as_deref()));
-            return Some(document.map_err(|fault| record(&path, at_line(number), fault)));
-        }
-    }))
-}
-
-/// Reads a JSON file: an array of objects, or one or more objects, one after the other.
-pub(super) fn json(path: &Path, reader: Reader, column: Option<&str>) -> Result<Documents, SourceError> {
-    let text = whole_text(path, reader)?;
-    let mut documents = Vec::new();
-    for value in serde_json::Deserializer::from_str(&text).into_iter() {
-        let value: Value =
-            value.map_err(|error| record(path, at_line(error.line() as u64), format!("not JSON: {error}")))?;
-        let values = match value {
-            Value::Array(values) => values,
-            value => vec![value],
-        };
-        for value in values {
-            let number = documents.len() as u64 + 1;
-            let document = field(value, column);
-            documents.push(document.map_err(|fault| record(path, format!("document {number}"), fault)));
-        }
+/// Returns the positions of the columns that [`item`] needs. `column` is the column that the user named.
+pub(super) fn pick(names: &[&str], column: Option<&str>) -> Result<Vec<usize>, String> {
+    let mut picked = texts(names, column);
+    let is_needed = |name: &str| conversation::needs(name.trim(), column);
+    let all = 0..names.len();
+    if column.is_none() || !picked.is_empty() {
+        picked.extend(all.clone().filter(|at| is_needed(names[*at])));
     }
-    Ok(Box::new(documents.into_iter()))
+    let lacks_text = column.is_none() && !conversation::fits(names);
+    if names.contains(&TOKENS) && (column == Some(TOKENS) || lacks_text) {
+        let is_for_tokens = |name| name == TOKENS || name == PADDING || MASKS.iter().any(|mask| mask.0 == name);
+        picked.extend(all.filter(|at| is_for_tokens(names[*at])));
+    } else if picked.is_empty() || lacks_text {
+        return Err(missing(names, column));
+    }
+    picked.sort_unstable();
+    picked.dedup();
+    // Of two columns with one name, the first counts.
+    picked.retain(|at| !names[..*at].contains(&names[*at]));
+    Ok(picked)
 }
 
-fn at_line(line: u64) -> String {
-    format!("line {line}")
+/// Returns the positions of the columns that may have the text, best first.
+fn texts(names: &[&str], column: Option<&str>) -> Vec<usize> {
+    let wanted = column.as_ref().map_or(&TEXTS[..], std::slice::from_ref);
+    let exact = |wanted: &&str| names.iter().position(|name| name == wanted);
+    let similar = |wanted: &&str| names.iter().position(|name| name.trim().eq_ignore_ascii_case(wanted));
+    let mut found: Vec<usize> = wanted.iter().filter_map(exact).collect();
+    if found.is_empty() {
+        found.extend(wanted.iter().filter_map(similar));
+    }
+    if found.is_empty() {
+        // `a.b` names the field `b` within the column `a`.
+        found.extend(column.and_then(|column| exact(&column.split_once('.')?.0)));
+    }
+    found
 }
 
-/// Returns the document that a value stands for: the value itself, or one field of an object.
-fn field(value: Value, column: Option<&str>) -> Result<Document, String> {
-    let mut object: Map<String, Value> = match value {
-        Value::String(text) => return Ok(Document::Text(text)),
-        Value::Object(object) => object,
-        other => return Err(format!("expected an object with a text, found {}", kind(&other))),
+fn missing(names: &[&str], column: Option<&str>) -> String {
+    let wanted = column.unwrap_or("text, content or messages");
+    format!(
+        "no column {wanted}; there are: {}. Name the one with the text: --column NAME, or `column` in the run file",
+        listed(names)
+    )
+}
+
+/// Lists the names of columns for a message. They come from the file, and may be anything.
+pub(super) fn listed(names: &[&str]) -> String {
+    let shown = |name: &&str| {
+        let name: String = name.chars().take(SHOWN_CHARACTERS).collect();
+        name.replace(char::is_control, "\u{fffd}")
     };
-    let names: Vec<&str> = object.keys().map(String::as_str).collect();
-    let name = names[column_of(&names, column)?].to_owned();
-    let value = object.remove(&name).unwrap_or_default();
-    document(&name, value)
+    names.iter().take(SHOWN).map(shown).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the document that the value of a column stands for.
-pub(super) fn document(column: &str, value: Value) -> Result<Document, String> {
-    match value {
-        Value::Null => Ok(Document::Text(String::new())),
-        Value::String(_) if CHAT_COLUMNS.contains(&column) => Err(format!(
-            "{column:?} is a text, not a list of messages; name its column with --column"
-        )),
-        Value::String(text) => Ok(Document::Text(text)),
-        Value::Array(messages) => {
-            let each = (1..).zip(messages);
-            let messages = each.map(|(number, one)| {
-                message(one).ok_or_else(|| format!("message {number}: expected an object with role and content"))
-            });
-            Ok(Document::Chat(messages.collect::<Result<_, _>>()?))
+/// Returns the document in a record. It may be empty.
+pub(super) fn item(mut record: Json, column: Option<&str>) -> Result<Item, String> {
+    let fields = match &mut record {
+        Json::Text(own) => return Ok(text(mem::take(own))),
+        Json::Object(fields) => fields,
+        Json::List(items) if matches!(items.first(), Some(Json::Number(_))) => return tokens(items, &Json::Null),
+        _ => {
+            let fault = || format!("expected an object with a text, found {}", record.kind());
+            return conversation::read(&record, None)
+                .ok_or_else(fault)?
+                .map(Item::Conversation);
         }
-        other => Err(format!(
-            "{column:?} is {}, not text; choose another column",
-            kind(&other)
-        )),
-    }
-}
-
-/// Returns a message with `role` and `content`, or `None` if the value is no message. Some data sets have `from` and
-/// `value` instead, and call the two sides `human` and `gpt`; these are converted.
-fn message(value: Value) -> Option<Value> {
-    let Value::Object(mut message) = value else { return None };
-    if message.contains_key("from")
-        && let Some(value) = message.remove("value")
+    };
+    // Of two fields with one name, the last counts in JSON.
+    let names: Vec<&str> = fields.iter().rev().map(|(name, _)| name.as_str()).collect();
+    let found = texts(&names, column).into_iter().map(|at| names.len() - 1 - at);
+    let at = found.min_by_key(|at| fields[*at].1 == Json::Null);
+    if let Some(at) = at
+        && let (None, Json::Text(own)) = (column, &mut fields[at].1)
+        && !own.trim().is_empty()
     {
-        let from = message.remove("from")?;
-        let role = match from.as_str()? {
-            "human" => "user",
-            "gpt" => "assistant",
-            other => other,
-        };
-        return Some(json!({"role": role, "content": value}));
+        return Ok(text(mem::take(own)));
     }
-    let has = |name| message.get(name).is_some_and(|value| !value.is_null());
-    // A message that calls a tool may have no content.
-    (has("role") && (has("content") || message.len() > 1)).then_some(Value::Object(message))
-}
-
-/// Returns the position of the column that has the text.
-pub(super) fn column_of(names: &[&str], column: Option<&str>) -> Result<usize, String> {
-    let usual = [COLUMNS, CHAT_COLUMNS].concat();
-    let wanted = column.map_or(usual, |column| vec![column]);
-    let found = wanted
-        .iter()
-        .find_map(|wanted| names.iter().position(|name| name == wanted));
-    found.ok_or_else(|| {
-        let list = |names: &[&str]| names.join(", ");
-        format!(
-            "no column {}; there are: {}",
-            wanted.join(", "),
-            list(&names[..names.len().min(20)])
-        )
-    })
-}
-
-fn kind(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "true or false",
-        Value::Number(_) => "a number",
-        Value::String(_) => "text",
-        Value::Array(_) => "a list",
-        Value::Object(_) => "an object",
-    }
-}
-
-/// Reads a column of a CSV or TSV file with a header. Columns are separated by commas, semicolons or tabs, whichever is
-/// most frequent in the header.
-pub(super) fn table(path: &Path, mut reader: Reader, column: Option<&str>) -> Result<Documents, SourceError> {
-    let start = reader.fill_buf().map_err(|error| SourceError::io(path, error))?;
-    let header = start.split(|&byte| byte == b'\n').next().unwrap_or_default();
-    let count = |sign: &u8| header.iter().filter(|byte| *byte == sign).count();
-    let delimiter = [b',', b';', b'\t'].into_iter().rev().max_by_key(count).unwrap_or(b',');
-    let mut rows = csv::ReaderBuilder::new()
-        .delimiter(delimiter)
-        .flexible(true)
-        .from_reader(reader);
-    let failed = {
-        let path = path.to_owned();
-        move |error: csv::Error| {
-            let line = at_line(error.position().map_or(1, csv::Position::line));
-            match error.into_kind() {
-                csv::ErrorKind::Io(error) => SourceError::io(&path, error),
-                csv::ErrorKind::Utf8 { err, .. } => record(&path, line, err.to_string()),
-                other => record(&path, line, format!("not a table: {other:?}")),
-            }
-        }
+    let Some(at) = at else {
+        return without_text(&record, column);
     };
-    let names = rows.headers().map_err(&failed)?.clone();
-    let names: Vec<&str> = names.iter().map(str::trim).collect();
-    let at = column_of(&names, column).map_err(|fault| record(path, at_line(1), fault))?;
-    let texts = rows.into_records().map(move |row| {
-        row.map(|row| Document::Text(row.get(at).unwrap_or_default().to_owned()))
-            .map_err(&failed)
-    });
-    Ok(Box::new(texts))
+    let name = fields[at].0.clone();
+    let value = &mut fields[at].1;
+    if let Some(path) = column.and_then(|column| column.strip_prefix(&name)?.strip_prefix('.')) {
+        return match mem::take(value) {
+            Json::Null => Ok(text(String::new())),
+            inner @ Json::Object(_) => item(inner, Some(path)),
+            other => Err(format!("{name:?} is {}, and has no field {path:?}", other.kind())),
+        };
+    }
+    let is_for_text = !texts(&[&name], None).is_empty() || !conversation::fits(&[&name]);
+    if let Some(sentences) = sentences(value).filter(|_| is_for_text) {
+        return Ok(text(sentences));
+    }
+    // If the usual column is blank, another may have a conversation.
+    let is_only = column.is_some() || !matches!(value, Json::Null | Json::Text(_));
+    if let Some(Json::List(ids)) = record.get(&name)
+        && matches!(ids.first(), Some(Json::Number(_)))
+    {
+        return tokens(ids, &record);
+    }
+    if let Some(conversation) = conversation::read(&record, is_only.then_some(&name)) {
+        return conversation.map(Item::Conversation);
+    }
+    match record.get(&name) {
+        None => Ok(text(String::new())),
+        Some(Json::Text(own)) => Ok(text(own.clone())),
+        Some(Json::Object(inner)) if !inner.is_empty() => Err(format!(
+            "{name:?} is an object, not text: name one of its fields, as in --column {}",
+            listed(&[&format!("{name}.{}", inner[0].0)])
+        )),
+        Some(other) => Err(format!("{name:?} is {}, not text; choose another column", other.kind())),
+    }
+}
+
+/// Returns the document in an object that has no column with a text.
+fn without_text(record: &Json, column: Option<&str>) -> Result<Item, String> {
+    let Json::Object(fields) = record else {
+        return Err(missing(&[], column));
+    };
+    if column.is_none() {
+        if let Some(conversation) = conversation::read(record, None) {
+            return conversation.map(Item::Conversation);
+        }
+        if let Some(Json::List(ids)) = record.get(TOKENS) {
+            return tokens(ids, record);
+        }
+    }
+    let names: Vec<&str> = fields.iter().map(|(name, _)| name.as_str()).collect();
+    let is_blank = |value: &Json| *value == Json::Null || value.as_str().is_some_and(|text| text.trim().is_empty());
+    let mut picked = pick(&names, column)?.into_iter().map(|at| &fields[at]);
+    match picked.find(|(_, value)| !is_blank(value)) {
+        None => Ok(text(String::new())),
+        Some((name, value)) => Err(format!(
+            "{name:?} is {}, not a list of messages or a whole conversation; name the column with the text with --column",
+            value.kind()
+        )),
+    }
+}
+
+fn text(text: String) -> Item {
+    Item::Document(Document::Text(text))
+}
+
+/// Returns a list of sentences or paragraphs as one text, with a line for each.
+fn sentences(value: &Json) -> Option<String> {
+    let Json::List(items) = value else { return None };
+    let lines: Vec<&str> = items.iter().map(Json::as_str).collect::<Option<_>>()?;
+    // Messages may be stored as JSON in texts.
+    let is_json = !lines.is_empty() && lines.iter().all(|line| line.starts_with("{\"") && line.ends_with('}'));
+    (!is_json).then(|| lines.join("\n"))
+}
+
+/// Returns the tokens of a record without their padding.
+fn tokens(ids: &[Json], record: &Json) -> Result<Item, String> {
+    let number = |value: &Json| match value {
+        Json::Number(number) => number.as_i64(),
+        Json::Bool(value) => Some((*value).into()),
+        _ => None,
+    };
+    let is_marked = |column: &str, at: usize, mark: i64| match record.get(column) {
+        Some(Json::List(marks)) => marks.get(at).and_then(number) == Some(mark),
+        _ => false,
+    };
+    let kept: Vec<usize> = (0..ids.len()).filter(|at| !is_marked(PADDING, *at, 0)).collect();
+    // No model predicts the first token, so its mark says nothing.
+    let hides = |(column, mark): &&(&str, i64)| kept.iter().skip(1).any(|at| is_marked(column, *at, *mark));
+    if let Some((column, _)) = MASKS.iter().find(hides) {
+        return Err(format!(
+            "{column:?} marks tokens that are not to be learned, and Murmur would learn them: give the conversations themselves, or remove that column"
+        ));
+    }
+    let id = |at: &usize| u32::try_from(number(&ids[*at])?).ok();
+    let ids = kept.iter().map(id).collect::<Option<_>>();
+    let ids = ids.ok_or("expected tokens, which are whole numbers from 0")?;
+    Ok(Item::Document(Document::Tokens { ids, is_whole: true }))
 }

@@ -146,13 +146,33 @@ pub(super) fn choose(
     Ok(chosen.files.into_iter().map(|(index, _)| index).collect())
 }
 
+/// Returns why a file in a tar archive is left out, if it is. An archive is read once, so each name decides alone.
+pub(super) fn leaves_out_member(archive: &Path, name: &str) -> Option<String> {
+    let is_for_tests = |name: &str| part(name, |mark| mark.is_alone) == Some(Part::Test);
+    // The folder at the top of an archive is the archive's own name.
+    let below = name.trim_start_matches("./").split_once('/');
+    let is_named = |top: &str| {
+        archive
+            .file_name()
+            .is_some_and(|own| own.to_string_lossy().starts_with(top))
+    };
+    let below = below.filter(|(top, _)| is_named(top)).map_or(name, |(_, below)| below);
+    Some(match format(name) {
+        _ if is_hidden(name) => "hidden".to_owned(),
+        _ if is_description(name) => "describing the data".to_owned(),
+        Some(format) if format != Format::Markup && is_for_tests(below) => "for tests".to_owned(),
+        Some(_) if extension(Path::new(name)) != "bin" => return None,
+        _ => kind(Path::new(name)),
+    })
+}
+
 /// Returns whether a path is hidden, or lies in a folder that a program made for itself.
 pub(super) fn is_hidden(name: &str) -> bool {
     let is_own = |part: &str| part.starts_with('.') && part != "." && part != ".." || part == "__MACOSX";
     name.split('/').any(is_own)
 }
 
-pub(super) fn is_description(name: &str) -> bool {
+fn is_description(name: &str) -> bool {
     let own = file_name(name).to_lowercase();
     PUBLISHED.contains(&own.as_str()) || DESCRIPTIONS.contains(&own.as_str())
 }

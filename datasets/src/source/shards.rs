@@ -1,74 +1,77 @@
-//! Reads documents from files that hold many small texts: tar archives, as WebDataset writes them, and MosaicML's MDS
-//! shards.
+//! Reads files that hold many small texts: tar archives, as WebDataset writes them, and MosaicML's MDS shards.
 
-use std::io::{self, Cursor, Read};
-use std::path::Path;
-use std::sync::mpsc::{self, SyncSender};
+use std::io::{self, BufReader, Cursor, Read};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 
 use serde::Deserialize;
-use serde_json::Value;
 
-use super::file::{
-    Document, Documents, EXTENSIONS, MAX_DOCUMENT_BYTES, Reader, Reading, SourceError, extension, failed, record,
-    too_large, whole,
-};
-use super::records::{column_of, document};
+use super::file::{Reader, SourceError, whole};
+use super::row::{At, Pick, Row, Rows, in_header};
+use crate::json::Json;
 
-/// Number of documents that the thread for a tar archive may read before the caller takes them.
-const WAITING: usize = 64;
+/// Number of files that the thread for a tar archive may read before the caller takes them.
+const WAITING: usize = 16;
+/// Number of bytes of a file that this thread hands on at once.
+const PIECE: usize = 1 << 20;
 
-/// A function that reads the documents of a file, in the format that its extension names.
-type ReadFile = fn(&Path, Reader, &Reading) -> Result<Documents, SourceError>;
+/// A file in an archive: its path there, and its bytes.
+type Member = io::Result<(PathBuf, Reader)>;
 
-/// Reads the text files in a tar archive with `read`. A `.json` file that gives no text is left out: in WebDataset,
-/// such files describe other files.
-pub(super) fn tar(name: &Path, reader: Reader, how: &Reading, read: ReadFile) -> Documents {
+/// Returns the files in a tar archive. The caller must drop each before it takes the next.
+pub(super) fn tar(reader: Reader) -> impl Iterator<Item = Member> {
     // The files of an archive borrow from the archive, so an iterator over them cannot be returned. Instead, a thread
-    // reads them and sends their documents.
+    // reads them and sends their bytes.
     let (sender, receiver) = mpsc::sync_channel(WAITING);
-    let (name, how) = (name.to_owned(), how.clone());
     thread::spawn(move || {
-        if let Err(error) = members(&name, reader, &how, read, &sender) {
-            // Sending fails if nobody takes the documents any more. Then nobody needs the error.
-            let _ = sender.send(Err(SourceError::io(&name, error)));
+        if let Err(error) = members(reader, &sender) {
+            // Sending fails if nobody takes the files any more. Then nobody needs the error.
+            let _ = sender.send(Err(error));
         }
     });
-    Box::new(receiver.into_iter())
+    receiver.into_iter()
 }
 
-fn members(
-    name: &Path,
-    reader: Reader,
-    how: &Reading,
-    read: ReadFile,
-    sender: &SyncSender<Result<Document, SourceError>>,
-) -> io::Result<()> {
+fn members(reader: Reader, sender: &SyncSender<Member>) -> io::Result<()> {
     for member in tar::Archive::new(reader).entries()? {
-        let member = member?;
-        let path = name.join(member.path()?);
-        let (kind, is_file) = (extension(&path), member.header().entry_type().is_file());
-        let may_describe = kind == "json";
-        if !is_file || !(EXTENSIONS.contains(&kind.as_str()) || may_describe || kind == "csv" || kind == "tsv") {
+        let mut member = member?;
+        if !member.header().entry_type().is_file() {
             continue;
         }
-        let mut bytes = Vec::new();
-        member.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
-            if sender.send(Err(too_large(&path))).is_err() {
-                return Ok(());
-            }
-            continue;
+        let (path, mut left) = (member.path()?.into_owned(), member.size());
+        let mut piece = |left: &mut u64| {
+            let mut bytes = vec![0; (*left).min(PIECE as u64) as usize];
+            *left -= bytes.len() as u64;
+            member.read_exact(&mut bytes).map(|()| bytes)
+        };
+        let (more, rest) = mpsc::sync_channel(1);
+        let first = Cursor::new(piece(&mut left)?);
+        let reader: Reader = match left {
+            0 => Box::new(first),
+            _ => Box::new(BufReader::with_capacity(PIECE, Pieces { now: first, rest })),
+        };
+        if sender.send(Ok((path, reader))).is_err() {
+            break;
         }
-        let documents = read(&path, Box::new(Cursor::new(bytes)), how);
-        let documents = documents.unwrap_or_else(failed);
-        for document in documents.filter(|document| !may_describe || document.is_ok()) {
-            if sender.send(document).is_err() {
-                return Ok(());
-            }
-        }
+        while left > 0 && more.send(piece(&mut left)?).is_ok() {}
     }
     Ok(())
+}
+
+/// Reads a large file of an archive as its pieces arrive.
+struct Pieces {
+    now: Cursor<Vec<u8>>,
+    rest: Receiver<Vec<u8>>,
+}
+
+impl Read for Pieces {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.now.position() == self.now.get_ref().len() as u64 {
+            self.now = Cursor::new(self.rest.recv().unwrap_or_default());
+        }
+        self.now.read(buffer)
+    }
 }
 
 /// The header of an MDS shard, which describes the columns of its samples.
@@ -80,22 +83,16 @@ struct Columns {
     column_sizes: Vec<Option<usize>>,
 }
 
-/// Reads one column of an MDS shard.
+/// Reads the picked columns of an MDS shard.
 ///
 /// ```text
 /// shard    number of samples n, u32 LE; n + 1 offsets of samples in the shard, u32 LE; the description of the columns,
 ///          in JSON; samples
 /// sample   the size of each value in a column without a fixed size, u32 LE; the values
 /// ```
-pub(super) fn mds(name: &Path, reader: Reader, column: Option<&str>) -> Result<Documents, SourceError> {
+pub(super) fn mds(name: &Path, reader: Reader, pick: Pick<'_>) -> Result<Rows, SourceError> {
     let bytes = whole(name, reader)?;
-    let damaged = || {
-        record(
-            name,
-            "its header".to_owned(),
-            "not an MDS shard, or a damaged one".to_owned(),
-        )
-    };
+    let damaged = || in_header(name, "not an MDS shard, or a damaged one");
     let count = number(&bytes, 0).ok_or_else(damaged)?;
     let offsets = (0..=count)
         .map(|i| number(&bytes, 4 + 4 * i))
@@ -104,22 +101,25 @@ pub(super) fn mds(name: &Path, reader: Reader, column: Option<&str>) -> Result<D
     let header = bytes.get(4 + 4 * offsets.len()..offsets[0]).ok_or_else(damaged)?;
     let columns: Columns = serde_json::from_slice(header).map_err(|_| damaged())?;
     let names: Vec<&str> = columns.column_names.iter().map(String::as_str).collect();
-    let at = column_of(&names, column).map_err(|fault| record(name, "its header".to_owned(), fault))?;
-    let (title, name) = (names[at].to_owned(), name.to_owned());
-    let is_json = columns
-        .column_encodings
-        .get(at)
-        .is_some_and(|encoding| encoding == "json");
+    let picked = pick(&names).map_err(|fault| in_header(name, fault))?;
+    let name = name.to_owned();
     let samples = (0..count).map(move |i| {
-        let sample = bytes.get(offsets[i]..offsets[i + 1]);
-        let value = sample.and_then(|sample| value_at(sample, &columns.column_sizes, at));
-        let value = value.and_then(|value| match is_json {
-            true => serde_json::from_slice(value).ok(),
-            false => std::str::from_utf8(value).ok().map(Value::from),
-        });
-        let value = value.ok_or_else(|| format!("{title:?} is not text, or damaged"));
-        let read = value.and_then(|value| document(&title, value));
-        read.map_err(|fault| record(&name, format!("sample {}", i + 1), fault))
+        let field = |column: &usize| {
+            let (title, sample) = (&columns.column_names[*column], bytes.get(offsets[i]..offsets[i + 1]));
+            let value = sample.and_then(|sample| value_at(sample, &columns.column_sizes, *column));
+            let value = value.and_then(|value| match columns.column_encodings.get(*column) {
+                Some(encoding) if encoding == "json" => serde_json::from_slice(value).ok(),
+                _ => String::from_utf8(value.to_vec()).ok().map(Json::Text),
+            });
+            let value = value.ok_or_else(|| format!("{title:?} is not text, or damaged"))?;
+            Ok((title.clone(), value))
+        };
+        let (at, fields) = (
+            At("sample", i as u64 + 1),
+            picked.iter().map(field).collect::<Result<_, String>>(),
+        );
+        let value = Json::Object(fields.map_err(|fault| at.error(&name, fault))?);
+        Ok(Row { at, value })
     });
     Ok(Box::new(samples))
 }
