@@ -44,7 +44,7 @@ pub struct EvalArgs {
     /// After a text, show this many of the most likely next tokens.
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub top: usize,
-    /// Answer the multiple-choice questions in this file: one JSON object a line, {"question": …, "choices": […], "answer": 0 or "A"}.
+    /// Answer the multiple-choice questions in this file: one JSON object a line, {"question": …, "choices": […], "answer": 0 or "A"}, or a table with the columns question, A, B, … and answer.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["text", "file", "ids"])]
     pub tasks: Option<PathBuf>,
     /// Write a proof of the result to this file, for `murmur audit`. A peer signs it with its key.

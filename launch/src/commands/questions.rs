@@ -1,91 +1,22 @@
 //! Files of multiple-choice questions, for `eval --tasks` and the audits of its proofs.
 //!
-//! Each line is a JSON object: `{"question": "…", "choices": ["…", "…"], "answer": 0}`. The answer is a number from 0,
-//! a letter from A, or the text of a choice. Files of the benchmark ARC, whose choices have labels, need no conversion.
-//! The model reads each choice after the question and a space, as lm-evaluation-harness does.
+//! Each record is a question: `{"question": "…", "choices": ["…", "…"], "answer": 0}`, in JSON, a table, Parquet or Arrow;
+//! see [`layout`]. The model reads each choice after the question and a space, as lm-evaluation-harness does.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
+mod layout;
+
 use std::path::Path;
 
 use anyhow::Result;
 use coordinatorless::types::Hash;
 use observer::output::usage;
-use serde::Deserialize;
-use serde_json::Value;
 use trainer::eval::MultipleChoice;
 
+use self::layout::{Answers, Question};
 use crate::vocabulary::Vocabulary;
 
-/// Maximum length of a line in bytes.
-const MAX_LINE: u64 = 1 << 20;
 /// Maximum number of questions in a file.
 const MAX_QUESTIONS: usize = 1_000_000;
-
-#[derive(Debug, PartialEq, Deserialize)]
-struct Question {
-    question: String,
-    choices: Vec<String>,
-    answer: Value,
-}
-
-/// A question of the benchmark ARC: as its authors publish it, or with the choices beside the question, as on Hugging
-/// Face.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum ArcQuestion {
-    Published {
-        question: Stem,
-        #[serde(rename = "answerKey")]
-        answer: String,
-    },
-    Columns {
-        question: String,
-        choices: Columns,
-        #[serde(rename = "answerKey")]
-        answer: String,
-    },
-}
-
-#[derive(Deserialize)]
-struct Stem {
-    stem: String,
-    choices: Vec<Labelled>,
-}
-
-#[derive(Deserialize)]
-struct Labelled {
-    text: String,
-    label: String,
-}
-
-#[derive(Deserialize)]
-struct Columns {
-    text: Vec<String>,
-    label: Vec<String>,
-}
-
-impl From<ArcQuestion> for Question {
-    fn from(arc: ArcQuestion) -> Self {
-        let (question, choices, labels, answer) = match arc {
-            ArcQuestion::Published { question, answer } => {
-                let (texts, labels) = question.choices.into_iter().map(|one| (one.text, one.label)).unzip();
-                (question.stem, texts, labels, answer)
-            }
-            ArcQuestion::Columns {
-                question,
-                choices,
-                answer,
-            } => (question, choices.text, choices.label, answer),
-        };
-        let place = labels.iter().position(|label: &String| *label == answer);
-        Self {
-            question,
-            choices,
-            answer: place.map_or(Value::String(answer), Value::from),
-        }
-    }
-}
 
 /// Returns the hash of a file of questions, which identifies it in proofs.
 ///
@@ -101,18 +32,33 @@ pub fn hash_of(file: &Path) -> Result<Hash> {
 /// Reads a file of questions as tokens.
 ///
 /// # Errors
-/// A line is not a question (exit code 2).
+/// A record is not a question, or its answer can be read in two ways (exit code 2).
 pub fn read(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
-    read_with(file, |question, wrong| item(question, vocabulary, &wrong))
+    read_with(file, Answers::of, |question, answer, wrong| {
+        item(question, answer, vocabulary, &wrong)
+    })
 }
 
-/// Reads a file of questions as the release of protocol 8 did, for its proofs: a question keeps all its tokens, even if
-/// they change with the choice that follows.
+/// Reads a file of questions as the release of protocol 15 did, for its proofs: an answer that is the text of a choice
+/// means that choice, whatever the other answers are.
+///
+/// # Errors
+/// See [`read`].
+pub fn read_as_protocol_15(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
+    read_with(
+        file,
+        |_| Answers::TextFirst,
+        |question, answer, wrong| item(question, answer, vocabulary, &wrong),
+    )
+}
+
+/// Reads a file of questions as the release of protocol 8 did, for its proofs: also, a question keeps all its tokens,
+/// even if they change with the choice that follows.
 ///
 /// # Errors
 /// See [`read`].
 pub fn read_as_protocol_8(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
-    read_with(file, |question, wrong| {
+    let item = |question: &Question, answer, _: Wrong<'_>| {
         let before = vocabulary.encode(&question.question)?;
         let choice = |choice: &String| {
             let whole = vocabulary.encode(&format!("{} {choice}", question.question))?;
@@ -121,57 +67,51 @@ pub fn read_as_protocol_8(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<Mu
         Ok(MultipleChoice {
             choices: question.choices.iter().map(choice).collect::<Result<_>>()?,
             question: before,
-            answer: answer(question).map_err(wrong)?,
+            answer,
         })
-    })
+    };
+    read_with(file, |_| Answers::TextFirst, item)
 }
 
-/// `item` tokenizes a question. Its second argument makes an error that names the line.
+/// Makes an error that names the place of a question.
+type Wrong<'a> = &'a dyn Fn(String) -> anyhow::Error;
+
+/// `answers` decides how the answers are read. `item` tokenizes a question, given the index of its right choice.
 fn read_with(
     file: &Path,
-    item: impl Fn(&Question, &dyn Fn(String) -> anyhow::Error) -> Result<MultipleChoice>,
+    answers: fn(&[Question]) -> Answers,
+    item: impl Fn(&Question, usize, Wrong<'_>) -> Result<MultipleChoice>,
 ) -> Result<Vec<MultipleChoice>> {
-    let opened = File::open(file).map_err(|error| usage(format!("cannot open {}: {error}", file.display())))?;
-    let mut reader = BufReader::new(opened);
-    let mut items = Vec::new();
-    for number in 1.. {
-        let mut line = Vec::new();
-        let length = reader.by_ref().take(MAX_LINE + 1).read_until(b'\n', &mut line)?;
-        let wrong = |what: String| usage(format!("{}: line {number}: {what}", file.display()));
-        if length == 0 {
-            break;
+    let wrong = |place: &str, what: String| usage(format!("{}, {place}: {what}", file.display()));
+    let (mut places, mut questions) = (Vec::new(), Vec::new());
+    for record in datasets::source::read_records(file, layout::is_header, layout::is_needed).map_err(usage)? {
+        let (place, record) = record.map_err(usage)?;
+        if questions.len() == MAX_QUESTIONS {
+            return Err(wrong(&place, format!("expected at most {MAX_QUESTIONS} questions")));
         }
-        if length as u64 > MAX_LINE || items.len() >= MAX_QUESTIONS {
-            return Err(wrong(format!(
-                "expected lines of at most {MAX_LINE} bytes, at most {MAX_QUESTIONS} of them"
-            )));
-        }
-        if line.iter().all(u8::is_ascii_whitespace) {
-            continue;
-        }
-        let arc = || serde_json::from_slice::<ArcQuestion>(&line).map(Question::from);
-        let question: Question = serde_json::from_slice(&line).or_else(|error| arc().map_err(|_| error)).map_err(|error| {
-            wrong(format!(
-                r#"expected a question such as {{"question": "1 + 1 =", "choices": ["2", "3"], "answer": 0}}: {error}"#
-            ))
-        })?;
-        items.push(item(&question, &wrong)?);
+        questions.push(Question::of(&record).map_err(|what| wrong(&place, what))?);
+        places.push(place);
     }
-    if items.is_empty() {
+    if questions.is_empty() {
         return Err(usage(format!(
             "{}: expected at least one question, found none",
             file.display()
         )));
     }
-    Ok(items)
+    let answers = answers(&questions);
+    let one = |(place, question): (&String, &Question)| {
+        let wrong = |what| wrong(place, what);
+        item(question, answers.right(question).map_err(wrong)?, &wrong)
+    };
+    places.iter().zip(&questions).map(one).collect()
 }
 
 fn item(
     question: &Question,
+    answer: usize,
     vocabulary: &Vocabulary,
     wrong: &impl Fn(String) -> anyhow::Error,
 ) -> Result<MultipleChoice> {
-    let answer = answer(question).map_err(wrong)?;
     // Question and choice are tokenized together, because a token can span the border between them. The tokens with
     // which all choices begin count as the question.
     let mut before = vocabulary.encode(&question.question)?;
@@ -194,58 +134,82 @@ fn item(
     })
 }
 
-/// Returns the index of the right choice.
-fn answer(question: &Question) -> Result<usize, String> {
-    let count = question.choices.len();
-    if count < 2 {
-        return Err(format!("expected at least 2 choices, found {count}"));
-    }
-    let place = match &question.answer {
-        Value::Number(number) => number.as_u64().and_then(|number| usize::try_from(number).ok()),
-        Value::String(text) => {
-            question
-                .choices
-                .iter()
-                .position(|choice| choice == text)
-                .or_else(|| match text.as_bytes() {
-                    [letter @ b'A'..=b'Z'] => Some(usize::from(letter - b'A')),
-                    _ => None,
-                })
-        }
-        _ => None,
-    };
-    let expected = "expected the answer as a number from 0, a letter from A, or the text of a choice";
-    place
-        .filter(|place| *place < count)
-        .ok_or_else(|| format!("{expected}, among {count}; found {}", question.answer))
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     fn question(answer: Value) -> Question {
-        Question {
-            question: "Two and two are".to_owned(),
-            choices: vec!["three".to_owned(), "four".to_owned()],
-            answer,
-        }
+        Question::of(&json!({"question": "Two and two are", "choices": ["three", "four"], "answer": answer})).unwrap()
+    }
+
+    type Read = fn(&Path, &Vocabulary) -> Result<Vec<MultipleChoice>>;
+
+    fn read_text(read: Read, name: &str, text: &str) -> Result<Vec<MultipleChoice>> {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(name), text).unwrap();
+        read(
+            &dir.path().join(name),
+            &Vocabulary::Known(datasets::Vocabulary::bytes()),
+        )
     }
 
     #[test]
     fn an_answer_is_a_number_a_letter_or_the_text() {
-        for right in [json!(1), json!("B"), json!("four")] {
-            assert_eq!(answer(&question(right)), Ok(1));
+        for right in json!([1, 1.0, "1", "B", "b", "(B)", "four", " four "])
+            .as_array()
+            .unwrap()
+        {
+            assert_eq!(Answers::Mixed.right(&question(right.clone())), Ok(1), "{right}");
         }
         for wrong in [json!(2), json!(-1), json!("C"), json!("five"), json!(null), json!(1.5)] {
-            let message = answer(&question(wrong.clone())).unwrap_err();
+            let message = Answers::Mixed.right(&question(wrong.clone())).unwrap_err();
             assert!(
                 message.contains("among 2") && message.contains(&wrong.to_string()),
                 "{message}"
             );
         }
+    }
+
+    #[test]
+    fn the_other_answers_of_a_file_show_whether_a_letter_is_a_letter() {
+        let line = |choices: [&str; 3], answer| json!({"question": "It is", "choices": choices, "answer": answer});
+        let answers = |read: Read, first: &str| {
+            let text = format!("{}\n{}", line(["x", "y", "z"], first), line(["O", "AB", "A"], "A"));
+            read_text(read, "a.jsonl", &text).map(|items| items[1].answer)
+        };
+        assert_eq!(answers(read, "A").unwrap(), 0);
+        assert_eq!(answers(read, "y").unwrap(), 2);
+        assert_eq!(answers(read_as_protocol_15, "A").unwrap(), 2);
+        let error = answers(read, "1").unwrap_err().to_string();
+        assert!(error.contains("line 2") && error.contains("two ways"), "{error}");
+    }
+
+    #[test]
+    fn usual_layouts_and_formats_give_the_same_question() {
+        let plain = r#"{"question": "2 + 2 =", "choices": ["3", "4"], "answer": 1}"#;
+        let expected = read_text(read, "a.jsonl", plain).unwrap();
+        for (name, text) in [
+            ("a.json", &*format!("\u{feff}[\r\n{plain}\r\n]")),
+            ("a.json", &*format!(r#"{{"questions": [{plain}]}}"#)),
+            ("a.txt", r#"{"Question": "2 + 2 =", "options": [3, 4], "answer": 4}"#),
+            ("a.jsonl", r#"{"ctx": "2 + 2 =", "endings": ["3", "4"], "label": "1"}"#),
+            (
+                "a.jsonl",
+                r#"{"question": "2 + 2 =", "options": {"A": "3", "B": "4"}, "answer": "B"}"#,
+            ),
+            ("a.csv", "Sums;;;;\nQuestion;A;B;C;Answer\n2 + 2 =;3;4;;b\n"),
+            ("a.tsv", "question\toption_1\toption_2\tanswer\n2 + 2 =\t3\t4\t2\n"),
+            ("a.tsv", "question\tchoices\tanswer\n2 + 2 =\t[\"3\", \"4\"]\t1\n"),
+        ] {
+            assert_eq!(read_text(read, name, text).unwrap(), expected, "{text}");
+        }
+        let error = read_text(read, "a.csv", "2 + 2 =,3,4,B\n").unwrap_err().to_string();
+        assert!(
+            error.contains("line 1") && error.contains("expected a question"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -269,6 +233,7 @@ mod tests {
         let wrong = |what: String| usage(what);
         let bytes = item(
             &question(json!(1)),
+            1,
             &Vocabulary::Known(datasets::Vocabulary::bytes()),
             &wrong,
         )
@@ -277,6 +242,7 @@ mod tests {
         assert_eq!(bytes.choices[1], (b" four".map(u32::from).to_vec(), 4));
         let gpt2 = item(
             &question(json!("A")),
+            0,
             &Vocabulary::Known(datasets::Vocabulary::named("gpt2").unwrap()),
             &wrong,
         )

@@ -290,15 +290,14 @@ fn inputs(
             )));
         }
         let as_inputs = |items: Vec<MultipleChoice>| items.into_iter().map(Input::Question).collect::<Vec<_>>();
-        let old = as_inputs(questions::read_as_protocol_8(file, &loaded.vocabulary)?);
-        let is_old = evaluation
-            .items()
-            .iter()
-            .all(|(at, item)| old.get(*at) == Some(&item.input));
-        return match is_old {
-            true => Ok(Some(old)),
-            false => Ok(Some(as_inputs(questions::read(file, &loaded.vocabulary)?))),
-        };
+        for read in [questions::read_as_protocol_8, questions::read_as_protocol_15] {
+            let old = as_inputs(read(file, &loaded.vocabulary)?);
+            let mut items = evaluation.items().iter();
+            if items.all(|(at, item)| old.get(*at) == Some(&item.input)) {
+                return Ok(Some(old));
+            }
+        }
+        return Ok(Some(as_inputs(questions::read(file, &loaded.vocabulary)?)));
     }
     if source.model.is_some() || evaluation.kind() != Kind::Loss {
         return Ok(None);
