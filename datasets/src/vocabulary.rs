@@ -13,21 +13,23 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread;
 
 use serde_json::Value;
 use tokenizers::pipeline::{EncodeOptions, Override, PipelineTokenizer};
 
+use self::special::{Beside, pin_added_tokens, text_of_token};
 use self::words::Words;
 use crate::chat::{ChatError, ChatTemplate};
 use crate::rules::Rules;
 
 pub mod json;
+mod special;
 mod words;
 
 /// The largest size of all files of a vocabulary together.
-pub const MAX_VOCABULARY_BYTES: usize = 32 << 20;
+pub const MAX_VOCABULARY_BYTES: usize = 64 << 20;
 /// The largest number of token ids.
 pub const MAX_VOCABULARY: usize = 1 << 24;
 
@@ -38,6 +40,8 @@ const SPECIAL: &str = "special_tokens_map.json";
 const TEMPLATE: &str = "chat_template.jinja";
 /// The files that a vocabulary takes from a Hugging Face folder. All but `tokenizer.json` may be missing.
 pub const FILES: [&str; 5] = [TOKENIZER, CONFIG, GENERATION, SPECIAL, TEMPLATE];
+/// A file of older folders. A vocabulary takes it only if it has a token that [`FILES`] lack.
+pub const ADDED_TOKENS: &str = "added_tokens.json";
 
 /// Long documents are cut into pieces of about this size, in bytes, which are encoded in parallel.
 const PIECE: usize = 1 << 20;
@@ -76,6 +80,10 @@ struct Inner {
     words: Option<Words>,
     end_of_document: Option<u32>,
     ends: Vec<u32>,
+    begin: Vec<u32>,
+    rules: Rules,
+    /// The same files, read by [`Rules::First`].
+    by_first_rules: OnceLock<Vocabulary>,
 }
 
 impl fmt::Debug for Vocabulary {
@@ -112,7 +120,9 @@ static GPT2: LazyLock<Vocabulary> = LazyLock::new(|| {
 });
 
 fn built_in(name: &str, files: BTreeMap<String, String>, end_of_document: u32, ends: Vec<u32>) -> Vocabulary {
-    let made = Inner::new(name.to_owned(), files, |_| Ok((Some(end_of_document), ends)));
+    let made = Inner::new(name.to_owned(), files, Rules::CURRENT, |_| {
+        Ok((Some(end_of_document), ends))
+    });
     Vocabulary(Arc::new(made.unwrap_or_else(|error| {
         unreachable!("the built-in vocabulary {name} is valid: {error}")
     })))
@@ -122,6 +132,7 @@ impl Inner {
     fn new(
         name: String,
         files: BTreeMap<String, String>,
+        rules: Rules,
         ends: impl FnOnce(&Ids) -> Result<(Option<u32>, Vec<u32>), VocabularyError>,
     ) -> Result<Self, VocabularyError> {
         let malformed = |reason: String| VocabularyError::Malformed {
@@ -132,6 +143,9 @@ impl Inner {
             .get(TOKENIZER)
             .ok_or_else(|| malformed("it is missing".to_owned()))?;
         let mut value: Value = serde_json::from_str(text).map_err(|error| malformed(error.to_string()))?;
+        if rules > Rules::First {
+            beside(&files)?.add_to(&mut value);
+        }
         let ids = Ids::of(&value)
             .ok_or_else(|| malformed(format!("it has no vocabulary with ids below {MAX_VOCABULARY}")))?;
         let most = ids.0.values().map(|(id, _)| *id as usize + 1).max().unwrap_or(0);
@@ -149,7 +163,7 @@ impl Inner {
         }
         let (end_of_document, ends) = ends(&ids)?;
         if is_byte_level {
-            add_missing_bytes(&mut value["model"]["vocab"], most);
+            add_missing_bytes(&mut value, most, rules);
         }
         // Older versions of `tokenizer.json` spell some parts differently.
         tokenizers::canonicalize_value(&mut value).map_err(|error| malformed(error.to_string()))?;
@@ -159,6 +173,9 @@ impl Inner {
         let read = read.map_err(|_| malformed("it contradicts itself".to_owned()))?;
         let tokenizer = read.map_err(|error| malformed(error.to_string()))?;
         Ok(Self {
+            begin: tokens_before_text(&tokenizer, most),
+            rules,
+            by_first_rules: OnceLock::new(),
             name,
             files,
             tokenizer,
@@ -173,8 +190,15 @@ impl Inner {
 
 /// Adds a token for each byte that has none, with ids from `size` on, because the library refuses vocabularies that
 /// lack bytes. SmolLM2's, for example, lacks control characters. Encoding drops the added ids, as `transformers` does.
-fn add_missing_bytes(vocabulary: &mut Value, size: usize) {
-    let Value::Object(vocabulary) = vocabulary else { return };
+fn add_missing_bytes(tokenizer: &mut Value, size: usize, rules: Rules) {
+    let added = tokenizer["added_tokens"].clone();
+    let Value::Object(vocabulary) = &mut tokenizer["model"]["vocab"] else {
+        return;
+    };
+    let is_missing = |byte| !vocabulary.contains_key(&json::letter(byte).to_string());
+    if rules > Rules::First && (0..=255).any(is_missing) {
+        pin_added_tokens(&added, vocabulary);
+    }
     let mut next = size;
     for byte in 0..=255 {
         vocabulary.entry(json::letter(byte).to_string()).or_insert_with(|| {
@@ -182,6 +206,26 @@ fn add_missing_bytes(vocabulary: &mut Value, size: usize) {
             Value::from(next - 1)
         });
     }
+}
+
+/// Returns the tokens that a tokenizer puts before a text. Some tokenizers also put tokens after it.
+fn tokens_before_text(tokenizer: &PipelineTokenizer, size: usize) -> Vec<u32> {
+    let [with, without] = [true, false].map(|add_special_tokens| {
+        let options = EncodeOptions {
+            add_special_tokens,
+            padding: Override::Off,
+            truncation: Override::Off,
+            ..EncodeOptions::default()
+        };
+        let mut ids = Vec::new();
+        // A tokenizer that fails here reports its error when it gets a real text.
+        let encode = std::panic::AssertUnwindSafe(|| tokenizer.encode_into("a 1", &options, &mut ids));
+        let _ = std::panic::catch_unwind(encode);
+        let ids = ids.into_iter().map(u32::from);
+        ids.filter(|id| (*id as usize) < size).collect::<Vec<u32>>()
+    });
+    let start = (0..with.len()).find(|at| with[*at..].starts_with(&without));
+    with[..start.unwrap_or(0)].to_vec()
 }
 
 /// Returns the number of bytes of text that a token stands for.
@@ -236,9 +280,14 @@ impl Ids {
     }
 
     /// Returns the token that ends a document, and all tokens that end a generated text.
-    fn ends(&self, files: &BTreeMap<String, String>) -> Result<(Option<u32>, Vec<u32>), VocabularyError> {
+    fn ends(&self, files: &BTreeMap<String, String>, rules: Rules) -> Result<(Option<u32>, Vec<u32>), VocabularyError> {
         let token = |value: &Value| text_of_token(value).and_then(|text| self.get(text));
-        let named = token(&read(files, CONFIG)?["eos_token"]).or(token(&read(files, SPECIAL)?["eos_token"]));
+        let beside = beside(files)?;
+        let named = beside.named("eos_token").filter(|_| rules > Rules::First);
+        let named = named.and_then(|text| self.get(text));
+        let named = named
+            .or(token(&beside.config["eos_token"]))
+            .or(token(&beside.special["eos_token"]));
         let generation = read(files, GENERATION)?;
         let mut ends: Vec<u32> = match &generation["eos_token_id"] {
             Value::Array(all) => all.iter().filter_map(Value::as_u64).collect(),
@@ -266,9 +315,20 @@ fn read(files: &BTreeMap<String, String>, name: &'static str) -> Result<Value, V
     })
 }
 
-/// Returns the text of a special token, which is a string, or an object with a string.
-fn text_of_token(value: &Value) -> Option<&str> {
-    value.as_str().or_else(|| value["content"].as_str())
+fn beside(files: &BTreeMap<String, String>) -> Result<Beside, VocabularyError> {
+    Ok(Beside {
+        config: read(files, CONFIG)?,
+        special: read(files, SPECIAL)?,
+        added: read(files, ADDED_TOKENS)?,
+    })
+}
+
+/// Returns whether `text`, an `added_tokens.json`, has a token that `files` lack.
+fn adds_tokens(text: &str, files: &BTreeMap<String, String>) -> Result<bool, VocabularyError> {
+    let (mut tokenizer, mut beside) = (read(files, TOKENIZER)?, beside(files)?);
+    beside.add_to(&mut tokenizer);
+    beside.added = serde_json::from_str(text).unwrap_or_default();
+    Ok(beside.add_to(&mut tokenizer))
 }
 
 impl Vocabulary {
@@ -304,6 +364,12 @@ impl Vocabulary {
                 Err(source) => return Err(VocabularyError::Io { path: file, source }),
             }
         }
+        // The files make the vocabulary's name, so a file that changes no token stays out.
+        if let Ok(text) = fs::read_to_string(folder.join(ADDED_TOKENS))
+            && adds_tokens(&text, &files)?
+        {
+            files.insert(ADDED_TOKENS.to_owned(), text);
+        }
         // Some models say only in `config.json` which tokens end a text.
         let model = fs::read(folder.join("config.json")).unwrap_or_default();
         let model: Value = serde_json::from_slice(&model).unwrap_or_default();
@@ -325,8 +391,12 @@ impl Vocabulary {
             return Err(VocabularyError::TooLarge { found: bytes.len() });
         }
         let name = blake3::hash(&bytes).to_hex().to_string();
-        let given = files.clone();
-        Ok(Self(Arc::new(Inner::new(name, files, |ids| ids.ends(&given))?)))
+        Self::read_by(Rules::CURRENT, name, &files)
+    }
+
+    fn read_by(rules: Rules, name: String, files: &BTreeMap<String, String>) -> Result<Self, VocabularyError> {
+        let inner = Inner::new(name, files.clone(), rules, |ids| ids.ends(files, rules))?;
+        Ok(Self(Arc::new(inner)))
     }
 
     /// Opens the vocabulary of a data folder, by the name in its manifest.
@@ -349,8 +419,27 @@ impl Vocabulary {
     }
 
     /// Returns this vocabulary as it encodes text by `rules`.
-    pub(crate) fn by_rules(&self, _rules: Rules) -> Result<Self, VocabularyError> {
-        Ok(self.clone())
+    pub fn by_rules(&self, rules: Rules) -> Result<Self, VocabularyError> {
+        // The built-in vocabularies are the same by all rules.
+        if rules == self.0.rules || Self::named(&self.0.name).is_some() {
+            return Ok(self.clone());
+        }
+        let read = || Self::read_by(rules, self.0.name.clone(), &self.0.files);
+        match (rules, self.0.by_first_rules.get()) {
+            (Rules::First, Some(known)) => Ok(known.clone()),
+            (Rules::First, None) => read().map(|read| self.0.by_first_rules.get_or_init(|| read).clone()),
+            _ => read(),
+        }
+    }
+
+    /// Returns the rules by which this vocabulary encodes text.
+    pub fn rules(&self) -> Rules {
+        self.0.rules
+    }
+
+    /// Returns the tokens that the tokenizer puts before a text, such as `<s>`.
+    pub fn begin(&self) -> &[u32] {
+        &self.0.begin
     }
 
     /// Returns the form in which other peers fetch the vocabulary, or `None` if it is built in.
@@ -635,6 +724,97 @@ mod tests {
         ]);
         let vocabulary = Vocabulary::from_files(files).unwrap();
         assert_eq!(vocabulary.encode("a\u{4}b").unwrap(), [97, 98]);
+    }
+
+    /// Opens a folder with `tokenizer` and other JSON files.
+    fn folder(tokenizer: &Value, others: &[(&str, Value)]) -> Vocabulary {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(TOKENIZER), tokenizer.to_string()).unwrap();
+        for (name, value) in others {
+            fs::write(dir.path().join(name), value.to_string()).unwrap();
+        }
+        Vocabulary::open(dir.path()).unwrap()
+    }
+
+    fn added(id: u32, content: &str, special: bool) -> Value {
+        serde_json::json!({
+            "id": id, "content": content, "single_word": false, "lstrip": false, "rstrip": false, "normalized": !special, "special": special,
+        })
+    }
+
+    #[test]
+    fn added_tokens_keep_their_ids_in_a_vocabulary_that_lacks_bytes() {
+        let mut json = json::bytes();
+        let vocabulary = json["model"]["vocab"].as_object_mut().unwrap();
+        vocabulary.retain(|_, id| id.as_u64() < Some(254));
+        json["added_tokens"] = [
+            added(254, "    ", false),
+            added(255, "  ", false),
+            added(256, "<end>", true),
+        ]
+        .into();
+        let vocabulary = folder(&json, &[]);
+        let text = "a\n    b  c d";
+        let ids = vocabulary.encode(text).unwrap();
+        assert_eq!(ids, [97, 10, 254, 98, 255, 99, 32, 100]);
+        assert_eq!(vocabulary.decode(&ids), text);
+        assert_eq!(vocabulary.encode_prompt("<end>").unwrap(), [256]);
+        assert_eq!(vocabulary.encode("<end>").unwrap().len(), 5);
+        // Earlier data sets have these ids, and `check` must find them again.
+        let first = vocabulary.by_rules(Rules::First).unwrap();
+        assert_eq!(first.encode(text).unwrap(), [97, 10, 256, 98, 99, 32, 100]);
+    }
+
+    #[test]
+    fn tokens_come_from_all_files_that_transformers_reads() {
+        use serde_json::json;
+        let mut tokenizer = json::bytes();
+        tokenizer["added_tokens"] = json!([added(256, "<a>", true)]);
+        let ids = |vocabulary: &Vocabulary| vocabulary.encode_prompt("<a><b>").unwrap();
+        let end = |vocabulary: &Vocabulary| vocabulary.end_of_document().unwrap();
+        let map = (SPECIAL, json!({"eos_token": {"content": "<b>"}}));
+
+        let config = json!({"eos_token": "<a>", "added_tokens_decoder": {"257": {"content": "<b>", "special": true}}});
+        let newer = folder(&tokenizer, &[(CONFIG, config), map.clone()]);
+        assert_eq!((ids(&newer), end(&newer)), (vec![256, 257], 256));
+        assert_eq!(ids(&newer.by_rules(Rules::First).unwrap()), [256, 60, 98, 62]);
+
+        let config = (CONFIG, json!({"eos_token": "<a>"}));
+        let older = folder(&tokenizer, &[config, map, (ADDED_TOKENS, json!({"<b>": 257}))]);
+        assert_eq!((ids(&older), end(&older)), (vec![256, 257], 257));
+
+        let nothing_new = folder(&tokenizer, &[(ADDED_TOKENS, json!({"<a>": 256}))]);
+        assert_eq!(nothing_new.name(), folder(&tokenizer, &[]).name());
+
+        tokenizer["model"]["vocab"]["<a>"] = json!(256);
+        tokenizer["model"]["vocab"]["<b>"] = json!(257);
+        let only_named = folder(&tokenizer, &[(CONFIG, json!({"additional_special_tokens": ["<b>"]}))]);
+        assert_eq!(ids(&only_named), [256, 257]);
+    }
+
+    #[test]
+    fn a_token_after_the_text_does_not_count_as_its_beginning() {
+        let mut json = json::bytes();
+        json["added_tokens"] = [added(256, "<s>", true), added(257, "</s>", true)].into();
+        json["post_processor"] = serde_json::json!({
+            "type": "RobertaProcessing", "cls": ["<s>", 256], "sep": ["</s>", 257], "trim_offsets": true, "add_prefix_space": false,
+        });
+        let vocabulary = folder(&json, &[]);
+        assert_eq!(vocabulary.encode_prompt("a").unwrap(), [256, 97, 257]);
+        assert_eq!(vocabulary.begin(), [256]);
+        assert!(Vocabulary::bytes().begin().is_empty());
+    }
+
+    #[test]
+    fn files_as_large_as_those_of_gemma_3_are_read() {
+        let with_template = |bytes: usize| {
+            Vocabulary::from_files(BTreeMap::from([
+                (TOKENIZER.to_owned(), format!("{:#}", json::bytes())),
+                (TEMPLATE.to_owned(), "a".repeat(bytes)),
+            ]))
+        };
+        assert!(with_template(34_541_575).is_ok());
+        assert!(matches!(with_template(64 << 20), Err(VocabularyError::TooLarge { .. })));
     }
 
     #[test]
