@@ -11,7 +11,8 @@ use common::{GgufWriter, gguf_of, llama, llama_gguf, write_folder, write_safeten
 use proptest::prelude::*;
 use safetensors::SafeTensors;
 use serde_json::json;
-use trainer::checkpoint::{Dtype, export_hf, export_hf_as, import};
+use trainer::checkpoint::gguf::Gguf;
+use trainer::checkpoint::{Dtype, export_hf, export_hf_as, gguf_vocabulary, import};
 use trainer::config::{Family, ModelConfig};
 use trainer::model::{Layout, init_flat};
 
@@ -354,5 +355,68 @@ proptest! {
         let (_, mut config, _) = llama();
         config[keys[key]] = json!(value);
         read_mutated("config.json", config.to_string().as_bytes());
+    }
+}
+
+#[test]
+fn an_old_index_and_the_names_of_wrappers_change_nothing() {
+    let (_, config, tensors) = llama();
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    write_folder(folder, &config, &tensors);
+    let expected = import(folder).unwrap().params;
+    let index = json!({"weight_map": {"lm_head.weight": "model-00001-of-00002.safetensors"}});
+    fs::write(folder.join("model.safetensors.index.json"), index.to_string()).unwrap();
+    assert_eq!(import(folder).unwrap().params, expected);
+    for (prefix, in_block) in [
+        ("_orig_mod.", ".0."),
+        ("module._orig_mod.", ".0."),
+        ("", ".0._orig_mod."),
+    ] {
+        let mut wrapped = tensors.clone();
+        for tensor in &mut wrapped {
+            tensor.name = format!("{prefix}{}", tensor.name.replace(".0.", in_block));
+        }
+        write_folder(folder, &config, &wrapped);
+        assert_eq!(import(folder).unwrap().params, expected, "{prefix} {in_block}");
+    }
+}
+
+#[test]
+fn an_adapter_without_its_model_is_called_so() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = json!({"base_model_name_or_path": "acme/base"});
+    fs::write(folder.path().join("adapter_config.json"), config.to_string()).unwrap();
+    refused(folder.path(), &["an adapter", "acme/base", "merge_and_unload"]);
+}
+
+#[test]
+fn a_gguf_file_keeps_the_token_that_begins_a_text() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("model.gguf");
+    for (pre, adds, expected) in [
+        ("gpt-2", Some(true), &[2, 0, 1][..]),
+        ("gpt-2", None, &[0, 1]),
+        ("llama-bpe", None, &[2, 0, 1]),
+        ("llama-bpe", Some(false), &[0, 1]),
+    ] {
+        let mut file = GgufWriter::default();
+        file.text("tokenizer.ggml.model", "gpt2")
+            .text("tokenizer.ggml.pre", pre)
+            .texts("tokenizer.ggml.tokens", &["a", "b", "<s>", "</s>", "<think>", "aa"])
+            .integers("tokenizer.ggml.token_type", &[1, 1, 3, 3, 4, 1])
+            .texts("tokenizer.ggml.merges", &["a a"])
+            .u32("tokenizer.ggml.bos_token_id", 2)
+            .u32("tokenizer.ggml.eos_token_id", 3);
+        if let Some(adds) = adds {
+            file.flag("tokenizer.ggml.add_bos_token", adds);
+        }
+        fs::write(&path, file.finish()).unwrap();
+        let files = gguf_vocabulary(&Gguf::open(&path).unwrap()).unwrap();
+        assert!(files["tokenizer_config.json"].contains(r#""bos_token":"<s>""#));
+        let vocabulary = datasets::Vocabulary::from_files(files).unwrap();
+        assert_eq!(vocabulary.encode_prompt("ab").unwrap(), expected, "{pre} {adds:?}");
+        // Only control tokens are special, so a document can have `<think>`.
+        assert_eq!(vocabulary.encode("<think>").unwrap(), [4]);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use datasets::vocabulary::json::{assembled, byte_level, config, generation};
 use serde_json::{Value, json};
 
-use super::gguf::Gguf;
+use super::gguf::{self, Gguf};
 use super::tensors::{ImportError, unexpected};
 
 /// How Llama 3 splits a text before it merges tokens (its `tokenizer.json`). Qwen2 takes single digits instead of up to
@@ -14,7 +14,9 @@ use super::tensors::{ImportError, unexpected};
 const LLAMA3_WORDS: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// GGUF's type numbers of tokens that are never split or merged: control tokens and user-defined ones.
-const WHOLE_TOKENS: [i64; 2] = [3, 4];
+const WHOLE_TOKENS: [i64; 2] = [CONTROL, 4];
+/// The type of special tokens. User-defined tokens, such as `<think>`, are part of the text.
+const CONTROL: i64 = 3;
 
 /// Returns the vocabulary of a GGUF file, as the files of a Hugging Face folder.
 ///
@@ -42,25 +44,62 @@ pub fn gguf_vocabulary(gguf: &Gguf) -> Result<BTreeMap<String, String>, ImportEr
         .map(|((id, token), _)| (id, token.as_str()))
         .collect();
     let (cut, rest) = cut(gguf)?;
-    let tokenizer = assembled(vocabulary, texts(gguf, "tokenizer.ggml.merges")?, &whole, cut, rest);
-    let mut files = BTreeMap::from([("tokenizer.json".to_owned(), tokenizer.to_string())]);
-    let ends = ["eos_token_id", "eot_token_id"].map(|name| gguf.integer(&format!("tokenizer.ggml.{name}")));
-    let ends: BTreeSet<u32> = ends
-        .into_iter()
-        .flatten()
-        .filter_map(|id| u32::try_from(id).ok())
-        .collect();
-    let end = ends.first().and_then(|end| tokens.get(*end as usize));
-    if let Some(end) = end {
-        let mut config = config(Some(end.as_str()));
-        if let Some(template) = gguf.text("tokenizer.chat_template") {
-            config["chat_template"] = json!(template);
+    let mut tokenizer = assembled(vocabulary, texts(gguf, "tokenizer.ggml.merges")?, &whole, cut, rest);
+    for (index, (id, _)) in whole.iter().enumerate() {
+        tokenizer["added_tokens"][index]["special"] = json!(types[*id as usize] == CONTROL);
+    }
+    let token = |name: &str| {
+        let id = u32::try_from(gguf.integer(&format!("tokenizer.ggml.{name}_token_id"))?).ok()?;
+        Some((id, tokens.get(id as usize)?.as_str()))
+    };
+    if let Some((id, text)) = token("bos").filter(|_| adds_begin(gguf)) {
+        tokenizer["post_processor"] = put_first(id, text);
+    }
+    let mut config = config(token("eos").or(token("eot")).map(|(_, text)| text));
+    for (name, key) in [("bos", "bos_token"), ("unknown", "unk_token"), ("padding", "pad_token")] {
+        if let Some((_, text)) = token(name) {
+            config[key] = json!(text);
         }
-        let ends: Vec<u32> = ends.into_iter().collect();
-        files.insert("tokenizer_config.json".to_owned(), config.to_string());
-        files.insert("generation_config.json".to_owned(), generation(&ends).to_string());
+    }
+    if let Some(template) = gguf.text("tokenizer.chat_template") {
+        config["chat_template"] = json!(template);
+    }
+    let mut files = BTreeMap::from([
+        ("tokenizer.json".to_owned(), tokenizer.to_string()),
+        ("tokenizer_config.json".to_owned(), config.to_string()),
+    ]);
+    let ends: BTreeSet<u32> = ["eos", "eot", "eom"]
+        .into_iter()
+        .filter_map(|name| Some(token(name)?.0))
+        .collect();
+    if !ends.is_empty() {
+        let mut generation = generation(&Vec::from_iter(ends));
+        if let Some((id, _)) = token("bos") {
+            generation["bos_token_id"] = json!(id);
+        }
+        files.insert("generation_config.json".to_owned(), generation.to_string());
     }
     Ok(files)
+}
+
+/// Returns whether each text begins with the token BOS. If the file does not say, llama.cpp adds it for Llama 3 only.
+fn adds_begin(gguf: &Gguf) -> bool {
+    match gguf.get("tokenizer.ggml.add_bos_token") {
+        Some(gguf::Value::Bool(adds)) => *adds,
+        _ => matches!(gguf.text("tokenizer.ggml.pre"), Some("llama-bpe" | "llama3")),
+    }
+}
+
+/// Returns the `post_processor` that puts a token before each text.
+fn put_first(id: u32, text: &str) -> Value {
+    let token = json!({"SpecialToken": {"id": text, "type_id": 0}});
+    let part = |name: &str| json!({"Sequence": {"id": name, "type_id": 0}});
+    json!({
+        "type": "TemplateProcessing",
+        "single": [token, part("A")],
+        "pair": [token, part("A"), token, part("B")],
+        "special_tokens": {text: {"id": text, "ids": [id], "tokens": [text]}},
+    })
 }
 
 fn texts<'a>(gguf: &'a Gguf, key: &str) -> Result<&'a [String], ImportError> {

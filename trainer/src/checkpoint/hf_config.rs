@@ -78,6 +78,7 @@ pub(crate) fn read_with_limit(text: &str) -> Result<(ModelConfig, Option<&'stati
     let keys = Keys(&all);
     keys.must_be("quantization_config", &[Value::Null])?;
     keys.must_be("is_encoder_decoder", &[json!(false)])?;
+    keys.must_be("is_causal", &[json!(true)])?;
     keys.must_be("add_cross_attention", &[json!(false)])?;
     let (config, limit) = match family {
         Family::Gpt2 => (gpt2(keys)?, None),
@@ -378,9 +379,13 @@ pub fn hf_config(config: &ModelConfig) -> Value {
 }
 
 fn llama_keys(config: &ModelConfig) -> Map<String, Value> {
-    let scaling = config.rope_scaling.map(|scaling| json!(scaling));
+    let mut scaling = config.rope_scaling.map(|scaling| json!(scaling));
     let mut rotation = scaling.clone().unwrap_or_else(|| json!({"rope_type": "default"}));
     rotation["rope_theta"] = json!(config.rope_theta);
+    if let Some(scaling) = &mut scaling {
+        // Ollama reads linear scaling only under this older key.
+        scaling["type"] = scaling["rope_type"].clone();
+    }
     object(json!({
         "hidden_size": config.dim,
         "intermediate_size": config.ffn,
@@ -407,6 +412,8 @@ fn gpt2_keys(config: &ModelConfig) -> Map<String, Value> {
         "n_layer": config.layers,
         "n_head": config.heads,
         "n_positions": config.max_seq_len,
+        // The converter of llama.cpp reads this older key.
+        "n_ctx": config.max_seq_len,
         "layer_norm_epsilon": config.norm_eps,
         "activation_function": "gelu_new",
         "scale_attn_weights": true,
@@ -610,5 +617,20 @@ mod tests {
         assert_eq!(read("qwen2"), (32_768, 1e-6, 32, 64));
         assert_eq!(read("qwen3"), (32_768, 1e-6, 32, 128));
         assert_eq!(read("gpt2"), (1024, 1e-5, 32, 64));
+    }
+
+    #[test]
+    fn a_model_that_attends_in_both_directions_is_refused() {
+        let error = read_hf_config(&with("is_causal", json!(false))).unwrap_err();
+        assert_eq!(error.to_string(), "config.json: is_causal is false, expected true");
+    }
+
+    #[test]
+    fn exports_have_the_keys_that_llama_cpp_and_ollama_read() {
+        let mut config = ModelConfig::demo();
+        config.rope_scaling = Some(RopeScaling::Linear { factor: 2.0 });
+        assert_eq!(hf_config(&config)["rope_scaling"]["type"], "linear");
+        config.family = Family::Gpt2;
+        assert_eq!(hf_config(&config)["n_ctx"], config.max_seq_len);
     }
 }

@@ -3,7 +3,10 @@
 //! Such files may come from anyone. A malformed file gives an error that names what was expected and found. It can
 //! cause neither a panic, nor reads outside the file, nor allocations much larger than the file.
 
+use std::io::Read;
 use std::path::Path;
+
+use serde_json::Value;
 
 use super::gguf::{self, Gguf};
 use super::hf_config::read_with_limit;
@@ -84,6 +87,9 @@ pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
 /// Murmur does not support, also returns the method's name; see [`Imported::limit`].
 fn folder_config(folder: &Path) -> Result<(ModelConfig, Option<&'static str>), ImportError> {
     let path = folder.join("config.json");
+    if !path.exists() && folder.join("adapter_config.json").exists() {
+        return Err(only_adapters(folder));
+    }
     let len = std::fs::metadata(&path).map_err(read_error(&path))?.len();
     if len > MAX_CONFIG {
         return Err(unexpected(
@@ -98,6 +104,23 @@ fn folder_config(folder: &Path) -> Result<(ModelConfig, Option<&'static str>), I
         path: folder.to_owned(),
         source,
     })
+}
+
+/// Makes the error for a folder of `peft`, which has adapters without their model.
+fn only_adapters(folder: &Path) -> ImportError {
+    let file = std::fs::File::open(folder.join("adapter_config.json"));
+    let config: Option<Value> = file
+        .ok()
+        .and_then(|file| serde_json::from_reader(file.take(MAX_CONFIG)).ok());
+    let found = match config
+        .as_ref()
+        .and_then(|config| config["base_model_name_or_path"].as_str())
+    {
+        Some(base) => format!("an adapter for the model {base:?}"),
+        None => "an adapter".to_owned(),
+    };
+    let expected = "a whole model. Merge the adapter into its model with peft's merge_and_unload(), save the result with save_pretrained(), and name that folder";
+    unexpected(folder, "the folder", found, expected)
 }
 
 /// Returns whether a tensor of older files can be skipped: wavelengths and causal masks follow from the configuration.

@@ -46,14 +46,46 @@ struct Index {
     weight_map: BTreeMap<String, String>,
 }
 
-/// Opens the weights of a folder: `model.safetensors`, or the files that `model.safetensors.index.json` names.
+/// Opens the weights of a folder: `model.safetensors`, or else the files that `model.safetensors.index.json` names.
+/// `transformers` looks in the same order, and may leave an old index behind when it saves a model again.
 pub(crate) fn open_folder(folder: &Path) -> Result<Archive, ImportError> {
-    let index = folder.join("model.safetensors.index.json");
-    match std::fs::read_to_string(&index) {
-        Ok(text) => open_sharded(folder, &index, &text),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => open_one(&folder.join("model.safetensors")),
-        Err(error) => Err(read_error(&index)(error)),
+    let (whole, index) = (
+        folder.join("model.safetensors"),
+        folder.join("model.safetensors.index.json"),
+    );
+    let mut archive = match whole.exists() || !index.exists() {
+        true => open_one(&whole)?,
+        false => open_sharded(
+            folder,
+            &index,
+            &std::fs::read_to_string(&index).map_err(read_error(&index))?,
+        )?,
+    };
+    for (name, stored) in std::mem::take(&mut archive.tensors) {
+        let name = without_wrappers(&name);
+        if archive.tensors.insert(name.clone(), stored).is_some() {
+            return Err(unexpected(
+                &archive.path,
+                format!("tensor {name}"),
+                "stored twice",
+                "once",
+            ));
+        }
     }
+    Ok(archive)
+}
+
+/// Removes from a tensor's name the parts that PyTorch's wrappers add: `torch.compile`, `DistributedDataParallel`,
+/// FSDP and activation checkpointing.
+fn without_wrappers(name: &str) -> String {
+    let wrappers = [
+        "_orig_mod",
+        "module",
+        "_fsdp_wrapped_module",
+        "_checkpoint_wrapped_module",
+    ];
+    let parts: Vec<&str> = name.split('.').filter(|part| !wrappers.contains(part)).collect();
+    parts.join(".")
 }
 
 fn open_one(path: &Path) -> Result<Archive, ImportError> {

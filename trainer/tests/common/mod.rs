@@ -148,6 +148,21 @@ impl GgufWriter {
         self
     }
 
+    pub fn flag(&mut self, key: &str, value: bool) -> &mut Self {
+        self.key(key, 7);
+        self.metadata.push(value.into());
+        self
+    }
+
+    pub fn integers(&mut self, key: &str, values: &[i32]) -> &mut Self {
+        self.key(key, 9);
+        self.metadata.extend(5_u32.to_le_bytes());
+        self.metadata.extend((values.len() as u64).to_le_bytes());
+        self.metadata
+            .extend(values.iter().flat_map(|value| value.to_le_bytes()));
+        self
+    }
+
     pub fn texts(&mut self, key: &str, texts: &[&str]) -> &mut Self {
         self.key(key, 9);
         self.metadata.extend(8_u32.to_le_bytes());
