@@ -79,9 +79,10 @@ pub fn list(sources: &[PathBuf]) -> Result<Found, SourceError> {
 }
 
 /// Returns the place of the file that a data set's list of sources calls `name`, if it lies among the `sources`. Finds
-/// also the files that [`list`] leaves out, since earlier releases took some of them.
+/// also the files that [`list`] leaves out, since earlier releases took some of them. Passes over the Hub, where a name
+/// alone tells the place.
 pub fn find(sources: &[PathBuf], name: &Path) -> Result<Option<Place>, SourceError> {
-    for source in sources {
+    for source in sources.iter().filter(|source| !source.starts_with("hf://")) {
         if let Some(url) = hub::url(source) {
             let named = match name.starts_with(source) && !url.starts_with("http") {
                 true => name,
