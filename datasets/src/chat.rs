@@ -1,21 +1,34 @@
 //! Turns conversations into text. The chat template of a model writes them in the form that the model knows.
 //!
-//! The model is trained to write only the answers, which are the assistant's messages. So each conversation is split
-//! into pieces: the text before an answer, which the model only reads, then the answer, then the text before the next
-//! answer, and so on.
+//! A conversation is written as a whole, as by `apply_chat_template` of `transformers`. The model is trained to write
+//! only the answers, which are the assistant's messages with their calls of tools. A template may mark them with
+//! `generation` tags; otherwise they are looked for in the text.
 //!
-//! Templates may come from untrusted authors. A template can read nothing but the messages and the special tokens, and
-//! the number of its steps is limited. Its memory is not: the library has no such limit. Peers that join a run never run
-//! its template, because they get tokens.
+//! Templates may come from untrusted authors. A template can read nothing but the conversation and the special tokens.
+//! The number of its steps and the sizes of its values are limited. Peers that join a run never run its template,
+//! because they get tokens.
 
-use minijinja::{Environment, Error, ErrorKind, Value as Jinja, context};
-use minijinja_contrib::pycompat::unknown_method_callback;
+mod answers;
+mod arrival;
+mod engine;
+mod first;
+mod forms;
+mod limits;
+mod marks;
+mod python;
+mod rewrite;
+
+use std::ops::Range;
+
+use minijinja::Error;
+use serde::Deserialize;
 use serde_json::Value;
 
-/// The largest number of steps that a template may take to write one text. Today's templates take about a hundred steps
-/// for a message.
-const FUEL: u64 = 50_000_000;
-const NAME: &str = "chat";
+use self::engine::{Engine, Variables};
+pub(crate) use self::first::FirstTemplate;
+use self::marks::Marked;
+use crate::json::Json;
+use crate::message::{Conversation, is_answer, is_learned};
 
 /// A piece of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,79 +52,127 @@ pub enum ChatError {
 /// A chat template that is ready for use.
 #[derive(Debug)]
 pub struct ChatTemplate {
-    environment: Environment<'static>,
-    /// The special tokens that templates refer to, such as `bos_token`.
-    tokens: Vec<(String, String)>,
+    usual: Engine,
+    /// The template for conversations with tools, which some tokenizers have.
+    for_tools: Option<Engine>,
+}
+
+/// A conversation as text.
+#[derive(Debug)]
+pub(crate) struct Written {
+    pub text: String,
+    /// The places of what the model learns to write, in order.
+    pub answers: Vec<Range<usize>>,
+    /// A phrase for each part of the conversation that the template has left out.
+    pub missing: Vec<String>,
+    /// The role of each message whose role nobody knows.
+    pub unknown_roles: Vec<String>,
 }
 
 impl ChatTemplate {
     /// Reads a template in Jinja. `tokens` are the names and texts of special tokens.
     pub fn new(template: &str, tokens: Vec<(String, String)>) -> Result<Self, ChatError> {
-        let mut environment = Environment::new();
-        environment.set_trim_blocks(true);
-        environment.set_lstrip_blocks(true);
-        environment.set_unknown_method_callback(unknown_method_callback);
-        environment.set_fuel(Some(FUEL));
-        environment.add_function("raise_exception", |reason: String| -> Result<String, Error> {
-            Err(Error::new(ErrorKind::InvalidOperation, reason))
-        });
-        // Some templates mark the answers with `generation` tags. They are removed, since `pieces` finds the answers
-        // without them.
-        let template = template
-            .replace("{% generation %}", "")
-            .replace("{% endgeneration %}", "");
-        let template = template
-            .replace("{%- generation %}", "")
-            .replace("{%- endgeneration %}", "");
-        environment
-            .add_template_owned(NAME, template)
-            .map_err(|error| explain(&error))?;
-        Ok(Self { environment, tokens })
+        Self::with_tools(template, None, &tokens)
+    }
+
+    /// Reads a template, and another one for conversations with tools.
+    pub(crate) fn with_tools(
+        usual: &str,
+        for_tools: Option<&str>,
+        tokens: &[(String, String)],
+    ) -> Result<Self, ChatError> {
+        let read = |template| Engine::new(template, tokens).map_err(explain);
+        Ok(Self {
+            usual: read(usual)?,
+            for_tools: for_tools.map(read).transpose()?,
+        })
     }
 
     /// Writes messages as text. If `asks` is set, the template adds the words with which the next answer begins, such
     /// as `<|im_start|>assistant`.
     pub fn render(&self, messages: &[Value], asks: bool) -> Result<String, ChatError> {
-        let template = self.environment.get_template(NAME).map_err(|error| explain(&error))?;
-        let tokens = self
-            .tokens
-            .iter()
-            .map(|(name, text)| (name.clone(), Jinja::from(text.clone())));
-        let given = context! { messages => messages, add_generation_prompt => asks, ..Jinja::from_iter(tokens) };
-        template.render(given).map_err(|error| explain(&error))
+        self.usual.render(&as_json(messages), &[], asks).map_err(explain)
     }
 
-    /// Splits a conversation into pieces. Messages after the last answer are left out.
-    ///
-    /// Some templates leave out a part of earlier answers, such as the thoughts of reasoning models. Then only the last
-    /// answer is trained on.
+    /// Splits the text of a conversation into pieces: the text before an answer, the answer, and so on. Messages after
+    /// the last answer are left out.
     pub fn pieces(&self, messages: &[Value]) -> Result<Vec<Piece>, ChatError> {
-        let is_answer = |at: &usize| messages[*at]["role"] == "assistant";
-        let answers: Vec<usize> = (0..messages.len()).filter(is_answer).collect();
-        let last = answers.last().ok_or(ChatError::NoAnswer)?;
-        match self.pieces_of(messages, &answers) {
-            Err(ChatError::NotAPrefix) if answers.len() > 1 => self.pieces_of(messages, &[*last]),
-            pieces => pieces,
-        }
-    }
-
-    /// Splits a conversation into pieces. `answers` are the indices of the messages that the model learns to write.
-    fn pieces_of(&self, messages: &[Value], answers: &[usize]) -> Result<Vec<Piece>, ChatError> {
-        let (mut pieces, mut before) = (Vec::new(), String::new());
-        for &at in answers {
-            for (count, is_answer) in [(at, false), (at + 1, true)] {
-                let text = self.render(&messages[..count], !is_answer)?;
-                let piece = text.strip_prefix(&before).ok_or(ChatError::NotAPrefix)?.to_owned();
-                pieces.push(Piece { text: piece, is_answer });
-                before = text;
+        let mut messages = as_json(messages);
+        messages.truncate(messages.iter().rposition(is_answer).map_or(0, |last| last + 1));
+        let Written { text, answers, .. } = self.write(&Conversation {
+            messages,
+            ..Conversation::default()
+        })?;
+        let (mut pieces, mut done) = (Vec::new(), 0);
+        for answer in answers {
+            for (place, is_answer) in [(done..answer.start, false), (answer.clone(), true)] {
+                let text = text[place].to_owned();
+                pieces.push(Piece { text, is_answer });
             }
+            done = answer.end;
         }
         Ok(pieces)
     }
+
+    /// Writes a conversation as text, and finds its answers.
+    pub(crate) fn write(&self, conversation: &Conversation) -> Result<Written, ChatError> {
+        if !conversation.messages.iter().any(is_learned) {
+            return Err(ChatError::NoAnswer);
+        }
+        let given = conversation.variables.iter();
+        let mut variables: Variables = given
+            .map(|(name, value)| (name.clone(), python::value(value)))
+            .collect();
+        let has_tools = variables.iter().any(|(name, _)| name == "tools");
+        let engine = self.for_tools.as_ref().filter(|_| has_tools).unwrap_or(&self.usual);
+        let (messages, text) = forms::render(engine, &conversation.messages, &variables).map_err(explain)?;
+        let marked = Marked::new(engine, &messages, &variables, &text);
+        let learns_all = messages.iter().all(|message| is_learned(message) == is_answer(message));
+        let (all, mut answers) = if learns_all && !marked.tagged.is_empty() {
+            (marked.tagged.clone(), marked.tagged.clone())
+        } else {
+            let found = answers::find(engine, &marked, &variables, &text);
+            let learned = found.iter().filter(|(at, _)| is_learned(&messages[*at]));
+            let learned = learned.map(|(_, place)| place.clone()).collect();
+            (found.into_iter().map(|(_, place)| place).collect(), learned)
+        };
+        // A template can nest its tags, or write their marks in any order.
+        answers.retain(|place| !place.is_empty());
+        answers.dedup_by(|next, before| next.start < before.end);
+        let said: String = all.into_iter().filter_map(|place| text.get(place)).collect();
+        let mut missing = arrival::missing(&messages, &marked, &text, &said);
+        for name in ["tools", "documents"] {
+            let Some(at) = variables.iter().position(|(given, _)| given == name) else {
+                continue;
+            };
+            let (_, list) = variables.remove(at);
+            if list.is_true()
+                && engine
+                    .render(&messages, &variables, false)
+                    .is_ok_and(|without| without == text)
+            {
+                missing.push(format!("lists of {name} that the chat template leaves out"));
+            }
+            variables.push((name.to_owned(), list));
+        }
+        Ok(Written {
+            unknown_roles: arrival::unknown_roles(engine, &messages).collect(),
+            text,
+            answers,
+            missing,
+        })
+    }
 }
 
-fn explain(error: &Error) -> ChatError {
+fn as_json(messages: &[Value]) -> Vec<Json> {
+    let each = messages.iter().map(Json::deserialize);
+    each.map(Result::unwrap_or_default).collect()
+}
+
+fn explain(error: Error) -> ChatError {
     let reason = error.detail().map_or_else(|| error.kind().to_string(), str::to_owned);
+    // The reason can be any text of the template's author.
+    let reason: String = reason.replace(char::is_control, " ").chars().take(500).collect();
     ChatError::Template(match error.line() {
         Some(line) => format!("{reason} (line {line})"),
         None => reason,
@@ -167,16 +228,122 @@ mod tests {
         assert_eq!(pieces.into_iter().map(|(_, text)| text).collect::<String>(), whole);
     }
 
+    fn answers(template: &str, messages: &[Value]) -> Vec<String> {
+        let pieces = ChatTemplate::new(template, Vec::new())
+            .unwrap()
+            .pieces(messages)
+            .unwrap();
+        let answers = pieces.into_iter().filter(|piece| piece.is_answer);
+        answers.map(|piece| piece.text).collect()
+    }
+
     #[test]
-    fn if_earlier_answers_change_only_the_last_one_is_trained_on() {
-        let pieces = pieces(FORGETFUL);
+    fn every_answer_is_found_even_if_later_messages_change_it() {
         assert_eq!(
-            pieces,
-            [
-                (false, "[user]Hi\n[assistant]Hello\n[user]Bye\n[assistant]".to_owned()),
-                (true, "<think>It ends.</think>\nGoodbye\n".to_owned())
-            ]
+            answers(FORGETFUL, &talk()),
+            ["Hello\n", "<think>It ends.</think>\nGoodbye\n"]
         );
+        let same =
+            ["user", "assistant", "user", "assistant", "assistant"].map(|role| json!({"role": role, "content": "a"}));
+        let turn = "<|{{ m.role }}|>{{ m.content }}<|end|>";
+        let with = |turn: &str, asks: &str, last: &str| {
+            format!(
+                "{{% for m in messages %}}{turn}{{% endfor %}}{{{{ '{asks}' if add_generation_prompt else '{last}' }}}}"
+            )
+        };
+        let all = ["a<|end|>"; 3];
+        assert_eq!(answers(&with(turn, "<|assistant|><think>", ""), &same), all);
+        let closed = answers(&with(turn, "<|assistant|>", "<|stop|>"), &same);
+        assert_eq!(closed, ["a<|end|>", "a<|end|>", "a<|end|><|stop|>"]);
+        let other = turn.replace(
+            "<|end|>",
+            "{{ '<|return|>' if loop.last and m.role != 'user' else '<|end|>' }}",
+        );
+        let other = answers(&with(&other, "<|assistant|>", ""), &same[..4]);
+        assert_eq!(other, ["a<|end|>", "a<|return|>"]);
+        let tagged = "{% for m in messages %}{{ m.role }}:{% if m.role != 'user' %} {%+ generation -%} {{ m.content }}{% endgeneration %}{% endif %};{% endfor %}";
+        assert_eq!(answers(tagged, &same), ["a"; 3]);
+    }
+
+    fn written(template: &str) -> Result<String, ChatError> {
+        let message =
+            r#"{"role": "user", "content": "", "call": {"z": "L'Anse <é>\n", "a": [1e-5, 2.0, null, true, {}]}}"#;
+        let template = ChatTemplate::new(&format!("{{% set c = messages[0].call %}}{template}"), Vec::new())?;
+        let message: Json = serde_json::from_str(message).unwrap();
+        template.usual.render([&message], &[], false).map_err(explain)
+    }
+
+    /// The expected texts are those of Python.
+    #[test]
+    fn values_are_written_as_by_transformers() {
+        let python = r#"{'z': "L'Anse <é>\n", 'a': [1e-05, 2.0, None, True, {}]}"#;
+        for (template, expected) in [
+            (
+                "{{ c|tojson }}",
+                r#"{"z": "L'Anse <é>\n", "a": [1e-05, 2.0, null, true, {}]}"#,
+            ),
+            ("{{ c.z|tojson(ensure_ascii=True) }}", r#""L'Anse <\u00e9>\n""#),
+            (
+                "{{ {'b': 1, 'a': [2]}|tojson(indent=1) }}",
+                "{\n \"b\": 1,\n \"a\": [\n  2\n ]\n}",
+            ),
+            (
+                "{{ {'b': 1, 'a': 2}|tojson(sort_keys=true, separators=(',', ':')) }}",
+                r#"{"a":2,"b":1}"#,
+            ),
+            ("{{ c }}", python),
+            ("{{ '' ~ c }}", python),
+            ("{{ strftime_now('%d %b %Y') }}", "26 Jul 2024"),
+            (
+                "{{ tools is none }} {{ none is iterable }} {{ c is sequence }} {{ c.b|length }}",
+                "True False True 0",
+            ),
+            (
+                "{% set a, b = -1 + 2 * 3, 'x' ~ 1 %}{% set d | upper %}y{% endset %}{{ a }}{{ b }}{{ d }}",
+                "5x1Y",
+            ),
+            (
+                "  {% if c %}\r\n{# no #}\n\"\\n{% raw %}{{{% endraw %}\n  {% endif %}\n",
+                "\"\\n{{",
+            ),
+        ] {
+            assert_eq!(written(template).unwrap(), expected, "{template}");
+        }
+        assert!(
+            written("a\nb\n{{ raise_exception('c') }}")
+                .unwrap_err()
+                .to_string()
+                .ends_with("c (line 3)")
+        );
+    }
+
+    #[test]
+    fn a_template_cannot_fill_the_memory() {
+        let begin = "{% set big = 'ab' * 500000 %}{% set n = namespace(s='ab', l=[1]) %}";
+        let often = |body: &str| format!("{{% for i in range(50000) %}}{body}{{% endfor %}}");
+        let raw = "x".repeat(100_000);
+        for template in [
+            often("{% set n.s = n.s ~ n.s %}"),
+            often("{% set n.s = n.s + n.s %}"),
+            often("{% set n.s = [n.s, n.s]|join %}"),
+            often("{% set n.l = [n.l, big ~ i] %}"),
+            often("{% set n.l = [n.l] %}"),
+            often("{% set n.s %}{{ n.s }}{{ n.s }}{% endset %}"),
+            often("{{ big }}"),
+            format!("{{% set s %}}{}{{% endset %}}", often(&raw)),
+            "{% macro m(s) %}{{ m(s ~ s) }}{% endmacro %}{{ m(big) }}".to_owned(),
+            "{{ big|replace('a', big) }}".to_owned(),
+            "{{ big.replace('', big) }}".to_owned(),
+            "{{ big.join(big) }}".to_owned(),
+            "{{ big|indent(4000000000, true) }}".to_owned(),
+            "{{ [1]|tojson(indent=4000000000) }}".to_owned(),
+            "{{ [1]|batch(4000000000, 0)|length }}".to_owned(),
+            "{{ '%4000000000s'|format(1) }}".to_owned(),
+            "{{ ([big] * 4000000000)|list|length }}".to_owned(),
+        ] {
+            let error = written(&format!("{begin}{template}")).unwrap_err().to_string();
+            assert!(error.contains("more than"), "{:.80}: {error}", template);
+        }
     }
 
     #[test]

@@ -1,11 +1,15 @@
 //! Estimates the size of a data set before it is made, so that a disk without room for it is noticed at the start.
 
-use std::path::Path;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
 
-use crate::manifest::token_bytes;
+use crate::layout::Layout;
+use crate::manifest::{MAX_SEQ_LEN, token_bytes};
+use crate::message::Conversation;
 use crate::prepare::PrepareOptions;
-use crate::source::{self, Document, Place, SourceFile};
-use crate::tokenize::{Preprocessed, Preprocessor, tokens};
+use crate::rules::Rules;
+use crate::source::{self, Document, Item, Place, SourceFile};
+use crate::tokenize::{Input, Outcome, Preprocessed, Preprocessor, Slices, tokens};
 
 /// Amount of text that is tokenized for an estimate, in bytes.
 const SAMPLE: usize = 1 << 20;
@@ -38,16 +42,17 @@ fn measured(files: &[SourceFile], options: &PrepareOptions) -> Option<f64> {
         Place::Here(path) if file.bytes.is_some() => Some(path),
         _ => None,
     });
-    let documents = here.flat_map(|path| source::documents(path, path, &options.reading));
-    let preprocessor = Preprocessor::new(&options.tokenizer);
+    let items = |path: &PathBuf| source::items(Rules::CURRENT, path, path, &options.reading);
+    let inputs = here.flat_map(|path| Slices::new(items(path), &options.tokenizer));
+    let seq_len = options.seq_len.clamp(1, MAX_SEQ_LEN);
+    let preprocessor = Preprocessor::new(&options.tokenizer, seq_len);
     let (mut sample, mut bytes) = (Vec::new(), 0);
-    for document in documents {
-        let Ok((document, size)) = document.map(shortened) else {
-            break; // The preparation will report this error, or leave the file out.
-        };
-        match preprocessor.preprocess(crate::source::Item::Document(document), 0) {
-            Ok(Some(document)) => sample.push(document),
-            Ok(None) => continue,
+    // The preparation will report an error, or leave the file out.
+    for input in inputs.map_while(Result::ok) {
+        let size = size_in_file(&input);
+        match preprocessor.preprocess(input, 0) {
+            Ok(Outcome::Ready(document)) => sample.push(document),
+            Ok(_) => {}
             Err(_) if options.skips_bad => {}
             Err(_) => break,
         }
@@ -57,27 +62,27 @@ fn measured(files: &[SourceFile], options: &PrepareOptions) -> Option<f64> {
         }
     }
     let width = token_bytes(options.tokenizer.size(), sample.iter().any(Preprocessed::is_chat));
-    let sample = tokens(sample, &options.tokenizer).ok()?;
-    let count: usize = sample.iter().map(|(_, tokens)| tokens.len()).sum();
-    (bytes > 0).then(|| (count * width) as f64 / bytes as f64)
+    let (mut layout, mut count) = (Layout::new(0, seq_len, 0, [0; 2]), 0);
+    let mut sink = |_, tokens: &[u32]| {
+        count += tokens.len();
+        Ok::<_, Infallible>(())
+    };
+    for (document, tokens) in tokens(sample, &options.tokenizer).ok()? {
+        let Ok(()) = layout.push(&tokens, document.hash, document.is_packed(), &mut sink);
+    }
+    let Ok(()) = layout.end_file(&mut sink);
+    (count > 0 && bytes > 0).then(|| (count * width) as f64 / bytes as f64)
 }
 
-/// Cuts a text to its first [`SAMPLE`] characters. Returns the document, and about how many bytes it takes in a file.
-fn shortened(document: Document) -> (Document, usize) {
-    match document {
-        Document::Text(text) => {
-            let text: String = text.chars().take(SAMPLE).collect();
-            let size = text.len();
-            (Document::Text(text), size)
+/// Returns about how many bytes a document takes in a file.
+fn size_in_file(input: &Input) -> usize {
+    match input {
+        Input::Slice(slice) => slice.text.len(),
+        Input::Other(Item::Conversation(Conversation { messages, variables })) => {
+            serde_json::to_vec(&(messages, variables)).map_or(0, |json| json.len())
         }
-        Document::Chat(messages) => {
-            let size = messages.iter().map(|message| message.to_string().len()).sum();
-            (Document::Chat(messages), size)
-        }
-        Document::Tokens { ids, is_whole } => {
-            let size = 2 * ids.len();
-            (Document::Tokens { ids, is_whole }, size)
-        }
+        Input::Other(Item::Document(Document::Tokens { ids, .. })) => 2 * ids.len(),
+        Input::Other(_) => 0,
     }
 }
 

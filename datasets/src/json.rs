@@ -27,6 +27,37 @@ impl Json {
         Some(value).filter(|value| **value != Self::Null)
     }
 
+    pub fn field_mut(&mut self, name: &str) -> Option<&mut Self> {
+        let Self::Object(fields) = self else { return None };
+        fields.iter_mut().rfind(|(key, _)| key == name).map(|(_, value)| value)
+    }
+
+    /// Removes a field of an object, and returns it unless it is null.
+    pub fn take(&mut self, name: &str) -> Option<Self> {
+        let value = std::mem::take(self.field_mut(name)?);
+        if let Self::Object(fields) = self {
+            fields.retain(|(key, _)| key != name);
+        }
+        Some(value).filter(|value| *value != Self::Null)
+    }
+
+    /// Sets a field of an object.
+    pub fn put(&mut self, name: &str, value: Self) {
+        if let Some(field) = self.field_mut(name) {
+            *field = value;
+        } else if let Self::Object(fields) = self {
+            fields.push((name.to_owned(), value));
+        }
+    }
+
+    /// Replaces a text that is a list or an object in JSON by that list or object.
+    pub fn parse_text(&mut self) {
+        let parsed = self.as_str().map(serde_json::from_str);
+        if let Some(Ok(value @ (Self::List(_) | Self::Object(_)))) = parsed {
+            *self = value;
+        }
+    }
+
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Self::Text(text) => Some(text),

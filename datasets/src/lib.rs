@@ -45,7 +45,9 @@ mod estimate;
 #[cfg(test)]
 mod fuzz;
 mod json;
+mod layout;
 pub mod manifest;
+mod message;
 pub mod order;
 pub mod prepare;
 mod progress;
@@ -55,6 +57,7 @@ mod shuffle;
 pub mod source;
 mod tokenize;
 pub mod vocabulary;
+mod warnings;
 
 pub use dataset::{
     BlockError, Dataset, InstallError, OpenError, Verified, install_list, install_manifest, list_path, manifest_path,

@@ -2,14 +2,15 @@
 //!
 //! 1. Each document becomes tokens, which end with the token for the end of a document; see
 //!    [`tokenize`](crate::tokenize).
-//! 2. The last tokens of some documents go to the held-out stream, all other tokens to the training stream; see
-//!    [`Split`].
+//! 2. The last tokens of some documents go to the held-out stream, all other tokens to the training stream.
+//!    Conversations are packed whole; see [`layout`](crate::layout).
 //! 3. Each stream is cut into sequences. The last token of a sequence is only a target, and is also the first token of
 //!    the next sequence.
 //! 4. The sequences of each part are shuffled and written as blocks; see [`shuffle`].
 //!
 //! A preparation that was killed continues where it was; see [`progress`].
 
+mod streams;
 mod tokens;
 
 use std::fmt::Write;
@@ -20,17 +21,20 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use self::streams::{Parts, Streams};
 pub use self::tokens::FromTokens;
 use crate::dataset::{Dataset, Verified, list_path, manifest_path, write_whole};
-use crate::manifest::{MAX_BLOCK_BYTES, MAX_BLOCKS, MAX_SEQ_LEN, Manifest, Part, VERSION, token_bytes};
+use crate::layout::{Layout, MAX_HELD_OUT_PERMILLE};
+use crate::manifest::{MAX_BLOCK_BYTES, MAX_BLOCKS, MAX_SEQ_LEN, Manifest, VERSION, token_bytes};
 use crate::progress::{self, Progress, Report};
 use crate::provenance::{Provenance, SourceEntry, provenance_path};
 use crate::rules::Rules;
 use crate::shuffle::{FileError, Sequences, shuffle};
 use crate::source::hub::download;
 use crate::source::{self, Found, Place, Reading, SourceError, SourceFile, kind};
-use crate::tokenize::{MAX_HELD_OUT_PERMILLE, Preprocessed, Preprocessor, Split, tokens};
+use crate::tokenize::{Outcome, Preprocessed, Preprocessor, Slices, tokens};
 use crate::vocabulary::{Vocabulary, VocabularyError, vocabulary_path};
+use crate::warnings::SpecialNames;
 
 /// Settings for a new data set.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,9 +91,7 @@ pub enum PrepareError {
     Source(#[from] SourceError),
     #[error("the text cannot be tokenized: {0}")]
     Vocabulary(#[from] VocabularyError),
-    /// Conversations come after plain text. Their tokens take 4 bytes, to have room for the bit
-    /// [`NO_LOSS`](crate::manifest::NO_LOSS), and the first documents decide the size of a token for the whole data
-    /// set.
+    /// Does not occur: conversations may come after plain text.
     #[error("{} has conversations, and the files before it have none: name it first", name.display())]
     LateChat { name: PathBuf },
     #[error("{}", refusals(.0))]
@@ -254,15 +256,23 @@ fn key(files: &[SourceFile], options: &PrepareOptions) -> Option<String> {
     Some(hasher.finalize().to_hex().to_string())
 }
 
-fn no_text(sources: &[PathBuf], report: &Report) -> PrepareError {
+fn no_text(sources: &[PathBuf], report: &Report, advice: Option<String>) -> PrepareError {
     let named: Vec<String> = sources
         .iter()
         .take(SHOWN)
         .map(|source| source.display().to_string())
         .collect();
-    PrepareError::Source(SourceError::NoText {
-        named: named.join(", "),
-        skipped: report.skipped.to_string(),
+    let named = named.join(", ");
+    PrepareError::Source(match advice {
+        Some(advice) => source::record(
+            Path::new(&named),
+            report.skipped.to_string(),
+            format!("nothing is left. {advice}"),
+        ),
+        None => SourceError::NoText {
+            named,
+            skipped: report.skipped.to_string(),
+        },
     })
 }
 
@@ -273,14 +283,24 @@ fn write_dataset(
     dir: &Path,
     options: &PrepareOptions,
 ) -> Result<(Manifest, Report), PrepareError> {
-    let begun = Progress::resume(dir, key(&found.files, options), options.tokenizer.size())?;
-    let mut streams = Streams::new(dir, options, &found.files, &begun)?;
+    let (vocabulary, seq_len) = (&options.tokenizer, options.seq_len);
+    let begun = Progress::resume(dir, key(&found.files, options), vocabulary.size())?;
+    let layout = Layout::new(
+        options.held_out_permille,
+        seq_len,
+        vocabulary.end_of_document()?,
+        [0; 2],
+    );
+    let parts = Parts::open(dir, vocabulary.size(), seq_len, &begun)?;
+    let mut streams = Streams::new(dir, layout, parts, found.files.len(), &begun);
     // While one batch is tokenized, the next one is read.
     let (sender, batches) = mpsc::sync_channel::<Batch>(1);
     let (read, streams) = thread::scope(|scope| {
         let tokenizing = scope.spawn(move || {
             for batch in batches {
-                streams.add(batch.documents)?;
+                for (document, tokens) in tokens(batch.documents, vocabulary)? {
+                    streams.add(&document, &tokens)?;
+                }
                 if let Some(progress) = batch.progress {
                     streams.save(progress)?;
                 }
@@ -291,15 +311,19 @@ fn write_dataset(
         let streams = tokenizing.join();
         (read, streams.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
-    let (mut read, streams) = (read?, streams?);
+    let (mut read, mut streams) = (read?, streams?);
+    streams.finish()?;
     read.count(&streams.counts);
     let report = Report {
         skipped: found.skipped.and(read.report.skipped),
         ..read.report
     };
-    let Some(parts) = streams.parts else {
-        return Err(no_text(sources, &report));
-    };
+    if read.documents == 0 {
+        return Err(no_text(sources, &report, read.warnings.too_long(seq_len)));
+    }
+    let parts = streams.parts;
+    let all = parts.train.tokens() + parts.held_out.tokens();
+    read.warnings.log(seq_len, streams.layout.padding as f64 / all as f64);
     let mut entries = read.entries;
     entries.retain(|entry| entry.train_tokens + entry.held_out_tokens > 0);
     let provenance = Provenance {
@@ -379,7 +403,8 @@ fn read_documents(
     sender: SyncSender<Batch>,
 ) -> Result<Progress, PrepareError> {
     let (mut batch, mut batch_bytes, mut refused) = (Vec::new(), 0, Vec::new());
-    let preprocessor = Preprocessor::new(&options.tokenizer);
+    let preprocessor = Preprocessor::new(&options.tokenizer, options.seq_len);
+    let special_names = SpecialNames::of(&options.tokenizer);
     let mut saved = Instant::now();
     // The last file in the saved state was perhaps not read to its end.
     let mut begun = read.entries.pop();
@@ -397,11 +422,14 @@ fn read_documents(
             (entry.documents, entry.copies) = (begun.documents, begun.copies);
         }
         let done = std::mem::take(&mut read.next);
-        let documents = (0..).zip(source::items(Rules::CURRENT, name, &path, &options.reading));
-        for (number, document) in documents.skip(done as usize) {
-            let ready = document.and_then(|document| {
-                let ready = preprocessor.preprocess(document, index);
-                ready.map_err(|fault| source::record(name, format!("document {}", number + 1), fault))
+        let items = source::items(Rules::CURRENT, name, &path, &options.reading);
+        let mut inputs = Slices::new(items, &options.tokenizer);
+        inputs.by_ref().take(done as usize).for_each(drop);
+        for number in done.. {
+            let Some(input) = inputs.next() else { break };
+            let ready = input.and_then(|input| {
+                let ready = preprocessor.preprocess(input, index);
+                ready.map_err(|fault| source::record(name, format!("document {}", inputs.documents), fault))
             });
             let document = match ready {
                 Ok(ready) => ready,
@@ -421,20 +449,11 @@ fn read_documents(
                 // After a first fault, the other files are only checked, so that one message names all faults.
                 continue;
             }
-            let Some(document) = document else {
-                read.report.skipped.add("empty");
+            let Some(document) = admit(document, number, &mut entry, &mut read) else {
                 continue;
             };
-            if !read.copies.is_new(document.hash) {
-                read.report.skipped.add("with the same text as another");
-                entry.copies.push(number);
-                continue;
-            }
-            let bytes = document.text_bytes(&options.tokenizer);
-            read.documents += 1;
-            entry.documents += 1;
-            read.text_bytes += bytes as u64;
-            batch_bytes += bytes;
+            read.warnings.add(&document, &special_names, &mut read.report.skipped);
+            batch_bytes += document.bytes;
             batch.push(document);
             if batch_bytes >= BATCH {
                 batch_bytes = 0;
@@ -477,6 +496,29 @@ fn read_documents(
     Ok(read)
 }
 
+/// Counts the document or slice with this number in its file. Returns it unless it is left out.
+fn admit(outcome: Outcome, number: u64, entry: &mut SourceEntry, read: &mut Progress) -> Option<Preprocessed> {
+    let reason = match outcome {
+        Outcome::Ready(document) if read.copies.is_new(document.hash) => {
+            read.documents += u64::from(document.ends_document());
+            entry.documents += u64::from(document.ends_document());
+            read.text_bytes += document.bytes as u64;
+            return Some(document);
+        }
+        Outcome::Ready(copy) => {
+            entry.copies.push(number);
+            copy.ends_document().then_some("with the same text as another".into())?
+        }
+        Outcome::TooLong(tokens) => {
+            read.warnings.longest = read.warnings.longest.max(tokens);
+            "conversations longer than seq_len".into()
+        }
+        Outcome::Skipped(reason) => reason,
+    };
+    read.report.skipped.add(reason);
+    None
+}
+
 /// Returns the paths of all files, one after the other. Remote files are downloaded to `dir`: while one file is read,
 /// the next one is downloaded.
 fn arrivals(files: &[SourceFile], dir: &Path) -> mpsc::IntoIter<Result<PathBuf, SourceError>> {
@@ -499,105 +541,6 @@ fn arrivals(files: &[SourceFile], dir: &Path) -> mpsc::IntoIter<Result<PathBuf, 
         }
     });
     receiver.into_iter()
-}
-
-/// Splits the tokens of all documents into a training part and a held-out part, and counts them.
-struct Streams<'a> {
-    dir: &'a Path,
-    options: &'a PrepareOptions,
-    files: &'a [SourceFile],
-    split: Split,
-    /// `None` before the first document.
-    parts: Option<Parts>,
-    /// For each file, its numbers of training tokens and of held-out tokens.
-    counts: Vec<[u64; 2]>,
-}
-
-struct Parts {
-    masked: bool,
-    train: Sequences,
-    held_out: Sequences,
-}
-
-impl Parts {
-    /// Opens the files with the tokens of both parts. Keeps the tokens that `begun` counts, and removes later ones.
-    fn open(dir: &Path, options: &PrepareOptions, begun: &Progress) -> Result<Self, FileError> {
-        let width = token_bytes(options.tokenizer.size(), begun.masked);
-        let open = |part| Sequences::open(dir, part, width, options.seq_len, begun.tokens(part));
-        Ok(Self {
-            masked: begun.masked,
-            train: open(Part::Train)?,
-            held_out: open(Part::HeldOut)?,
-        })
-    }
-}
-
-impl<'a> Streams<'a> {
-    /// Begins after the documents that `begun` counts.
-    fn new(
-        dir: &'a Path,
-        options: &'a PrepareOptions,
-        files: &'a [SourceFile],
-        begun: &Progress,
-    ) -> Result<Self, FileError> {
-        let [train, held_out] = [Part::Train, Part::HeldOut].map(|part| begun.tokens(part));
-        let parts = (begun.documents > 0).then(|| Parts::open(dir, options, begun));
-        let mut counts = vec![[0; 2]; files.len()];
-        for (count, entry) in counts.iter_mut().zip(&begun.entries) {
-            *count = [entry.train_tokens, entry.held_out_tokens];
-        }
-        Ok(Self {
-            dir,
-            options,
-            files,
-            split: Split::new(options.held_out_permille, options.seq_len, train + held_out, held_out),
-            parts: parts.transpose()?,
-            counts,
-        })
-    }
-
-    /// Writes the tokens that `progress` counts to the disk, then saves `progress`.
-    fn save(&mut self, mut progress: Progress) -> Result<(), FileError> {
-        if let Some(parts) = &mut self.parts {
-            parts.train.sync()?;
-            parts.held_out.sync()?;
-            progress.masked = parts.masked;
-            progress.count(&self.counts);
-            progress.save(self.dir)?;
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, documents: Vec<Preprocessed>) -> Result<(), PrepareError> {
-        let chat = documents
-            .iter()
-            .find(|document| document.is_chat())
-            .map(|document| document.file);
-        let parts = match &mut self.parts {
-            Some(parts) => parts,
-            None => {
-                let begun = Progress {
-                    masked: chat.is_some(),
-                    ..Progress::default()
-                };
-                self.parts.insert(Parts::open(self.dir, self.options, &begun)?)
-            }
-        };
-        if let Some(file) = chat.filter(|_| !parts.masked) {
-            let name = self.files[file].name.clone();
-            return Err(PrepareError::LateChat { name });
-        }
-        for (document, tokens) in tokens(documents, &self.options.tokenizer)? {
-            let held_out = self.split.held_out_of(&tokens, document.hash);
-            let (first, last) = tokens.split_at(tokens.len() - held_out);
-            parts.train.push(first)?;
-            parts.held_out.push(last)?;
-            let [train, held_out] = &mut self.counts[document.file];
-            *train += first.len() as u64;
-            *held_out += last.len() as u64;
-        }
-        Ok(())
-    }
 }
 
 /// Shuffles the sequences and writes all files.
@@ -661,8 +604,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let sources = [dir.path().join("text")];
         fs::create_dir(&sources[0]).unwrap();
-        // The first document fills a batch.
-        let long: String = (0..1 << 20).map(|i| format!("{i:08}\n")).collect();
+        // A batch is full in the middle of the second document.
+        let long: String = (0..1_200_000).map(|i| format!("{i:08}\n")).collect();
+        fs::write(sources[0].join("0.txt"), "The first document.").unwrap();
         fs::write(sources[0].join("1.txt"), long).unwrap();
         let (last, text) = (sources[0].join("2.txt"), "The last document. ".repeat(1000));
         fs::write(&last, &text).unwrap();

@@ -14,10 +14,12 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::dataset::write_whole;
+use crate::layout::Layout;
 use crate::manifest::{Part, token_bytes};
 use crate::provenance::SourceEntry;
 use crate::shuffle::{FileError, tokens_path};
 use crate::source::Tally;
+use crate::warnings::Warnings;
 
 /// Tells which of the user's files are in the data set, and which were left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +51,9 @@ pub(crate) struct Progress {
     pub copies: Copies,
     /// See [`Manifest::masked`](crate::Manifest::masked).
     pub masked: bool,
+    /// `None` before the first document.
+    pub layout: Option<Layout>,
+    pub warnings: Warnings,
 }
 
 impl Progress {
@@ -121,13 +126,19 @@ pub(crate) fn is_saved(dir: &Path) -> bool {
 
 /// Removes the files from which a killed preparation would continue.
 pub(crate) fn remove(dir: &Path) -> Result<(), FileError> {
-    for path in files(dir) {
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() != ErrorKind::NotFound => return Err(FileError::new(&path, e)),
-            _ => {}
-        }
+    files(dir).iter().try_for_each(|path| remove_file(path))
+}
+
+/// Removes the saved state, so that a killed preparation begins anew.
+pub(crate) fn forget(dir: &Path) -> Result<(), FileError> {
+    remove_file(&state_path(dir))
+}
+
+fn remove_file(path: &Path) -> Result<(), FileError> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != ErrorKind::NotFound => Err(FileError::new(path, e)),
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 fn files(dir: &Path) -> [PathBuf; 3] {

@@ -6,22 +6,24 @@
 use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::layout::Layout;
 use crate::manifest::{Manifest, Part};
 use crate::order::Permutation;
 use crate::rules::Rules;
 use crate::source::{self, Place, Reading, SourceError, SourceFile};
-use crate::tokenize::{Preprocessor, Split, tokens};
+use crate::tokenize::{Outcome, Preprocessor, Slices, tokens};
 use crate::vocabulary::{Vocabulary, VocabularyError};
 
 /// The largest size of `sources.json` in bytes.
 pub const MAX_PROVENANCE_BYTES: usize = 64 << 20;
 
-/// Number of documents that are tokenized at once.
-const BATCH: usize = 1 << 10;
+/// Amount of text that is tokenized at once, in bytes.
+const BATCH: usize = 4 << 20;
 
 /// Returns the path of the list of sources in a data folder.
 pub fn provenance_path(dir: &Path) -> PathBuf {
@@ -50,7 +52,8 @@ pub struct SourceEntry {
     pub documents: u64,
     pub train_tokens: u64,
     pub held_out_tokens: u64,
-    /// The indices of this file's documents that were left out because an earlier document has the same text.
+    /// The indices of this file's documents that were left out because an earlier document has the same text. Each
+    /// megabyte of a long text has an index of its own.
     pub copies: Vec<u64>,
 }
 
@@ -148,6 +151,8 @@ impl Provenance {
         if stored.rules > Rules::CURRENT.number() {
             return Err(malformed("a later version of Murmur made it: update Murmur".to_owned()));
         }
+        // The last target of packed conversations belongs to no file.
+        let last_target = u64::from(stored.rules.is_none() || !manifest.masked);
         let list = Self::from(stored);
         if list.files.iter().any(|file| file.name.contains(char::is_control)) {
             return Err(malformed("a name has control characters".to_owned()));
@@ -158,7 +163,7 @@ impl Provenance {
             let tokens = each.fold(0, u64::saturating_add);
             let (found, expected) = (
                 manifest.sequences(part),
-                tokens.saturating_sub(1) / manifest.seq_len as u64,
+                tokens.saturating_sub(last_target) / manifest.seq_len as u64,
             );
             if found != expected {
                 return Err(malformed(format!(
@@ -224,6 +229,21 @@ pub fn check(
     most: u64,
     read: ReadSequence<'_>,
 ) -> Result<u64, CheckError> {
+    let vocabulary = vocabulary.by_rules(list.rules(manifest))?;
+    check_by_rules(manifest, list, file, path, &vocabulary, most, read)
+}
+
+/// Does the same as [`check`], with a vocabulary that has the [rules](Provenance::rules) of the data set already. This
+/// saves finding them again for each file.
+pub fn check_by_rules(
+    manifest: &Manifest,
+    list: &Provenance,
+    file: usize,
+    path: &Path,
+    vocabulary: &Vocabulary,
+    most: u64,
+    read: ReadSequence<'_>,
+) -> Result<u64, CheckError> {
     let entry = &list.files[file];
     let name = || entry.name.clone();
     let expected = entry.hash.clone().ok_or_else(|| CheckError::Pipe { name: name() })?;
@@ -237,42 +257,46 @@ pub fn check(
     }
     let before = |part: Part| list.files[..file].iter().map(|file| file.tokens(part)).sum::<u64>();
     let starts = [Part::Train, Part::HeldOut].map(before);
-    let mut split = Split::new(list.held_out_permille, manifest.seq_len, starts.iter().sum(), starts[1]);
-    let [mut train, mut held_out] = [Part::Train, Part::HeldOut]
+    let end = vocabulary.end_of_document()?;
+    let mut layout = Layout::new(list.held_out_permille, manifest.seq_len, end, starts);
+    let mut parts = [Part::Train, Part::HeldOut]
         .map(|part| Comparison::new(manifest, part, before(part), entry.tokens(part), most));
-    let rules = list.rules(manifest);
-    let vocabulary = &vocabulary.by_rules(rules)?;
-    let preprocessor = Preprocessor::new(vocabulary);
-    let mut batch = Vec::new();
-    let mut documents = (0..).zip(source::items(rules, Path::new(&entry.name), path, &list.reading));
+    let explain = |fault| match fault {
+        Difference::At(sequence) => CheckError::OtherTokens { name: name(), sequence },
+        Difference::Unread(reason) => CheckError::Sequence(reason),
+    };
+    let mut compare = |part: Part, tokens: &[u32]| parts[part as usize].push(tokens, read).map_err(explain);
+    let preprocessor = Preprocessor::new(vocabulary, manifest.seq_len);
+    let items = source::items(vocabulary.rules(), Path::new(&entry.name), path, &list.reading);
+    let inputs = (0..).zip(Slices::new(items, vocabulary));
+    let inputs = inputs.filter(|(number, _)| entry.copies.binary_search(number).is_err());
+    // Documents that cannot be used are passed over, as in preparation.
+    let mut documents = inputs
+        .filter_map(|(_, input)| match preprocessor.preprocess(input.ok()?, file) {
+            Ok(Outcome::Ready(document)) => Some(document),
+            _ => None,
+        })
+        .fuse();
     loop {
-        let next = documents.next();
-        let is_over = next.is_none();
-        if let Some((number, Ok(document))) = next
-            && entry.copies.binary_search(&number).is_err()
-            // Documents that cannot be used are passed over, as in preparation.
-            && let Ok(Some(document)) = preprocessor.preprocess(document, file)
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH
+            && let Some(document) = documents.next()
         {
+            bytes += document.bytes + 1;
             batch.push(document);
         }
-        if batch.len() == BATCH || is_over {
-            for (document, tokens) in tokens(std::mem::take(&mut batch), vocabulary)? {
-                let held = split.held_out_of(&tokens, document.hash);
-                let (first, last) = tokens.split_at(tokens.len() - held);
-                for (part, tokens) in [(&mut train, first), (&mut held_out, last)] {
-                    let compared = part.push(tokens, read);
-                    compared.map_err(|fault| match fault {
-                        Difference::At(sequence) => CheckError::OtherTokens { name: name(), sequence },
-                        Difference::Unread(reason) => CheckError::Sequence(reason),
-                    })?;
-                }
-            }
-        }
-        if is_over {
+        if batch.is_empty() {
             break;
         }
+        for (document, tokens) in tokens(batch, vocabulary)? {
+            layout.push(&tokens, document.hash, document.is_packed(), &mut compare)?;
+        }
     }
-    for part in [&train, &held_out] {
+    layout.end_file(&mut compare)?;
+    for part in &mut parts {
+        if manifest.masked {
+            part.finish(read).map_err(explain)?;
+        }
         if part.found != part.expected {
             return Err(CheckError::OtherCount {
                 name: name(),
@@ -281,7 +305,7 @@ pub fn check(
             });
         }
     }
-    Ok(train.compared + held_out.compared)
+    Ok(parts.iter().map(|part| part.compared).sum())
 }
 
 /// Compares the tokens of a file with the sequences of a part.
@@ -341,16 +365,34 @@ impl Comparison {
                 self.position += dropped as u64;
                 return Ok(());
             }
-            if self.next.is_multiple_of(self.stride) {
-                let place = places.at(self.next);
-                let found = read(self.part, place).map_err(Difference::Unread)?;
-                if found != self.rest[start..end] {
-                    return Err(Difference::At(place));
-                }
-                self.compared += 1;
-            }
-            self.next += 1;
+            self.compare(places, start..end, read)?;
         }
+    }
+
+    /// Compares the file's last sequence, if it lacks only its last target. So it is with packed conversations.
+    fn finish(&mut self, read: ReadSequence<'_>) -> Result<(), Difference> {
+        match self.places {
+            Some(places) if self.rest.len() as u64 == self.seq_len && self.next < self.sequences => {
+                self.compare(places, 0..self.rest.len(), read)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Compares the next sequence with these tokens of `rest`, unless it is passed over.
+    fn compare(&mut self, places: Permutation, tokens: Range<usize>, read: ReadSequence<'_>) -> Result<(), Difference> {
+        if self.next.is_multiple_of(self.stride) {
+            let place = places.at(self.next);
+            if !read(self.part, place)
+                .map_err(Difference::Unread)?
+                .starts_with(&self.rest[tokens])
+            {
+                return Err(Difference::At(place));
+            }
+            self.compared += 1;
+        }
+        self.next += 1;
+        Ok(())
     }
 }
 

@@ -87,6 +87,24 @@ impl Sequences {
         self.file.write_all(&bytes).map_err(|e| FileError::new(&self.path, e))
     }
 
+    /// Rewrites the file with tokens of 4 bytes.
+    pub fn widen(&mut self) -> Result<(), FileError> {
+        self.sync()?;
+        let (mut narrow, wide) = (reader(&self.path)?, self.path.with_extension("wide"));
+        let mut rewrite = || {
+            self.file = BufWriter::with_capacity(1 << 20, File::create(&wide)?);
+            for _ in 0..self.tokens {
+                let mut token = [0; 4];
+                narrow.read_exact(&mut token[..self.token_bytes])?;
+                self.file.write_all(&token)?;
+            }
+            fs::rename(&wide, &self.path)
+        };
+        rewrite().map_err(|e| FileError::new(&wide, e))?;
+        self.token_bytes = 4;
+        Ok(())
+    }
+
     /// Returns once all tokens are on the disk.
     pub fn sync(&mut self) -> Result<(), FileError> {
         let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_data());

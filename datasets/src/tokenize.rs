@@ -1,161 +1,248 @@
 //! Turns documents into tokens. Preparing a data set and checking it later ([`provenance`](crate::provenance)) both use
-//! this code, because both must get exactly the same tokens.
+//! this code, because both must get exactly the same tokens. The vocabulary says by which [`Rules`].
 
+mod mask;
+mod slices;
+
+use std::borrow::Cow;
 use std::cell::OnceCell;
 
-use crate::chat::{ChatError, ChatTemplate, Piece};
+use serde_json::Value;
+
+use self::slices::Slice;
+pub(crate) use self::slices::{Input, Slices};
+use crate::chat::{ChatTemplate, FirstTemplate};
 use crate::manifest::NO_LOSS;
+use crate::message::{Conversation, is_learned, is_void};
+use crate::rules::Rules;
 use crate::source::{Document, Item};
 use crate::vocabulary::{Vocabulary, VocabularyError};
 
-/// The largest share of the text that may be held out, in thousandths.
-pub(crate) const MAX_HELD_OUT_PERMILLE: u32 = 500;
+/// What becomes of a document.
+pub(crate) enum Outcome {
+    Ready(Preprocessed),
+    /// It is left out. The reason follows a count in the report.
+    Skipped(Cow<'static, str>),
+    /// It is a conversation with this many tokens, which no sequence can hold.
+    TooLong(usize),
+}
 
-/// A document that is not empty, and is ready to become tokens.
+/// A document that is not empty, or a slice of one, and is ready to become tokens.
 pub(crate) struct Preprocessed {
     body: Body,
     /// The first 8 bytes of the hash of its text.
     pub hash: u64,
     /// The index of the source file that it comes from.
     pub file: usize,
+    /// The size of its text in bytes.
+    pub bytes: usize,
+    /// The parts of a conversation that its tokens lack, as phrases for the report.
+    pub missing: Vec<String>,
+    /// The role of each message whose role nobody knows.
+    pub unknown_roles: Vec<String>,
 }
 
 enum Body {
-    Text(String),
-    Chat(Vec<Piece>),
+    Text(Slice),
+    Chat { ids: Vec<u32>, is_packed: bool },
     Tokens { ids: Vec<u32>, is_whole: bool },
 }
 
-/// Makes documents ready to become tokens: writes conversations as text, and checks the ids of documents that already
-/// consist of tokens.
+/// Makes documents ready to become tokens: tokenizes conversations, and checks the ids of documents that already consist
+/// of tokens.
 pub(crate) struct Preprocessor<'a> {
     vocabulary: &'a Vocabulary,
+    seq_len: usize,
     template: OnceCell<Result<ChatTemplate, String>>,
+    first_template: OnceCell<Option<FirstTemplate>>,
 }
 
 impl<'a> Preprocessor<'a> {
-    pub fn new(vocabulary: &'a Vocabulary) -> Self {
+    pub fn new(vocabulary: &'a Vocabulary, seq_len: usize) -> Self {
         Self {
             vocabulary,
+            seq_len,
             template: OnceCell::new(),
+            first_template: OnceCell::new(),
         }
     }
 
-    /// Makes a document ready to become tokens, or returns `None` if it is empty. `file` is the index of its source
-    /// file.
+    /// Makes a document ready to become tokens. `file` is the index of its source file.
     ///
     /// # Errors
-    /// A conversation has no answer, the vocabulary has no chat template that can write it, or a token id is outside
-    /// the vocabulary.
-    pub fn preprocess(&self, item: Item, file: usize) -> Result<Option<Preprocessed>, String> {
-        let document = match item {
-            Item::Document(document) => document,
-            Item::Conversation(conversation) => {
-                let messages = conversation.messages.iter().map(|message| serde_json::json!(message));
-                Document::Chat(messages.collect())
+    /// The vocabulary has no chat template that can write a conversation, or a token id is outside the vocabulary.
+    pub fn preprocess(&self, input: Input, file: usize) -> Result<Outcome, String> {
+        let mut outcome = match input {
+            Input::Slice(slice) if slice.is_first && slice.is_last && slice.text.trim().is_empty() => EMPTY,
+            Input::Slice(slice) => {
+                let (hash, bytes) = (slice.hash, slice.text.len() - slice.overlap.0);
+                Outcome::Ready(Preprocessed::new(Body::Text(slice), &hash, bytes))
             }
-            Item::Part(text) => Document::Text(text),
+            Input::Other(Item::Conversation(conversation)) => self.conversation(&conversation)?,
+            Input::Other(Item::Document(Document::Chat(messages))) => self.by_first_rules(&messages).unwrap_or(EMPTY),
+            Input::Other(Item::Document(Document::Tokens { ids, is_whole })) if !ids.is_empty() => {
+                self.finished_tokens(ids, is_whole)?
+            }
+            Input::Other(Item::Skipped(reason)) => Outcome::Skipped(reason.into()),
+            Input::Other(_) => EMPTY,
         };
-        let mut hasher = blake3::Hasher::new();
-        let body = match document {
-            Document::Text(text) if text.trim().is_empty() => return Ok(None),
-            Document::Chat(messages) if messages.is_empty() => return Ok(None),
-            Document::Tokens { ids, .. } if ids.is_empty() => return Ok(None),
-            Document::Text(text) => {
-                hasher.update(text.as_bytes());
-                Body::Text(text)
-            }
-            Document::Chat(messages) => {
-                let template = self.template.get_or_init(|| match self.vocabulary.chat_template() {
-                    Ok(Some(template)) => Ok(template),
-                    Ok(None) => Err(format!(
-                        "this is a conversation, and the vocabulary {} has no chat template: choose the tokenizer of a model that was made for chat",
-                        self.vocabulary.name()
-                    )),
-                    Err(error) => Err(error.to_string()),
-                });
-                let template = template.as_ref().map_err(Clone::clone)?;
-                let pieces = template
-                    .pieces(&messages)
-                    .map_err(|error: ChatError| error.to_string())?;
-                for piece in &pieces {
-                    hasher
-                        .update(piece.text.as_bytes())
-                        .update(&[u8::from(piece.is_answer)]);
-                }
-                Body::Chat(pieces)
-            }
-            Document::Tokens { ids, is_whole } => {
-                let size = self.vocabulary.size();
-                if let Some(id) = ids.iter().find(|id| **id as usize >= size) {
-                    return Err(format!(
-                        "token {id} is outside the vocabulary, which has {size}: name the tokenizer that made these tokens"
-                    ));
-                }
-                for id in &ids {
-                    hasher.update(&id.to_le_bytes());
-                }
-                Body::Tokens { ids, is_whole }
-            }
-        };
-        let hash = first_bytes(&hasher.finalize());
-        Ok(Some(Preprocessed { body, hash, file }))
+        if let Outcome::Ready(ready) = &mut outcome {
+            ready.file = file;
+        }
+        Ok(outcome)
     }
+
+    fn conversation(&self, conversation: &Conversation) -> Result<Outcome, String> {
+        let messages = &conversation.messages;
+        if messages.is_empty() {
+            return Ok(EMPTY);
+        }
+        let template = self.template.get_or_init(|| match self.vocabulary.chat_template() {
+            Ok(Some(template)) => Ok(template),
+            Ok(None) => Err(format!(
+                "this is a conversation, and the vocabulary {} has no chat template: choose the tokenizer of a model that was made for chat",
+                self.vocabulary.name()
+            )),
+            Err(error) => Err(error.to_string()),
+        });
+        let template = template.as_ref().map_err(Clone::clone)?;
+        if messages.iter().any(is_void) {
+            return Ok(Outcome::Skipped("conversations with a message that has no content".into()));
+        }
+        if !messages.iter().any(is_learned) {
+            return Ok(Outcome::Skipped("conversations without an answer (the role assistant)".into()));
+        }
+        let written = template.write(conversation).map_err(|error| error.to_string())?;
+        // So much text fits into no sequence. Tokenizing it would only take memory.
+        if written.text.len() > 2 << 20 && written.text.len() / 64 > self.seq_len {
+            return Ok(Outcome::TooLong(written.text.len() / 4));
+        }
+        let encode = || {
+            let ids = self.vocabulary.encode_written(&written.text)?;
+            match ids.len() > self.seq_len {
+                true => Ok(ids),
+                false => mask::masked(&written.text, &ids, &written.answers, self.vocabulary),
+            }
+        };
+        let ids = encode().map_err(|error| error.to_string())?;
+        if ids.len() > self.seq_len {
+            return Ok(Outcome::TooLong(ids.len()));
+        }
+        if ids.iter().all(|id| id & NO_LOSS != 0) {
+            return Ok(Outcome::Skipped("conversations whose answers the chat template leaves out".into()));
+        }
+        let hash = hash_of(&ids);
+        Ok(Outcome::Ready(Preprocessed {
+            missing: written.missing,
+            unknown_roles: written.unknown_roles,
+            ..Preprocessed::new(Body::Chat { ids, is_packed: true }, &hash, written.text.len())
+        }))
+    }
+
+    /// Tokenizes a conversation piece by piece, unless [`Rules::First`] refused it.
+    fn by_first_rules(&self, messages: &[Value]) -> Option<Outcome> {
+        let vocabulary = self.vocabulary;
+        let template = self.first_template.get_or_init(|| vocabulary.first_chat_template());
+        let end = vocabulary.end_of_document().ok()?;
+        let (mut ids, mut hasher, mut has_end) = (Vec::new(), blake3::Hasher::new(), false);
+        for (text, is_answer) in template.as_ref()?.pieces(messages)? {
+            hasher.update(text.as_bytes()).update(&[u8::from(is_answer)]);
+            let own = vocabulary.encode_rendered(&[&text]).ok()?.concat();
+            has_end = own.iter().any(|id| *id == end || vocabulary.ends().contains(id));
+            ids.extend(own.into_iter().map(|id| if is_answer { id } else { id | NO_LOSS }));
+        }
+        ids.extend((!has_end).then_some(end));
+        let body = Body::Chat { ids, is_packed: false };
+        Some(Outcome::Ready(Preprocessed::new(
+            body,
+            &hasher.finalize(),
+            hasher.count() as usize,
+        )))
+    }
+
+    fn finished_tokens(&self, ids: Vec<u32>, is_whole: bool) -> Result<Outcome, String> {
+        let size = self.vocabulary.size();
+        if let Some(id) = ids.iter().find(|id| **id as usize >= size) {
+            return Err(format!(
+                "token {id} is outside the vocabulary, which has {size}: name the tokenizer that made these tokens"
+            ));
+        }
+        let (hash, bytes) = (hash_of(&ids), self.vocabulary.text_len(ids.iter().copied()));
+        Ok(Outcome::Ready(Preprocessed::new(
+            Body::Tokens { ids, is_whole },
+            &hash,
+            bytes,
+        )))
+    }
+}
+
+const EMPTY: Outcome = Outcome::Skipped(Cow::Borrowed( "empty"));
+
+fn hash_of(ids: &[u32]) -> blake3::Hash {
+    blake3::hash(&ids.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<u8>>())
 }
 
 impl Preprocessed {
-    pub fn is_chat(&self) -> bool {
-        matches!(self.body, Body::Chat(_))
+    fn new(body: Body, hash: &blake3::Hash, bytes: usize) -> Self {
+        let first_bytes = hash.as_bytes()[..8].iter();
+        Self {
+            body,
+            hash: first_bytes.fold(0, |value, &byte| value << 8 | u64::from(byte)),
+            file: 0,
+            bytes,
+            missing: Vec::new(),
+            unknown_roles: Vec::new(),
+        }
     }
 
-    /// Returns the size of the text in bytes.
-    pub fn text_bytes(&self, vocabulary: &Vocabulary) -> usize {
+    pub fn is_chat(&self) -> bool {
+        matches!(self.body, Body::Chat { .. })
+    }
+
+    /// Returns whether its tokens must stay in one sequence.
+    pub fn is_packed(&self) -> bool {
+        matches!(self.body, Body::Chat { is_packed: true, .. })
+    }
+
+    /// Returns whether no more slices of its document follow.
+    pub fn ends_document(&self) -> bool {
+        !matches!(&self.body, Body::Text(slice) if !slice.is_last)
+    }
+
+    pub fn plain_text(&self) -> Option<&str> {
         match &self.body {
-            Body::Text(text) => text.len(),
-            Body::Chat(pieces) => pieces.iter().map(|piece| piece.text.len()).sum(),
-            Body::Tokens { ids, .. } => vocabulary.text_len(ids.iter().copied()),
+            Body::Text(slice) => Some(&slice.text),
+            _ => None,
         }
     }
 }
 
-/// Returns each document with its tokens. Adds the token for the end of a document where a whole document lacks it.
-/// Tokens that the model is not trained to predict have the bit [`NO_LOSS`].
+/// Returns each document with its tokens. A text begins with the tokens that the tokenizer puts before a text. A whole
+/// document ends with the token for the end of a document. Tokens that the model is not trained to predict have the bit
+/// [`NO_LOSS`].
 pub(crate) fn tokens(
     documents: Vec<Preprocessed>,
     vocabulary: &Vocabulary,
 ) -> Result<Vec<(Preprocessed, Vec<u32>)>, VocabularyError> {
     let end = vocabulary.end_of_document()?;
-    let (mut texts, mut rendered): (Vec<&str>, Vec<&str>) = (Vec::new(), Vec::new());
-    for document in &documents {
-        match &document.body {
-            Body::Text(text) => texts.push(text),
-            Body::Chat(pieces) => rendered.extend(pieces.iter().map(|piece| piece.text.as_str())),
-            Body::Tokens { .. } => {}
-        }
-    }
+    let begin = if vocabulary.rules() == Rules::First {
+        &[]
+    } else {
+        vocabulary.begin()
+    };
+    let texts: Vec<&str> = documents.iter().filter_map(Preprocessed::plain_text).collect();
     let mut texts = vocabulary.encode_all(&texts)?.into_iter();
-    let mut rendered = vocabulary.encode_rendered(&rendered)?.into_iter();
     let mut all = Vec::with_capacity(documents.len());
     for mut document in documents {
         let ids = match &mut document.body {
-            Body::Text(_) => {
+            Body::Text(slice) => {
                 let mut ids = texts.next().unwrap_or_default();
-                ids.push(end);
+                let first = if slice.is_first { begin } else { &[] };
+                ids.splice(..slice.overlap.1.min(ids.len()), first.iter().copied());
+                ids.extend(slice.is_last.then_some(end));
                 ids
             }
-            Body::Chat(pieces) => {
-                let mut ids = Vec::new();
-                let mut has_end = false;
-                for piece in pieces {
-                    let own = rendered.next().unwrap_or_default();
-                    has_end = own.iter().any(|id| *id == end || vocabulary.ends().contains(id));
-                    let mark = if piece.is_answer { 0 } else { NO_LOSS };
-                    ids.extend(own.into_iter().map(|id| id | mark));
-                }
-                // Most chat templates write an end token after an answer themselves.
-                ids.extend((!has_end).then_some(end));
-                ids
-            }
+            Body::Chat { ids, .. } => std::mem::take(ids),
             Body::Tokens { ids, is_whole } => {
                 let mut ids = std::mem::take(ids);
                 let lacks_end = *is_whole && ids.last() != Some(&end);
@@ -166,101 +253,4 @@ pub(crate) fn tokens(
         all.push((document, ids));
     }
     Ok(all)
-}
-
-fn first_bytes(hash: &blake3::Hash) -> u64 {
-    hash.as_bytes()[..8]
-        .iter()
-        .fold(0, |value, &byte| value << 8 | u64::from(byte))
-}
-
-/// Once the data set has this many sequences, the ends of documents are held out until they make up one sequence, even
-/// if `held_out_permille` is tiny. If it is 0, nothing is held out.
-const SMALL_TEXT: u64 = 8;
-
-/// Decides how many tokens at the end of each document are held out, so that the model is not trained on them.
-///
-/// A long document has a share of its own tokens held out, so that the held-out loss covers every kind of text. If that
-/// share is shorter than a sequence, the document's hash decides: either its last sequence is held out (the whole
-/// document, if it is shorter than a sequence), or nothing. Copies of a short text have the same hash, so they are all
-/// held out or all trained on (except where [`SMALL_TEXT`] applies).
-///
-/// The model does not learn to predict the questions in a conversation. A held-out sequence inside one long question
-/// would have no token to predict. So the held-out tokens never include `seq_len` tokens of a question in a row; see
-/// [`answered`].
-pub(crate) struct Split {
-    permille: u64,
-    seq_len: u64,
-    seen: u64,
-    held_out: u64,
-}
-
-impl Split {
-    /// Begins after earlier documents with `seen` tokens, of which `held_out` were held out.
-    pub fn new(permille: u32, seq_len: usize, seen: u64, held_out: u64) -> Self {
-        Self {
-            permille: permille.min(MAX_HELD_OUT_PERMILLE).into(),
-            seq_len: seq_len as u64,
-            seen,
-            held_out,
-        }
-    }
-
-    /// Returns how many tokens at the end of the next document are held out.
-    pub fn held_out_of(&mut self, document: &[u32], hash: u64) -> usize {
-        let (tokens, sequence) = (document.len() as u64, self.seq_len + 1);
-        self.seen += tokens;
-        let share = tokens * self.permille; // in thousandths
-        let piece = tokens.min(sequence);
-        // Hashes are uniform, so this is true with probability `share / (1000 * piece)`. On average, the share is then
-        // held out.
-        let is_drawn = (u128::from(hash) * u128::from(1000 * piece)) >> 64 < u128::from(share);
-        let is_due = self.permille > 0 && self.held_out < sequence && self.seen >= SMALL_TEXT * sequence;
-        let taken = match share / 1000 {
-            share if share >= sequence => share,
-            _ if is_drawn || is_due => piece,
-            _ => 0,
-        };
-        let taken = answered(document, taken, self.seq_len);
-        self.held_out += taken as u64;
-        taken
-    }
-}
-
-/// Returns the length of the longest end of a document, up to `most` tokens, in which fewer than `seq_len` tokens in a
-/// row have the bit [`NO_LOSS`].
-///
-/// The last token of a document never has this bit. So no `seq_len` tokens in a row have it in the whole held-out
-/// stream, and every sequence has at least one target that the model is trained to predict.
-fn answered(document: &[u32], most: u64, seq_len: u64) -> usize {
-    let mut given = 0;
-    let mut is_near_answer = |token: u32| {
-        given = if token & NO_LOSS == 0 { 0 } else { given + 1 };
-        given < seq_len
-    };
-    let last = document.iter().rev().take(most as usize);
-    last.take_while(|token| is_near_answer(**token)).count()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_share_holds_for_long_and_for_short_documents_and_copies_lie_on_one_side() {
-        for (len, hashes) in [(100_000, 10), (3000, 2000), (40, 100_000)] {
-            let mut split = Split::new(20, 256, 0, 0);
-            let hash = |i: u64| first_bytes(&blake3::hash(&i.to_le_bytes()));
-            let document = vec![0; len];
-            let first: Vec<usize> = (0..hashes).map(|i| split.held_out_of(&document, hash(i))).collect();
-            let share = 1000 * split.held_out / split.seen;
-            assert!(
-                (17..=23).contains(&share),
-                "{share} thousandths of documents with {len} tokens"
-            );
-            let again = (0..hashes).map(|i| split.held_out_of(&document, hash(i)));
-            let other = first.iter().zip(again).filter(|(first, again)| *first != again);
-            assert!(other.count() <= 7, "only those that made up the first sequence");
-        }
-    }
 }

@@ -21,7 +21,7 @@ use tokenizers::pipeline::{EncodeOptions, Override, PipelineTokenizer};
 
 use self::special::{Beside, pin_added_tokens, text_of_token};
 use self::words::Words;
-use crate::chat::{ChatError, ChatTemplate};
+use crate::chat::{ChatError, ChatTemplate, FirstTemplate};
 use crate::rules::Rules;
 
 pub mod json;
@@ -478,18 +478,37 @@ impl Vocabulary {
 
     /// Returns the chat template, or `None` if the vocabulary has none.
     pub fn chat_template(&self) -> Result<Option<ChatTemplate>, ChatError> {
-        let config = read(self.files(), CONFIG).map_err(|error| ChatError::Template(error.to_string()))?;
-        let named = |one: &&Value| one["name"] == "default";
-        let template = match &config["chat_template"] {
-            Value::Array(all) => all.iter().find(named).and_then(|one| one["template"].as_str()),
-            one => one.as_str(),
-        };
-        let template = self.files().get(TEMPLATE).map(String::as_str).or(template);
+        let failed = |error: VocabularyError| ChatError::Template(error.to_string());
+        let config = read(self.files(), CONFIG).map_err(failed)?;
+        let beside = beside(self.files()).map_err(failed)?;
+        let tokens = ["bos", "eos", "pad", "unk", "sep", "cls", "mask"].map(|name| format!("{name}_token"));
+        let tokens = tokens
+            .iter()
+            .filter_map(|name| Some((name.clone(), beside.named(name)?.to_owned())));
+        let [usual, for_tools] = ["default", "tool_use"].map(|name| self.template_named(&config, name));
+        let for_tools = for_tools.filter(|_| for_tools != usual);
+        let read = |usual| ChatTemplate::with_tools(usual, for_tools, &tokens.collect::<Vec<_>>());
+        usual.map(read).transpose()
+    }
+
+    /// Returns the chat template as [`Rules::First`] read it, unless they refused it.
+    pub(crate) fn first_chat_template(&self) -> Option<FirstTemplate> {
+        let config = read(self.files(), CONFIG).ok()?;
         let tokens = ["bos_token", "eos_token", "pad_token", "unk_token"].into_iter();
         let tokens = tokens.filter_map(|name| Some((name.to_owned(), text_of_token(&config[name])?.to_owned())));
-        template
-            .map(|template| ChatTemplate::new(template, tokens.collect()))
-            .transpose()
+        FirstTemplate::new(self.template_named(&config, "default")?, tokens.collect())
+    }
+
+    /// Returns the text of the template with this name, or of the only one.
+    fn template_named<'a>(&'a self, config: &'a Value, name: &str) -> Option<&'a str> {
+        let template = match &config["chat_template"] {
+            Value::Array(all) => all.iter().find(|one| one["name"] == name).map(|one| &one["template"]),
+            one => Some(one),
+        };
+        self.files()
+            .get(TEMPLATE)
+            .map(String::as_str)
+            .or(template.and_then(Value::as_str))
     }
 
     /// Returns the ids of a document; see [`encode_all`](Self::encode_all).
@@ -507,6 +526,17 @@ impl Vocabulary {
     /// text become their ids. No other special tokens are added.
     pub fn encode_rendered(&self, texts: &[&str]) -> Result<Vec<Vec<u32>>, VocabularyError> {
         self.encode_in_parallel(texts, false)
+    }
+
+    /// Does the same as [`encode_rendered`](Self::encode_rendered) for one text, on this thread.
+    pub(crate) fn encode_written(&self, text: &str) -> Result<Vec<u32>, VocabularyError> {
+        let options = EncodeOptions {
+            add_special_tokens: false,
+            encode_special_tokens: false,
+            padding: Override::Off,
+            truncation: Override::Off,
+        };
+        self.encode_with(text, &options)
     }
 
     fn encode_in_parallel(

@@ -70,7 +70,7 @@ pub struct LocalRound {
     pub steps: u32,
     /// Number of tokens in all batches, without the first of each sequence: `steps * batch_sequences * seq_len`.
     pub tokens: u64,
-    /// Mean loss over all steps, in nats per token.
+    /// Mean loss over all steps that have a token to predict, in nats per token. It is 0 if no step has one.
     pub mean_loss: f64,
     /// Loss of the first batch under the agreed parameters, in nats per token.
     pub first_loss: f64,
@@ -181,6 +181,8 @@ pub(crate) struct StepLog {
     numbers: Vec<(f32, f64)>,
     trace: Vec<[u8; 32]>,
     sketches: Vec<Sketch>,
+    /// Number of steps that have a token to predict. The others have no loss, and 0 stands for it in the trace.
+    with_targets: u32,
 }
 
 /// The loss before the step, and the gradient's norm before clipping.
@@ -195,8 +197,11 @@ pub(crate) fn take_steps(
     take: &mut dyn FnMut(&[Vec<u32>]) -> SketchedStep,
 ) -> Result<StepLog, LocalError> {
     let (mut numbers, mut trace, mut sketches) = (Vec::new(), Vec::new(), Vec::new());
+    let mut with_targets = 0;
     for step in 0..most {
         let Some(batch) = (inputs.batches)(step) else { break };
+        let mut targets = batch.iter().flat_map(|sequence| sequence.iter().skip(1));
+        with_targets += u32::from(targets.any(|token| token & NO_LOSS == 0));
         let ((loss, norm), sketch) = take(&batch)?;
         sketches.push(sketch);
         numbers.push((loss, norm));
@@ -210,6 +215,7 @@ pub(crate) fn take_steps(
         numbers,
         trace,
         sketches,
+        with_targets,
     })
 }
 
@@ -226,6 +232,7 @@ impl StepLog {
             numbers,
             trace,
             sketches,
+            with_targets,
         } = self;
         let losses: Vec<f64> = numbers.iter().map(|(loss, _)| f64::from(*loss)).collect();
         let (Some(&first_loss), Some(&last_loss)) = (losses.first(), losses.last()) else {
@@ -239,7 +246,7 @@ impl StepLog {
             state,
             steps: trace.len() as u32,
             tokens: trace.len() as u64 * training.tokens_per_step(),
-            mean_loss: losses.iter().sum::<f64>() / losses.len() as f64,
+            mean_loss: losses.iter().sum::<f64>() / f64::from(with_targets.max(1)),
             first_loss,
             last_loss,
             trace_root: trace_root(&trace),

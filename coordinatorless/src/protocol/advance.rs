@@ -347,8 +347,9 @@ fn contributors(record: &Record) -> Vec<(PeerId, u64)> {
 }
 
 /// The mean of the losses that members state in their commits, weighted by tokens, in millionths of a nat per token.
+/// A member that had no token to predict states 0, and does not count.
 fn mean_loss(record: &Record) -> u64 {
-    let tokens = |one: &Contribution| u128::from(one.commit.tokens);
+    let tokens = |one: &Contribution| u128::from(one.commit.tokens) * u128::from(one.commit.loss_micros > 0);
     let weighted = |one: &Contribution| u128::from(one.commit.loss_micros) * tokens(one);
     let sum: u128 = record.contributions.iter().map(weighted).sum();
     let all: u128 = record.contributions.iter().map(tokens).sum();

@@ -4,7 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{Lock, Parts, PrepareError, PrepareOptions, publish, unfinished_path, write_files};
+use super::streams::Parts;
+use super::{Lock, PrepareError, PrepareOptions, publish, unfinished_path, write_files};
 use crate::manifest::{Manifest, Part};
 use crate::progress::Progress;
 use crate::provenance::{Provenance, SourceEntry};
@@ -44,7 +45,7 @@ impl FromTokens {
         let begun = Progress::resume(&aside.path, None, options.tokenizer.size())?;
         Ok(Self {
             out: out.to_owned(),
-            parts: Parts::open(&aside.path, &options, &begun)?,
+            parts: Parts::open(&aside.path, options.tokenizer.size(), options.seq_len, &begun)?,
             options,
             aside,
         })
@@ -52,10 +53,7 @@ impl FromTokens {
 
     /// Adds the next tokens of a part.
     pub fn push(&mut self, part: Part, tokens: &[u32]) -> Result<(), PrepareError> {
-        match part {
-            Part::Train => Ok(self.parts.train.push(tokens)?),
-            Part::HeldOut => Ok(self.parts.held_out.push(tokens)?),
-        }
+        Ok(self.parts.of(part).push(tokens)?)
     }
 
     /// Writes the data set. Its list of sources has one entry: `name`, with the size of the original text.

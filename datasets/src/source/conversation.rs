@@ -1,29 +1,215 @@
 //! Recognizes a conversation in a record, and reads it into the form that chat templates expect.
+//!
+//! | layout | fields |
+//! |---|---|
+//! | OpenAI, ShareGPT | a list of messages in one of [`LISTS`] |
+//! | Alpaca, prompt and completion, and the like | one of [`PAIRS`], each a text or a list of messages |
+//!
+//! Both may have the fields in [`BESIDE`]. Names may be in any case, and lists and objects may be JSON text.
 
+mod messages;
+
+use self::messages::{is_list, read_list};
 use crate::json::Json;
+use crate::message::{Conversation, WEIGHT, is_answer, is_void, message, role};
 
-/// The fields of a record that hold a list of messages.
-const LISTS: [&str; 2] = ["messages", "conversations"];
-
-/// A conversation in the form that chat templates expect.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Conversation {
-    /// Objects with `role` and `content`, and perhaps more, such as `tool_calls`.
-    pub messages: Vec<Json>,
-}
+/// The fields that hold a list of messages. The first two can hold nothing else.
+const LISTS: [&str; 7] = [
+    "messages",
+    "conversations",
+    "conversation",
+    "chat",
+    "dialog",
+    "text",
+    "content",
+];
+/// The fields of a question and of its answer.
+const PAIRS: [(&str, &str); 8] = [
+    ("instruction", "output"),
+    ("instruction", "response"),
+    ("prompt", "completion"),
+    ("prompt", "response"),
+    ("question", "answer"),
+    ("question", "response"),
+    ("query", "response"),
+    ("input", "output"),
+];
+/// The fields that add to a conversation. `choices` and `options` show that a question is incomplete without them.
+const BESIDE: [&str; 10] = [
+    "system",
+    "system_prompt",
+    "history",
+    "context",
+    "tools",
+    "functions",
+    "documents",
+    "chat_template_kwargs",
+    "choices",
+    "options",
+];
 
 /// Returns whether [`read`] may need the column `name`. `column` is the column that the user named.
 pub(super) fn needs(name: &str, column: Option<&str>) -> bool {
-    column == Some(name) || LISTS.contains(&name)
+    let pairs = PAIRS.iter().flat_map(|(question, answer)| [question, answer]);
+    let mut usual = LISTS.iter().chain(&BESIDE).chain(pairs);
+    column == Some(name) || usual.any(|usual| is_named(name, usual))
+}
+
+/// Returns whether a table with these columns can have texts or conversations.
+pub(super) fn fits(names: &[&str]) -> bool {
+    let has = |wanted: &str| names.iter().any(|name| is_named(name, wanted));
+    LISTS.into_iter().any(has) || PAIRS.iter().any(|(question, answer)| has(question) && has(answer))
 }
 
 /// Returns the conversation in a record, or `None` if the record has no layout of a conversation. `column` is the
 /// column that the user named.
-pub(super) fn read(record: &Json, column: Option<&str>) -> Option<Result<Conversation, String>> {
-    let names = column.as_ref().map_or(&LISTS[..], std::slice::from_ref);
-    let Json::List(messages) = names.iter().find_map(|name| record.get(name))? else {
-        return None;
+pub(crate) fn read(record: &Json, column: Option<&str>) -> Option<Result<Conversation, String>> {
+    let messages = match (record, column) {
+        (Json::List(_), _) => listed(record.clone(), "")?,
+        (_, Some(column)) => listed(value(record, column)?, column)?.and_then(|list| after_prompt(record, list)),
+        (_, None) => {
+            let list = LISTS.iter().find_map(|name| listed(value(record, name)?, name));
+            list.or_else(|| paired(record))?
+        }
     };
-    let messages = messages.clone();
-    Some(Ok(Conversation { messages }))
+    Some(messages.and_then(|messages| complete(record, messages)))
+}
+
+fn is_named(name: &str, wanted: &str) -> bool {
+    name.trim().eq_ignore_ascii_case(wanted)
+}
+
+/// Returns a field of a record, even if it is null.
+fn field<'a>(record: &'a Json, name: &str) -> Option<&'a Json> {
+    let Json::Object(fields) = record else { return None };
+    let similar = || {
+        fields
+            .iter()
+            .rfind(|(key, _)| is_named(key, name))
+            .map(|(_, value)| value)
+    };
+    record.get(name).or_else(similar)
+}
+
+/// Returns a field of a record, unless it is null or blank.
+fn value(record: &Json, name: &str) -> Option<Json> {
+    let is_blank = |value: &&Json| **value == Json::Null || value.as_str().is_some_and(|text| text.trim().is_empty());
+    field(record, name).filter(|value| !is_blank(value)).cloned()
+}
+
+/// Returns the messages in the field `name`, or `None` if it has something else and may have it.
+fn listed(mut value: Json, name: &str) -> Option<Result<Vec<Json>, String>> {
+    if name != "text" && name != "content" {
+        value.parse_text();
+    }
+    (LISTS[..2].contains(&name) || is_list(&value)).then(|| read_list(value, name))
+}
+
+/// Puts the field `prompt` before messages that have no question.
+fn after_prompt(record: &Json, answers: Vec<Json>) -> Result<Vec<Json>, String> {
+    if answers.iter().any(|message| role(message) == "user") || value(record, "prompt").is_none() {
+        return Ok(answers);
+    }
+    Ok([side(record, "prompt", "user")?, answers].concat())
+}
+
+/// Returns the messages of a record with a question and an answer.
+fn paired(record: &Json) -> Option<Result<Vec<Json>, String>> {
+    if value(record, "choices").or(value(record, "options")).is_some() {
+        return None;
+    }
+    let has_text = |(question, answer): &&(&str, &str)| value(record, question).and(value(record, answer)).is_some();
+    let exists = |(question, answer): &&(&str, &str)| field(record, question).and(field(record, answer)).is_some();
+    let (question, answer) = PAIRS.iter().find(has_text).or_else(|| PAIRS.iter().find(exists))?;
+    let read = || {
+        let mut asked = side(record, question, "user")?;
+        for name in ["input", "context"].iter().filter(|name| *name != question) {
+            let (Some(more), [only]) = (value(record, name), &mut asked[..]) else {
+                continue;
+            };
+            if let Some(Json::Text(text)) = only.field_mut("content") {
+                text.extend(["\n\n", &text_of(more, name)?]);
+            }
+        }
+        Ok([history(record)?, asked, side(record, answer, "assistant")?].concat())
+    };
+    Some(read())
+}
+
+/// Returns the messages of a question or an answer. The model does not learn the answers within a question.
+fn side(record: &Json, name: &str, role: &str) -> Result<Vec<Json>, String> {
+    let Some(value) = value(record, name) else {
+        return Ok(vec![message(role, Json::Null)]);
+    };
+    let Some(messages) = listed(value.clone(), name) else {
+        return Ok(vec![message(role, Json::Text(text_of(value, name)?))]);
+    };
+    let mut messages = messages?;
+    for earlier in messages.iter_mut().filter(|one| role == "user" && is_answer(one)) {
+        earlier.put(WEIGHT, Json::Number(0.into()));
+    }
+    Ok(messages)
+}
+
+fn text_of(value: Json, name: &str) -> Result<String, String> {
+    match value {
+        Json::Text(text) => Ok(text),
+        Json::Number(number) => Ok(number.to_string()),
+        other => Err(format!("{name:?} is {}; expected a text or messages", other.kind())),
+    }
+}
+
+/// Returns the earlier turns in the field `history`: messages, or pairs of a question and an answer.
+fn history(record: &Json) -> Result<Vec<Json>, String> {
+    let Some(mut history) = value(record, "history") else {
+        return Ok(Vec::new());
+    };
+    history.parse_text();
+    let turn = |pair: &Json| match pair {
+        Json::List(pair) if pair.len() == 2 && pair.iter().all(|text| text.as_str().is_some()) => {
+            Some([message("user", pair[0].clone()), message("assistant", pair[1].clone())])
+        }
+        _ => None,
+    };
+    let turns = match &history {
+        Json::List(pairs) => pairs.iter().map(turn).collect::<Option<Vec<_>>>(),
+        _ => None,
+    };
+    turns.map_or_else(|| read_list(history, "history"), |turns| Ok(turns.concat()))
+}
+
+/// Adds what a record has beside its messages.
+fn complete(record: &Json, mut messages: Vec<Json>) -> Result<Conversation, String> {
+    messages.retain(|message| role(message) != "system" || !is_void(message));
+    let system = ["system", "system_prompt"]
+        .iter()
+        .find_map(|name| Some((value(record, name)?, name)));
+    if let Some((system, name)) = system.filter(|_| !messages.is_empty()) {
+        let system = message("system", Json::Text(text_of(system, name)?));
+        if messages[0] != system {
+            messages.insert(0, system);
+        }
+    }
+    let parsed = |name| {
+        let mut value = value(record, name)?;
+        value.parse_text();
+        Some(value)
+    };
+    let mut variables = match parsed("chat_template_kwargs") {
+        Some(Json::Object(variables)) => variables,
+        Some(other) => {
+            return Err(format!(
+                "\"chat_template_kwargs\" is {}; expected an object",
+                other.kind()
+            ));
+        }
+        None => Vec::new(),
+    };
+    if let Some(tools) = parsed("tools").or_else(|| parsed("functions")) {
+        variables.push(("tools".to_owned(), messages::tools(tools)?));
+    }
+    if let Some(documents @ Json::List(_)) = parsed("documents") {
+        variables.push(("documents".to_owned(), documents));
+    }
+    Ok(Conversation { messages, variables })
 }

@@ -1,7 +1,7 @@
 //! What readers hand to the tokenizer.
 
-use super::conversation::Conversation;
 use super::file::{Document, SourceError};
+use crate::message::Conversation;
 
 /// A document, or a part of a long one.
 #[derive(Clone, Debug, PartialEq)]
@@ -12,6 +12,8 @@ pub(crate) enum Item {
     /// A part of a long text, cut between any two characters. More parts or a [`Document::Text`] follow, and the latter
     /// ends the text.
     Part(String),
+    /// Something that a reader has left out. The reason follows a count in the report.
+    Skipped(String),
 }
 
 pub(crate) type Items = Box<dyn Iterator<Item = Result<Item, SourceError>>>;

@@ -2,6 +2,7 @@
 
 mod check;
 mod format_1;
+mod show;
 
 use std::fs;
 use std::ops::Range;
@@ -64,6 +65,9 @@ pub enum DataCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Prints a few sequences as text, and marks what the model learns.
+    #[command(after_help = "Example:\n  murmur data show ./data --count 5")]
+    Show(show::ShowArgs),
     /// Shows the sequences in a run's batches, so that other programs can train on them too.
     #[command(after_help = "Example:\n  murmur data batches ~/murmur --from 0 --count 8 --tokens --json")]
     Batches {
@@ -148,6 +152,10 @@ pub fn run(command: DataCommand) -> Result<()> {
                 )));
             }
             check::run(&args, &dir, &manifest_of(&dir)?)
+        }
+        DataCommand::Show(args) => {
+            let dir = folder(&args.dir);
+            show::run(&args, &dir, &manifest_of(&dir)?)
         }
         DataCommand::Verify { dir, json } => verify(&folder(&dir), json),
     }

@@ -43,7 +43,7 @@ pub struct CheckArgs {
 /// A file cannot be found (exit code 2), or the data set was not made from it.
 pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
     let list = Provenance::open(dir, manifest)?;
-    let vocabulary = Vocabulary::of_dataset(dir, &manifest.tokenizer)?;
+    let vocabulary = Vocabulary::of_dataset(dir, &manifest.tokenizer)?.by_rules(list.rules(manifest))?;
     let data = Dataset::open(dir, &manifest.root())?;
     let mut drawn: Vec<usize> = (0..list.files.len()).collect();
     if !args.all {
@@ -58,7 +58,7 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
         let entry = &list.files[index];
         let original = Original::find(entry, &args.sources, dir)?;
         let path = &original.path;
-        let compared = provenance::check(manifest, &list, index, path, &vocabulary, args.sequences, &mut read);
+        let compared = provenance::check_by_rules(manifest, &list, index, path, &vocabulary, args.sequences, &mut read);
         let compared = compared.map_err(anyhow::Error::from)?;
         if !args.json {
             println!(

@@ -1,0 +1,63 @@
+//! How [`Rules::First`](crate::Rules) wrote conversations: with the library's own filters, and by writing every
+//! beginning of a conversation. Only the check of earlier data sets uses this.
+
+use minijinja::value::Kwargs;
+use minijinja::{Environment, Value as Jinja, context, filters};
+use minijinja_contrib::pycompat::unknown_method_callback;
+use serde_json::Value;
+
+use super::engine::FUEL;
+
+pub(crate) struct FirstTemplate(Environment<'static>);
+
+impl FirstTemplate {
+    /// Reads a template, or returns `None` if these rules refused it.
+    pub fn new(template: &str, tokens: Vec<(String, String)>) -> Option<Self> {
+        let mut environment = Environment::new();
+        environment.set_trim_blocks(true);
+        environment.set_lstrip_blocks(true);
+        environment.set_unknown_method_callback(unknown_method_callback);
+        environment.set_fuel(Some(FUEL));
+        // The library sorted the keys of all objects.
+        environment.add_filter("tojson", |value: Jinja, indent: Option<Jinja>, options: Kwargs| {
+            let sorted = serde_json::to_value(value).unwrap_or_default();
+            filters::tojson(&Jinja::from_serialize(sorted), indent, options)
+        });
+        for (name, text) in tokens {
+            environment.add_global(name, text);
+        }
+        let tags = [
+            "{% generation %}",
+            "{% endgeneration %}",
+            "{%- generation %}",
+            "{%- endgeneration %}",
+        ];
+        let template = tags.iter().fold(template.to_owned(), |text, tag| text.replace(tag, ""));
+        environment.add_template_owned("chat", template).ok()?;
+        Some(Self(environment))
+    }
+
+    /// Returns the pieces of a conversation, and for each whether it is an answer. Returns `None` if these rules refused the
+    /// conversation.
+    pub fn pieces(&self, messages: &[Value]) -> Option<Vec<(String, bool)>> {
+        let template = self.0.get_template("chat").ok()?;
+        // Gives `Some(None)` if a text does not begin with the one before it.
+        let pieces_of = |answers: &[usize]| {
+            let (mut pieces, mut before) = (Vec::new(), String::new());
+            for (count, is_answer) in answers.iter().flat_map(|&at| [(at, false), (at + 1, true)]) {
+                let given = context! { messages => messages[..count], add_generation_prompt => !is_answer };
+                let text = template.render(given).ok()?;
+                let Some(piece) = text.strip_prefix(&before) else {
+                    return Some(None);
+                };
+                pieces.push((piece.to_owned(), is_answer));
+                before = text;
+            }
+            Some(Some(pieces))
+        };
+        let is_answer = |at: &usize| messages[*at]["role"] == "assistant";
+        let answers: Vec<usize> = (0..messages.len()).filter(is_answer).collect();
+        let last = *answers.last()?;
+        pieces_of(&answers)?.or_else(|| pieces_of(&[last])?)
+    }
+}

@@ -1,0 +1,237 @@
+//! What templates expect of Python and `transformers`, where the library for Jinja lacks it or differs.
+
+use std::fmt::{self, Write};
+use std::sync::Arc;
+
+use chrono::NaiveDate;
+use minijinja::value::{Enumerator, Kwargs, Object, ObjectRepr, ValueKind};
+use minijinja::{Environment, Error, ErrorKind, Value, filters};
+use minijinja_contrib::pycompat::unknown_method_callback;
+
+use super::limits;
+use crate::json::Json;
+
+/// The day that templates take for today, so that a text gives the same tokens on every day. The templates of Llama 3
+/// use this day if they have no clock.
+const TODAY: Option<NaiveDate> = NaiveDate::from_ymd_opt(2024, 7, 26);
+
+pub(super) fn add_to(environment: &mut Environment<'_>) {
+    environment.set_unknown_method_callback(|state, value, method, args| {
+        limits::foresee(method, value, args)?;
+        unknown_method_callback(state, value, method, args)
+    });
+    environment.set_formatter(|out, _, value| {
+        let written = string(value)?;
+        let text = written.as_str().unwrap_or_default();
+        limits::wrote(text.len())?;
+        Ok(out.write_str(text)?)
+    });
+    environment.add_function("raise_exception", |reason: String| Err::<String, _>(invalid(reason)));
+    environment.add_function("strftime_now", strftime_now);
+    environment.add_filter("tojson", tojson);
+    environment.add_filter("string", string);
+    environment.add_filter("length", |value: &Value| match value.is_undefined() {
+        true => Ok(0),
+        false => filters::length(value),
+    });
+    environment.add_filter("items", |value: &Value| match value.is_undefined() {
+        true => Ok(Value::from(Vec::<Value>::new())),
+        false => filters::items(value),
+    });
+    environment.add_test("iterable", |value: &Value| !value.is_none() && value.try_iter().is_ok());
+    environment.add_test("sequence", |value: &Value| !value.is_none() && value.try_iter().is_ok());
+    environment.add_test("number", |value: &Value| {
+        matches!(value.kind(), ValueKind::Number | ValueKind::Bool)
+    });
+}
+
+fn invalid(reason: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidOperation, reason.into())
+}
+
+fn strftime_now(format: &str) -> Result<String, Error> {
+    let now = TODAY.unwrap_or_default().and_time(chrono::NaiveTime::MIN).and_utc();
+    let mut text = String::new();
+    write!(text, "{}", now.format(format)).map_err(|_| invalid("strftime_now does not know this format"))?;
+    Ok(text)
+}
+
+/// Returns JSON as a value for a template.
+pub(super) fn value(json: &Json) -> Value {
+    match json {
+        Json::Null => Value::from(()),
+        Json::Bool(value) => Value::from(*value),
+        Json::Number(number) => Value::from_serialize(number),
+        Json::Text(text) => Value::from(text.as_str()),
+        Json::List(items) => Value::from_object(Given(items.iter().map(value).collect())),
+        Json::Object(fields) => {
+            let fields = fields.iter().map(|(key, field)| (key.as_str(), value(field)));
+            Value::from_object(Given(fields.collect()))
+        }
+    }
+}
+
+/// A list or an object of a conversation. Wherever a template turns it into text, it is spelled as in Python.
+#[derive(Debug)]
+struct Given(Value);
+
+impl Object for Given {
+    fn repr(self: &Arc<Self>) -> ObjectRepr {
+        self.0.as_object().map_or(ObjectRepr::Plain, |inner| inner.repr())
+    }
+
+    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
+        self.0.as_object()?.get_value(key)
+    }
+
+    fn enumerate(self: &Arc<Self>) -> Enumerator {
+        self.0.as_object().map_or(Enumerator::Empty, |inner| inner.enumerate())
+    }
+
+    fn render(self: &Arc<Self>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Spelling::python().of(&self.0).map_err(|_| fmt::Error)?)
+    }
+}
+
+/// Python's `str`.
+fn string(value: &Value) -> Result<Value, Error> {
+    match value.kind() {
+        ValueKind::String => Ok(value.clone()),
+        ValueKind::Undefined => Ok(Value::from("")),
+        _ => Spelling::python().of(value).map(Value::from),
+    }
+}
+
+/// Python's `json.dumps`, with the defaults of `transformers`.
+fn tojson(value: &Value, ensure_ascii: Option<Value>, options: Kwargs) -> Result<String, Error> {
+    let option = |name| options.get::<Option<Value>>(name);
+    let indent = match option("indent")? {
+        Some(width) if width.is_number() => {
+            let width = width.as_usize().unwrap_or(0);
+            limits::charge(width)?;
+            Some(" ".repeat(width))
+        }
+        text => text.map(|text| text.to_string()),
+    };
+    let separators = option("separators")?;
+    let separator = |at| Some(separators.as_ref()?.get_item_by_index(at).ok()?.to_string());
+    let spelling = Spelling {
+        is_json: true,
+        only_ascii: ensure_ascii.or(option("ensure_ascii")?).is_some_and(|on| on.is_true()),
+        sorts_keys: option("sort_keys")?.is_some_and(|on| on.is_true()),
+        comma: separator(0).unwrap_or_else(|| if indent.is_some() { "," } else { ", " }.to_owned()),
+        colon: separator(1).unwrap_or_else(|| ": ".to_owned()),
+        indent,
+    };
+    options.assert_all_used()?;
+    spelling.of(value)
+}
+
+/// How a value is written: as JSON, or as by Python's `repr`.
+#[derive(Default)]
+struct Spelling {
+    is_json: bool,
+    only_ascii: bool,
+    sorts_keys: bool,
+    indent: Option<String>,
+    comma: String,
+    colon: String,
+}
+
+impl Spelling {
+    fn python() -> Self {
+        Self {
+            comma: ", ".to_owned(),
+            colon: ": ".to_owned(),
+            ..Self::default()
+        }
+    }
+
+    fn of(&self, value: &Value) -> Result<String, Error> {
+        limits::weigh(value)?;
+        let mut out = String::new();
+        self.write(value, 0, &mut out).map(|()| out)
+    }
+
+    fn write(&self, value: &Value, depth: usize, out: &mut String) -> Result<(), Error> {
+        match value.kind() {
+            ValueKind::Undefined if self.is_json => return Err(invalid("tojson gets a value that is not defined")),
+            ValueKind::None if self.is_json => *out += "null",
+            ValueKind::Bool if self.is_json => write!(out, "{}", value.is_true())?,
+            ValueKind::Number if !value.is_integer() => *out += &float(f64::try_from(value.clone())?),
+            ValueKind::String => self.quote(value.as_str().unwrap_or_default(), out)?,
+            ValueKind::Seq | ValueKind::Iterable | ValueKind::Map => self.write_items(value, depth, out)?,
+            _ => write!(out, "{value}")?,
+        }
+        Ok(())
+    }
+
+    fn write_items(&self, value: &Value, depth: usize, out: &mut String) -> Result<(), Error> {
+        let is_map = value.kind() == ValueKind::Map;
+        let mut items: Vec<Value> = value.try_iter()?.collect();
+        if is_map && self.sorts_keys {
+            items.sort();
+        }
+        let new_line = |depth: usize, out: &mut String| {
+            let Some(indent) = &self.indent else { return Ok(()) };
+            limits::wrote(indent.len() * depth).map(|()| out.extend(["\n", &indent.repeat(depth)]))
+        };
+        out.push(if is_map { '{' } else { '[' });
+        for (at, item) in items.iter().enumerate() {
+            limits::wrote(self.comma.len() + self.colon.len())?;
+            *out += if at > 0 { &self.comma } else { "" };
+            new_line(depth + 1, out)?;
+            if is_map {
+                match self.is_json {
+                    true => self.quote(&item.to_string(), out)?,
+                    false => self.write(item, depth + 1, out)?,
+                }
+                *out += &self.colon;
+                self.write(&value.get_item(item)?, depth + 1, out)?;
+            } else {
+                self.write(item, depth + 1, out)?;
+            }
+        }
+        if !items.is_empty() {
+            new_line(depth, out)?;
+        }
+        out.push(if is_map { '}' } else { ']' });
+        Ok(())
+    }
+
+    fn quote(&self, text: &str, out: &mut String) -> fmt::Result {
+        let is_double = self.is_json || text.contains('\'') && !text.contains('"');
+        let mark = if is_double { '"' } else { '\'' };
+        out.push(mark);
+        for c in text.chars() {
+            match c {
+                '\n' => *out += "\\n",
+                '\r' => *out += "\\r",
+                '\t' => *out += "\\t",
+                '\u{8}' if self.is_json => *out += "\\b",
+                '\u{c}' if self.is_json => *out += "\\f",
+                _ if c == mark || c == '\\' => out.extend(['\\', c]),
+                _ if self.is_json && (c < ' ' || self.only_ascii && c > '~') => {
+                    for unit in c.encode_utf16(&mut [0; 2]) {
+                        write!(out, "\\u{unit:04x}")?;
+                    }
+                }
+                _ if !self.is_json && c != ' ' && (c.is_control() || c.is_whitespace()) => match u32::from(c) {
+                    code @ ..256 => write!(out, "\\x{code:02x}")?,
+                    code => write!(out, "\\u{code:04x}")?,
+                },
+                _ => out.push(c),
+            }
+        }
+        out.write_char(mark)
+    }
+}
+
+/// Returns a number as Python writes it. Rust's `Debug` differs only in the exponent: `1e-5` for `1e-05`.
+fn float(number: f64) -> String {
+    let text = format!("{number:?}");
+    let Some((digits, exponent)) = text.split_once('e') else {
+        return text;
+    };
+    format!("{digits}e{:+03}", exponent.parse::<i32>().unwrap_or(0))
+}
