@@ -27,7 +27,7 @@ use crate::progress::{self, Progress, Report};
 use crate::provenance::{Provenance, SourceEntry, provenance_path};
 use crate::rules::Rules;
 use crate::shuffle::{FileError, Sequences, shuffle};
-use crate::source::hub::download;
+use crate::source::hub::fetch;
 use crate::source::{self, Found, Place, Reading, SourceError, SourceFile, kind};
 use crate::tokenize::{MAX_HELD_OUT_PERMILLE, Preprocessed, Preprocessor, Split, tokens};
 use crate::vocabulary::{Vocabulary, VocabularyError, vocabulary_path};
@@ -489,7 +489,7 @@ fn arrivals(files: &[SourceFile], dir: &Path) -> mpsc::IntoIter<Result<PathBuf, 
                 Place::Here(path) => Ok(path),
                 Place::There(url) => {
                     let path = dir.join(format!("{index}.download"));
-                    download(&file.name, &url, file.bytes.unwrap_or(u64::MAX), &path).map(|()| path)
+                    fetch(&file.name, &url, file.bytes, &path).map(|()| path)
                 }
             };
             let failed = arrived.is_err();

@@ -28,6 +28,7 @@ mod selection;
 mod shards;
 mod signatures;
 mod tokens;
+mod wildcard;
 
 use std::collections::HashSet;
 use std::fs;

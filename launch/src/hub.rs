@@ -1,26 +1,106 @@
 //! Downloads models and vocabularies from the Hugging Face Hub, if the user names them as `hf://ORG/NAME`.
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
-use datasets::source::hub;
+use anyhow::{Result, bail};
+use datasets::source::hub::{self, Model};
+use datasets::vocabulary::{ADDED_TOKENS, FILES};
 use observer::folders::cache_home;
-use observer::output::usage;
+use observer::output::{describe, usage};
+use observer::peer_dir::{PeerDir, write_whole};
+use serde_json::{Map, Value, json};
+use trainer::checkpoint::model_config;
 
-/// Returns the path of a model's files: `path` itself, or the folder to which `hf://ORG/NAME` is downloaded. `wanted` selects the files to download
-/// by their names. `option` is the option or setting that named `path`; error messages start with it.
+/// The file in a peer's directory that names the model on the Hub from which its run starts.
+pub(crate) const ORIGIN: &str = "start.json";
+const WEIGHTS: &str = "model.safetensors";
+const INDEX: &str = "model.safetensors.index.json";
+
+/// Returns the path of a model's files: `path` itself, or the folder or file to which `hf://ORG/NAME` is downloaded. `wanted` selects the files to
+/// download by their names. `option` is the option or setting that named `path`; error messages start with it.
 ///
 /// # Errors
-/// The download fails (exit code 2).
+/// The download fails, or Murmur does not support the model (exit code 2).
 pub fn on_disk(path: &Path, wanted: fn(&str) -> bool, option: &str) -> Result<PathBuf> {
-    let Some(name) = hub::url(path).filter(|url| url.starts_with("hf://")) else {
+    let Some(address) = hub::url(path) else {
         return Ok(path.to_owned());
     };
-    let folder = hub::model(name, wanted, &cache_home().join("hub"));
-    folder.map_err(|error| usage(format!("{option}: {error}")))
+    download(address, wanted).map_err(|error| usage(format!("{option}: {}", describe(&error))))
 }
 
-/// Returns whether a model needs the file `name` of its repository on the Hub.
+fn cache() -> PathBuf {
+    cache_home().join("hub")
+}
+
+/// Downloads the small files first, and the weights only of a model that Murmur supports.
+fn download(address: &str, wanted: fn(&str) -> bool) -> Result<PathBuf> {
+    let model = Model::open(address, &cache())?;
+    let has = |wanted: &str| model.names().any(|name| name == wanted);
+    let ggufs: Vec<&str> = model.names().filter(|name| name.ends_with(".gguf")).collect();
+    if model.is_file() {
+        if ggufs.is_empty() || !wanted(WEIGHTS) {
+            bail!("{address} is one file; name its repository or folder");
+        }
+        return Ok(model.fetch(|_| true)?);
+    }
+    if !wanted(WEIGHTS) {
+        return Ok(model.fetch(wanted)?);
+    }
+    if !has(WEIGHTS) && !has(INDEX) && !ggufs.is_empty() {
+        let some = &ggufs[..ggufs.len().min(30)];
+        bail!(
+            "{address} has GGUF files; add a slash and one of them to its name: {}",
+            some.join(", ")
+        );
+    }
+    let folder =
+        model.fetch(|name| name == "adapter_config.json" || (wanted(name) && !name.ends_with(".safetensors")))?;
+    model_config(&folder)?;
+    let weights = match (has(WEIGHTS), has(INDEX)) {
+        (true, _) => BTreeSet::from([WEIGHTS.to_owned()]),
+        (false, true) => shards(&folder.join(INDEX))?,
+        (false, false) if model.is_offline() => {
+            bail!("{address}: its weights were not downloaded, and the Hub is not available")
+        }
+        (false, false) => bail!(
+            "{address} has no {WEIGHTS}; open the model with transformers, write it again with save_pretrained, and name that folder"
+        ),
+    };
+    Ok(model.fetch(|name| weights.contains(name))?)
+}
+
+/// Returns the files that an index names. Some repositories have a second copy of the weights beside them.
+fn shards(index: &Path) -> Result<BTreeSet<String>> {
+    let index: Value = serde_json::from_slice(&fs::read(index)?).unwrap_or_default();
+    let Some(files) = index["weight_map"].as_object() else {
+        bail!("its {INDEX} has no weight_map");
+    };
+    Ok(files.values().filter_map(Value::as_str).map(str::to_owned).collect())
+}
+
+/// Notes in a peer's directory which model of the Hub its run starts from, if [`on_disk`] has downloaded `folder`.
+pub(crate) fn note_origin(folder: &Path, dir: &PeerDir) -> Result<()> {
+    let Some((name, commit)) = hub::origin(folder, &cache()) else {
+        return Ok(());
+    };
+    let origin = json!({"base_model_name_or_path": name, "revision": commit});
+    write_whole(&dir.path().join(ORIGIN), origin.to_string().as_bytes())
+}
+
+/// Adds the noted model to the `adapter_config.json` in `folder`, so that `peft` loads it by itself.
+pub(crate) fn name_base_model(dir: &PeerDir, folder: &Path) -> Result<()> {
+    let read = |path: &Path| serde_json::from_slice::<Map<String, Value>>(&fs::read(path).ok()?).ok();
+    let path = folder.join("adapter_config.json");
+    let Some((mut config, origin)) = read(&path).zip(read(&dir.path().join(ORIGIN))) else {
+        return Ok(());
+    };
+    config.extend(origin);
+    write_whole(&path, format!("{:#}\n", Value::Object(config)).as_bytes())
+}
+
+/// Returns whether a model may need the file `name` of its repository on the Hub.
 pub fn is_model_file(name: &str) -> bool {
     let is_weight = name.ends_with(".safetensors") || name.ends_with(".safetensors.index.json");
     is_weight || is_vocabulary_file(name)
@@ -28,5 +108,5 @@ pub fn is_model_file(name: &str) -> bool {
 
 /// Returns whether a vocabulary needs the file `name` of its repository on the Hub.
 pub fn is_vocabulary_file(name: &str) -> bool {
-    name == "config.json" || datasets::vocabulary::FILES.contains(&name)
+    name == "config.json" || name == ADDED_TOKENS || FILES.contains(&name)
 }

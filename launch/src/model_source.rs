@@ -180,6 +180,7 @@ pub fn install_start_model(plan: &RunPlan, dir: &PeerDir) -> Result<Option<Hash>
     must_read_alike(plan, path, &loaded.vocabulary)?;
     let layout = Layout::new(&plan.model);
     checkpoint::save(&dir.start_model(), &layout, &loaded.params)?;
+    crate::hub::note_origin(path, dir)?;
     Ok(Some(Hash(model_root(&layout, &loaded.params))))
 }
 

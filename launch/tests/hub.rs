@@ -1,6 +1,10 @@
 //! A run trains on a data set from the Hugging Face Hub, which `--set text=hf://...` names. A server on this machine
 //! answers as the Hub does.
 
+mod datasets;
+mod models;
+mod server;
+
 use std::collections::HashSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -142,7 +146,7 @@ fn a_run_takes_a_data_set_by_its_name_and_anyone_can_check_that() {
     assert!(made.status.success(), "{}", stderr(&made));
     let said = String::from_utf8_lossy(&made.stdout);
     assert!(
-        said.contains("1 for tests") && said.contains("1 in other formats"),
+        said.contains("1 for tests") && said.contains("1 describing the data"),
         "{said}"
     );
 

@@ -1,4 +1,5 @@
-//! Lists and requests files in S3, and in other stores with its interface. `s3://BUCKET/PATH` names a file or a folder.
+//! Lists and requests files in S3, and in other stores with its interface. `s3://BUCKET/PATH` names a file or a folder,
+//! and may be a pattern.
 //!
 //! The environment variables of Amazon's tools work here, too: `AWS_ENDPOINT_URL` (another server), `AWS_REGION`,
 //! `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`. Public buckets need no keys.
@@ -6,8 +7,10 @@
 //! Reading takes only two kinds of request, so this module signs them itself. The library `object_store` would make
 //! every build longer.
 
+use std::collections::BTreeMap;
 use std::env;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use reqwest::Url;
@@ -15,7 +18,8 @@ use reqwest::blocking::{Client, RequestBuilder};
 use reqwest::header::IF_MATCH;
 use ring::{digest, hmac};
 
-use super::file::{EXTENSIONS, Found, Place, SourceFile, extension, kind};
+use super::file::{Found, Place, SourceFile, Tally};
+use super::wildcard::Listing;
 
 pub(super) const SCHEME: &str = "s3://";
 /// The advice for a user whose request the server refuses.
@@ -26,35 +30,67 @@ const MAX_PAGES: usize = 1000;
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
-/// Adds to `found` the files that `BUCKET/PATH` names. `fetch` returns the server's answer for an `s3://` URL.
-pub(super) fn list(
-    name: &str,
-    found: &mut Found,
-    fetch: impl Fn(&str) -> Result<String, String>,
-) -> Result<(), String> {
+/// A file in a bucket.
+struct Object {
+    key: String,
+    bytes: u64,
+    version: String,
+}
+
+/// Adds to `found` the files that `BUCKET/PATH` names. `get` returns the server's answer for an `s3://` URL.
+pub(super) fn list(name: &str, found: &mut Found, get: impl Fn(&str) -> Result<Vec<u8>, String>) -> Result<(), String> {
     let (bucket, path) = name.split_once('/').unwrap_or((name, ""));
     if bucket.is_empty() || !bucket.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
         return Err("expected s3://BUCKET/PATH".to_owned());
     }
-    let (before, mut next) = (found.files.len(), String::new());
+    // A user may have the right to list only the keys that begin with this very path.
+    let prefix = path.find(['*', '?', '[']).map_or(path, |at| &path[..at]);
+    let objects = objects(bucket, prefix, &get)?;
+    let url = |key: &str| format!("{SCHEME}{bucket}/{}", utf8_percent_encode(key, IN_PATH));
+    let listing = Listing {
+        paths: objects.iter().map(|object| object.key.as_str()).collect(),
+        is_published: false,
+        read: &|key| get(&url(key)),
+    };
+    let mut skipped = Tally::default();
+    let chosen = listing.choose(path.strip_suffix('/').unwrap_or(path), &mut skipped)?;
+    let chosen = chosen.ok_or("there is no such file, and no such folder with text: check the name")?;
+    if chosen.is_empty() {
+        return Err(format!("there is no text that Murmur can read (skipped: {skipped})"));
+    }
+    found.skipped = std::mem::take(&mut found.skipped).and(skipped);
+    found.files.extend(chosen.into_iter().map(|index| {
+        let Object { key, bytes, version } = &objects[index];
+        SourceFile {
+            name: PathBuf::from(format!("{SCHEME}{bucket}/{key}")),
+            bytes: Some(*bytes),
+            place: Place::There(format!("{}#{version}", url(key))),
+        }
+    }));
+    Ok(())
+}
+
+/// Lists the files whose keys begin with `prefix`.
+fn objects(bucket: &str, prefix: &str, get: impl Fn(&str) -> Result<Vec<u8>, String>) -> Result<Vec<Object>, String> {
+    let (mut all, mut next) = (Vec::new(), String::new());
     for _ in 0..MAX_PAGES {
         // A signature needs the parameters in alphabetical order.
-        let prefix = utf8_percent_encode(path, IN_QUERY);
-        let page = fetch(&format!(
+        let prefix = utf8_percent_encode(prefix, IN_QUERY);
+        let page = get(&format!(
             "{SCHEME}{bucket}?{next}encoding-type=url&list-type=2&prefix={prefix}"
         ))?;
-        add_files(&page, bucket, path, found).ok_or("the list of its files is not valid: check AWS_ENDPOINT_URL")?;
+        let page = String::from_utf8_lossy(&page);
+        add_objects(&page, &mut all).ok_or("the list of its files is not valid: check AWS_ENDPOINT_URL")?;
         match element(&page, "NextContinuationToken").filter(|token| !token.is_empty()) {
             Some(token) => next = format!("continuation-token={}&", utf8_percent_encode(&token, IN_QUERY)),
-            None if found.files.len() > before => return Ok(()),
-            None => return Err("there is no such file, and no such folder with text: check the name".to_owned()),
+            None => return Ok(all),
         }
     }
     Err("it has too many files; name a folder in it".to_owned())
 }
 
-/// Adds the files of one page of a list, by the rules for a folder on this machine. Returns `None` for a damaged page.
-fn add_files(page: &str, bucket: &str, path: &str, found: &mut Found) -> Option<()> {
+/// Adds the files of one page of a list. Returns `None` for a damaged page.
+fn add_objects(page: &str, all: &mut Vec<Object>) -> Option<()> {
     let (page, _) = page.split_once("</ListBucketResult>")?;
     let is_escaped = element(page, "EncodingType").is_some_and(|encoding| encoding == "url");
     for entry in page.split("<Contents>").skip(1) {
@@ -65,42 +101,57 @@ fn add_files(page: &str, bucket: &str, path: &str, found: &mut Found) -> Option<
                 .ok()?
                 .into_owned();
         }
-        // The list for the folder `a` also has the files of the folder `ab`.
-        let rest = key.strip_prefix(path)?;
-        let is_below = path.is_empty() || path.ends_with('/') || rest.is_empty() || rest.starts_with('/');
-        if !is_below || key.ends_with('/') {
-            continue;
-        }
-        if rest.split('/').any(|part| part.starts_with('.')) {
-            found.skipped.add("hidden");
-        } else if rest.is_empty() || EXTENSIONS.contains(&extension(Path::new(&key)).as_str()) {
-            let (escaped, version) = (utf8_percent_encode(&key, IN_PATH), element(entry, "ETag")?);
-            found.files.push(SourceFile {
-                name: PathBuf::from(format!("{SCHEME}{bucket}/{key}")),
-                bytes: Some(element(entry, "Size")?.parse().ok()?),
-                place: Place::There(format!("{SCHEME}{bucket}/{escaped}#{version}")),
-            });
-        } else {
-            found.skipped.add(kind(Path::new(&key)));
+        if !key.ends_with('/') {
+            let (bytes, version) = (element(entry, "Size")?.parse().ok()?, element(entry, "ETag")?);
+            all.push(Object { key, bytes, version });
         }
     }
     Some(())
 }
 
 /// Returns the text of the first XML element with this name.
-fn element(xml: &str, name: &str) -> Option<String> {
+pub(super) fn element(xml: &str, name: &str) -> Option<String> {
     let (text, _) = xml.split_once(&format!("<{name}>"))?.1.split_once('<')?;
     let text = text.replace("&quot;", "\"").replace("&#34;", "\"");
     let text = text.replace("&apos;", "'").replace("&#39;", "'");
     Some(text.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&"))
 }
 
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The regions that servers have named for buckets.
+static REGIONS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+
+fn bucket_of(name: &str) -> &str {
+    name.split(['/', '?']).next().unwrap_or(name)
+}
+
+/// Returns the region of the bucket with which `name` begins.
+pub(super) fn region(name: &str) -> String {
+    let known = REGIONS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .get(bucket_of(name))
+        .cloned();
+    let given = || variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
+    known.or_else(given).unwrap_or_else(|| "us-east-1".to_owned())
+}
+
+/// Notes the region that a server has named for the bucket with which `name` begins.
+pub(super) fn set_region(name: &str, region: &str) {
+    // The region becomes part of the server's name, so it must not lead to another domain.
+    if !region.is_empty() && region.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
+        let mut regions = REGIONS.lock().unwrap_or_else(PoisonError::into_inner);
+        regions.insert(bucket_of(name).to_owned(), region.to_owned());
+    }
+}
+
 /// Returns the request for `BUCKET?QUERY` or `BUCKET/KEY#VERSION`. The server refuses the second if the file has
 /// changed since it was listed.
 pub(super) fn request(client: &Client, name: &str) -> RequestBuilder {
-    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
-    let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
-    let region = region.as_deref().unwrap_or("us-east-1");
+    let region = &region(name);
     let server = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
     let server = server.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
     let (name, version) = name.split_once('#').unwrap_or((name, ""));
@@ -189,8 +240,8 @@ mod tests {
     fn a_folder_gives_the_text_files_of_all_pages_and_names_the_rest() {
         let mut found = Found::default();
         let fetch = |url: &str| match url.contains("?continuation-token=x%3D&") {
-            false => Ok(page(&["a/", "a/.git/x.txt", "a/1+%2B+1.txt"], "x=")),
-            true => Ok(page(&["a/b.png", "a/c.jsonl.gz", "ab/d.txt"], "")),
+            false => Ok(page(&["a/", "a/.git/x.txt", "a/1+%2B+1.txt"], "x=").into()),
+            true => Ok(page(&["a/b.png", "a/c.jsonl.gz", "ab/d.txt"], "").into()),
         };
         list("b/a", &mut found, fetch).unwrap();
         let names: Vec<_> = found.files.iter().map(|file| file.name.to_str().unwrap()).collect();
@@ -200,7 +251,7 @@ mod tests {
             Place::There("s3://b/a/1%20%2B%201.txt#\"7\"".into())
         );
         assert_eq!(found.skipped.to_string(), "1 .png, 1 hidden");
-        let endless = list("b/a", &mut found, |_| Ok(page(&[], "x")));
+        let endless = list("b/a", &mut found, |_| Ok(page(&[], "x").into()));
         assert!(endless.unwrap_err().contains("too many"));
     }
 
@@ -209,7 +260,7 @@ mod tests {
         fn a_damaged_list_gives_no_file_outside_the_folder(at in 0..180_usize, len in 0..9_usize, other in "[<>&%+/.aö0-9]{0,4}") {
             let (mut text, mut found) = (page(&["a/b.txt", "a/c.txt"], ""), Found::default());
             text.replace_range(at..at + len, &other);
-            add_files(&text, "b", "a", &mut found);
+            let _ = list("b/a", &mut found, |_| Ok(text.clone().into()));
             prop_assert!(found.files.iter().all(|file| file.name.starts_with("s3://b/a")));
         }
     }

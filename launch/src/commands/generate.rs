@@ -1,6 +1,6 @@
 //! `murmur generate` and `export`.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -197,6 +197,7 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
     let (agreed, ModelVersion { round, .. }) = load_model(dir, &agreed_layout(&config, &training))?;
     let params = Layout::trained(&config, &training).total;
     export_peft(out, &config, lora, &agreed[..params])?;
+    crate::hub::name_base_model(dir, out)?;
     println!(
         "The adapters of round {round} ({} parameters) are in {}.",
         thousands(params as u64),
@@ -343,10 +344,27 @@ fn show(vocabulary: &Vocabulary, stream: bool) -> impl FnMut(u32) -> bool {
         // A character may take several tokens. Until all are there, it decodes to the replacement character.
         let whole = text.trim_end_matches('\u{fffd}');
         if let Some(news) = whole.get(shown..) {
-            print!("{news}");
+            print!("{}", for_output(news, std::io::stdout().is_terminal()));
             let _ = std::io::stdout().flush();
             shown = whole.len();
         }
         true
+    }
+}
+
+/// Returns a model's text as it is printed. It must not control a terminal, but files and pipes get it unchanged.
+fn for_output(text: &str, is_terminal: bool) -> String {
+    let is_replaced = |c: char| is_terminal && c.is_control() && c != '\n' && c != '\t';
+    text.replace(is_replaced, "\u{fffd}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_cannot_control_the_terminal() {
+        assert_eq!(for_output("a\u{1b}[2J\n\tb", true), "a\u{fffd}[2J\n\tb");
+        assert_eq!(for_output("a\u{1b}[2J", false), "a\u{1b}[2J");
     }
 }

@@ -19,7 +19,7 @@ use crate::peer::{capacity, place};
 use crate::run_file::{RunPlan, Text};
 
 /// Files and folders of a new peer, besides `run.toml`.
-const PARTS: [&str; 4] = ["data", "key", "peer.toml", "start.safetensors"];
+const PARTS: [&str; 5] = ["data", "key", "peer.toml", "start.safetensors", crate::hub::ORIGIN];
 
 /// Creates a run whose only member is this peer.
 ///

@@ -1,0 +1,326 @@
+//! Sends requests to web servers, S3 and the Hub. Asks again while a server is busy, and explains refusals.
+
+use std::io::Read;
+use std::sync::Once;
+use std::thread;
+use std::time::Duration;
+
+use reqwest::StatusCode;
+use reqwest::blocking::{Client, RequestBuilder, Response};
+use reqwest::header::{AUTHORIZATION, HeaderMap, LINK, LOCATION, RANGE, RETRY_AFTER};
+use reqwest::redirect::Policy;
+
+use super::settings::{endpoint, is_offline, token};
+use crate::source::s3;
+
+/// Timeout for a connection, and for each part of an answer.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Number of attempts in a row that may fail before a request is given up.
+pub(super) const ATTEMPTS: u32 = 5;
+/// The longest pause between two attempts. The Hub counts requests in windows of five minutes.
+const MAX_PAUSE: Duration = Duration::from_secs(301);
+/// The largest size of one page of a list of files, in bytes.
+pub(super) const MAX_PAGE_BYTES: u64 = 64 << 20;
+const MAX_REDIRECTS: usize = 10;
+/// Some servers, such as Wikimedia's, refuse requests that name no program.
+const USER_AGENT: &str = concat!("murmur/", env!("CARGO_PKG_VERSION"));
+
+/// Chooses the library that encrypts connections, for the whole process. Later calls change nothing.
+pub fn prepare_tls() {
+    static PROVIDER: Once = Once::new();
+    PROVIDER.call_once(|| {
+        // Fails only if the process has already chosen another library, which serves as well.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+    });
+}
+
+/// Why a request failed.
+#[derive(Debug)]
+pub(super) enum Refusal {
+    Status {
+        status: StatusCode,
+        server: Server,
+        /// How many seconds the server asks to wait.
+        wait: Option<u64>,
+        /// The server's own name for the error, such as `RequestTimeTooSkewed`.
+        code: Option<String>,
+    },
+    Network(String),
+    Offline,
+    /// The request cannot be made, or the answer makes no sense.
+    Invalid(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Server {
+    Hub,
+    S3,
+    Other,
+}
+
+impl Server {
+    fn of(url: &str) -> Self {
+        match url {
+            _ if url.starts_with(s3::SCHEME) => Self::S3,
+            _ if is_below(url, &endpoint()) => Self::Hub,
+            _ => Self::Other,
+        }
+    }
+}
+
+impl Refusal {
+    pub fn has_status(&self, wanted: StatusCode) -> bool {
+        matches!(self, Self::Status { status, .. } if *status == wanted)
+    }
+
+    /// Returns whether the same request may succeed later.
+    pub fn is_passing(&self) -> bool {
+        match self {
+            Self::Status { status, .. } => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
+            Self::Network(_) => true,
+            Self::Offline | Self::Invalid(_) => false,
+        }
+    }
+
+    fn pause(&self, attempt: u32) -> Duration {
+        let asked = match self {
+            Self::Status { wait: Some(secs), .. } => Duration::from_secs(*secs),
+            _ => Duration::from_millis(500) * 2_u32.pow(attempt.min(7)),
+        };
+        asked.min(MAX_PAUSE)
+    }
+
+    /// Says what went wrong with `name`, and what to do.
+    pub fn explain(&self, name: &str) -> String {
+        let (status, server, code) = match self {
+            Self::Status {
+                status, server, code, ..
+            } => (*status, *server, code.as_deref()),
+            Self::Network(reason) => return format!("no connection: {reason}"),
+            Self::Offline => return "it must be downloaded, but HF_HUB_OFFLINE is set: unset that variable".to_owned(),
+            Self::Invalid(reason) => return reason.clone(),
+        };
+        let answer = match code {
+            Some(code) => format!("the server answers {status} ({code})"),
+            None => format!("the server answers {status}"),
+        };
+        match (server, status.as_u16(), code) {
+            (Server::S3, _, Some("RequestTimeTooSkewed")) => format!("{answer}: set the clock of this machine"),
+            (Server::S3, 300..=403, _) => format!("{answer}: {}", s3::ADVICE),
+            (_, 412, _) => "it has changed meanwhile: start again".to_owned(),
+            (Server::Hub, 401 | 403, _) => format!(
+                "{name} does not exist, or is open only to those who have accepted its terms: accept them on its page, then set HF_TOKEN"
+            ),
+            (_, 401 | 403, _) => format!("{answer}: download the file yourself, and name its path"),
+            (Server::Hub, 404, Some("RevisionNotFound")) => {
+                format!("{name} has no such branch, tag or commit: check what follows the @")
+            }
+            (_, 404, _) => format!("there is no {name}: check the name"),
+            (Server::Hub, 429, _) if token().is_none() => format!("{answer}: the Hub allows more if you set HF_TOKEN"),
+            _ => answer,
+        }
+    }
+}
+
+/// A client with the number of times that it asks again.
+pub(super) struct Http {
+    client: Client,
+    /// Follows no redirects.
+    direct: Client,
+    pub retries: u32,
+}
+
+/// A text that a server has sent, and the URL of its next page.
+pub(super) struct Page {
+    pub bytes: Vec<u8>,
+    pub next: Option<String>,
+}
+
+impl Http {
+    pub fn new() -> Result<Self, Refusal> {
+        prepare_tls();
+        let client = |redirects| {
+            let builder = Client::builder().connect_timeout(PATIENCE).timeout(PATIENCE);
+            let client = builder.user_agent(USER_AGENT).redirect(redirects).build();
+            client.map_err(|error| Refusal::Invalid(format!("cannot prepare downloads: {error}")))
+        };
+        Ok(Self {
+            client: client(Policy::limited(MAX_REDIRECTS))?,
+            direct: client(Policy::none())?,
+            retries: ATTEMPTS,
+        })
+    }
+
+    /// Requests a URL, beginning at the byte `from`.
+    pub fn get(&self, url: &str, from: u64) -> Result<Response, Refusal> {
+        self.patiently(url, || self.get_once(url, from))
+    }
+
+    /// Returns up to `limit` bytes of a URL. Asks again if the answer breaks off.
+    pub fn page(&self, url: &str, limit: u64) -> Result<Page, Refusal> {
+        self.patiently(url, || {
+            let answer = self.get_once(url, 0)?;
+            let (next, mut bytes) = (next_page(answer.headers()), Vec::new());
+            let read = answer.take(limit).read_to_end(&mut bytes);
+            read.map_err(|error| Refusal::Network(error.to_string()))?;
+            Ok(Page { bytes, next })
+        })
+    }
+
+    /// Returns the headers of the Hub's answers for a file, in order. Follows redirects within the Hub, as for a renamed
+    /// repository, but not to the server that stores the file: only the Hub names the commit.
+    pub fn heads(&self, url: &str) -> Result<Vec<(StatusCode, HeaderMap)>, Refusal> {
+        let (mut url, mut all) = (url.to_owned(), Vec::new());
+        while all.len() < MAX_REDIRECTS {
+            let answer = self.patiently(&url, || send(self.direct.head(&url), &url, true))?;
+            let target = header(answer.headers(), LOCATION.as_str()).and_then(|to| answer.url().join(to).ok());
+            all.push((answer.status(), answer.headers().clone()));
+            match target.filter(|target| answer.status().is_redirection() && is_below(target.as_str(), &endpoint())) {
+                Some(target) => url = target.into(),
+                None => return Ok(all),
+            }
+        }
+        Err(Refusal::Invalid("the server redirects again and again".to_owned()))
+    }
+
+    fn get_once(&self, url: &str, from: u64) -> Result<Response, Refusal> {
+        let attempt = || {
+            let request = match url.strip_prefix(s3::SCHEME) {
+                Some(rest) => s3::request(&self.client, rest),
+                None => self.client.get(url),
+            };
+            match from {
+                0 => send(request, url, false),
+                _ => send(request.header(RANGE, format!("bytes={from}-")), url, false),
+            }
+        };
+        let region = || url.strip_prefix(s3::SCHEME).map(s3::region);
+        let before = region();
+        // A refusal of S3 may have named the bucket's region.
+        attempt().or_else(|refusal| if region() == before { Err(refusal) } else { attempt() })
+    }
+
+    /// Repeats `request` while the server is busy or cannot be reached.
+    fn patiently<T>(&self, url: &str, request: impl Fn() -> Result<T, Refusal>) -> Result<T, Refusal> {
+        for attempt in 1..=self.retries {
+            match request() {
+                Err(refusal) if refusal.is_passing() => {
+                    let pause = refusal.pause(attempt);
+                    tracing::warn!("{}; asking again in {pause:?}", refusal.explain(url));
+                    thread::sleep(pause);
+                }
+                answer => return answer,
+            }
+        }
+        request()
+    }
+}
+
+/// Sends a request for `url`. Only the Hub gets the user's access token, not even a server that the Hub redirects to.
+fn send(mut request: RequestBuilder, url: &str, takes_redirect: bool) -> Result<Response, Refusal> {
+    let server = Server::of(url);
+    if server == Server::Hub && is_offline() {
+        return Err(Refusal::Offline);
+    }
+    if let Some(token) = token().filter(|_| server == Server::Hub) {
+        request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+    }
+    let answer = request.send().map_err(|error| {
+        let (is_invalid, error) = (error.is_builder(), error.without_url());
+        let cause = std::error::Error::source(&error).map(ToString::to_string);
+        let reason = cause.map_or(error.to_string(), |cause| format!("{error}: {cause}"));
+        match is_invalid {
+            true => Refusal::Invalid(format!("the address is not valid: {reason}")),
+            false => Refusal::Network(reason),
+        }
+    })?;
+    let (status, headers) = (answer.status(), answer.headers());
+    if status.is_success() || (takes_redirect && status.is_redirection()) {
+        return Ok(answer);
+    }
+    if let (Some(name), Some(region)) = (url.strip_prefix(s3::SCHEME), header(headers, "x-amz-bucket-region")) {
+        s3::set_region(name, region);
+    }
+    let wait = wait(status, headers);
+    let code = match server {
+        Server::S3 => {
+            let body = std::io::read_to_string(answer.take(1 << 16)).unwrap_or_default();
+            s3::element(&body, "Code")
+        }
+        _ => header(headers, "x-error-code").map(str::to_owned),
+    };
+    let code = code.filter(|code| code.len() <= 64 && code.chars().all(|c| c.is_ascii_alphanumeric()));
+    Err(Refusal::Status {
+        status,
+        server,
+        wait,
+        code,
+    })
+}
+
+pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Returns how many seconds a server asks to wait. The Hub says `RateLimit: "api";r=0;t=SECONDS`, where `r` is the
+/// number of requests that are left, and `t` the time until the next window, rounded down.
+fn wait(status: StatusCode, headers: &HeaderMap) -> Option<u64> {
+    let next_window = || {
+        let limits = header(headers, "ratelimit").filter(|_| status == StatusCode::TOO_MANY_REQUESTS)?;
+        let secs = |part: &str| part.trim().strip_prefix("t=")?.parse::<u64>().ok();
+        Some(limits.split([';', ',']).filter_map(secs).max()?.saturating_add(1))
+    };
+    let asked = header(headers, RETRY_AFTER.as_str()).and_then(|secs| secs.parse().ok());
+    asked.max(next_window())
+}
+
+/// Returns whether a URL is on the server `endpoint`, and not on a server whose name only begins with the same letters.
+fn is_below(url: &str, endpoint: &str) -> bool {
+    url.strip_prefix(endpoint).is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns the URL of the next page of a list, if there is one. The header `Link` has it as `<URL>; rel="next"`.
+fn next_page(headers: &HeaderMap) -> Option<String> {
+    let links = header(headers, LINK.as_str())?;
+    let next = links.split('<').find(|link| link.contains("rel=\"next\""))?;
+    let url = next.split_once('>')?.0;
+    // An `s3://` URL would let the server direct a request that is signed with the user's keys.
+    url.starts_with("http").then(|| url.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_hub_itself_gets_the_token() {
+        let hub = "https://hub.example";
+        assert!(is_below("https://hub.example/api/models", hub));
+        for other in [
+            "https://hub.example.evil.net/x",
+            "https://hub.examples/x",
+            "https://hub.example@evil.net/x",
+            "https://evil.net/",
+        ] {
+            assert!(!is_below(other, hub), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_rate_limit_is_waited_out_for_up_to_five_minutes() {
+        let pause = |status, limit: &str| {
+            let headers = HeaderMap::from_iter([("ratelimit".parse().unwrap(), limit.parse().unwrap())]);
+            let refusal = Refusal::Status {
+                status,
+                server: Server::Hub,
+                wait: wait(status, &headers),
+                code: None,
+            };
+            refusal.pause(1).as_secs()
+        };
+        assert_eq!(pause(StatusCode::TOO_MANY_REQUESTS, "\"api\";r=0;t=245"), 246);
+        assert_eq!(pause(StatusCode::TOO_MANY_REQUESTS, "\"api\";r=0;t=99999"), 301);
+        // Every answer of the Hub has this header.
+        assert_eq!(pause(StatusCode::BAD_GATEWAY, "\"api\";r=400;t=245"), 1);
+    }
+}
