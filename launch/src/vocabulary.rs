@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Result;
 use coordinatorless::types::Hash;
 use datasets::source::{Document, documents};
-use datasets::{Reading, VocabularyError};
+use datasets::{Reading, Rules, VocabularyError};
 use observer::output::usage;
 use serde_json::{Value, json};
 use trainer::checkpoint::gguf::Gguf;
@@ -31,12 +31,38 @@ impl Vocabulary {
         }
     }
 
-    /// Returns the token ids of a prompt.
+    /// Returns the token ids of a text that the model will continue. So no end token follows them, even if the tokenizer
+    /// appends one. The first rules did append it.
     ///
     /// # Errors
     /// There is no vocabulary (exit code 2).
     pub fn encode(&self, text: &str) -> Result<Vec<u32>> {
-        self.required()?.encode_prompt(text).map_err(not_tokenized)
+        let vocabulary = self.required()?;
+        if vocabulary.rules() == Rules::First {
+            return vocabulary.encode_prompt(text).map_err(not_tokenized);
+        }
+        let ids = vocabulary.encode_rendered(&[text]).map_err(not_tokenized)?;
+        Ok([vocabulary.begin(), &ids.concat()].concat())
+    }
+
+    /// Returns the vocabulary as releases up to protocol 15 read it, for checking their proofs. From a GGUF file they
+    /// took no token that begins a text, and made all added tokens special.
+    pub fn as_released(&self, is_from_gguf: bool) -> Self {
+        let Self::Known(vocabulary) = self else {
+            return Self::None("it has none".to_owned());
+        };
+        let mut files = vocabulary.files().clone();
+        let Some(text) = files.get_mut("tokenizer.json").filter(|_| is_from_gguf) else {
+            return vocabulary.by_rules(Rules::First).into();
+        };
+        let mut json: Value = serde_json::from_str(text).unwrap_or_default();
+        json["post_processor"] = Value::Null;
+        for token in json["added_tokens"].as_array_mut().into_iter().flatten() {
+            token["special"] = json!(true);
+        }
+        *text = json.to_string();
+        let read = datasets::Vocabulary::from_files(files);
+        read.and_then(|vocabulary| vocabulary.by_rules(Rules::First)).into()
     }
 
     fn required(&self) -> Result<&datasets::Vocabulary> {
@@ -186,6 +212,18 @@ mod tests {
         let gpt2 = Vocabulary::Known(datasets::Vocabulary::named("gpt2").unwrap());
         assert_eq!(gpt2.ids_without_text(50_260), [50_257, 50_258, 50_259]);
         assert!(gpt2.ids_without_text(50_257).is_empty());
+    }
+
+    #[test]
+    fn a_prompt_gets_no_end_token_and_released_proofs_still_find_theirs() {
+        let mut json: Value = serde_json::from_str(&datasets::Vocabulary::bytes().files()["tokenizer.json"]).unwrap();
+        let plain = Vocabulary::Known(datasets::Vocabulary::bytes());
+        json["post_processor"] = json!({"type": "BertProcessing", "cls": ["!", 33], "sep": ["?", 63]});
+        let files = BTreeMap::from([("tokenizer.json".to_owned(), json.to_string())]);
+        let vocabulary = Vocabulary::from(datasets::Vocabulary::from_files(files));
+        assert_eq!(vocabulary.encode("ab").unwrap(), [33, 97, 98]);
+        assert_eq!(vocabulary.as_released(false).encode("ab").unwrap(), [33, 97, 98, 63]);
+        assert!(!vocabulary.has_hash(plain.hash()) && vocabulary.as_released(true).has_hash(plain.hash()));
     }
 
     #[test]

@@ -61,7 +61,11 @@ struct Outcome {
 pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeArgs, json: bool) -> Result<()> {
     let device = compute.prepare()?;
     let proof = read(file)?;
-    let loaded = LoadedModel::open(source)?;
+    let mut loaded = LoadedModel::open(source)?;
+    let is_gguf = source.model.as_ref().is_some_and(|path| path.is_file());
+    if is_gguf && !loaded.vocabulary.has_hash(proof.model.tokenizer) {
+        loaded.vocabulary = loaded.vocabulary.as_released(true);
+    }
     let mut identity = loaded.identity();
     if loaded.vocabulary.has_hash(proof.model.tokenizer) {
         identity.tokenizer = proof.model.tokenizer;
@@ -290,15 +294,19 @@ fn inputs(
             )));
         }
         let as_inputs = |items: Vec<MultipleChoice>| items.into_iter().map(Input::Question).collect::<Vec<_>>();
-        let old = as_inputs(questions::read_as_protocol_8(file, &loaded.vocabulary)?);
-        let is_old = evaluation
-            .items()
-            .iter()
-            .all(|(at, item)| old.get(*at) == Some(&item.input));
-        return match is_old {
-            true => Ok(Some(old)),
-            false => Ok(Some(as_inputs(questions::read(file, &loaded.vocabulary)?))),
+        let fits = |inputs: &[Input]| {
+            let mut items = evaluation.items().into_iter();
+            items.all(|(at, item)| inputs.get(at) == Some(&item.input))
         };
+        let today = questions::read(file, &loaded.vocabulary).map(as_inputs);
+        if today.as_deref().is_ok_and(fits) {
+            return today.map(Some);
+        }
+        // Releases turned some questions into other tokens.
+        let released = loaded.vocabulary.as_released(false);
+        let readers = [questions::read_as_protocol_8, questions::read].into_iter();
+        let mut earlier = readers.filter_map(|read| read(file, &released).map(as_inputs).ok());
+        return earlier.find(|inputs| fits(inputs)).map_or(today, Ok).map(Some);
     }
     if source.model.is_some() || evaluation.kind() != Kind::Loss {
         return Ok(None);
