@@ -242,6 +242,30 @@ impl FromStr for Ticket {
     }
 }
 
+/// Returns the ticket in a pasted text, without the line breaks, quotation marks and invisible characters that mail and
+/// chat programs add, and without the words around it. The checksum tells where the ticket ends. A text without a
+/// whole ticket is returned as it is, so that its error can be told.
+pub fn unwrapped(text: &str) -> String {
+    let lower = text.to_ascii_lowercase();
+    let words: Vec<&str> = lower
+        .split(|c: char| !c.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let (letters, mut ends) = (words.concat(), Vec::new());
+    for word in words.iter().take(MAX_TEXT) {
+        ends.push(ends.last().unwrap_or(&0) + word.len());
+    }
+    let is_whole = |ticket: &&str| {
+        !matches!(
+            ticket.parse::<Ticket>(),
+            Err(TicketError::Damaged { .. } | TicketError::NotATicket { .. })
+        )
+    };
+    let start = letters.find(&format!("{PREFIX}{VERSION}"));
+    let mut candidates = ends.into_iter().filter_map(|end| letters.get(start?..end));
+    candidates.find(is_whole).unwrap_or(text).to_owned()
+}
+
 impl Body {
     fn read(self) -> Result<Ticket, String> {
         if !(1..=MAX_PEERS).contains(&self.peers.len()) {
@@ -325,6 +349,24 @@ mod tests {
         assert!(text.starts_with("murmur2"));
         assert_eq!(text.parse::<Ticket>().unwrap(), ticket());
         assert_eq!(format!("  {text}\n").parse::<Ticket>().unwrap(), ticket());
+    }
+
+    #[test]
+    fn a_ticket_is_found_in_what_mail_and_chat_programs_make_of_it() {
+        let text = ticket().to_string();
+        let lines: Vec<_> = text.as_bytes().chunks(76).map(String::from_utf8_lossy).collect();
+        let wrapped = ["\n", "\r\n> ", " ", "\u{200b}", "\u{ad}", "=\r\n", "-\n", " \\\n"].map(|gap| lines.join(gap));
+        let quoted = [
+            format!("`{text}`"),
+            format!("\u{201c}{text}\u{201d}."),
+            format!("Run this: murmur join {text} --dir peer"),
+            text.to_uppercase(),
+        ];
+        for pasted in wrapped.into_iter().chain(quoted) {
+            assert_eq!(unwrapped(&pasted), text, "{pasted}");
+        }
+        let cut = lines[1..].join("\n").replacen("", "murmur2", 1);
+        assert_eq!(unwrapped(&cut), cut);
     }
 
     #[test]

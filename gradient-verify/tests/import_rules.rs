@@ -79,7 +79,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "launch/observer",
         &[
+            "typed",
             "output",
+            "arguments",
             "ethereum",
             "folders",
             "peer_dir",

@@ -8,6 +8,7 @@ mod choices;
 mod former;
 mod model;
 mod table;
+mod written;
 
 use std::path::{Path, PathBuf};
 
@@ -135,8 +136,10 @@ const EXAMPLES: [(&str, &str); 2] = [("small", include_str!("../runs/small.toml"
 /// There is no such file or example (exit code 2).
 pub fn run_text(run: &Path) -> Result<String> {
     let example = EXAMPLES.iter().find(|(name, _)| run == Path::new(name));
-    match (std::fs::read_to_string(run), example) {
-        (Ok(text), _) => Ok(text),
+    match (std::fs::read(run), example) {
+        (Ok(bytes), _) => {
+            written::decoded(bytes).map_err(|why| usage(format!("the run file {}: {why}", run.display())))
+        }
         (Err(_), Some((_, text))) => Ok((*text).to_owned()),
         (Err(error), None) => Err(usage(format!(
             "cannot read the run file {}: {error}; give its path, or the name of an example: {}",
@@ -160,13 +163,13 @@ impl RunPlan {
 
     /// Does the same as [`Self::load`] with the file's text. Relative paths start from `folder`.
     pub fn parse(text: &str, sets: &[String], folder: &Path) -> Result<Self> {
-        let mut table: Table = text
-            .parse()
-            .map_err(|error| usage(format!("the run file is not valid TOML: {error}")))?;
+        let mut table = written::table(text)?;
+        written::make_plain(&mut table, text);
         former::must_have_one_name(&table)?;
         former::rename(&mut table);
         for set in sets {
             lay_over(&mut table, set, folder)?;
+            written::make_plain(&mut table, &format!("{text} {}", sets.join(" ")));
             former::rename(&mut table);
         }
         former::replace_retired(&mut table)?;
@@ -187,6 +190,7 @@ impl RunPlan {
             (None, None) => Vocabulary::bytes(),
         };
         let model = model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?;
+        model::warn_of_forced_tokenizer(&model, &tokenizer);
         file.training.validate_with(&model).map_err(usage)?;
         must_have_base(&file.training, from.is_some())?;
         if !(1..=500).contains(&file.held_out_permille) {
@@ -588,7 +592,7 @@ mod tests {
             ("", &["training.optimizer.lr=abc"], &["lr", "abc", "f64"]),
             ("", &["trainign.lr=1"], &["trainign", "expected one of", "training"]),
             ("", &["training"], &["--set training", "key=value"]),
-            ("", &["name.x=1", "name.y=2", "name=3"], &["name", "string"]),
+            ("", &["name.x=1", "name.y=2", "name=[3]"], &["name", "string"]),
             ("model = \"huge\"", &[], &["huge", "demo", "135m", "8b"]),
             (
                 "[model]\nvocab_size = 100",

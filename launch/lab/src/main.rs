@@ -19,7 +19,7 @@ mod verdicts;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use murmur::commands::generate::{self, GenerateArgs};
 use murmur::demo::{PeerArgs, run_peer};
 use observer::output;
@@ -109,7 +109,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let matches = observer::arguments::read(Cli::command(), std::env::args_os());
+    let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
+    let cli = cli.unwrap_or_else(|error| error.exit());
     let code = output::run(&cli.log, || match cli.command {
         Command::Trainer(args) => trainer_speed::run(&args),
         Command::Codec(args) => codec_speed::run(&args),

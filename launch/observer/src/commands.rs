@@ -51,13 +51,11 @@ pub fn program() -> clap::Command {
 /// Reads the arguments of a process, which must name one of the commands `C`. Returns the command, and the filter for log messages. If the arguments are
 /// wrong or ask for help, prints a message and ends the process.
 pub fn parse<C: Subcommand>(arguments: impl IntoIterator<Item = OsString>) -> (C, String) {
-    let mut program = C::augment_subcommands(program());
-    let matches = program
-        .try_get_matches_from_mut(arguments)
-        .unwrap_or_else(|error| error.exit());
+    let program = || C::augment_subcommands(program());
+    let matches = crate::arguments::read(program(), arguments).unwrap_or_else(|error| error.exit());
     let parsed =
         C::from_arg_matches(&matches).and_then(|command| Ok((command, Options::from_arg_matches(&matches)?.log)));
-    parsed.unwrap_or_else(|error| error.format(&mut program).exit())
+    parsed.unwrap_or_else(|error| error.format(&mut program()).exit())
 }
 
 #[derive(Debug, Subcommand)]

@@ -2,7 +2,9 @@
 //!
 //! Each module may import only the modules listed before it (checked by `gradient-verify/tests/import_rules.rs`):
 //!
+//! - [`typed`]: counts, sizes, rates and times as people type them.
 //! - [`output`]: the output of commands: errors and exit codes, numbers, JSON, progress.
+//! - [`arguments`]: command lines as people type and paste them.
 //! - [`ethereum`]: calls of contracts, through a node of their chain.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
@@ -14,6 +16,7 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+pub mod arguments;
 pub mod commands;
 pub mod ethereum;
 pub mod events;
@@ -22,3 +25,4 @@ pub mod health;
 pub mod news;
 pub mod output;
 pub mod peer_dir;
+pub mod typed;

@@ -15,6 +15,8 @@ use coordinatorless::notice::printable;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 
+use crate::typed;
+
 /// The default of `--log`.
 pub const DEFAULT_LOG: &str =
     "murmur=info,coordinatorless=warn,gradient_verify=info,datasets=info,iroh_blobs=off,error";
@@ -210,39 +212,25 @@ pub fn print_json(value: &impl Serialize) -> Result<()> {
     Ok(())
 }
 
-/// A number of bytes, or of bytes per second. People write `800k`, `5M`, `2.5G` or a plain number; the letters are powers of 1000.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+/// A number of bytes, or of bytes per second. People write `800k`, `5M`, `10GiB` or `40Mbit/s`; see [`typed`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "String")]
 pub struct Bytes(pub u64);
 
 impl FromStr for Bytes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
-            format!(
-                "{text:?} is not a number of bytes; write a number above 0, with or without k, M, G or T, such as 800k or 5M"
-            )
-        };
-        let trimmed = text
-            .trim()
-            .trim_end_matches("/s")
-            .trim_end_matches(['B', 'b'])
-            .trim_end();
-        let (number, factor) = match trimmed.chars().last() {
-            Some('k' | 'K') => (&trimmed[..trimmed.len() - 1], 1e3),
-            Some('M' | 'm') => (&trimmed[..trimmed.len() - 1], 1e6),
-            Some('G' | 'g') => (&trimmed[..trimmed.len() - 1], 1e9),
-            Some('T' | 't') => (&trimmed[..trimmed.len() - 1], 1e12),
-            _ => (trimmed, 1.0),
-        };
-        let value: f64 = number.trim().parse().map_err(|_| wrong())?;
-        let bytes = value * factor;
-        if (1.0..1e18).contains(&bytes) {
-            Ok(Self(bytes as u64))
-        } else {
-            Err(wrong())
-        }
+        typed::bytes(text).map(Self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Bytes {
+    /// Takes a string or a number.
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = serde_json::Value::deserialize(deserializer)?;
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        text.parse().map_err(serde::de::Error::custom)
     }
 }
 

@@ -7,7 +7,7 @@ use datasets::Vocabulary;
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::checkpoint;
-use trainer::config::ModelConfig;
+use trainer::config::{Family, ModelConfig};
 
 use super::table::path_in;
 use crate::hub::{is_model_file, is_vocabulary_file, on_disk};
@@ -98,6 +98,19 @@ pub(super) fn model_of(
     }))
 }
 
+/// Warns if `transformers` would split texts for the exported model in another way than the run. Version 5 gives every
+/// model of the family Qwen2 that family's rules for words, whatever its `tokenizer.json` says.
+pub(super) fn warn_of_forced_tokenizer(model: &ModelConfig, tokenizer: &Vocabulary) {
+    // Only Qwen's rule for words takes digits one by one in this place.
+    let is_qwen = |json: &String| json.contains(r"\\p{L}+|\\p{N}| ?");
+    let is_other = !tokenizer.files().get("tokenizer.json").is_some_and(is_qwen) && tokenizer.name() != "bytes";
+    if model.family == Family::Qwen2 && is_other {
+        tracing::warn!(
+            "the family qwen2 with this tokenizer: transformers' AutoTokenizer will split texts for the exported model by Qwen's rules, not as in training. Choose the family llama or qwen3, or Qwen's tokenizer"
+        );
+    }
+}
+
 /// Returns the shape of a preset, changed by the `given` values.
 fn shaped(mut given: Table, vocab: usize, seq_len: usize) -> Result<ModelConfig> {
     let preset = given.remove("preset").unwrap_or_else(default_model);
@@ -105,7 +118,7 @@ fn shaped(mut given: Table, vocab: usize, seq_len: usize) -> Result<ModelConfig>
         let names: Vec<&str> = ModelConfig::presets().map(|(name, _)| name).collect();
         let names = names.join(", ");
         usage(format!(
-            "model = {preset}: no such preset; there are {names}, or give a table [model]"
+            "model = {preset}: no such preset; there are {names}, or give a table [model]. To start from an existing model, write model.from = {preset}"
         ))
     })?;
     base.vocab_size = vocab;
@@ -149,8 +162,6 @@ fn laid_over(base: &ModelConfig, given: Table) -> Result<ModelConfig> {
 
 #[cfg(test)]
 mod tests {
-    use trainer::config::Family;
-
     use super::super::tests::parse;
     use super::*;
 

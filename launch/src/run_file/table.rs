@@ -7,11 +7,12 @@ use anyhow::{Context, Result};
 use observer::output::usage;
 use toml::{Table, Value};
 
+use super::written::value_of_set;
+
 /// In a run file, `text = "demo"` selects Shakespeare's plays.
 pub(super) const DEMO: &str = "demo";
 
-/// Changes one setting, as `--set key.path=value` asks. The value is TOML or, if it is not valid TOML, a string.
-/// `folder` is the folder of the run file.
+/// Changes one setting, as `--set key.path=value` asks. `folder` is the folder of the run file.
 pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()> {
     let wrong = || {
         usage(format!(
@@ -20,12 +21,7 @@ pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()
     };
     let (key, text) = set.split_once('=').ok_or_else(wrong)?;
     let (key, text) = (key.trim(), text.trim());
-    let value = format!("v = {text}")
-        .parse::<Table>()
-        .ok()
-        .filter(|parsed| parsed.len() == 1)
-        .and_then(|mut parsed| parsed.remove("v"))
-        .unwrap_or_else(|| Value::String(text.to_owned()));
+    let value = value_of_set(key, text);
     let value = match PATHS.contains(&key) {
         true => from_here(value, folder)?,
         false => value,

@@ -244,12 +244,8 @@ impl FromStr for Condition {
             "tokens" => Field::Tokens,
             _ => return Err(wrong()),
         };
-        let value = value
-            .trim()
-            .parse()
-            .ok()
-            .filter(|value: &f64| value.is_finite())
-            .ok_or_else(wrong)?;
+        let value = crate::typed::number(value).ok().and_then(|value| value.parse().ok());
+        let value = value.ok_or_else(wrong)?;
         Ok(Self {
             text: text.to_owned(),
             field,

@@ -1,0 +1,221 @@
+//! Reads command lines as people type and paste them.
+//!
+//! The type of an argument decides how it is read, so a new option needs no code here: numbers and sizes go through
+//! [`typed`], and a path may begin with `~/`. An argument whose value is named `SECS` or `HOURS` is a time.
+
+use std::any::TypeId;
+use std::error::Error;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::error::ErrorKind;
+use clap::{Arg, ArgMatches, Command};
+use coordinatorless::ticket::{self, Ticket};
+
+use crate::output::{Bytes, complain};
+use crate::typed;
+
+/// Reads the arguments of a process.
+///
+/// # Errors
+/// The arguments are wrong, or ask for help.
+pub fn read(program: Command, words: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
+    let (mut program, words) = (lenient(program), Vec::from_iter(words));
+    program.try_get_matches_from_mut(&words).or_else(|error| {
+        let mut others = readings(&words).into_iter().filter(|_| error.use_stderr());
+        let is_misread = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidValue);
+        let other = others.find_map(|words| program.try_get_matches_from_mut(words).ok());
+        other.filter(|_| is_misread).ok_or(error)
+    })
+}
+
+/// Returns what a user may have meant by a command line that is wrong as it stands.
+fn readings(words: &[OsString]) -> Vec<Vec<OsString>> {
+    let word = |at: usize| words.get(at).and_then(|word| word.to_str());
+    let replaced = |from: usize, to: usize, by: String| [&words[..from], &[by.into()], &words[to..]].concat();
+    let mut all = Vec::new();
+    if let Some((at, text)) = (1..words.len()).find_map(|at| Some((at, word(at).filter(|word| is_text(word))?))) {
+        if let Some(option) = word(at - 1).filter(|option| option.starts_with("--") && !option.contains('=')) {
+            all.push(replaced(at - 1, at + 1, format!("{option}={text}")));
+        }
+        all.push([&words[..at], &words[at + 1..], &["--".into(), text.into()]].concat());
+    }
+    // A shell splits a wrapped ticket into several words.
+    let is_piece = |at: &usize| word(*at).is_some_and(|word| !word.starts_with('-'));
+    for start in (2..words.len()).filter(|at| is_piece(at)) {
+        let pieces: Vec<&str> = (start..words.len()).take_while(is_piece).filter_map(word).collect();
+        let whole = ticket::unwrapped(&pieces.join(" "));
+        if whole.parse::<Ticket>().is_ok() {
+            all.push(replaced(start, start + pieces.len(), whole));
+            break;
+        }
+    }
+    all
+}
+
+/// Returns whether a word begins with a dash, but is a text and no mistyped option or negative number.
+fn is_text(word: &str) -> bool {
+    let name = word.split('=').next().unwrap_or(word).trim_start_matches('-');
+    let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && !name.contains(char::is_whitespace);
+    word.starts_with('-') && !["-", "--"].contains(&word) && !is_name
+}
+
+fn lenient(command: Command) -> Command {
+    command.mut_args(lenient_arg).mut_subcommands(lenient)
+}
+
+fn lenient_arg(arg: Arg) -> Arg {
+    let (kind, id) = (arg.get_value_parser().type_id(), arg.get_id().to_string());
+    let value_name = arg.get_value_names().and_then(<[_]>::first).map(|name| name.as_str());
+    if !arg.get_action().takes_values() {
+        return arg;
+    }
+    macro_rules! whole {
+        ($($type:ty),*) => {$(
+            if kind == TypeId::of::<$type>() {
+                return rewritten::<$type>(arg, if id == "seq_len" { length } else { whole });
+            }
+        )*};
+    }
+    if kind == TypeId::of::<f64>() {
+        let plain: Rewrite = match value_name {
+            Some("SECS") => |text| typed::seconds(text, 1.0).map(|secs| secs.to_string()),
+            Some("HOURS") => |text| typed::seconds(text, 3600.0).map(|secs| (secs / 3600.0).to_string()),
+            _ => typed::number,
+        };
+        return rewritten::<f64>(arg, plain);
+    }
+    whole!(u8, u16, u32, u64, u128, usize);
+    match id.as_str() {
+        "max_upload" | "max_download" if kind == TypeId::of::<Bytes>() => rewritten::<Bytes>(arg, rate),
+        "ticket" if kind == TypeId::of::<String>() => rewritten::<String>(arg, |text| Ok(ticket::unwrapped(text))),
+        _ if kind == TypeId::of::<PathBuf>() => arg.value_parser(PathBufValueParser::new().map(from_home)),
+        _ => arg,
+    }
+}
+
+/// Turns what a user has typed into what an argument's own parser reads.
+type Rewrite = fn(&str) -> Result<String, String>;
+
+/// Lets an argument read its value after `rewrite`. Its own parser still checks the bounds.
+fn rewritten<T: Clone + Send + Sync + 'static>(arg: Arg, rewrite: Rewrite) -> Arg {
+    let own = Arg::new("value").value_parser(arg.get_value_parser().clone());
+    arg.value_parser(move |text: &str| {
+        // Only a command can call a parser of unknown type.
+        let parse = |text: &str| -> Result<T, String> {
+            let matches = Command::new("").arg(own.clone()).try_get_matches_from(["", "--", text]);
+            let cause = |error: clap::Error| error.source().map_or(error.kind().to_string(), ToString::to_string);
+            let value = matches.map_err(cause)?.remove_one("value");
+            value.ok_or_else(|| "it is empty".to_owned())
+        };
+        match rewrite(text) {
+            Ok(plain) => parse(&plain),
+            Err(advice) => parse(text).map_err(|_| advice),
+        }
+    })
+}
+
+fn whole(text: &str) -> Result<String, String> {
+    if typed::may_be_thousands(text) {
+        return Err("the point may separate thousands or decimals; write the number without it".to_owned());
+    }
+    let plain = typed::number(text)?;
+    match plain.bytes().all(|byte| byte.is_ascii_digit()) {
+        true => Ok(plain),
+        false => Err("expected a whole number that is not negative".to_owned()),
+    }
+}
+
+fn length(text: &str) -> Result<String, String> {
+    if let Some(remark) = typed::remark_on_length(text) {
+        complain(&remark);
+    }
+    whole(text)
+}
+
+/// Says how a rate with a small `b` was read, because some mean bits by it and some bytes.
+fn rate(text: &str) -> Result<String, String> {
+    let bytes = typed::rate(text)?;
+    if text.trim().trim_end_matches("/s").ends_with('b') {
+        complain(&format!(
+            "{text} is taken as {} a second; write MB/s for bytes, or Mbit/s for bits",
+            Bytes(bytes)
+        ));
+    }
+    Ok(bytes.to_string())
+}
+
+/// Replaces a leading `~` by the home folder, which shells do not do in `--dir=~/peer`. A path that exists as it is
+/// written stays, since a peer may live there.
+fn from_home(path: PathBuf) -> PathBuf {
+    match path.strip_prefix("~").ok().zip(std::env::home_dir()) {
+        Some((rest, home)) if !path.exists() => home.components().chain(rest.components()).collect(),
+        _ => path,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, FromArgMatches, Parser};
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        prompt: Option<String>,
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=2000))]
+        rounds: Option<u32>,
+        #[arg(long, value_name = "HOURS", default_value_t = 24.0)]
+        every: f64,
+        #[arg(long)]
+        max_upload: Option<Bytes>,
+        #[arg(long)]
+        dir: Option<PathBuf>,
+        #[arg(long)]
+        separator: Option<String>,
+        #[arg(long)]
+        json: bool,
+    }
+
+    fn line(words: &[&str]) -> Result<Line, String> {
+        let words = ["murmur"].iter().chain(words).map(OsString::from);
+        let matches = read(Line::command(), words).map_err(|error| error.to_string())?;
+        Ok(Line::from_arg_matches(&matches).unwrap())
+    }
+
+    #[test]
+    fn values_are_read_by_their_type_and_keep_their_bounds() {
+        let read = line(&[
+            "--rounds",
+            "1.5k",
+            "--every=90min",
+            "--max-upload=40Mb",
+            "--dir=~/no such peer",
+        ])
+        .unwrap();
+        assert_eq!((read.rounds, read.every), (Some(1500), 1.5));
+        assert_eq!(read.max_upload, Some(Bytes(5_000_000)));
+        assert_eq!(read.dir.unwrap(), std::env::home_dir().unwrap().join("no such peer"));
+        for (rounds, words) in [
+            ("3k", "3000 is not in 1..=2000"),
+            ("1.5", "whole"),
+            ("1.000", "thousands"),
+            ("x", "500M"),
+        ] {
+            let message = line(&["--rounds", rounds]).unwrap_err();
+            assert!(message.contains(words) && message.contains("--rounds"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_text_may_begin_with_a_dash_but_a_mistyped_option_is_no_text() {
+        for text in ["- one more thing", "-5 degrees", "--- a title", "--and then"] {
+            assert_eq!(line(&["--json", text, "--rounds", "1"]).unwrap().prompt.unwrap(), text);
+        }
+        assert_eq!(line(&["--separator", "---"]).unwrap().separator.unwrap(), "---");
+        for mistyped in ["--jsno", "-j", "--separatr=a b"] {
+            assert!(line(&[mistyped]).unwrap_err().contains("unexpected argument"));
+        }
+    }
+}
