@@ -36,6 +36,7 @@ mod stream;
 mod table;
 mod text;
 mod tokens;
+mod wildcard;
 
 use std::collections::HashSet;
 use std::fs;
