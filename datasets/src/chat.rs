@@ -24,6 +24,7 @@ use minijinja::Error;
 use serde::Deserialize;
 use serde_json::Value;
 
+use self::answers::Habits;
 use self::engine::{Engine, Variables};
 pub(crate) use self::first::FirstTemplate;
 use self::marks::Marked;
@@ -52,9 +53,9 @@ pub enum ChatError {
 /// A chat template that is ready for use.
 #[derive(Debug)]
 pub struct ChatTemplate {
-    usual: Engine,
+    usual: (Engine, Habits),
     /// The template for conversations with tools, which some tokenizers have.
-    for_tools: Option<Engine>,
+    for_tools: Option<(Engine, Habits)>,
 }
 
 /// A conversation as text.
@@ -81,7 +82,11 @@ impl ChatTemplate {
         for_tools: Option<&str>,
         tokens: &[(String, String)],
     ) -> Result<Self, ChatError> {
-        let read = |template| Engine::new(template, tokens).map_err(explain);
+        let read = |template| {
+            let engine = Engine::new(template, tokens).map_err(explain)?;
+            let habits = Habits::of(&engine);
+            Ok((engine, habits))
+        };
         Ok(Self {
             usual: read(usual)?,
             for_tools: for_tools.map(read).transpose()?,
@@ -91,7 +96,7 @@ impl ChatTemplate {
     /// Writes messages as text. If `asks` is set, the template adds the words with which the next answer begins, such
     /// as `<|im_start|>assistant`.
     pub fn render(&self, messages: &[Value], asks: bool) -> Result<String, ChatError> {
-        self.usual.render(&as_json(messages), &[], asks).map_err(explain)
+        self.usual.0.render(&as_json(messages), &[], asks).map_err(explain)
     }
 
     /// Splits the text of a conversation into pieces: the text before an answer, the answer, and so on. Messages after
@@ -124,14 +129,14 @@ impl ChatTemplate {
             .map(|(name, value)| (name.clone(), python::value(value)))
             .collect();
         let has_tools = variables.iter().any(|(name, _)| name == "tools");
-        let engine = self.for_tools.as_ref().filter(|_| has_tools).unwrap_or(&self.usual);
+        let (engine, habits) = self.for_tools.as_ref().filter(|_| has_tools).unwrap_or(&self.usual);
         let (messages, text) = forms::render(engine, &conversation.messages, &variables).map_err(explain)?;
         let marked = Marked::new(engine, &messages, &variables, &text);
         let learns_all = messages.iter().all(|message| is_learned(message) == is_answer(message));
         let (all, mut answers) = if learns_all && !marked.tagged.is_empty() {
             (marked.tagged.clone(), marked.tagged.clone())
         } else {
-            let found = answers::find(engine, &marked, &variables, &text);
+            let found = answers::find(engine, habits, &marked, &variables, &text);
             let learned = found.iter().filter(|(at, _)| is_learned(&messages[*at]));
             let learned = learned.map(|(_, place)| place.clone()).collect();
             (found.into_iter().map(|(_, place)| place).collect(), learned)
@@ -139,7 +144,7 @@ impl ChatTemplate {
         // A template can nest its tags, or write their marks in any order.
         answers.retain(|place| !place.is_empty());
         answers.dedup_by(|next, before| next.start < before.end);
-        let said: String = all.into_iter().filter_map(|place| text.get(place)).collect();
+        let said: Vec<&str> = all.into_iter().filter_map(|place| text.get(place)).collect();
         let mut missing = arrival::missing(&messages, &marked, &text, &said);
         for name in ["tools", "documents"] {
             let Some(at) = variables.iter().position(|(given, _)| given == name) else {
@@ -255,6 +260,8 @@ mod tests {
         assert_eq!(answers(&with(turn, "<|assistant|><think>", ""), &same), all);
         let closed = answers(&with(turn, "<|assistant|>", "<|stop|>"), &same);
         assert_eq!(closed, ["a<|end|>", "a<|end|>", "a<|end|><|stop|>"]);
+        let always = answers(&with(turn, "<|assistant|>", "<|assistant|>"), &same);
+        assert_eq!(always, all);
         let other = turn.replace(
             "<|end|>",
             "{{ '<|return|>' if loop.last and m.role != 'user' else '<|end|>' }}",
@@ -270,7 +277,7 @@ mod tests {
             r#"{"role": "user", "content": "", "call": {"z": "L'Anse <é>\n", "a": [1e-5, 2.0, null, true, {}]}}"#;
         let template = ChatTemplate::new(&format!("{{% set c = messages[0].call %}}{template}"), Vec::new())?;
         let message: Json = serde_json::from_str(message).unwrap();
-        template.usual.render([&message], &[], false).map_err(explain)
+        template.usual.0.render([&message], &[], false).map_err(explain)
     }
 
     /// The expected texts are those of Python.
@@ -303,7 +310,7 @@ mod tests {
                 "5x1Y",
             ),
             (
-                "  {% if c %}\r\n{# no #}\n\"\\n{% raw %}{{{% endraw %}\n  {% endif %}\n",
+                "\n  {% if c %}\r\n{# no #}\n\"\\n{% raw %}{{{% endraw %}\n  {% endif %}\n",
                 "\"\\n{{",
             ),
         ] {

@@ -654,4 +654,43 @@ mod tests {
         assert!(report.earlier.unwrap().contains("began anew"));
         assert_ne!(changed, expected);
     }
+
+    #[test]
+    fn conversations_that_wait_for_packing_survive_a_killed_preparation() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = Vocabulary::named("gpt2").unwrap().files().clone();
+        let template = "{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}";
+        files.insert("chat_template.jinja".to_owned(), template.to_owned());
+        let options = PrepareOptions {
+            tokenizer: Vocabulary::from_files(files).unwrap(),
+            save_every: Duration::ZERO,
+            ..PrepareOptions::default()
+        };
+        let chat = |i| format!("{{\"prompt\": \"Is it {i}?\", \"completion\": \"Yes.\"}}\n");
+        let long = format!("{{\"text\": \"{}\"}}\n", "and understanding ".repeat(BATCH / 16));
+        let sources = ["a.jsonl", "b.txt"].map(|name| dir.path().join(name));
+        fs::write(&sources[0], [chat(1), long, chat(2)].concat()).unwrap();
+        let write_last = |text: &str| {
+            fs::write(&sources[1], text).unwrap();
+            let file = OpenOptions::new().write(true).open(&sources[1]).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        };
+        let out = dir.path().join("data");
+        write_last("\0\0\0");
+        fs::create_dir(unfinished_path(&out)).unwrap();
+        write_dataset(
+            &sources,
+            source::list(&sources).unwrap(),
+            &unfinished_path(&out),
+            &options,
+        )
+        .unwrap_err();
+        write_last("End");
+        let (continued, report) = prepare(&sources, &out, &options).unwrap();
+        assert!(report.earlier.unwrap().contains("killed after document 1."));
+        assert_eq!(
+            continued,
+            prepare(&sources, &dir.path().join("at once"), &options).unwrap().0
+        );
+    }
 }

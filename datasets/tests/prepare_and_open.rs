@@ -1,14 +1,16 @@
 //! Whole data sets: from text on disk to verified sequences, with every error on the way.
 #![allow(clippy::unwrap_used)]
 
+mod conversations;
+
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use datasets::provenance::{CheckError, ProvenanceError};
 use datasets::{
-    BlockError, Dataset, InstallError, Manifest, NO_LOSS, OpenError, Order, Part, PrepareError, PrepareOptions,
-    Provenance, SourceError, Verified, Vocabulary, install_list, install_manifest, list_path, manifest_path,
+    BlockError, Dataset, InstallError, Manifest, OpenError, Order, Part, PrepareError, PrepareOptions, Provenance,
+    SourceError, Verified, Vocabulary, install_list, install_manifest, list_path, manifest_path,
 };
 use proptest::prelude::*;
 
@@ -304,75 +306,6 @@ fn chat_vocabulary(dir: &Path) -> Vocabulary {
 }
 
 #[test]
-fn of_a_conversation_only_the_answers_are_trained_on() {
-    let dir = tempfile::tempdir().unwrap();
-    let chat = dir.path().join("chat.jsonl");
-    let line = |i: u32| {
-        format!(
-            "{{\"messages\": [{{\"role\": \"user\", \"content\": \"What is {i}?\"}}, {{\"role\": \"assistant\", \"content\": \"It is {i}.\"}}]}}\n"
-        )
-    };
-    fs::write(&chat, (0..300).map(line).collect::<String>()).unwrap();
-    let tokenizer = chat_vocabulary(dir.path());
-    let options = PrepareOptions {
-        tokenizer: tokenizer.clone(),
-        ..options()
-    };
-    let sources = [chat];
-    let (manifest, data) = prepared(&dir.path().join("data"), &sources, &options);
-    assert!(manifest.masked);
-    let mut answers = String::new();
-    for sequence in sorted(&data) {
-        let learnt: Vec<u32> = sequence.into_iter().filter(|token| token & NO_LOSS == 0).collect();
-        answers += &tokenizer.decode(&learnt);
-    }
-    assert!(
-        answers.contains("It is ") && answers.contains("<|im_end|>"),
-        "{answers}"
-    );
-    assert!(!answers.contains("What") && !answers.contains("user"), "{answers}");
-
-    // Without a template nobody knows how the model writes a conversation.
-    let refused = prepare(&sources, &dir.path().join("other"), &self::options())
-        .unwrap_err()
-        .to_string();
-    assert!(
-        refused.contains("chat.jsonl") && refused.contains("chat template"),
-        "{refused}"
-    );
-    // Plain text may come before conversations if the first batch of documents has both.
-    let text = dir.path().join("a.txt");
-    fs::write(&text, numbered(0, 100)).unwrap();
-    let late = prepare(&[text, sources[0].clone()], &dir.path().join("late"), &options);
-    assert!(late.is_ok(), "both come in the first batch: {late:?}");
-}
-
-#[test]
-fn every_held_out_sequence_of_a_chat_has_a_token_to_predict() {
-    let dir = tempfile::tempdir().unwrap();
-    let sources = [dir.path().join("chat.jsonl")];
-    let question = "Why? ".repeat(200);
-    let line = |i: u32| {
-        let question = serde_json::json!({"role": "user", "content": format!("{i}. {question}")});
-        let answer = serde_json::json!({"role": "assistant", "content": "No."});
-        format!("{}\n", serde_json::json!({"messages": [question, answer]}))
-    };
-    fs::write(&sources[0], (0..50).map(line).collect::<String>()).unwrap();
-    let options = PrepareOptions {
-        tokenizer: chat_vocabulary(dir.path()),
-        ..options()
-    };
-    let out = dir.path().join("data");
-    let (manifest, data) = prepared(&out, &sources, &options);
-    assert!(manifest.held_out_sequences > 10, "{manifest:?}");
-    for i in 0..manifest.held_out_sequences {
-        let targets = &data.held_out(i).unwrap()[1..];
-        assert!(targets.iter().any(|token| token & NO_LOSS == 0), "sequence {i}");
-    }
-    assert!(check(&data, &out, 0, &sources[0]).unwrap() > 0);
-}
-
-#[test]
 fn the_size_of_a_data_set_is_known_before_it_is_made() {
     let (dir, text) = corpus();
     let chat = dir.path().join("chat.jsonl");
@@ -384,6 +317,7 @@ fn the_size_of_a_data_set_is_known_before_it_is_made() {
     fs::write(&chat, (0..300).map(line).collect::<String>()).unwrap();
     let for_chat = PrepareOptions {
         tokenizer: chat_vocabulary(dir.path()),
+        seq_len: 256,
         ..options()
     };
     for (name, source, options) in [("text", text[0].clone(), options()), ("chat", chat, for_chat)] {

@@ -117,3 +117,48 @@ fn the_text_comes_from_a_mirror_and_one_with_other_bytes_is_named() {
     leave(home, "b", second);
     leave(home, "a", first);
 }
+
+#[test]
+fn preparing_warns_of_what_the_model_would_not_learn_and_show_marks_what_it_learns() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    fs::create_dir(home.join("chat")).unwrap();
+    for (name, text) in datasets::Vocabulary::named("gpt2").unwrap().files() {
+        fs::write(home.join("chat").join(name), text).unwrap();
+    }
+    let template = "{% for m in messages %}{{ m.role }}:{{ m.content }}{{ eos_token }}{% endfor %}\
+        {{ 'assistant:' if add_generation_prompt }}";
+    fs::write(home.join("chat/chat_template.jinja"), template).unwrap();
+    let records = [
+        serde_json::json!([{"role": "usr", "content": "Hi\u{1b}[2J"}, {"role": "assistant", "content": "Hello"}]),
+        serde_json::json!({"prompt": "Why? ".repeat(40), "completion": "No."}),
+    ];
+    fs::write(
+        home.join("a.jsonl"),
+        records.map(|record| format!("{record}\n")).concat(),
+    )
+    .unwrap();
+    fs::write(home.join("b.jsonl"), r#"{"text": "One<|endoftext|>"}"#).unwrap();
+    let prepare = "data prepare a.jsonl b.jsonl --out data --tokenizer chat --seq-len 40 --held-out-permille 0";
+    let done = murmur(home, &prepare.split(' ').collect::<Vec<_>>());
+    let told = String::from_utf8_lossy(&done.stdout) + common::stderr(&done).as_str();
+    for words in [
+        "1 conversations longer than seq_len",
+        "raise seq_len",
+        "roles: 1 \"usr\"",
+        "count as letters",
+    ] {
+        assert!(done.status.success() && told.contains(words), "{words}: {told}");
+    }
+    let shown = String::from_utf8(murmur(home, &["data", "show", "data"]).stdout).unwrap();
+    assert!(
+        shown.contains("usr:Hi\\u{1b}[2J<|endoftext|>assistant:⟦Hello<|endoftext|>⟧"),
+        "{shown}"
+    );
+    let parts = &json(&murmur(home, &["data", "show", "data", "--json"]))["parts"];
+    assert_eq!(
+        parts[1],
+        serde_json::json!({"text": "Hello<|endoftext|>", "learned": true, "tokens": 2})
+    );
+    refused(home, &["data", "show", "data", "--held-out"], 2, &["0 sequences"]);
+}

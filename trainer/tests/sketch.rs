@@ -147,3 +147,24 @@ fn stored_sketches_keep_their_bits_and_are_finite() {
     let flips: u32 = found.iter().zip(stored).map(|(a, b)| (a ^ b).count_ones()).sum();
     assert!(flips <= 2, "{found:?}");
 }
+
+#[test]
+fn a_step_without_targets_stays_in_the_trace_and_out_of_the_mean_loss() {
+    let mut batches = [batch(0), batch(1)];
+    batches[0].iter_mut().flatten().for_each(|token| *token |= NO_LOSS);
+    let inputs = RoundInputs {
+        params: Some(&init_flat(&shape(), 1)),
+        state: &[],
+        tokens_seen: 1 << 20,
+        batches: &mut |step| Some(batches[step as usize].clone()),
+        keep_going: &mut |_| true,
+        observe: &mut |_, _| (),
+    };
+    let (round, _) = sketched_round(&mut on_cpu(&shape()), &training(), inputs, None).unwrap();
+    assert_eq!((round.numbers.len(), round.numbers[0]), (2, (0.0, 0.0)));
+    assert!(
+        round.mean_loss > 5.0 && round.mean_loss == round.last_loss,
+        "{}",
+        round.mean_loss
+    );
+}

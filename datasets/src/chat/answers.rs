@@ -16,8 +16,55 @@ use super::marks::Marked;
 use crate::json::Json;
 use crate::message::{is_answer, message, role};
 
+/// How a template begins and ends an answer.
+#[derive(Debug)]
+pub(super) struct Habits {
+    /// The words that ask for an answer.
+    header: String,
+    /// What follows an answer only at the end of a conversation.
+    trailer: String,
+    /// Whether the trailer stands in place of the marker that ends other answers.
+    replaces_marker: bool,
+}
+
+impl Habits {
+    pub fn of(engine: &Engine) -> Self {
+        let [question, answer] =
+            [("user", "?"), ("assistant", "90718")].map(|(role, text)| message(role, Json::Text(text.to_owned())));
+        let render = |messages: &[&Json], asks| engine.render(messages.iter().copied(), &[], asks).unwrap_or_default();
+        let [plain, asking] = [false, true].map(|asks| render(&[&question], asks));
+        let texts = [
+            render(&[&question, &answer], false),
+            render(&[&question, &answer, &question], false),
+        ];
+        let [last, earlier] = texts
+            .each_ref()
+            .map(|text| text.rsplit_once("90718").map_or("", |(_, after)| after));
+        let (shared, trailer) = last.split_at(follows(last, earlier));
+        Self {
+            header: asking[follows(&asking, &plain)..].to_owned(),
+            trailer: trailer.to_owned(),
+            replaces_marker: shared.trim().is_empty() && !trailer.trim().is_empty(),
+        }
+    }
+
+    /// Returns the length of the answer with which `text` begins. `alone` is this answer as the last message.
+    fn length(&self, text: &str, alone: &str) -> usize {
+        let open = alone.strip_suffix(&self.trailer);
+        let end = after_ending(text, open.unwrap_or(alone));
+        let is_open = open.is_some() && self.replaces_marker && text[end..].starts_with('<');
+        end + text[end..].find('>').filter(|_| is_open).map_or(0, |at| at + 1)
+    }
+}
+
 /// Returns the index of each answer, and its place in `text`.
-pub(super) fn find(engine: &Engine, marked: &Marked, variables: &Variables, text: &str) -> Vec<(usize, Range<usize>)> {
+pub(super) fn find(
+    engine: &Engine,
+    habits: &Habits,
+    marked: &Marked,
+    variables: &Variables,
+    text: &str,
+) -> Vec<(usize, Range<usize>)> {
     let messages = &marked.messages;
     let mut found: Vec<(usize, Range<usize>)> = Vec::new();
     let (mut question, mut from) = (None, 0);
@@ -49,25 +96,20 @@ pub(super) fn find(engine: &Engine, marked: &Marked, variables: &Variables, text
             let place = places.iter().rfind(|mark| mark.0 + 1 == at);
             from + follows(&text[from..to], place.map_or("", |mark| &prompt[mark.1..]))
         } else {
-            from + after_header(&text[from..to], &header(engine, variables))
+            from + after_header(&text[from..to], &habits.header)
         };
-        let end = if at + 1 == messages.len() {
+        // Some templates always ask for one more answer.
+        let end = if at + 1 == messages.len() && !habits.trailer.contains("assistant") {
             text.len()
         } else {
-            let (alone, _) = render(&question.into_iter().chain([at]).collect::<Vec<_>>(), false);
-            start + ends_as(&text[start..to], &alone)
+            let (alone, places) = render(&question.into_iter().chain([at]).collect::<Vec<_>>(), false);
+            let alone = &alone[places.last().map_or(0, |mark| mark.1)..];
+            start + habits.length(&text[start..to], &alone[after_header(alone, &habits.header)..])
         };
         found.push((at, start..end));
         from = end;
     }
     found
-}
-
-/// Returns the words with which the template asks for an answer.
-fn header(engine: &Engine, variables: &Variables) -> String {
-    let question = message("user", Json::Text("?".to_owned()));
-    let [plain, asking] = [false, true].map(|asks| engine.render([&question], variables, asks).unwrap_or_default());
-    asking[follows(&asking, &plain)..].to_owned()
 }
 
 /// Returns for how many bytes `text` follows `prompt`. A part of a marker such as `<think>` does not count.
@@ -89,32 +131,13 @@ fn after_header(text: &str, header: &str) -> usize {
     at + follows(&text[at..], header)
 }
 
-/// Returns the length of the answer with which `text` begins. `alone` is a conversation that ends with this answer.
-///
-/// Some templates end a conversation with one more marker, or with another marker than they put between messages. So
-/// `alone` is also tried without its last marker.
-fn ends_as(text: &str, alone: &str) -> usize {
-    let trimmed = alone.trim_end();
-    let marker = trimmed.rfind('<').filter(|_| trimmed.ends_with('>'));
-    let (whole, end) = longest_ending(text, alone);
-    let open = &alone[..marker.unwrap_or(0)];
-    let (shorter, open_end) = longest_ending(text, open);
-    if whole >= shorter && whole > 1 {
-        return end;
-    }
-    let rest = &text[open_end..];
-    let is_closed = open.trim_end().ends_with('>') && open.ends_with(char::is_whitespace);
-    let marker = rest.find('>').filter(|_| rest.starts_with('<') && !is_closed);
-    open_end + marker.map_or(0, |at| at + 1)
-}
-
-/// Returns the length of the longest ending of `other` that occurs in `text`, and the place after its first occurrence.
-fn longest_ending(text: &str, other: &str) -> (usize, usize) {
+/// Returns the place after the first occurrence of the longest ending of `other`.
+fn after_ending(text: &str, other: &str) -> usize {
     let ending = |bytes| &other[other.ceil_char_boundary(other.len() - bytes)..];
     let found = ending(largest(other.len().min(text.len()), |bytes| {
         text.contains(ending(bytes))
     }));
-    (found.len(), text.find(found).unwrap_or(0) + found.len())
+    text.find(found).unwrap_or(0) + found.len()
 }
 
 /// Returns the largest number up to `most` for which `holds` is true. It must be true for all smaller numbers.

@@ -9,17 +9,13 @@ use crate::message::{THOUGHTS, calls, is_answer, role, texts};
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
 
 /// Returns a phrase for each part of `messages` that is not in `text`. The phrases follow a count in the report.
-/// `answers` is the text of all answers.
-pub(super) fn missing(messages: &[Json], marked: &Marked, text: &str, answers: &str) -> Vec<String> {
+/// `answers` are the texts of the answers as the template has written them.
+pub(super) fn missing(messages: &[Json], marked: &Marked, text: &str, answers: &[&str]) -> Vec<String> {
     let mut missing = Vec::new();
     let mut lacks = |what: &str| missing.push(format!("{what} that the chat template leaves out"));
-    let mut rest = answers;
-    // Answers keep their order, so each is looked for after the one before.
-    let mut is_next = |wanted: &str| {
-        let found = rest.find(wanted.trim());
-        rest = &rest[found.map_or(0, |at| at + wanted.trim().len())..];
-        found.is_some()
-    };
+    // Some templates join answers. Then each is looked for in all.
+    let is_one_each = answers.len() == messages.iter().filter(|message| is_answer(message)).count();
+    let (mut each, all) = (answers.iter().filter(|_| is_one_each), answers.concat());
     for (at, message) in messages.iter().enumerate() {
         if !is_answer(message) {
             let is_marked =
@@ -33,26 +29,24 @@ pub(super) fn missing(messages: &[Json], marked: &Marked, text: &str, answers: &
             }
             continue;
         }
-        let mut thoughts: Vec<&str> = message.get(THOUGHTS).and_then(Json::as_str).into_iter().collect();
-        let mut has_arrived = true;
-        for part in texts(message) {
-            let (thought, said) = part.rsplit_once("</think>").unwrap_or(("", part));
-            thoughts.push(thought.trim_start().trim_start_matches("<think>"));
-            // Templates write the text before the calls or after them.
-            has_arrived &= if calls(message).is_empty() {
-                is_next(said)
-            } else {
-                answers.contains(said.trim())
-            };
-        }
-        if !has_arrived {
+        let written = each.next().copied().unwrap_or(&all);
+        let has = |wanted: &str| written.contains(wanted.trim());
+        let parts = texts(message)
+            .into_iter()
+            .map(|part| part.rsplit_once("</think>").unwrap_or(("", part)));
+        let (mut thoughts, said): (Vec<&str>, Vec<&str>) = parts.unzip();
+        thoughts.extend(message.get(THOUGHTS).and_then(Json::as_str));
+        if !said.into_iter().all(has) {
             lacks("answers");
         }
-        if !thoughts.iter().all(|thought| text.contains(thought.trim())) {
+        if !thoughts
+            .iter()
+            .all(|thought| has(thought.trim_start().trim_start_matches("<think>")))
+        {
             lacks("thoughts");
         }
         for call in calls(message) {
-            if !is_next(call.get("name").and_then(Json::as_str).unwrap_or_default()) {
+            if !has(call.get("name").and_then(Json::as_str).unwrap_or_default()) {
                 lacks("calls of tools");
             }
         }

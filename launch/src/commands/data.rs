@@ -43,7 +43,7 @@ pub enum DataCommand {
         /// Keep this many thousandths of the text for evaluation.
         #[arg(long, default_value_t = 20, value_name = "N")]
         held_out_permille: u32,
-        /// Field or column that has the text, in JSON and tables. Default: text, content, messages or conversations.
+        /// Field or column that has the text, in JSON and tables. Default: text, content, or a conversation.
         #[arg(long, value_name = "NAME")]
         column: Option<String>,
         /// Text between two documents in one file. Empty: each file is one document.
