@@ -30,7 +30,6 @@ use crate::progress::{self, Progress, Report};
 use crate::provenance::{Provenance, SourceEntry, provenance_path};
 use crate::rules::Rules;
 use crate::shuffle::{FileError, Sequences, shuffle};
-use crate::source::hub::fetch;
 use crate::source::{self, Found, Place, Reading, SourceError, SourceFile, kind};
 use crate::tokenize::{Outcome, Preprocessed, Preprocessor, Slices, tokens};
 use crate::vocabulary::{Vocabulary, VocabularyError, vocabulary_path};
@@ -117,8 +116,13 @@ pub enum PrepareError {
 }
 
 fn refusals(errors: &[SourceError]) -> String {
+    let advice =
+        "\nTo leave out what cannot be used: murmur data prepare --skip-bad. Its folder can be the text of a run.";
     if let [error] = errors {
-        return error.to_string();
+        // The advice helps only if other records of the file may be good.
+        let is_later = |place: &str| !["its header", "line 1", "row 1", "document 1"].contains(&place);
+        let may_help = matches!(error, SourceError::Record { place, .. } if is_later(place));
+        return format!("{error}{}", if may_help { advice } else { "" });
     }
     let mut text = "some of this cannot be used:".to_owned();
     for error in errors.iter().take(SHOWN) {
@@ -127,7 +131,7 @@ fn refusals(errors: &[SourceError]) -> String {
     if errors.len() > SHOWN {
         text += "\n  and more";
     }
-    text
+    text + advice
 }
 
 impl PrepareError {
@@ -474,6 +478,7 @@ fn read_documents(
         if matches!(file.place, Place::There(_)) {
             // An error is ignored: the file is removed with the temporary folder, or by the next preparation there.
             let _ = fs::remove_file(&path);
+            let _ = fs::remove_file(path.with_extension("idx"));
         }
         if entry.documents > 0 {
             read.report.used.add(kind(&file.name));
@@ -531,7 +536,7 @@ fn arrivals(files: &[SourceFile], dir: &Path) -> mpsc::IntoIter<Result<PathBuf, 
                 Place::Here(path) => Ok(path),
                 Place::There(url) => {
                     let path = dir.join(format!("{index}.download"));
-                    fetch(&file.name, &url, file.bytes, &path).map(|()| path)
+                    source::fetch(&file.name, &url, file.bytes, &path).map(|()| path)
                 }
             };
             let failed = arrived.is_err();

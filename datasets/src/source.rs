@@ -50,7 +50,7 @@ pub use file::{
     Document, Documents, EXTENSIONS, Found, MAX_DOCUMENT_BYTES, Place, Reading, SourceError, SourceFile, Tally,
 };
 pub(crate) use file::{kind, record};
-pub(crate) use item::Item;
+pub(crate) use item::{Item, Items};
 
 /// Returns the files of the sources. A file stands for itself; a folder stands for the files below it that are meant for
 /// training, sorted by path, so that the same folder always gives the same data set. A file that is named twice counts
@@ -111,10 +111,10 @@ pub fn find(sources: &[PathBuf], name: &Path) -> Result<Option<Place>, SourceErr
     Ok(None)
 }
 
-/// Downloads a source file to `to`, as [`hub::download`] does. If it is a file of tokens with an index of Megatron
-/// beside it, downloads that to `to` with the extension `idx`.
-pub fn fetch(name: &Path, url: &str, limit: u64, to: &Path) -> Result<(), SourceError> {
-    hub::download(name, url, limit, to)?;
+/// Downloads a source file to `to`. `bytes` is its size, if that is known. If it is a file of tokens with an index of
+/// Megatron beside it, downloads that to `to` with the extension `idx`.
+pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<(), SourceError> {
+    hub::fetch(name, url, bytes, to)?;
     if name.extension().is_none_or(|extension| extension != "bin") {
         return Ok(());
     }

@@ -107,10 +107,14 @@ impl<'a> Preprocessor<'a> {
         });
         let template = template.as_ref().map_err(Clone::clone)?;
         if messages.iter().any(is_void) {
-            return Ok(Outcome::Skipped("conversations with a message that has no content".into()));
+            return Ok(Outcome::Skipped(
+                "conversations with a message that has no content".into(),
+            ));
         }
         if !messages.iter().any(is_learned) {
-            return Ok(Outcome::Skipped("conversations without an answer (the role assistant)".into()));
+            return Ok(Outcome::Skipped(
+                "conversations without an answer (the role assistant)".into(),
+            ));
         }
         let written = template.write(conversation).map_err(|error| error.to_string())?;
         // So much text fits into no sequence. Tokenizing it would only take memory.
@@ -129,7 +133,9 @@ impl<'a> Preprocessor<'a> {
             return Ok(Outcome::TooLong(ids.len()));
         }
         if ids.iter().all(|id| id & NO_LOSS != 0) {
-            return Ok(Outcome::Skipped("conversations whose answers the chat template leaves out".into()));
+            return Ok(Outcome::Skipped(
+                "conversations whose answers the chat template leaves out".into(),
+            ));
         }
         let hash = hash_of(&ids);
         Ok(Outcome::Ready(Preprocessed {
@@ -176,7 +182,7 @@ impl<'a> Preprocessor<'a> {
     }
 }
 
-const EMPTY: Outcome = Outcome::Skipped(Cow::Borrowed( "empty"));
+const EMPTY: Outcome = Outcome::Skipped(Cow::Borrowed("empty"));
 
 fn hash_of(ids: &[u32]) -> blake3::Hash {
     blake3::hash(&ids.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<u8>>())

@@ -482,6 +482,39 @@ fn the_same_documents_give_the_same_blocks_from_text_and_from_json_lines() {
 }
 
 #[test]
+fn a_megatron_file_on_a_server_is_read_with_its_index() {
+    use std::io::{BufRead, BufReader, Write};
+    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
+    let local = files.join("megatron.bin");
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = PathBuf::from(format!("http://{}/megatron.bin", server.local_addr().unwrap()));
+    std::thread::spawn(move || {
+        for mut stream in server.incoming().flatten().take(2) {
+            let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+            let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let body = fs::read(files.join(&request[0].split(' ').nth(1).unwrap()[1..])).unwrap();
+            let head = format!(
+                "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+                body.len()
+            );
+            stream.write_all(&[head.as_bytes(), &body].concat()).unwrap();
+        }
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let options = PrepareOptions {
+        tokenizer: Vocabulary::named("gpt2").unwrap(),
+        seq_len: 2,
+        held_out_permille: 0,
+        ..options()
+    };
+    let (here, there) = (dir.path().join("here"), dir.path().join("there"));
+    let expected = prepare(&[local], &here, &options).unwrap();
+    let found = prepare(&[url], &there, &options).unwrap();
+    assert_eq!((found.documents, found.blocks), (3, expected.blocks));
+    assert_eq!(entries(&there), entries(&here), "no download stays");
+}
+
+#[test]
 fn preparing_twice_is_harmless_and_another_data_set_is_never_overwritten() {
     let (dir, text) = corpus();
     let data = dir.path().join("data");

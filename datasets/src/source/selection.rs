@@ -172,7 +172,7 @@ pub(super) fn is_hidden(name: &str) -> bool {
     name.split('/').any(is_own)
 }
 
-fn is_description(name: &str) -> bool {
+pub(super) fn is_description(name: &str) -> bool {
     let own = file_name(name).to_lowercase();
     PUBLISHED.contains(&own.as_str()) || DESCRIPTIONS.contains(&own.as_str())
 }
