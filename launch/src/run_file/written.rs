@@ -71,14 +71,19 @@ pub(super) fn table(text: &str) -> Result<Table> {
     }
 }
 
-/// Returns a line with the quotation marks and blanks of TOML, or with quotes around a value such as `500M`.
+/// Returns a line with the quotation marks and blanks of TOML, or with quotes around a value such as `500M`. The fence
+/// around a code block of Markdown becomes an empty line.
 fn mended(line: &str) -> Option<String> {
-    let plain = line
+    if line.trim_start_matches('\u{feff}').starts_with("```") {
+        return Some(String::new());
+    }
+    // From the first straight quote on, such characters may be meant.
+    let (start, rest) = line.split_at(line.find(['"', '\'']).unwrap_or(line.len()));
+    let plain = start
         .replace(['\u{201c}', '\u{201d}', '\u{201e}'], "\"")
         .replace('\u{a0}', " ");
-    // Between straight quotes, such characters may be meant.
-    if plain != line && !line.contains(['"', '\'']) {
-        return Some(plain);
+    if plain != start {
+        return Some(plain + rest);
     }
     let (key, value) = line.split_once('=')?;
     let value = value.split('#').next()?.trim();
@@ -217,6 +222,7 @@ mod tests {
             utf16(u16::to_be_bytes),
             format!("\u{feff}{text}").replace('\n', "\r\n").into(),
             text.replace('\n', "\r").into(),
+            format!("```toml\n{text}```").replace(' ', "\u{a0}").into(),
             text.replacen('"', "\u{201c}", 1)
                 .replace('"', "\u{201d}")
                 .replace(' ', "\u{a0}")
