@@ -182,7 +182,7 @@ impl Scanner {
         }
     }
 
-    fn to_line_end(&mut self, keeps: bool) -> Result<(), SourceError> {
+    fn rest_of_line(&mut self, keeps: bool) -> Result<(), SourceError> {
         while self.peek()?.is_some_and(|byte| byte != b'\n' && byte != b'\r') {
             self.step(keeps)?;
         }
@@ -194,7 +194,7 @@ impl Scanner {
     fn next_sign(&mut self) -> Result<Option<u8>, SourceError> {
         loop {
             match self.peek()? {
-                Some(b'/' | b'`') => self.to_line_end(false)?,
+                Some(b'/' | b'`') if self.is_remark() => self.rest_of_line(false)?,
                 Some(byte) if byte.is_ascii_whitespace() || byte == b',' || BYTE_ORDER_MARK.contains(&byte) => {
                     self.step(false)?;
                 }
@@ -203,13 +203,18 @@ impl Scanner {
         }
     }
 
+    fn is_remark(&mut self) -> bool {
+        let next = self.reader.fill_buf().unwrap_or_default();
+        next.starts_with(b"//") || next.starts_with(b"``")
+    }
+
     /// Reads and parses the value that begins here.
     fn value(&mut self) -> Result<Result<Json, SourceError>, SourceError> {
         let line = self.line;
-        self.bytes = Vec::with_capacity(self.bytes.len().min(1 << 16));
+        self.bytes = Vec::with_capacity(1 << 12);
         match self.peek()? {
             Some(b'{' | b'[' | b'"') => self.nested()?,
-            _ if self.array.is_none() => self.to_line_end(true)?,
+            _ if self.array.is_none() => self.rest_of_line(true)?,
             _ => {
                 self.step(true)?;
                 while self.peek()?.is_some_and(|byte| !b",]\r\n".contains(&byte)) {
@@ -217,11 +222,12 @@ impl Scanner {
                 }
             }
         }
-        let parsed = serde_json::from_slice(&self.bytes).or_else(|_| serde_json::from_slice(mended(&mut self.bytes)));
+        let mut bytes = mem::take(&mut self.bytes);
+        let parsed = serde_json::from_slice(&bytes).or_else(|_| serde_json::from_slice(mended(&mut bytes)));
         self.has_lines |= parsed.is_ok() && line == self.line && self.array.is_none();
         Ok(parsed.map_err(|error| {
             let lines = if error.is_eof() { 1 } else { error.line().max(1) };
-            At("line", line + lines as u64 - 1).error(&self.name, explain(&error, &self.bytes))
+            At("line", line + lines as u64 - 1).error(&self.name, explain(&error, &bytes))
         }))
     }
 

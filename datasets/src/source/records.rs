@@ -125,6 +125,9 @@ pub(super) fn item(mut record: Json, column: Option<&str>) -> Result<Item, Strin
     match record.get(&name) {
         None => Ok(text(String::new())),
         Some(Json::Text(own)) => Ok(text(own.clone())),
+        Some(inner) if inner.get("0").is_some() => Err(format!(
+            "{name:?} is a whole column, as pandas writes it: use to_json(orient=\"records\", lines=True)"
+        )),
         Some(Json::Object(inner)) if !inner.is_empty() => Err(format!(
             "{name:?} is an object, not text: name one of its fields, as in --column {}",
             listed(&[&format!("{name}.{}", inner[0].0)])

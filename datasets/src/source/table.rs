@@ -131,15 +131,12 @@ fn header(name: &Path, start: &[u8], pick: Pick<'_>) -> Header {
                 is_after_blank = true;
                 continue;
             }
-            if width > widest || mem::take(&mut is_after_blank) {
-                let has_spaces =
-                    |row: &Vec<Vec<u8>>| row.len() > 1 && row[1..].iter().all(|cell| cell.starts_with(b" "));
-                let dialect = if raw.get(above).is_some_and(has_spaces) {
-                    spaced
-                } else {
-                    plain
-                };
-                let names = names(row);
+            let has_space = |cell: &Vec<u8>| cell.starts_with(b" ");
+            let others = raw.get(above).and_then(|row| row.get(1..)).unwrap_or_default();
+            let is_spaced = !others.is_empty() && others.iter().all(has_space);
+            // Below other rows, spaces after the delimiters show a sentence.
+            if (width > widest || is_after_blank) && (widest == 0 || !is_spaced) {
+                let (dialect, names) = (Dialect { is_spaced, ..plain }, names(row));
                 candidates.push((width, Header { dialect, above, names }));
             }
             is_after_blank = false;
@@ -150,9 +147,12 @@ fn header(name: &Path, start: &[u8], pick: Pick<'_>) -> Header {
             };
         }
     }
-    let rank = |(width, header): &(usize, Header)| match is_picked(&header.names, pick) {
-        true => (0, usize::MAX - width, header.above),
-        false => (1, if *width > 1 { header.above } else { HEAD }, usize::MAX - width),
+    let rank = |(width, header): &(usize, Header)| {
+        // A spreadsheet fills up the row of a title with empty cells.
+        let may_be_title = *width == 1 && header.names.len() > 1 && !header.names[0].is_empty();
+        let is_picked = is_picked(&header.names, pick);
+        let is_doubtful = may_be_title || (!is_picked && *width == 1);
+        (!is_picked, is_doubtful, header.above, usize::MAX - width)
     };
     let best = candidates.into_iter().min_by_key(rank);
     best.map_or_else(

@@ -316,6 +316,11 @@ fn tables_are_read_as_people_and_spreadsheets_save_them() {
         "(above a header)|a"
     );
     reads("a.csv", b"", &[]);
+    reads(
+        "a.tsv",
+        b"text\nsound, text, image\na;text\n",
+        &["sound, text, image", "a;text"],
+    );
 }
 
 #[test]
@@ -349,6 +354,8 @@ fn json_is_read_as_people_and_programs_write_it() {
     assert_eq!(shown(Rules::CURRENT, "a.jsonl", nested, Some("doc.body")), "a");
     refuses("a.jsonl", br#"{"text": {"en": "a"}}"#, &["--column text.en"]);
     refuses("a.jsonl", br#"{"text": "a \ud83d b"}"#, &["surrogate pair"]);
+    refuses("a.json", br#"{"text": {"0": "a", "1": "b"}}"#, &["orient"]);
+    refuses("a.jsonl", b"/a\n{\"text\": \"b\"}", &["line 1", "not JSON"]);
     refuses("a.jsonl", b"{'text': 'a'}", &["json.dumps"]);
     refuses("a.jsonl", b"\n{\"text\": \"sch\xf6n\"}", &["line 2", "iconv"]);
     refuses("a.json", br#"[{"text": "a"},"#, &["cut short"]);
