@@ -23,7 +23,9 @@ use arrow_ipc::{root_as_footer, root_as_message};
 use arrow_schema::{DataType, Schema, TimeUnit};
 
 use super::file::{MAX_DOCUMENT_BYTES, Reader, SourceError};
-use super::row::{At, MAX_ROW_BYTES, Pick, Row, Rows, date, float, guarded, in_header, map, time, too_large, utf8};
+use super::row::{
+    At, MAX_ROW_BYTES, Pick, Row, Rows, date, float, guarded, in_header, map, object, time, too_large, utf8,
+};
 use crate::json::Json;
 use crate::rules::Rules;
 
@@ -208,9 +210,9 @@ fn rows(
         }
         let (row, room) = (left.next()?, MAX_ROW_BYTES);
         let mut values = Values { rules, room };
-        let field = |(title, column): (&String, &ArrayRef)| Ok((title.clone(), values.at(column, row)?));
-        let fields = guarded(|| titles.iter().zip(&columns).map(field).collect());
-        let row = fields.map(Json::Object).map(|value| Row { at, value });
+        let field = |(title, column): (&String, &ArrayRef)| (title.clone(), values.at(column, row));
+        let value = guarded(|| object(titles.iter().zip(&columns).map(field)));
+        let row = value.map(|value| Row { at, value });
         Some(row.map_err(|fault| at.error(&name, fault)))
     })))
 }

@@ -9,7 +9,7 @@ use parquet::record::reader::RowIter;
 use parquet::schema::types::Type;
 
 use super::file::SourceError;
-use super::row::{At, Pick, Row, Rows, date, float, guarded, in_header, map, time, utf8};
+use super::row::{At, Pick, Row, Rows, date, float, guarded, in_header, map, object, time, utf8};
 use crate::json::Json;
 use crate::rules::Rules;
 
@@ -30,11 +30,11 @@ pub(super) fn rows(rules: Rules, name: &Path, path: &Path, pick: Pick<'_>) -> Re
             rows = None;
         }
         let column = |(name, field)| match field {
-            Field::Str(text) => Ok((name, Json::Text(text))),
-            field => Ok((name, json(rules, &field)?)),
+            Field::Str(text) => (name, Ok(Json::Text(text))),
+            field => (name, json(rules, &field)),
         };
-        let fields = row.and_then(|row| guarded(|| row.into_columns().into_iter().map(column).collect()));
-        let row = fields.map(Json::Object).map(|value| Row { at, value });
+        let value = row.and_then(|row| guarded(|| object(row.into_columns().into_iter().map(column))));
+        let row = value.map(|value| Row { at, value });
         Some(row.map_err(|fault| at.error(&name, fault)))
     })))
 }

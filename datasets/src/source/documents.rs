@@ -146,7 +146,14 @@ fn of_stream(name: &Path, reader: Reader, how: &Reading, is_member: bool) -> Res
     let may_guess = how.separator == Reading::default().separator;
     let is_named_table = own == "csv" || own == "tsv";
     if is_named_json(name) || ((may_guess || is_named_table) && is_json(name, &start, how)) {
-        return Ok(of_rows(name, objects(name, reader, how), how));
+        let mut items = of_rows(name, objects(name, reader, how), how).peekable();
+        if let Some(Err(SourceError::Record { fault, .. })) = items.peek_mut()
+            && !is_named_json(name)
+            && !is_named_table
+        {
+            *fault += ". The file looks like JSON; to read it as plain text, give an empty separator";
+        }
+        return Ok(Box::new(items));
     }
     if is_named_table || (may_guess && table::is_table(name, &start, &pick)) {
         let (titles, rows) = table::rows(name, reader, &pick)?;

@@ -78,7 +78,8 @@ fn wrapped(value: &mut Json, is_record: impl Fn(&[&str]) -> bool) -> Option<Vec<
 fn is_message(value: &Json) -> bool {
     let role = value.get("role").or(value.get("from")).and_then(Json::as_str);
     let roles = ["system", "developer", "user", "human", "assistant", "gpt"];
-    role.is_some_and(|role| roles.iter().any(|known| known.eq_ignore_ascii_case(role)))
+    // Logs and lists of posts name roles, too.
+    value.get("text").is_none() && role.is_some_and(|role| roles.iter().any(|known| known.eq_ignore_ascii_case(role)))
 }
 
 #[derive(Default)]

@@ -21,7 +21,7 @@ const SHOWN_CHARACTERS: usize = 40;
 /// Returns the positions of the columns that [`item`] needs. `column` is the column that the user named.
 pub(super) fn pick(names: &[&str], column: Option<&str>) -> Result<Vec<usize>, String> {
     let mut picked = texts(names, column);
-    let is_needed = |name: &str| conversation::needs(name.trim(), column);
+    let is_needed = |name: &str| conversation::needs(name.trim(), column) && texts(&[name], None).is_empty();
     let all = 0..names.len();
     if column.is_none() || !picked.is_empty() {
         picked.extend(all.clone().filter(|at| is_needed(names[*at])));
@@ -112,8 +112,12 @@ pub(super) fn item(mut record: Json, column: Option<&str>) -> Result<Item, Strin
     if let Some(sentences) = sentences(value).filter(|_| is_for_text) {
         return Ok(text(sentences));
     }
-    // If the usual column is blank, another may have a conversation.
-    let is_only = column.is_some() || !matches!(value, Json::Null | Json::Text(_));
+    let (is_null, is_blank) = (*value == Json::Null, value.as_str().is_some());
+    let is_list = |(name, value): &(String, Json)| {
+        conversation::fits(&[name]) && value.as_str().is_none_or(|text| !text.trim().is_empty()) && *value != Json::Null
+    };
+    // A row without the usual column may have a conversation. Beside a blank text, only a list of messages counts.
+    let is_only = column.is_some() || !(is_null || (is_blank && fields.iter().any(is_list)));
     if let Some(Json::List(ids)) = record.get(&name)
         && matches!(ids.first(), Some(Json::Number(_)))
     {

@@ -62,6 +62,20 @@ pub(super) fn guarded<T>(read: impl FnOnce() -> Result<T, String>) -> Result<T, 
     catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| Err("it is damaged".to_owned()))
 }
 
+/// Returns the values of a row as an object. If the row has a text, faults in its other columns do not matter: those
+/// were picked only in case it has none.
+pub(super) fn object(fields: impl Iterator<Item = (String, Result<Json, String>)>) -> Result<Json, String> {
+    let mut fields: Vec<_> = fields.collect();
+    let is_text = |name: &str| name.eq_ignore_ascii_case("text");
+    let has_text = fields.iter().any(|(name, value)| {
+        let is_filled = matches!(value, Ok(Json::Text(text)) if !text.trim().is_empty());
+        is_filled && (is_text(name) || name.eq_ignore_ascii_case("content"))
+    });
+    fields.retain(|(name, value)| value.is_ok() || !has_text || is_text(name));
+    let fields = fields.into_iter().map(|(name, value)| Ok((name, value?)));
+    fields.collect::<Result<_, _>>().map(Json::Object)
+}
+
 /// Returns a number, or null for NaN and infinity, which JSON lacks.
 pub(super) fn float(number: f64) -> Json {
     serde_json::Number::from_f64(number).map_or(Json::Null, Json::Number)

@@ -393,9 +393,12 @@ fn one_format(chosen: &mut Chosen<'_>) {
 }
 
 fn all_formats(chosen: &mut Chosen<'_>) {
+    let is_list = |name: &str| matches!(format(name), Some(Format::Json | Format::Table));
+    let count = |holds: &dyn Fn(&str) -> bool| chosen.files.iter().filter(|(_, name)| holds(name)).count();
+    let is_outnumbered = count(&|name| format(name) >= Some(Format::Text)) > count(&is_list);
     let is_doubtful = |name: &str| {
         let is_data = is_compressed(Path::new(name)) || part(name, |_| true).is_some();
-        matches!(format(name), Some(Format::Json | Format::Table)) && !is_data
+        is_list(name) && (is_outnumbered || !is_data)
     };
     if chosen.any(|name| !is_doubtful(name)) {
         chosen.leave_out_kinds(is_doubtful);
@@ -453,6 +456,7 @@ mod tests {
             ("a.parquet", "a.jsonl.gz"),
             ("a.csv, b.tsv", "c.png"),
             ("a.txt, b.txt", "list.csv"),
+            ("train/a.txt, train/b.txt", "train.csv"),
             ("test1.txt, test2.txt", "c.png"),
         ] {
             for is_published in [false, true] {

@@ -8,7 +8,7 @@ use std::thread;
 use serde::Deserialize;
 
 use super::file::{Reader, SourceError, whole};
-use super::row::{At, Pick, Row, Rows, in_header};
+use super::row::{At, Pick, Row, Rows, in_header, object};
 use crate::json::Json;
 
 /// Number of files that the thread for a tar archive may read before the caller takes them.
@@ -111,14 +111,13 @@ pub(super) fn mds(name: &Path, reader: Reader, pick: Pick<'_>) -> Result<Rows, S
                 Some(encoding) if encoding == "json" => serde_json::from_slice(value).ok(),
                 _ => String::from_utf8(value.to_vec()).ok().map(Json::Text),
             });
-            let value = value.ok_or_else(|| format!("{title:?} is not text, or damaged"))?;
-            Ok((title.clone(), value))
+            (
+                title.clone(),
+                value.ok_or_else(|| format!("{title:?} is not text, or damaged")),
+            )
         };
-        let (at, fields) = (
-            At("sample", i as u64 + 1),
-            picked.iter().map(field).collect::<Result<_, String>>(),
-        );
-        let value = Json::Object(fields.map_err(|fault| at.error(&name, fault))?);
+        let at = At("sample", i as u64 + 1);
+        let value = object(picked.iter().map(field)).map_err(|fault| at.error(&name, fault))?;
         Ok(Row { at, value })
     });
     Ok(Box::new(samples))

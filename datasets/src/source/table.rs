@@ -127,6 +127,8 @@ fn header(name: &Path, start: &[u8], pick: Pick<'_>) -> Header {
         let (mut widest, mut is_after_blank) = (0, false);
         for (above, row) in rows.iter().enumerate() {
             let width = row.iter().filter(|cell| !cell.trim_ascii().is_empty()).count();
+            // The column in which pandas numbers the rows has no name.
+            let width = width + usize::from(width + 1 == row.len() && row[0].is_empty());
             if is_filler(row) {
                 is_after_blank = true;
                 continue;

@@ -11,8 +11,8 @@ use super::item::{Item, Items};
 
 /// Number of bytes that are read at once. A longer document is handed on in parts of about this size.
 const PIECE: usize = 1 << 20;
-/// The largest size in bytes of a word, or of the white space between two words. Tokenizers need each as a whole.
-const MAX_WORD_BYTES: usize = 64 << 20;
+/// How often one byte may repeat. A small compressed file can hold any number of them.
+const MAX_REPEATS: usize = 64 << 20;
 
 /// Returns the texts between the separators, or the whole file if it has none. Lines end as on Unix, so that a file from
 /// another system gives the same text.
@@ -27,7 +27,7 @@ pub(super) fn items(name: &Path, reader: Reader, separator: &str) -> Items {
         start: 0,
         has_separator: false,
         has_part: false,
-        word: (false, 0),
+        repeated: (0, 0),
         is_over: false,
     })
 }
@@ -47,8 +47,8 @@ struct Texts {
     has_separator: bool,
     /// Whether a part of the current document was handed on.
     has_part: bool,
-    /// Whether the latest pieces were all white space or had none, and their size.
-    word: (bool, usize),
+    /// The byte that fills the latest pieces, and their size.
+    repeated: (u8, usize),
     is_over: bool,
 }
 
@@ -129,7 +129,7 @@ impl Texts {
             offset: self.offset + error.valid_up_to(),
         })?;
         self.offset += piece.len();
-        self.count_word(&bytes)?;
+        self.count_repeats(&bytes)?;
         self.text.drain(..mem::take(&mut self.start));
         match memchr(b'\r', &bytes) {
             Some(_) => self.text += &piece.replace("\r\n", "\n").replace('\r', "\n"),
@@ -138,26 +138,22 @@ impl Texts {
         Ok(())
     }
 
-    fn count_word(&mut self, piece: &[u8]) -> Result<(), SourceError> {
-        let is_space = piece.first().is_some_and(u8::is_ascii_whitespace);
-        let is_uniform = piece.iter().all(|byte| byte.is_ascii_whitespace() == is_space);
-        let before = if self.word.0 == is_space { self.word.1 } else { 0 };
-        self.word = (is_space, if is_uniform { before + piece.len() } else { 0 });
-        if self.word.1 <= MAX_WORD_BYTES {
+    fn count_repeats(&mut self, piece: &[u8]) -> Result<(), SourceError> {
+        let (byte, before) = self.repeated;
+        self.repeated = match piece.iter().all(|own| *own == byte) {
+            true => (byte, before + piece.len()),
+            false => (piece[0], 0),
+        };
+        if self.repeated.1 <= MAX_REPEATS {
             return Ok(());
         }
-        let what = if is_space {
-            "of white space"
-        } else {
-            "without a space or a line break"
-        };
         let fault = format!(
-            "more than {} MiB {what} is no text: remove or split it",
-            MAX_WORD_BYTES >> 20
+            "more than {} MiB of one character is no text: remove them",
+            MAX_REPEATS >> 20
         );
         Err(record(
             &self.name,
-            format!("offset {}", self.offset - self.word.1),
+            format!("offset {}", self.offset - self.repeated.1),
             fault,
         ))
     }
@@ -202,10 +198,10 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_word_is_refused() {
+    fn one_character_without_end_is_refused() {
         let mut items = items(Path::new("a"), Box::new(BufReader::new(repeat(b'a'))), "");
         let error = items.find_map(Result::err).unwrap().to_string();
-        assert!(error.contains("64 MiB without a space"), "{error}");
+        assert!(error.contains("64 MiB of one character"), "{error}");
         assert!(items.next().is_none());
     }
 }

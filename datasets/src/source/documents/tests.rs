@@ -316,6 +316,7 @@ fn tables_are_read_as_people_and_spreadsheets_save_them() {
         "(above a header)|a"
     );
     reads("a.csv", b"", &[]);
+    reads("a.csv", b"question,answer,text\na,b,\n", &[""]);
     reads(
         "a.tsv",
         b"text\nsound, text, image\na;text\n",
@@ -336,6 +337,11 @@ fn a_table_that_would_lose_text_is_refused() {
     ] {
         refuses("a.csv", table.as_bytes(), &words);
     }
+    refuses(
+        "a.csv",
+        b",body,kind\n0,a,text\n1,b,image\n",
+        &["body, kind", "--column"],
+    );
     refuses("a.csv", b"text\nsch\xf6n\n", &["line 2", "iconv"]);
 }
 
@@ -356,6 +362,7 @@ fn json_is_read_as_people_and_programs_write_it() {
     refuses("a.jsonl", br#"{"text": "a \ud83d b"}"#, &["surrogate pair"]);
     refuses("a.json", br#"{"text": {"0": "a", "1": "b"}}"#, &["orient"]);
     refuses("a.jsonl", b"/a\n{\"text\": \"b\"}", &["line 1", "not JSON"]);
+    reads("a.json", br#"[{"role": "user", "text": "a"}]"#, &["a"]);
     refuses("a.jsonl", b"{'text': 'a'}", &["json.dumps"]);
     refuses("a.jsonl", b"\n{\"text\": \"sch\xf6n\"}", &["line 2", "iconv"]);
     refuses("a.json", br#"[{"text": "a"},"#, &["cut short"]);
@@ -473,6 +480,19 @@ fn refuses_column(name: &str, column: &str, word: &str) {
     };
     let error = all(name, &fixture(name), &how).remove(0).unwrap_err().to_string();
     assert!(error.contains(word), "{name}: {error}");
+}
+
+#[test]
+fn a_fault_in_another_column_does_not_matter_beside_a_text() {
+    let row = |text: &str| {
+        let fields = [
+            ("text", Ok(Json::Text(text.to_owned()))),
+            ("input", Err("binary".to_owned())),
+        ];
+        crate::source::row::object(fields.into_iter().map(|(name, value)| (name.to_owned(), value)))
+    };
+    assert_eq!(json!(row("a").unwrap()), json!({"text": "a"}));
+    assert_eq!(row(""), Err("binary".to_owned()));
 }
 
 #[test]
