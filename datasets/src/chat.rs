@@ -64,7 +64,7 @@ pub(crate) struct Written {
     pub text: String,
     /// The places of what the model learns to write, in order.
     pub answers: Vec<Range<usize>>,
-    /// A phrase for each part of the conversation that the template has left out.
+    /// A phrase for each part of the conversation that the text lacks.
     pub missing: Vec<String>,
     /// The role of each message whose role nobody knows.
     pub unknown_roles: Vec<String>,
@@ -146,6 +146,8 @@ impl ChatTemplate {
         answers.dedup_by(|next, before| next.start < before.end);
         let said: Vec<&str> = all.into_iter().filter_map(|place| text.get(place)).collect();
         let mut missing = arrival::missing(&messages, &marked, &text, &said);
+        let unused = conversation.unused.iter();
+        missing.extend(unused.map(|name| format!("fields {name:?} that do not fit into their conversation")));
         for name in ["tools", "documents"] {
             let Some(at) = variables.iter().position(|(given, _)| given == name) else {
                 continue;

@@ -78,9 +78,9 @@ fn measured(files: &[SourceFile], options: &PrepareOptions) -> Option<f64> {
 fn size_in_file(input: &Input) -> usize {
     match input {
         Input::Slice(slice) => slice.text.len(),
-        Input::Other(Item::Conversation(Conversation { messages, variables })) => {
-            serde_json::to_vec(&(messages, variables)).map_or(0, |json| json.len())
-        }
+        Input::Other(Item::Conversation(Conversation {
+            messages, variables, ..
+        })) => serde_json::to_vec(&(messages, variables)).map_or(0, |json| json.len()),
         Input::Other(Item::Document(Document::Tokens { ids, .. })) => 2 * ids.len(),
         Input::Other(_) => 0,
     }

@@ -15,6 +15,8 @@ pub(crate) struct Conversation {
     pub messages: Vec<Json>,
     /// What else the template gets, such as `tools`.
     pub variables: Vec<(String, Json)>,
+    /// The fields of its record that look like a part of it, and are left out.
+    pub unused: Vec<&'static str>,
 }
 
 pub(crate) fn message(role: &str, content: Json) -> Json {

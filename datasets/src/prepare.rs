@@ -512,7 +512,10 @@ fn admit(outcome: Outcome, number: u64, entry: &mut SourceEntry, read: &mut Prog
         }
         Outcome::Ready(copy) => {
             entry.copies.push(number);
-            copy.ends_document().then_some("with the same text as another".into())?
+            match copy.ends_document() {
+                true => "with the same text as another".into(),
+                false => "megabytes that begin an earlier text too".into(),
+            }
         }
         Outcome::TooLong(tokens) => {
             read.warnings.longest = read.warnings.longest.max(tokens);

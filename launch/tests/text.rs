@@ -130,7 +130,7 @@ fn preparing_warns_of_what_the_model_would_not_learn_and_show_marks_what_it_lear
         {{ 'assistant:' if add_generation_prompt }}";
     fs::write(home.join("chat/chat_template.jinja"), template).unwrap();
     let records = [
-        serde_json::json!([{"role": "usr", "content": "Hi\u{1b}[2J"}, {"role": "assistant", "content": "Hello"}]),
+        serde_json::json!({"messages": [{"role": "usr", "content": "Hi\u{1b}[2J"}, {"role": "assistant", "content": "Hello"}]}),
         serde_json::json!({"prompt": "Why? ".repeat(40), "completion": "No."}),
     ];
     fs::write(

@@ -21,6 +21,8 @@ use crate::message::{is_answer, message, role};
 pub(super) struct Habits {
     /// The words that ask for an answer.
     header: String,
+    /// Whether every conversation ends with these words.
+    always_asks: bool,
     /// What follows an answer only at the end of a conversation.
     trailer: String,
     /// Whether the trailer stands in place of the marker that ends other answers.
@@ -41,8 +43,11 @@ impl Habits {
             .each_ref()
             .map(|text| text.rsplit_once("90718").map_or("", |(_, after)| after));
         let (shared, trailer) = last.split_at(follows(last, earlier));
+        let header = &asking[follows(&asking, &plain)..];
+        let always_asks = header.is_empty() && trailer.contains("assistant");
         Self {
-            header: asking[follows(&asking, &plain)..].to_owned(),
+            header: if always_asks { trailer } else { header }.to_owned(),
+            always_asks,
             trailer: trailer.to_owned(),
             replaces_marker: shared.trim().is_empty() && !trailer.trim().is_empty(),
         }
@@ -98,8 +103,7 @@ pub(super) fn find(
         } else {
             from + after_header(&text[from..to], &habits.header)
         };
-        // Some templates always ask for one more answer.
-        let end = if at + 1 == messages.len() && !habits.trailer.contains("assistant") {
+        let end = if at + 1 == messages.len() && !habits.always_asks {
             text.len()
         } else {
             let (alone, places) = render(&question.into_iter().chain([at]).collect::<Vec<_>>(), false);

@@ -9,9 +9,9 @@
 
 mod messages;
 
-use self::messages::{is_list, read_list};
+use self::messages::{is_list, objects, read_list};
 use crate::json::Json;
-use crate::message::{Conversation, WEIGHT, is_answer, is_void, message, role};
+use crate::message::{Conversation, WEIGHT, is_answer, is_void, message, role, texts};
 
 /// The fields that hold a list of messages. The first two can hold nothing else.
 const LISTS: [&str; 7] = [
@@ -64,15 +64,23 @@ pub(super) fn fits(names: &[&str]) -> bool {
 /// Returns the conversation in a record, or `None` if the record has no layout of a conversation. `column` is the
 /// column that the user named.
 pub(crate) fn read(record: &Json, column: Option<&str>) -> Option<Result<Conversation, String>> {
+    let mut unused = Vec::new();
     let messages = match (record, column) {
         (Json::List(_), _) => listed(record.clone(), "")?,
         (_, Some(column)) => listed(value(record, column)?, column)?.and_then(|list| after_prompt(record, list)),
-        (_, None) => {
-            let list = LISTS.iter().find_map(|name| listed(value(record, name)?, name));
-            list.or_else(|| paired(record))?
-        }
+        (_, None) => match LISTS.iter().find_map(|name| listed(value(record, name)?, name)) {
+            Some(list) => {
+                unused.extend(
+                    ["history", "context"]
+                        .into_iter()
+                        .filter(|name| value(record, name).is_some()),
+                );
+                list
+            }
+            None => paired(record, &mut unused)?,
+        },
     };
-    Some(messages.and_then(|messages| complete(record, messages)))
+    Some(messages.map(|messages| complete(record, messages, unused)))
 }
 
 fn is_named(name: &str, wanted: &str) -> bool {
@@ -113,14 +121,18 @@ fn after_prompt(record: &Json, answers: Vec<Json>) -> Result<Vec<Json>, String> 
     Ok([side(record, "prompt", "user")?, answers].concat())
 }
 
-/// Returns the messages of a record with a question and an answer.
-fn paired(record: &Json) -> Option<Result<Vec<Json>, String>> {
-    if value(record, "choices").or(value(record, "options")).is_some() {
+/// Returns the messages of a record with a question and an answer. Adds the other questions in it to `unused`.
+fn paired(record: &Json, unused: &mut Vec<&'static str>) -> Option<Result<Vec<Json>, String>> {
+    // A blank text belongs to a data set of texts.
+    let is_text = matches!(field(record, "text"), Some(Json::Text(_)));
+    if is_text || value(record, "choices").or(value(record, "options")).is_some() {
         return None;
     }
     let has_text = |(question, answer): &&(&str, &str)| value(record, question).and(value(record, answer)).is_some();
     let exists = |(question, answer): &&(&str, &str)| field(record, question).and(field(record, answer)).is_some();
     let (question, answer) = PAIRS.iter().find(has_text).or_else(|| PAIRS.iter().find(exists))?;
+    let others = ["instruction", "prompt", "question", "query"].into_iter();
+    unused.extend(others.filter(|name| name != question && value(record, name).is_some()));
     let read = || {
         let mut asked = side(record, question, "user")?;
         for name in ["input", "context"].iter().filter(|name| *name != question) {
@@ -178,38 +190,36 @@ fn history(record: &Json) -> Result<Vec<Json>, String> {
     turns.map_or_else(|| read_list(history, "history"), |turns| Ok(turns.concat()))
 }
 
-/// Adds what a record has beside its messages.
-fn complete(record: &Json, mut messages: Vec<Json>) -> Result<Conversation, String> {
+/// Adds what a record has beside its messages. Fields that cannot be used are added to `unused`.
+fn complete(record: &Json, mut messages: Vec<Json>, mut unused: Vec<&'static str>) -> Conversation {
     messages.retain(|message| role(message) != "system" || !is_void(message));
-    let system = ["system", "system_prompt"]
-        .iter()
-        .find_map(|name| Some((value(record, name)?, name)));
-    if let Some((system, name)) = system.filter(|_| !messages.is_empty()) {
-        let system = message("system", Json::Text(text_of(system, name)?));
-        if messages[0] != system {
-            messages.insert(0, system);
+    for name in ["system", "system_prompt"] {
+        let (Some(system), Some(first)) = (value(record, name), messages.first()) else {
+            continue;
+        };
+        match system.as_str() {
+            Some(_) if role(first) != "system" => messages.insert(0, message("system", system.clone())),
+            Some(text) if texts(first).concat().trim() == text.trim() => {}
+            _ => unused.push(name),
         }
     }
-    let parsed = |name| {
-        let mut value = value(record, name)?;
-        value.parse_text();
-        Some(value)
-    };
-    let mut variables = match parsed("chat_template_kwargs") {
-        Some(Json::Object(variables)) => variables,
-        Some(other) => {
-            return Err(format!(
-                "\"chat_template_kwargs\" is {}; expected an object",
-                other.kind()
-            ));
+    let mut variables: Vec<(String, Json)> = Vec::new();
+    for name in ["chat_template_kwargs", "tools", "functions", "documents"] {
+        let Some(mut given) = value(record, name) else { continue };
+        given.parse_text();
+        let variable = if name == "functions" { "tools" } else { name };
+        let is_new = variables.iter().all(|(known, _)| known != variable);
+        match given {
+            Json::Object(more) if name == "chat_template_kwargs" => variables = more,
+            list => match objects(list).filter(|_| is_new && name != "chat_template_kwargs") {
+                Some(list) => variables.push((variable.to_owned(), Json::List(list))),
+                None => unused.push(name),
+            },
         }
-        None => Vec::new(),
-    };
-    if let Some(tools) = parsed("tools").or_else(|| parsed("functions")) {
-        variables.push(("tools".to_owned(), messages::tools(tools)?));
     }
-    if let Some(documents @ Json::List(_)) = parsed("documents") {
-        variables.push(("documents".to_owned(), documents));
+    Conversation {
+        messages,
+        variables,
+        unused,
     }
-    Ok(Conversation { messages, variables })
 }

@@ -239,6 +239,11 @@ fn what_does_not_arrive_is_counted_or_refused() {
     let counts = counts.map(|what| format!("1 {what} that the chat template leaves out"));
     gives(&forgetful, record, "<user>Q»<assistant>⟦A»⟧", &counts.join(", "));
 
+    let record = r#"{"instruction": "I", "question": "Q", "answer": "A", "tools": ["tide"]}"#;
+    let counts =
+        ["instruction", "tools"].map(|name| format!("1 fields {name:?} that do not fit into their conversation"));
+    gives(PLAIN, record, "<user>Q»<assistant>⟦A»⟧", &counts.join(", "));
+
     let void = r#"{"messages": [{"role": "user", "content": "Q"}, {"role": "assistant", "content": null}]}"#;
     let lines = [
         chat(&["Q", "A"]),
@@ -270,10 +275,6 @@ fn what_does_not_arrive_is_counted_or_refused() {
             "part of the type \"image_url\"",
         ),
         (r#"{"messages": "[{'role': 'user'}]"}"#, "json.dumps"),
-        (
-            r#"{"prompt": "Q", "completion": "A", "tools": "tide"}"#,
-            "\"tools\" must be a list",
-        ),
     ] {
         let refusal = made(&[record.to_owned()], &options(PLAIN, 64)).unwrap_err();
         assert!(refusal.contains(words) && refusal.contains("0.jsonl"), "{refusal}");
@@ -320,7 +321,10 @@ fn a_long_text_has_the_tokens_of_the_whole_and_conversations_can_follow_it() {
         };
         let line = format!("{}\n", json!({"text": text}));
         let made = made(&[line.repeat(2) + &chat], &options).unwrap();
-        assert_eq!(made.skipped, "1 with the same text as another");
+        assert_eq!(
+            made.skipped,
+            "3 megabytes that begin an earlier text too, 1 with the same text as another"
+        );
         assert_eq!(made.documents, 1 + u64::from(!chat.is_empty()));
         let starts = (0..whole.len() >> 16).map(|at| at << 16);
         assert!(

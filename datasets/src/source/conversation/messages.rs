@@ -145,12 +145,6 @@ fn part(mut given: Json) -> Result<Json, String> {
     ))
 }
 
-/// Reads the tools of a conversation.
-pub(super) fn tools(given: Json) -> Result<Json, String> {
-    let tools = objects(given).ok_or("\"tools\" must be a list of objects in JSON")?;
-    Ok(Json::List(tools))
-}
-
 /// Reads calls. Templates expect each within an object `function`.
 fn functions(given: Json) -> Option<Vec<Json>> {
     let wrapped = |mut call: Json| {
@@ -166,7 +160,7 @@ fn functions(given: Json) -> Option<Vec<Json>> {
 }
 
 /// Returns the objects of a list, or a single object. The list and each object may be JSON text.
-fn objects(mut given: Json) -> Option<Vec<Json>> {
+pub(super) fn objects(mut given: Json) -> Option<Vec<Json>> {
     given.parse_text();
     let mut items = match given {
         Json::List(items) => items,
