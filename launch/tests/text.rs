@@ -141,7 +141,7 @@ fn preparing_warns_of_what_the_model_would_not_learn_and_show_marks_what_it_lear
     fs::write(home.join("b.jsonl"), r#"{"text": "One<|endoftext|>"}"#).unwrap();
     let prepare = "data prepare a.jsonl b.jsonl --out data --tokenizer chat --seq-len 40 --held-out-permille 0";
     let done = murmur(home, &prepare.split(' ').collect::<Vec<_>>());
-    let told = String::from_utf8_lossy(&done.stdout) + common::stderr(&done).as_str();
+    let told = format!("{}{}", String::from_utf8_lossy(&done.stdout), common::stderr(&done));
     for words in [
         "1 conversations longer than seq_len",
         "raise seq_len",

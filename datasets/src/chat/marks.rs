@@ -37,7 +37,7 @@ impl Marked {
     pub fn new(engine: &Engine, messages: &[Json], variables: &Variables, text: &str) -> Self {
         let mut sign = "90718".to_owned();
         while text.contains(&sign) {
-            sign += &sign[1..].to_owned();
+            sign = format!("{sign}{}", &sign[1..]);
         }
         let mut marked = Self {
             sign,
