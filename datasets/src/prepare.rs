@@ -47,7 +47,7 @@ pub struct PrepareOptions {
     /// Size of a block in bytes, up to 4 MiB. A block has at least one sequence. Default: 1 MiB, which a home
     /// connection fetches within a second.
     pub block_bytes: u64,
-    /// Number of blocks in a file, up to 2^22. Default: 512. Preparation holds one file in memory.
+    /// Number of blocks in a file, up to 2^22. Default: 512.
     pub file_blocks: u64,
     pub reading: Reading,
     /// Whether to leave out files and records that give no text. By default, they end the preparation with an error.

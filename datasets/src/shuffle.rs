@@ -3,13 +3,12 @@
 //! can be found again without an index.
 //!
 //! ```text
-//! tokens in text order -> sequences -> buckets -> one file after the other, in memory -> blocks
+//! tokens in text order -> sequences -> buckets -> one bucket after the other, in memory -> blocks
 //! ```
 //!
-//! A part is stored in one or more files. A bucket is a temporary file that collects the sequences of one of them; a
-//! part with a single file needs none. During the shuffle, the disk holds the part twice. Temporary files lie in the
-//! folder of the data set and are removed. The tokens stay until all parts are written, because a killed preparation
-//! continues from them.
+//! A bucket is a temporary file that collects the sequences of some blocks in a row; a part that fits into one bucket
+//! needs no such file. During the shuffle, the disk holds the part twice. Temporary files lie in the folder of the data
+//! set and are removed. The tokens stay until all parts are written, because a killed preparation continues from them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -19,7 +18,10 @@ use crate::manifest::{Manifest, Part, file_name};
 use crate::order::Permutation;
 
 /// Memory for the buffers of all [`Buckets`] together, in bytes.
-const BUCKETS: usize = 128 << 20;
+const BUCKETS: usize = 32 << 20;
+/// The size of a bucket in bytes, unless that would make more than [`MANY_BUCKETS`]. A bucket is read into memory.
+const BUCKET_BYTES: u64 = 32 << 20;
+const MANY_BUCKETS: u64 = 2048;
 /// The smallest buffer of one bucket, in bytes.
 const BUCKET: usize = 64 << 10;
 
@@ -140,10 +142,15 @@ pub(crate) fn shuffle(manifest: &Manifest, sequences: Sequences, dir: &Path) -> 
     file.flush().map_err(|e| FileError::new(&path, e))?;
     drop(file);
     let (count, len) = (manifest.sequences(part), manifest.sequence_bytes() as usize);
-    let per_file = manifest.file_blocks * manifest.block_sequences;
-    let files = count.div_ceil(per_file);
-    let mut buckets = Buckets::new(dir, files as usize);
-    let mut only_file = vec![0; if files == 1 { count as usize * len } else { 0 }];
+    let (blocks, block_bytes) = (
+        count.div_ceil(manifest.block_sequences),
+        manifest.block_sequences * len as u64,
+    );
+    let bucket_blocks = (BUCKET_BYTES / block_bytes).max(blocks / MANY_BUCKETS);
+    let per_bucket = bucket_blocks.min(manifest.file_blocks).max(1) * manifest.block_sequences;
+    let bucket_count = count.div_ceil(per_bucket);
+    let mut buckets = Buckets::new(dir, bucket_count as usize);
+    let mut only_bucket = vec![0; if bucket_count == 1 { count as usize * len } else { 0 }];
     if count > 0 {
         let order = places(count);
         let mut from = reader(&path)?;
@@ -153,40 +160,47 @@ pub(crate) fn shuffle(manifest: &Manifest, sequences: Sequences, dir: &Path) -> 
             .map_err(|e| FileError::new(&path, e))?;
         for i in 0..count {
             let place = order.at(i);
-            entry[..8].copy_from_slice(&(place % per_file).to_le_bytes());
+            entry[..8].copy_from_slice(&(place % per_bucket).to_le_bytes());
             // A sequence begins with the last token of the sequence before it.
             entry.copy_within(last.., 8);
             from.read_exact(&mut entry[8 + manifest.token_bytes..])
                 .map_err(|e| FileError::new(&path, e))?;
-            match files {
-                1 => only_file[place as usize * len..][..len].copy_from_slice(&entry[8..]),
-                _ => buckets.push((place / per_file) as usize, &entry)?,
+            match bucket_count {
+                1 => only_bucket[place as usize * len..][..len].copy_from_slice(&entry[8..]),
+                _ => buckets.push((place / per_bucket) as usize, &entry)?,
             }
         }
     }
-    let mut hashes = Vec::new();
-    for index in 0..files {
-        let sequences = per_file.min(count - index * per_file);
-        let mut bytes = std::mem::take(&mut only_file);
+    let (mut hashes, mut block, mut open) = (Vec::new(), 0, None);
+    for index in 0..bucket_count {
+        let sequences = per_bucket.min(count - index * per_bucket);
+        let mut bytes = std::mem::take(&mut only_bucket);
         if bytes.is_empty() {
             bytes = vec![0; sequences as usize * len];
             buckets.read(index as usize, len, &mut bytes)?;
         }
-        for block in bytes.chunks(manifest.block_sequences as usize * len) {
-            hashes.extend(blake3::hash(block).as_bytes());
+        for bytes in bytes.chunks(block_bytes as usize) {
+            hashes.extend(blake3::hash(bytes).as_bytes());
+            let path = dir.join(file_name(part, block / manifest.file_blocks));
+            block += 1;
+            let is_last = block % manifest.file_blocks == 0 || block == blocks;
+            let written = open
+                .take()
+                .map_or_else(|| File::create(&path), Ok)
+                .and_then(|mut file| {
+                    file.write_all(bytes)?;
+                    match is_last {
+                        true => file.sync_all().map(|()| None),
+                        false => Ok(Some(file)),
+                    }
+                });
+            open = written.map_err(|e| FileError::new(&path, e))?;
         }
-        let path = dir.join(file_name(part, index));
-        let written = File::create(&path).and_then(|mut file| {
-            file.write_all(&bytes)?;
-            file.sync_all()
-        });
-        written.map_err(|e| FileError::new(&path, e))?;
     }
     Ok(hashes)
 }
 
-/// Temporary files (buckets), one for each file of the part. A bucket collects the sequences of its file, each with its
-/// place in that file.
+/// Temporary files (buckets). Each collects the sequences of some blocks, with the place of each among them.
 struct Buckets {
     paths: Vec<PathBuf>,
     /// For each bucket, the entries that were not written yet. An entry is a place (8 bytes) and a sequence.
@@ -195,11 +209,11 @@ struct Buckets {
 }
 
 impl Buckets {
-    fn new(dir: &Path, files: usize) -> Self {
+    fn new(dir: &Path, count: usize) -> Self {
         Self {
-            paths: (0..files).map(|index| dir.join(format!("{index}.part"))).collect(),
-            waiting: vec![Vec::new(); files],
-            most: (BUCKETS / files.max(1)).max(BUCKET),
+            paths: (0..count).map(|index| dir.join(format!("{index}.part"))).collect(),
+            waiting: vec![Vec::new(); count],
+            most: (BUCKETS / count.max(1)).max(BUCKET),
         }
     }
 
