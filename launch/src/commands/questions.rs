@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn the_other_answers_of_a_file_show_whether_a_letter_is_a_letter() {
-        let line = |choices: [&str; 3], answer| json!({"question": "It is", "choices": choices, "answer": answer});
+        let line =
+            |choices: [&str; 3], answer: &str| json!({"question": "It is", "choices": choices, "answer": answer});
         let answers = |read: Read, first: &str| {
             let text = format!("{}\n{}", line(["x", "y", "z"], first), line(["O", "AB", "A"], "A"));
             read_text(read, "a.jsonl", &text).map(|items| items[1].answer)
