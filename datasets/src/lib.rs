@@ -44,15 +44,20 @@ pub mod demo;
 mod estimate;
 #[cfg(test)]
 mod fuzz;
+mod json;
+mod layout;
 pub mod manifest;
+mod message;
 pub mod order;
 pub mod prepare;
 mod progress;
 pub mod provenance;
+mod rules;
 mod shuffle;
 pub mod source;
 mod tokenize;
 pub mod vocabulary;
+mod warnings;
 
 pub use dataset::{
     BlockError, Dataset, InstallError, OpenError, Verified, install_list, install_manifest, list_path, manifest_path,
@@ -63,6 +68,7 @@ pub use order::Order;
 pub use prepare::{FromTokens, PrepareError, PrepareOptions, prepare, unfinished_path};
 pub use progress::Report;
 pub use provenance::{Provenance, provenance_path};
+pub use rules::Rules;
 pub use shuffle::FileError;
 pub use source::{Reading, SourceError};
 pub use vocabulary::{Vocabulary, VocabularyError};

@@ -11,35 +11,50 @@
 //! | tar (WebDataset), MDS (MosaicML) | the files or samples in them, read by the same rules |
 //! | `.bin` of nanoGPT, llm.c and Megatron | tokens, which must come from the run's own vocabulary |
 //!
+//! The content of a file shows its format where it can; otherwise its extension does.
+//!
 //! All but Parquet and `.bin` files may be compressed with gzip or zstd, and text may be in UTF-8 or UTF-16. Files may
 //! lie on this machine, on a web server, in S3, or in a data set on the Hugging Face Hub; see [`hub`].
 
 mod arrow;
+mod card;
 mod columns;
+pub(crate) mod conversation;
 mod documents;
 mod file;
+mod first_rules;
 pub mod hub;
+mod item;
+mod objects;
 mod records;
+mod row;
 mod s3;
+mod selection;
 mod shards;
 mod signatures;
+mod stream;
+mod table;
+mod text;
 mod tokens;
+mod wildcard;
 
 use std::collections::HashSet;
 use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
 
-pub use documents::documents;
+pub(crate) use documents::items;
+pub use documents::{documents, read_records};
+use file::MAX_DEPTH;
 pub use file::{
     Document, Documents, EXTENSIONS, Found, MAX_DOCUMENT_BYTES, Place, Reading, SourceError, SourceFile, Tally,
 };
-use file::{MAX_DEPTH, extension};
 pub(crate) use file::{kind, record};
+pub(crate) use item::{Item, Items};
 
-/// Returns the files of the sources. A file stands for itself; a folder stands for the text files below it, sorted by
-/// path, so that the same folder always gives the same data set. A file that is named twice counts once. `*`, `?` and
-/// `[` work as in a shell.
+/// Returns the files of the sources. A file stands for itself; a folder stands for the files below it that are meant for
+/// training, sorted by path, so that the same folder always gives the same data set. A file that is named twice counts
+/// once. `*`, `?` and `[` work as in a shell.
 pub fn list(sources: &[PathBuf]) -> Result<Found, SourceError> {
     let mut found = Found::default();
     for source in sources {
@@ -47,15 +62,10 @@ pub fn list(sources: &[PathBuf]) -> Result<Found, SourceError> {
             hub::list(url, &mut found)?;
             continue;
         }
-        let matching = match source.exists() {
-            true => vec![source.clone()],
-            false => matching(source)?,
-        };
-        for source in matching {
-            let name = PathBuf::from(source.file_name().unwrap_or(source.as_os_str()));
+        for source in matching(source)? {
             match source.is_dir() {
-                true => walk(&source, &name, 0, &mut found)?,
-                false => found.files.push(SourceFile::here(name, source)),
+                true => folder(&source, &mut found)?,
+                false => found.files.push(SourceFile::here(name_of(&source), source)),
             }
         }
     }
@@ -69,8 +79,82 @@ pub fn list(sources: &[PathBuf]) -> Result<Found, SourceError> {
     Ok(found)
 }
 
-/// Returns the paths that a pattern matches, sorted.
+/// Returns the place of the file that a data set's list of sources calls `name`, if it lies among the `sources`. Finds
+/// also the files that [`list`] leaves out, since earlier releases took some of them. Passes over the Hub, where a name
+/// alone tells the place.
+pub fn find(sources: &[PathBuf], name: &Path) -> Result<Option<Place>, SourceError> {
+    for source in sources.iter().filter(|source| !source.starts_with("hf://")) {
+        if let Some(url) = hub::url(source) {
+            let named = match name.starts_with(source) && !url.starts_with("http") {
+                true => name,
+                false => source,
+            };
+            match list(&[named.to_owned()])?
+                .files
+                .into_iter()
+                .find(|file| file.name == name)
+            {
+                Some(file) => return Ok(Some(file.place)),
+                None => continue,
+            }
+        }
+        for source in matching(source)? {
+            // The name may come from an untrusted peer, and must not lead out of the folder.
+            let is_below = |rest: &&Path| rest.components().all(|part| matches!(part, Component::Normal(_)));
+            let rest = name.strip_prefix(name_of(&source)).ok().filter(is_below);
+            let path = rest.map(|rest| source.components().chain(rest.components()).collect::<PathBuf>());
+            if let Some(path) = path.filter(|path| path.is_file()) {
+                return Ok(Some(Place::Here(path)));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Downloads a source file to `to`. `bytes` is its size, if that is known. If it is a file of tokens with an index of
+/// Megatron beside it, downloads that to `to` with the extension `idx`.
+pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<(), SourceError> {
+    hub::fetch(name, url, bytes, to)?;
+    if name.extension().is_none_or(|extension| extension != "bin") {
+        return Ok(());
+    }
+    let (index, to) = (name.with_extension("idx"), to.with_extension("idx"));
+    let fetched = list(std::slice::from_ref(&index)).and_then(|mut found| match found.files.pop() {
+        Some(SourceFile {
+            place: Place::There(url),
+            bytes,
+            ..
+        }) => hub::download(&index, &url, bytes.unwrap_or(file::MAX_DOCUMENT_BYTES), &to),
+        Some(SourceFile {
+            place: Place::Here(path),
+            ..
+        }) => fs::copy(path, &to)
+            .map(drop)
+            .map_err(|error| SourceError::io(&to, error)),
+        None => Ok(()),
+    });
+    // Servers say in many ways that a file does not exist, and files of nanoGPT have no index.
+    if let Err(error) = fetched {
+        tracing::info!(
+            "{} is read as one stream of tokens, without an index: {error}",
+            name.display()
+        );
+        // Fails only if there is no such file.
+        let _ = fs::remove_file(&to);
+    }
+    Ok(())
+}
+
+/// Returns the name of a file or folder in messages and in the list of sources.
+fn name_of(source: &Path) -> PathBuf {
+    PathBuf::from(source.file_name().unwrap_or(source.as_os_str()))
+}
+
+/// Returns the path itself if it exists, or else the paths that it matches as a pattern, sorted.
 fn matching(pattern: &Path) -> Result<Vec<PathBuf>, SourceError> {
+    if pattern.exists() {
+        return Ok(vec![pattern.to_owned()]);
+    }
     let paths = pattern.to_str().and_then(|pattern| glob::glob(pattern).ok());
     let paths: Vec<PathBuf> = paths.into_iter().flatten().flatten().collect();
     match paths.is_empty() {
@@ -79,34 +163,51 @@ fn matching(pattern: &Path) -> Result<Vec<PathBuf>, SourceError> {
     }
 }
 
-/// Adds the text files below `folder` to `found`. `name` is the folder's name in messages and in the list of sources.
-/// Each level is sorted by name.
-fn walk(folder: &Path, name: &Path, depth: usize, found: &mut Found) -> Result<(), SourceError> {
-    if depth > MAX_DEPTH {
-        return Err(SourceError::TooDeep {
-            path: folder.to_owned(),
-        });
+/// Adds to `found` the files of a folder that [`selection`] chooses.
+fn folder(folder: &Path, found: &mut Found) -> Result<(), SourceError> {
+    let mut paths = Vec::new();
+    walk(folder, Path::new(""), &mut paths, &mut found.skipped)?;
+    let names: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    let mut read = |name: &str| {
+        let mut bytes = Vec::new();
+        let file = fs::File::open(folder.join(name));
+        let read = file.and_then(|file| file.take(selection::MAX_DESCRIPTION_BYTES).read_to_end(&mut bytes));
+        read.map(|_| bytes)
+            .map_err(|error| format!("cannot read {name}: {error}"))
+    };
+    let chosen = selection::choose(&names, false, &mut read, &mut found.skipped);
+    let chosen = chosen.map_err(|reason| SourceError::Remote {
+        name: folder.display().to_string(),
+        reason,
+    })?;
+    let file = |path: &PathBuf| SourceFile::here(name_of(folder).join(path), folder.join(path));
+    found.files.extend(chosen.into_iter().map(|index| file(&paths[index])));
+    Ok(())
+}
+
+/// Adds to `paths` the files below the folder `below` in `root`, by their paths from `root`. Each level is sorted by
+/// name.
+fn walk(root: &Path, below: &Path, paths: &mut Vec<PathBuf>, skipped: &mut Tally) -> Result<(), SourceError> {
+    let folder: PathBuf = root.components().chain(below.components()).collect();
+    if below.components().count() > MAX_DEPTH {
+        return Err(SourceError::TooDeep { path: folder });
     }
-    let mut entries = fs::read_dir(folder)
+    let mut entries = fs::read_dir(&folder)
         .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-        .map_err(|e| SourceError::io(folder, e))?;
-    entries.sort_by_key(fs::DirEntry::file_name);
+        .map_err(|e| SourceError::io(&folder, e))?;
+    entries.sort_by_cached_key(fs::DirEntry::file_name);
     for entry in entries {
-        let (path, name) = (entry.path(), name.join(entry.file_name()));
-        if entry.file_name().as_encoded_bytes().starts_with(b".") {
-            found.skipped.add("hidden");
-            continue;
-        }
         // `file_type` does not follow links, so links to folders cannot make a circle.
-        let own = entry.file_type().map_err(|e| SourceError::io(&path, e))?;
-        if own.is_dir() {
-            walk(&path, &name, depth + 1, found)?;
-        } else if !path.is_file() {
-            found.skipped.add("links to folders or to nothing");
-        } else if EXTENSIONS.contains(&extension(&path).as_str()) || tokens::is_megatron(&path) {
-            found.files.push(SourceFile::here(name, path));
+        let own = entry.file_type().map_err(|e| SourceError::io(&entry.path(), e))?;
+        if selection::is_hidden(&entry.file_name().to_string_lossy()) {
+            skipped.add("hidden");
+        } else if own.is_dir() {
+            walk(root, &below.join(entry.file_name()), paths, skipped)?;
+        } else if own.is_file() || entry.path().is_file() {
+            paths.push(below.join(entry.file_name()));
         } else {
-            found.skipped.add(kind(&path));
+            skipped.add("links to folders or to nothing");
         }
     }
     Ok(())
@@ -154,6 +255,21 @@ mod tests {
         fs::write(&file, "x").unwrap();
         let found = list(&[file.clone(), dir.path().join("./notes")]).unwrap().files;
         assert_eq!(found, [SourceFile::here("notes".into(), file)]);
+    }
+
+    #[test]
+    fn a_file_that_is_left_out_can_be_found_and_no_name_leads_out_of_the_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        let sources = [dir.path().join("set")];
+        fs::create_dir(&sources[0]).unwrap();
+        for name in ["set/train.txt", "set/test.txt", "secret.txt"] {
+            fs::write(dir.path().join(name), "x").unwrap();
+        }
+        assert_eq!(list(&sources).unwrap().skipped.to_string(), "1 for tests");
+        let test = Some(Place::Here(dir.path().join("set/test.txt")));
+        assert_eq!(find(&sources, Path::new("set/test.txt")).unwrap(), test);
+        assert_eq!(find(&[dir.path().join("set/t*")], Path::new("test.txt")).unwrap(), test);
+        assert_eq!(find(&sources, Path::new("set/../secret.txt")).unwrap(), None);
     }
 
     #[test]

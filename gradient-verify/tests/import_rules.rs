@@ -80,7 +80,9 @@ const LAYERS: &[(&str, &[&str])] = &[
         "launch/observer",
         &[
             "relay_limit",
+            "typed",
             "output",
+            "arguments",
             "ethereum",
             "folders",
             "peer_dir",

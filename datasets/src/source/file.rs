@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The extensions of files that are taken from a folder, compressed or not. A file that the user names is taken with
-/// any extension.
+/// The extensions of the usual files with documents, compressed or not. A file that the user names is taken with any
+/// extension.
 pub const EXTENSIONS: [&str; 9] = ["txt", "md", "rst", "jsonl", "ndjson", "parquet", "arrow", "mds", "tar"];
 
-/// The largest size of a document in bytes. Whole documents are tokenized in memory.
+/// The largest size in bytes of a document, a batch or a shard that is read into memory as a whole.
 pub const MAX_DOCUMENT_BYTES: u64 = 1 << 31;
 
 /// The largest depth of nested folders.
@@ -118,7 +118,7 @@ pub enum SourceError {
     TooLarge { path: PathBuf, limit: u64 },
     #[error("{} lies more than {MAX_DEPTH} folders deep", path.display())]
     TooDeep { path: PathBuf },
-    /// A URL is not valid, or its server did not send the file.
+    /// A URL is not valid, its server did not send the file, or the user must choose among the files of a data set.
     #[error("{name}: {reason}")]
     Remote { name: String, reason: String },
     /// All files were left out, or all are empty.
@@ -210,40 +210,33 @@ pub(super) fn too_large(path: &Path) -> SourceError {
     }
 }
 
-/// Reads a whole file as text. Lines end as on Unix, so that a file from Windows gives the same text.
-pub(super) fn whole_text(path: &Path, reader: Reader) -> Result<String, SourceError> {
-    let bytes = whole(path, reader)?;
-    if let Some(offset) = bytes.iter().position(|&byte| byte == 0) {
-        return Err(SourceError::Binary {
-            path: path.to_owned(),
-            offset,
-        });
-    }
-    let text = String::from_utf8(bytes).map_err(|error| SourceError::NotUtf8 {
-        path: path.to_owned(),
-        offset: error.utf8_error().valid_up_to(),
-    })?;
-    Ok(match text.contains('\r') {
-        true => text.replace("\r\n", "\n"),
-        false => text,
-    })
-}
-
 /// Returns the extension in lower case, without the extension of a compressed file: `txt` for `a.TXT.gz`.
 pub(super) fn extension(path: &Path) -> String {
-    let of = |path: &Path| path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
-    match of(path).as_str() {
-        "gz" | "gzip" | "zst" | "zstd" => of(Path::new(path.file_stem().unwrap_or_default())),
-        own => own.to_owned(),
+    match is_compressed(path) {
+        true => last_extension(&path.with_extension("")),
+        false => last_extension(path),
     }
 }
 
-/// Returns the kind of a file for a report, such as `.md`.
+fn last_extension(path: &Path) -> String {
+    path.extension().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
+/// Returns whether a name ends as that of a compressed file which Murmur reads.
+pub(super) fn is_compressed(path: &Path) -> bool {
+    ["gz", "gzip", "zst", "zstd"].contains(&last_extension(path).as_str())
+}
+
+/// Returns the kind of a file for a report, such as `.md` or `.json.gz`.
 pub(crate) fn kind(path: &Path) -> String {
-    match path.extension() {
-        Some(extension) => format!(".{}", extension.to_string_lossy().to_lowercase()),
-        None => "without an extension".to_owned(),
-    }
+    let (inner, last) = (last_extension(&path.with_extension("")), last_extension(path));
+    let is_packed = is_compressed(path) || ["xz", "bz2", "lz4"].contains(&last.as_str());
+    let kind = match () {
+        () if last.is_empty() => return "without an extension".to_owned(),
+        () if is_packed && inner.starts_with(char::is_alphabetic) => format!(".{inner}.{last}"),
+        () => format!(".{last}"),
+    };
+    kind.replace(char::is_control, "\u{fffd}")
 }
 
 /// Returns the error for one record of a file.

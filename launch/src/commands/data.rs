@@ -2,6 +2,7 @@
 
 mod check;
 mod format_1;
+mod show;
 
 use std::fs;
 use std::ops::Range;
@@ -42,7 +43,7 @@ pub enum DataCommand {
         /// Keep this many thousandths of the text for evaluation.
         #[arg(long, default_value_t = 20, value_name = "N")]
         held_out_permille: u32,
-        /// Field or column that has the text, in JSON and tables. Default: text, content, messages or conversations.
+        /// Field or column that has the text, in JSON and tables. Default: text, content, or a conversation.
         #[arg(long, value_name = "NAME")]
         column: Option<String>,
         /// Text between two documents in one file. Empty: each file is one document.
@@ -64,6 +65,9 @@ pub enum DataCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Prints a few sequences as text, and marks what the model learns.
+    #[command(after_help = "Example:\n  murmur data show ./data --count 5")]
+    Show(show::ShowArgs),
     /// Shows the sequences in a run's batches, so that other programs can train on them too.
     #[command(after_help = "Example:\n  murmur data batches ~/murmur --from 0 --count 8 --tokens --json")]
     Batches {
@@ -148,6 +152,10 @@ pub fn run(command: DataCommand) -> Result<()> {
                 )));
             }
             check::run(&args, &dir, &manifest_of(&dir)?)
+        }
+        DataCommand::Show(args) => {
+            let dir = folder(&args.dir);
+            show::run(&args, &dir, &manifest_of(&dir)?)
         }
         DataCommand::Verify { dir, json } => verify(&folder(&dir), json),
     }
