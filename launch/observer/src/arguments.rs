@@ -23,10 +23,13 @@ use crate::typed;
 pub fn read(program: Command, words: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
     let (mut program, words) = (lenient(program), Vec::from_iter(words));
     program.try_get_matches_from_mut(&words).or_else(|error| {
-        let mut others = readings(&words).into_iter().filter(|_| error.use_stderr());
-        let is_misread = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidValue);
-        let other = others.find_map(|words| program.try_get_matches_from_mut(words).ok());
-        other.filter(|_| is_misread).ok_or(error)
+        if !matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidValue) {
+            return Err(error);
+        }
+        let mut others = readings(&words).into_iter();
+        others
+            .find_map(|words| program.try_get_matches_from_mut(words).ok())
+            .ok_or(error)
     })
 }
 
@@ -43,12 +46,14 @@ fn readings(words: &[OsString]) -> Vec<Vec<OsString>> {
     }
     // A shell splits a wrapped ticket into several words.
     let is_piece = |at: &usize| word(*at).is_some_and(|word| !word.starts_with('-'));
-    for start in (2..words.len()).filter(|at| is_piece(at)) {
+    let begins = |at: &usize| word(*at).is_some_and(|word| word.to_ascii_lowercase().contains("murmur2"));
+    if let Some(start) = (1..words.len()).find(begins) {
         let pieces: Vec<&str> = (start..words.len()).take_while(is_piece).filter_map(word).collect();
         let whole = ticket::unwrapped(&pieces.join(" "));
-        if whole.parse::<Ticket>().is_ok() {
+        // A word that is no part of the ticket stays an error.
+        let letters = pieces.concat().bytes().filter(u8::is_ascii_alphanumeric).count();
+        if letters == whole.len() && whole.parse::<Ticket>().is_ok() {
             all.push(replaced(start, start + pieces.len(), whole));
-            break;
         }
     }
     all
@@ -159,6 +164,9 @@ fn from_home(path: PathBuf) -> PathBuf {
 mod tests {
     use clap::{CommandFactory, FromArgMatches, Parser};
 
+    use coordinatorless::ticket::PeerAddr;
+    use coordinatorless::types::{Hash, PeerId, Round, RunId};
+
     use super::*;
 
     #[derive(Debug, Parser)]
@@ -176,6 +184,8 @@ mod tests {
         separator: Option<String>,
         #[arg(long)]
         json: bool,
+        #[arg(long)]
+        ticket: Option<String>,
     }
 
     fn line(words: &[&str]) -> Result<Line, String> {
@@ -217,5 +227,29 @@ mod tests {
         for mistyped in ["--jsno", "-j", "--separatr=a b"] {
             assert!(line(&[mistyped]).unwrap_err().contains("unexpected argument"));
         }
+    }
+
+    #[test]
+    fn a_wrapped_ticket_is_read_as_one_word_or_as_several() {
+        // These bytes are the base point of Ed25519, and so a valid id.
+        let id = PeerId(std::array::from_fn(|at| if at == 0 { 0x58 } else { 0x66 }));
+        let ticket = Ticket {
+            run: RunId([3; 32]),
+            checkpoint: (1, Round(77), Hash::of(b"record")),
+            peers: vec![PeerAddr {
+                id,
+                direct: Vec::new(),
+                relay: None,
+            }],
+        }
+        .to_string();
+        let (first, second) = ticket.split_at(76);
+        for words in [
+            &["--ticket", &format!("{first}\n> {second}")][..],
+            &["--ticket", first, &second[..9], &second[9..], "--json"],
+        ] {
+            assert_eq!(line(words).unwrap().ticket.unwrap(), ticket);
+        }
+        assert!(line(&[&ticket, "peer"]).unwrap_err().contains("unexpected argument"));
     }
 }
