@@ -130,7 +130,9 @@ impl LoadedModel {
             config,
             params,
             dtype: Dtype::F32,
-            vocabulary: datasets::Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer).into(),
+            vocabulary: datasets::Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)
+                .and_then(|vocabulary| vocabulary.by_rules(datasets::Rules::First))
+                .into(),
             version: Some(version),
         })
     }
@@ -186,11 +188,12 @@ pub fn install_start_model(plan: &RunPlan, dir: &PeerDir) -> Result<Option<Hash>
 
 /// Checks that the model was trained with the run's tokenizer. A model without a tokenizer passes.
 fn must_read_alike(plan: &RunPlan, path: &Path, theirs: &Vocabulary) -> Result<()> {
-    if let Vocabulary::None(_) = theirs {
+    let Some(theirs) = theirs.known() else {
         return Ok(());
-    }
-    let ours = Vocabulary::Known(plan.tokenizer.clone()).encode(SAMPLE)?;
-    let theirs = theirs.encode(SAMPLE)?;
+    };
+    // The token that begins a text does not count: releases did not read it from GGUF files.
+    let ours = plan.tokenizer.encode(SAMPLE).map_err(usage)?;
+    let theirs = theirs.encode(SAMPLE).map_err(usage)?;
     if ours == theirs {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use coordinatorless::config::RunConfig;
 use coordinatorless::released::protocol_8::text::Text;
 use coordinatorless::types::Hash;
-use datasets::{Dataset, Vocabulary};
+use datasets::{Dataset, Rules, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::{PeerDir, write_whole};
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,14 @@ pub fn held_out_sample(dir: &PeerDir, count: u64) -> Result<Vec<Vec<u32>>> {
 /// # Errors
 /// Its file is missing or damaged.
 pub fn vocabulary(dir: &PeerDir, config: &RunConfig) -> Result<Vocabulary> {
+    // The model of an earlier run has learned the ids that its release gave.
+    let rules = if config.protocol <= 15 {
+        Rules::First
+    } else {
+        Rules::CURRENT
+    };
     Vocabulary::of_dataset(&dir.data(), &config.data.tokenizer)
+        .and_then(|vocabulary| vocabulary.by_rules(rules))
         .with_context(|| format!("the run's vocabulary in {} cannot be used", dir.data().display()))
 }
 

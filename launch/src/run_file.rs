@@ -189,6 +189,8 @@ impl RunPlan {
             (None, Some(from)) => vocabulary_of_model(from)?,
             (None, None) => Vocabulary::bytes(),
         };
+        let tokenizer = model::within_model(tokenizer, from.as_deref());
+        let tokenizer = model::as_prepared(tokenizer, &file.text, folder, from.as_deref());
         let model = model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?;
         model::warn_of_forced_tokenizer(&model, &tokenizer);
         file.training.validate_with(&model).map_err(usage)?;

@@ -1,9 +1,11 @@
 //! The model and the vocabulary that a run file names.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use datasets::Vocabulary;
+use datasets::vocabulary::{ADDED_TOKENS, vocabulary_path};
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::checkpoint;
@@ -46,6 +48,52 @@ pub(super) fn vocabulary_of_model(path: &Path) -> Result<Vocabulary> {
             path.display()
         ))),
     }
+}
+
+/// Leaves out added tokens that only the files beside `tokenizer.json` name, if the model in `from` has no rows for them.
+/// Many folders name a token for padding that their model lacks.
+pub(super) fn within_model(tokenizer: Vocabulary, from: Option<&Path>) -> Vocabulary {
+    match from.and_then(|path| checkpoint::model_config(path).ok()) {
+        Some(model) if tokenizer.size() > model.vocab_size => below(&tokenizer, model.vocab_size).unwrap_or(tokenizer),
+        _ => tokenizer,
+    }
+}
+
+fn below(tokenizer: &Vocabulary, size: usize) -> Option<Vocabulary> {
+    let mut files = tokenizer.files().clone();
+    files.remove(ADDED_TOKENS);
+    if let Some(text) = files.get_mut("tokenizer_config.json") {
+        let mut config: serde_json::Value = serde_json::from_str(text).ok()?;
+        let has_row = |id: &str| id.parse().is_ok_and(|id: usize| id < size);
+        let added = config
+            .get_mut("added_tokens_decoder")
+            .and_then(|added| added.as_object_mut());
+        if let Some(added) = added.filter(|added| !added.keys().all(|id| has_row(id))) {
+            added.retain(|id, _| has_row(id));
+            *text = config.to_string();
+        }
+    }
+    Vocabulary::from_files(files).ok().filter(|fewer| fewer.size() <= size)
+}
+
+/// Returns the vocabulary of a prepared `text`, if a release made it from the same files as `tokenizer`. Releases did
+/// not read `added_tokens.json`, and read less from a GGUF file, so they gave the vocabulary another name.
+pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path, from: Option<&Path>) -> Vocabulary {
+    let stored = || {
+        let [path] = text else { return None };
+        let bytes = std::fs::read(vocabulary_path(&path_in(folder, path))).ok()?;
+        let stored: BTreeMap<String, String> = serde_json::from_slice(&bytes).ok()?;
+        let mut ours = tokenizer.files().clone();
+        let is_same = match from.is_some_and(Path::is_file) {
+            true => {
+                let released = AnyVocabulary::Known(tokenizer.clone()).as_released(true);
+                released.files().get("tokenizer.json") == stored.get("tokenizer.json")
+            }
+            false => ours.remove(ADDED_TOKENS).is_some() && ours == stored,
+        };
+        is_same.then(|| Vocabulary::from_files(stored).ok()).flatten()
+    };
+    stored().unwrap_or(tokenizer)
 }
 
 /// Returns the path of the model to start from, if there is one. Downloads it if it is on the Hub.
@@ -164,6 +212,21 @@ fn laid_over(base: &ModelConfig, given: Table) -> Result<ModelConfig> {
 mod tests {
     use super::super::tests::parse;
     use super::*;
+
+    #[test]
+    fn a_file_that_releases_did_not_read_refuses_neither_a_model_nor_prepared_text() {
+        let json = format!("{} ", Vocabulary::bytes().files()["tokenizer.json"]);
+        let mut files = BTreeMap::from([("tokenizer.json".to_owned(), json)]);
+        let released = Vocabulary::from_files(files.clone()).unwrap();
+        files.insert(ADDED_TOKENS.to_owned(), r#"{"<pad>": 256}"#.to_owned());
+        let today = Vocabulary::from_files(files).unwrap();
+        assert_eq!((today.size(), below(&today, 256)), (257, Some(released.clone())));
+        let data = tempfile::tempdir().unwrap();
+        std::fs::write(vocabulary_path(data.path()), released.to_bytes().unwrap()).unwrap();
+        let chosen = |tokenizer| as_prepared(tokenizer, &[".".to_owned()], data.path(), None);
+        assert_eq!(chosen(today), released);
+        assert_eq!(chosen(Vocabulary::bytes()), Vocabulary::bytes());
+    }
 
     #[test]
     fn a_preset_can_be_changed_value_by_value() {
