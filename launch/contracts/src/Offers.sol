@@ -5,8 +5,13 @@ import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol
 import {Payout, Settled, Statement, Terms} from "./Payout.sol";
 
 /// @title The directory of funded runs
-/// @notice Creates payout contracts and logs them. Peers that look for a run read the log.
+/// @notice Creates payout contracts, and keeps their tickets for peers that look for a run.
+/// @dev This contract creates nothing else. So its nonce gives the addresses of all payout contracts, and a reader needs
+/// no logs, which providers serve only for a few blocks at a time.
 contract Offers {
+    /// @notice The text with which a peer joins the run that `payout` pays.
+    mapping(Payout payout => string) public ticketOf;
+
     /// @notice A sponsor pays the members of `run` through `payout`. A peer joins the run with `ticket`.
     event Offered(bytes32 indexed run, Payout indexed payout, string ticket);
 
@@ -27,6 +32,7 @@ contract Offers {
         string calldata ticket
     ) external returns (Payout payout) {
         payout = new Payout(terms, latest, unpaid);
+        ticketOf[payout] = ticket;
         SafeERC20.safeTransferFrom(terms.token, msg.sender, address(payout), amount);
         emit Offered(terms.run, payout, ticket);
     }

@@ -76,6 +76,12 @@ contract Payout is ReentrancyGuardTransient {
     mapping(bytes32 member => uint256 points) public settled;
     /// @notice Price of all points in `settled`, in the token's smallest unit.
     uint256 public settledPrice;
+    /// @notice A statement that the money covers only in part. It is open while it is newer than `last`.
+    Statement public part;
+    /// @notice Money that a member has received by `claimPart` for points that are not settled. `claim` deducts it.
+    mapping(bytes32 member => uint256 amount) public advance;
+    /// @notice Sum of all advances.
+    uint256 public advances;
 
     /// @notice The statement is not of a later round than the last one.
     error NotNewer(uint64 last, uint64 found);
@@ -98,6 +104,14 @@ contract Payout is ReentrancyGuardTransient {
     error MoreThanStated(uint256 expected, uint256 found);
     /// @notice The last statement is too recent for a refund: the run may still be alive.
     error TooEarly(uint256 expected, uint256 found);
+    /// @notice The statement of this round is being paid in part. Only it or a later one can follow, fully covered.
+    error PartOpen(uint64 round);
+    /// @notice No statement is being paid in part.
+    error NoPart();
+    /// @notice The money covers the whole statement, or the statement adds nothing to pay: call `state`.
+    error Covered();
+    /// @notice The member has received all that the money allows.
+    error NothingDue();
 
     /// @param terms What the sponsor offers.
     /// @param latest The run's latest statement. If there is none yet, all fields but `voters` are zero.
@@ -117,19 +131,26 @@ contract Payout is ReentrancyGuardTransient {
     /// @param signatures 65 bytes for each voter, in the same order: r, s and v of its signature for
     /// `keccak256(abi.encode("murmur/v1/statement", run, next))`, or zeros if it did not sign.
     function state(Statement calldata next, Voter[] calldata voters, bytes calldata signatures) external nonReentrant {
-        if (next.round <= last.round) revert NotNewer(last.round, next.round);
-        bytes32 found = keccak256(abi.encode(voters));
-        if (found != last.voters) revert OtherVoters(last.voters, found);
-
-        bytes32 digest = keccak256(abi.encode("murmur/v1/statement", run, next));
-        (uint256 signed, uint256 all) = weigh(digest, voters, signatures);
-        uint256 needed = (block.timestamp < lastTime + PATIENCE ? 2 * all / 3 : all / 2) + 1;
-        if (signed < needed) revert TooLittleWeight(needed, signed);
-
-        uint256 covered = token.balanceOf(address(this)) + settledPrice;
-        if (cost(next.points) > covered) revert NotCovered(cost(next.points), covered);
+        verify(next, voters, signatures);
+        // An earlier statement would promise money that has already left as advances.
+        if (next.round < part.round) revert PartOpen(part.round);
+        uint256 money = covered();
+        if (cost(next.points) > money) revert NotCovered(cost(next.points), money);
 
         (last, lastTime) = (next, block.timestamp);
+    }
+
+    /// @notice Accepts a statement that the money does not cover. Members share the money that `last` leaves, in
+    /// proportion to their points since `last`. Money that is added later raises the shares, until `state` accepts the
+    /// statement. Anybody can bring it, with the arguments of `state`.
+    function statePart(Statement calldata next, Voter[] calldata voters, bytes calldata signatures)
+        external
+        nonReentrant
+    {
+        verify(next, voters, signatures);
+        if (part.round > last.round) revert PartOpen(part.round);
+        if (cost(next.points) <= Math.max(covered(), cost(last.points))) revert Covered();
+        part = next;
     }
 
     /// @notice Pays a member for all its points that are not settled. Anybody can call this for any member.
@@ -138,10 +159,29 @@ contract Payout is ReentrancyGuardTransient {
     /// @param points The member's points in the last statement.
     /// @param proof The Merkle proof that the last statement contains these three values.
     function claim(bytes32 member, address account, uint256 points, bytes32[] calldata proof) external nonReentrant {
-        bytes32 leaf = keccak256(bytes.concat(keccak256(abi.encode(member, account, points))));
-        bytes32 root = MerkleProof.processProofCalldata(proof, leaf);
-        if (root != last.root) revert WrongRoot(last.root, root);
-        token.safeTransfer(account, settle(member, points));
+        prove(last.root, member, account, points, proof);
+        uint256 amount = settle(member, points);
+        uint256 paid = Math.min(amount, advance[member]);
+        if (paid > 0) (advance[member], advances) = (advance[member] - paid, advances - paid);
+        token.safeTransfer(account, amount - paid);
+    }
+
+    /// @notice Pays a member its share of the open statement `part`. Anybody can call this for any member, with the
+    /// arguments of `claim` for that statement. The share is complete only after `claim` for the last statement.
+    function claimPart(bytes32 member, address account, uint256 points, bytes32[] calldata proof)
+        external
+        nonReentrant
+    {
+        if (part.round <= last.round) revert NoPart();
+        prove(part.root, member, account, points, proof);
+        uint256 asked = cost(part.points) - cost(last.points);
+        uint256 spare = Math.min(asked, Math.saturatingSub(covered(), cost(last.points)));
+        uint256 share = Math.mulDiv(Math.saturatingSub(cost(points), cost(settled[member])), spare, asked);
+        // All advances together stay within `spare`, so the money for the last statement is never touched.
+        uint256 amount = Math.min(Math.saturatingSub(share, advance[member]), Math.saturatingSub(spare, advances));
+        if (amount == 0) revert NothingDue();
+        (advance[member], advances) = (advance[member] + amount, advances + amount);
+        token.safeTransfer(account, amount);
     }
 
     /// @notice Returns the unearned money to the sponsor if there was no statement for four times `PATIENCE`. Members
@@ -154,8 +194,36 @@ contract Payout is ReentrancyGuardTransient {
 
     /// @notice Returns the money that is left for points that members have yet to earn.
     function unearned() public view returns (uint256) {
-        uint256 owed = Math.saturatingSub(cost(last.points), settledPrice);
+        uint256 stated = part.round > last.round ? part.points : last.points;
+        uint256 owed = Math.saturatingSub(cost(stated), settledPrice + advances);
         return Math.saturatingSub(token.balanceOf(address(this)), owed);
+    }
+
+    /// Returns the highest price of all points that this contract can pay: its money, and what counts as paid.
+    function covered() private view returns (uint256) {
+        return token.balanceOf(address(this)) + settledPrice + advances;
+    }
+
+    /// Reverts unless `next` is newer than the last statement, and enough of the voters that it named have signed.
+    function verify(Statement calldata next, Voter[] calldata voters, bytes calldata signatures) private view {
+        if (next.round <= last.round) revert NotNewer(last.round, next.round);
+        bytes32 found = keccak256(abi.encode(voters));
+        if (found != last.voters) revert OtherVoters(last.voters, found);
+
+        bytes32 digest = keccak256(abi.encode("murmur/v1/statement", run, next));
+        (uint256 signed, uint256 all) = weigh(digest, voters, signatures);
+        uint256 needed = (block.timestamp < lastTime + PATIENCE ? 2 * all / 3 : all / 2) + 1;
+        if (signed < needed) revert TooLittleWeight(needed, signed);
+    }
+
+    /// Reverts unless the tree with the root `expected` contains the member with this account and these points.
+    function prove(bytes32 expected, bytes32 member, address account, uint256 points, bytes32[] calldata proof)
+        private
+        pure
+    {
+        bytes32 leaf = keccak256(bytes.concat(keccak256(abi.encode(member, account, points))));
+        bytes32 root = MerkleProof.processProofCalldata(proof, leaf);
+        if (root != expected) revert WrongRoot(expected, root);
     }
 
     /// Returns the weight of the voters that signed, and the weight of all voters.

@@ -12,6 +12,13 @@ interface IAllocationManager {
         address[] strategies;
     }
 
+    /// Replaces `CreateSetParams` from EigenLayer's version 1.9 on.
+    struct CreateSetParamsV2 {
+        uint32 operatorSetId;
+        address[] strategies;
+        address slasher;
+    }
+
     struct SlashingParams {
         address operator;
         uint32 operatorSetId;
@@ -22,6 +29,7 @@ interface IAllocationManager {
 
     function updateAVSMetadataURI(address avs, string calldata uri) external;
     function createOperatorSets(address avs, CreateSetParams[] calldata sets) external;
+    function createOperatorSets(address avs, CreateSetParamsV2[] calldata sets) external;
     function slashOperator(address avs, SlashingParams calldata params) external;
 }
 
@@ -70,9 +78,15 @@ contract Stake is Payout {
         }
         (eigen, strategies) = (eigen_, strategies_);
         eigen.updateAVSMetadataURI(address(this), uri);
-        IAllocationManager.CreateSetParams[] memory sets = new IAllocationManager.CreateSetParams[](1);
-        sets[0].strategies = strategies_;
-        eigen.createOperatorSets(address(this), sets);
+        IAllocationManager.CreateSetParamsV2[] memory sets = new IAllocationManager.CreateSetParamsV2[](1);
+        (sets[0].strategies, sets[0].slasher) = (strategies_, address(this));
+        try eigen.createOperatorSets(address(this), sets) {}
+        catch {
+            // Versions before 1.9 know only this form.
+            IAllocationManager.CreateSetParams[] memory older = new IAllocationManager.CreateSetParams[](1);
+            older[0].strategies = strategies_;
+            eigen.createOperatorSets(address(this), older);
+        }
     }
 
     /// @notice Destroys all money that an operator has allocated, because the run has convicted its member. Anybody can

@@ -12,6 +12,9 @@ contract History is Run {
     bytes[] private claims;
     /// Each member's points in the last statement.
     uint256[] private stated;
+    /// Each member's call of `claimPart` and its points, while a statement is paid in part.
+    bytes[] private partClaims;
+    uint256[] private partStated;
     /// Money that each member has received.
     mapping(uint256 member => uint256) private received;
 
@@ -48,15 +51,41 @@ contract History is Run {
         round++;
         Statement memory next = statement();
         uint256 expected = next.points * PRICE / 1e12;
-        uint256 available = coin.balanceOf(address(payout)) + payout.settledPrice();
+        uint256 available = coin.balanceOf(address(payout)) + payout.settledPrice() + payout.advances();
         (bool success, bytes memory reason) = address(payout).call(stateCall(next, ALL));
         if (success) {
             elect();
             keep();
+            delete partClaims;
         } else {
             vm.assertEq(reason, abi.encodeWithSelector(Payout.NotCovered.selector, expected, available), "refused");
         }
         vm.assertTrue(success == (expected <= available), "accepted");
+    }
+
+    /// Brings a statement in part. It must be accepted if the money does not cover it and no other one is open.
+    function statePart() external {
+        round++;
+        Statement memory next = statement();
+        uint256 available = coin.balanceOf(address(payout)) + payout.settledPrice() + payout.advances();
+        (bool success,) = address(payout).call(inPart(stateCall(next, ALL)));
+        (,, uint256 before,,) = payout.last();
+        bool isUncovered = cost(next.points) > available && cost(next.points) > cost(before);
+        vm.assertTrue(success == (partClaims.length == 0 && isUncovered), "accepted in part");
+        if (!success) return;
+        delete partStated;
+        for (uint256 i = 0; i < 5; i++) {
+            partClaims.push(inPart(claimCall(i)));
+            partStated.push(members[i].points);
+        }
+    }
+
+    function claimPart(uint256 i) public {
+        if (partClaims.length == 0) return;
+        uint256 before = coin.balanceOf(address(payout));
+        (bool success, bytes memory reason) = address(payout).call(partClaims[i % 5]);
+        received[i % 5] += before - coin.balanceOf(address(payout));
+        if (!success) vm.assertEq(reason, abi.encodeWithSelector(Payout.NothingDue.selector), "refused");
     }
 
     /// Claims for a member. The claim must succeed if the member has points that are not settled, and otherwise fail.
@@ -76,16 +105,33 @@ contract History is Run {
         refunded += coin.balanceOf(address(this)) - before;
     }
 
-    /// Claims for all members. Each must then have received the exact price of its points, rounded down.
+    /// Claims for all members. Each must then have received the exact price of its points, rounded down. Of a
+    /// statement that is paid in part, each must have the same fraction, but for a few units of rounding.
     function check() external {
-        uint256 all;
+        (uint256 all, uint256 spare, uint256 asked) = (0, funded - refunded, 0);
         for (uint256 i = 0; i < 5; i++) {
             claim(i);
-            uint256 earned = stated[i] * PRICE / 1e12 - (i * 1e12 / 7) * PRICE / 1e12;
-            vm.assertEq(received[i], earned, "paid to a member");
+            spare -= cost(stated[i]) - cost(i * 1e12 / 7);
+            if (partClaims.length > 0) asked += cost(partStated[i]) - cost(stated[i]);
+        }
+        for (uint256 i = 0; i < 5; i++) {
+            claimPart(i);
+            uint256 earned = cost(stated[i]) - cost(i * 1e12 / 7);
+            if (asked == 0) {
+                vm.assertEq(received[i], earned, "paid to a member");
+            } else {
+                uint256 share = (cost(partStated[i]) - cost(stated[i])) * (spare < asked ? spare : asked) / asked;
+                vm.assertLe(earned, received[i], "paid for the last statement");
+                vm.assertLe(received[i], earned + share + 10, "more than its share");
+                vm.assertLe(earned + share, received[i] + 20, "less than its share");
+            }
             all += received[i];
         }
         vm.assertEq(coin.balanceOf(address(payout)), funded - refunded - all, "left");
+    }
+
+    function cost(uint256 points) private pure returns (uint256) {
+        return points * PRICE / 1e12;
     }
 
     /// Stores the members' claims and points for the current statement.

@@ -193,6 +193,53 @@ contract PayoutTest is Run {
         vm.assertEq(coin.balanceOf(address(payout)), 0, "left");
     }
 
+    function test_HalfOfAStatementsPricePaysEachMemberHalf() public {
+        payout = newSponsor(address(coin), 1000);
+        coin.transfer(address(payout), 2000);
+        earn(0, 3e12);
+        earn(1, 1e12);
+        refused(inPart(claimCall(0)), abi.encodeWithSelector(Payout.NoPart.selector));
+        refused(inPart(stateCall(statement(), 5)), abi.encodeWithSelector(Payout.TooLittleWeight.selector, 67, 60));
+        accepted(inPart(stateCall(statement(), ALL)));
+        vm.assertEq(payout.unearned(), 0, "unearned");
+        accepted(inPart(claimCall(0)));
+        refused(inPart(claimCall(0)), abi.encodeWithSelector(Payout.NothingDue.selector));
+        accepted(inPart(claimCall(1)));
+        vm.assertEq(coin.balanceOf(members[0].account), 1500, "first member");
+        vm.assertEq(coin.balanceOf(members[1].account), 500, "second member");
+
+        // With the other half, the statement is paid in full, and nothing twice.
+        coin.transfer(address(payout), 2000);
+        accepted(stateCall(statement(), ALL));
+        accepted(claimCall(0));
+        accepted(claimCall(1));
+        vm.assertEq(coin.balanceOf(members[0].account), 3000, "first member, in full");
+        vm.assertEq(coin.balanceOf(members[1].account), 1000, "second member, in full");
+    }
+
+    function test_APartTakesNothingFromTheLastStatementAndAdmitsNoEarlierOne() public {
+        payout = newSponsor(address(coin), 1000);
+        coin.transfer(address(payout), 5000);
+        earn(0, 4e12);
+        refused(inPart(stateCall(statement(), ALL)), abi.encodeWithSelector(Payout.Covered.selector));
+        accepted(stateCall(statement(), ALL));
+        bytes memory whole = claimCall(0);
+        earn(0, 1e12);
+        bytes memory earlier = stateCall(statement(), ALL);
+        earn(1, 1e12);
+        accepted(inPart(stateCall(statement(), ALL)));
+        refused(earlier, abi.encodeWithSelector(Payout.PartOpen.selector, 3));
+        refused(inPart(stateCall(statement(), ALL)), abi.encodeWithSelector(Payout.PartOpen.selector, 3));
+
+        // The order of the claims does not matter.
+        accepted(inPart(claimCall(0)));
+        accepted(whole);
+        accepted(inPart(claimCall(0)));
+        accepted(inPart(claimCall(1)));
+        vm.assertEq(coin.balanceOf(members[0].account), 4500, "first member");
+        vm.assertEq(coin.balanceOf(members[1].account), 500, "second member");
+    }
+
     function test_OnlyWhatWasStatedIsPaid() public {
         earn(0, 1e12);
         accepted(stateCall(statement(), ALL));
@@ -293,6 +340,7 @@ contract PayoutTest is Run {
         emit log_named_uint("gas of an offer", vm.lastCallGas().used);
         vm.assertEq(payout.unearned(), 500, "money");
         vm.assertEq(payout.sponsor(), address(this), "sponsor");
+        vm.assertEq(bytes(offers.ticketOf(payout)), bytes("murmur2"), "ticket");
     }
 
     function test_Gas() public {
@@ -316,8 +364,8 @@ contract PayoutTest is Run {
             emit log_named_uint("  claim", claimed);
             emit log_named_uint("  first claim of a member", first);
             if (size > 16) continue;
-            vm.assertLe(stated, 170_000, "gas of a statement");
-            vm.assertLe(claimed, 60_000, "gas of a claim");
+            vm.assertLe(stated, 175_000, "gas of a statement");
+            vm.assertLe(claimed, 62_000, "gas of a claim");
         }
     }
 }

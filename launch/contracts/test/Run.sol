@@ -47,6 +47,35 @@ contract Coin is ERC20("Coin", "COIN") {
     }
 }
 
+/// A token with the rules of USDT on Ethereum: six decimals, no return values, and an allowance changes only from or to
+/// zero.
+contract Dollar {
+    string public symbol = "USD";
+    uint8 public decimals = 6;
+    mapping(address => uint256) public balanceOf;
+    mapping(address => mapping(address => uint256)) public allowance;
+
+    constructor() {
+        balanceOf[msg.sender] = 1e30;
+    }
+
+    function approve(address spender, uint256 amount) external {
+        require(amount == 0 || allowance[msg.sender][spender] == 0);
+        allowance[msg.sender][spender] = amount;
+    }
+
+    function transfer(address to, uint256 amount) external {
+        balanceOf[msg.sender] -= amount;
+        balanceOf[to] += amount;
+    }
+
+    function transferFrom(address from, address to, uint256 amount) external {
+        allowance[from][msg.sender] -= amount;
+        balanceOf[from] -= amount;
+        balanceOf[to] += amount;
+    }
+}
+
 /// A run whose members earn points, and a sponsor that pays them.
 abstract contract Run {
     struct Member {
@@ -156,6 +185,15 @@ abstract contract Run {
     /// A call of `claim` for member `i`.
     function claimCall(uint256 i) internal view returns (bytes memory) {
         return abi.encodeCall(Payout.claim, (members[i].id, members[i].account, members[i].points, proof(i)));
+    }
+
+    /// Turns a call of `state` or `claim` into one of `statePart` or `claimPart`.
+    function inPart(bytes memory call) internal pure returns (bytes memory changed) {
+        bytes4 selector = bytes4(call) == Payout.state.selector ? Payout.statePart.selector : Payout.claimPart.selector;
+        changed = bytes.concat(call);
+        for (uint256 i = 0; i < 4; i++) {
+            changed[i] = selector[i];
+        }
     }
 
     /// The nodes of a StandardMerkleTree. The root is the first, and the leaves are the last, in descending order.

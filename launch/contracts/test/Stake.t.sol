@@ -55,6 +55,27 @@ contract Strategy {
     }
 }
 
+/// Stands in for an `AllocationManager` that has retired `CreateSetParams`.
+contract NewerManager {
+    address public slasher;
+
+    function updateAVSMetadataURI(address, string calldata) external {}
+
+    function createOperatorSets(address, IAllocationManager.CreateSetParamsV2[] calldata sets) external {
+        slasher = sets[0].slasher;
+    }
+}
+
+contract NewerManagerTest is Run {
+    function test_TheContractNamesItselfAsSlasher() public {
+        join(7, 1);
+        start();
+        NewerManager manager = new NewerManager();
+        Stake stake = new Stake(IAllocationManager(address(manager)), payout, new address[](0), "");
+        vm.assertEq(manager.slasher(), address(stake), "slasher");
+    }
+}
+
 /// Runs against EigenLayer's own contracts, which test.sh downloads.
 contract StakeTest is Run {
     uint32 private constant DELAY = 100_800; // 14 days in blocks of 12 seconds
