@@ -4,6 +4,7 @@
 //!
 //! - [`output`]: the output of commands: errors and exit codes, numbers, JSON, progress.
 //! - [`ethereum`]: calls of contracts, through a node of their chain.
+//! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
@@ -22,3 +23,4 @@ pub mod health;
 pub mod news;
 pub mod output;
 pub mod peer_dir;
+pub mod plain;

@@ -12,6 +12,7 @@ use gradient_verify::proof::inference::Inference;
 use observer::commands::{ledger, payout};
 use observer::output::{describe, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
+use observer::plain;
 use serde_json::json;
 use tch::Device;
 use trainer::checkpoint::{Dtype, export_hf_as, export_peft};
@@ -224,6 +225,7 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
         Some(settings) => settings.name,
         None => dir.run_config()?.name,
     };
+    let name = plain::markdown(&name);
     let card = format!(
         "# {name}\n\n\
         This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n\n\
@@ -343,7 +345,7 @@ fn show(vocabulary: &Vocabulary, stream: bool) -> impl FnMut(u32) -> bool {
         // A character may take several tokens. Until all are there, it decodes to the replacement character.
         let whole = text.trim_end_matches('\u{fffd}');
         if let Some(news) = whole.get(shown..) {
-            print!("{news}");
+            print!("{}", plain::for_stdout(news));
             let _ = std::io::stdout().flush();
             shown = whole.len();
         }

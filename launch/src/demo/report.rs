@@ -264,7 +264,7 @@ fn print_report(
         progress.line("  All peers had the same model after every round, bit for bit.");
     }
     progress.head("\nA text by the model");
-    progress.line(&format!("KING.{sample}"));
+    progress.line(&format!("KING.{}", observer::plain::for_terminal(sample)));
     progress.head("\nLoss in nats per token (lower is better)");
     let losses: Vec<f64> = figures.losses().into_iter().map(|(_, loss)| loss).collect();
     if let (Some(first), Some(last)) = (losses.first(), losses.last()) {
