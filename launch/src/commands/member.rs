@@ -188,7 +188,7 @@ struct NetworkOptions {
     /// Receive at most this many bytes per second, such as 20M.
     #[arg(long, env = "MURMUR_MAX_DOWNLOAD", value_name = "BYTES")]
     max_download: Option<Bytes>,
-    /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…); by default to one whose key `murmur payout key` prints.
+    /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…), on any chain, so name one whose key you hold, not a contract wallet or an exchange; by default they pay to one whose key `murmur payout key` prints.
     #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
     payout_address: Option<String>,
 }

@@ -1,17 +1,30 @@
 //! `murmur offer`: a sponsor offers money to a run's members (`launch/contracts/src/Offers.sol`).
 
-use anyhow::Result;
+mod journal;
+mod once;
+mod ticket;
+
+use anyhow::{Result, ensure};
 use clap::Args;
 use coordinatorless::chain::statements::final_points;
-use coordinatorless::evm::{Address, number};
+use coordinatorless::evm::{Address, keccak, number};
 
+use self::journal::Journal;
+use self::once::{Offer, approval};
 use super::ledger::state_after;
 use super::payout::accepted::Accepted;
-use super::payout::sending::{Call, SendArgs};
-use crate::ethereum::{Argument, bytes, call, list};
+use super::payout::contract::cost;
+use super::payout::sending::{Call, Outcome, SendArgs, announce, report, with_advice};
+use crate::ethereum::{Argument, Chain, Node, Token, bytes, call, hex, list};
 use crate::events::Status;
-use crate::output::{thousands, usage};
-use crate::peer_dir::DirArg;
+use crate::output::{complain, describe, thousands, usage};
+use crate::peer_dir::{DirArg, PeerDir};
+
+/// The function of `Offers` that makes an offer.
+pub(super) const OFFER: &str = "offer((bytes32,address,uint256,address),(uint64,bytes32,uint256,bytes32,bytes32),(bytes32,uint256)[],uint256,string)";
+/// Gas of an offer with its approval, and for each byte of its call. It only serves to announce the fee.
+const GAS: u128 = 1_800_000;
+const BYTE_GAS: u128 = 550;
 
 #[derive(Debug, Args)]
 pub struct OfferArgs {
@@ -33,11 +46,17 @@ pub struct OfferArgs {
     /// Pay for points that became final after this round [default: the last signed statement of the ledger]. 0 pays for all.
     #[arg(long, value_name = "R")]
     since: Option<u64>,
-    /// Ticket of the run, with which machines that look for work join it [default: this peer's own].
+    /// Ticket of the run, with which machines that look for work join it [default: this peer's own]. It is published without the peers' IP addresses; `none` publishes no ticket.
     #[arg(long)]
     ticket: Option<String>,
+    /// Publish the IP addresses of the peer that made the ticket, for ever. A run without a relay needs them.
+    #[arg(long)]
+    publish_address: bool,
+    /// Make no offer if this account has made the same one with this peer's directory. Without this option, only an offer that was interrupted or ended with an error is not made twice.
+    #[arg(long, requires = "send")]
+    once: bool,
     /// URL of a node of the token's chain.
-    #[arg(long, value_name = "URL", env = "ETH_RPC_URL")]
+    #[arg(long, value_name = "URL", env = "ETH_RPC_URL", hide_env_values = true)]
     rpc: Option<String>,
     #[command(flatten)]
     dir: DirArg,
@@ -53,11 +72,103 @@ pub fn run(args: &OfferArgs) -> Result<()> {
     if args.send.is_wanted() && args.rpc.is_none() {
         return Err(usage("--send needs --rpc URL, a node of the token's chain"));
     }
+    let key = args.send.key()?;
+    let (offer, statement_cost) = describe_offer(args, &dir)?;
+    let calls = [
+        Call {
+            what: format!("Let the contract take {} of the token", thousands(args.amount)),
+            to: args.token,
+            data: approval(args.offers, args.amount),
+        },
+        Call {
+            what: "Offer the money".to_owned(),
+            to: args.offers,
+            data: offer.data.clone(),
+        },
+    ];
+    let (Some(key), Some(rpc)) = (key, &args.rpc) else {
+        // Printing the calls needs no node, so a failed check is only a warning.
+        let checked = args
+            .rpc
+            .as_ref()
+            .map(|rpc| check(&Node::new(rpc)?, &offer, statement_cost));
+        if let Some(Err(error)) = checked {
+            complain(&format!("check this before you send the calls: {}", describe(&error)));
+        }
+        return report(&calls, &[Outcome::Printed, Outcome::Printed], args.json);
+    };
+    let node = Node::new(rpc)?;
+    let token = check(&node, &offer, statement_cost)?;
+    // The ticket and the newest statement change by themselves, so they do not tell two commands apart.
+    let since = args.since.map_or([0xff; 32], |since| number(since.into()));
+    let name = [&offer.terms[..], &[args.offers.word(), number(args.amount), since]].concat();
+    let mut journal = Journal::open(
+        &dir,
+        Chain::of(&node)?,
+        key.address(),
+        hex(&keccak(name.as_flattened())),
+    )?;
+    journal.choose(args.once);
+    let outcomes = offer.make(&node, &key, &token, &mut journal).map_err(with_advice)?;
+    report(&calls, &outcomes, args.json)?;
+    // Only now does the same command make a second offer: the user has been told of the first.
+    journal.close()
+}
+
+/// Checks that the contracts exist on the node's chain, and announces the offer.
+fn check(node: &Node, offer: &Offer, statement_cost: u128) -> Result<Token> {
+    // A call of an address without code succeeds, and that address would keep the right to take the money.
+    ensure!(
+        node.has_function(offer.offers, OFFER)?,
+        "--offers {} is no contract `Offers` on the chain {}; check the address and --rpc",
+        offer.offers,
+        Chain::of(node)?
+    );
+    let token = Token::read(node, offer.token())?;
+    token.balance(node, offer.offers)?;
+    let (amount, price) = (token.amount(offer.amount), token.amount(offer.price()));
+    let amount = format!("{amount}, at {price} for 1,000,000,000,000 points");
+    announce(node, Some(&token), &amount, GAS + BYTE_GAS * offer.data.len() as u128)?;
+    if let Some(statements) = offer.amount.checked_div(statement_cost) {
+        eprintln!(
+            "covers   {} of the run's statements, at {} each",
+            thousands(statements),
+            token.amount(statement_cost)
+        );
+    }
+    Ok(token)
+}
+
+/// Returns the ticket to publish, and warns of what it opens.
+fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
     let ticket = match &args.ticket {
         Some(ticket) => ticket.clone(),
-        None => Status::of(&dir)?.fresh_ticket(&dir)?.to_owned(),
+        None => Status::of(dir)?.fresh_ticket(dir)?.to_owned(),
     };
-    let accepted = Accepted::read(&dir)?;
+    let Some(ticket) = ticket::without_addresses(&ticket, args.publish_address)? else {
+        return Ok(ticket);
+    };
+    if ticket
+        .peers
+        .iter()
+        .all(|peer| peer.direct.is_empty() && peer.relay.is_none())
+    {
+        complain(
+            "the ticket names no relay, and is published without IP addresses, so `murmur work` may find no peer; --publish-address adds those of one peer",
+        );
+    }
+    if !state_after(dir, None)?.agreed.has_probation {
+        complain(
+            "the ticket lets everybody join, and new members of this run still vote without an audit, so strangers could take the money; `--ticket none` publishes no ticket",
+        );
+    }
+    Ok(ticket.to_string())
+}
+
+/// Returns the offer, and what the run's newest statement would have cost at its price; 0 if that is unknown.
+fn describe_offer(args: &OfferArgs, dir: &PeerDir) -> Result<(Offer, u128)> {
+    let ticket = public_ticket(args, dir)?;
+    let accepted = Accepted::read(dir)?;
     // The new contract starts from a *statement*: the final points of all members after some round, signed by the
     // voters. It pays only for points that became final later.
     let known = |round: u64| args.since.is_none_or(|since| round <= since);
@@ -70,7 +181,7 @@ pub fn run(args: &OfferArgs) -> Result<()> {
             let round = signed.statement.round;
             (
                 signed.statement.words(),
-                final_points(&state_after(&dir, Some(round))?.ledger),
+                final_points(&state_after(dir, Some(round))?.ledger),
             )
         }
         (None, Some(0)) => (accepted.first_words(), Vec::new()),
@@ -79,37 +190,34 @@ pub fn run(args: &OfferArgs) -> Result<()> {
                 "--since {since}: the members have signed no statement about this round or an earlier one; 0 pays for all points"
             )));
         }
-        (None, None) => (accepted.first_words(), accepted.first_points.clone()),
+        (None, None) => (accepted.start_words(), accepted.first_points.clone()),
     };
-    let terms = vec![
+    let terms = [
         dir.checked_config()?.id().0,
         args.token.word(),
         number(args.price),
         args.sponsor.word(),
     ];
     let settled = settled.iter().map(|one| [one.member.0, number(one.points)]);
-    let offer = call(
-        "offer((bytes32,address,uint256,address),(uint64,bytes32,uint256,bytes32,bytes32),(bytes32,uint256)[],uint256,string)",
+    let data = call(
+        OFFER,
         &[
-            Argument::Fixed(terms),
+            Argument::Fixed(terms.to_vec()),
             Argument::Fixed(latest.to_vec()),
             list(settled),
             Argument::Fixed(vec![number(args.amount)]),
             bytes(ticket.as_bytes()),
         ],
     );
-    let approval = [Argument::Fixed(vec![args.offers.word(), number(args.amount)])];
-    let calls = [
-        Call {
-            what: format!("Let the contract take {} of the token", thousands(args.amount)),
-            to: args.token,
-            data: call("approve(address,uint256)", &approval),
-        },
-        Call {
-            what: "Offer the money".to_owned(),
-            to: args.offers,
-            data: offer,
-        },
-    ];
-    args.send.finish(args.rpc.as_deref(), &calls, false, args.json)
+    let points = match &accepted.statements[..] {
+        [.., before, last] => last.statement.points.saturating_sub(before.statement.points),
+        _ => 0,
+    };
+    let offer = Offer {
+        offers: args.offers,
+        terms,
+        amount: args.amount,
+        data,
+    };
+    Ok((offer, cost(points, args.price)))
 }

@@ -4,6 +4,7 @@
 pub mod accepted;
 mod collect;
 pub mod contract;
+mod plan;
 pub mod sending;
 
 use std::cmp::Reverse;
@@ -152,11 +153,13 @@ pub fn to_csv(round: Round, shares: &[Share]) -> Result<String> {
 }
 
 /// Puts an apostrophe before an address that a spreadsheet would run as a formula. Members choose their addresses, so a
-/// member could attack the people who open the table.
+/// member could attack the people who open the table. Semicolons are encoded, because many spreadsheets
+/// begin a new cell there.
 fn without_formula(address: &str) -> String {
+    let address = address.replace(';', "%3B");
     match address.trim_start().starts_with(['=', '+', '-', '@']) {
         true => format!("'{address}"),
-        false => address.to_owned(),
+        false => address,
     }
 }
 
@@ -181,6 +184,7 @@ mod tests {
         let (two, three) = ("02".repeat(32), "03".repeat(32));
         let expected = format!("member,address,points,share,round\n{three},'=1+1,30,0.75,7\n{two},0xabc,10,0.25,7\n");
         assert_eq!(table, expected);
+        assert_eq!(without_formula("x;=1+1;"), "x%3B=1+1%3B");
         assert!(shares(&Ledger::default(), Account::final_points).is_empty());
     }
 }

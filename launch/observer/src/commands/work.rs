@@ -19,9 +19,10 @@ use coordinatorless::ticket::Ticket;
 use coordinatorless::types::RunId;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::payout::accepted::Accepted;
-use super::payout::contract::Contract;
-use crate::ethereum::Node;
+use super::offer::OFFER;
+use super::payout::accepted::AllSeries;
+use super::payout::contract::{Contract, cost};
+use crate::ethereum::{Chain, Node, Refusal, address_of, call};
 use crate::events::Status;
 use crate::output::{Progress, describe, exit, thousands, usage};
 use crate::peer_dir::{ENDS_WITH_STDIN, PeerDir};
@@ -42,8 +43,8 @@ pub struct WorkArgs {
     /// Address of the token in which you want to be paid.
     #[arg(long, value_name = "ADDRESS")]
     token: Address,
-    /// URL of a node of the token's chain. It must answer questions about all past blocks.
-    #[arg(long, value_name = "URL", env = "ETH_RPC_URL")]
+    /// URL of a node of the token's chain.
+    #[arg(long, value_name = "URL", env = "ETH_RPC_URL", hide_env_values = true)]
     rpc: String,
     /// Look for a better run after so many hours.
     #[arg(long, value_name = "HOURS", default_value_t = 24.0)]
@@ -57,6 +58,7 @@ pub struct WorkArgs {
 #[derive(Clone, Debug)]
 struct Offer {
     run: RunId,
+    /// The ticket to try next.
     ticket: String,
     /// Price that all sponsors together pay for 10^12 points, in the token's smallest unit.
     price: u128,
@@ -98,6 +100,8 @@ fn choose<'a>(offers: &'a [Offer], pay: &[f64], present: Option<RunId>) -> Optio
 /// The run in which this machine works.
 struct Job {
     run: RunId,
+    /// The ticket with which the peer joins, unless it returns to the run.
+    ticket: Option<String>,
     peer: Child,
 }
 
@@ -109,6 +113,8 @@ struct Worker<'a> {
     /// Runs that this machine could not join, or in which its peer ended, with the time when this happened. Searches
     /// ignore them for `every`.
     left_out: BTreeMap<RunId, Instant>,
+    /// Tickets with which this machine could not join, in the same way. Another offer may have a better one.
+    failed: BTreeMap<String, Instant>,
 }
 
 /// Works for the best offer until Ctrl-C.
@@ -122,6 +128,7 @@ pub fn run(args: &WorkArgs) -> Result<()> {
         progress: Progress::new(false),
         job: None,
         left_out: BTreeMap::new(),
+        failed: BTreeMap::new(),
     };
     let stopping = on_signal()?;
     // Fails if this machine cannot look for work at all.
@@ -168,6 +175,11 @@ fn on_signal() -> Result<Arc<AtomicBool>> {
     Ok(flag)
 }
 
+/// Whether this machine has a peer of the run, which returns without a ticket.
+fn has_joined(run: RunId) -> bool {
+    PeerDir::default_for(run).is_ok_and(|dir| dir.run_file().is_file())
+}
+
 impl Worker<'_> {
     /// Returns whether the peer has ended by itself. The peer has printed the reason.
     fn has_ended(&mut self) -> Result<bool> {
@@ -175,7 +187,10 @@ impl Worker<'_> {
         if job.peer.try_wait()?.is_none() {
             return Ok(false);
         }
-        self.left_out.insert(job.run, Instant::now());
+        match job.ticket.take().filter(|_| !has_joined(job.run)) {
+            Some(ticket) => self.failed.insert(ticket, Instant::now()),
+            None => self.left_out.insert(job.run, Instant::now()),
+        };
         self.job = None;
         Ok(true)
     }
@@ -184,8 +199,8 @@ impl Worker<'_> {
     fn look(&mut self) -> Result<Instant> {
         let (every, soon) = (self.every, SOON.min(self.every));
         self.left_out.retain(|_, since| since.elapsed() < every);
-        let mut offers = self.offers()?;
-        offers.retain(|offer| !self.left_out.contains_key(&offer.run));
+        self.failed.retain(|_, since| since.elapsed() < every);
+        let offers = self.offers()?;
         let present = self.job.as_ref().map(|job| job.run);
         let Some(offer) = choose(&offers, &pay(&offers, Offer::speed), present) else {
             self.progress
@@ -204,6 +219,7 @@ impl Worker<'_> {
         ));
         self.job = Some(Job {
             run: offer.run,
+            ticket: (!has_joined(offer.run)).then(|| offer.ticket.clone()),
             peer: self.join(offer)?,
         });
         Ok(Instant::now() + soon)
@@ -216,7 +232,7 @@ impl Worker<'_> {
         let mut join = Command::new(program.with_file_name("murmur"));
         join.arg("join");
         // A peer that returns to a run needs no ticket, and the offer's ticket may be false.
-        if !dir.run_file().is_file() {
+        if !has_joined(offer.run) {
             join.arg(&offer.ticket);
         }
         join.arg("--dir").arg(dir.path()).args(&self.args.join);
@@ -226,47 +242,84 @@ impl Worker<'_> {
         join.spawn().context("cannot start `murmur join`")
     }
 
-    /// Reads all runs whose members get money in the wanted token.
+    /// Reads all runs whose members get money in the wanted token, and that this machine may be able to join.
     fn offers(&self) -> Result<Vec<Offer>> {
-        let mut offers: BTreeMap<RunId, Offer> = BTreeMap::new();
-        for (run, contract, ticket) in Node::new(&self.args.rpc)?.offers(self.args.offers)? {
-            let run = RunId(run);
-            // Sponsors can write any ticket.
-            if !ticket.parse::<Ticket>().is_ok_and(|ticket| ticket.run == run) {
-                continue;
-            }
-            match self.price(run, contract) {
-                Ok(0) => {}
-                Ok(price) => {
-                    let offer = offers.entry(run).or_insert(Offer { run, ticket, price: 0 });
-                    offer.price = offer.price.saturating_add(price);
-                }
-                // The present run must not look unpaid because a request has failed.
-                Err(error) if self.job.as_ref().is_some_and(|job| job.run == run) => return Err(error),
-                Err(error) => tracing::debug!("the offer {contract} cannot be read: {}", describe(&error)),
+        let (node, directory) = (Arc::new(Node::new(&self.args.rpc)?), self.args.offers);
+        if !node.has_function(directory, OFFER)? {
+            bail!(
+                "--offers {directory} is no contract `Offers` on the chain {}; check the address and --rpc",
+                Chain::of(&node)?
+            );
+        }
+        // A failed request fails the whole search. Otherwise the present run could look unpaid, and be left.
+        let mut runs: BTreeMap<RunId, Vec<Address>> = BTreeMap::new();
+        for payout in node.payouts(directory)? {
+            if address_of(&node.ask(payout, &call("token()", &[]))?[0]) == self.args.token {
+                let run = RunId(node.ask(payout, &call("run()", &[]))?[0]);
+                runs.entry(run).or_default().push(payout);
             }
         }
-        Ok(offers.into_values().collect())
+        runs.retain(|run, _| !self.left_out.contains_key(run));
+        let mut offers = Vec::new();
+        for (run, payouts) in runs {
+            let price = self.price(&node, run, &payouts)?;
+            if price > 0
+                && let Some(ticket) = self.ticket(&node, run, &payouts)?
+            {
+                offers.push(Offer { run, ticket, price });
+            }
+        }
+        Ok(offers)
     }
 
-    /// Returns the price that a contract pays for 10^12 points; 0 if this machine would get nothing.
-    fn price(&self, run: RunId, address: Address) -> Result<u128> {
-        let contract = Contract::open(&self.args.rpc, address, run)?;
-        let (price, left) = (contract.price()?, contract.unearned()?);
-        if contract.token()? != self.args.token || left == 0 {
-            return Ok(0);
+    /// Returns the newest ticket of a run that has not failed. A ticket works only while one of its peers does.
+    fn ticket(&self, node: &Node, run: RunId, payouts: &[Address]) -> Result<Option<String>> {
+        for payout in payouts.iter().rev() {
+            let ticket = node.ticket(self.args.offers, *payout)?;
+            // Sponsors can write any ticket.
+            if ticket.parse::<Ticket>().is_ok_and(|ticket| ticket.run == run) && !self.failed.contains_key(&ticket) {
+                return Ok(Some(ticket));
+            }
         }
+        Ok(None)
+    }
+
+    /// Returns the price that a run's contracts together pay this machine for 10^12 points.
+    fn price(&self, node: &Arc<Node>, run: RunId, payouts: &[Address]) -> Result<u128> {
+        // If this machine has worked there, it can compare the contracts with the run's records.
         let dir = PeerDir::default_for(run)?;
-        if !dir.path().join("records.redb").is_file() || !dir.run_file().is_file() {
-            return Ok(price);
+        let has_records = dir.path().join("records.redb").is_file() && has_joined(run);
+        let all = match has_records.then(|| AllSeries::read(&dir)).transpose() {
+            Ok(all) => all,
+            Err(error) if self.job.as_ref().is_some_and(|job| job.run == run) => return Err(error),
+            Err(error) => {
+                tracing::debug!(
+                    "the records of run {} cannot be read: {}",
+                    run.short(),
+                    describe(&error)
+                );
+                return Ok(0);
+            }
+        };
+        let mut sum: u128 = 0;
+        for payout in payouts {
+            let contract = Contract::open_at(node.clone(), *payout, run)?;
+            let left = match contract.unearned() {
+                // A sponsor can choose numbers with which the contract's arithmetic overflows.
+                Err(error) if error.downcast_ref().is_some_and(Refusal::is_by_contract) => 0,
+                left => left?,
+            };
+            let price = contract.price()?;
+            let pays = all.as_ref().is_none_or(|all| {
+                let is_behind = contract.round() > all.present.last_round.0.into();
+                let owed = cost(all.present.all_points.saturating_sub(contract.points()), price);
+                (is_behind || all.is_followed_from(&contract.last)) && owed < left
+            });
+            if left > 0 && pays {
+                sum = sum.saturating_add(price);
+            }
         }
-        // This machine has worked there, so it can compare the contract with the run's records.
-        let accepted = Accepted::read(&dir)?;
-        let is_behind = contract.round() > accepted.last_round.0.into();
-        let is_true = is_behind || accepted.words(contract.round()) == Some(contract.last);
-        let owed = accepted.all_points.saturating_sub(contract.points());
-        let is_empty = owed.saturating_mul(price) / 1_000_000_000_000 >= left;
-        Ok(if is_true && !is_empty { price } else { 0 })
+        Ok(sum)
     }
 
     /// Stops the peer in good order.

@@ -1,23 +1,30 @@
 //! `murmur payout state`, `claim`, `slash`, `check` and `key`: contracts learn what the members have signed, pay them,
 //! and destroy money that was at stake for a cheat.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::chain::statements::{
-    convicts, convicts_tree, final_points, points_tree, signing_key, voters_hash,
+    FinalPoints, convicts, convicts_tree, final_points, points_tree, signing_key,
 };
 use coordinatorless::evm::{Address, Word, number};
 use coordinatorless::types::{PeerId, Round};
 use serde_json::json;
 
-use super::accepted::{Accepted, Signed};
-use super::contract::{Contract, claim_call, slash_call, state_call};
-use super::sending::{Call, SendArgs};
+use super::accepted::{AllSeries, Signed};
+use super::contract::{Contract, Funds, claim_call, claim_part_call, slash_call, state_call, state_part_call};
+use super::plan::{Plan, Position, plan};
+use super::sending::{Call, SendArgs, announce};
 use crate::commands::ledger::{find_member, points, state_after};
-use crate::ethereum::{Argument, hex};
-use crate::output::{count, print_json, thousands, usage};
+use crate::ethereum::{Argument, hex, number_of};
+use crate::output::{complain, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
+
+/// Gas of the calls, rounded up from the table in `launch/contracts/README.md`. It only serves to announce the fee.
+const STATE_GAS: u128 = 90_000;
+const VOTER_GAS: u128 = 7_000;
+const CLAIM_GAS: u128 = 100_000;
+const SLASH_GAS: u128 = 280_000;
 
 #[derive(Debug, Subcommand)]
 pub enum ContractCommand {
@@ -53,7 +60,7 @@ pub struct ContractArgs {
     /// Address of the contract.
     contract: Address,
     /// URL of a node of the contract's chain.
-    #[arg(long, value_name = "URL", env = "ETH_RPC_URL")]
+    #[arg(long, value_name = "URL", env = "ETH_RPC_URL", hide_env_values = true)]
     rpc: String,
     #[command(flatten)]
     dir: DirArg,
@@ -66,7 +73,7 @@ pub struct ContractArgs {
 pub struct StateArgs {
     #[command(flatten)]
     contract: ContractArgs,
-    /// Bring no statement about a later round. The contract refuses a statement that its money does not cover.
+    /// Bring no statement about a later round.
     #[arg(long, value_name = "R")]
     round: Option<u64>,
     #[command(flatten)]
@@ -111,50 +118,112 @@ fn open(args: &ContractArgs, dir: &PeerDir) -> Result<Contract> {
     Contract::open(&args.rpc, args.contract, dir.checked_config()?.id())
 }
 
-/// Returns the fewest statements that bring a contract up to date, oldest first. A contract accepts a statement only
-/// from the voters that its previous statement names. If the same voters signed several statements, the last of these
-/// is enough.
-fn missing(contract_round: u128, mut voters: Word, accepted: &[Signed]) -> Vec<&Signed> {
-    let (mut path, mut rest) = (Vec::new(), accepted);
-    while let Some(at) = rest
-        .iter()
-        .rposition(|one| u128::from(one.statement.round.0) > contract_round && voters_hash(&one.voters) == voters)
-    {
-        path.push(&rest[at]);
-        voters = rest[at].statement.voters;
-        rest = &rest[at + 1..];
-    }
-    path
-}
-
 fn state(args: &StateArgs) -> Result<()> {
     let dir = args.contract.dir.find()?;
-    let (contract, accepted) = (open(&args.contract, &dir)?, Accepted::read(&dir)?);
-    let mut statements = &accepted.statements[..];
-    if let Some(last) = args.round {
-        statements = &statements[..statements.partition_point(|signed| signed.statement.round.0 <= last)];
-    }
-    let path = missing(contract.round(), contract.last[4], statements);
-    if path.is_empty() {
-        return nothing_new(&contract, statements, args.contract.json);
-    }
-    let calls = path.into_iter().map(|signed| Call {
-        what: format!("State the ledger after round {}", signed.statement.round),
-        to: contract.address,
-        data: state_call(signed),
+    // The records come first: replaying them takes long, and the contract may change meanwhile.
+    let all = AllSeries::read(&dir)?;
+    let contract = open(&args.contract, &dir)?;
+    let (node, funds) = (contract.node(), contract.funds()?);
+    let mut statements = all.statements();
+    statements.retain(|signed| args.round.is_none_or(|last| signed.statement.round.0 <= last));
+    let patience = contract.ask("PATIENCE()", &[])?;
+    let wait = contract
+        .ask("lastTime()", &[])?
+        .saturating_add(patience)
+        .saturating_sub(node.time()?);
+    let position = Position {
+        round: contract.round(),
+        voters: contract.last[4],
+        is_late: wait == 0,
+        part: funds.part.map_or(0, |part| number_in(&part[0])),
+    };
+    let plan = plan(position, &statements, |signed| {
+        funds.cost(signed.statement.points) <= funds.covered
     });
-    args.send.finish(
-        Some(&args.contract.rpc),
-        &calls.collect::<Vec<_>>(),
-        false,
-        args.contract.json,
-    )
+    let stated = plan
+        .whole
+        .last()
+        .map_or(contract.points(), |signed| signed.statement.points);
+    let is_open = funds.part.is_some() && plan.whole.is_empty();
+    let can_share = funds.pays_parts && !is_open && funds.covered > funds.cost(stated);
+    let part = plan.uncovered.filter(|_| can_share);
+
+    let call = |signed: &Signed, how: &str, data| Call {
+        what: format!("State the ledger after round {}{how}", signed.statement.round),
+        to: contract.address,
+        data,
+    };
+    let mut calls: Vec<Call> = plan
+        .whole
+        .iter()
+        .map(|signed| call(signed, "", state_call(signed)))
+        .collect();
+    calls.extend(part.map(|signed| call(signed, ", in part", state_part_call(signed))));
+    let is_shared = is_open || part.is_some();
+    match obstacle(
+        &plan,
+        &funds,
+        is_shared,
+        if plan.whole.is_empty() { wait } else { patience },
+    ) {
+        Some(obstacle) if calls.is_empty() && !is_shared => bail!(obstacle),
+        Some(obstacle) => complain(&obstacle),
+        None if calls.is_empty() => return nothing_new(&contract, &all, &statements, args.contract.json),
+        None => {}
+    }
+    if !calls.is_empty() {
+        let promised = if part.is_some() {
+            funds.covered
+        } else {
+            funds.cost(stated)
+        };
+        let amount = funds
+            .token
+            .amount(promised.saturating_sub(funds.cost(contract.points())));
+        let gas = |signed: &Signed| STATE_GAS + VOTER_GAS * signed.voters.len() as u128;
+        let gas = plan.whole.iter().copied().chain(part).map(gas).sum();
+        announce(
+            node,
+            Some(&funds.token),
+            &format!("{amount} of the contract's money become the members'"),
+            gas,
+        )?;
+    }
+    args.send.finish_at(Some(node), &calls, false, args.contract.json)
+}
+
+fn number_in(word: &Word) -> u128 {
+    number_of(word).unwrap_or(u128::MAX)
+}
+
+/// Says why a contract cannot take the next statement whole. `wait` is in seconds.
+fn obstacle(plan: &Plan, funds: &Funds, is_shared: bool, wait: u128) -> Option<String> {
+    if let Some(weak) = plan.weak {
+        return Some(format!(
+            "at most two thirds of the votes have signed the statement of round {}, so the contract accepts it only a week after the one before it; run this command again in {}",
+            weak.statement.round,
+            count(wait.div_ceil(3600), "hour")
+        ));
+    }
+    let statement = &plan.uncovered?.statement;
+    let lack = funds
+        .token
+        .amount(funds.cost(statement.points).saturating_sub(funds.covered));
+    let effect = if is_shared {
+        "members share the rest of its money by their points"
+    } else {
+        "it cannot pay for it"
+    };
+    Some(format!(
+        "the contract lacks {lack} for the statement of round {}, so {effect}; a sponsor can send it more",
+        statement.round
+    ))
 }
 
 /// Says why there is no statement for a contract.
-fn nothing_new(contract: &Contract, statements: &[Signed], json: bool) -> Result<()> {
+fn nothing_new(contract: &Contract, all: &AllSeries, statements: &[&Signed], json: bool) -> Result<()> {
     let newest = statements.last().map_or(0, |signed| signed.statement.round.0);
-    if u128::from(newest) > contract.round() {
+    if u128::from(newest) > contract.round() && all.series_of(&contract.last).is_none() {
         return Err(usage(format!(
             "no statement of this run continues from what {} knows, the ledger after round {}; `murmur payout check` tells more",
             contract.address,
@@ -174,65 +243,82 @@ fn nothing_new(contract: &Contract, statements: &[Signed], json: bool) -> Result
 }
 
 /// The error if a contract knows a later round than this peer.
-fn behind(contract: &Contract, accepted: &Accepted) -> anyhow::Error {
+fn behind(contract: &Contract, own: Round, known: u128) -> anyhow::Error {
     usage(format!(
         "this peer's records end with round {}, and {} knows the ledger after round {}; start this peer until it has caught up, or let another member run this command, with --member to collect money",
-        accepted.last_round,
-        contract.address,
-        contract.round()
+        own, contract.address, known
     ))
 }
 
-/// The ledger after the round of the last statement that a contract knows.
+/// Returns the ledger that a statement in a contract describes. The contract checks claims against the statement's
+/// roots alone, so any copy of the records that gives these roots will do.
 ///
 /// # Errors
-/// The contract knows no statement yet, this peer's records end before the contract's last statement, or the members
-/// have not signed that statement (exit code 2).
-fn stated_ledger(contract: &Contract, dir: &PeerDir) -> Result<Ledger> {
-    let (address, round) = (contract.address, contract.round());
-    let accepted = Accepted::read(dir)?;
+/// The contract knows no statement yet, this peer's records end before the statement, or they give another ledger
+/// (exit code 2).
+fn stated_ledger(contract: &Contract, words: &[Word; 5], dir: &PeerDir) -> Result<Ledger> {
+    let (address, round) = (contract.address, number_in(&words[0]));
     if round == 0 {
         return Err(usage(format!(
             "{address} knows no statement of this run yet; bring it one with `murmur payout state {address}`"
         )));
     }
-    if round > accepted.last_round.0.into() {
-        return Err(behind(contract, &accepted));
+    let state = state_after(dir, Some(Round(u64::try_from(round).unwrap_or(u64::MAX))))?;
+    if round > state.agreed.round.0.into() {
+        return Err(behind(contract, state.agreed.round, round));
     }
-    if accepted.words(round) != Some(contract.last) {
+    let ledger = state.ledger;
+    if [
+        points_tree(&final_points(&ledger)).root(),
+        convicts_tree(convicts(&ledger)).root(),
+    ] != [words[1], words[3]]
+    {
         return Err(usage(format!(
             "what {address} knows about round {round} is not what this run's members have signed; `murmur payout check {address}` tells more"
         )));
     }
-    // `round` fits into 64 bits, because it is at most the last round of this peer's records.
-    Ok(state_after(dir, Some(Round(round as u64)))?.ledger)
+    Ok(ledger)
 }
 
 fn claim(args: &ClaimArgs) -> Result<()> {
     let dir = args.contract.dir.find()?;
     let contract = open(&args.contract, &dir)?;
-    let points = final_points(&stated_ledger(&contract, &dir)?);
-    let wanted = match &args.member {
-        _ if args.all => None,
-        Some(digits) => Some(find_member(digits, &points, |one| one.member, "the members with final points")?.member),
-        None => Some(dir.key()?.id()),
+    let funds = contract.funds()?;
+    let points_in = |words| stated_ledger(&contract, words, &dir).map(|ledger| final_points(&ledger));
+    let whole = match contract.round() == 0 && funds.part.is_some() {
+        true => Vec::new(),
+        false => points_in(&contract.last)?,
     };
-    let (tree, mut calls) = (points_tree(&points), Vec::new());
-    let chosen = points
-        .iter()
-        .enumerate()
-        .filter(|(_, one)| wanted.is_none_or(|wanted| one.member == wanted));
-    for (at, one) in chosen {
-        let settled = contract.ask("settled(bytes32)", &[Argument::Fixed(vec![one.member.0])])?;
-        if settled < one.points {
-            calls.push(Call {
-                what: format!("Pay {} for {}", one.account, count(one.points - settled, "point")),
-                to: contract.address,
-                data: claim_call(one, tree.proof(at)),
-            });
+    let part = funds.part.as_ref().map(points_in).transpose()?.unwrap_or_default();
+    let mut members: Vec<PeerId> = whole.iter().chain(&part).map(|one| one.member).collect();
+    members.sort_unstable();
+    members.dedup();
+    match &args.member {
+        _ if args.all => {}
+        Some(digits) => {
+            members = vec![*find_member(
+                digits,
+                &members,
+                |id| *id,
+                "the members with final points",
+            )?]
         }
+        None => members = vec![dir.key()?.id()],
     }
-    if calls.is_empty() && !args.contract.json {
+    let (calls, amount) = claims(&contract, &funds, &members, [&whole, &part])?;
+    if !calls.is_empty() {
+        let amount = format!(
+            "{} from the contract, in {}",
+            funds.token.amount(amount),
+            count(calls.len() as u64, "payment")
+        );
+        announce(
+            contract.node(),
+            Some(&funds.token),
+            &amount,
+            CLAIM_GAS * calls.len() as u128,
+        )?;
+    } else if !args.contract.json {
         println!(
             "Nobody named here has points after round {} that the contract has not paid.",
             contract.round()
@@ -240,7 +326,67 @@ fn claim(args: &ClaimArgs) -> Result<()> {
         return Ok(());
     }
     args.send
-        .finish(Some(&args.contract.rpc), &calls, true, args.contract.json)
+        .finish_at(Some(contract.node()), &calls, true, args.contract.json)
+}
+
+/// Returns the calls that pay `members` for the contract's last statement and for the one that it pays in part, and the
+/// sum of the money. The calls for the last statement come first, because the shares depend on them.
+fn claims(
+    contract: &Contract,
+    funds: &Funds,
+    members: &[PeerId],
+    [whole, part]: [&[FinalPoints]; 2],
+) -> Result<(Vec<Call>, u128)> {
+    let (whole_tree, part_tree) = (points_tree(whole), points_tree(part));
+    let stated = funds.cost(contract.points());
+    let asked = funds
+        .part
+        .map_or(0, |part| funds.cost(number_in(&part[2])).saturating_sub(stated));
+    let spare = funds.covered.saturating_sub(stated).min(asked);
+    let (mut calls, mut shares, mut sum) = (Vec::new(), Vec::new(), 0_u128);
+    for &member in members {
+        let mut settled = contract.ask_about("settled(bytes32)", member)?;
+        let advance = if funds.pays_parts {
+            contract.ask_about("advance(bytes32)", member)?
+        } else {
+            0
+        };
+        let before = funds.cost(settled);
+        let place = |points: &[FinalPoints]| points.iter().position(|one| one.member == member);
+        if let Some(at) = place(whole).filter(|at| whole[*at].points > settled) {
+            let one = &whole[at];
+            calls.push(Call {
+                what: format!("Pay {} for {}", one.account, count(one.points - settled, "point")),
+                to: contract.address,
+                data: claim_call(one, whole_tree.proof(at)),
+            });
+            settled = one.points;
+        }
+        let earned = funds.cost(settled) - before;
+        sum = sum.saturating_add(earned.saturating_sub(advance));
+        // The contract computes the share with 256 bits. Here it is an estimate if 128 are too few.
+        let due = |one: &FinalPoints| {
+            let price = funds.cost(one.points).saturating_sub(funds.cost(settled));
+            let estimate = (price as f64 * spare as f64 / asked as f64) as u128;
+            let share = price.checked_mul(spare).and_then(|product| product.checked_div(asked));
+            share.unwrap_or(estimate).saturating_sub(advance.saturating_sub(earned))
+        };
+        if let Some(at) = place(part).filter(|at| due(&part[*at]) > 0) {
+            let one = &part[at];
+            sum = sum.saturating_add(due(one));
+            shares.push(Call {
+                what: format!(
+                    "Pay {} its share for {}",
+                    one.account,
+                    count(one.points - settled, "point")
+                ),
+                to: contract.address,
+                data: claim_part_call(one, part_tree.proof(at)),
+            });
+        }
+    }
+    calls.extend(shares);
+    Ok((calls, sum))
 }
 
 fn slash(args: &SlashArgs) -> Result<()> {
@@ -252,7 +398,7 @@ fn slash(args: &SlashArgs) -> Result<()> {
             "the operator {operator} has named no member in {address}, so it has nothing at stake there"
         )));
     };
-    let Some((round, proof)) = conviction(&stated_ledger(&contract, &dir)?, member) else {
+    let Some((round, proof)) = conviction(&stated_ledger(&contract, &contract.last, &dir)?, member) else {
         let advice = match conviction(&state_after(&dir, None)?.ledger, member) {
             Some(_) => format!(
                 "; the run has convicted it since, so bring the newest statement with `murmur payout state {address}`"
@@ -275,8 +421,14 @@ fn slash(args: &SlashArgs) -> Result<()> {
         to: address,
         data: slash_call(operator, round, proof),
     }];
+    announce(
+        contract.node(),
+        None,
+        &format!("all that {operator} has put at stake is destroyed"),
+        SLASH_GAS,
+    )?;
     args.send
-        .finish(Some(&args.contract.rpc), &calls, false, args.contract.json)
+        .finish_at(Some(contract.node()), &calls, false, args.contract.json)
 }
 
 /// Returns the round in which a member's work was false, and the proof that a statement about this ledger contains the
@@ -299,22 +451,38 @@ fn key(dir: &PeerDir) -> Result<()> {
 
 fn check(args: &ContractArgs) -> Result<()> {
     let dir = args.dir.find()?;
-    let (contract, accepted) = (open(args, &dir)?, Accepted::read(&dir)?);
-    let round = contract.round();
-    if round > accepted.last_round.0.into() {
-        return Err(behind(&contract, &accepted));
+    let all = AllSeries::read(&dir)?;
+    let contract = open(args, &dir)?;
+    let (round, funds) = (contract.round(), contract.funds()?);
+    if round > all.present.last_round.0.into() {
+        return Err(behind(&contract, all.present.last_round, round));
     }
-    let is_true = accepted.words(round) == Some(contract.last);
+    let series = all.series_of(&contract.last);
+    let (is_true, is_followed) = (series.is_some(), all.is_followed_from(&contract.last));
     // A false sponsor could say that this peer has been paid already.
     let own = dir.key()?.id();
-    let settled = contract.ask("settled(bytes32)", &[Argument::Fixed(vec![own.0])])?;
-    let earned = state_after(&dir, Some(Round(u64::try_from(round).unwrap_or(u64::MAX))))?.ledger;
-    let earned = earned.get(&own).map_or(0, Account::final_points);
-    let (price, left, token) = (contract.price()?, contract.unearned()?, contract.token()?);
+    let settled = contract.ask_about("settled(bytes32)", own)?;
+    let earned = match series.filter(|_| round == 0) {
+        Some(series) => series
+            .first_points
+            .iter()
+            .find(|one| one.member == own)
+            .map_or(0, |one| one.points),
+        None => state_after(&dir, Some(Round(round as u64)))?
+            .ledger
+            .get(&own)
+            .map_or(0, Account::final_points),
+    };
+    let (price, left, token) = (funds.price, contract.unearned()?, funds.token.address);
+    // Members have earned points that the contract does not know yet.
+    let free = funds
+        .covered
+        .saturating_sub(funds.cost(all.present.all_points))
+        .min(left);
     if args.json {
         return print_json(&json!({
             "ledger_matches": is_true, "round": round as u64, "token": token, "price": price.to_string(), "unearned": left.to_string(),
-            "own_points": points(earned), "own_settled": points(settled),
+            "own_points": points(earned), "own_settled": points(settled), "follows_run": is_followed, "for_new_work": free.to_string(),
         }));
     }
     println!("run      {}", dir.run_config()?.name);
@@ -323,6 +491,9 @@ fn check(args: &ContractArgs) -> Result<()> {
         false => println!(
             "ledger   NOT what this run's members have signed about round {round}: do not rely on this contract"
         ),
+    }
+    if is_true && !is_followed {
+        println!("signers  gone: the contract pays what they have signed, but can learn of no later points");
     }
     match settled > earned {
         true => println!("paid     NOT TRUE: it says that you were paid for {settled} points, but you had {earned}"),
@@ -341,6 +512,12 @@ fn check(args: &ContractArgs) -> Result<()> {
         "left     {} for points that the contract does not know yet",
         thousands(left)
     );
+    if is_followed {
+        println!(
+            "free     {} for new work, after all points that members have today",
+            funds.token.amount(free)
+        );
+    }
     println!(
         "This is what the contract says about itself. If you do not know who created it, compare its code with Murmur's."
     );
@@ -349,53 +526,12 @@ fn check(args: &ContractArgs) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use coordinatorless::chain::statements::{FinalPoints, Signer, Statement};
+    use coordinatorless::chain::statements::{Signer, Statement, voters_hash};
     use coordinatorless::evm::{EvmKey, keccak};
     use coordinatorless::types::{Hash, RunId};
     use serde_json::Value;
 
     use super::*;
-
-    fn signed(round: u64, by: u8, names: u8) -> Signed {
-        let voters = |first| {
-            vec![Signer {
-                member: PeerId([first; 32]),
-                address: Address([first; 20]),
-                weight: 1,
-            }]
-        };
-        Signed {
-            statement: Statement {
-                round: Round(round),
-                root: [0; 32],
-                points: 0,
-                convicts: [0; 32],
-                voters: voters_hash(&voters(names)),
-            },
-            voters: voters(by),
-            signatures: vec![None],
-        }
-    }
-
-    #[test]
-    fn a_contract_is_told_only_the_statements_that_name_new_voters_and_the_last_one() {
-        let accepted = [
-            signed(10, 1, 1),
-            signed(20, 1, 1),
-            signed(30, 1, 2),
-            signed(40, 2, 2),
-            signed(50, 2, 3),
-            signed(60, 3, 3),
-        ];
-        let rounds = |round, voters: &Signed| -> Vec<u64> {
-            let path = missing(round, voters.statement.voters, &accepted);
-            path.iter().map(|signed| signed.statement.round.0).collect()
-        };
-        assert_eq!(rounds(0, &signed(0, 1, 1)), [30, 50, 60]);
-        assert_eq!(rounds(30, &signed(30, 1, 2)), [50, 60]);
-        assert!(rounds(60, &signed(60, 3, 3)).is_empty());
-        assert!(rounds(0, &signed(0, 1, 9)).is_empty());
-    }
 
     #[test]
     fn a_conviction_has_the_proof_that_the_contract_expects() {

@@ -2,14 +2,28 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use coordinatorless::evm::{Address, EvmKey};
 use coordinatorless::types::Hash;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::ethereum::{Node, hex};
-use crate::output::{describe, print_json, thousands, usage};
+use crate::ethereum::{Account, Chain, Node, Receipt, Refusal, Token, hex};
+use crate::output::{complain, describe, print_json, thousands, usage};
+
+/// How often a command goes through its calls before it gives up. Only a reorganisation, or another transaction that
+/// comes first, makes it go through them again.
+const PASSES: usize = 5;
+/// Errors by which Murmur's contracts say that a call's work is done.
+const DONE: [&str; 5] = [
+    "NotNewer(uint64,uint64)",
+    "PartOpen(uint64)",
+    "AlreadySettled(uint256,uint256)",
+    "NothingDue()",
+    "AlreadySlashed()",
+];
+/// Advice after an error that leaves open whether a transaction will run.
+const REPEAT: &str = "the same command is safe to run again: it sends nothing twice";
 
 /// Options that decide whether a command sends its calls to contracts, or only prints them.
 #[derive(Debug, Args)]
@@ -29,58 +43,170 @@ pub struct Call {
     pub data: Vec<u8>,
 }
 
+/// What became of a call.
+pub(crate) enum Outcome {
+    /// The user sends the call with another program.
+    Printed,
+    /// The chain shows the call's effect without a transaction of this command.
+    Needless,
+    /// An offer's contract exists, but the node shows no receipt of its transaction.
+    Found(Address),
+    /// The transaction with this hash has succeeded.
+    Sent(String, Receipt),
+    Failed(anyhow::Error),
+}
+
 impl SendArgs {
     pub fn is_wanted(&self) -> bool {
         self.send
+    }
+
+    /// Returns the key that signs, or `None` if the calls are only printed.
+    pub(crate) fn key(&self) -> Result<Option<EvmKey>> {
+        self.key_file.as_deref().filter(|_| self.send).map(read_key).transpose()
     }
 
     /// Sends the calls one after the other, or prints them. Stops at the first call that fails, since later ones may
     /// depend on it. If `are_apart`, the calls are independent, such as payments to several members: then it sends all
     /// of them, and reports the failures at the end.
     ///
+    /// A call whose transaction is lost is sent again, so its contract must refuse to do it twice. `Payout` and `Stake`
+    /// do: they store the last statement, each member's paid points, and each slashing. For the same reason, a command
+    /// that uses this function may be interrupted anywhere and repeated.
+    ///
     /// # Errors
     /// The key file is missing or invalid (exit code 2), or the chain refuses a call.
     pub fn finish(&self, rpc: Option<&str>, calls: &[Call], are_apart: bool, json: bool) -> Result<()> {
-        let sender = match (&self.key_file, rpc) {
-            (Some(path), Some(rpc)) if self.send => Some((read_key(path)?, Node::new(rpc)?)),
-            _ => None,
+        let node = rpc.filter(|_| self.send).map(Node::new).transpose()?;
+        self.finish_at(node.as_ref(), calls, are_apart, json)
+    }
+
+    /// Does the same as [`Self::finish`] with the node that the calls were planned with, so no read goes back in time.
+    pub(crate) fn finish_at(&self, node: Option<&Node>, calls: &[Call], are_apart: bool, json: bool) -> Result<()> {
+        let outcomes = match (node, self.key()?) {
+            (Some(node), Some(key)) if !calls.is_empty() => {
+                send_all(&Account::open(node, &key)?, calls, are_apart).map_err(with_advice)?
+            }
+            _ => calls.iter().map(|_| Outcome::Printed).collect(),
         };
-        let (mut results, mut failures) = (Vec::new(), Vec::new());
-        for Call { what, to, data } in calls {
-            let receipt = match &sender {
-                Some((key, node)) => match node.send(key, *to, data).with_context(|| what.clone()) {
-                    Err(error) if are_apart => {
-                        failures.push(describe(&error));
-                        continue;
-                    }
-                    sent => Some(sent?),
-                },
-                None => None,
+        report(calls, &outcomes, json)
+    }
+}
+
+/// Adds to an error that the command may be repeated.
+pub(crate) fn with_advice(error: anyhow::Error) -> anyhow::Error {
+    anyhow!("{}; {REPEAT}", describe(&error))
+}
+
+/// Says what a command is about to do, on stderr: the chain, the token, the money, and the fee for about `gas`.
+pub(crate) fn announce(node: &Node, token: Option<&Token>, amount: &str, gas: u128) -> Result<()> {
+    let chain = Chain::of(node)?;
+    let fee = chain.fee(node, gas)?;
+    eprintln!("chain    {chain}");
+    if let Some(token) = token {
+        eprintln!("token    {}", token.address);
+    }
+    eprintln!("amount   {amount}\nfee      about {fee}");
+    Ok(())
+}
+
+/// Sends calls until each is in a confirmed block, needless, or has failed.
+fn send_all(account: &Account, calls: &[Call], are_apart: bool) -> Result<Vec<Outcome>> {
+    let mut outcomes: Vec<Option<Outcome>> = calls.iter().map(|_| None).collect();
+    for _ in 0..PASSES {
+        for (call, outcome) in calls.iter().zip(&mut outcomes) {
+            if outcome.is_none() {
+                *outcome = send_one(account, call).with_context(|| call.what.clone())?;
+            }
+            if !are_apart && matches!(outcome, None | Some(Outcome::Failed(_))) {
+                break;
+            }
+        }
+        account.await_confirmations()?;
+        for outcome in &mut outcomes {
+            if let Some(Outcome::Sent(hash, _)) = outcome
+                && account.receipt(hash)?.is_none()
+            {
+                *outcome = None;
+            }
+        }
+        // A contract may have refused a call only because an earlier one is missing.
+        let first_missing = outcomes.iter().position(Option::is_none).unwrap_or(calls.len());
+        for outcome in &mut outcomes[first_missing..] {
+            outcome.take_if(|outcome| !matches!(outcome, Outcome::Sent(..)));
+        }
+        let is_stopped = !are_apart && outcomes.iter().any(|one| matches!(one, Some(Outcome::Failed(_))));
+        if is_stopped || outcomes.iter().all(Option::is_some) {
+            return Ok(outcomes.into_iter().map_while(|outcome| outcome).collect());
+        }
+    }
+    bail!("the transactions failed or were replaced {PASSES} times; another program may be using this account")
+}
+
+/// Sends a call unless the contract would refuse it. Returns `None` if the call must be tried again.
+fn send_one(account: &Account, call: &Call) -> Result<Option<Outcome>> {
+    let transaction = match account.prepare(call.to, &call.data, account.next_nonce()?) {
+        Ok(transaction) => transaction,
+        Err(error) => {
+            return match error.downcast_ref::<Refusal>() {
+                Some(refusal) if DONE.iter().any(|done| refusal.is(done)) => Ok(Some(Outcome::Needless)),
+                Some(_) => Ok(Some(Outcome::Failed(error))),
+                None => Err(error),
             };
-            let (gas, offered) = receipt.map_or((None, None), |receipt| (Some(receipt.gas), receipt.offered));
-            results.push(json!({
-                "what": what, "to": to, "data": hex(data), "gas": gas.map(|gas| gas as u64), "contract": offered,
-            }));
-            match gas {
-                _ if json => {}
-                Some(gas) => println!("{what}: done, for {} gas", thousands(gas)),
-                None => println!("{what}. Send this to {to}:\n{}", hex(data)),
+        }
+    };
+    complain(&format!("sending the transaction {}", transaction.hash));
+    let receipt = account.deliver(&transaction)?;
+    Ok(receipt.map(|receipt| Outcome::Sent(transaction.hash, receipt)))
+}
+
+/// Prints what became of the calls.
+///
+/// # Errors
+/// A call has failed.
+pub(crate) fn report(calls: &[Call], outcomes: &[Outcome], json: bool) -> Result<()> {
+    let (mut results, mut failures) = (Vec::new(), Vec::new());
+    for (Call { what, to, data }, outcome) in calls.iter().zip(outcomes) {
+        let mut result = json!({"what": what, "to": to, "data": hex(data), "gas": null, "contract": null});
+        let line = match outcome {
+            Outcome::Printed => format!("{what}. Send this to {to}:\n{}", hex(data)),
+            Outcome::Needless => format!("{what}: was done already"),
+            Outcome::Found(contract) => {
+                result["contract"] = json!(contract);
+                format!("{what}: was done already\nThe money is in the contract {contract}.")
             }
-            if let Some(contract) = offered.filter(|_| !json) {
-                println!("The money is in the contract {contract}.");
+            Outcome::Sent(hash, Receipt { gas, offered }) => {
+                (result["gas"], result["contract"]) = (json!(*gas as u64), json!(offered));
+                result["transaction"] = Value::from(hash.as_str());
+                let place = offered.map(|contract| format!("\nThe money is in the contract {contract}."));
+                format!("{what}: done, for {} gas{}", thousands(*gas), place.unwrap_or_default())
             }
+            Outcome::Failed(error) => {
+                failures.push(format!("{what}: {}", describe(error)));
+                continue;
+            }
+        };
+        match json {
+            true => results.push(result),
+            false => println!("{line}"),
         }
-        if json {
-            print_json(&json!({"calls": results}))?;
-        }
-        match failures.is_empty() {
-            true => Ok(()),
-            false => bail!("{}", failures.join("; ")),
-        }
+    }
+    if json {
+        print_json(&json!({"calls": results}))?;
+    }
+    match failures.is_empty() {
+        true => Ok(()),
+        false => bail!("{}", failures.join("; ")),
     }
 }
 
 fn read_key(path: &Path) -> Result<EvmKey> {
+    let is_key = |text: &str| Hash::from_hex(text.trim().trim_start_matches("0x")).is_some();
+    if path.to_str().is_some_and(is_key) && !path.exists() {
+        return Err(usage(
+            "--key-file takes the name of a file, not the secret key itself; write the key into a file",
+        ));
+    }
     let text =
         std::fs::read_to_string(path).map_err(|error| usage(format!("cannot read {}: {error}", path.display())))?;
     let secret = Hash::from_hex(text.trim().trim_start_matches("0x")).and_then(|secret| EvmKey::new(&secret.0));

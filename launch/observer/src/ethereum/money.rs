@@ -1,0 +1,149 @@
+//! Names a chain and a token, and writes amounts in whole coins.
+
+use std::fmt;
+
+use anyhow::{Context, Result};
+use coordinatorless::evm::Address;
+use coordinatorless::notice::printable;
+use serde_json::json;
+
+use super::abi::{Argument, call, number_of, text_of};
+use super::node::Node;
+use super::provider::Refusal;
+use crate::output::thousands;
+
+/// A chain, by its id (EIP-155).
+#[derive(Clone, Copy, Debug)]
+pub struct Chain(pub u128);
+
+impl Chain {
+    /// # Errors
+    /// The node does not answer.
+    pub fn of(node: &Node) -> Result<Self> {
+        node.number("eth_chainId", &json!([])).map(Self)
+    }
+
+    /// Whether this is a developer's own chain, such as anvil's. It makes blocks only for transactions.
+    pub(super) fn is_local(self) -> bool {
+        matches!(self.0, 1337 | 31337)
+    }
+
+    /// Writes what an amount of gas costs now, rounded up to two digits.
+    ///
+    /// # Errors
+    /// The node does not answer.
+    pub fn fee(self, node: &Node, gas: u128) -> Result<String> {
+        let fee = gas.saturating_mul(node.number("eth_gasPrice", &json!([]))?);
+        let step = 10_u128.pow(fee.max(10).ilog10() - 1);
+        Ok(format!(
+            "{} {}",
+            whole(fee.div_ceil(step).saturating_mul(step), 18),
+            self.names().1
+        ))
+    }
+
+    /// Returns the names of the chain and of the currency of its fees.
+    fn names(self) -> (&'static str, &'static str) {
+        match self.0 {
+            1 => ("Ethereum", "ETH"),
+            10 => ("OP Mainnet", "ETH"),
+            137 => ("Polygon", "POL"),
+            8453 => ("Base", "ETH"),
+            42161 => ("Arbitrum One", "ETH"),
+            11_155_111 => ("Sepolia, for tests", "ETH"),
+            _ => ("", "of the chain's own currency"),
+        }
+    }
+}
+
+impl fmt::Display for Chain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.names().0 {
+            "" => write!(f, "{}", self.0),
+            name => write!(f, "{} ({name})", self.0),
+        }
+    }
+}
+
+/// A token (ERC-20). Its creator chooses the symbol, so only the address identifies it.
+pub struct Token {
+    pub address: Address,
+    symbol: String,
+    decimals: Option<u8>,
+}
+
+impl Token {
+    /// Reads a token's symbol and decimals. A token need have neither.
+    ///
+    /// # Errors
+    /// The node does not answer.
+    pub fn read(node: &Node, address: Address) -> Result<Self> {
+        let optional = |function| match node.answer(address, &call(function, &[])) {
+            Err(error) if error.is::<Refusal>() => Ok(Vec::new()),
+            answer => answer,
+        };
+        let symbol = text_of(&optional("symbol()")?).filter(|symbol| (1..=16).contains(&symbol.len()));
+        let decimals = optional("decimals()")?.first_chunk().and_then(number_of);
+        Ok(Self {
+            address,
+            symbol: printable(symbol.as_deref().unwrap_or("tokens")),
+            decimals: decimals.and_then(|decimals| decimals.try_into().ok()),
+        })
+    }
+
+    /// Writes an amount of the token's smallest unit in whole tokens, such as `1,250.5 USDT`.
+    pub fn amount(&self, units: u128) -> String {
+        match self.decimals {
+            Some(decimals) => format!("{} {}", whole(units, decimals), self.symbol),
+            None => format!("{} of the token's smallest unit", thousands(units)),
+        }
+    }
+
+    /// # Errors
+    /// The node does not answer, or the address is no token.
+    pub fn balance(&self, node: &Node, owner: Address) -> Result<u128> {
+        self.ask(node, "balanceOf(address)", &[owner])
+    }
+
+    /// Returns how much of the owner's money `spender` may take.
+    ///
+    /// # Errors
+    /// The node does not answer, or the address is no token.
+    pub fn allowance(&self, node: &Node, owner: Address, spender: Address) -> Result<u128> {
+        self.ask(node, "allowance(address,address)", &[owner, spender])
+    }
+
+    fn ask(&self, node: &Node, function: &str, accounts: &[Address]) -> Result<u128> {
+        let accounts = Argument::Fixed(accounts.iter().map(|account| account.word()).collect());
+        let answer = node.ask(self.address, &call(function, &[accounts]));
+        let answer = answer.with_context(|| format!("cannot read the token {}", self.address))?;
+        Ok(number_of(&answer[0]).unwrap_or(u128::MAX))
+    }
+}
+
+/// Writes `units / 10^decimals` exactly.
+fn whole(units: u128, decimals: u8) -> String {
+    let one = 10_u128.checked_pow(decimals.into());
+    let (whole, rest) = one.map_or((0, units), |one| (units / one, units % one));
+    match rest {
+        0 => thousands(whole),
+        _ => {
+            let rest = format!("{rest:0width$}", width = decimals.into());
+            format!("{}.{}", thousands(whole), rest.trim_end_matches('0'))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn amounts_are_written_exactly_in_whole_tokens() {
+        assert_eq!(whole(50_000_000, 6), "50");
+        assert_eq!(whole(1_250_500_000, 6), "1,250.5");
+        assert_eq!(whole(50_000_000, 18), "0.00000000005");
+        assert_eq!((whole(0, 6), whole(1200, 0)), ("0".to_owned(), "1,200".to_owned()));
+        assert_eq!(whole(1, 40), format!("0.{}1", "0".repeat(39)));
+    }
+}
