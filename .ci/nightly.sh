@@ -29,6 +29,10 @@ nightly() {
   rust_tests long
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"
   step "contracts" "$root/launch/contracts/pay.sh" "$binary"
+  step "contracts: killed commands" "$root/launch/contracts/pay.sh" "$binary" --killed
+  step "contracts: signers that are gone" "$root/launch/contracts/gone.sh" "$binary"
+  step "contracts: pay with the released ones" "$root/launch/contracts/pay.sh" "$binary" --released
+  step "contracts: work with the released ones" "$root/launch/contracts/work.sh" "$binary" --released
 
   for scenario in smoke churn partition regroup byzantine restart clocks; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100

@@ -1,7 +1,8 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # tools.sh sets `forge`; the script that sources this one sets `place` and `program`
-# A chain of this machine alone, with a coin, the directory of offers, and runs to pay. Sourced by pay.sh and work.sh after tools.sh.
-anvil=$(tool anvil) cast=$(tool cast)
+# A chain of this machine alone, with a coin, the directory of offers, and runs to pay. Sourced after tools.sh.
+anvil=$(tool anvil) cast=direct_cast
+direct_cast() { ETH_RPC_URL=$chain "$(tool cast)" "$@"; }
 
 fail() {
   echo "$*" >&2
@@ -11,23 +12,56 @@ fail() {
 # created ADDRESS N: the contract that an account or a contract creates with its transaction number N.
 created() { "$cast" compute-address "$1" --nonce "$2" | grep -o '0x[0-9a-fA-F]*'; }
 
-# begin_chain: starts the chain, and sets `coin`, `offers`, and `sponsor`, whose key is in $place/key.
+free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
+
+# The contracts of protocol 15 may be on real chains for ever.
+readonly RELEASE=249ccc7
+
+# begin_chain [--released]: starts the chain, and sets `coin`, `offers`, and `sponsor`, whose key is in $place/key. Murmur reaches the chain
+# through test/provider.py, and `cast` directly, at `chain`.
 begin_chain() {
-  local port contract
-  port=$(python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
-  export ETH_RPC_URL=http://127.0.0.1:$port
-  "$anvil" --host 127.0.0.1 --port "$port" --silent 9>&- & # without the lock of tools.sh
+  local port contract directory=src/Offers.sol
+  if [[ "${1:-}" == --released ]]; then
+    mkdir src/released
+    for contract in Offers Payout; do
+      git -C "$source" show "$RELEASE:./src/$contract.sol" >"src/released/$contract.sol" || skip "git lacks the commit $RELEASE"
+    done
+    directory=src/released/Offers.sol
+  fi
+  port=$(free_port)
+  chain=http://127.0.0.1:$port
+  # Murmur waits for no confirmations on a chain with anvil's own id.
+  "$anvil" --host 127.0.0.1 --port "$port" --chain-id 777 --silent 9>&- & # without the lock of tools.sh
   until "$cast" chain-id >/dev/null 2>&1; do
     kill -0 $! 2>/dev/null || fail "the chain has ended before it began"
+    sleep 0.1
+  done
+  port=$(free_port)
+  export ETH_RPC_URL=http://127.0.0.1:$port/v3/SECRET
+  python3 test/provider.py "$chain" "$port" 9>&- &
+  until "$(tool cast)" rpc test_faults >/dev/null 2>&1; do
+    kill -0 $! 2>/dev/null || fail "the provider has ended before it began"
     sleep 0.1
   done
   # The first account of every such chain, with its known key.
   sponsor=0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266
   echo ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80 >"$place/key"
-  for contract in Coin Offers; do
+  for contract in Dollar "$directory:Offers"; do
     "$cast" send --private-key "$(<"$place/key")" --create "$("$forge" inspect "$contract" bytecode)" >/dev/null
   done
   coin=$(created "$sponsor" 0) offers=$(created "$sponsor" 1)
+}
+
+balance() { "$cast" call "$coin" 'balanceOf(address)(uint256)' "$1" | cut -d' ' -f1; }
+
+# has_met FAULT...: fails unless the provider has shown Murmur each of these faults.
+has_met() {
+  local fault faults
+  faults=$("$(tool cast)" rpc test_faults)
+  for fault in "$@"; do
+    [[ "$faults" == *"$fault"* ]] || fail "the provider has shown no $fault: $faults"
+  done
+  echo "the provider's faults: $faults"
 }
 
 # offer PRICE AMOUNT OPTIONS...: offers money to the members of a run.
@@ -35,7 +69,7 @@ offer() {
   "$program" offer --offers "$offers" --token "$coin" --price "$1" --amount "$2" --sponsor "$sponsor" --send --key-file "$place/key" "${@:3}"
 }
 
-readonly LOCAL=(--relay none --bind 127.0.0.1:0 --threads 1 --device cpu)
+LOCAL=(--relay none --bind 127.0.0.1:0 --threads 1 --device cpu)
 
 # found NAME OPTIONS...: creates a run with short rounds, whose points are final soon.
 found() {

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Lets a run pay its members. Four peers train, and one of them cheats. On a chain of this machine alone, two sponsors pay the others at
 # different prices, and the cheat's operator loses its money at stake. In a second run, all members are replaced.
-# Usage: pay.sh MURMUR [--short], where MURMUR is the built program. --short leaves out the second run, which takes minutes. Exits
+# Usage: pay.sh MURMUR [--short | --released | --killed], where MURMUR is the built program. Each option leaves out the second run, which
+# takes minutes. --released uses the contracts of protocol 15. --killed also kills each sending command at each of its requests. Exits
 # with 3 if the tools cannot be downloaded.
 program=$(readlink -f "$1") length=${2:-}
-[[ -z "$length" || "$length" == --short ]] || { echo "usage: pay.sh MURMUR [--short]" >&2 && exit 2; }
+[[ "$length" =~ ^(|--short|--released|--killed)$ ]] || { echo "usage: pay.sh MURMUR [--short | --released | --killed]" >&2 && exit 2; }
 source "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
 source "$source/chain.sh"
 
@@ -27,15 +28,41 @@ murmur() { "$program" "$@" --dir "$dir"; }
 points() { murmur payout --round "$1" --csv | awk -F, 'NR > 1 { print $1, $2, $3 }'; }
 last=$(murmur ledger verify --json | grep -o '"records":[0-9]*' | cut -d: -f2)
 
-begin_chain
-balance() { "$cast" call "$coin" 'balanceOf(address)(uint256)' "$1" | cut -d' ' -f1; }
+begin_chain "$length"
 send() { murmur "$@" --send --key-file "$place/key"; }
+# killed CONTRACT:CALL ARGUMENTS...: checks that a command changes the answer to a call, and the sponsor's money, once however it is killed.
+killed() {
+  [[ "$length" == --killed ]] || return 0
+  python3 test/interrupt.py "$chain" "$dir" "$sponsor" "$1" "$(money_of "$sponsor")" -- \
+    "$program" "${@:2}" --dir "$dir" --send --key-file "$place/key"
+}
+money_of() { echo "$coin:$("$cast" calldata 'balanceOf(address)' "$1")"; }
+# refuses TEXT COMMAND...: checks that a command fails with this text, and shows no secret of the provider's URL.
+refuses() {
+  local said
+  ! said=$("${@:2}" 2>&1) || fail "${*:2} has succeeded: $said"
+  [[ "$said" == *"$1"* && "$said" != *SECRET* ]] || fail "${*:2} has said: $said"
+}
+
+# ---- mistakes cost nothing
+
+terms=(--price 1 --sponsor "$sponsor" --ticket none)
+refuses "is no contract" send offer --offers "$sponsor" --token "$coin" --amount 1 "${terms[@]}"
+refuses "cannot read the token" send offer --offers "$offers" --token "$sponsor" --amount 1 "${terms[@]}"
+refuses "has only 1,000,000,000,000,000,000,000,000 USD" send offer --offers "$offers" --token "$coin" --amount "2$(printf %030d 0)" "${terms[@]}"
+[[ "$("$cast" nonce "$sponsor")" == 2 ]] || fail "a refused offer has sent a transaction"
+[[ "$("$program" offer --help && "$program" work --help && "$program" payout claim --help)" != *SECRET* ]] || fail "--help shows the URL"
+# The token refuses to raise an allowance that an earlier attempt has left.
+"$cast" send --private-key "$(<"$place/key")" "$coin" 'approve(address,uint256)' "$offers" 1 >/dev/null
+killed "$(money_of "$(created "$offers" 1)")" offer --offers "$offers" --token "$coin" --amount 50 "${terms[@]}"
 
 # ---- two sponsors: one pays for all points, the other for those after the first statement
 
 readonly PRICES=(7300000000000 3100000000000) MONEY=1000000000000000000000
 offer "${PRICES[0]}" "$MONEY" --since 0 --ticket none --dir "$dir"
 early=$(created "$offers" 1)
+offer "${PRICES[0]}" "$MONEY" --since 0 --ticket none --dir "$dir" --once | grep "in the contract $early"
+[[ "$("$cast" nonce "$offers")" == 2 && "$(balance "$early")" == "$MONEY" ]] || fail "the money was not offered exactly once"
 # known CONTRACT: the round of the last statement that a contract knows.
 known() { "$cast" call "$1" 'last()(uint64,bytes32,uint256,bytes32,bytes32)' | head -n1 | cut -d' ' -f1; }
 # The first statement after which somebody has final points.
@@ -63,13 +90,45 @@ check() {
 send payout claim "$early" --all
 check "$middle" "${PRICES[0]}" "$middle" 0 1
 for contract in "$early" "$late"; do
+  [[ "$contract" == "$late" ]] || killed "$contract:$("$cast" calldata 'last()')" payout state "$contract"
   send payout state "$contract"
+  [[ "$contract" == "$late" ]] || killed "$(money_of "$contract")" payout claim "$contract" --all
   send payout claim "$contract" --all
   murmur payout check "$contract"
 done
 newest=$(known "$late")
 ((newest > middle)) || fail "no statement came after round $middle"
 check "$newest" "${PRICES[0]}" "$middle" "${PRICES[1]}" 2
+
+# ---- an offer of half of a statement's price, twice
+
+readonly DEAR=7300000000000000 # 7300 for a point
+# gains: the account of each member with new points between the rounds `from` and `to`, and their price.
+gains() { awk 'NR == FNR { had[$1] = $3; next } $3 > had[$1] { print $2, ($3 - had[$1]) * 7300 }' <(echo none && points "$from") <(points "$to"); }
+# Finds the newest statement with new points for several members. An offer's call has the round that it starts from.
+from=$newest to=$newest
+while (($(gains | wc -l) < 2)); do
+  to=$from
+  from=$((16#$(ETH_RPC_URL=$chain murmur offer --offers "$offers" --token "$coin" --amount 1 "${terms[@]}" --since $((to - 1)) 2>/dev/null | tail -n1 | cut -c315-330)))
+done
+half=$(gains | awk '{ sum += $2 } END { printf "%d", sum / 2 }')
+for _ in 1 2; do offer "$DEAR" "$half" --since "$from" --ticket none --dir "$dir"; done
+small=$(created "$offers" 3)
+[[ "$(balance "$small") $(balance "$(created "$offers" 4)")" == "$half $half" ]] || fail "the same offer was not made twice"
+if [[ "$length" == --released ]]; then
+  refuses "so it cannot pay for it" send payout state "$small"
+else
+  declare -A had
+  while read -r account _; do had[$account]=$(balance "$account"); done < <(gains)
+  send payout state "$small"
+  send payout claim "$small" --all
+  while read -r account price; do
+    got=$(($(balance "$account") - ${had[$account]}))
+    ((2 * got == price)) || fail "$account got $got for points that cost $price"
+  done < <(gains)
+  send payout claim "$small" --all | grep "^Nobody"
+  echo "half of a statement's price has paid each of ${#had[@]} members half"
+fi
 
 cheat=$(grep -o '"cheats":\["[0-9a-f]*' "$place/report.json" | grep -o '[0-9a-f]*$') || true
 [[ -n "$cheat" ]] || fail "nobody was caught: $(<"$place/report.json")"
@@ -87,7 +146,11 @@ stake=$(created "$sponsor" "$("$cast" nonce "$sponsor")")
   'constructor(address,address,address[],string)' "$eigen" "$late" '[]' '' >/dev/null
 "$cast" send --unlocked --from "$eigen" "$stake" \
   'registerOperator(address,address,uint32[],bytes)' "$sponsor" "$stake" '[0]' "0x$cheat" >/dev/null
+lie=$(murmur payout slash "$stake" "$sponsor" | tail -n1 | cut -c75-138)
+killed "$stake:$("$cast" calldata 'slashed(address,uint64)' "$sponsor" "0x$lie")" payout slash "$stake" "$sponsor"
 send payout slash "$stake" "$sponsor"
+refuses "already slashed" send payout slash "$stake" "$sponsor"
+has_met "429 as JSON" "429 as HTML" "502 after sending" lag reorganisation
 
 # refund CONTRACT...: lets four weeks pass, and checks that the sponsor gets the rest of each contract back.
 refund() {
@@ -102,7 +165,7 @@ refund() {
   echo "the sponsors have the rest of their money back"
 }
 
-if [[ "$length" == --short ]]; then
+if [[ -n "$length" ]]; then
   refund "$early" "$late"
   exit
 fi
@@ -114,7 +177,7 @@ found old-1 --set membership.round_batches=7 --set training.max_inner_steps=1 --
   --set membership.weight_delay=1 --set membership.weight_window=4 --set timing.train_secs=4.0
 peers=($!) dir=$place/old-1
 offer "${PRICES[0]}" "$MONEY" --since 0 --ticket none --dir "$dir"
-lasting=$(created "$offers" 3)
+lasting=$(created "$offers" 5)
 for name in old-2 old-3 new-1 new-2 new-3 new-4; do
   "$program" join "$(murmur ticket)" --dir "$place/$name" "${LOCAL[@]}" >"$place/$name.log" 2>&1 9>&- &
   peers+=($!)

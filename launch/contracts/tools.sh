@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Installs forge, anvil, cast, the Solidity compiler and OpenZeppelin's contracts into Murmur's cache, copies the contracts
 # there, and makes that folder the current one. The first run downloads 220 MB; later ones need no network. Exits with 3 if the
-# tools cannot be downloaded. Sourced by test.sh, lint.sh, pay.sh and work.sh.
+# tools cannot be downloaded. Sourced by the other scripts here.
 set -Eeuo pipefail
 trap '((BASH_SUBSHELL > 0)) || echo "${BASH_SOURCE[0]##*/}, line $LINENO: exit code $? of: $BASH_COMMAND" >&2' ERR
 source=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)

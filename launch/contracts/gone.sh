@@ -1,0 +1,66 @@
+#!/usr/bin/env bash
+# Lets half of a run's signers leave for good. Its earned money can still be claimed, a new sponsor can pay the new signers, and `murmur work`
+# gets past the ticket of the peer that is gone. Usage: gone.sh MURMUR, where MURMUR is the built program. Exits with 3 if the tools cannot
+# be downloaded.
+program=$(readlink -f "$1")
+# shellcheck source=tools.sh
+source "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
+# shellcheck source=chain.sh
+source "$source/chain.sh"
+
+place=$(mktemp -d)
+trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$place"' EXIT
+begin_chain ""
+readonly PRICE=1000000000000000 MONEY=1000000000000000000000
+murmur() { "$program" "$@" --dir "$place/heir"; }
+send() { murmur "$@" --send --key-file "$place/key"; }
+field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
+pass_rounds() { murmur wait --until "round>=$(($(murmur status --json | field round) + $1))" --timeout 300; }
+
+# A round counts as a day, so the members give up on their signers after 48 rounds.
+found founder --set rewards.nominal_round_secs=86400 --set rewards.flops_per_token=1000000000 --set membership.finality_rounds=4 \
+  --set membership.weight_delay=1 --set training.max_inner_steps=5
+peers=($!)
+offer "$PRICE" "$MONEY" --since 0 --ticket none --dir "$place/founder"
+old=$(created "$offers" 1)
+stale=$("$program" ticket --dir "$place/founder")
+for name in second third heir; do
+  "$program" join "$stale" --dir "$place/$name" "${LOCAL[@]}" >"$place/$name.log" 2>&1 9>&- &
+  peers+=($!)
+done
+murmur wait --until 'members>=4' --timeout 120
+# No voter has more than a quarter of the weight, so four that have worked have the same. A statement then names them.
+have_worked() { murmur ledger show --json | python3 -c 'import json, sys; sys.exit(sum(one["tokens"] > 0 for one in json.load(sys.stdin)["members"]) < 4)'; }
+deadline=$((SECONDS + 120))
+until have_worked; do
+  ((SECONDS < deadline)) || fail "not all members work: $(murmur status)"
+  pass_rounds 1
+done
+pass_rounds 18
+# Two leave, one soon after the other. So the run goes on, but no statement names the remaining voters in between.
+for at in 0 1; do
+  kill "${peers[at]}"
+  murmur wait --until "members<=$((3 - at))" --timeout 120
+done
+pass_rounds 52
+
+send payout state "$old"
+send payout claim "$old" --all
+[[ "$(balance "$old")" != "$MONEY" ]] || fail "nobody was paid for the statements of the first signers"
+checked=$(murmur payout check "$old" --json)
+[[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True False" ]] || fail "check says: $checked; $(tail -n 20 "$place/heir.log")"
+echo "the money that the first signers have stated was paid"
+
+offer "$PRICE" "$MONEY" --publish-address --dir "$place/heir"
+new=$(created "$offers" 2)
+pass_rounds 16
+send payout state "$new"
+send payout claim "$new"
+[[ "$(balance "$new")" != "$MONEY" ]] || fail "a new sponsor has paid nothing"
+echo "a new sponsor pays for the statements of the new signers"
+
+offer "$PRICE" 1 --ticket "$stale" --publish-address --dir "$place/heir"
+XDG_DATA_HOME=$place/data "$program" work --offers "$offers" --token "$coin" -- "${LOCAL[@]}" >"$place/work.log" 2>&1 9>&- &
+murmur wait --until 'members>=3' --timeout 300 || fail "nobody came: $(tail -n 20 "$place/work.log")"
+[[ "$(grep -c "working in run" "$place/work.log")" == 2 ]] || fail "the newest ticket was not tried first: $(<"$place/work.log")"
+echo "a machine has joined with the older ticket that still works"
