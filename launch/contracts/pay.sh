@@ -16,7 +16,8 @@ trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$place"' EXIT
 
 seq -f "line %g: the quick brown fox jumps over the lazy dogs" 4000 >"$place/text.txt"
 # On two cores an audit can take three rounds. Its verdict must still come in time, because points become final only after three verdicts.
-(cd "$place" && "$program" demo --text text.txt --dir demo --cheat skip --rounds 54 --json \
+# No peer is killed: without a third of the signers, no statement would be accepted until that peer has caught up.
+(cd "$place" && "$program" demo --text text.txt --dir demo --cheat skip --kill none --rounds 54 --json \
   --set model.dim=64 --set model.layers=2 --set model.heads=2 --set model.ffn=128 --set training.seq_len=64 \
   --set training.max_inner_steps=1000 --set membership.round_batches=8000 \
   --set timing.train_secs=1.0 --set timing.collect_secs=3.0 --set timing.fetch_secs=1.5 \

@@ -90,7 +90,7 @@ def main():
                 break
         last += 1
     assert kills > 10, f"only {kills} runs were killed"
-    print(f"{' '.join(command[1:3])}: killed {kills} times, at {last - 1} requests; the money moved once each time")
+    print(f"{' '.join(filter(str.isalpha, command[1:3]))}: killed {kills} times, at {last - 1} requests; the money moved once each time")
 
 
 if __name__ == "__main__":
