@@ -44,7 +44,8 @@ fn facts(command: &str, help: &str) -> Vec<String> {
         let text = words.join(" ");
         let between = |open, close| Some(text.split_once(open)?.1.split_once(close)?.0);
         let mut add = |kind: &str, value: &str| facts.push(format!("{command} {option} {kind} {value}"));
-        if let Some(variable) = between("[env: ", '=') {
+        // The help shows a variable's value after `=`, unless the value is secret.
+        if let Some(variable) = between("[env: ", ']').and_then(|text| text.split('=').next()) {
             add("variable", variable);
         }
         // A default of several words is a description, which may be reworded.
