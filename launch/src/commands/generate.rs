@@ -1,6 +1,6 @@
 //! `murmur generate` and `export`.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -12,6 +12,7 @@ use gradient_verify::proof::inference::Inference;
 use observer::commands::{ledger, payout};
 use observer::output::{describe, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
+use observer::plain;
 use serde_json::json;
 use tch::Device;
 use trainer::checkpoint::{Dtype, export_hf_as, export_peft};
@@ -225,6 +226,7 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
         Some(settings) => settings.name,
         None => dir.run_config()?.name,
     };
+    let name = plain::markdown(&name);
     let card = format!(
         "# {name}\n\n\
         This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n\n\
@@ -344,27 +346,10 @@ fn show(vocabulary: &Vocabulary, stream: bool) -> impl FnMut(u32) -> bool {
         // A character may take several tokens. Until all are there, it decodes to the replacement character.
         let whole = text.trim_end_matches('\u{fffd}');
         if let Some(news) = whole.get(shown..) {
-            print!("{}", for_output(news, std::io::stdout().is_terminal()));
+            print!("{}", plain::for_stdout(news));
             let _ = std::io::stdout().flush();
             shown = whole.len();
         }
         true
-    }
-}
-
-/// Returns a model's text as it is printed. It must not control a terminal, but files and pipes get it unchanged.
-fn for_output(text: &str, is_terminal: bool) -> String {
-    let is_replaced = |c: char| is_terminal && c.is_control() && c != '\n' && c != '\t';
-    text.replace(is_replaced, "\u{fffd}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_model_cannot_control_the_terminal() {
-        assert_eq!(for_output("a\u{1b}[2J\n\tb", true), "a\u{fffd}[2J\n\tb");
-        assert_eq!(for_output("a\u{1b}[2J", false), "a\u{1b}[2J");
     }
 }
