@@ -92,7 +92,8 @@ fn a_run_is_served_live_and_read_only_and_to_no_foreign_page() {
     );
     assert!(get(&address, "/ticket.svg", &address).1.contains("<svg"));
     assert_eq!(get(&address, "/", "evil.example").0, 403);
-    assert_eq!(get(&address, "/ticket.svg", "evil.example").0, 403);
+    assert_eq!(get(&address, "/metrics", "evil.example").0, 403);
+    assert_eq!(get(&address, "/ticket.svg", "host.docker.internal").0, 403);
     assert_eq!(get(&address, "/metrics", "host.docker.internal:8642").0, 200);
     let mut head = BufReader::new(live())
         .lines()

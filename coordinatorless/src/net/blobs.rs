@@ -163,7 +163,9 @@ impl Blobs {
                         let Some(client) = clients.get(&message.connection_id) else {
                             continue;
                         };
-                        sent.fetch_add(message.size, Ordering::Relaxed);
+                        if gate.is_member(&client.peer) {
+                            sent.fetch_add(message.size, Ordering::Relaxed);
+                        }
                         let (rank, upload, closed) = (gate.rank(&client.peer), upload.clone(), client.closed.clone());
                         let mut places = [&client.place, &places[rank as usize]].into_iter();
                         let place = places.find_map(|places| places.clone().try_acquire_owned().ok());

@@ -77,7 +77,12 @@ async fn ask<T>(
 ) -> Result<T, JoinError> {
     let (mut wrong, mut last, mut failures) = (None, String::from("no peers"), Vec::new());
     for peer in peers {
-        match request_patiently(net, *peer, &request, RESPONSE_TIMEOUT).await {
+        // While other peers are left, asking them is faster than asking this one again.
+        let answer = match peers.last() == Some(peer) {
+            true => request_patiently(net, *peer, &request, RESPONSE_TIMEOUT).await,
+            false => net.request(*peer, request.clone(), RESPONSE_TIMEOUT).await,
+        };
+        match answer {
             Ok(Response::Unknown) => last = format!("{} does not know the run", peer.short()),
             Ok(response) => match read(response) {
                 Ok(found) => return Ok(found),

@@ -668,10 +668,13 @@ async fn fetch_all(
     progress: &Progress,
 ) -> Result<AgreedConfig> {
     let has_relay = local.relay.as_deref() != Some("none");
-    let peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
+    let mut peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
     let agreed = join::agreed_config(net, ticket, &peers)
         .await
         .map_err(|error| explain_join(error, has_relay))?;
+    // The peer that has answered comes first, since the others may be gone.
+    let reached = net.reached();
+    peers.sort_by_key(|peer| !reached.contains(peer));
     let config = &agreed.settings;
     progress.line(&format!("The run is called {}.", config.name));
     capacity::must_fit_in_memory(config, local)?;

@@ -8,7 +8,7 @@ use coordinatorless::types::{Hash, PeerId};
 use observer::output::{Bytes, Progress};
 use tokio::time::sleep;
 
-/// How long a download waits for its first bytes.
+/// How long a download waits for its first bytes, for each provider.
 const FIRST_BYTES: Duration = Duration::from_secs(20);
 /// How long a download that has begun may be interrupted: long enough for a router to restart.
 const INTERRUPTION: Duration = Duration::from_secs(600);
@@ -45,7 +45,7 @@ pub async fn download(
             let bytes = net.get(hash).await?;
             return bytes.with_context(|| format!("{} was downloaded, but is missing in the store", hash.short()));
         }
-        held = until_stalled(net, hash, &mut meter) => held,
+        held = until_stalled(net, hash, FIRST_BYTES * providers.len() as u32, &mut meter) => held,
     };
     let text = match held {
         0 => format!(
@@ -64,9 +64,9 @@ pub async fn download(
 }
 
 /// Returns how many bytes of a blob this peer has, once they have stopped arriving.
-async fn until_stalled(net: &Net, hash: Hash, meter: &mut impl FnMut(u64)) -> u64 {
+async fn until_stalled(net: &Net, hash: Hash, first: Duration, meter: &mut impl FnMut(u64)) -> u64 {
     let mut held = net.held(hash).await;
-    let mut pace = Pace::new(if held == 0 { FIRST_BYTES } else { INTERRUPTION });
+    let mut pace = Pace::new(if held == 0 { first } else { INTERRUPTION });
     while pace.wait(sleep(TICK)).await.is_some() {
         let before = std::mem::replace(&mut held, net.held(hash).await);
         if before == 0 && held > 0 {

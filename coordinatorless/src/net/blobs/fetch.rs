@@ -189,7 +189,9 @@ impl Blobs {
     ) -> Result<bool, u64> {
         let mut growing = TURN.0;
         while let Some(provider) = providers.pop_front() {
+            let have_others_failed = attempts.iter().any(|(peer, _)| *peer != provider);
             let (turn, answer) = match providers.is_empty() {
+                true if deadline.is_none() && have_others_failed => (TURN.1, PAUSE),
                 true => (Duration::MAX, PAUSE),
                 false => (deadline.map_or(growing, |deadline| deadline / TURNS), ANSWER),
             };
@@ -207,6 +209,14 @@ impl Blobs {
                 }
                 Ok(Err(attempt)) => attempt.to_string(),
                 Err(_) => {
+                    if deadline.is_none() && turn >= TURN.1 {
+                        // Providers that failed get another chance, or a slow one would have the fetch to itself.
+                        let failed = attempts.iter().map(|(peer, _)| *peer);
+                        let again: Vec<PeerId> = failed
+                            .filter(|peer| *peer != provider && !providers.contains(peer))
+                            .collect();
+                        providers.extend(again);
+                    }
                     providers.push_back(provider);
                     growing = (2 * growing).min(TURN.1);
                     format!("it took longer than {turn:?}")

@@ -137,9 +137,9 @@ fn router(site: Arc<Site>) -> Router {
 /// Unless the page is public, refuses requests whose `Host` header is a domain name. Otherwise another page in the same browser could read this one
 /// (DNS rebinding). Also forbids the page to load anything from other servers.
 async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
-    // Prometheus in a container asks by name. The metrics contain no ticket, key or address.
-    let is_open = site.is_public || request.uri().path() == "/metrics";
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    // Prometheus in a container asks by a name, such as `host.docker.internal`.
+    let is_open = site.is_public || (request.uri().path() == "/metrics" && host.is_some_and(is_internal));
     if !is_open && !host.is_some_and(is_address) {
         return (
             StatusCode::FORBIDDEN,
@@ -154,6 +154,12 @@ async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> R
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     response
+}
+
+/// Returns whether a `Host` header has a name that nobody can register on the internet.
+fn is_internal(host: &str) -> bool {
+    let name = host.split(':').next().unwrap_or_default();
+    !name.contains('.') || name.ends_with(".internal")
 }
 
 /// Returns whether a `Host` header is an IP address or `localhost`, with or without a port.
