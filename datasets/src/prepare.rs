@@ -539,7 +539,10 @@ fn arrivals(files: &[SourceFile], dir: &Path) -> mpsc::IntoIter<Result<PathBuf, 
                 Place::Here(path) => Ok(path),
                 Place::There(url) => {
                     let path = dir.join(format!("{index}.download"));
-                    source::fetch(&file.name, &url, file.bytes, &path).map(|()| path)
+                    source::hub::fetch(&file.name, &url, file.bytes, &path).map(|()| {
+                        source::fetch_index(&file.name, &path);
+                        path
+                    })
                 }
             };
             let failed = arrived.is_err();

@@ -111,12 +111,11 @@ pub fn find(sources: &[PathBuf], name: &Path) -> Result<Option<Place>, SourceErr
     Ok(None)
 }
 
-/// Downloads a source file to `to`. `bytes` is its size, if that is known. If it is a file of tokens with an index of
-/// Megatron beside it, downloads that to `to` with the extension `idx`.
-pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<(), SourceError> {
-    hub::fetch(name, url, bytes, to)?;
+/// If the remote file `name` has tokens, and an index of Megatron lies beside it, downloads that index. `to` is the
+/// path of the file's own download, and the index gets the same path with the extension `idx`.
+pub fn fetch_index(name: &Path, to: &Path) {
     if name.extension().is_none_or(|extension| extension != "bin") {
-        return Ok(());
+        return;
     }
     let (index, to) = (name.with_extension("idx"), to.with_extension("idx"));
     let fetched = list(std::slice::from_ref(&index)).and_then(|mut found| match found.files.pop() {
@@ -142,7 +141,6 @@ pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<()
         // Fails only if there is no such file.
         let _ = fs::remove_file(&to);
     }
-    Ok(())
 }
 
 /// Returns the name of a file or folder in messages and in the list of sources.

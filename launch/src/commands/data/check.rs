@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use datasets::provenance::{self, SourceEntry};
-use datasets::source::{self, Place};
+use datasets::source::{self, Place, hub};
 use datasets::{BlockError, Dataset, Manifest, Part, Provenance, Vocabulary};
 use observer::output::{Bytes, count, print_json, thousands, usage};
 use rand::seq::SliceRandom;
@@ -106,7 +106,8 @@ impl Original {
             Some(Place::There(url)) => {
                 let folder = tempfile::tempdir().context("there is no temporary folder")?;
                 let path = folder.path().join("original");
-                source::fetch(Path::new(&entry.name), &url, Some(entry.bytes), &path)?;
+                hub::download(Path::new(&entry.name), &url, entry.bytes, &path)?;
+                source::fetch_index(Path::new(&entry.name), &path);
                 Ok(Self {
                     path,
                     _downloaded: Some(folder),
