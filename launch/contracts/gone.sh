@@ -59,7 +59,7 @@ send payout claim "$new"
 [[ "$(balance "$new")" != "$MONEY" ]] || fail "a new sponsor has paid nothing"
 echo "a new sponsor pays for the statements of the new signers"
 
-offer "$PRICE" 1 --ticket "$stale" --publish-address --dir "$place/heir"
+offer "$PRICE" 1 --ticket "$stale" --dir "$place/heir"
 XDG_DATA_HOME=$place/data "$program" work --offers "$offers" --token "$coin" -- "${LOCAL[@]}" >"$place/work.log" 2>&1 9>&- &
 murmur wait --until 'members>=3' --timeout 300 || fail "nobody came: $(tail -n 20 "$place/work.log")"
 [[ "$(grep -c "working in run" "$place/work.log")" == 2 ]] || fail "the newest ticket was not tried first: $(<"$place/work.log")"

@@ -60,9 +60,35 @@ killed "$(money_of "$(created "$offers" 1)")" offer --offers "$offers" --token "
 # ---- two sponsors: one pays for all points, the other for those after the first statement
 
 readonly PRICES=(7300000000000 3100000000000) MONEY=1000000000000000000000
-offer "${PRICES[0]}" "$MONEY" --since 0 --ticket none --dir "$dir"
+first=(offer "${PRICES[0]}" "$MONEY" --since 0 --ticket none --dir "$dir")
+# The chain loses the offer after it was reported, so --once makes it again.
+snapshot=$("$cast" rpc evm_snapshot)
+"${first[@]}"
+"$cast" rpc evm_revert "$snapshot" >/dev/null
+"${first[@]}" --once
 early=$(created "$offers" 1)
-offer "${PRICES[0]}" "$MONEY" --since 0 --ticket none --dir "$dir" --once | grep "in the contract $early"
+"${first[@]}" --once | grep "in the contract $early"
+journal=$(echo "$dir"/offers/*.json)
+cp "$journal" "$place/journal"
+# unfinished NONCE TRANSACTION: lets the journal say that this transaction was signed for the first offer.
+unfinished() {
+  python3 -c '
+import json, sys
+entry = json.load(sys.stdin)[0]
+json.dump([{**entry, "contract": None, "nonce": int(sys.argv[1]), "transactions": sys.argv[2:]}], sys.stdout)' "$@" <"$place/journal" >"$journal"
+}
+# Another transaction took the nonce, and a contract with the same terms exists.
+unfinished 2 "0x$(printf %064d 1)"
+refuses "it is uncertain whether" "${first[@]}"
+# If its own transaction has failed, the offer is made, whichever contracts exist.
+snapshot=$("$cast" rpc evm_snapshot)
+unfinished 2 "$("$cast" send --async --gas-limit 99999 --private-key "$(<"$place/key")" "$offers" 'absent()')"
+"${first[@]}" | grep "in the contract $(created "$offers" 2)"
+"$cast" rpc evm_revert "$snapshot" >/dev/null
+# The node has dropped earlier transactions. This comes last, because the provider may still undo the command's approval.
+unfinished 99 "0x$(printf %064d 1)"
+refuses "the offer has the nonce 99" "${first[@]}"
+cp "$place/journal" "$journal"
 [[ "$("$cast" nonce "$offers")" == 2 && "$(balance "$early")" == "$MONEY" ]] || fail "the money was not offered exactly once"
 # known CONTRACT: the round of the last statement that a contract knows.
 known() { "$cast" call "$1" 'last()(uint64,bytes32,uint256,bytes32,bytes32)' | head -n1 | cut -d' ' -f1; }
@@ -88,7 +114,17 @@ check() {
   echo "after round $1, $paid members have exactly what their points are worth"
 }
 
-send payout claim "$early" --all
+# store CONTRACT SLOT NUMBER: changes a variable of a payout contract.
+store() { "$cast" rpc anvil_setStorageAt "$1" "$2" "$("$cast" to-uint256 "$3")" >/dev/null; }
+readonly PART_ROUND=0x8 ADVANCES=0xe
+if [[ "$length" != --released ]]; then
+  # An open part that is newer than the records holds up no earned money.
+  store "$early" "$PART_ROUND" 1000000
+  send payout claim "$early" --all 2>&1 | grep "claiming only for the statement of round $middle"
+  store "$early" "$PART_ROUND" 0
+else
+  send payout claim "$early" --all
+fi
 check "$middle" "${PRICES[0]}" "$middle" 0 1
 for contract in "$early" "$late"; do
   [[ "$contract" == "$late" ]] || killed "$contract:$("$cast" calldata 'last()')" payout state "$contract"
@@ -129,6 +165,10 @@ else
   done < <(gains)
   send payout claim "$small" --all | grep "^Nobody"
   echo "half of a statement's price has paid each of ${#had[@]} members half"
+  # Somebody's old advance uses up the limit of the shares.
+  send payout state "$(created "$offers" 4)"
+  store "$(created "$offers" 4)" "$ADVANCES" "$half"
+  refuses "a share was not paid in full" send payout claim "$(created "$offers" 4)" --all
 fi
 
 cheat=$(grep -o '"cheats":\["[0-9a-f]*' "$place/report.json" | grep -o '[0-9a-f]*$') || true

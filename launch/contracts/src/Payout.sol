@@ -110,8 +110,10 @@ contract Payout is ReentrancyGuardTransient {
     error NoPart();
     /// @notice The money covers the whole statement, or the statement adds nothing to pay: call `state`.
     error Covered();
-    /// @notice The member has received all that the money allows.
+    /// @notice The member has received its whole share.
     error NothingDue();
+    /// @notice The member's share waits until those with an advance for the last statement have called `claim`.
+    error HeldBack(uint256 due);
 
     /// @param terms What the sponsor offers.
     /// @param latest The run's latest statement. If there is none yet, all fields but `voters` are zero.
@@ -177,9 +179,10 @@ contract Payout is ReentrancyGuardTransient {
         uint256 asked = cost(part.points) - cost(last.points);
         uint256 spare = Math.min(asked, Math.saturatingSub(covered(), cost(last.points)));
         uint256 share = Math.mulDiv(Math.saturatingSub(cost(points), cost(settled[member])), spare, asked);
+        if (share <= advance[member]) revert NothingDue();
         // All advances together stay within `spare`, so the money for the last statement is never touched.
-        uint256 amount = Math.min(Math.saturatingSub(share, advance[member]), Math.saturatingSub(spare, advances));
-        if (amount == 0) revert NothingDue();
+        uint256 amount = Math.min(share - advance[member], Math.saturatingSub(spare, advances));
+        if (amount == 0) revert HeldBack(share - advance[member]);
         (advance[member], advances) = (advance[member] + amount, advances + amount);
         token.safeTransfer(account, amount);
     }

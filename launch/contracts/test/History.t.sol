@@ -85,7 +85,8 @@ contract History is Run {
         uint256 before = coin.balanceOf(address(payout));
         (bool success, bytes memory reason) = address(payout).call(partClaims[i % 5]);
         received[i % 5] += before - coin.balanceOf(address(payout));
-        if (!success) vm.assertEq(reason, abi.encodeWithSelector(Payout.NothingDue.selector), "refused");
+        if (success || bytes4(reason) == Payout.HeldBack.selector) return;
+        vm.assertEq(reason, abi.encodeWithSelector(Payout.NothingDue.selector), "refused");
     }
 
     /// Claims for a member. The claim must succeed if the member has points that are not settled, and otherwise fail.

@@ -240,6 +240,24 @@ contract PayoutTest is Run {
         vm.assertEq(coin.balanceOf(members[1].account), 500, "second member");
     }
 
+    function test_AnOldAdvanceHoldsBackAShareUntilItsClaim() public {
+        payout = newSponsor(address(coin), 1000);
+        coin.transfer(address(payout), 500);
+        earn(0, 1e12);
+        accepted(inPart(stateCall(statement(), ALL)));
+        accepted(inPart(claimCall(0)));
+        coin.transfer(address(payout), 800);
+        accepted(stateCall(statement(), ALL));
+        bytes memory whole = claimCall(0);
+        earn(1, 1e12);
+        accepted(inPart(stateCall(statement(), ALL)));
+        refused(inPart(claimCall(1)), abi.encodeWithSelector(Payout.HeldBack.selector, 300));
+        accepted(whole);
+        accepted(inPart(claimCall(1)));
+        vm.assertEq(coin.balanceOf(members[0].account), 1000, "first member");
+        vm.assertEq(coin.balanceOf(members[1].account), 300, "second member");
+    }
+
     function test_OnlyWhatWasStatedIsPaid() public {
         earn(0, 1e12);
         accepted(stateCall(statement(), ALL));

@@ -49,7 +49,7 @@ pub struct OfferArgs {
     /// Ticket of the run, with which machines that look for work join it [default: this peer's own]. It is published without the peers' IP addresses; `none` publishes no ticket.
     #[arg(long)]
     ticket: Option<String>,
-    /// Publish the IP addresses of the peer that made the ticket, for ever. A run without a relay needs them.
+    /// Publish this peer's IP addresses, and that of its relay, for ever. A run needs them unless its relay has a name.
     #[arg(long)]
     publish_address: bool,
     /// Make no offer if this account has made the same one with this peer's directory. Without this option, only an offer that was interrupted or ended with an error is not made twice.
@@ -145,7 +145,8 @@ fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
         Some(ticket) => ticket.clone(),
         None => Status::of(dir)?.fresh_ticket(dir)?.to_owned(),
     };
-    let Some(ticket) = ticket::without_addresses(&ticket, args.publish_address)? else {
+    let own = args.publish_address.then(|| dir.key()).transpose()?;
+    let Some(ticket) = ticket::without_addresses(&ticket, own.map(|key| key.id()))? else {
         return Ok(ticket);
     };
     if ticket
@@ -154,7 +155,7 @@ fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
         .all(|peer| peer.direct.is_empty() && peer.relay.is_none())
     {
         complain(
-            "the ticket names no relay, and is published without IP addresses, so `murmur work` may find no peer; --publish-address adds those of one peer",
+            "the ticket names no relay, and is published without IP addresses, so `murmur work` may find no peer; --publish-address adds those of this peer",
         );
     }
     if !state_after(dir, None)?.agreed.has_probation {

@@ -95,6 +95,7 @@ pub(super) fn reason(data: &[u8]) -> String {
         "NoPart()",
         "Covered()",
         "NothingDue()",
+        "HeldBack(uint256)",
         "AlreadySlashed()",
         "WrongSigner(address,address)",
         "ERC20InsufficientBalance(address,uint256,uint256)",

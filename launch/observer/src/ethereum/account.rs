@@ -177,6 +177,14 @@ impl<'a> Account<'a> {
         Ok(self.outcome(hash)?.flatten())
     }
 
+    /// Whether a transaction is in a block, where its call has failed.
+    ///
+    /// # Errors
+    /// The node does not answer.
+    pub fn has_failed(&self, hash: &str) -> Result<bool> {
+        Ok(matches!(self.outcome(hash)?, Some(None)))
+    }
+
     /// Returns `None` if the node knows no block with the transaction, and `Some(None)` if its call failed there.
     fn outcome(&self, hash: &str) -> Result<Option<Option<Receipt>>> {
         let receipt = match self.node.request("eth_getTransactionReceipt", &json!([hash])) {

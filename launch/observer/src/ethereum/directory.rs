@@ -49,23 +49,36 @@ impl Node {
         Ok(text_of(&data).unwrap_or_default())
     }
 
-    /// Reads the log entry of an offer: from all blocks if the provider allows that, else from the offer's own block.
     fn logged_ticket(&self, offers: Address, payout: Address) -> Result<Vec<u8>> {
+        from_hex(&self.logged(offers, payout, "data")?).context("the node's log of the offer has no data")
+    }
+
+    /// Returns the hash of the transaction that has created a payout contract.
+    ///
+    /// # Errors
+    /// The node does not answer, or lacks the offer's block or its log.
+    pub fn creation(&self, offers: Address, payout: Address) -> Result<String> {
+        self.logged(offers, payout, "transactionHash")
+    }
+
+    /// Reads a field of an offer's log entry: from all blocks if the provider allows that, else from the offer's block.
+    fn logged(&self, offers: Address, payout: Address, field: &str) -> Result<String> {
         let topics = json!([offered(), Value::Null, hex(&payout.word())]);
         let read = |from: u128, to: u128| {
             let filter = json!({"fromBlock": tag(from), "toBlock": tag(to), "address": offers, "topics": topics});
             let logs = self.request("eth_getLogs", &json!([filter]))?;
-            logs[0]["data"]
+            logs[0][field]
                 .as_str()
-                .and_then(from_hex)
+                .map(str::to_owned)
                 .context("the node has no log of the offer")
         };
         let newest = self.block()?;
         read(0, newest).or_else(|_| {
-            // A binary search finds the first block in which the payout contract exists.
+            // A binary search finds the first block in which the payout contract exists. It goes back in growing steps,
+            // because most nodes keep the state of recent blocks only.
             let (mut before, mut after) = (0, newest);
             while after - before > 1 {
-                let middle = before.midpoint(after);
+                let middle = before.midpoint(after).max(after.saturating_sub(newest - after + 1));
                 match self.code_at(payout, middle)?.is_empty() {
                     true => before = middle,
                     false => after = middle,

@@ -51,6 +51,11 @@ impl Refusal {
         self.data.starts_with(&keccak(error.as_bytes())[..4])
     }
 
+    /// Returns the contract's error with its values, as the contract has encoded it.
+    pub(crate) fn data(&self) -> &[u8] {
+        &self.data
+    }
+
     /// Whether a contract has refused, and not the node.
     pub fn is_by_contract(&self) -> bool {
         !self.data.is_empty() || self.says(&["revert"])

@@ -24,7 +24,7 @@ pub struct Entry {
     pub earlier: usize,
     pub transactions: Vec<String>,
     /// The offer's contract, once the user has been told of it.
-    contract: Option<Address>,
+    pub contract: Option<Address>,
 }
 
 /// The offers of one account on one chain.
@@ -88,11 +88,11 @@ impl Journal {
     }
 
     /// Decides whether this command continues an earlier offer, and tells the user. It continues one that was never
-    /// reported. With `once`, it also takes a reported one for its own.
+    /// reported. With `once`, it also continues a reported one, which the chain may have lost.
     pub fn choose(&mut self, once: bool) {
         let last = self.entries.iter().rposition(|entry| entry.name == self.name);
         match last.map(|last| self.entries[last].contract) {
-            Some(Some(contract)) if once => (self.own, self.made) = (last, Some(contract)),
+            Some(Some(_)) if once => self.own = last,
             Some(Some(contract)) => complain(&format!(
                 "this account has made the same offer before, in {contract}; this is a further one (--once prevents that)"
             )),
@@ -119,18 +119,18 @@ impl Journal {
         self.own.map(|own| self.entries[own].clone())
     }
 
-    /// The contract of this command's offer, if it is known.
-    pub fn made(&self) -> Option<Address> {
-        self.made
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     pub fn set_made(&mut self, contract: Address) {
         self.made = Some(contract);
     }
 
-    /// Whether a contract belongs to an offer that was reported.
+    /// Whether a contract belongs to another offer that was reported.
     pub fn knows(&self, contract: Address) -> bool {
-        self.entries.iter().any(|entry| entry.contract == Some(contract))
+        let mut entries = self.entries.iter().enumerate();
+        entries.any(|(at, entry)| Some(at) != self.own && entry.contract == Some(contract))
     }
 
     /// Stores a transaction of this command's offer. It is on the disk when this function returns.
@@ -145,6 +145,7 @@ impl Journal {
                 contract: None,
             });
         }
+        self.entries[own].contract = None;
         let transactions = &mut self.entries[own].transactions;
         if !transactions.iter().any(|known| known == transaction) {
             transactions.push(transaction.to_owned());

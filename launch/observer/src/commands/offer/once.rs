@@ -2,8 +2,8 @@
 //!
 //! 1. The offer's nonce is in the [`Journal`] before its transaction leaves this machine.
 //! 2. Every later transaction for this offer has the same nonce, also in a repeated command. The chain runs at most one.
-//! 3. The offer gets a new nonce only when a confirmed block has used the old one, and the chain shows no contract
-//!    from it. A missing receipt is no proof of that, since nodes lag and forget.
+//! 3. The offer gets a new nonce only when a confirmed block has used the old one, and the offer has failed there
+//!    or no contract can be from it. A missing receipt is no proof of that, since nodes lag and forget.
 //! 4. An approval moves no money and sets an absolute amount, so it may be repeated. Each step reads the allowance.
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,7 +12,7 @@ use coordinatorless::evm::{Address, EvmKey, Word, number};
 use super::journal::{Entry, Journal};
 use crate::commands::payout::sending::Outcome;
 use crate::ethereum::{Account, Argument, Node, Token, address_of, call, number_of};
-use crate::output::complain;
+use crate::output::{complain, count};
 
 /// Most steps of one command. It takes up to four if nothing goes wrong.
 const STEPS: usize = 12;
@@ -47,9 +47,6 @@ impl Offer {
     /// became of the approval and of the offer.
     pub fn make(&self, node: &Node, key: &EvmKey, token: &Token, journal: &mut Journal) -> Result<[Outcome; 2]> {
         let mut approved = Outcome::Needless;
-        if let Some(contract) = journal.made() {
-            return Ok([approved, Outcome::Found(contract)]);
-        }
         let (account, own) = (Account::open(node, key)?, key.address());
         for _ in 0..STEPS {
             let entry = journal.entry();
@@ -62,7 +59,8 @@ impl Offer {
                     match self.find(node, &account, entry, journal)? {
                         Some((contract, outcome)) => {
                             journal.set_made(contract);
-                            return Ok([approved, outcome]);
+                            let is_old = entry.contract == Some(contract);
+                            return Ok([approved, if is_old { Outcome::Found(contract) } else { outcome }]);
                         }
                         None if node.nonce(own)? > entry.nonce => journal.forget()?,
                         None => {}
@@ -97,6 +95,17 @@ impl Offer {
                 }
                 continue;
             }
+            // A chain runs an account's transactions in order, so the offer would wait behind a gap for ever. Murmur
+            // does not fill the gap: another node may still have the user's transaction with that nonce.
+            if let Some(held) = held {
+                let next = account.next_nonce()?;
+                ensure!(
+                    held <= next,
+                    "the offer has the nonce {held}, but the node knows no transaction of {own} with the nonce {next}; send {} from this account with a wallet, such as 0 coins to itself, or delete {} if the chain was reset",
+                    count(u64::try_from(held - next).unwrap_or(u64::MAX), "transaction"),
+                    journal.path().display()
+                );
+            }
             let (nonce, earlier) = (held.unwrap_or(next), node.payouts(self.offers)?.len());
             let transaction = account
                 .prepare(self.offers, &self.data, nonce)
@@ -110,6 +119,7 @@ impl Offer {
     }
 
     /// Looks for the contract of an offer whose nonce is used: in the receipts, then among the contracts created since.
+    /// Returns `None` only if the offer was not made.
     fn find(
         &self,
         node: &Node,
@@ -125,13 +135,37 @@ impl Offer {
                 return Ok(Some((contract, Outcome::Sent(hash.clone(), receipt))));
             }
         }
-        let newer = node.payouts(self.offers)?.into_iter().skip(entry.earlier);
-        for contract in newer.filter(|contract| !journal.knows(*contract)) {
+        for hash in &entry.transactions {
+            if account.has_failed(hash)? {
+                return Ok(None);
+            }
+        }
+        let mut doubtful = None;
+        for contract in node.payouts(self.offers)?.into_iter().skip(entry.earlier) {
             let terms = ["run()", "token()", "price()", "sponsor()"].into_iter();
             let terms = terms.map(|function| Ok(node.ask(contract, &call(function, &[]))?[0]));
-            if terms.collect::<Result<Vec<Word>>>()? == self.terms {
+            if terms.collect::<Result<Vec<Word>>>()? != self.terms {
+                continue;
+            }
+            // Anybody can create a contract with these terms. A wallet that speeds up the offer changes its hash, so
+            // another hash does not prove that the contract is another offer.
+            let creation = node.creation(self.offers, contract);
+            if creation.map_or(entry.contract == Some(contract), |hash| {
+                entry.transactions.contains(&hash)
+            }) {
                 return Ok(Some((contract, Outcome::Found(contract))));
             }
+            if !journal.knows(contract) {
+                doubtful = Some(contract);
+            }
+        }
+        if let Some(contract) = doubtful {
+            bail!(
+                "it is uncertain whether the offer was made: {contract} has its terms, but the node does not show that the transaction {} created it; look up the account's transaction with the nonce {}, and only if that is not this offer, delete {}",
+                entry.transactions.join(" or "),
+                entry.nonce,
+                journal.path().display()
+            );
         }
         Ok(None)
     }

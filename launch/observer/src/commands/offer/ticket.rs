@@ -4,32 +4,40 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use coordinatorless::ticket::{Ticket, TicketError};
+use coordinatorless::types::PeerId;
 use reqwest::Url;
 
-use crate::output::usage;
+use crate::output::{complain, usage};
 
-/// Returns a ticket with only the peers' keys and relays. With `keeps_first`, the peer that made the ticket keeps its
-/// addresses. Returns `None` for a text that is no ticket, such as `none`.
+/// Returns a ticket with only the peers' keys and the relays that have a name. The peer `own` keeps its addresses and
+/// its relay. Returns `None` for a text that is no ticket, such as `none`.
 ///
 /// # Errors
-/// The ticket cannot be read, so its addresses cannot be removed (exit code 2).
-pub fn without_addresses(text: &str, keeps_first: bool) -> Result<Option<Ticket>> {
+/// The ticket cannot be read, so its addresses cannot be removed, or it does not name `own` (exit code 2).
+pub fn without_addresses(text: &str, own: Option<PeerId>) -> Result<Option<Ticket>> {
     let mut ticket = match text.parse::<Ticket>() {
         Ok(ticket) => ticket,
         Err(TicketError::NotATicket { .. }) if !text.to_lowercase().contains("murmur2") => return Ok(None),
         Err(error) => return Err(usage(format!("--ticket: {error}"))),
     };
-    let hidden = &mut ticket.peers[usize::from(keeps_first)..];
-    let addresses: Vec<IpAddr> = hidden
-        .iter()
-        .flat_map(|peer| &peer.direct)
-        .map(|address| address.ip())
-        .collect();
-    for peer in hidden {
+    if own.is_some_and(|own| ticket.peers.iter().all(|peer| peer.id != own)) {
+        return Err(usage(
+            "--publish-address publishes only this peer's addresses, and the ticket does not name this peer; leave out --ticket",
+        ));
+    }
+    let mut has_lost_relay = false;
+    for peer in ticket.peers.iter_mut().filter(|peer| Some(peer.id) != own) {
         peer.direct.clear();
-        // A member may run the relay on its own machine.
-        peer.relay
-            .take_if(|relay| ip_of(relay).is_some_and(|ip| !ip.is_loopback() && addresses.contains(&ip)));
+        // Any member may run the relay on its own machine, also one that the ticket does not name.
+        let lost = peer
+            .relay
+            .take_if(|relay| ip_of(relay).is_some_and(|ip| !ip.is_loopback()));
+        has_lost_relay |= lost.is_some();
+    }
+    if has_lost_relay && own.is_none() {
+        complain(
+            "the ticket is published without relays that have an IP address for a name, since it may be a member's; --publish-address keeps this peer's relay",
+        );
     }
     Ok(Some(ticket))
 }
@@ -59,22 +67,27 @@ mod tests {
             peers: vec![
                 peer(1, "203.0.113.1:7", "https://relay.invalid/"),
                 peer(2, "[2001:db8::2]:7", "http://[2001:db8::2]:3340/"),
+                peer(3, "203.0.113.3:7", "http://203.0.113.9:3340/"),
+                peer(4, "203.0.113.4:7", "http://127.0.0.1:3340/"),
             ],
         };
         let text = ticket.to_string();
-        let left = |keeps_first| -> Vec<(usize, bool)> {
-            let published = without_addresses(&text, keeps_first).unwrap().unwrap().to_string();
+        let id = |key: u8| Some(Keys::new([key; 32], Scheme::Ed25519).id());
+        let left = |own| -> Vec<(usize, bool)> {
+            let published = without_addresses(&text, own).unwrap().unwrap().to_string();
             let peers = published.parse::<Ticket>().unwrap().peers;
             peers
                 .iter()
                 .map(|peer| (peer.direct.len(), peer.relay.is_some()))
                 .collect()
         };
-        assert_eq!(left(false), [(0, true), (0, false)]);
-        assert_eq!(left(true), [(1, true), (0, false)]);
-        assert!(without_addresses("none", false).unwrap().is_none());
+        assert_eq!(left(None), [(0, true), (0, false), (0, false), (0, true)]);
+        assert_eq!(left(id(1)), [(1, true), (0, false), (0, false), (0, true)]);
+        assert_eq!(left(id(3)), [(0, true), (0, false), (1, true), (0, true)]);
+        assert!(without_addresses(&text, id(5)).is_err());
+        assert!(without_addresses("none", None).unwrap().is_none());
         for unreadable in [&text[..text.len() - 3], &format!("murmur join {text}")] {
-            assert!(without_addresses(unreadable, false).is_err());
+            assert!(without_addresses(unreadable, None).is_err());
         }
     }
 }

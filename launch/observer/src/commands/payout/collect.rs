@@ -1,7 +1,7 @@
 //! `murmur payout state`, `claim`, `slash`, `check` and `key`: contracts learn what the members have signed, pay them,
 //! and destroy money that was at stake for a cheat.
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::chain::statements::{
@@ -17,7 +17,7 @@ use super::plan::{Plan, Position, plan};
 use super::sending::{Call, SendArgs, announce};
 use crate::commands::ledger::{find_member, points, state_after};
 use crate::ethereum::{Argument, hex, number_of};
-use crate::output::{complain, count, print_json, thousands, usage};
+use crate::output::{complain, count, describe, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
 
 /// Gas of the calls, rounded up from the table in `launch/contracts/README.md`. It only serves to announce the fee.
@@ -289,7 +289,17 @@ fn claim(args: &ClaimArgs) -> Result<()> {
         true => Vec::new(),
         false => points_in(&contract.last)?,
     };
-    let part = funds.part.as_ref().map(points_in).transpose()?.unwrap_or_default();
+    let part = match funds.part.as_ref().map(points_in).transpose() {
+        Err(error) if contract.round() > 0 => {
+            complain(&format!(
+                "claiming only for the statement of round {}, and no share of the next one: {}",
+                contract.round(),
+                describe(&error)
+            ));
+            Vec::new()
+        }
+        part => part?.unwrap_or_default(),
+    };
     let mut members: Vec<PeerId> = whole.iter().chain(&part).map(|one| one.member).collect();
     members.sort_unstable();
     members.dedup();
@@ -325,8 +335,20 @@ fn claim(args: &ClaimArgs) -> Result<()> {
         );
         return Ok(());
     }
-    args.send
-        .finish_at(Some(contract.node()), &calls, true, args.contract.json)
+    let sent = args
+        .send
+        .finish_at(Some(contract.node()), &calls, true, args.contract.json);
+    if !args.send.is_wanted() || part.is_empty() {
+        return sent;
+    }
+    // `claimPart` pays less than a share while advances for the last statement use up its limit.
+    let advice = "a share was not paid in full; the contract holds back shares until other members' claims for its last statement are made, which --all does";
+    let is_short = claims(&contract, &funds, &members, [&[], &part]).map(|(left, _)| !left.is_empty());
+    match (sent, is_short) {
+        (Ok(()), Ok(true)) => bail!(advice),
+        (sent, Ok(true)) => sent.context(advice),
+        (sent, is_short) => sent.and(is_short.map(drop)),
+    }
 }
 
 /// Returns the calls that pay `members` for the contract's last statement and for the one that it pays in part, and the
@@ -371,7 +393,13 @@ fn claims(
             let share = price.checked_mul(spare).and_then(|product| product.checked_div(asked));
             share.unwrap_or(estimate).saturating_sub(advance.saturating_sub(earned))
         };
-        if let Some(at) = place(part).filter(|at| due(&part[*at]) > 0) {
+        // Rounding and the estimate may leave a rest of a paid share that the contract never pays.
+        let rest = if advance > earned {
+            part.len() as u128 + (spare >> 40)
+        } else {
+            0
+        };
+        if let Some(at) = place(part).filter(|at| due(&part[*at]) > rest) {
             let one = &part[at];
             sum = sum.saturating_add(due(one));
             shares.push(Call {

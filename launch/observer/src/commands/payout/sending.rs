@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use coordinatorless::evm::{Address, EvmKey};
+use coordinatorless::evm::{Address, EvmKey, keccak};
 use coordinatorless::types::Hash;
 use serde_json::{Value, json};
 
@@ -15,9 +15,8 @@ use crate::output::{complain, describe, print_json, thousands, usage};
 /// comes first, makes it go through them again.
 const PASSES: usize = 5;
 /// Errors by which Murmur's contracts say that a call's work is done.
-const DONE: [&str; 5] = [
+const DONE: [&str; 4] = [
     "NotNewer(uint64,uint64)",
-    "PartOpen(uint64)",
     "AlreadySettled(uint256,uint256)",
     "NothingDue()",
     "AlreadySlashed()",
@@ -149,7 +148,11 @@ fn send_one(account: &Account, call: &Call) -> Result<Option<Outcome>> {
         Ok(transaction) => transaction,
         Err(error) => {
             return match error.downcast_ref::<Refusal>() {
-                Some(refusal) if DONE.iter().any(|done| refusal.is(done)) => Ok(Some(Outcome::Needless)),
+                Some(refusal)
+                    if DONE.iter().any(|done| refusal.is(done)) || is_own_part(refusal.data(), &call.data) =>
+                {
+                    Ok(Some(Outcome::Needless))
+                }
                 Some(_) => Ok(Some(Outcome::Failed(error))),
                 None => Err(error),
             };
@@ -158,6 +161,12 @@ fn send_one(account: &Account, call: &Call) -> Result<Option<Outcome>> {
     complain(&format!("sending the transaction {}", transaction.hash));
     let receipt = account.deliver(&transaction)?;
     Ok(receipt.map(|receipt| Outcome::Sent(transaction.hash, receipt)))
+}
+
+/// Whether a contract's error says that the call's own statement is paid in part. Both begin with their round.
+fn is_own_part(error: &[u8], call: &[u8]) -> bool {
+    let round = error.strip_prefix(&keccak(b"PartOpen(uint64)")[..4]);
+    round.is_some_and(|round| call.get(4..36) == Some(round))
 }
 
 /// Prints what became of the calls.
@@ -216,4 +225,22 @@ fn read_key(path: &Path) -> Result<EvmKey> {
             path.display()
         ))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use coordinatorless::evm::number;
+
+    use super::*;
+    use crate::ethereum::{Argument, call};
+
+    #[test]
+    fn a_statement_that_a_later_part_shuts_out_is_not_done() {
+        let with_round = |name, round| call(name, &[Argument::Fixed(vec![number(round)])]);
+        let (open, state) = ("PartOpen(uint64)", with_round("statePart(uint64)", 1));
+        assert!(is_own_part(&with_round(open, 1), &state));
+        assert!(!is_own_part(&with_round(open, 10), &state));
+        assert!(!is_own_part(&with_round("HeldBack(uint256)", 1), &state));
+        assert!(!DONE.contains(&open));
+    }
 }
