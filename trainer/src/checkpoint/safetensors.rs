@@ -411,6 +411,7 @@ mod tests {
         )
         .unwrap();
         refused("git lfs pull");
+        std::fs::remove_file(&weights).unwrap();
         let index = r#"{"weight_map": {"w": "model-00002-of-00002.safetensors"}}"#;
         std::fs::write(folder.path().join("model.safetensors.index.json"), index).unwrap();
         refused("not downloaded completely");
