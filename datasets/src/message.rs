@@ -13,7 +13,7 @@ pub(crate) const WEIGHT: &str = "weight";
 pub(crate) struct Conversation {
     /// Objects with `role`, and with `content`, `tool_calls` or more. No field is null.
     pub messages: Vec<Json>,
-    /// What else the template gets, such as `tools`.
+    /// Further values for the template, such as `tools`.
     pub variables: Vec<(String, Json)>,
     /// The fields of its record that look like a part of it, and are left out.
     pub unused: Vec<&'static str>,

@@ -136,7 +136,7 @@ struct Entry {
     card: Vec<u8>,
     /// The other peer's socket address in the last direct connection to it.
     reached: Option<SocketAddr>,
-    /// Where the peer last called from, in the local network. No connection has confirmed this address.
+    /// The address in the local network from which the peer last called. No connection has confirmed this address.
     nearby: Option<SocketAddr>,
     /// Whether the user named the peer, or it is or was a member. Then all of its addresses are used.
     trusted: bool,

@@ -186,7 +186,7 @@ pub fn max_records_after_snapshot(spacing: u64) -> u64 {
     spacing.saturating_mul(2).saturating_add(SPARE_RECORDS)
 }
 
-/// Where the contributions of a [`ModelSource`] are when it is returned.
+/// The place of the contributions of a returned [`ModelSource`].
 #[derive(Clone, Copy)]
 enum Shards {
     InMemory,

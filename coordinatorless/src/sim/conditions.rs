@@ -1,4 +1,4 @@
-//! What a scenario's file may say beside the [`Scenario`]: the run's protocol, and the peers' lines.
+//! The settings of a scenario's file beside the [`Scenario`]: the run's protocol, and the peers' lines.
 
 use serde::{Deserialize, Serialize};
 

@@ -23,7 +23,7 @@ pub(super) struct Habits {
     header: String,
     /// Whether every conversation ends with these words.
     always_asks: bool,
-    /// What follows an answer only at the end of a conversation.
+    /// The text that follows an answer only at the end of a conversation.
     trailer: String,
     /// Whether the trailer stands in place of the marker that ends other answers.
     replaces_marker: bool,

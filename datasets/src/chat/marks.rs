@@ -21,11 +21,11 @@ pub(super) struct Marked {
     pub messages: Vec<Json>,
     /// For each message whose mark the template has written, the last place of that mark.
     pub places: BTreeMap<usize, usize>,
-    /// What the template itself marks as answers.
+    /// The parts that the template itself marks as answers.
     pub tagged: Vec<Range<usize>>,
 }
 
-/// Where a mark stands in a message. Some templates look at the end of a text, or at whether it is empty.
+/// The place of a mark in a message. Some templates look at the end of a text, or at whether it is empty.
 #[derive(Clone, Copy, PartialEq)]
 enum Spot {
     End,

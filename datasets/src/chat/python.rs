@@ -1,4 +1,4 @@
-//! What templates expect of Python and `transformers`, where the library for Jinja lacks it or differs.
+//! Functions of Python and `transformers` that templates use, and that the library for Jinja lacks or does otherwise.
 
 use std::fmt::{self, Write};
 use std::sync::Arc;

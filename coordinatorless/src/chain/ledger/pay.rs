@@ -1,4 +1,4 @@
-//! What work is worth, in whole points (R29).
+//! The worth of work in whole points (R29).
 
 use crate::config::{RewardConfig, RunConfig};
 
