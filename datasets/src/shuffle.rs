@@ -18,9 +18,9 @@ use crate::manifest::{Manifest, Part, file_name};
 use crate::order::Permutation;
 
 /// Memory for the buffers of all [`Buckets`] together, in bytes.
-const BUCKETS: usize = 32 << 20;
+const BUCKETS: usize = 4 << 20;
 /// The size of a bucket in bytes, unless that would make more than [`MANY_BUCKETS`]. A bucket is read into memory.
-const BUCKET_BYTES: u64 = 32 << 20;
+const BUCKET_BYTES: u64 = 8 << 20;
 const MANY_BUCKETS: u64 = 2048;
 /// The smallest buffer of one bucket, in bytes.
 const BUCKET: usize = 64 << 10;
