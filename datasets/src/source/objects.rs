@@ -40,6 +40,7 @@ pub(super) fn rows(name: &Path, reader: Reader, is_record: impl Fn(&[&str]) -> b
         has_lines: false,
         bytes: Vec::new(),
         size: Size::default(),
+        ahead: None,
     });
     let mut rows = iter::from_fn(move || match scanner.as_mut()?.record() {
         Ok(row) => row,
@@ -72,14 +73,18 @@ fn wrapped(value: &mut Json, is_record: impl Fn(&[&str]) -> bool) -> Option<Vec<
         _ => None,
     });
     let (name, records) = lists.next().filter(|_| lists.next().is_none())?;
-    (WRAPPERS.contains(&name.as_str()) && !is_message(&records[0])).then(|| mem::take(records))
+    (WRAPPERS.contains(&name.as_str()) && !records.iter().take(2).any(is_message)).then(|| mem::take(records))
+}
+
+fn role_of(value: &Json) -> Option<&str> {
+    let role = value.get("role").or(value.get("from")).and_then(Json::as_str);
+    // Logs and lists of posts name roles, too.
+    role.filter(|_| value.get("text").is_none())
 }
 
 fn is_message(value: &Json) -> bool {
-    let role = value.get("role").or(value.get("from")).and_then(Json::as_str);
     let roles = ["system", "developer", "user", "human", "assistant", "gpt"];
-    // Logs and lists of posts name roles, too.
-    value.get("text").is_none() && role.is_some_and(|role| roles.iter().any(|known| known.eq_ignore_ascii_case(role)))
+    role_of(value).is_some_and(|role| roles.iter().any(|known| known.eq_ignore_ascii_case(role)))
 }
 
 #[derive(Default)]
@@ -103,6 +108,8 @@ struct Scanner {
     /// The text of the current value.
     bytes: Vec<u8>,
     size: Size,
+    /// The next record, if it was read already.
+    ahead: Option<Result<Row, SourceError>>,
 }
 
 /// The outer error ends the file. The inner error concerns one record.
@@ -110,6 +117,9 @@ type Scanned<T> = Result<Option<Result<T, SourceError>>, SourceError>;
 
 impl Scanner {
     fn record(&mut self) -> Scanned<Row> {
+        if self.ahead.is_some() {
+            return Ok(self.ahead.take());
+        }
         self.size = Size::default();
         loop {
             match (self.next_sign()?, self.array) {
@@ -131,14 +141,28 @@ impl Scanner {
         Ok(Some(match self.value()? {
             // A list of messages or of tokens is one record.
             Ok(first) if self.array == Some(1) && (is_message(&first) || matches!(first, Json::Number(_))) => {
-                self.rest_of_list(first)?.map(|value| Row { at: line, value })
+                self.rest_of_list(vec![first])?.map(|value| Row { at: line, value })
+            }
+            // The first message may have an unusual or mistyped role. The second tells.
+            Ok(first) if self.array == Some(1) && role_of(&first).is_some() && self.next_sign()? != Some(b']') => {
+                match self.record()? {
+                    Some(Ok(second)) if is_message(&second.value) => {
+                        self.count -= 1;
+                        let list = self.rest_of_list(vec![first, second.value])?;
+                        list.map(|value| Row { at: line, value })
+                    }
+                    second => {
+                        self.ahead = second;
+                        Ok(Row { at, value: first })
+                    }
+                }
             }
             value => value.map(|value| Row { at, value }),
         }))
     }
 
-    fn rest_of_list(&mut self, first: Json) -> Result<Result<Json, SourceError>, SourceError> {
-        let mut items = Ok(vec![first]);
+    fn rest_of_list(&mut self, first: Vec<Json>) -> Result<Result<Json, SourceError>, SourceError> {
+        let mut items = Ok(first);
         while self.next_sign()?.ok_or_else(|| self.cut_short())? != b']' {
             self.size.values += 1;
             match (self.value()?, &mut items) {

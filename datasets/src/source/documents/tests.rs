@@ -248,6 +248,16 @@ fn conversations_are_told_from_texts() {
 }
 
 #[test]
+fn a_list_of_messages_with_a_mistyped_first_role_is_no_list_of_texts() {
+    let list = r#"[{"role": "sytem", "content": "S"}, {"role": "user", "content": "Q"}]"#;
+    let expected = r#"[{"content":"S","role":"sytem"},{"content":"Q","role":"user"}]"#;
+    reads("a.jsonl", format!("{list}\n{list}").as_bytes(), &[expected; 2]);
+    let posts = r#"[{"role": "admin", "content": "a"}, {"role": "guest", "content": "b"}, {"content": "c"}]"#;
+    reads("a.json", posts.as_bytes(), &["a", "b", "c"]);
+    reads("a.json", br#"[{"role": "admin", "content": "a"}]"#, &["a"]);
+}
+
+#[test]
 fn reading_goes_on_after_a_bad_line() {
     let read = all(
         "a.jsonl",
