@@ -131,6 +131,8 @@ fn last_port(file: &Path) -> Option<u16> {
 /// Prepares an endpoint for `port` (0 means any), on the configured address or on all interfaces.
 fn builder(config: &NetConfig, lookup: MemoryLookup, port: u16) -> Result<Builder, NetError> {
     let idle = VarInt::from_u32(IDLE.as_millis() as u32);
+    // The window of a stream stays at the library's 1.25 MB, which allows 100 Mbit/s at a round trip of 100 ms. The
+    // library closes a connection on which more than 2,048 packets of one stream wait to be read.
     let transport = QuicTransportConfig::builder()
         .max_idle_timeout(Some(idle.into()))
         .keep_alive_interval(KEEP_ALIVE)
@@ -138,13 +140,8 @@ fn builder(config: &NetConfig, lookup: MemoryLookup, port: u16) -> Result<Builde
         .default_path_keep_alive_interval(KEEP_ALIVE)
         .receive_window(STRANGER_WINDOW.into())
         // Only links and gossip use unidirectional streams. The gate allows such streams on their connections.
-        .max_concurrent_uni_streams(0u32.into());
-    // QUIC's default of 1.25 MB allows a stream 100 Mbit/s at a round trip of 100 ms. It stays with a download limit,
-    // since each window is filled at full speed, whatever the limit.
-    let transport = match config.max_download {
-        None => transport.stream_receive_window(WINDOW.into()).build(),
-        Some(_) => transport.build(),
-    };
+        .max_concurrent_uni_streams(0u32.into())
+        .build();
     let builder = match &config.relay {
         Relay::None => Endpoint::builder(presets::Minimal)
             .relay_mode(RelayMode::Disabled)

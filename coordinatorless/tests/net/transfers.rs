@@ -138,6 +138,23 @@ async fn a_blob_is_fetched_from_the_second_provider_when_the_first_is_gone() {
     assert!(a.net.disk_bytes().await >= blob.len() as u64);
 }
 
+/// The provider fills the receive window meanwhile, as it does while the receiver waits for its disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_receiver_that_pauses_keeps_its_connection() {
+    let (a, b) = (Peer::start(1).await, Peer::start(2).await);
+    a.knows(&b).await;
+    let (len, providers) = (16 << 20, [b.id()]);
+    let hash = b.net.put(Bytes::from(vec![9; len])).await.unwrap();
+    let mut fetch = a.net.fetch_steadily(hash, len as u64, &providers);
+    while a.net.counters().fetches.bytes < 1 << 20 {
+        assert!(futures::poll!(&mut fetch).is_pending());
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    fetch.await.unwrap();
+    assert_eq!(a.net.counters().fetches.failed_providers, 0);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_provider_leaves_time_for_the_next() {
     let (a, other) = (Peer::start(1).await, Peer::start(3).await);
