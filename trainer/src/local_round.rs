@@ -34,7 +34,7 @@ use crate::gradient::{Gradients, has_cpu_backward, targets_of};
 use crate::memory::{MemoryError, MemoryEstimate};
 use crate::model::{Model, ModelError};
 use crate::optimizer::{Optimizer, clip_scale, learning_rate};
-use crate::sketch::{Jitter, Sketch, StepSums};
+use crate::sketch::{Jitter, PARTS, PartSums, Sketch, StepSums};
 
 /// The inputs of a round.
 pub struct RoundInputs<'a> {
@@ -149,6 +149,30 @@ pub fn sketched_round(
     jitter: Option<Jitter>,
 ) -> Result<(LocalRound, Vec<Sketch>), LocalError> {
     Ok(reusing_round(model, training, inputs, jitter, None)?.0)
+}
+
+/// Trains as [`local_round`] does, and returns the sums of each step by the parts of its batch. This costs two rounds, and
+/// no more memory than one.
+pub fn round_in_parts(
+    model: &mut Model,
+    training: &TrainingConfig,
+    inputs: RoundInputs<'_>,
+) -> Result<Vec<PartSums>, LocalError> {
+    training.validate_with(model.config())?;
+    let divisor = |of: usize, most: usize| (1..=most).rfind(|by| of.is_multiple_of(*by)).unwrap_or(1);
+    let size = training.batch_sequences / divisor(training.batch_sequences, PARTS);
+    let training = &TrainingConfig {
+        micro_batch: Some(divisor(size, model.placement().limit(training).sequences_at_once())),
+        ..training.clone()
+    };
+    let mut stepper = Stepper::begin(model, training, inputs.state, inputs.params, inputs.tokens_seen, None)?;
+    let mut steps = Vec::new();
+    take_steps(training.max_inner_steps, inputs, &mut |batch| {
+        steps.push(stepper.sums_by_part(model, batch, size)?);
+        let numbers = stepper.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
+        Ok((numbers, stepper.sums(model)?.sketch()))
+    })?;
+    Ok(steps)
 }
 
 /// Does the same as [`sketched_round`], with the buffers of an earlier round of this model and these settings, if there are
@@ -372,6 +396,18 @@ impl Stepper {
     /// Returns the sums for the sketch of the step that was started last.
     pub(crate) fn sums(&self, model: &Model) -> Result<StepSums, TchError> {
         self.gradients.sums(model)
+    }
+
+    /// Returns the sums of the next step for each `size` sequences of its batch, without taking that step.
+    fn sums_by_part(&mut self, model: &mut Model, batch: &[Vec<u32>], size: usize) -> Result<PartSums, LocalError> {
+        self.check(batch, model)?;
+        self.update(model, false)?;
+        let mut parts = Vec::new();
+        for part in batch.chunks(size) {
+            self.gradients.compute_share(model, part, targets_of(batch))?;
+            parts.push(self.sums(model)?.weights);
+        }
+        Ok(PartSums(parts))
     }
 
     /// Moves the parameters by the last gradient, if that has not happened yet.

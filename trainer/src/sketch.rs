@@ -29,8 +29,8 @@ pub const SUMS_PER_TOKEN: usize = 8;
 const SIGNS_PER_VALUE: usize = 30;
 const HALF: usize = SKETCH_VALUES / 2;
 const SIGNS: usize = HALF * SIGNS_PER_VALUE;
-/// The signs of the inputs are compared in this many parts.
-const PARTS: usize = 8;
+/// A batch is compared in up to this many parts.
+pub(crate) const PARTS: usize = 8;
 
 /// The sketch of one training step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +52,10 @@ pub struct StepSums {
     /// One sum for each sign.
     pub weights: Vec<f32>,
 }
+
+/// The [`StepSums::weights`] of each part of a batch. They add up to those of the whole batch.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PartSums(pub Vec<Vec<f32>>);
 
 impl StepSums {
     pub fn sketch(&self) -> Sketch {
@@ -85,6 +89,11 @@ impl Sketch {
     pub fn from_values(values: &[f32]) -> Vec<Self> {
         let word = |value: f32| value.to_bits() & ((1 << SIGNS_PER_VALUE) - 1);
         values.as_chunks().0.iter().map(|one| Self(one.map(word))).collect()
+    }
+
+    /// Returns whether each of the [`StepSums::weights`] is above 0.
+    pub fn weight_signs(&self) -> impl Iterator<Item = bool> {
+        (SIGNS..2 * SIGNS).map(|i| self.0[i / SIGNS_PER_VALUE] >> (i % SIGNS_PER_VALUE) & 1 == 1)
     }
 
     pub fn flips(&self, other: &Self) -> Flips {
