@@ -5,6 +5,7 @@ use coordinatorless::types::{Finding, Verdict};
 use trainer::sketch::Jitter;
 
 use crate::noise::{Gap, NoiseMemory, Outcome, Weighed, weigh};
+use crate::omissions::Sketches;
 use crate::replay::{Audit, ReplayError, Replayed};
 use crate::verdict::{Replay, about, explain, nanos, percent};
 
@@ -40,7 +41,7 @@ pub fn examine<E: From<ReplayError>>(audit: Audit<'_>, examiner: Examiner<'_, E>
     let (round, is_dispute) = (audit.order.work.round.0, audit.order.draw > 0);
     let mut replayed = Replayed::of(audit, examiner.sketched_steps)?;
     let (gap, steps) = (replayed.gap.clone(), replayed.replay.steps);
-    let weighed = if replayed.replay.selection_ok {
+    let mut weighed = if replayed.replay.selection_ok {
         // The accuser has measured this very round. The noise of another must not refute it.
         let known = examiner.memory.recall(round, steps).filter(|_| !is_dispute);
         weigh(&gap, examiner.bound, known.as_ref(), &mut |number| {
@@ -50,6 +51,11 @@ pub fn examine<E: From<ReplayError>>(audit: Audit<'_>, examiner: Examiner<'_, E>
     } else {
         Weighed::plainly(Outcome::Mismatch)
     };
+    if weighed.needs_parts(&gap, is_dispute) {
+        let parts = replayed.in_parts((examiner.params)()?)?;
+        let (member, probes) = (&replayed.claimed, &replayed.probed);
+        weighed.settle(&Sketches { member, probes }, &parts);
+    }
     examiner.memory.keep(round, steps, &weighed);
     Ok(Examination {
         replay: replayed.replay,
@@ -74,8 +80,9 @@ impl Examination {
     /// Returns the steps, counted from 0, whose sketches differ by more than rounding explains.
     #[must_use]
     pub fn false_steps(&self) -> Vec<usize> {
-        match self.weighed.outcome {
-            Outcome::Mismatch => self.gap.false_steps(&self.weighed.noise.clone().unwrap_or_default()),
+        match (self.weighed.outcome, &self.weighed.missing) {
+            (Outcome::Mismatch, Some(missing)) => (0..missing.len()).filter(|at| missing[*at] > 0.0).collect(),
+            (Outcome::Mismatch, None) => self.gap.false_steps(&self.weighed.noise.clone().unwrap_or_default()),
             _ => Vec::new(),
         }
     }
@@ -84,14 +91,15 @@ impl Examination {
     #[must_use]
     pub fn explain(&self, order: &AuditTask, bound: f64) -> String {
         let (replay, false_steps) = (&self.replay, self.false_steps());
-        if self.weighed.outcome == Outcome::Unclear && self.weighed.noise.is_none() {
+        let is_plain = self.weighed.noise.is_none();
+        if self.weighed.outcome == Outcome::Unclear && is_plain {
             return format!(
                 "peer {} sent the right result for round {}, but its steps have other gradients than the replay's, so nobody is accused or confirmed",
                 order.contribution.member.short(),
                 order.work.round,
             );
         }
-        if !replay.selection_ok || (self.weighed.noise.is_none() && false_steps.is_empty()) {
+        if !replay.selection_ok || (is_plain && false_steps.is_empty()) {
             return explain(order, replay, bound);
         }
         let noise = self.weighed.noise.as_ref();

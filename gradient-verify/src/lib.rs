@@ -12,7 +12,7 @@
 //!    claims.
 //! 3. [`mod@verdict`]: compare the two pseudo-gradients, and check what the member sent.
 //! 4. [`noise`]: if they differ, measure how far rounding alone moves this round, and decide between match and
-//!    mismatch.
+//!    mismatch. If that stays unclear, [`omissions`] looks for parts of batches that the member left out.
 //!
 //! [`examine()`] takes all four steps.
 //!
@@ -32,6 +32,7 @@ mod bytes;
 mod examination;
 mod merkle;
 pub mod noise;
+pub mod omissions;
 pub mod openings;
 pub mod proof;
 pub mod replay;

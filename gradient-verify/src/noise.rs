@@ -22,8 +22,8 @@
 //! - or it is above 1 in most steps;
 //! - or the first step is a guess, which needs no probe.
 //!
-//! All other rounds are [`Outcome::Unclear`] after three probes. So is, at once, a round whose work is right within 1% and
-//! whose sketches are false.
+//! All other rounds are [`Outcome::Unclear`] after three probes, unless [`crate::omissions`] finds what they lack. So is,
+//! at once, a round whose work is right within 1% and whose sketches are false.
 //!
 //! The zone between match and mismatch makes it harder for a member to aim at a distance that one auditor calls false and
 //! the voters call right. `launch/lab/results/audits.md` has the measurements behind these numbers.
@@ -47,7 +47,7 @@ const OUTLIERS: usize = 30;
 /// The noise of a step is the largest up to this many steps later, since it sets in earlier in some replays.
 const EARLY: usize = 3;
 /// Up to this distance of the whole round, false sketches accuse nobody.
-const SHARP: f64 = 0.01;
+pub(crate) const SHARP: f64 = 0.01;
 /// A round confirms nobody if its noise exceeds these flips in most steps, or this whole distance.
 const BLIND_FLIPS: f64 = 0.5 - FLIPS_UNIT;
 const BLIND_WHOLE: f64 = 0.8;
@@ -96,6 +96,9 @@ pub struct Weighed {
     /// The widest gap between the auditor's own replays, if the outcome needed it.
     pub noise: Option<Gap>,
     pub probes: u32,
+    /// The fraction of each step's batch that the member's gradient lacks, if the auditor has searched for it
+    /// ([`crate::omissions`]).
+    pub missing: Option<Vec<f64>>,
     /// The first probe's gap. Only it is remembered, because a member can provoke the others, which find more noise.
     first: Option<Gap>,
 }
@@ -108,8 +111,15 @@ impl Weighed {
             outcome,
             noise: None,
             probes: 0,
+            missing: None,
             first: None,
         }
+    }
+
+    /// Returns the cost of the audit, in replays. The search for missing parts costs two.
+    #[must_use]
+    pub fn replays(&self) -> u32 {
+        1 + self.probes + 2 * u32::from(self.missing.is_some())
     }
 }
 
@@ -260,6 +270,7 @@ pub fn weigh<E>(
             outcome,
             noise: Some(noise),
             probes,
+            missing: None,
             first: Some(first),
         });
     }

@@ -44,9 +44,9 @@ use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::types::{Commit, Hash, Trace};
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, CodecError, DecodeError, DenseCodec};
 use trainer::config::TrainingConfig;
-use trainer::local_round::{LocalError, LocalRound, RoundInputs, sketched_round};
+use trainer::local_round::{LocalError, LocalRound, RoundInputs, round_in_parts, sketched_round};
 use trainer::model::Model;
-use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch};
+use trainer::sketch::{Jitter, PartSums, SKETCH_VALUES, Sketch};
 
 use self::claim::{Asked, Claim, Opened};
 use crate::noise::Gap;
@@ -167,6 +167,9 @@ pub(crate) struct Replayed<'a> {
     delta: Vec<f32>,
     /// The sketches of the replay, as many as the member stores.
     sketches: Vec<Sketch>,
+    /// The sketches of the member, and of each probe so far.
+    pub(crate) claimed: Vec<Sketch>,
+    pub(crate) probed: Vec<Vec<Sketch>>,
     pub(crate) replay: Replay,
     /// The gap between the member's round and the replay.
     pub(crate) gap: Gap,
@@ -229,8 +232,11 @@ impl<'a> Replayed<'a> {
             (replay.distance, replay.norm_ratio) = (distance.relative, distance.norm_ratio);
             replay.selection_ok = selection_ok;
         }
+        let claimed = claim.after.sketches();
         Ok(Self {
-            gap: Gap::new(replay.distance, &claim.after.sketches(), &sketches),
+            gap: Gap::new(replay.distance, &claimed, &sketches),
+            claimed,
+            probed: Vec::new(),
             audit,
             parts,
             start,
@@ -246,7 +252,15 @@ impl<'a> Replayed<'a> {
         load(self.audit.model, params)?;
         let (_, sketches, delta) = train(&mut self.audit, compared, steps, Some(jitter))?;
         let whole = distance(&rounded(self.audit.codec, delta)?, &self.delta, &self.start);
-        Ok(Gap::new(whole, &sketches, &self.sketches))
+        let gap = Gap::new(whole, &sketches, &self.sketches);
+        self.probed.push(sketches);
+        Ok(gap)
+    }
+
+    /// Replays the round again from the agreed `params`, with each batch in parts.
+    pub(crate) fn in_parts(&mut self, params: Vec<f32>) -> Result<Vec<PartSums>, ReplayError> {
+        load(self.audit.model, params)?;
+        take_steps(&mut self.audit, self.replay.steps, round_in_parts)
     }
 }
 
@@ -299,14 +313,12 @@ fn load(model: &mut Model, params: Vec<f32>) -> Result<(), LocalError> {
     Ok(model.load_flat(&params)?)
 }
 
-/// Trains the model for exactly `steps` steps, without a time limit. Also returns the pseudo-gradient within
-/// `parts`, where the parameters were `start`.
-fn train(
+/// Lets `round` train the model for exactly `steps` steps, without a time limit.
+fn take_steps<T>(
     audit: &mut Audit<'_>,
-    (parts, start): (&[Range<usize>], &[f32]),
     steps: u32,
-    jitter: Option<Jitter>,
-) -> Result<(LocalRound, Vec<Sketch>, Vec<f32>), ReplayError> {
+    round: impl FnOnce(&mut Model, &TrainingConfig, RoundInputs<'_>) -> Result<T, LocalError>,
+) -> Result<T, ReplayError> {
     let mut missing = None;
     let inputs = RoundInputs {
         params: None,
@@ -320,11 +332,23 @@ fn train(
         keep_going: &mut |done| done < steps,
         observe: &mut |step, loss| tracing::debug!(step, loss, "replayed"),
     };
-    let result = sketched_round(audit.model, audit.training, inputs, jitter);
-    if let Some(step) = missing {
-        return Err(ReplayError::MissingBatch { step, claimed: steps });
+    let result = round(audit.model, audit.training, inputs);
+    match missing {
+        Some(step) => Err(ReplayError::MissingBatch { step, claimed: steps }),
+        None => Ok(result?),
     }
-    let (round, sketches) = result?;
+}
+
+/// Trains the model for `steps` steps. Also returns the pseudo-gradient within `parts`, where the parameters were `start`.
+fn train(
+    audit: &mut Audit<'_>,
+    (parts, start): (&[Range<usize>], &[f32]),
+    steps: u32,
+    jitter: Option<Jitter>,
+) -> Result<(LocalRound, Vec<Sketch>, Vec<f32>), ReplayError> {
+    let (round, sketches) = take_steps(audit, steps, |model, training, inputs| {
+        sketched_round(model, training, inputs, jitter)
+    })?;
     let end = audit.model.with_flat(|local| within(parts, local));
     let delta: Vec<f32> = end.into_iter().zip(start).map(|(end, start)| start - end).collect();
     let mut indexed = parts.iter().cloned().flatten().zip(&delta);

@@ -5,7 +5,7 @@ use datasets::NO_LOSS;
 use tch::Device;
 use trainer::config::{Family, LoraConfig, ModelConfig, TrainingConfig};
 use trainer::data_parallel::Replicas;
-use trainer::local_round::{RoundInputs, sketched_round};
+use trainer::local_round::{RoundInputs, round_in_parts, sketched_round};
 use trainer::model::{Layout, Model, init_flat};
 use trainer::placement::Placement;
 use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch, StepSums};
@@ -108,6 +108,29 @@ fn another_batch_flips_half_of_the_signs_and_one_other_sequence_shows_in_the_inp
         mixed[6] = batch(1).remove(6);
         let one = of(&mixed).flips(&expected);
         assert!(one.inputs > 0.4 && one.weights < 0.3, "{one:?}");
+    }
+}
+
+#[test]
+fn the_parts_of_a_batch_add_up_to_the_signs_of_its_step() {
+    let params = init_flat(&shape(), 1);
+    for (sequences, recompute, parts) in [(8, false, 8), (12, true, 6), (11, false, 1)] {
+        let training = TrainingConfig {
+            batch_sequences: sequences,
+            recompute,
+            ..training()
+        };
+        let batch = &[batch(0), batch(1)].concat()[..sequences];
+        let streamed = Model::new(&shape(), Placement::streamed(&[Device::Cpu])).unwrap();
+        for mut model in [on_cpu(&shape()), streamed] {
+            let steps = with_inputs(&params, batch, |inputs| round_in_parts(&mut model, &training, inputs)).unwrap();
+            let sums = &steps[1].0;
+            let total = |i: usize| sums.iter().map(|part| part[i]).sum();
+            let (inputs, weights) = (Vec::new(), (0..sums[0].len()).map(total).collect());
+            let whole = sketch(vec![on_cpu(&shape())], &training, batch);
+            let flips = StepSums { inputs, weights }.sketch().flips(&whole);
+            assert!(sums.len() == parts && flips.weights < 0.01, "{sequences}: {flips:?}");
+        }
     }
 }
 

@@ -113,6 +113,29 @@ fn a_step_on_other_data_is_named_although_the_bound_would_let_it_pass() {
 }
 
 #[test]
+fn true_signs_of_the_inputs_do_not_hide_a_gradient_from_a_quarter_of_the_batch() {
+    let honest = member(&mut |step| Some(batch(step)));
+    let quarter = |step| batch(step)[..4].iter().cycle().take(16).cloned().collect();
+    let cheat = member(&mut |step| Some(if step < 2 { batch(step) } else { quarter(step) }));
+    let (mut after, sketches_at) = (cheat.after.clone(), 4 * tiny().param_count());
+    for inputs in (sketches_at..after.len()).step_by(4 * SKETCH_VALUES) {
+        let inputs = inputs..inputs + 2 * SKETCH_VALUES;
+        after[inputs.clone()].copy_from_slice(&honest.after[inputs]);
+    }
+    let case = cheat.keeping(after);
+    let found = examined(&case, 0.9, None, &mut NoiseMemory::default()).unwrap();
+    assert_eq!(
+        (found.weighed.outcome, found.weighed.replays(), found.false_steps()),
+        (Outcome::Mismatch, 6, Vec::from_iter(2..STEPS as usize))
+    );
+
+    let mut accused = honest;
+    accused.order.draw = 1;
+    let found = examined(&accused, 1e-9, None, &mut NoiseMemory::default()).unwrap();
+    assert_eq!(found.weighed.outcome, Outcome::Match);
+}
+
+#[test]
 fn a_voter_in_a_dispute_measures_the_noise_although_it_remembers_some() {
     let (mut case, mut memory) = (member(&mut |step| Some(batch(step))), NoiseMemory::default());
     let mut probes = |case: &Case| examined(case, 1e-9, None, &mut memory).unwrap().weighed.probes;

@@ -163,7 +163,7 @@ impl Tally {
                 Outcome::Match => {
                     tally.matches += 1;
                     tally.proven += u32::from(case.traces_agree);
-                    tally.replays += f64::from(1 + case.probes);
+                    tally.replays += f64::from(case.replays);
                 }
                 Outcome::Mismatch => tally.mismatches += 1,
                 _ => tally.undecided += 1,

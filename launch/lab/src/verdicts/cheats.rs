@@ -30,6 +30,7 @@ enum Kind {
     OneSequence,
     NoWeights,
     HalfWeights,
+    ThinWeights,
 }
 
 impl Kind {
@@ -41,7 +42,7 @@ impl Kind {
             Self::HalfBatches => (4, 4),
             Self::OneSequence => (7, 7),
             Self::NoWeights => (8, 0),
-            Self::HalfWeights => (8, 4),
+            Self::HalfWeights | Self::ThinWeights => (8, 4),
         }
     }
 }
@@ -55,15 +56,25 @@ impl fmt::Display for Saving {
             Kind::OneSequence => "drops an eighth of batches",
             Kind::NoWeights => "skips the weights' gradient",
             Kind::HalfWeights => "halves the weights' gradient",
+            Kind::ThinWeights => "takes the weights' gradient from every second token",
         };
         write!(f, "saves {}%, {deed}", self.1)
     }
 }
 
 impl Saving {
-    pub fn all(percent: u32) -> [Self; 6] {
+    pub fn all(percent: u32) -> [Self; 7] {
         use Kind::*;
-        [SpreadSteps, LastSteps, HalfBatches, OneSequence, NoWeights, HalfWeights].map(|kind| Self(kind, percent))
+        [
+            SpreadSteps,
+            LastSteps,
+            HalfBatches,
+            OneSequence,
+            NoWeights,
+            HalfWeights,
+            ThinWeights,
+        ]
+        .map(|kind| Self(kind, percent))
     }
 
     /// Returns [`Kind::eighths`] for each step of a round.
@@ -108,7 +119,12 @@ impl Saving {
                 sums.inputs = gradients.sums(&model)?.inputs;
             }
             if weighed > 0 {
-                let (_, gradient) = gradients.compute(&model, &first_eighths(batch, weighed))?;
+                let is_thinned = self.0 == Kind::ThinWeights && weighed < passed;
+                let part = match is_thinned {
+                    true => every_second_token(batch),
+                    false => first_eighths(batch, weighed),
+                };
+                let (_, gradient) = gradients.compute(&model, &part)?;
                 let clip = clip_scale(gradient.norm().double_value(&[]), training.grad_clip);
                 let ramp = training.optimizer.ramp;
                 let share = ramp.map_or(1.0, |ramp| ramp.ratio(step as u32, Some(step) == last));
@@ -119,7 +135,9 @@ impl Saving {
                     share * learning_rate(training, tokens_seen),
                 )?;
                 let (found, known) = (gradients.sums(&model)?, sums.inputs.len() * weighed / 8);
-                sums.inputs[..known].copy_from_slice(&found.inputs[..known]);
+                if !is_thinned {
+                    sums.inputs[..known].copy_from_slice(&found.inputs[..known]);
+                }
                 sums.weights = found.weights;
             }
             guesser.learn(batch, &sums, passed);
@@ -138,6 +156,14 @@ fn first_eighths(batch: &Batch, eighths: usize) -> Batch {
     let mut batch = batch.clone();
     let kept = batch.len() * eighths / 8;
     batch[kept..].iter_mut().flatten().for_each(|token| *token |= NO_LOSS);
+    batch
+}
+
+/// Returns the batch without every second target. Its gradient stands in for one that leaves out these tokens' products.
+fn every_second_token(batch: &Batch) -> Batch {
+    let mut batch = batch.clone();
+    let tokens = batch.iter_mut().flat_map(|sequence| sequence.iter_mut().step_by(2));
+    tokens.for_each(|token| *token |= NO_LOSS);
     batch
 }
 

@@ -7,6 +7,7 @@ use anyhow::Result;
 use coordinatorless::config::VerificationConfig;
 use coordinatorless::types::Trace;
 use gradient_verify::noise::{Gap, NoiseMemory, Outcome, weigh};
+use gradient_verify::omissions::Sketches;
 use gradient_verify::verdict::distance;
 use murmur::peer::context::RunContext;
 use murmur::run_file::{RunPlan, codec};
@@ -16,10 +17,10 @@ use trainer::aggregate::Weighted;
 use trainer::codec::{AnyCodec, Codec};
 use trainer::config::{Precision, TrainingConfig};
 use trainer::device::gpus;
-use trainer::local_round::{RoundInputs, sketched_round};
+use trainer::local_round::{LocalError, RoundInputs, round_in_parts, sketched_round};
 use trainer::model::{Model, init_flat};
 use trainer::outer_step::OuterStep;
-use trainer::sketch::Jitter;
+use trainer::sketch::{Jitter, PartSums, Sketch};
 
 use super::cheats::Saving;
 use super::round::{Batch, Trained};
@@ -43,6 +44,9 @@ pub struct Case {
     #[serde(serialize_with = "word")]
     pub outcome: Outcome,
     pub probes: u32,
+    pub replays: u32,
+    /// The work that the member's gradients lack, in steps, if the auditor has searched for it.
+    missing_steps: Option<f64>,
     pub distance: f64,
     /// The distance between the auditor's own replays, and the member's excess over their noise.
     noise: Option<f64>,
@@ -78,6 +82,8 @@ struct Replays {
     batches: Vec<Batch>,
     first: Trained,
     probes: Vec<Gap>,
+    probed: Vec<Vec<Sketch>>,
+    parts: Vec<PartSums>,
 }
 
 impl<'a> Trial<'a> {
@@ -108,6 +114,8 @@ impl<'a> Trial<'a> {
             batches,
             first,
             probes: Vec::new(),
+            probed: Vec::new(),
+            parts: Vec::new(),
         };
         let rounds = match members {
             Members::Honest(most) => self.honest(&replays, most)?,
@@ -179,17 +187,27 @@ impl<'a> Trial<'a> {
         let (training, bound) = (&self.plan.training, self.bounds.max_distance);
         let (claim, steps) = (self.gap(member, &replays.first), training.max_inner_steps);
         let known = memory.recall(self.round, steps);
-        let weighed = weigh(&claim, bound, known.as_ref(), &mut |number| {
+        let mut weighed = weigh(&claim, bound, known.as_ref(), &mut |number| {
             if replays.probes.len() <= number as usize {
                 let seed = (u64::from(self.seed) << 32) + self.round;
                 let probe = self.train(Device::Cpu, training, &replays.batches, Some(Jitter { seed, number }))?;
                 replays.probes.push(self.gap(&probe, &replays.first));
+                replays.probed.push(probe.sketches);
             }
             anyhow::Ok(replays.probes[number as usize].clone())
         })?;
+        if weighed.needs_parts(&claim, false) {
+            if replays.parts.is_empty() {
+                let mut model = Model::new(&self.plan.model, Device::Cpu)?;
+                replays.parts =
+                    self.with_inputs(&replays.batches, |inputs| round_in_parts(&mut model, training, inputs))?;
+            }
+            let (member, probes) = (&member.sketches, &replays.probed);
+            weighed.settle(&Sketches { member, probes }, &replays.parts);
+        }
         memory.keep(self.round, steps, &weighed);
         let trace_distance = member.trace.distance(&replays.first.trace);
-        tracing::debug!(trace_distance, outcome = weighed.outcome.word(), self.name, self.round, member = who.0, ?claim, noise = ?replays.probes, "judged");
+        tracing::debug!(trace_distance, missing = ?weighed.missing, outcome = weighed.outcome.word(), self.name, self.round, member = who.0, ?claim, noise = ?replays.probes, "judged");
         Ok(Case {
             run: self.name.clone(),
             round: self.round,
@@ -197,6 +215,8 @@ impl<'a> Trial<'a> {
             is_honest: who.1,
             outcome: weighed.outcome,
             probes: weighed.probes,
+            replays: weighed.replays(),
+            missing_steps: weighed.missing.as_ref().map(|missing| missing.iter().sum()),
             distance: claim.whole,
             noise: weighed.noise.as_ref().map(|noise| noise.whole),
             excess: weighed.noise.as_ref().map(|noise| claim.excess(noise, bound)),
@@ -234,6 +254,21 @@ impl<'a> Trial<'a> {
         (0..training.max_inner_steps).map(batch).collect()
     }
 
+    fn with_inputs<T>(
+        &self,
+        batches: &[Batch],
+        round: impl FnOnce(RoundInputs<'_>) -> Result<T, LocalError>,
+    ) -> Result<T, LocalError> {
+        round(RoundInputs {
+            params: Some(&self.params),
+            state: &[],
+            tokens_seen: self.tokens_seen(),
+            batches: &mut |step| batches.get(step as usize).cloned(),
+            keep_going: &mut |_| true,
+            observe: &mut |_, _| (),
+        })
+    }
+
     fn train(
         &self,
         on: Device,
@@ -241,15 +276,9 @@ impl<'a> Trial<'a> {
         batches: &[Batch],
         jitter: Option<Jitter>,
     ) -> Result<Trained> {
-        let inputs = RoundInputs {
-            params: Some(&self.params),
-            state: &[],
-            tokens_seen: self.tokens_seen(),
-            batches: &mut |step| batches.get(step as usize).cloned(),
-            keep_going: &mut |_| true,
-            observe: &mut |_, _| (),
-        };
-        let (round, sketches) = sketched_round(&mut Model::new(&self.plan.model, on)?, training, inputs, jitter)?;
+        let mut model = Model::new(&self.plan.model, on)?;
+        let (round, sketches) =
+            self.with_inputs(batches, |inputs| sketched_round(&mut model, training, inputs, jitter))?;
         Ok(Trained {
             delta: round.pseudo_gradient,
             sketches,

@@ -280,7 +280,7 @@ fn print_outcome(
     let examination = outcome.examination.as_ref();
     let replay = examination.map(|found| &found.replay);
     let noise = examination.and_then(|found| Some(found.weighed.noise.as_ref()?.whole));
-    let replays = examination.map_or(0, |found| 1 + found.weighed.probes);
+    let replays = examination.map_or(0, |found| found.weighed.replays());
     if json {
         let verdicts: Vec<_> = found.verdicts.iter().map(|(at, one)| json!({
             "record": at, "auditor": one.auditor, "draw": one.verdict.draw, "verdict": one.verdict.finding.word(),
