@@ -56,8 +56,8 @@ const MOST_ROUNDS: u32 = 1 << 16;
 const SHARP_DISTANCE: f64 = 0.01;
 /// Up to this many steps, rounding keeps rounds in fp32 within that bound.
 const SHARP_STEPS: u64 = 60;
-/// The share of the work that a member can save in other rounds without a penalty, by leaving out the weights' gradient
-/// of some steps. Larger savings were not measured; that gradient is a third of the work.
+/// The share of the work that a member can save in other rounds without a penalty, by taking the weights' gradient
+/// from only some tokens. Larger savings were not measured; that gradient is a third of the work.
 const UNPUNISHED: f64 = 0.1;
 
 /// Assumptions about participants and machines.

@@ -91,7 +91,7 @@ impl Examination {
     #[must_use]
     pub fn explain(&self, order: &AuditTask, bound: f64) -> String {
         let (replay, false_steps) = (&self.replay, self.false_steps());
-        let is_plain = self.weighed.noise.is_none();
+        let is_plain = self.weighed.noise.is_none() && self.weighed.missing.is_none();
         if self.weighed.outcome == Outcome::Unclear && is_plain {
             return format!(
                 "peer {} sent the right result for round {}, but its steps have other gradients than the replay's, so nobody is accused or confirmed",

@@ -10,7 +10,8 @@
 //! still make single parts look missing, up to one step's worth in the rounds measured. So an accusation needs three
 //! steps' worth, and a twentieth of the round, beyond twice what any probe lacks.
 //!
-//! A member that leaves out some tokens of every part weakens all parts alike. Its round stays unclear.
+//! A member that leaves out some tokens of every part weakens all parts alike. Its round stays unclear. The
+//! parts have equal numbers of sequences, so a batch of 11 or 13 has only one.
 
 use trainer::sketch::{PartSums, Sketch};
 
@@ -26,6 +27,8 @@ const SURE: f64 = 5.0;
 const NEAR_ZERO: f64 = 3.0;
 /// The steps before and after a step that join its fit.
 const NEIGHBOURS: usize = 4;
+/// A step that lacks an eighth of its batch has about twice these flips of the weights, or more.
+const SUSPECT_FLIPS: f64 = 0.05;
 /// The missing work that an accusation needs: in steps, and as a share of the round.
 const ENOUGH_STEPS: usize = 3;
 const ENOUGH_SHARE: f64 = 0.05;
@@ -40,10 +43,15 @@ pub struct Sketches<'a> {
 impl Weighed {
     /// Returns whether the round must be searched for missing parts.
     ///
-    /// A voter in a dispute also searches a round that matches, so that it does not refute an honest accuser.
+    /// A voter in a dispute also searches a noisy round that matches, so that it does not refute an honest accuser.
     #[must_use]
     pub fn needs_parts(&self, claim: &Gap, is_dispute: bool) -> bool {
-        let is_open = self.outcome == Outcome::Unclear || is_dispute && self.outcome != Outcome::Mismatch;
+        let suspects = claim.steps.iter().filter(|flips| flips.weights > SUSPECT_FLIPS);
+        let is_open = match self.outcome {
+            Outcome::Mismatch => false,
+            Outcome::Unclear => true,
+            Outcome::Match | Outcome::TooNoisy => is_dispute && suspects.count() >= ENOUGH_STEPS,
+        };
         is_open && claim.whole > SHARP && claim.steps.len() >= ENOUGH_STEPS
     }
 
@@ -51,11 +59,12 @@ impl Weighed {
     pub fn settle(&mut self, sketches: &Sketches<'_>, parts: &[PartSums]) {
         let missing = missing_work(sketches.member, parts);
         let of_probe = |probe: &Vec<Sketch>| missing_work(probe, parts).iter().sum();
-        let beyond = missing.iter().sum::<f64>() - 2.0 * sketches.probes.iter().map(of_probe).fold(0.0, f64::max);
+        let found: f64 = missing.iter().sum();
+        let beyond = found - 2.0 * sketches.probes.iter().map(of_probe).fold(0.0, f64::max);
         let enough = (ENOUGH_SHARE * missing.len() as f64).max(ENOUGH_STEPS as f64);
         self.outcome = match self.outcome {
             Outcome::Unclear if beyond >= enough => Outcome::Mismatch,
-            Outcome::Match | Outcome::TooNoisy if 2.0 * beyond >= enough => Outcome::Unclear,
+            Outcome::Match | Outcome::TooNoisy if found.max(2.0 * beyond) >= enough => Outcome::Unclear,
             other => other,
         };
         self.missing = Some(missing);

@@ -38,7 +38,7 @@
 //! training step, [`super::trace_proof`]), they ask it for the trace instead. More than a third of the weight decides,
 //! so at least one honest voter agrees: liars with less can neither convict an honest member, nor clear a cheat, nor
 //! refute an honest accuser. It takes at least two voters, so that neither of two members can convict the other. A
-//! dispute costs each voter one to four replays (`gradient_verify::noise`). An accuser is banned after three refuted accusations.
+//! dispute costs each voter one to six replays (`gradient_verify::noise`). An accuser is banned after three refuted accusations.
 //!
 //! A finding of more than a third of the weight has these consequences:
 //! - **Mismatch**: the member is banned and loses all unvested points. An accuser that reported the mismatch is paid

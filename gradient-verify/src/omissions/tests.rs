@@ -1,4 +1,4 @@
-use trainer::sketch::StepSums;
+use trainer::sketch::{Flips, StepSums};
 
 use super::*;
 
@@ -63,6 +63,28 @@ fn noise_bursts_and_small_or_empty_parts_make_no_step_incomplete() {
 }
 
 #[test]
+fn a_round_that_drifts_away_for_good_and_halves_its_share_in_each_step_lacks_nothing() {
+    let fading = replay(|step, _| 0.5f32.powi(step.saturating_sub(10) as i32));
+    let drifted = member(&fading, &|_, _| true, |_| 0.0);
+    assert_eq!(incomplete_steps(&drifted, &replay(|_, _| 1.0)), [0; 0]);
+}
+
+#[test]
+fn unclear_rounds_are_searched_and_in_a_dispute_noisy_matches_too() {
+    for (outcome, weights, is_dispute, expected) in [
+        (Outcome::Unclear, 0.2, false, true),
+        (Outcome::Match, 0.2, false, false),
+        (Outcome::Match, 0.2, true, true),
+        (Outcome::Match, 0.02, true, false),
+        (Outcome::Mismatch, 0.2, true, false),
+    ] {
+        let (whole, steps) = (0.3, vec![Flips { inputs: 0.1, weights }; STEPS]);
+        let needs = |steps| Weighed::plainly(outcome).needs_parts(&Gap { whole, steps }, is_dispute);
+        assert_eq!((needs(steps), needs(Vec::new())), (expected, false), "{outcome:?}");
+    }
+}
+
+#[test]
 fn a_skipped_gradient_and_any_omitted_parts_are_found_in_their_steps() {
     let (parts, steps) = (replay(|_, _| 1.0), [3, 4, 5, 9, 12]);
     let omissions: [(f64, Has<'_>); 3] = [
@@ -86,6 +108,7 @@ fn an_accusation_needs_more_missing_work_than_the_probes_have_and_never_follows_
         (Outcome::Unclear, 2, 0, Outcome::Unclear),
         (Outcome::Unclear, 6, 2, Outcome::Unclear),
         (Outcome::Match, 9, 0, Outcome::Unclear),
+        (Outcome::Match, 4, 2, Outcome::Unclear),
         (Outcome::Match, 1, 0, Outcome::Match),
     ] {
         let sketches = Sketches {

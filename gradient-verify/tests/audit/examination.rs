@@ -122,17 +122,15 @@ fn true_signs_of_the_inputs_do_not_hide_a_gradient_from_a_quarter_of_the_batch()
         let inputs = inputs..inputs + 2 * SKETCH_VALUES;
         after[inputs.clone()].copy_from_slice(&honest.after[inputs]);
     }
-    let case = cheat.keeping(after);
+    let mut case = cheat.keeping(after);
     let found = examined(&case, 0.9, None, &mut NoiseMemory::default()).unwrap();
     assert_eq!(
         (found.weighed.outcome, found.weighed.replays(), found.false_steps()),
         (Outcome::Mismatch, 6, Vec::from_iter(2..STEPS as usize))
     );
-
-    let mut accused = honest;
-    accused.order.draw = 1;
-    let found = examined(&accused, 1e-9, None, &mut NoiseMemory::default()).unwrap();
-    assert_eq!(found.weighed.outcome, Outcome::Match);
+    case.order.draw = 1;
+    let vote = examined(&case, 0.9, None, &mut NoiseMemory::default()).unwrap();
+    assert_eq!(vote.verdict(&case.order).unwrap().finding, Finding::Mismatch);
 }
 
 #[test]
