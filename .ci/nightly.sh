@@ -47,7 +47,7 @@ nightly() {
   once trainer trainer
   once codec codec --params 16777216 --trained
   once exchange exchange
-  once soak soak
+  once soak soak --max-upload 350k
   # Strangers do all their attacks at once on a run of three: its pace, memory, disk and connections must stay flat.
   count_tests strangers 1 env MURMUR_FLOOD_SECS=300 cargo test "${WORKSPACE[@]}" --test attacks a_run_goes_on -- --nocapture
   # Cheats in swarms of real peers. The tests have the quicker ones.
