@@ -367,6 +367,11 @@ impl RunConfig {
         self.protocol >= 16
     }
 
+    /// Whether signers that leave hand over first (R30).
+    pub fn hands_over(&self) -> bool {
+        self.protocol >= 16
+    }
+
     /// Whether fractions of points add up over the rounds (R29). Otherwise each round's are dropped.
     pub fn carries_fractions(&self) -> bool {
         self.protocol >= 16

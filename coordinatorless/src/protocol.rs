@@ -13,6 +13,7 @@
 //! | `deadline` | how long the round waits for contributions |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
+//! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
 //! | `audits` | audits that this peer must do |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
 //! | `regroup` | statements of members that continue without a quorum |
@@ -51,6 +52,7 @@
 //! | R28 | a run in which cheating would pay is not created | [`crate::economics`] |
 //! | R29 | points | [`crate::chain::ledger`] |
 //! | R30 | voters sign statements of the ledger, by which contracts pay members | [`crate::chain::statements`] |
+//! | R30 | signers that leave hand over first | [`crate::chain::handover`], `leaving` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -80,6 +82,7 @@ mod context;
 mod contributions;
 mod deadline;
 pub mod event;
+mod leaving;
 mod other_branches;
 mod peers;
 mod pool;
@@ -94,7 +97,7 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::beacon::VrfKeys;
-use crate::chain::{ChainState, Draft, StateCache};
+use crate::chain::{ChainState, Draft, StateCache, signatures};
 use crate::config::RunConfig;
 use crate::types::*;
 use crate::voters::Voters;
@@ -105,6 +108,7 @@ use context::{Context, Outbox, Topology};
 use contributions::{Contributions, Training};
 use deadline::Deadline;
 use event::{Effect, Event, Timer};
+use leaving::Leaving;
 use peers::Peers;
 use pool::Pool;
 use proposals::Proposals;
@@ -159,6 +163,7 @@ pub struct State {
     training: Training,
     proposals: Proposals,
     pool: Pool,
+    leaving: Leaving,
     audits: Audits,
     speed_tests: SpeedTests,
     regrouping: Regrouping,
@@ -214,6 +219,7 @@ impl State {
             training: Training::default(),
             proposals: Proposals::new(&ctx, log.agreement),
             pool: Pool::new(setup.join),
+            leaving: Leaving::default(),
             audits: Audits::default(),
             speed_tests: SpeedTests::default(),
             regrouping,
@@ -313,6 +319,10 @@ impl State {
             let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
             return self.out.reject(signer, message.body.name(), reason);
         }
+        // The signer of a statement may be no member any more.
+        if let Some(signature) = signatures::in_message(&self.ctx.config, &message.body) {
+            return self.leaving.on_signature(&self.ctx, signer, signature);
+        }
         // Anybody can create any number of keys. So this peer ignores messages of strangers (peers that are not
         // members) that others pass on, except requests to join.
         let is_stranger = !self.ctx.is_member(&signer) && !matches!(message.body, Body::Join(_));
@@ -368,6 +378,10 @@ impl State {
         };
         if self.ctx.has_worked(&signer) || self.ctx.is_outside() {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
+        }
+        if self.ctx.chain.has_left(&signer) && self.ctx.chain.agreed.statements.is_signer(&signer) {
+            // A signer that waits for its hand-over must hear that the members are alive.
+            return self.peers.send_tip(&self.ctx, signer, &mut self.out);
         }
         if !self.ctx.is_member(&signer) {
             return self.peers.answer_stranger(&self.ctx, signer, heartbeat, &mut self.out);
@@ -479,6 +493,7 @@ impl State {
             self.proposals.repeat_votes(&self.ctx, &mut self.out);
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
         }
+        self.hand_over();
         self.propose();
         self.regrouping.repeat_proof(&mut self.out);
         self.pool.repeat_evidence(&self.ctx, &mut self.out);
@@ -499,9 +514,37 @@ impl State {
 
     fn leave(&mut self) {
         self.ctx.leaving = true;
+        self.ask_to_leave();
+        if self.ctx.config.hands_over() {
+            let leavers = self.pool.leavers();
+            self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
+        }
+    }
+
+    fn ask_to_leave(&mut self) {
         if self.ctx.is_member(&self.ctx.me()) {
             let slot = self.ctx.slot();
-            self.ctx.sign_and_send(Body::Leave(Leave { slot }), &mut self.out);
+            let request = self.ctx.sign_and_send(Body::Leave(Leave { slot }), &mut self.out);
+            // This peer may stay for long enough to propose the record with its own request.
+            if self.ctx.config.hands_over() {
+                self.pool.on_request(&self.ctx, request, &mut self.out);
+            }
+        }
+    }
+
+    /// Takes the next step of a hand-over, if one is needed (R30).
+    fn hand_over(&mut self) {
+        if !self.ctx.config.hands_over() {
+            return;
+        }
+        if self.ctx.leaving {
+            self.ask_to_leave();
+        }
+        let leavers = self.pool.leavers();
+        self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
+        if self.leaving.is_proposal_overdue(&self.ctx) {
+            let outputs = self.proposals.skip_first_proposer(&self.ctx);
+            self.run_engine(outputs);
         }
     }
 
@@ -589,7 +632,7 @@ impl State {
             if self.regrouping.recovered_view() < required || !is_held {
                 return;
             }
-        } else if view == 0 {
+        } else if view == 0 && !self.leaving.is_hurried() {
             let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {
                 let complete = self.contributions.complete_at(&self.ctx, &self.peers);
@@ -623,7 +666,7 @@ impl State {
         };
         let draft = Draft {
             parent_view: ctx.parent_view,
-            changes: self.pool.changes(ctx, evicted),
+            changes: self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted)),
             contributions,
             model_root,
             verdicts: self.pool.verdicts(ctx),
@@ -788,6 +831,11 @@ impl State {
         self.ctx.is_finished()
     }
 
+    /// Whether this peer is leaving, but should go on until the others can vote and sign statements without it (R30).
+    pub fn is_handing_over(&self) -> bool {
+        self.ctx.leaving && self.leaving.must_stay(&self.ctx, &self.peers, &self.pool.leavers())
+    }
+
     /// Whether another process uses this peer's key. If so, this process signs nothing any more and should stop.
     pub fn is_key_in_use(&self) -> bool {
         self.peers.is_key_in_use()
@@ -800,6 +848,7 @@ impl State {
             + self.contributions.load()
             + self.proposals.load()
             + self.pool.load()
+            + self.leaving.load()
             + self.audits.load()
             + self.speed_tests.load()
             + self.regrouping.load()

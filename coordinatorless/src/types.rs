@@ -236,7 +236,7 @@ pub struct Contribution {
 pub enum Change {
     /// A peer joins from the next round on. Signed by the peer.
     Join(Join, PeerId, Signature),
-    /// A member leaves. Signed by the member.
+    /// A member leaves. Signed by the member. May instead carry the signature of a statement (`chain::signatures`).
     Leave(Leave, PeerId, Signature),
     /// The other members evict this member (R15), because it has been silent for too long or delivers no work.
     Evict(PeerId),

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Lets half of a run's signers leave for good. Its earned money can still be claimed, a new sponsor can pay the new signers, and `murmur work`
-# gets past the ticket of the peer that is gone. Usage: gone.sh MURMUR, where MURMUR is the built program. Exits with 3 if the tools cannot
-# be downloaded.
+# Lets half of a run's signers crash for good. Its earned money can still be claimed, and a new sponsor can pay the new signers. One of these
+# then leaves with Ctrl-C, and pay goes on. `murmur work` gets past the ticket of a peer that is gone. Usage: gone.sh MURMUR, where MURMUR is
+# the built program. Exits with 3 if the tools cannot be downloaded.
 program=$(readlink -f "$1")
 # shellcheck source=tools.sh
 source "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
@@ -37,9 +37,9 @@ until have_worked; do
   pass_rounds 1
 done
 pass_rounds 18
-# Two leave, one soon after the other. So the run goes on, but no statement names the remaining voters in between.
+# Two crash, one soon after the other. So the run goes on, but no statement names the remaining voters in between.
 for at in 0 1; do
-  kill "${peers[at]}"
+  kill -KILL "${peers[at]}"
   murmur wait --until "members<=$((3 - at))" --timeout 120
 done
 pass_rounds 52
@@ -59,8 +59,24 @@ send payout claim "$new"
 [[ "$(balance "$new")" != "$MONEY" ]] || fail "a new sponsor has paid nothing"
 echo "a new sponsor pays for the statements of the new signers"
 
+# One of the two signers leaves with half of the weight. The chain's clock stands at the first day, so the contract needs two thirds.
+kill -INT "${peers[2]}"
+wait "${peers[2]}" || fail "the signer has not left in good order: $(tail -n 20 "$place/third.log")"
+murmur wait --until 'members<=1' --timeout 120
+left=$(murmur status --json | field round)
+id=$(murmur status --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["me"]["id"])')
+had=$(murmur payout --round "$left" --csv | awk -F, -v id="$id" '$1 == id { print $3 }')
+pass_rounds 16
+send payout state "$new"
+send payout claim "$new" --all
+checked=$(murmur payout check "$new" --json)
+[[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True True" ]] || fail "check says: $checked"
+(($(field round <<<"$checked") > left + 4 && $(field own_settled <<<"$checked") > had)) ||
+  fail "no points after round $left were paid: $checked; $(tail -n 20 "$place/third.log")"
+echo "a signer with half of the weight has handed over, and later points were paid"
+
 offer "$PRICE" 1 --ticket "$stale" --dir "$place/heir"
 XDG_DATA_HOME=$place/data "$program" work --offers "$offers" --token "$coin" -- "${LOCAL[@]}" >"$place/work.log" 2>&1 9>&- &
-murmur wait --until 'members>=3' --timeout 300 || fail "nobody came: $(tail -n 20 "$place/work.log")"
+murmur wait --until 'members>=2' --timeout 300 || fail "nobody came: $(tail -n 20 "$place/work.log")"
 [[ "$(grep -c "working in run" "$place/work.log")" == 2 ]] || fail "the newest ticket was not tried first: $(<"$place/work.log")"
 echo "a machine has joined with the older ticket that still works"

@@ -29,6 +29,16 @@ pub struct AgreementTimer {
 }
 
 impl AgreementTimer {
+    /// The timeout [`Timeouts::propose_first`] of a round.
+    pub(crate) fn first_proposal(branch: Branch, round: Round) -> Self {
+        Self {
+            branch,
+            round,
+            kind: kind_of(bft::TimeoutKind::Propose),
+            view: 0,
+        }
+    }
+
     /// Whether this is the timeout [`Timeouts::propose_first`].
     pub(crate) fn awaits_first_proposal(&self) -> bool {
         self.view == 0 && self.kind == kind_of(bft::TimeoutKind::Propose)

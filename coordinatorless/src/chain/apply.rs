@@ -3,8 +3,8 @@
 
 use super::assignment;
 use super::ledger::REQUIRED_PROOFS;
-use super::members::{MEAN_SPEED, Member, MemberStatus};
-use super::{ChainState, RuleViolation, audits, beacon, speed_tests};
+use super::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
+use super::{ChainState, RuleViolation, audits, beacon, signatures, speed_tests};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -245,8 +245,8 @@ impl ChainState {
 
     fn change_members(&mut self, record: &Record, config: &RunConfig, notices: &mut Vec<Notice>) {
         let round = record.slot.round;
-        let stays = self.last_member(record);
-        for change in &record.changes {
+        let stays = self.last_member(config, record);
+        for change in signatures::other_changes(config, record) {
             match change {
                 Change::Join(join, id, _) => {
                     let account = self.ledger.open(*id);
@@ -262,6 +262,9 @@ impl ChainState {
                 }
                 Change::Leave(_, id, _) => {
                     self.deactivate(id);
+                    if let Some(member) = self.member_mut(id).filter(|_| config.hands_over()) {
+                        member.missed_rounds = HAS_LEFT;
+                    }
                     notices.push(Notice::Left(*id, round));
                 }
                 Change::Evict(id) => {
@@ -275,16 +278,17 @@ impl ChainState {
 
     /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight
     /// among those that asked to leave. Otherwise the run would have no members, or belong to keys that cost nothing.
-    fn last_member(&self, record: &Record) -> Option<PeerId> {
+    fn last_member(&self, config: &RunConfig, record: &Record) -> Option<PeerId> {
+        let changes = || signatures::other_changes(config, record);
         let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
         let anybody_has_worked = self.active().any(|id| has_worked(&id));
         let can_continue = |id: &PeerId| self.is_active(id) && (has_worked(id) || !anybody_has_worked);
-        let is_removed = |id: PeerId| record.changes.iter().any(|change| subject(change) == id);
+        let is_removed = |id: PeerId| changes().any(|change| subject(change) == id);
         if !self.active().filter(can_continue).all(is_removed) {
             return None;
         }
         let voters = self.voters();
-        let leaves = record.changes.iter().filter(|one| matches!(one, Change::Leave(..)));
+        let leaves = changes().filter(|one| matches!(one, Change::Leave(..)));
         let leaving = leaves.map(subject).filter(can_continue);
         leaving.max_by_key(|id| voters.weight_of(id))
     }
@@ -297,12 +301,17 @@ impl ChainState {
         // `verdict_rounds` more.
         let disputed = config.verification.verdict_rounds.saturating_mul(2).saturating_add(1);
         let (horizon, ledger) = (remembered_rounds(config).max(disputed), &self.ledger);
+        let statements = &self.agreed.statements;
         let forgotten = |member: &mut Member| {
             if member.status == MemberStatus::Active {
                 return false;
             }
             member.work.retain(|(at, _)| at.0 + horizon > round.0);
-            member.work.is_empty() && (member.status == MemberStatus::Inactive || ledger.is_unused(&member.id))
+            // A signer that has left stays until a statement has replaced it.
+            let is_signer = member.has_left() && statements.is_signer(&member.id);
+            !is_signer
+                && member.work.is_empty()
+                && (member.status == MemberStatus::Inactive || ledger.is_unused(&member.id))
         };
         let gone: Vec<Member> = self.agreed.members.extract_if(.., forgotten).collect();
         gone.iter().for_each(|member| self.ledger.forget_unused(&member.id));

@@ -42,7 +42,8 @@ pub struct Member {
     /// Estimate of how much work the member does in a round, relative to the others. The mean over active members is
     /// [`MEAN_SPEED`].
     pub speed: u64,
-    /// Rounds in a row without a counted contribution.
+    /// Rounds in a row without a counted contribution. `u32::MAX` marks a member that has left at its own request, in a
+    /// run with hand-overs.
     pub missed_rounds: u32,
     /// Root of the member's accumulator (what it has learned but not sent yet) after its last counted contribution.
     pub accumulator: Hash,
@@ -57,6 +58,11 @@ impl Member {
     /// Whether an audit has confirmed any of the member's work, or it is one of the run's first members.
     pub fn is_confirmed(&self) -> bool {
         self.confirmed_tokens > 0
+    }
+
+    /// Whether the member is away at its own request ([`super::handover`]).
+    pub(super) fn has_left(&self) -> bool {
+        self.status == MemberStatus::Inactive && self.missed_rounds == HAS_LEFT
     }
 
     /// Whether the member's work in this round was counted. Always false for old rounds, which are forgotten once they
@@ -77,6 +83,8 @@ pub fn founder(keys: &Keys) -> GenesisMember {
     }
 }
 
+/// The value of [`Member::missed_rounds`] that marks a member that has left at its own request.
+pub(super) const HAS_LEFT: u32 = u32::MAX;
 /// The speed of an average member. Speeds are relative and have no unit.
 pub const MEAN_SPEED: u64 = 1 << 20;
 /// Maximum number of active members of a run.

@@ -3,7 +3,7 @@
 use super::apply::{done_batches, subject};
 use super::assignment::Assignment;
 use super::members::{self, Member, MemberStatus};
-use super::{ChainState, audits, beacon, speed_tests, trace_proof};
+use super::{ChainState, audits, beacon, signatures, speed_tests, trace_proof};
 use crate::agreement::Agreement;
 use crate::config::{RunConfig, is_payout_address};
 use crate::types::*;
@@ -122,6 +122,17 @@ impl ChainState {
     /// each voter judges that by what it heard itself (R15).
     pub fn check_change(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
         let slot = self.next_slot();
+        if let Some((member, signature)) = signatures::in_change(config, change) {
+            let is_for_this_record = *change == signatures::to_change(slot, member, &signature);
+            if is_for_this_record && self.is_awaited(config, &member, &signature, scheme) {
+                return Ok(());
+            }
+            return Err(RuleViolation::Refused {
+                what: "signature of the ledger's statement",
+                member,
+                why: "wrong, or not awaited",
+            });
+        }
         match change {
             Change::Join(join, id, signature) => {
                 let refuse = |why| {
@@ -221,7 +232,7 @@ impl ChainState {
         equal("parent", &self.agreed.record, &record.parent)?;
         equal("state_root", &self.state_root(), &record.state_root)?;
         equal("ledger_root", &self.ledger.root(), &record.ledger_root)?;
-        if record.changes.len() > MAX_CHANGES
+        if signatures::other_changes(config, record).count() > MAX_CHANGES
             || self.select_verdicts(&record.verdicts).len() < record.verdicts.len()
             || record.evidence.len() > MAX_EVIDENCE
             || record.speeds.len() > speed_tests::MAX_TESTS

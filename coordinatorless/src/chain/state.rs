@@ -368,6 +368,9 @@ impl ChainState {
             .filter(|member| member.status != MemberStatus::Banned)
         {
             if survivors.contains(&member.id) {
+                if member.has_left() {
+                    member.missed_rounds = 0;
+                }
                 member.status = MemberStatus::Active;
             } else {
                 member.status = MemberStatus::Inactive;

@@ -10,6 +10,7 @@
 //!   only once that record is `finality_rounds` old. Otherwise, if the run splits into two branches, liars could have
 //!   both paid.
 //! - **Signatures travel in commits**, so every copy of the records contains them, even after the run has ended.
+//! - **Signers that leave hand over first**, in a statement that is signed at once ([`super::handover`]).
 //! - **A statement is accepted** if voters with more than 2/3 of the weight have signed it. After a week without an
 //!   accepted statement, more than half of the weight is enough.
 //! - **After four weeks without an accepted statement** the present voters sign, instead of those that the last
@@ -18,9 +19,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::ChainState;
-use super::apply::contribution_of;
 use super::ledger::Ledger;
+use super::{ChainState, signatures};
 use crate::config::RunConfig;
 use crate::evm::{Address, EvmKey, EvmSignature, MerkleTree, Word, keccak, number};
 use crate::types::*;
@@ -46,6 +46,18 @@ pub struct Statement {
 }
 
 impl Statement {
+    /// Describes the ledger after a round, and names `voters` for the next statement.
+    pub(super) fn of(round: Round, ledger: &Ledger, voters: &[Signer]) -> Self {
+        let points = final_points(ledger);
+        Self {
+            round,
+            root: points_tree(&points).root(),
+            points: points.iter().map(|one| one.points).sum(),
+            convicts: convicts_tree(convicts(ledger)).root(),
+            voters: voters_hash(voters),
+        }
+    }
+
     /// The digest that voters sign.
     pub fn digest(&self, run: &RunId) -> Word {
         let name = b"murmur/v1/statement";
@@ -78,6 +90,12 @@ pub struct Signer {
     /// The address of the member's second key ([`signing_address`]).
     pub address: Address,
     pub weight: u64,
+}
+
+/// The weight of the signers for which `counts` holds.
+pub(super) fn weight_of(signers: &[Signer], counts: impl Fn(&PeerId) -> bool) -> u128 {
+    let counted = signers.iter().filter(|signer| counts(&signer.member));
+    counted.map(|signer| u128::from(signer.weight)).sum()
 }
 
 /// The hash by which a statement names the next voters: that of Solidity's `abi.encode(voters)`, which begins with the
@@ -141,8 +159,19 @@ pub struct OpenStatement {
     pub statement: Statement,
     /// The voters that the statement names: they sign the next one.
     pub next_voters: Vec<Signer>,
-    /// For each of [`Statements::voters`], whether it has signed.
+    /// For each of [`Statements::voters`], whether it has signed. One more entry marks a hand-over.
     pub signed: Vec<bool>,
+}
+
+impl OpenStatement {
+    /// Opens a hand-over ([`super::handover`]) that `voters` sign.
+    pub(super) fn hand_over(statement: Statement, next_voters: Vec<Signer>, voters: &[Signer]) -> Self {
+        Self {
+            statement,
+            next_voters,
+            signed: vec![false; voters.len() + 1],
+        }
+    }
 }
 
 /// The part of the agreed state that is about statements.
@@ -157,9 +186,33 @@ pub struct Statements {
 }
 
 impl Statements {
+    /// Whether the open statement is a hand-over ([`super::handover`]).
+    pub fn is_handing_over(&self) -> bool {
+        let open = self.open.as_ref();
+        open.is_some_and(|open| open.signed.len() > self.voters.len())
+    }
+
+    /// The signers of the open statement, and those of the next one.
+    pub(super) fn lists(&self) -> impl Iterator<Item = &[Signer]> {
+        let next = self.open.as_ref().map(|open| &open.next_voters[..]);
+        std::iter::once(&self.voters[..]).chain(next)
+    }
+
+    /// Whether a member signs the open statement or the next one.
+    pub(crate) fn is_signer(&self, member: &PeerId) -> bool {
+        self.lists().flatten().any(|signer| signer.member == *member)
+    }
+
+    /// Whether a record contains this member's signature of the open statement.
+    pub(super) fn has_signed(&self, member: &PeerId) -> bool {
+        let signed = self.open.iter().flat_map(|open| &open.signed);
+        let mut voters = self.voters.iter().zip(signed);
+        voters.any(|(voter, signed)| voter.member == *member && *signed)
+    }
+
     /// Accepts the open statement if enough voters have signed it. `is_late` says whether more than half of the weight
     /// is enough.
-    fn accept(&mut self, now: Round, is_late: bool) {
+    pub(super) fn accept(&mut self, now: Round, is_late: bool) {
         let Some(open) = &self.open else { return };
         let total: u128 = self.voters.iter().map(|voter| u128::from(voter.weight)).sum();
         let signed = self.voters.iter().zip(&open.signed).filter(|(_, signed)| **signed);
@@ -194,8 +247,12 @@ fn differ(before: &[Signer], after: &[Signer]) -> bool {
 impl ChainState {
     /// The voters of the next record, as contracts know them.
     pub(super) fn signers(&self) -> Vec<Signer> {
-        let weights = self.agreed.weights.iter();
-        let signers = weights.filter_map(|(id, weight)| {
+        self.as_signers(&self.agreed.weights)
+    }
+
+    /// Members with these weights, as contracts know them.
+    pub(super) fn as_signers(&self, weights: &[(PeerId, u64)]) -> Vec<Signer> {
+        let signers = weights.iter().filter_map(|(id, weight)| {
             Some(Signer {
                 member: *id,
                 address: self.ledger.get(id)?.signer,
@@ -205,15 +262,15 @@ impl ChainState {
         signers.collect()
     }
 
-    /// Notes the signatures that a record's commits contain, and opens a statement about this state if one is due.
+    /// Notes the signatures that a record contains, and opens a statement about this state if one is due.
     /// Called after everything else in the state has changed.
     pub(super) fn update_statements(&mut self, config: &RunConfig, record: &Record) {
         let (now, rewards) = (self.agreed.round, &config.rewards);
         let statements = &mut self.agreed.statements;
         if let Some(open) = &mut statements.open {
+            let signers: Vec<PeerId> = signatures::in_record(config, record).map(|(id, _)| id).collect();
             for (voter, has_signed) in statements.voters.iter().zip(&mut open.signed) {
-                let own = contribution_of(&record.contributions, &voter.member);
-                *has_signed |= own.is_some_and(|one| one.commit.statement_signature.is_some());
+                *has_signed |= signers.contains(&voter.member);
             }
         }
         // The limit is a week, but at least twice the usual time between two statements, which is long if rounds are
@@ -229,6 +286,10 @@ impl ChainState {
         }
         let is_given_up = silence(statements.accepted) >= patience.saturating_mul(4);
         let is_due = statements.open.is_none() && silence(statements.accepted) >= rewards.statement_rounds;
+        if !is_given_up && let Some(open) = self.due_hand_over(config) {
+            self.agreed.statements.open = Some(open);
+            return;
+        }
         if !is_due && !is_given_up {
             return;
         }
@@ -246,29 +307,28 @@ impl ChainState {
     }
 
     /// Makes a statement about this state, which names `voters` for the next one.
-    fn describe_ledger(&self, voters: &[Signer]) -> Statement {
-        let points = final_points(&self.ledger);
-        Statement {
-            round: self.agreed.round,
-            root: points_tree(&points).root(),
-            points: points.iter().map(|one| one.points).sum(),
-            convicts: convicts_tree(convicts(&self.ledger)).root(),
-            voters: voters_hash(voters),
-        }
+    pub(super) fn describe_ledger(&self, voters: &[Signer]) -> Statement {
+        Statement::of(self.agreed.round, &self.ledger, voters)
+    }
+
+    /// Returns the open statement if voters may sign it now: its record is old enough, or it is a hand-over.
+    pub(super) fn signable_statement(&self, config: &RunConfig) -> Option<&OpenStatement> {
+        let (statements, next) = (&self.agreed.statements, self.agreed.round.next());
+        let open = statements.open.as_ref()?;
+        let is_final = next.0 > open.statement.round.0.saturating_add(config.membership.finality_rounds);
+        (is_final || statements.is_handing_over()).then_some(open)
     }
 
     /// Returns the digest of the open statement and the address with which `member` must sign it. `None` if the member
     /// has signed already, is not one of the voters, or must wait until the statement's record is old enough.
     fn unsigned_statement(&self, config: &RunConfig, member: &PeerId) -> Option<(Word, Address)> {
-        let (statements, next) = (&self.agreed.statements, self.agreed.round.next());
-        let open = statements.open.as_ref()?;
-        let is_final = next.0 > open.statement.round.0.saturating_add(config.membership.finality_rounds);
-        let mut voters = statements.voters.iter().zip(&open.signed);
+        let open = self.signable_statement(config)?;
+        let mut voters = self.agreed.statements.voters.iter().zip(&open.signed);
         let (voter, _) = voters.find(|(voter, signed)| voter.member == *member && !**signed)?;
-        is_final.then(|| (open.statement.digest(&self.agreed.run), voter.address))
+        Some((open.statement.digest(&self.agreed.run), voter.address))
     }
 
-    /// Signs the open statement for this peer's next commit, if the members wait for its signature.
+    /// Signs the open statement for this peer, if the members wait for its signature.
     pub fn sign_statement(&self, config: &RunConfig, keys: &Keys) -> Option<Box<EvmSignature>> {
         let (digest, address) = self.unsigned_statement(config, &keys.id())?;
         // If a run's creator entered another address for this peer, nobody would accept its signature.
@@ -281,7 +341,7 @@ impl ChainState {
     }
 
     /// Whether `signature` is valid, and the open statement still waits for it.
-    pub(super) fn is_awaited(
+    pub(crate) fn is_awaited(
         &self,
         config: &RunConfig,
         member: &PeerId,

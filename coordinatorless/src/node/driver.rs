@@ -300,7 +300,7 @@ impl Driver {
                     self.on_task_outcome(outcome.unwrap_or(TaskOutcome::Nothing))?;
                 }
                 // If the channel is closed, nobody could stop this peer later.
-                Some(Command::Leave) | None = self.commands.recv() => self.leave()?,
+                Some(Command::Leave) | None = self.commands.recv(), if !self.shutdown.is_leaving() => self.leave()?,
                 () = tokio::time::sleep(wake) => {}
                 _ = report.tick() => self.report()?,
             }
@@ -471,13 +471,17 @@ impl Driver {
     }
 
     fn is_over(&mut self) -> bool {
+        let wall = Instant::now();
+        if let Some(text) = self.shutdown.hand_over(wall, self.state.is_handing_over()) {
+            self.notice(Notice::Warning(text));
+        }
         let (state, now, round) = (&self.state, self.now(), self.tip().1);
         let finished = state.is_finished() && self.sync.is_at(round) && self.storage.is_idle();
         let others_have_it = || {
             let alive = state.alive(now);
             state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id))
         };
-        self.shutdown.is_due(Instant::now(), finished, others_have_it)
+        self.shutdown.is_due(wall, finished, others_have_it)
     }
 
     fn on_net_event(&mut self, event: NetEvent) -> Result<(), NodeError> {
@@ -583,7 +587,7 @@ impl Driver {
         self.context.net.set_established(established.collect());
     }
 
-    /// Tells the other members that this peer leaves, and stops soon.
+    /// Tells the other members that this peer leaves, and stops once they can do without it.
     fn leave(&mut self) -> Result<(), NodeError> {
         if !self.shutdown.leave(Instant::now()) {
             return Ok(());

@@ -7,6 +7,9 @@ use crate::types::Round;
 
 /// How long the peer continues after the user stops it, to send its last messages.
 const LEAVE_DELAY: Duration = Duration::from_millis(500);
+/// The longest time for which the peer continues after the user stops it, for a hand-over. `murmur work` and the Python
+/// package wait for a minute.
+const MAX_HAND_OVER: Duration = Duration::from_secs(45);
 /// The shortest time for which the peer continues after the last round, so that the others hear that it has this
 /// round's record.
 const FINISH_DELAY: Duration = Duration::from_secs(3);
@@ -22,6 +25,8 @@ const BAN_GRACE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct Shutdown {
     leaving_at: Option<Instant>,
+    /// Whether the peer waits for its hand-over.
+    is_waiting: bool,
     finished_at: Option<Instant>,
     banned_at: Option<Instant>,
     /// Round and proof of the ban, if this peer saw the record that bans it.
@@ -36,6 +41,27 @@ impl Shutdown {
         is_news
     }
 
+    pub fn is_leaving(&self) -> bool {
+        self.leaving_at.is_some()
+    }
+
+    /// Notes whether the others need this peer for a hand-over (R30). Returns a text for the user when the peer begins to
+    /// wait, and when it gives up.
+    pub fn hand_over(&mut self, now: Instant, is_needed: bool) -> Option<String> {
+        let (since, secs) = (now - self.leaving_at?, MAX_HAND_OVER.as_secs());
+        let was_waiting = self.is_waiting;
+        self.is_waiting = is_needed && since > LEAVE_DELAY && since <= MAX_HAND_OVER;
+        match (was_waiting, self.is_waiting) {
+            (false, true) => Some(format!(
+                "waiting until the other members have taken over this peer's votes, because payouts would stop without them; this takes at most {secs} s"
+            )),
+            (true, false) if is_needed => Some(format!(
+                "the other members have not taken over this peer's votes within {secs} s, so payouts may pause; start this peer again to resume them"
+            )),
+            _ => None,
+        }
+    }
+
     /// Notes why this peer was banned and lost its points.
     pub fn slashed(&mut self, round: Round, proof: &'static str) {
         self.banned_for = Some((round, proof));
@@ -44,7 +70,7 @@ impl Shutdown {
     /// Returns whether to stop. `finished`: the last round's record is decided and applied to the model.
     /// `others_have_it`: the other peers have that record.
     pub fn is_due(&mut self, now: Instant, finished: bool, others_have_it: impl FnOnce() -> bool) -> bool {
-        if self.leaving_at.is_some_and(|at| now - at > LEAVE_DELAY) {
+        if self.leaving_at.is_some_and(|at| now - at > LEAVE_DELAY) && !self.is_waiting {
             return true;
         }
         if !finished {
@@ -96,6 +122,21 @@ mod tests {
         assert!(!shutdown.leave(began + seconds(1)), "it is leaving already");
         assert!(!shutdown.is_due(began, false, || false));
         assert!(shutdown.is_due(began + seconds(2), false, || false));
+    }
+
+    #[test]
+    fn a_peer_waits_for_its_hand_over_and_says_so_but_not_forever() {
+        for (is_needed, secs) in [(false, 3), (true, 46)] {
+            let (mut shutdown, began) = (Shutdown::default(), Instant::now());
+            shutdown.leave(began);
+            let said = shutdown.hand_over(began + seconds(1), true);
+            assert!(said.is_some_and(|text| text.starts_with("waiting until")));
+            assert_eq!(shutdown.hand_over(began + seconds(2), true), None);
+            assert!(!shutdown.is_due(began + seconds(2), false, || false));
+            let said = shutdown.hand_over(began + seconds(secs), is_needed);
+            assert_eq!(said.is_some_and(|text| text.contains("may pause")), is_needed);
+            assert!(shutdown.is_due(began + seconds(secs), false, || false));
+        }
     }
 
     #[test]

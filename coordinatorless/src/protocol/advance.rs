@@ -42,6 +42,7 @@ impl State {
         self.peers.start_round(&self.ctx);
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
+        self.leaving.start_round(&self.ctx);
         self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
         let outputs = self.proposals.start_round(&self.ctx, votes && !self.ctx.is_finished());
         self.run_engine(outputs);

@@ -116,6 +116,12 @@ impl Pool {
         }
     }
 
+    /// The members whose requests to leave wait for a record.
+    pub fn leavers(&self) -> Vec<PeerId> {
+        let leaves = self.requests.values().filter(|one| matches!(one, Change::Leave(..)));
+        leaves.map(subject).collect()
+    }
+
     /// Keeps a verdict that the chain awaits. Refuses a verdict if its auditor was not selected.
     pub fn on_verdict(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
         let Body::Verdict(verdict) = message.body.clone() else {

@@ -108,6 +108,14 @@ impl Proposals {
         self.agreement.timeout(ctx.now, timer)
     }
 
+    /// Ends the wait for the round's first proposal, if the engine still waits for it.
+    #[must_use]
+    pub fn skip_first_proposer(&mut self, ctx: &Context) -> Vec<Output> {
+        let (branch, round) = ctx.height();
+        self.agreement
+            .timeout(ctx.now, AgreementTimer::first_proposal(branch, round))
+    }
+
     /// Writes an entry of the engine to the log.
     pub fn persist(&mut self, entry: Vec<u8>, out: &mut Outbox) {
         if !planted(Bug::SkipTheLog) {

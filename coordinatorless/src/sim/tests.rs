@@ -4,6 +4,7 @@ use super::*;
 mod bench;
 mod digests;
 mod healing;
+mod leaving;
 mod lines;
 mod records;
 mod regroup;

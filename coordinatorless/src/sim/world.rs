@@ -481,7 +481,12 @@ impl World {
             Item::PowerOn(peer) => self.power_on(peer),
             Item::Flow => self.flow(),
             Item::MeasureLiveness => self.measure_liveness(),
-            Item::Exit { peer, life } if self.peers[peer].life == life => self.crash(peer),
+            Item::Exit { peer, life } if self.peers[peer].life == life => {
+                match self.peers[peer].state.as_ref().is_some_and(State::is_handing_over) {
+                    true => self.push(self.now + SECOND, Item::Exit { peer, life }),
+                    false => self.crash(peer),
+                }
+            }
             Item::Exit { .. } => {}
         }
     }

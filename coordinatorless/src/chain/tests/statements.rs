@@ -6,7 +6,7 @@ use crate::evm::number;
 
 impl Run {
     /// A run that states its ledger every 3 rounds, and lets members sign 2 rounds later.
-    fn with_quick_statements() -> Self {
+    pub fn with_quick_statements() -> Self {
         let mut run = Self::new();
         run.config.membership.finality_rounds = 2;
         run.config.rewards.statement_rounds = 3;
@@ -14,7 +14,7 @@ impl Run {
     }
 
     /// Decides rounds that count the work of these members.
-    fn decide_rounds(&mut self, rounds: u64, members: &[usize]) -> Record {
+    pub fn decide_rounds(&mut self, rounds: u64, members: &[usize]) -> Record {
         let mut last = None;
         for _ in 0..rounds {
             let work = members.iter().map(|member| self.sign(*member, self.commit(*member, 1)));
@@ -25,7 +25,7 @@ impl Run {
         last.unwrap()
     }
 
-    fn statements(&self) -> &Statements {
+    pub fn statements(&self) -> &Statements {
         &self.chain.agreed.statements
     }
 }

@@ -12,7 +12,7 @@ use crate::chain::ChainState;
 use crate::chain::TrainingTask;
 use crate::chain::branches::{branch_base, verify_next};
 use crate::chain::forks::{Parting, StoredChain, find_fork};
-use crate::chain::trace_proof;
+use crate::chain::{signatures, trace_proof};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::protocol::event::{Effect, EncodedUpdate, Event, Timer};
@@ -52,6 +52,7 @@ pub struct Bench {
     pub astray: Option<(usize, Round)>,
     /// Whether a message from one peer to another is lost.
     pub lost: fn(usize, usize, &Signed) -> bool,
+    training: Micros,
     rng: ChaCha12Rng,
     order: u64,
     queue: BTreeMap<(Micros, u64), Item>,
@@ -85,7 +86,12 @@ impl StoredChain for Disk<'_> {
 
 impl Bench {
     pub fn new(scenario: Scenario) -> Self {
-        let config = Arc::new(scenario.config());
+        let config = scenario.config();
+        Self::of(scenario, config, SECOND / 2)
+    }
+
+    /// A bench for a run with other settings than the scenario's, whose members train for `training` in each round.
+    pub fn of(scenario: Scenario, config: RunConfig, training: Micros) -> Self {
         let peer = |index| Peer {
             keys: scenario.keys(index),
             state: None,
@@ -99,7 +105,8 @@ impl Bench {
             tear: None,
         };
         let mut bench = Self {
-            config,
+            config: Arc::new(config),
+            training,
             now: 1,
             peers: (0..scenario.peers).map(peer).collect(),
             groups: vec![(0..scenario.peers).collect()],
@@ -319,7 +326,7 @@ impl Bench {
                     round: task.round,
                     update: Some(update),
                 };
-                self.push(SECOND / 2, Item::Event(at, life, Box::new(trained)));
+                self.push(self.training, Item::Event(at, life, Box::new(trained)));
             }
             Effect::Fetch { commit, .. } => {
                 let near = self
@@ -468,6 +475,7 @@ impl Bench {
             Body::Proposal(_) => 0,
             Body::Vote(vote) if vote.kind == VoteKind::Prevote => 1,
             Body::Vote(_) => 2,
+            Body::Commit(_) if signatures::in_message(&self.config, &message.body).is_some() => return,
             Body::Commit(_) => 3,
             Body::Regroup(_) => 4,
             _ => return,

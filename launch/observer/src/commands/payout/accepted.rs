@@ -2,9 +2,10 @@
 //! that contracts can pay the members. The voters sign one every hour or two.
 
 use anyhow::Result;
-use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::Account;
 use coordinatorless::chain::statements::{FinalPoints, OpenStatement, Signer, Statement, final_points, voters_hash};
+use coordinatorless::chain::{ChainState, signatures};
+use coordinatorless::config::RunConfig;
 use coordinatorless::evm::{EvmSignature, Word, number};
 use coordinatorless::notice::Notice;
 use coordinatorless::types::{Record, Round};
@@ -72,7 +73,7 @@ impl AllSeries {
         };
         let mut open = None;
         let add = |_: &ChainState, record: &Record, after: &ChainState, _: &[Notice]| {
-            all.add(&mut open, record, after);
+            all.add(&config, &mut open, record, after);
         };
         let last = replay(&config, &records.store, genesis, Round(u64::MAX), add)?;
         let points = |account: &Account| account.vested + account.provisional_points();
@@ -81,20 +82,20 @@ impl AllSeries {
     }
 
     /// Adds what a record says about statements. `open` is the statement that waits for signatures.
-    fn add(&mut self, open: &mut Option<Signed>, record: &Record, after: &ChainState) {
+    fn add(&mut self, config: &RunConfig, open: &mut Option<Signed>, record: &Record, after: &ChainState) {
         let (round, agreed) = (record.slot.round, &after.agreed.statements);
         self.present.last_round = round;
         if let Some(open) = open {
-            for one in &record.contributions {
-                let voter = open.voters.iter().position(|voter| voter.member == one.member);
-                if let (Some(voter), Some(signature)) = (voter, one.commit.statement_signature.as_deref()) {
-                    open.signatures[voter] = Some(*signature);
+            for (member, signature) in signatures::in_record(config, record) {
+                if let Some(voter) = open.voters.iter().position(|voter| voter.member == member) {
+                    open.signatures[voter] = Some(signature);
                 }
             }
         }
         if agreed.accepted == round {
             match agreed.open {
                 None => self.present.statements.extend(open.take()),
+                Some(_) if agreed.is_handing_over() => self.present.statements.extend(open.take()),
                 // The members have named new voters, because the old ones did not sign.
                 Some(_) => self
                     .earlier

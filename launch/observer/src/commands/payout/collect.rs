@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use coordinatorless::chain::handover;
 use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::chain::statements::{
     FinalPoints, convicts, convicts_tree, final_points, points_tree, signing_key,
@@ -267,17 +268,15 @@ fn stated_ledger(contract: &Contract, words: &[Word; 5], dir: &PeerDir) -> Resul
     if round > state.agreed.round.0.into() {
         return Err(behind(contract, state.agreed.round, round));
     }
-    let ledger = state.ledger;
-    if [
-        points_tree(&final_points(&ledger)).root(),
-        convicts_tree(convicts(&ledger)).root(),
-    ] != [words[1], words[3]]
-    {
-        return Err(usage(format!(
+    let is_stated = |ledger: &Ledger| {
+        points_tree(&final_points(ledger)).root() == words[1] && convicts_tree(convicts(ledger)).root() == words[3]
+    };
+    let handed_over = handover::stated_ledger(&dir.agreed_config()?.settings, &state.ledger, state.agreed.round);
+    [state.ledger, handed_over].into_iter().find(is_stated).ok_or_else(|| {
+        usage(format!(
             "what {address} knows about round {round} is not what this run's members have signed; `murmur payout check {address}` tells more"
-        )));
-    }
-    Ok(ledger)
+        ))
+    })
 }
 
 fn claim(args: &ClaimArgs) -> Result<()> {
