@@ -9,6 +9,7 @@ pub mod assignment;
 pub mod audits;
 pub mod beacon;
 pub mod branches;
+pub mod ending;
 pub mod forks;
 pub mod ledger;
 pub mod members;

@@ -27,6 +27,9 @@ pub const OLDEST_PROTOCOL: u16 = 15;
 /// Largest configuration accepted from a peer, in bytes.
 pub const MAX_CONFIG: usize = 256 << 10;
 
+/// The key in a run's `[training]` table for [`RunConfig::end_tokens`]. Without the key, a run never ends.
+pub const END_TOKENS: &str = "end_tokens";
+
 /// A run's configuration, the same for all its members.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -372,6 +375,14 @@ impl RunConfig {
         self.protocol >= 16
     }
 
+    /// The number of counted tokens at which training ends (R31); at least 1.
+    pub fn end_tokens(&self) -> Option<u64> {
+        let tokens = self.training.get(END_TOKENS)?.as_integer()?;
+        u64::try_from(tokens)
+            .ok()
+            .filter(|tokens| *tokens > 0 && self.protocol >= 16)
+    }
+
     /// Writes the configuration in canonical form: the text of `run.toml` for a new run.
     pub fn to_canonical_toml(&self) -> String {
         // This cannot fail, because TOML can express every field: strings, integers, finite floats (checked by
@@ -428,6 +439,15 @@ impl RunConfig {
             "at least 1",
             "give the run more text",
         )?;
+        if let Some(found) = self.training.get(END_TOKENS) {
+            check(
+                self.end_tokens().is_some(),
+                "training.end_tokens",
+                printable(&found.to_string()),
+                "at least 1, in a run of protocol 16 or later",
+                "let `murmur new` write this setting",
+            )?;
+        }
         let mirrors = &self.data.mirrors;
         check(
             mirrors.len() <= 8 && mirrors.iter().all(|url| is_public_url(url)),

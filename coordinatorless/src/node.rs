@@ -18,7 +18,7 @@
 //! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
 //! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
 //! - `joiners`: peers that want to join. `refusals`: counts of the messages that this peer refused.
-//! - `shutdown`: when this peer stops.
+//! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end.
 //! - [`key_use`]: checks before the start that no other process uses this peer's key.
 //! - [`join`]: fetches and checks the chain before a new peer starts (joining, rule R18 in the README).
 
@@ -30,6 +30,7 @@ mod forks;
 pub mod join;
 mod joiners;
 pub mod key_use;
+mod linger;
 mod loans;
 mod model_sync;
 mod openings;

@@ -11,6 +11,7 @@
 //! | `peers` | heartbeats: which members are alive, and which contributions they hold |
 //! | `contributions` | this peer's own training; commits and blobs of the round |
 //! | `deadline` | how long the round waits for contributions |
+//! | `idle` | nothing: it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
 //! | `audits` | audits that this peer must do |
@@ -51,6 +52,7 @@
 //! | R28 | a run in which cheating would pay is not created | [`crate::economics`] |
 //! | R29 | points | [`crate::chain::ledger`] |
 //! | R30 | voters sign statements of the ledger, by which contracts pay members | [`crate::chain::statements`] |
+//! | R31 | a run ends at `end_tokens`, after its last audits and a last statement | [`crate::chain::ending`], `idle` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -80,6 +82,7 @@ mod context;
 mod contributions;
 mod deadline;
 pub mod event;
+mod idle;
 mod other_branches;
 mod peers;
 mod pool;
@@ -278,6 +281,7 @@ impl State {
             Event::Audited(verdict) => {
                 self.audits.on_verdict(verdict);
                 self.send_due_verdicts();
+                self.continue_training();
             }
             Event::SpeedAnswered(answer) => {
                 if let Some(claim) = self.speed_tests.claim(&self.ctx, answer) {
@@ -381,9 +385,15 @@ impl State {
     }
 
     fn on_commit(&mut self, message: &Signed) {
-        if !self.is_ahead(message) {
-            self.contributions
-                .on_commit(&self.ctx, &self.peers, message, &mut self.out);
+        if self.is_ahead(message) {
+            return;
+        }
+        let held = self.contributions.held_members().len();
+        self.contributions
+            .on_commit(&self.ctx, &self.peers, message, &mut self.out);
+        // An empty commit has no blob whose arrival would be reported.
+        if self.ctx.is_idle() && self.contributions.held_members().len() > held {
+            self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
         }
     }
 
@@ -519,7 +529,10 @@ impl State {
     /// Signs and sends the commit for this peer's own contribution, once the contribution is ready (R8).
     fn publish_commit(&mut self) {
         let member = self.ctx.me();
-        let commit = self.training.commit(&self.ctx);
+        let commit = match self.ctx.is_idle() {
+            true => idle::commit(&self.ctx, self.audits.is_busy()),
+            false => self.training.commit(&self.ctx),
+        };
         let Some(commit) = commit.filter(|_| !self.contributions.has_commit_of(&member)) else {
             return;
         };
@@ -537,6 +550,9 @@ impl State {
         }
         self.contributions.add(&self.ctx, contribution);
         self.ctx.send(message, &mut self.out);
+        if self.ctx.is_idle() {
+            self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
+        }
         self.on_blob(blob);
     }
 
@@ -592,7 +608,10 @@ impl State {
         } else if view == 0 {
             let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {
-                let complete = self.contributions.complete_at(&self.ctx, &self.peers);
+                let complete = match self.ctx.is_idle() {
+                    true => idle::complete_at(&self.ctx, &self.peers, &self.contributions),
+                    false => self.contributions.complete_at(&self.ctx, &self.peers),
+                };
                 match complete.filter(|at| *at < deadline) {
                     Some(at) if at <= self.ctx.now => {}
                     Some(at) => return self.out.push(Effect::SetTimer(Timer::Collect, at)),
@@ -785,7 +804,12 @@ impl State {
 
     /// Whether this peer has done all rounds that it was started for.
     pub fn is_finished(&self) -> bool {
-        self.ctx.is_finished()
+        self.ctx.has_done_last_round()
+    }
+
+    /// Whether this peer has waited in vain for enough members to end its idle run (R31). It should stop.
+    pub fn is_stranded(&self, now: Micros) -> bool {
+        idle::is_stranded(&self.ctx, &self.peers, now)
     }
 
     /// Whether another process uses this peer's key. If so, this process signs nothing any more and should stop.

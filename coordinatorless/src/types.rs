@@ -222,6 +222,13 @@ pub struct Commit {
     pub statement_signature: Option<Box<EvmSignature>>,
 }
 
+impl Commit {
+    /// Whether this commit describes no work. It only shows that its member is present in an idle run (R31).
+    pub fn is_empty(&self) -> bool {
+        self.tokens == 0
+    }
+}
+
 /// A commit with its member's signature. Records contain it in full, so that anyone can check a
 /// record without other data.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -442,6 +449,13 @@ pub struct Record {
     /// Only in the first record of a branch: a proposal from before the split, whose contributions this record counts
     /// (R20).
     pub recovered: Option<RecoveredProposal>,
+}
+
+impl Record {
+    /// The contributions with work: all of them, unless the run is idle (R31).
+    pub fn work(&self) -> impl Iterator<Item = &Contribution> {
+        self.contributions.iter().filter(|one| !one.commit.is_empty())
+    }
 }
 
 /// Proof that a record was decided: precommits (final votes) of voters with more than 2/3 of the weight.

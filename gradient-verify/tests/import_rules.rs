@@ -87,6 +87,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "folders",
             "peer_dir",
             "health",
+            "end",
             "events",
             "news",
             "commands::status",

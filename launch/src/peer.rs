@@ -34,14 +34,16 @@ mod turns;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use coordinatorless::net::{Net, NetEvent};
 use coordinatorless::node::{Command, Node, NodeConfig, Stop, TrainerHandle, run_streaming};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
 use datasets::vocabulary::vocabulary_path;
+use observer::end::RunEnded;
 use observer::events::{Event, EventLog};
 use observer::output::{complain, describe, exit};
 use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir, PeerFile};
@@ -51,7 +53,7 @@ use trainer::codec::Codec;
 
 use self::context::RunContext;
 use self::contributions::Contributions;
-use self::reporter::Reporter;
+use self::reporter::{ASK_THE_OTHERS, Reporter};
 use self::text::Sources;
 use self::threads::{Channels, Threads};
 use crate::device::threads;
@@ -91,10 +93,10 @@ pub struct RunOptions {
 /// See [`RunOptions::change`].
 pub type ChangeNode = Box<dyn FnOnce(Node) -> Result<Node> + Send>;
 
-/// Runs a peer until a signal such as Ctrl-C ends it, or its last round is done.
+/// Runs a peer until a signal such as Ctrl-C ends it, its last round is done, or the run has ended.
 ///
 /// # Errors
-/// The disk, the network or the model fails; or the configuration contradicts itself (exit code 2).
+/// The disk, the network or the model fails; too few members are left to end the run; or the configuration contradicts itself (exit code 2).
 pub async fn run(start: Start) -> Result<()> {
     let net = start.net.clone();
     let outcome = take_part(start).await;
@@ -127,6 +129,8 @@ async fn take_part(start: Start) -> Result<()> {
         cache: local.data_cache(),
     };
     context.text.connect(&net, sources)?;
+    // The peer may change to a branch that has not ended.
+    RunEnded::remove(dir.path())?;
     let mut log = EventLog::open(dir.path())?;
     log.write(Event::Started {
         peer: keys.id(),
@@ -169,11 +173,12 @@ async fn take_part(start: Start) -> Result<()> {
         options.alone,
     );
     // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
-    let runtime = tokio::runtime::Handle::current();
+    let (runtime, last_status) = (tokio::runtime::Handle::current(), status.clone());
     let reporting = tokio::task::spawn_blocking(move || runtime.block_on(reporter.run(notices, evals, status, stage)));
 
-    // The node takes part in the run until the user or the last round ends it.
-    let listening = tokio::spawn(leave_on_signal(commands_sender));
+    // The node takes part in the run until the user, the last round or the run's end stops it.
+    let is_leaving = Arc::new(AtomicBool::new(false));
+    let listening = tokio::spawn(leave_on_signal(commands_sender, is_leaving.clone()));
     let mut node = Node {
         config: node_config(&context, &dir, &keys, local, options.last_round),
         store: Arc::new(store),
@@ -199,14 +204,33 @@ async fn take_part(start: Start) -> Result<()> {
     listening.abort();
     let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
     let mut log = reporting.await.context("the reporter failed")?;
-    let reason = match (&computed, &outcome) {
-        (Err(error), _) => describe(error),
-        (_, Err(error)) => error.to_string(),
-        _ => "left in good order".to_owned(),
+    let last = last_status.borrow().clone();
+    let end = last
+        .as_ref()
+        .and_then(|last| RunEnded::of(&last.chain, &config, &keys.id(), last.model));
+    // Without a signal, its last round or the end, only a lack of members stops the node of an idle run.
+    let trained = last.as_ref().and_then(|last| last.chain.idle_after(&config));
+    let stays = |trained: Round| options.last_round.is_none_or(|last| last > trained.0);
+    let is_stranded = trained.is_some_and(stays) && end.is_none() && !is_leaving.load(Ordering::Relaxed);
+    let outcome = computed
+        .and(outcome.map_err(Into::into))
+        .and_then(|()| match is_stranded {
+            true => Err(anyhow!(
+                "training is complete, but too few members have answered to make the points final. {ASK_THE_OTHERS}"
+            )),
+            false => Ok(()),
+        });
+    if let Some(end) = &end {
+        end.write(dir.path())?;
+        log.write_end(end)?;
+    }
+    let reason = match &outcome {
+        Err(error) => describe(error),
+        Ok(()) if end.is_some() => "the run has ended".to_owned(),
+        Ok(()) => "left in good order".to_owned(),
     };
     log.write(Event::Stopped { reason })?;
-    computed?;
-    Ok(outcome?)
+    outcome
 }
 
 fn node_config(
@@ -246,12 +270,13 @@ fn shared_files(dir: &PeerDir, context: &RunContext) -> Vec<PathBuf> {
 }
 
 /// At the first signal, leaves the run and finishes what is being written. At the second signal, ends the process at once.
-async fn leave_on_signal(commands: mpsc::Sender<Command>) {
+async fn leave_on_signal(commands: mpsc::Sender<Command>, is_leaving: Arc<AtomicBool>) {
     let mut signals = Signals::new();
     tokio::select! {
         () = signals.next() => {}
         () = parent_is_gone() => {}
     }
+    is_leaving.store(true, Ordering::Relaxed);
     complain("leaving; what is being written is finished first (Ctrl-C again: at once)");
     let _ = commands.send(Command::Leave).await;
     signals.next().await;

@@ -168,10 +168,15 @@ fn model_files(dir: &PeerDir) -> (PathBuf, PathBuf) {
 /// # Errors
 /// The disk fails.
 pub fn save_model(dir: &PeerDir, layout: &Layout, params: &[f32], version: ModelVersion) -> Result<()> {
-    let (model, note) = model_files(dir);
+    let (model, _) = model_files(dir);
     std::fs::create_dir_all(dir.snapshots()).with_context(|| format!("cannot create {}", dir.snapshots().display()))?;
     checkpoint::save(&model, layout, params)?;
-    write_whole(&note, &serde_json::to_vec(&version)?)
+    save_version(dir, version)
+}
+
+/// Notes that the saved model is also the model `version`.
+pub(crate) fn save_version(dir: &PeerDir, version: ModelVersion) -> Result<()> {
+    write_whole(&model_files(dir).1, &serde_json::to_vec(&version)?)
 }
 
 /// Returns `layout` with the tensors that the current model's file has after the parameters: the state of the outer

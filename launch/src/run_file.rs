@@ -6,6 +6,7 @@
 
 mod bounds;
 mod choices;
+mod end;
 mod former;
 mod model;
 mod table;
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::audits::{SKETCHED_STEPS, is_sampled};
-use coordinatorless::config::{DataConfig, GenesisMember, PROTOCOL, RunConfig, VerificationConfig};
+use coordinatorless::config::{DataConfig, END_TOKENS, GenesisMember, PROTOCOL, RunConfig, VerificationConfig};
 use coordinatorless::economics::{Assumptions, Economics, Loophole};
 use coordinatorless::types::{Hash, MAX_STEPS};
 use datasets::{PrepareOptions, Reading, Vocabulary};
@@ -66,6 +67,8 @@ pub struct RunPlan {
     pub training: TrainingConfig,
     /// The table `[training]` as the run file has it.
     given: Table,
+    /// The run file's `training.end_tokens`, if it has one. `Some(None)`: the run does not end.
+    end: Option<Option<u64>>,
     /// The table `[economics]`: the assumptions with which `murmur new` checks that cheating does not pay. The
     /// configuration that peers share does not contain them.
     assumed: Assumptions,
@@ -180,9 +183,11 @@ impl RunPlan {
             *text = Value::Array(vec![text.clone()]);
         }
         fill_in_algorithm_defaults(&mut table);
+        let end = end::take(&mut table)?;
         let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
-        Self::from_file(file, given.unwrap_or_default(), folder)
+        let plan = Self::from_file(file, given.unwrap_or_default(), folder)?;
+        Ok(Self { end, ..plan })
     }
 
     fn from_file(file: RunFile, given: Table, folder: &Path) -> Result<Self> {
@@ -231,6 +236,7 @@ impl RunPlan {
             from,
             training: file.training,
             given,
+            end: None,
             assumed: file.economics,
         };
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
@@ -295,6 +301,7 @@ impl RunPlan {
         let (mut model, mut training) = tables.context("the settings cannot be written as TOML")?;
         let sketched = steps_to_sketch(&self.training, &self.shared.verification);
         training.extend((sketched > 0).then(|| (SKETCHED_STEPS.to_owned(), integer(sketched))));
+        training.extend(self.end_tokens().map(|end| (END_TOKENS.to_owned(), integer(end))));
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
         let config = RunConfig {
@@ -393,6 +400,10 @@ impl RunPlan {
             ("name", self.name == config.name),
             ("[model]", self.model == model),
             ("[training]", self.with_choices_of(&training) == training),
+            (
+                "training.end_tokens",
+                self.end.is_none_or(|end| end == config.end_tokens()),
+            ),
         ];
         match same.iter().find(|(_, same)| !same) {
             Some((what, _)) => Err(usage(format!(

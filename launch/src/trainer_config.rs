@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
-use coordinatorless::config::RunConfig;
+use coordinatorless::config::{END_TOKENS, RunConfig};
 use coordinatorless::released::fill_absent;
 use coordinatorless::types::{Hash, MAX_STEPS};
 use observer::output::usage;
@@ -19,6 +19,7 @@ pub const START_KEY: &str = "start";
 pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
     let model = model_of(&config.model)?;
     let mut training = fill_absent("training", &config.training);
+    training.remove(END_TOKENS);
     let sketched = training.remove(SKETCHED_STEPS);
     let training: TrainingConfig = training.try_into().map_err(|error| unknown("training", &error))?;
     // The optimizer's state would lie where auditors look for the sketches.

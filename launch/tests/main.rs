@@ -7,6 +7,7 @@ mod cli;
 mod common;
 mod demo;
 mod doctor;
+mod end;
 mod gpu;
 mod hardships;
 mod hub;

@@ -32,6 +32,7 @@ fn python_type(rust: &str) -> String {
     let plain = match rust {
         "u32" | "u64" | "usize" => "int",
         "f64" => "float",
+        "bool" => "bool",
         "String" | "PeerId" | "Hash" => "str",
         other => panic!("events have a new type of field, {other}; add it here"),
     };
@@ -113,9 +114,22 @@ fn events(source: &str) -> Vec<Kind> {
     kinds
 }
 
-fn python_types(source: &str) -> String {
-    let (mut text, kinds) = (HEAD.to_owned(), events(source));
-    for Kind { name, meaning, fields } in &kinds {
+/// The event `run_ended`, which is a struct of its own.
+fn run_ended(source: &str) -> Kind {
+    let (head, body) = source.split_once("pub struct RunEnded {\n").unwrap();
+    let meaning = head.lines().rev().find_map(|line| line.strip_prefix("/// ")).unwrap();
+    let lines = body.lines().take_while(|line| *line != "}");
+    let fields = lines.filter_map(|line| line.trim().strip_prefix("pub "));
+    Kind {
+        name: "RunEnded".to_owned(),
+        meaning: meaning.to_owned(),
+        fields: fields.map(|line| field(line, line.contains("Option<"))).collect(),
+    }
+}
+
+fn python_types(kinds: &[Kind]) -> String {
+    let mut text = HEAD.to_owned();
+    for Kind { name, meaning, fields } in kinds {
         let own = [
             ("t".to_owned(), "float".to_owned()),
             ("ev".to_owned(), format!("Literal[\"{}\"]", snake_case(name))),
@@ -139,7 +153,10 @@ fn python_types(source: &str) -> String {
 #[test]
 fn the_package_knows_every_event() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let wanted = python_types(&fs::read_to_string(folder.join("observer/src/events.rs")).unwrap());
+    let source = |name: &str| fs::read_to_string(folder.join("observer/src").join(name)).unwrap();
+    let mut kinds = events(&source("events.rs"));
+    kinds.push(run_ended(&source("end.rs")));
+    let wanted = python_types(&kinds);
     let file = folder.join("python/murmur/events.py");
     if std::env::var_os("MURMUR_RENEW_EVENTS").is_some() {
         fs::write(&file, &wanted).unwrap();

@@ -95,7 +95,11 @@ impl ChainState {
         next.disarm_double_voters(record, &mut notices);
         audits::apply_verdicts(&mut next, config, record, &mut notices);
         let base = self.assignment_base(record.recovered.as_ref());
-        next.count_work(config, record, base);
+        let was_idle = self.is_idle(config);
+        match was_idle {
+            true => next.count_presence(record, base),
+            false => next.count_work(config, record, base),
+        }
         next.update_retry_queue(config, record, base);
         next.change_members(record, config, &mut notices);
 
@@ -104,15 +108,19 @@ impl ChainState {
         next.agreed.seed = seed;
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
         // valid only on their own branch (R1), so this work cannot be audited here.
-        if record.recovered.is_none() {
+        if record.recovered.is_none() && !was_idle {
             audits::open_round(&mut next, record);
         }
-        speed_tests::apply_speed_tests(&mut next, config, record, &mut notices);
+        match next.is_idle(config) {
+            true => next.agreed.speed_tests.clear(),
+            false => speed_tests::apply_speed_tests(&mut next, config, record, &mut notices),
+        }
         next.end_contested_time(config, record);
         next.vest(config);
         assignment::normalise_speeds(&mut next.agreed.members);
         next.update_voters(config);
         next.update_statements(config, record);
+        next.approach_end(config, self);
         (next, notices)
     }
 
@@ -124,15 +132,8 @@ impl ChainState {
             return;
         };
         let length = record.slot.round.next().0.saturating_sub(contested.since.0);
-        let total: u64 = contested.weights.iter().map(|(_, weight)| weight).sum();
         let works = |id: &PeerId| contribution_of(&record.contributions, id).is_some();
-        let at_work: u64 = contested
-            .weights
-            .iter()
-            .filter(|(id, _)| works(id))
-            .map(|(_, weight)| weight)
-            .sum();
-        if length >= config.membership.finality_rounds && at_work.saturating_mul(2) > total {
+        if length >= config.membership.finality_rounds && contested.has_majority(works) {
             self.agreed.contested = None;
             self.ledger
                 .accounts
@@ -145,6 +146,12 @@ impl ChainState {
     /// longer be audited.
     fn vest(&mut self, config: &RunConfig) {
         let now = self.agreed.round;
+        // At the end of a run, all points are due at once (R31). Later changes of the voters let no further ones vest.
+        let due = match self.settles_in(config) {
+            Some(last) if now > last => return,
+            Some(last) if now == last => Round(u64::MAX),
+            _ => now,
+        };
         let contested_from = self.agreed.contested.as_ref().map(|contested| contested.from);
         let auditable = Round(now.0.saturating_sub(2 * config.verification.verdict_rounds));
         let open = self.agreed.disputes.iter().map(|open| open.round);
@@ -158,7 +165,7 @@ impl ChainState {
             true => REQUIRED_PROOFS,
             false => 0,
         };
-        self.ledger.vest(&config.rewards, now, contested_from, needed);
+        self.ledger.vest(&config.rewards, due, contested_from, needed);
     }
 
     /// Removes the voting weight of members that signed two contradicting votes for one slot (branch, round and view;
@@ -243,6 +250,16 @@ impl ChainState {
         }
     }
 
+    /// Notes which members of the state `base` have missed an idle round (R31).
+    fn count_presence(&mut self, record: &Record, base: &Self) {
+        for id in base.active() {
+            if let Some(member) = self.member_mut(&id) {
+                let present = contribution_of(&record.contributions, &id);
+                member.missed_rounds = present.map_or(member.missed_rounds.saturating_add(1), |_| 0);
+            }
+        }
+    }
+
     fn change_members(&mut self, record: &Record, config: &RunConfig, notices: &mut Vec<Notice>) {
         let round = record.slot.round;
         let stays = self.last_member(record);
@@ -270,7 +287,7 @@ impl ChainState {
                 }
             }
         }
-        self.forget_members(config, round);
+        self.forget_members(config, self.idle_after(config).unwrap_or(round));
     }
 
     /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight

@@ -75,7 +75,6 @@ impl ChainState {
                 why,
             })
         };
-        let batch = config.data.batch_tokens();
         let Some(known) = self.member(member) else {
             return refuse("not a member");
         };
@@ -85,23 +84,12 @@ impl ChainState {
         if commit.slot != self.next_slot() || commit.parent != self.agreed.record {
             return refuse("for another round, branch or parent");
         }
-        // A member trains whole batches, in the assigned order, and at most its quota (R4).
-        if commit.tokens == 0 || commit.tokens % batch != 0 || commit.tokens / batch > assignment.quota(member) {
-            return refuse("tokens are not a prefix of its batches");
-        }
-        let shards = commit.shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>();
-        if commit.shards.is_empty() || commit.shards.len() > 4096 || Hash::of(&shards) != commit.blob {
-            return refuse("blob is not the hash sequence of its shards");
-        }
-        if commit.len > config.storage.max_contribution_bytes {
-            return refuse("longer than the run allows");
-        }
-        // A member that lost its accumulator (what it has learned but not sent yet) in a restart may continue with one
-        // of zeros (R19).
-        if commit.accumulator_before != known.accumulator
-            && commit.accumulator_before != config.verification.accumulator_zero
-        {
-            return refuse("accumulator does not continue the last counted one");
+        let checked = match self.is_idle(config) {
+            true => self.check_empty(commit),
+            false => check_work(config, known, assignment.quota(member), commit),
+        };
+        if let Err(why) = checked {
+            return refuse(why);
         }
         let statement = commit.statement_signature.as_deref();
         if statement.is_some_and(|signature| !self.is_awaited(config, member, signature, scheme)) {
@@ -116,6 +104,17 @@ impl ChainState {
             return refuse("invalid signature");
         }
         Ok(())
+    }
+
+    /// Checks that a commit to an idle round describes no work (R31).
+    fn check_empty(&self, commit: &Commit) -> Result<(), &'static str> {
+        let empty = Commit {
+            statement_signature: commit.statement_signature.clone(),
+            ..self.empty_commit(commit.model_root)
+        };
+        (*commit == empty)
+            .then_some(())
+            .ok_or("not empty, although the run is idle")
     }
 
     /// Checks a change of membership for the next record. Does not check whether an evicted member was silent, since
@@ -217,6 +216,9 @@ impl ChainState {
         record: &Record,
         scheme: Scheme,
     ) -> Result<(), RuleViolation> {
+        if self.has_ended(config) {
+            return Err(RuleViolation::Shape("the run has ended, so no record follows"));
+        }
         equal("slot", &self.next_slot(), &record.slot)?;
         equal("parent", &self.agreed.record, &record.parent)?;
         equal("state_root", &self.state_root(), &record.state_root)?;
@@ -450,6 +452,30 @@ impl ChainState {
             })
         }
     }
+}
+
+/// Checks the work that a member's commit describes. `quota` is the number of its batches.
+fn check_work(config: &RunConfig, known: &Member, quota: u64, commit: &Commit) -> Result<(), &'static str> {
+    let batch = config.data.batch_tokens();
+    // A member trains whole batches, in the assigned order, and at most its quota (R4).
+    if commit.tokens == 0 || commit.tokens % batch != 0 || commit.tokens / batch > quota {
+        return Err("tokens are not a prefix of its batches");
+    }
+    let shards = commit.shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>();
+    if commit.shards.is_empty() || commit.shards.len() > 4096 || Hash::of(&shards) != commit.blob {
+        return Err("blob is not the hash sequence of its shards");
+    }
+    if commit.len > config.storage.max_contribution_bytes {
+        return Err("longer than the run allows");
+    }
+    // A member that lost its accumulator (what it has learned but not sent yet) in a restart may continue with one
+    // of zeros (R19).
+    if commit.accumulator_before != known.accumulator
+        && commit.accumulator_before != config.verification.accumulator_zero
+    {
+        return Err("accumulator does not continue the last counted one");
+    }
+    Ok(())
 }
 
 fn equal<T: PartialEq + std::fmt::Debug>(what: &'static str, expected: &T, found: &T) -> Result<(), RuleViolation> {

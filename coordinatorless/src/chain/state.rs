@@ -78,6 +78,15 @@ pub struct Contested {
     pub weights: Vec<(PeerId, u64)>,
 }
 
+impl Contested {
+    /// Whether the present members had more than half of the weight when this time began.
+    pub(super) fn has_majority(&self, is_present: impl Fn(&PeerId) -> bool) -> bool {
+        let total: u64 = self.weights.iter().map(|(_, weight)| weight).sum();
+        let present = self.weights.iter().filter(|(id, _)| is_present(id));
+        present.map(|(_, weight)| weight).sum::<u64>().saturating_mul(2) > total
+    }
+}
+
 /// The agreed state after a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChainState {
@@ -301,7 +310,10 @@ impl ChainState {
     /// The batches of every member in the next round (data assignment, R7).
     pub fn assignment(&self, config: &RunConfig) -> Assignment {
         let agreed = &self.agreed;
-        let quotas = quotas(config, &agreed.members, agreed.round.next(), agreed.has_probation);
+        let quotas = match self.is_idle(config) {
+            true => self.active().map(|id| (id, 0)).collect(),
+            false => quotas(config, &agreed.members, agreed.round.next(), agreed.has_probation),
+        };
         Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
     }
 
@@ -333,7 +345,9 @@ impl ChainState {
     /// Sets weights and proposers for the next round.
     pub(super) fn update_voters(&mut self, config: &RunConfig) {
         let agreed = &self.agreed;
-        let fresh = weights(config, &agreed.members, agreed.round.next(), agreed.has_probation);
+        // Work does not age in an idle run.
+        let last = self.idle_after(config).unwrap_or(agreed.round);
+        let fresh = weights(config, &agreed.members, last.next(), agreed.has_probation);
         self.agreed.has_probation = fresh.has_probation;
         if fresh.voters.is_empty() {
             // No member has recent counted work: the last weights stay (R5), except those of members that left.

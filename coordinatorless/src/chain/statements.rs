@@ -159,7 +159,7 @@ pub struct Statements {
 impl Statements {
     /// Accepts the open statement if enough voters have signed it. `is_late` says whether more than half of the weight
     /// is enough.
-    fn accept(&mut self, now: Round, is_late: bool) {
+    pub(super) fn accept(&mut self, now: Round, is_late: bool) {
         let Some(open) = &self.open else { return };
         let total: u128 = self.voters.iter().map(|voter| u128::from(voter.weight)).sum();
         let signed = self.voters.iter().zip(&open.signed).filter(|(_, signed)| **signed);
@@ -246,7 +246,7 @@ impl ChainState {
     }
 
     /// Makes a statement about this state, which names `voters` for the next one.
-    fn describe_ledger(&self, voters: &[Signer]) -> Statement {
+    pub(super) fn describe_ledger(&self, voters: &[Signer]) -> Statement {
         let points = final_points(&self.ledger);
         Statement {
             round: self.agreed.round,

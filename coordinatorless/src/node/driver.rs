@@ -15,6 +15,7 @@ use super::context::{Context, Next, NodeConfig, NodeError};
 use super::fetch::{FetchOutcome, Fetcher};
 use super::forks::{ForkOutcome, ForkSearch};
 use super::joiners::Joiners;
+use super::linger::Linger;
 use super::loans::Loans;
 use super::model_sync::{ModelSync, SyncOutcome};
 use super::openings::AccumulatorFile;
@@ -139,10 +140,12 @@ struct Driver {
     lost_notices: u64,
     /// The last [`Notice::Advanced`]: the last record that was applied to the model.
     last: Option<Notice>,
+    linger: Linger,
     shutdown: Shutdown,
 }
 
-/// Runs a node until its user stops it, its last round is done, or an error ends it.
+/// Runs a node until its user stops it, its last round is done, its run has ended or lacks the members to end, or an error
+/// ends it.
 pub fn run(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
     drive(node, None)
 }
@@ -251,6 +254,7 @@ impl Driver {
             refusals: Refusals::default(),
             lost_notices: 0,
             last: None,
+            linger: Linger::default(),
             shutdown: Shutdown::default(),
         };
         let effects = driver.state.start(driver.now());
@@ -307,7 +311,7 @@ impl Driver {
             self.clock.read(self.elapsed());
             self.fire_timers()?;
             self.storage.follow(self.state.chain());
-            if self.is_over() {
+            if self.is_over() || self.is_past_the_end() {
                 return Ok(());
             }
         }
@@ -480,11 +484,32 @@ impl Driver {
         self.shutdown.is_due(Instant::now(), finished, others_have_it)
     }
 
+    /// Whether the run has ended and nobody needs this peer any more, or the members that could end it stay away (R31).
+    fn is_past_the_end(&mut self) -> bool {
+        let (state, chain, round) = (&self.state, self.state.chain(), self.tip().1);
+        let is_done = (self.sync.is_at(round) && self.storage.is_idle()) || self.linger.lacks_model;
+        if !is_done || !chain.has_ended(&self.context.config.run) {
+            self.linger.reset();
+            return is_done && state.is_stranded(self.now());
+        }
+        let all_have_it = || {
+            let members = chain
+                .agreed
+                .members
+                .iter()
+                .filter(|one| one.status != MemberStatus::Banned);
+            state.tips().filter(|(_, tip)| *tip >= round).count() >= members.count()
+        };
+        let traffic = self.context.net.blob_traffic();
+        self.linger.is_due(Instant::now(), traffic, all_have_it)
+    }
+
     fn on_net_event(&mut self, event: NetEvent) -> Result<(), NodeError> {
         match event {
             NetEvent::Frame { from, bytes } => self.on_frame(from, bytes),
             NetEvent::Connected(_) | NetEvent::Disconnected(_) => Ok(()),
             NetEvent::Request { from, request, reply } => {
+                self.linger.on_request(Instant::now());
                 self.answer(from, request, reply);
                 Ok(())
             }
@@ -682,6 +707,9 @@ impl Driver {
                 None => Ok(()),
             },
             TaskOutcome::Sync(outcome) => {
+                if let SyncOutcome::Source(_, _, source) = &outcome {
+                    self.linger.lacks_model = source.is_err();
+                }
                 let next = self.sync.finish(&self.context, self.tip(), outcome);
                 self.follow(next, TaskOutcome::Sync)
             }

@@ -164,7 +164,10 @@ impl State {
         if branch != self.ctx.chain.agreed.branch && known_branch.is_some_and(|known| known != branch) {
             return; // this peer has left the branch meanwhile
         }
-        if let Some(decided) = known.filter(|_| known_branch == Some(branch)) {
+        // An idle round leaves the model as it is.
+        let before = self.ctx.history.get(&round).map(|(before, _)| before);
+        let was_idle = before.is_some_and(|before| before.is_idle(&self.ctx.config));
+        if let Some(decided) = known.filter(|_| known_branch == Some(branch) && !was_idle) {
             let (record, timing) = (&decided.record, self.timing);
             self.out.notice(Notice::Advanced {
                 branch,
@@ -356,8 +359,7 @@ impl State {
 }
 
 fn contributors(record: &Record) -> Vec<(PeerId, u64)> {
-    let each = record.contributions.iter();
-    each.map(|one| (one.member, one.commit.tokens)).collect()
+    record.work().map(|one| (one.member, one.commit.tokens)).collect()
 }
 
 /// The mean of the losses that members state in their commits, weighted by tokens, in millionths of a nat per token.

@@ -16,6 +16,8 @@ pub(super) struct Audits {
     withheld: Vec<Verdict>,
     /// Audits that this peer has already started.
     started: BTreeSet<Key>,
+    /// The started audits that have come to a verdict.
+    done: BTreeSet<Key>,
     /// The members that sortition (a private random draw) selected this peer to audit, by branch and round. No other
     /// peer can compute this selection.
     selected: BTreeMap<(Branch, Round), Vec<(PeerId, SortitionProof)>>,
@@ -24,7 +26,15 @@ pub(super) struct Audits {
 impl Audits {
     /// Keeps the verdict of a finished audit until it may be sent.
     pub fn on_verdict(&mut self, verdict: Verdict) {
+        let about = (verdict.slot.round, verdict.member, verdict.draw);
+        let started = self.started.iter();
+        self.done.extend(started.filter(|key| (key.0, key.1, key.2) == about));
         self.withheld.push(verdict);
+    }
+
+    /// Whether an audit of this peer has no verdict yet.
+    pub fn is_busy(&self) -> bool {
+        self.done.len() < self.started.len()
     }
 
     /// Signs and returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
@@ -51,6 +61,7 @@ impl Audits {
         let wanted: Vec<(Key, AuditTask)> = self.selected_audits(ctx).chain(disputes(ctx)).collect();
         let keys: BTreeSet<Key> = wanted.iter().map(|(key, _)| *key).collect();
         self.started.retain(|key| keys.contains(key));
+        self.done.retain(|key| keys.contains(key));
         for (key, task) in wanted {
             if self.started.insert(key) {
                 out.push(Effect::Audit(task));

@@ -109,9 +109,21 @@ impl Context {
         }
     }
 
-    /// Whether this peer has done all rounds that it was started for.
+    /// Whether the round in progress has no training (R31).
+    pub fn is_idle(&self) -> bool {
+        self.chain.is_idle(&self.config)
+    }
+
+    /// Whether this peer has done all rounds that it was started for. Idle rounds do not count, so a peer that was
+    /// started for more rounds than the run trains stays until the end.
+    pub fn has_done_last_round(&self) -> bool {
+        let done = || self.chain.idle_after(&self.config).unwrap_or(self.chain.agreed.round);
+        self.last_round.is_some_and(|last| done() >= last)
+    }
+
+    /// Whether this peer takes part in no further round.
     pub fn is_finished(&self) -> bool {
-        self.last_round.is_some_and(|last| self.chain.agreed.round >= last)
+        self.has_done_last_round() || self.chain.has_ended(&self.config)
     }
 
     /// Whether a message for this slot is for another branch, or at least two rounds ahead of this peer.

@@ -182,6 +182,8 @@ impl Contributions {
         let early = std::mem::take(&mut self.early);
         *self = Self {
             holder_weight: vec![0; ctx.topology.len()],
+            // Every peer holds the blob of an empty commit.
+            held: ctx.is_idle().then(|| Hash::of(&[])).into_iter().collect(),
             ..Self::default()
         };
         for (signer, heartbeat) in peers.current(ctx).filter(|(id, _)| *id != ctx.me()) {
@@ -377,6 +379,9 @@ impl Contributions {
     ///
     /// Without a living quorum nothing becomes available, so nothing is on its way, and a regroup (R20) is not delayed.
     pub fn on_the_way(&self, ctx: &Context, peers: &Peers) -> Option<u64> {
+        if ctx.is_idle() {
+            return None;
+        }
         let (mut weight, mut bytes) = (0, 0_u64);
         let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
         for (id, its_weight) in ctx.voters.iter() {
@@ -453,6 +458,18 @@ impl Contributions {
             true => since.map(|since| twice(since).max(ctx.deadline.exchange())),
             false => any.then_some(ctx.now),
         }
+    }
+
+    /// Returns the time since which the contributions of more than 2/3 of the weight are available.
+    pub fn quorum_arrived(&self, ctx: &Context) -> Option<Micros> {
+        let each = self.quorum_since.iter();
+        let each = each.filter_map(|(index, at)| Some((*at, ctx.voters.weight_of(&ctx.topology.member_at(*index)?))));
+        let (mut arrivals, mut weight): (Vec<(Micros, u64)>, u64) = (each.collect(), 0);
+        arrivals.sort_unstable();
+        arrivals.into_iter().find_map(|(at, more)| {
+            weight += more;
+            ctx.voters.quorum(weight).then_some(at)
+        })
     }
 
     /// Whether a record leaves out a contribution that had been available for `omission_secs` when the record arrived

@@ -184,7 +184,17 @@ impl OtherBranches {
             other.is_final = theirs.iter().any(is_signed);
         }
         other.is_final |= proof.is_some();
-        own.is_final |= self.has_adopted(ctx, own.first.0);
+        let last_state = || {
+            let next = |state, decided: &Arc<CertifiedRecord>| {
+                verify_next(&state, &ctx.config, decided, ctx.scheme).map(|next| next.0)
+            };
+            theirs.iter().try_fold((**fork).clone(), next)
+        };
+        // A branch that began shortly before the end of the run never gets long enough to be final otherwise (R31).
+        if fork.is_idle(&ctx.config) && !other.is_final {
+            other.is_final = last_state()?.has_ended_for_good(&ctx.config);
+        }
+        own.is_final |= self.has_adopted(ctx, own.first.0) || ctx.chain.has_ended_for_good(&ctx.config);
         if own >= other && !other.is_final {
             if !own.is_final {
                 self.remember(ctx, *from, fork, other.first.0, theirs);
@@ -192,10 +202,7 @@ impl OtherBranches {
             // If this peer's branch has the greater standing, the other peer may not know of it.
             return Ok(Choice::Stay { sends_tip: own > other });
         }
-        let mut state = (**fork).clone();
-        for decided in theirs {
-            state = verify_next(&state, &ctx.config, decided, ctx.scheme)?.0;
-        }
+        last_state()?;
         if own.is_final {
             return Ok(Choice::Split);
         }

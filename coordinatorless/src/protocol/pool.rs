@@ -70,7 +70,11 @@ impl Pool {
 
     /// Asks to join the run if this peer wants to be a member but is not (R18).
     pub fn ask_to_join(&self, ctx: &Context, out: &mut Outbox) {
-        let Some(payout_address) = self.join.clone().filter(|_| !ctx.leaving) else {
+        let Some(payout_address) = self
+            .join
+            .clone()
+            .filter(|_| !ctx.leaving && !ctx.chain.has_ended(&ctx.config))
+        else {
             return;
         };
         let may_join = |standing| standing == MemberStatus::Inactive;

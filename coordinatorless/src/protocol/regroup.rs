@@ -37,7 +37,7 @@ use super::context::{Context, Outbox};
 use super::event::Effect;
 use super::peers::Peers;
 use super::proposals::Proposals;
-use super::wal;
+use super::{idle, wal};
 use crate::agreement::Agreement;
 use crate::chain::ChainState;
 use crate::chain::branches::{check_proof, is_same_statement};
@@ -206,7 +206,7 @@ impl Regrouping {
                 .is_none_or(|heartbeat| heartbeat.slot.branch == branch)
         };
         let weight: u64 = alive.iter().filter(is_here).map(|id| ctx.voters.weight_of(id)).sum();
-        if ctx.voters.quorum(weight) {
+        if ctx.voters.quorum(weight) || !idle::may_regroup(ctx, &alive) {
             return false;
         }
         let (time, membership) = (&ctx.config.timing, &ctx.config.membership);

@@ -80,7 +80,7 @@ impl ChainSync {
     }
 
     fn ask(&mut self, ctx: &Context, peer: PeerId, from: Round, out: &mut Outbox) {
-        if self.may_ask(ctx.now, peer) {
+        if self.may_ask(ctx.now, peer) && !ctx.chain.has_ended_for_good(&ctx.config) {
             self.asked.insert(peer, ctx.now);
             out.push(Effect::AskRecords { peer, from });
         }

@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::chain::ChainState;
+use crate::chain::ledger::REQUIRED_PROOFS;
+use crate::chain::statements::{final_points, points_tree};
+use crate::config::RunConfig;
 use crate::protocol::State;
 use crate::types::*;
 use crate::wire::{Body, Canonical, Signed};
@@ -63,6 +66,12 @@ const ALL: [&str; 13] = [
     PROGRESS,
 ];
 
+const IDLE_UNPAID: &str = "idle rounds pay only for audits";
+const ALL_STATED: &str = "the last statement has all proven points";
+const ONE_END: &str = "a run ends with one list of final points";
+/// The invariants of a run that ends. Other runs' reports leave them out.
+const OF_THE_END: [&str; 3] = [IDLE_UNPAID, ALL_STATED, ONE_END];
+
 /// The work of a peer that can reach most others again must count within this many rounds.
 const SOON: u64 = 10;
 
@@ -88,6 +97,8 @@ pub(super) struct Checker {
     /// Peers that can reach most others, and wait for a record that counts their work together with that of most
     /// others. For each, the number of records decided during the wait, by branch.
     waiting: BTreeMap<usize, BTreeMap<Branch, u64>>,
+    /// The root of the first accepted last statement, and the peer that had it.
+    end: Option<([u8; 32], usize)>,
     /// Peers for which the invariants need not hold.
     pub liars: BTreeSet<usize>,
     /// Whether liars have held a third of the weight (voting power) or more. From then on no invariant is promised.
@@ -128,7 +139,8 @@ impl Checker {
             checks: self.checks.get(name).copied().unwrap_or(0),
             violations: self.violations.iter().filter(|one| one.invariant == name).count(),
         };
-        ALL.into_iter().map(of).collect()
+        let of_the_end = OF_THE_END.into_iter().filter(|name| self.checks.contains_key(name));
+        ALL.into_iter().chain(of_the_end).map(of).collect()
     }
 
     /// Checks a message that an honest peer signed and sends. `logged` is the number of entries in the peer's log;
@@ -195,7 +207,7 @@ impl Checker {
     /// Remembers the blobs of a proposed record.
     pub fn on_proposed(&mut self, record: &Record) {
         let round = record.slot.round;
-        let blobs = record.contributions.iter().map(|one| one.commit.blob).collect();
+        let blobs = record.work().map(|one| one.commit.blob).collect();
         self.proposed_blobs.insert((round, record.hash()), blobs);
         while let Some(((at, _), _)) = self.proposed_blobs.first_key_value()
             && at.0 + REMEMBERED < round.0
@@ -338,6 +350,77 @@ impl Checker {
                 chain.agreed.next_batch
             );
             self.add_violation(COUNTED_ONCE, chain.agreed.round.0, vec![peer], trace);
+        }
+    }
+
+    /// Checks a record after the last training, with the states before and after it (R31).
+    pub fn check_ending(
+        &mut self,
+        peer: usize,
+        config: &RunConfig,
+        before: &ChainState,
+        record: &Record,
+        after: &ChainState,
+    ) {
+        if config.end_tokens().is_none_or(|end| before.agreed.tokens < end) {
+            return;
+        }
+        let round = record.slot.round.0;
+        self.count(IDLE_UNPAID);
+        let trained = |state: &ChainState| {
+            let rounds: u64 = state.ledger.accounts.iter().map(|account| account.rounds).sum();
+            (state.agreed.tokens, state.agreed.next_batch, rounds)
+        };
+        let is_paid = after.ledger.issued > before.ledger.issued;
+        let has_audits = !record.verdicts.is_empty() || !before.agreed.disputes.is_empty();
+        if trained(before) != trained(after) || (is_paid && !has_audits) || !after.agreed.speed_tests.is_empty() {
+            let trace = format!(
+                "tokens, batches and paid rounds: {:?}, then {:?}",
+                trained(before),
+                trained(after)
+            );
+            self.add_violation(IDLE_UNPAID, round, vec![peer], trace);
+        }
+        if !after.has_ended_for_good(config) || self.liars.contains(&peer) {
+            return;
+        }
+        self.count(ALL_STATED);
+        let root = points_tree(&final_points(&after.ledger)).root();
+        let stated = before.agreed.statements.open.as_ref().map(|open| open.statement.root);
+        let proven = after
+            .ledger
+            .accounts
+            .iter()
+            .filter(|account| account.proofs >= REQUIRED_PROOFS);
+        let left: u128 = proven
+            .map(|account| account.provisional_points() + account.contested)
+            .sum();
+        if stated != Some(root) || after.agreed.statements.accepted.0 != round || left > 0 {
+            let trace = format!("{left} proven points are not final, or no statement with the final ones was accepted");
+            self.add_violation(ALL_STATED, round, vec![peer], trace);
+        }
+        self.count(ONE_END);
+        let (known, first) = *self.end.get_or_insert((root, peer));
+        if known != root {
+            self.add_violation(
+                ONE_END,
+                round,
+                vec![first, peer],
+                "two last statements differ".to_owned(),
+            );
+        }
+    }
+
+    /// Checks that a running peer reached the end of its run.
+    pub fn check_ended(&mut self, peer: usize, round: Round, has_ended: bool) {
+        self.count(PROGRESS);
+        if !has_ended {
+            self.add_violation(
+                PROGRESS,
+                round.0,
+                vec![peer],
+                format!("expected the end, still in round {round}"),
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! The settings of a scenario's file beside the [`Scenario`]: the run's protocol, and the peers' lines.
+//! The settings of a scenario's file beside the [`Scenario`]: the run's protocol and end, and the peers' lines.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,9 @@ use crate::config::{OLDEST_PROTOCOL, is_continued};
 pub struct Conditions {
     /// The protocol with which the run was created. With the default, a scenario decides the records that its release did.
     pub protocol: u16,
+    /// The number of tokens at which the run ends (R31). Peers must then reach the end instead of the scenario's `rounds`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_tokens: Option<u32>,
     /// Without lines, each transfer has `link.bandwidth` for itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lines: Option<Lines>,
@@ -36,6 +39,7 @@ impl Default for Conditions {
     fn default() -> Self {
         Self {
             protocol: OLDEST_PROTOCOL,
+            end_tokens: None,
             lines: None,
         }
     }
@@ -60,7 +64,7 @@ impl Conditions {
     /// # Errors
     /// A key is unknown, or a value is out of bounds.
     pub fn take(file: &mut toml::Table) -> Result<Self, ScenarioError> {
-        let own = ["protocol", "lines"]
+        let own = ["protocol", "end_tokens", "lines"]
             .into_iter()
             .filter_map(|key| file.remove_entry(key));
         let conditions: Self = own.collect::<toml::Table>().try_into()?;
@@ -68,6 +72,12 @@ impl Conditions {
         if !is_continued(conditions.protocol) {
             let found = conditions.protocol.to_string();
             return refuse("protocol", found, "a protocol whose runs this program continues");
+        }
+        if let Some(end) = conditions
+            .end_tokens
+            .filter(|end| *end == 0 || conditions.protocol < 16)
+        {
+            return refuse("end_tokens", end.to_string(), "at least 1, with protocol = 16 or later");
         }
         if let Some(lines) = &conditions.lines {
             let mut rates = [&lines.up_mbit, &lines.down_mbit].into_iter().chain(&lines.rates);

@@ -3,6 +3,7 @@ use super::*;
 
 mod bench;
 mod digests;
+mod ending;
 mod healing;
 mod lines;
 mod records;

@@ -47,7 +47,7 @@ use crate::chain::audits::AuditTask;
 use crate::chain::speed_tests::Key;
 use crate::chain::trace_proof::{OpeningWindow, Traces};
 use crate::chain::{ChainState, StateCache};
-use crate::config::RunConfig;
+use crate::config::{END_TOKENS, RunConfig};
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
@@ -250,6 +250,11 @@ impl World {
         let scenario = &scenario.expanded();
         let config = Arc::new(RunConfig {
             protocol: conditions.protocol,
+            training: conditions
+                .end_tokens
+                .map(|end| (END_TOKENS.to_owned(), end.into()))
+                .into_iter()
+                .collect(),
             ..scenario.config()
         });
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();
@@ -367,7 +372,10 @@ impl World {
                 } else {
                     self.scenario.rounds
                 };
-                self.checker.check_progress(at, round, goal);
+                match self.config.end_tokens() {
+                    Some(_) => self.checker.check_ended(at, round, self.is_there(at)),
+                    None => self.checker.check_progress(at, round, goal),
+                }
                 if peer.disk.records.len() as u64 == round.0 {
                     self.checker.check_batches(at, state.chain(), &peer.disk.records, batch);
                 }
@@ -407,13 +415,26 @@ impl World {
         if self.all_liars_banned() {
             return true;
         }
-        let there = |peer: &Peer| {
-            peer.state
-                .as_ref()
-                .is_none_or(|state| state.chain().agreed.round.0 >= self.scenario.rounds)
+        let mut honest = (0..self.peers.len()).filter(|at| !self.is_faulty(*at));
+        self.faults_left == 0 && self.without_power == 0 && honest.all(|at| self.is_there(at))
+    }
+
+    /// Whether a peer is down, has reached the last round, or would stop because its run ends. A contested end counts
+    /// only if no running peer has another one.
+    fn is_there(&self, at: usize) -> bool {
+        let Some(state) = &self.peers[at].state else {
+            return true;
         };
-        let mut honest = self.peers.iter().enumerate().filter(|(at, _)| !self.is_faulty(*at));
-        self.faults_left == 0 && self.without_power == 0 && honest.all(|(_, peer)| there(peer))
+        let (chain, config) = (state.chain(), &self.config);
+        if config.end_tokens().is_none() {
+            return chain.agreed.round.0 >= self.scenario.rounds;
+        }
+        let mut others = (0..self.peers.len())
+            .filter(|other| !self.is_faulty(*other))
+            .filter_map(|other| self.chain(other));
+        let has_stopped = chain.has_ended(config) || state.is_stranded(self.local(at));
+        chain.has_ended_for_good(config)
+            || (has_stopped && others.all(|other| other.agreed.record == chain.agreed.record))
     }
 
     fn push(&mut self, at: Micros, item: Item) {

@@ -19,6 +19,7 @@ use coordinatorless::types::{Hash, PeerId, RunId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::end::RunEnded;
 use crate::health::Health;
 use crate::output::usage;
 use crate::peer_dir::{PeerDir, is_in_use, write_whole};
@@ -234,7 +235,20 @@ impl EventLog {
     /// # Errors
     /// The disk fails or is full.
     pub fn write(&mut self, event: Event) -> Result<()> {
-        let text = Line { t: now(), event }.with_former_names()?;
+        self.append(&Line { t: now(), event }.with_former_names()?)
+    }
+
+    /// Logs the event `run_ended`. [`Tail`] reads it as [`Event::Other`].
+    ///
+    /// # Errors
+    /// The disk fails or is full.
+    pub fn write_end(&mut self, end: &RunEnded) -> Result<()> {
+        let mut line = serde_json::to_value(end)?;
+        line["t"] = json!(now());
+        self.append(&format!("{line}\n"))
+    }
+
+    fn append(&mut self, text: &str) -> Result<()> {
         let size = self
             .file
             .write_all(text.as_bytes())

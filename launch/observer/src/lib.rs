@@ -11,6 +11,7 @@
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
+//! - [`end`]: the end of its run.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
 //! - [`commands`]: one file for each command, with its arguments.
@@ -20,6 +21,7 @@
 
 pub mod arguments;
 pub mod commands;
+pub mod end;
 pub mod ethereum;
 pub mod events;
 pub mod folders;

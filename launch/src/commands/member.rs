@@ -19,6 +19,7 @@ use coordinatorless::store::{Store, StoreError};
 use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Keys;
+use observer::end::RunEnded;
 use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, free_disk, is_in_use, write_whole};
@@ -70,7 +71,7 @@ pub struct JoinArgs {
 pub struct TrainArgs {
     #[command(flatten)]
     plan: PlanArgs,
-    /// Stop after this round [default: train until Ctrl-C].
+    /// Stop after this round [default: train until the run ends, or until Ctrl-C].
     #[arg(long, value_name = "N")]
     rounds: Option<u64>,
     /// Address for payments, recorded with your points.
@@ -415,7 +416,7 @@ fn take_new_key(dir: &PeerDir) -> Result<()> {
 pub fn train(args: &TrainArgs) -> Result<()> {
     let PlanArgs { run, sets, dir } = &args.plan;
     args.unused.warn();
-    let plan = RunPlan::load(run, sets)?;
+    let mut plan = RunPlan::load(run, sets)?;
     let existing = existing(&plan, dir.as_deref())?.map(|(dir, _)| dir);
     let remembered = existing.as_ref().map(PeerDir::peer_file).transpose()?;
     let mut local = args.machine.over(remembered.unwrap_or_default());
@@ -425,6 +426,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
     let dir = match existing {
         Some(dir) => dir,
         None => {
+            plan.last_at_least(args.rounds.unwrap_or(0));
             Progress::new(false).line(&plan.size());
             create(&plan, dir.as_deref(), &local)?.0
         }
@@ -500,7 +502,14 @@ async fn run(start: Start) -> Result<()> {
             false => error,
         })?;
     let progress = Progress::new(false);
-    progress.line(&format!("Stopped. To continue: {again}"));
+    let end = RunEnded::read(&folder);
+    progress.line(
+        &end.as_ref()
+            .map_or(format!("Stopped. To continue: {again}"), RunEnded::in_words),
+    );
+    if end.is_some_and(|end| end.model_root.is_none()) {
+        return Ok(());
+    }
     progress.line(&format!(
         "To try the model: murmur generate --dir {dir} \"Once upon a time\""
     ));

@@ -184,6 +184,13 @@ fn plan(args: &SwarmArgs) -> Result<RunPlan> {
     sets.extend(of_algorithm.iter().map(|set| (*set).to_owned()));
     sets.extend(args.sets.iter().cloned());
     let mut plan = RunPlan::parse(DEMO_RUN, &sets, Path::new(""))?;
+    // The demo's script says when its peers stop.
+    plan.last_at_least(u64::MAX);
+    if plan.draft()?.end_tokens().is_some() {
+        return Err(usage(
+            "--set training.end_tokens: the demo stops after its --rounds; use `murmur new` for a run that ends",
+        ));
+    }
     if !args.text.is_empty() {
         if let Some(path) = args.text.iter().find(|path| !path.exists()) {
             return Err(usage(format!("--text {}: no such file or folder", path.display())));

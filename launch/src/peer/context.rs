@@ -198,11 +198,15 @@ impl RunContext {
         );
         let pairs = record.contributions.iter().zip(&step.shards);
         let contributions: Vec<_> = pairs
+            .filter(|(one, _)| !one.commit.is_empty())
             .map(|(one, shards)| Weighted {
                 tokens: one.commit.tokens,
                 shards: shards.as_slice(),
             })
             .collect();
+        if contributions.is_empty() {
+            return Ok(());
+        }
         let (training, round) = (&self.training, record.slot.round.0);
         let codec = self.codec.in_round(training, round);
         OuterStep::new(training, round)

@@ -26,7 +26,7 @@ use super::context::RunContext;
 use super::contributions::Contributions;
 use super::speed_test;
 use super::training::{self, Job};
-use crate::peer_files::{ModelVersion, save_model};
+use crate::peer_files::{ModelVersion, save_model, save_version};
 
 /// Number of rounds between two evaluations. The members take turns.
 const EVAL_ROUNDS: u64 = 5;
@@ -77,6 +77,10 @@ struct AgreedModel {
     saved: Option<ModelVersion>,
     saved_at: Instant,
     save_took: Duration,
+    /// The root of the last snapshot. Rounds without work need no second file.
+    snapshot: Option<Hash>,
+    /// Whether this thread has had the final model evaluated.
+    has_final_loss: bool,
 }
 
 /// The error if the training thread has ended. That thread reports the reason itself.
@@ -94,6 +98,8 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         saved: None,
         saved_at: Instant::now(),
         save_took: Duration::ZERO,
+        snapshot: None,
+        has_final_loss: false,
         setup,
     };
     for command in commands {
@@ -169,48 +175,59 @@ impl AgreedModel {
     }
 
     fn load(&mut self, epoch: u64, branch: Branch, source: ModelSource) -> Result<TrainerEvent> {
-        let last = source.records.last().map(|step| step.decided.record.slot.round);
-        let round = last.unwrap_or(source.round);
+        let last = source.records.last().map(|step| &step.decided.record);
+        let round = last.map_or(source.round, |record| record.slot.round);
+        let is_still = last.is_some_and(|record| record.work().next().is_none());
         let read = |step: &_| self.setup.contributions.read(step);
         let rebuilt = self.setup.context.rebuild_streaming(source, &read)?;
         // A round in progress fails if its agreed state is replaced, so an equal state stays.
-        if self
-            .at
-            .is_none_or(|at| at.model_root != self.setup.context.root(&rebuilt))
-        {
+        let model_root = self.setup.context.root(&rebuilt);
+        if self.at.is_none_or(|at| at.model_root != model_root) {
             self.agreed = Arc::new(rebuilt);
         }
-        self.applied(epoch, branch, round, false)
+        let at = ModelVersion {
+            branch,
+            round: round.0,
+            model_root,
+        };
+        self.applied(epoch, at, is_still, false)
     }
 
     fn apply(&mut self, epoch: u64, step: &RecordWithShards, snapshot: bool) -> Result<TrainerEvent> {
-        if self.agreed.is_empty() {
+        let Some(mut at) = self.at else {
             return Err(anyhow!("asked to apply a record without a model"));
+        };
+        let (record, slot) = (&step.decided.record, step.decided.record.slot);
+        let is_still = record.work().next().is_none();
+        let is_idle = is_still && !record.contributions.is_empty();
+        if !is_still {
+            let agreed: &mut Vec<f32> = Arc::make_mut(&mut self.agreed);
+            self.setup.context.apply(agreed, step)?;
+            at.model_root = self.setup.context.root(agreed);
+            self.evaluate_in_turn(step);
+        } else if is_idle && !std::mem::replace(&mut self.has_final_loss, true) {
+            self.aside(at.round, "evaluated", |round, agreed| auditor::Task::Evaluate {
+                round,
+                agreed,
+            });
         }
-        let agreed: &mut Vec<f32> = Arc::make_mut(&mut self.agreed);
-        self.setup.context.apply(agreed, step)?;
-        let slot = step.decided.record.slot;
-        self.evaluate_in_turn(step);
-        if self.setup.keeping.wants(slot.round.0) {
+        if self.setup.keeping.wants(slot.round.0) && !is_idle {
             self.aside(slot.round.0, "kept", |round, agreed| auditor::Task::Keep {
                 round,
                 agreed,
             });
         }
-        self.applied(epoch, slot.branch, slot.round, snapshot)
+        (at.branch, at.round) = (slot.branch, slot.round.0);
+        self.applied(epoch, at, is_still, snapshot)
     }
 
-    /// Remembers that `agreed` is now the model after this round, and returns the answer for the node. Also writes a
-    /// snapshot if `snapshot` is set.
-    fn applied(&mut self, epoch: u64, branch: Branch, round: Round, snapshot: bool) -> Result<TrainerEvent> {
-        let model_root = self.setup.context.root(&self.agreed);
-        self.at = Some(ModelVersion {
-            branch,
-            round: round.0,
-            model_root,
-        });
-        // The peer stops right after this answer, and then has no time to save a large model.
-        if self.setup.last_round.is_some_and(|last| round.0 >= last) {
+    /// Remembers that `agreed` is now the model `at`, and returns the answer for the node. Also writes a snapshot if
+    /// `snapshot` is set. `is_still` says that the round had no work, like all rounds before the end of a run.
+    fn applied(&mut self, epoch: u64, at: ModelVersion, is_still: bool, snapshot: bool) -> Result<TrainerEvent> {
+        let (branch, round, model_root) = (at.branch, Round(at.round), at.model_root);
+        self.at = Some(at);
+        // The peer may stop right after this answer, and then has no time to save a large model.
+        if is_still || self.setup.last_round.is_some_and(|last| round.0 >= last) {
             self.save()?;
         }
         Ok(TrainerEvent::Applied {
@@ -223,11 +240,13 @@ impl AgreedModel {
     }
 
     /// Writes a snapshot. The file's name is the model's hash (model root), as on all peers.
-    fn snapshot(&self, model_root: Hash) -> Result<PathBuf> {
+    fn snapshot(&mut self, model_root: Hash) -> Result<PathBuf> {
         let folder = self.setup.dir.snapshots();
         std::fs::create_dir_all(&folder)?;
         let path = folder.join(format!("{model_root}.safetensors"));
-        checkpoint::save(&path, &self.setup.context.agreed, &self.agreed)?;
+        if self.snapshot.replace(model_root) != Some(model_root) || !path.exists() {
+            checkpoint::save(&path, &self.setup.context.agreed, &self.agreed)?;
+        }
         Ok(path)
     }
 
@@ -282,6 +301,10 @@ impl AgreedModel {
         let Some(at) = self.at.filter(|at| self.saved != Some(*at)) else {
             return Ok(());
         };
+        if self.saved.is_some_and(|saved| saved.model_root == at.model_root) {
+            self.saved = Some(at);
+            return save_version(&self.setup.dir, at);
+        }
         let began = Instant::now();
         save_model(&self.setup.dir, &self.setup.context.agreed, &self.agreed, at)?;
         (self.saved, self.saved_at, self.save_took) = (Some(at), Instant::now(), began.elapsed());

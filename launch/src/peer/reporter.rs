@@ -18,10 +18,12 @@ use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
 
+mod ending;
 mod pace;
 mod traffic;
 mod verdicts;
 
+pub(super) use self::ending::ASK_THE_OTHERS;
 use self::pace::{Pace, Signs};
 use self::traffic::Traffic;
 use self::verdicts::Verdicts;
@@ -172,12 +174,15 @@ impl Reporter {
                     let node = status.borrow_and_update().clone();
                     if let Some(node) = node && written.elapsed() >= Duration::from_millis(400) {
                         written = Instant::now();
-                        let stage = *stage.borrow();
+                        let stage = stage.borrow().filter(|_| !node.chain.is_idle(&self.context.config));
                         self.status(&node, stage).await;
                         // The node reports its status twice a second, so the user sees the remaining seconds count
                         // down.
-                        if let Some(stage) = stage {
-                            self.progress.stage(&format!("round {}: {}", stage.round, stage.in_words(now())));
+                        let words = |stage: Stage| format!("round {}: {}", stage.round, stage.in_words(now()));
+                        match stage {
+                            Some(stage) => self.progress.stage(&words(stage)),
+                            None if node.chain.is_idle(&self.context.config) => self.progress.stage(""),
+                            None => {}
                         }
                     }
                 }
@@ -353,6 +358,9 @@ impl Reporter {
         let company = &self.company | &others(&mut node.chain.active());
         let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
         self.run_pace.observe(signs, moment);
+        if let Some(health) = ending::health(node, &self.context.config, self.run_pace.lacks_votes(moment)) {
+            return self.tell_of_ending(disk_health(&self.dir).unwrap_or(health));
+        }
         let failures = self.net.failures().into_iter().filter(|(id, _)| company.contains(id));
         let facts = Facts {
             company: company.len(),
@@ -396,6 +404,15 @@ impl Reporter {
         }
         self.health = Some(health.clone());
         health
+    }
+
+    /// Tells the user each step towards the end of the run, and returns the peer's health.
+    fn tell_of_ending(&mut self, health: Health) -> Health {
+        let is_same = |last: &Health| *last == health || [last.state, health.state] == [State::DiskFull; 2];
+        if !self.health.as_ref().is_some_and(is_same) {
+            self.tell(Event::Health(health.clone()));
+        }
+        self.health.insert(health).clone()
     }
 
     /// Adds up the cost of catching up, and reports it once the model has reached the last fetched round.

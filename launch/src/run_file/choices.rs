@@ -1,6 +1,6 @@
 //! The training settings that Murmur chooses for a run, unless its run file names them.
 
-use observer::output::thousands;
+use observer::output::{count, thousands};
 use trainer::config::{LateConfig, ScheduleShape, TrainingConfig};
 
 use super::RunPlan;
@@ -35,7 +35,7 @@ impl RunPlan {
     }
 
     /// Returns whether the run file has a setting under `[training]`, such as `compression.beta`.
-    fn names(&self, setting: &str) -> bool {
+    pub(super) fn names(&self, setting: &str) -> bool {
         match setting.split_once('.') {
             Some((table, key)) => self.given.get(table).is_some_and(|table| table.get(key).is_some()),
             None => self.given.contains_key(setting),
@@ -45,19 +45,23 @@ impl RunPlan {
     /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.
     /// A constant rate has no end.
     fn rounds(&self) -> Option<u64> {
-        let steps = self
-            .training
-            .schedule
-            .total_tokens
-            .div_ceil(self.training.tokens_per_step());
-        (self.training.schedule.shape != ScheduleShape::Constant)
-            .then(|| steps.div_ceil(self.shared.membership.round_batches))
+        let schedule = &self.training.schedule;
+        (schedule.shape != ScheduleShape::Constant).then(|| self.rounds_for(schedule.total_tokens))
+    }
+
+    /// Returns the number of rounds that train on this many tokens, if the members train all batches of each round.
+    pub(super) fn rounds_for(&self, tokens: u64) -> u64 {
+        let steps = tokens.div_ceil(self.training.tokens_per_step());
+        steps.div_ceil(self.shared.membership.round_batches)
     }
 
     /// Describes the run's length, and its outer learning rate and `beta`, in one line.
     pub fn length(&self) -> String {
         let planned = |rounds| format!("is planned for {} rounds", thousands(rounds));
-        let length = self.rounds().map_or("has no planned end".to_owned(), planned);
+        let length = match self.end_tokens().zip(self.last_round()) {
+            Some((tokens, last)) => format!("ends after {} (about {})", count(tokens, "token"), count(last, "round")),
+            None => self.rounds().map_or("has no planned end".to_owned(), planned),
+        };
         let training = &self.training;
         let mut text = format!("The run {length}, and trains with outer_lr = {}", training.outer_lr);
         if training.compression.algorithm == "sparse" {

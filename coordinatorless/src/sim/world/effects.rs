@@ -38,6 +38,10 @@ impl World {
                 self.check_counted_soon(at, &decided);
                 self.check_liars_weight(at, &state.voters());
                 self.checker.check_record(at, &decided);
+                if let Some(before) = self.peers[at].disk.states.get(&round.previous()) {
+                    self.checker
+                        .check_ending(at, &self.config, before, &decided.record, &state);
+                }
                 let (slot, view) = (decided.record.slot, decided.certificate.slot.view);
                 let (counted, changes) = (decided.record.contributions.len(), decided.record.changes.len());
                 tracing::debug!(secs = self.now as f64 / 1e6, peer = at, branch = slot.branch, round = %slot.round, view, counted, changes, "decided");

@@ -198,7 +198,9 @@ impl World {
     /// Checks that records soon count the work of all peers that can reach peer `at`. They have more than half of the
     /// weight on its branch, since they decide records. Runs with liars are left out, because liars could delay this.
     pub(super) fn check_counted_soon(&mut self, at: usize, decided: &CertifiedRecord) {
-        if !self.checker.is_new(decided.record.slot) || self.liars.peers().next().is_some() {
+        // Idle rounds are too short to measure a wait by them.
+        let is_idle = self.chain(at).is_some_and(|chain| chain.is_idle(&self.config));
+        if !self.checker.is_new(decided.record.slot) || self.liars.peers().next().is_some() || is_idle {
             return;
         }
         let (now, all) = (self.now, self.scenario.peers);
@@ -236,12 +238,7 @@ impl World {
                 .map(|(_, peer)| voters.weight_of(&peer.keys.id()))
                 .sum()
         };
-        let least = decided
-            .record
-            .contributions
-            .iter()
-            .map(|one| holding(&one.commit.blob))
-            .min();
+        let least = decided.record.work().map(|one| holding(&one.commit.blob)).min();
         if let Some(least) = least {
             self.checker.check_holders(at, slot.round, least, voters.total());
         }

@@ -107,8 +107,7 @@ impl World {
         while let Some(decided) = self.peers[at].applying.first().cloned() {
             let missing: Vec<(PeerId, Commit)> = decided
                 .record
-                .contributions
-                .iter()
+                .work()
                 .filter(|one| !self.peers[at].disk.blobs.contains(&one.commit.blob))
                 .map(|one| (one.member, one.commit.clone()))
                 .collect();
@@ -134,7 +133,7 @@ impl World {
                 model_root,
             });
             let each = self.traffic.as_ref().map_or(0.0, |traffic| traffic.lines.apply_secs);
-            let took = micros(each * decided.record.contributions.len() as f64);
+            let took = micros(each * decided.record.work().count() as f64);
             self.push(self.now + 1000 + took, Item::Event { peer: at, life, event });
         }
     }

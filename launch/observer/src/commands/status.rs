@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use serde::Serialize;
 
+use crate::end::RunEnded;
 use crate::events::{MemberStatus, Status};
 use crate::health::{State, disk_health};
 use crate::output::{Bytes, count, print_json, thousands, usage};
@@ -34,24 +36,35 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     }
     // Checks the disk here, because a peer may be unable to write its status to a full disk.
     status.health = disk_health(&dir).or(status.health);
+    let ended = RunEnded::read(dir.path());
     if args.json {
-        return print_json(&status);
+        #[derive(Serialize)]
+        struct Both {
+            #[serde(flatten)]
+            status: Status,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            ended: Option<RunEnded>,
+        }
+        return print_json(&Both { status, ended });
     }
-    print_status(&status, live);
+    print_status(&status, live, ended.as_ref());
     Ok(())
 }
 
-fn print_status(status: &Status, live: bool) {
-    let state = if live {
-        "running"
-    } else {
-        "stopped; this was its last state"
+fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {
+    let state = match ended {
+        Some(_) => "ended",
+        None if live => "running",
+        None => "stopped; this was its last state",
     };
     let number = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.4}"));
     println!("run      {} ({}), {state}", status.name, status.run.short());
     match status.branch {
         0 => println!("round    {}", status.round),
         branch => println!("round    {}, branch {branch}", status.round),
+    }
+    if let Some(ended) = ended {
+        println!("end      {}", ended.in_words());
     }
     if let Some(health) = &status.health {
         println!("health   {}", health.text);
@@ -128,7 +141,7 @@ pub fn ticket(args: &DirArg) -> Result<()> {
 pub struct WaitArgs {
     #[command(flatten)]
     pub dir: DirArg,
-    /// Condition to wait for: `healthy`, or round, members, loss, val_loss or tokens, compared with >=, <=, >, < or ==. Repeat it to wait for several.
+    /// Condition to wait for: `healthy`, `ended`, or round, members, loss, val_loss or tokens, compared with >=, <=, >, < or ==. Repeat it to wait for several.
     #[arg(long, required = true, value_name = "CONDITION")]
     pub until: Vec<Condition>,
     /// Seconds after which to give up, with exit code 1.
@@ -157,12 +170,22 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             Some(dir) => Some(dir.clone()),
             None => PeerDir::only()?,
         };
+        // A peer writes its last status before the end.
+        let ended = dir.as_ref().and_then(|dir| RunEnded::read(dir.path()));
         let status = dir.as_ref().and_then(|dir| Status::read(dir.path()));
-        let open = args
-            .until
-            .iter()
-            .find(|condition| !status.as_ref().is_some_and(|status| condition.holds(status)));
+        let open = args.until.iter().find(|condition| {
+            !status
+                .as_ref()
+                .is_some_and(|status| condition.holds(status, ended.is_some()))
+        });
         let Some(open) = open else { return Ok(()) };
+        if let Some(ended) = ended {
+            bail!(
+                "the run has ended in round {} without reaching {}",
+                ended.round,
+                open.text
+            );
+        }
         if Instant::now() >= deadline {
             let place = dir.map_or("the default place".to_owned(), |dir| dir.path().display().to_string());
             let state = status.map_or("it has not started yet".to_owned(), |status| {
@@ -197,6 +220,8 @@ enum Field {
     Tokens,
     /// 1 for a healthy peer, else 0.
     Healthy,
+    /// Holds once the peer has stopped at the end of its run.
+    Ended,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -214,7 +239,7 @@ impl FromStr for Condition {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
-                "{text:?} is not a condition; write healthy, or compare round, members, loss, val_loss or tokens with >=, <=, >, < or ==, as in 'round>=10'"
+                "{text:?} is not a condition; write healthy or ended, or compare round, members, loss, val_loss or tokens with >=, <=, >, < or ==, as in 'round>=10'"
             )
         };
         let relations = [
@@ -224,10 +249,11 @@ impl FromStr for Condition {
             (">", Relation::Above),
             ("<", Relation::Below),
         ];
-        if text.trim() == "healthy" {
+        let words = [("healthy", Field::Healthy), ("ended", Field::Ended)];
+        if let Some((_, field)) = words.into_iter().find(|(word, _)| *word == text.trim()) {
             return Ok(Self {
                 text: text.to_owned(),
-                field: Field::Healthy,
+                field,
                 relation: Relation::Equal,
                 value: 1.0,
             });
@@ -256,8 +282,9 @@ impl FromStr for Condition {
 }
 
 impl Condition {
-    fn holds(&self, status: &Status) -> bool {
+    fn holds(&self, status: &Status, has_ended: bool) -> bool {
         let found = match self.field {
+            Field::Ended => return has_ended,
             Field::Round => Some(status.round as f64),
             Field::Members => Some(status.members.len() as f64),
             Field::Loss => status.loss,

@@ -192,6 +192,12 @@ fn ordered(config: &RunConfig, state: &ChainState, decided: &CertifiedRecord, me
             record.slot.round
         )));
     }
+    if state.is_idle(config) {
+        return Err(usage(format!(
+            "--round {}: training had ended before this round, so it has no work to audit; choose an earlier one",
+            record.slot.round
+        )));
+    }
     let place = format!("round {}", record.slot.round);
     let contribution = ledger::find_member(member, &record.contributions, |one| one.member, &place)?;
     let before = branch_base(state, config, decided, Scheme::Ed25519).map_err(|why| anyhow!(why))?;

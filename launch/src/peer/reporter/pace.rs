@@ -79,6 +79,11 @@ impl Pace {
         self.moved_at
     }
 
+    /// Returns whether the members that answer have had too few votes for a decision for a while.
+    pub fn lacks_votes(&self, now: Instant) -> bool {
+        (now - self.quorum_at).as_secs_f64() >= GRACE_SECS
+    }
+
     /// Says in `health` that the round takes long, or that the run has stalled. Another problem of the peer comes first.
     pub fn judge(&self, signs: Signs, now: Instant, health: &mut Health) {
         let since = |at: Instant| (now - at).as_secs_f64();
@@ -89,7 +94,7 @@ impl Pace {
         let cause = if still < GRACE_SECS {
             health.text += " This takes long, but data still move.";
             return;
-        } else if since(self.quorum_at) >= GRACE_SECS {
+        } else if self.lacks_votes(now) {
             format!(
                 "Members with only {:.0}% of the votes answer, and a round needs more than two thirds. Keep this peer running, and ask the others to start theirs.",
                 100.0 * signs.votes

@@ -1,0 +1,98 @@
+//! The end of a run as one peer has seen it: the event `run_ended`, and its copy in `ended.json`.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::ledger::{Account, REQUIRED_PROOFS};
+use coordinatorless::config::RunConfig;
+use coordinatorless::types::{Hash, PeerId, Round};
+use serde::{Deserialize, Serialize};
+
+use crate::output::count;
+use crate::peer_dir::write_whole;
+
+const FILE: &str = "ended.json";
+
+/// The run has ended. The peer stops next.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "ev", rename = "run_ended")]
+#[non_exhaustive]
+pub struct RunEnded {
+    /// The round of the last record.
+    pub round: u64,
+    /// The last round with training.
+    pub trained_round: u64,
+    pub tokens: u64,
+    /// This peer's final points.
+    pub points: u64,
+    /// This peer's points that have not become final, because too few audits have proven its work.
+    pub unproven_points: u64,
+    /// Whether members with at most half of the votes have ended the run alone. It has no last statement then.
+    pub contested: bool,
+    /// Root of the final model; absent if this peer could not get the model.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model_root: Option<Hash>,
+}
+
+impl RunEnded {
+    /// Describes the end of a run for the peer `me`; `None` if the run has not ended. `model` is the peer's.
+    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId, model: Option<(Round, Hash)>) -> Option<Self> {
+        let trained = chain.idle_after(config).filter(|_| chain.has_ended(config))?;
+        let points = |part: fn(&Account) -> u128| chain.ledger.get(me).map_or(0, part).try_into().unwrap_or(u64::MAX);
+        Some(Self {
+            round: chain.agreed.round.0,
+            trained_round: trained.0,
+            tokens: chain.agreed.tokens,
+            points: points(Account::final_points),
+            unproven_points: points(Account::provisional_points),
+            contested: !chain.has_ended_for_good(config),
+            model_root: model.filter(|(round, _)| *round > trained).map(|(_, root)| root),
+        })
+    }
+
+    /// Returns the end that the peer in `dir` had when it last stopped.
+    pub fn read(dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
+    }
+
+    /// # Errors
+    /// The disk fails.
+    pub fn write(&self, dir: &Path) -> Result<()> {
+        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
+    }
+
+    /// Removes the end from the directory of a peer that starts.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn remove(dir: &Path) -> Result<()> {
+        match std::fs::remove_file(dir.join(FILE)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| format!("cannot remove {}", dir.join(FILE).display())),
+        }
+    }
+
+    /// Says that the run has ended, what this peer has earned, and what is left to do.
+    pub fn in_words(&self) -> String {
+        let mut text = format!(
+            "The run has ended after {} in {}. This peer has {}.",
+            count(self.tokens, "token"),
+            count(self.trained_round, "round"),
+            count(self.points, "final point")
+        );
+        if self.unproven_points > 0 {
+            text += &format!(
+                " Fewer than {REQUIRED_PROOFS} audits have proven its work, so {} did not become final.",
+                count(self.unproven_points, "point")
+            );
+        }
+        if self.contested {
+            text += " Members with at most half of the votes went on alone, so their points since then are not final, and there is no last statement. If the others have ended the run, start this peer again while one of theirs runs.";
+        }
+        if self.model_root.is_none() {
+            text += " This peer could not get the final model. Start it again while the peer of another member runs.";
+        }
+        text
+    }
+}

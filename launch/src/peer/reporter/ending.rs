@@ -1,0 +1,50 @@
+//! The health of a peer whose run has finished training.
+
+use coordinatorless::chain::ending::Phase;
+use coordinatorless::config::RunConfig;
+use coordinatorless::node::NodeStatus;
+use observer::health::{Health, State, time};
+
+/// What the user can do if too few members are left to end the run.
+pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";
+
+/// Returns the peer's health, or `None` while the run trains. `lacks_votes`: too few members answer to decide a record.
+pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Option<Health> {
+    let doing = match node.chain.phase(config) {
+        Phase::Training => return None,
+        Phase::Ended => {
+            let text = "The run has ended. This peer stops as soon as no other one fetches from it.".to_owned();
+            return Some(healthy(text));
+        }
+        _ if lacks_votes => {
+            return Some(Health {
+                state: State::Alone,
+                text: format!(
+                    "Training is complete, but too few members answer to make the points final. {ASK_THE_OTHERS}"
+                ),
+            });
+        }
+        Phase::Auditing => "finish their audits".to_owned(),
+        Phase::Waiting if is_short_of_members(node) => {
+            let secs = node.chain.waiting_rounds(config) as f64 * config.timing.collect_secs;
+            format!("wait up to {} for absent members", time(secs))
+        }
+        _ => "sign the final points".to_owned(),
+    };
+    Some(healthy(format!(
+        "Training is complete, and the members {doing}. Keep this peer running: it stops by itself."
+    )))
+}
+
+fn healthy(text: String) -> Health {
+    Health {
+        state: State::Healthy,
+        text,
+    }
+}
+
+fn is_short_of_members(node: &NodeStatus) -> bool {
+    let agreed = &node.chain.agreed;
+    let is_absent = |member| !node.alive.contains(member);
+    agreed.contested.is_some() || agreed.statements.voters.iter().any(|voter| is_absent(&voter.member))
+}

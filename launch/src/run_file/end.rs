@@ -1,0 +1,103 @@
+//! The end of a new run: `training.end_tokens`, or else the `total_tokens` that its run file names.
+
+use anyhow::Result;
+use coordinatorless::config::END_TOKENS;
+use observer::output::usage;
+use toml::{Table, Value};
+
+use super::RunPlan;
+
+/// The value of `training.end_tokens` in the file of a run that does not end.
+const NEVER: &str = "never";
+
+/// Removes `training.end_tokens` from a run file. Returns `None` if the file lacks it, and `Some(None)` for no end.
+///
+/// # Errors
+/// The value is neither a number of tokens nor `"never"` (exit code 2).
+pub(super) fn take(file: &mut Table) -> Result<Option<Option<u64>>> {
+    let training = file.get_mut("training").and_then(Value::as_table_mut);
+    match training.and_then(|training| training.remove(END_TOKENS)) {
+        None => Ok(None),
+        Some(Value::Integer(tokens @ 1..)) => Ok(Some(Some(tokens.unsigned_abs()))),
+        Some(Value::String(text)) if text.eq_ignore_ascii_case(NEVER) => Ok(Some(None)),
+        Some(Value::Boolean(false)) => Ok(Some(None)),
+        Some(other) => Err(usage(format!(
+            "training.{END_TOKENS} = {other}: at least 1, or \"{NEVER}\"; leave it out to end at training.schedule.total_tokens"
+        ))),
+    }
+}
+
+impl RunPlan {
+    /// Returns the number of tokens at which the run ends.
+    pub(super) fn end_tokens(&self) -> Option<u64> {
+        let total = self.training.schedule.total_tokens;
+        self.end.unwrap_or(self.names("schedule.total_tokens").then_some(total))
+    }
+
+    /// Returns the round in which the run ends, if the members train all batches of each round.
+    pub(super) fn last_round(&self) -> Option<u64> {
+        Some(self.rounds_for(self.end_tokens()?))
+    }
+
+    /// Keeps `total_tokens` from ending the run before it has trained this many rounds. An `end_tokens` stays.
+    pub fn last_at_least(&mut self, rounds: u64) {
+        if self.end.is_none() && self.last_round().is_some_and(|last| last < rounds) {
+            self.end = Some(None);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{parse, refused};
+    use crate::trainer_config::trainer_of;
+
+    const TOTAL: &str = "training.schedule.total_tokens=6144000";
+
+    fn end(sets: &[&str]) -> Option<u64> {
+        let config = parse("", sets).unwrap().draft().unwrap();
+        trainer_of(&config).unwrap();
+        config.end_tokens()
+    }
+
+    #[test]
+    fn a_run_ends_at_the_total_tokens_of_its_file_unless_it_names_another_end() {
+        assert_eq!(end(&[]), None);
+        assert_eq!(end(&[TOTAL]), Some(6_144_000));
+        assert_eq!(end(&[TOTAL, "training.schedule.shape=constant"]), Some(6_144_000));
+        assert_eq!(end(&[TOTAL, "training.end_tokens=2M"]), Some(2_000_000));
+        assert_eq!(end(&["training.end_tokens=5"]), Some(5));
+        assert_eq!(end(&[TOTAL, "training.end_tokens=never"]), None);
+        assert_eq!(end(&[TOTAL, "training.end_tokens=off"]), None);
+        for wrong in ["0", "-1", "1.5", "soon"] {
+            let message = refused("", &[&format!("training.end_tokens={wrong}")]);
+            assert!(message.contains("\"never\""), "{message}");
+        }
+        let length = parse("", &[TOTAL]).unwrap().length();
+        assert!(
+            length.contains("ends after 6,144,000 tokens (about 100 rounds)"),
+            "{length}"
+        );
+    }
+
+    #[test]
+    fn total_tokens_cuts_no_given_number_of_rounds_short() {
+        let end = |sets: &[&str], rounds| {
+            let mut plan = parse("", sets).unwrap();
+            plan.last_at_least(rounds);
+            plan.draft().unwrap().end_tokens()
+        };
+        assert_eq!(end(&[TOTAL], 100), Some(6_144_000));
+        assert_eq!(end(&[TOTAL], 101), None);
+        assert_eq!(end(&["training.end_tokens=5"], 101), Some(5));
+    }
+
+    #[test]
+    fn a_stored_run_keeps_its_end_and_refuses_another_one() {
+        let plan = |sets: &[&str]| parse("", sets).unwrap();
+        let never = plan(&[TOTAL, "training.end_tokens=never"]);
+        plan(&[TOTAL]).must_fit(&never.draft().unwrap()).unwrap();
+        let error = never.must_fit(&plan(&[TOTAL]).draft().unwrap()).unwrap_err();
+        assert!(error.to_string().contains("end_tokens"), "{error}");
+    }
+}
