@@ -11,6 +11,7 @@
 //! | `peers` | heartbeats: which members are alive, and which contributions they hold |
 //! | `contributions` | this peer's own training; commits and blobs of the round |
 //! | `deadline` | how long the round waits for contributions |
+//! | `idle` | nothing: it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
@@ -53,6 +54,7 @@
 //! | R29 | points | [`crate::chain::ledger`] |
 //! | R30 | voters sign statements of the ledger, by which contracts pay members | [`crate::chain::statements`] |
 //! | R30 | signers that leave hand over first | [`crate::chain::handover`], `leaving` |
+//! | R31 | a run ends at `end_tokens`, after its last audits and a last statement | [`crate::chain::ending`], `idle` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -82,6 +84,7 @@ mod context;
 mod contributions;
 mod deadline;
 pub mod event;
+mod idle;
 mod leaving;
 mod other_branches;
 mod peers;
@@ -284,6 +287,7 @@ impl State {
             Event::Audited(verdict) => {
                 self.audits.on_verdict(verdict);
                 self.send_due_verdicts();
+                self.continue_training();
             }
             Event::SpeedAnswered(answer) => {
                 if let Some(claim) = self.speed_tests.claim(&self.ctx, answer) {
@@ -395,9 +399,15 @@ impl State {
     }
 
     fn on_commit(&mut self, message: &Signed) {
-        if !self.is_ahead(message) {
-            self.contributions
-                .on_commit(&self.ctx, &self.peers, message, &mut self.out);
+        if self.is_ahead(message) {
+            return;
+        }
+        let held = self.contributions.held_members().len();
+        self.contributions
+            .on_commit(&self.ctx, &self.peers, message, &mut self.out);
+        // An empty commit has no blob whose arrival would be reported.
+        if self.ctx.is_idle() && self.contributions.held_members().len() > held {
+            self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
         }
     }
 
@@ -562,7 +572,10 @@ impl State {
     /// Signs and sends the commit for this peer's own contribution, once the contribution is ready (R8).
     fn publish_commit(&mut self) {
         let member = self.ctx.me();
-        let commit = self.training.commit(&self.ctx);
+        let commit = match self.ctx.is_idle() {
+            true => idle::commit(&self.ctx, self.audits.is_busy()),
+            false => self.training.commit(&self.ctx),
+        };
         let Some(commit) = commit.filter(|_| !self.contributions.has_commit_of(&member)) else {
             return;
         };
@@ -580,6 +593,9 @@ impl State {
         }
         self.contributions.add(&self.ctx, contribution);
         self.ctx.send(message, &mut self.out);
+        if self.ctx.is_idle() {
+            self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
+        }
         self.on_blob(blob);
     }
 
@@ -635,7 +651,10 @@ impl State {
         } else if view == 0 && !self.leaving.is_hurried() {
             let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {
-                let complete = self.contributions.complete_at(&self.ctx, &self.peers);
+                let complete = match self.ctx.is_idle() {
+                    true => idle::complete_at(&self.ctx, &self.peers, &self.contributions),
+                    false => self.contributions.complete_at(&self.ctx, &self.peers),
+                };
                 match complete.filter(|at| *at < deadline) {
                     Some(at) if at <= self.ctx.now => {}
                     Some(at) => return self.out.push(Effect::SetTimer(Timer::Collect, at)),
@@ -828,7 +847,12 @@ impl State {
 
     /// Whether this peer has done all rounds that it was started for.
     pub fn is_finished(&self) -> bool {
-        self.ctx.is_finished()
+        self.ctx.has_done_last_round()
+    }
+
+    /// Whether this peer has waited in vain for enough members to end its idle run (R31). It should stop.
+    pub fn is_stranded(&self, now: Micros) -> bool {
+        idle::is_stranded(&self.ctx, &self.peers, now)
     }
 
     /// Whether this peer is leaving, but should go on until the others can vote and sign statements without it (R30).

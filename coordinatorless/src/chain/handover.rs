@@ -60,6 +60,11 @@ impl ChainState {
         config.hands_over() && self.agreed.contested.is_none()
     }
 
+    /// Whether the run's end has let all points vest (R31). They then pay for recent work too, so no hand-over states them.
+    fn is_settled(&self, config: &RunConfig) -> bool {
+        self.settles_in(config).is_some_and(|round| round <= self.agreed.round)
+    }
+
     /// The weights that the members for which `counts` holds would have if they were the active ones.
     fn weights_among(&self, config: &RunConfig, counts: impl Fn(&Member) -> bool) -> Vec<(PeerId, u64)> {
         let members = self.agreed.members.iter();
@@ -69,7 +74,8 @@ impl ChainState {
             ..member.clone()
         };
         let members: Vec<Member> = members.map(activated).collect();
-        weights(config, &members, self.agreed.round.next(), self.agreed.has_probation).voters
+        let last = self.idle_after(config).unwrap_or(self.agreed.round);
+        weights(config, &members, last.next(), self.agreed.has_probation).voters
     }
 
     /// Whether the active members, without those in `leaving`, have enough weight to take over.
@@ -99,7 +105,7 @@ impl ChainState {
     /// Returns a hand-over about this state, if one is due.
     pub(super) fn due_hand_over(&self, config: &RunConfig) -> Option<OpenStatement> {
         // Signatures of an open statement may be known already. A contract that is shown them must be able to go on.
-        if !self.hands_over(config) || self.signable_statement(config).is_some() {
+        if !self.hands_over(config) || self.is_settled(config) || self.signable_statement(config).is_some() {
             return None;
         }
         let lists = || self.agreed.statements.lists();
@@ -145,12 +151,12 @@ impl ChainState {
         (needs(&self.signers()) || self.agreed.statements.lists().any(needs)) && self.has_heirs(config, leaving)
     }
 
-    /// Whether the open statement can be signed now, and statements would stop if signers that have left did not see it
-    /// through.
+    /// Whether statements would stop if signers that have left did not see the open one through, and they can sign it
+    /// soon: now, or after the short rounds at the run's end.
     pub(crate) fn is_statement_urgent(&self, config: &RunConfig, is_alive: impl Fn(&PeerId) -> bool) -> bool {
         let mut lists = self.agreed.statements.lists();
         self.hands_over(config)
-            && self.signable_statement(config).is_some()
+            && (self.signable_statement(config).is_some() || self.is_settled(config))
             && lists.any(|signers| self.is_deserted(signers, &is_alive))
     }
 

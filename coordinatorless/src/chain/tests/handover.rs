@@ -194,3 +194,15 @@ fn runs_of_protocol_15_make_no_hand_overs() {
     run.config.membership.finality_rounds = 2;
     assert!(run.apply(&run.carrying(&[(1, run.signature(1))])).is_err());
 }
+
+#[test]
+fn no_hand_over_replaces_the_last_statement_of_a_run() {
+    let mut run = Run::with_signers([40, 20, 20, 20]);
+    let tokens = i64::try_from(run.chain.agreed.tokens).unwrap();
+    run.config.training.insert("end_tokens".into(), tokens.into());
+    (0..16).for_each(|_| run.ask(&[]));
+    let open = run.open_statement();
+    run.ask(&[0]);
+    assert_eq!(run.open_statement(), open);
+    assert!(run.chain.is_statement_urgent(&run.config, |_| true), "the leaver waits");
+}
