@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lets half of a run's signers crash for good. Its earned money can still be claimed, and a new sponsor can pay the new signers. One of these
+# Lets most of a run's signers crash for good. Its earned money can still be claimed, and a new sponsor can pay the new signers. One of these
 # then leaves with Ctrl-C, and pay goes on. `murmur work` gets past the ticket of a peer that is gone. Usage: gone.sh MURMUR, where MURMUR is
 # the built program. Exits with 3 if the tools cannot be downloaded.
 program=$(readlink -f "$1")
@@ -17,32 +17,32 @@ send() { murmur "$@" --send --key-file "$place/key"; }
 field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
 pass_rounds() { murmur wait --until "round>=$(($(murmur status --json | field round) + $1))" --timeout 300; }
 
-# A round counts as a day, so the members give up on their signers after 48 rounds.
-found founder --set rewards.nominal_round_secs=86400 --set rewards.flops_per_token=1000000000 --set membership.finality_rounds=4 \
-  --set membership.weight_delay=1 --set training.max_inner_steps=5
+# A round counts as a day, so the members give up on their signers after 112 rounds.
+found founder --set rewards.nominal_round_secs=86400 --set rewards.flops_per_token=1000000000 --set membership.finality_rounds=12 \
+  --set membership.weight_delay=1 --set training.max_inner_steps=5 --set membership.regroup_secs=10.0
 peers=($!)
 offer "$PRICE" "$MONEY" --since 0 --ticket none --dir "$place/founder"
 old=$(created "$offers" 1)
 stale=$("$program" ticket --dir "$place/founder")
-for name in second third heir; do
+for name in second third fourth heir; do
   "$program" join "$stale" --dir "$place/$name" "${LOCAL[@]}" >"$place/$name.log" 2>&1 9>&- &
   peers+=($!)
 done
-murmur wait --until 'members>=4' --timeout 120
-# No voter has more than a quarter of the weight, so four that have worked have the same. A statement then names them.
-have_worked() { murmur ledger show --json | python3 -c 'import json, sys; sys.exit(sum(one["tokens"] > 0 for one in json.load(sys.stdin)["members"]) < 4)'; }
+murmur wait --until 'members>=5' --timeout 120
+# No voter has more than a quarter of the weight, so five that have worked have the same. A statement then names them.
+have_worked() { murmur ledger show --json | python3 -c 'import json, sys; sys.exit(sum(one["tokens"] > 0 for one in json.load(sys.stdin)["members"]) < 5)'; }
 deadline=$((SECONDS + 120))
 until have_worked; do
   ((SECONDS < deadline)) || fail "not all members work: $(murmur status)"
   pass_rounds 1
 done
-pass_rounds 18
-# Two crash, one soon after the other. So the run goes on, but no statement names the remaining voters in between.
-for at in 0 1; do
-  kill -KILL "${peers[at]}"
-  murmur wait --until "members<=$((3 - at))" --timeout 120
-done
-pass_rounds 52
+pass_rounds 48
+# Two crash, and soon a third. So a majority goes on each time, but no statement names the remaining voters in between.
+kill -KILL "${peers[@]:0:2}"
+murmur wait --until 'members<=3' --timeout 300
+kill -KILL "${peers[2]}"
+murmur wait --until 'members<=2' --timeout 300
+pass_rounds 116
 
 send payout state "$old"
 send payout claim "$old" --all
@@ -53,26 +53,26 @@ echo "the money that the first signers have stated was paid"
 
 offer "$PRICE" "$MONEY" --publish-address --dir "$place/heir"
 new=$(created "$offers" 2)
-pass_rounds 16
+pass_rounds 32
 send payout state "$new"
 send payout claim "$new"
 [[ "$(balance "$new")" != "$MONEY" ]] || fail "a new sponsor has paid nothing"
 echo "a new sponsor pays for the statements of the new signers"
 
-# One of the two signers leaves with half of the weight. The chain's clock stands at the first day, so the contract needs two thirds.
-kill -INT "${peers[2]}"
-wait "${peers[2]}" || fail "the signer has not left in good order: $(tail -n 20 "$place/third.log")"
+# One of the two signers leaves with half of the weight. No week passes on the chain, so the contract needs two thirds.
+kill -INT "${peers[3]}"
+wait "${peers[3]}" || fail "the signer has not left in good order: $(tail -n 20 "$place/fourth.log")"
 murmur wait --until 'members<=1' --timeout 120
 left=$(murmur status --json | field round)
 id=$(murmur status --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["me"]["id"])')
 had=$(murmur payout --round "$left" --csv | awk -F, -v id="$id" '$1 == id { print $3 }')
-pass_rounds 16
+pass_rounds 36
 send payout state "$new"
 send payout claim "$new" --all
 checked=$(murmur payout check "$new" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True True" ]] || fail "check says: $checked"
 (($(field round <<<"$checked") > left + 4 && $(field own_settled <<<"$checked") > had)) ||
-  fail "no points after round $left were paid: $checked; $(tail -n 20 "$place/third.log")"
+  fail "no points after round $left were paid: $checked; $(tail -n 20 "$place/fourth.log")"
 echo "a signer with half of the weight has handed over, and later points were paid"
 
 offer "$PRICE" 1 --ticket "$stale" --dir "$place/heir"

@@ -147,13 +147,16 @@ impl State {
         let sent = ended.map(|end| end.max(self.ctx.round_began));
         let (span, busy) = self.training.take_spent(now);
         let is_counted = record.contributions.iter().any(|one| one.member == self.ctx.me());
+        // A hand-over ends the round before anybody has finished. That is no fault of this peer.
+        let has_leave = record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
+        let is_cut_short = self.ctx.config.hands_over() && has_leave && record.contributions.is_empty();
         Timing {
             train: ended.zip(began).map_or(0, |(end, began)| end - began),
             exchange: sent.map_or(0, |sent| self.contributions.last_blob().saturating_sub(sent)),
             agree: self.contributions.last_commit(record).map_or(0, |at| now - at),
             span,
             busy,
-            missed: (!is_counted).then(|| self.training.missed(record.slot.round)),
+            missed: (!is_counted && !is_cut_short).then(|| self.training.missed(record.slot.round)),
         }
     }
 
