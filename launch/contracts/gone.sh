@@ -40,6 +40,7 @@ pass_rounds 48
 # Two crash, and soon a third. So a majority goes on each time, but no statement names the remaining voters in between.
 kill -KILL "${peers[@]:0:2}"
 murmur wait --until 'members<=3' --timeout 300
+pass_rounds 1 # until the new branch has a record, the weights are those of all five
 kill -KILL "${peers[2]}"
 murmur wait --until 'members<=2' --timeout 300
 pass_rounds 116
