@@ -170,9 +170,8 @@ fn the_first_one_back_in_the_morning_is_alone_and_then_joined_by_the_others() {
         counts_again(home, name, &id);
         id
     });
-    for (name, peer) in [("a", a), ("b", b), ("c", c)] {
-        leave(home, name, peer);
-    }
+    // The power goes off. Peers that leave one after another would hand their votes to the last.
+    drop([a, b, c]);
 
     let from = last_round(home, "c");
     let c = up(home, "c", &["join"]);
