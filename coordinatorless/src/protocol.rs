@@ -383,7 +383,8 @@ impl State {
         if self.ctx.has_worked(&signer) || self.ctx.is_outside() {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
         }
-        if self.ctx.chain.has_left(&signer) && self.ctx.chain.agreed.statements.is_signer(&signer) {
+        let has_left = self.ctx.chain.has_left(&signer) && self.ctx.chain.agreed.statements.is_signer(&signer);
+        if has_left && self.ctx.is_member(&self.ctx.me()) {
             // A signer that waits for its hand-over must hear that the members are alive.
             return self.peers.send_tip(&self.ctx, signer, &mut self.out);
         }
@@ -858,6 +859,17 @@ impl State {
     /// Whether this peer is leaving, but should go on until the others can vote and sign statements without it (R30).
     pub fn is_handing_over(&self) -> bool {
         self.ctx.leaving && self.leaving.must_stay(&self.ctx, &self.peers, &self.pool.leavers())
+    }
+
+    /// Whether this peer is leaving without a hand-over, although the members that stay need its signature (R30).
+    pub(crate) fn deserts_signers(&self) -> bool {
+        let (ctx, leavers) = (&self.ctx, self.pool.leavers());
+        let stays = |id: &PeerId| ctx.is_member(id) && !leavers.contains(id);
+        leavers.contains(&ctx.me())
+            && !ctx.is_finished()
+            && ctx.chain.active().any(|id| stays(&id))
+            && ctx.chain.agreed.statements.is_signer(&ctx.me())
+            && !ctx.chain.would_accept(stays)
     }
 
     /// Whether another process uses this peer's key. If so, this process signs nothing any more and should stop.

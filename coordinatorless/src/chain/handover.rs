@@ -10,7 +10,7 @@
 //!   `finality_rounds`, all branches have this work in common.
 //! - **Its convicts** are those whose conviction is `finality_rounds` old.
 //! - **Its voters** have the weights of their recent work. Only those who signed a request to leave are left out, so
-//!   liars gain no seat by cutting others off for a few rounds.
+//!   liars gain no seat by cutting others off for a few rounds. Absent members are left out only if they would have half.
 //! - A minority that went on alone makes none, and neither do members with at most a fifth of the weight.
 //!
 //! A hand-over pays like any statement. So hand-overs delay nobody's pay, however often they replace the open statement.
@@ -114,10 +114,14 @@ impl ChainState {
         if !is_due || !self.has_heirs(config, &[]) {
             return None;
         }
-        let heirs = self.as_signers(&self.weights_among(config, |member| !member.has_left()));
+        let mut heirs = self.as_signers(&self.weights_among(config, |member| !member.has_left()));
         // Signers that can go on are not replaced by others that cannot.
         if !is_deserted && !has_quorum(&heirs, |id| self.is_active(id)) {
             return None;
+        }
+        // Half of the weight can never sign. Liars cannot cause this case: more than a third must have left for it.
+        if 2 * weight_of(&heirs, |id| self.is_active(id)) <= weight_of(&heirs, |_| true) {
+            heirs = self.signers();
         }
         let round = self.agreed.round;
         let statement = Statement::of(round, &stated_ledger(config, &self.ledger, round), &heirs);

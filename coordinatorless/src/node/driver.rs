@@ -485,7 +485,13 @@ impl Driver {
             let alive = state.alive(now);
             state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id))
         };
-        self.shutdown.is_due(wall, finished, others_have_it)
+        let is_due = self.shutdown.is_due(wall, finished, others_have_it);
+        if is_due && self.state.deserts_signers() {
+            let text =
+                "the other members have too few votes to sign payouts without this peer; start it again to resume them";
+            self.notice(Notice::Warning(text.to_owned()));
+        }
+        is_due
     }
 
     /// Whether the run has ended and nobody needs this peer any more, or the members that could end it stay away (R31).

@@ -18,12 +18,21 @@ const PROPOSER_GRACE: Micros = 2 * SECOND;
 /// A leaver stops waiting if the living voters have had no quorum for this long.
 const QUORUM_GRACE: Micros = 5 * SECOND;
 
+/// The most rounds in a row that a peer hurries, if that is at most half of those whose work gives weight. Otherwise liars
+/// could cut every round short by leaving and joining, until the others had no weight.
+const MAX_HURRIED: u64 = 8;
+/// After this many other rounds, a peer may hurry one more.
+const ROUNDS_PER_HURRY: u64 = 8;
+
 #[derive(Default)]
+
 pub(super) struct Leaving {
     /// Signatures of the open statement that wait for a record, by signer.
     signatures: BTreeMap<PeerId, EvmSignature>,
     /// The time since which the round in progress should end at once.
     hurried_since: Option<Micros>,
+    /// The number of rounds that must pass to make up for the hurried ones.
+    owed_rounds: u64,
     /// The last time at which this peer was leaving, and the living voters had a quorum.
     quorum_at: Option<Micros>,
 }
@@ -31,7 +40,10 @@ pub(super) struct Leaving {
 impl Leaving {
     /// Drops the signatures that the chain does not wait for any more.
     pub fn start_round(&mut self, ctx: &Context) {
-        self.hurried_since = None;
+        self.owed_rounds = match self.hurried_since.take() {
+            Some(_) => self.owed_rounds + ROUNDS_PER_HURRY,
+            None => self.owed_rounds.saturating_sub(1),
+        };
         self.signatures
             .retain(|member, signature| ctx.chain.is_awaited(&ctx.config, member, signature, ctx.scheme));
     }
@@ -57,7 +69,10 @@ impl Leaving {
             ctx.sign_and_send(signatures::to_message(ctx.slot(), signature), out);
         }
         let is_signed = is_urgent && chain.would_accept(|id| self.signatures.contains_key(id));
-        let is_hurried = ctx.model.is_some() && (is_signed || chain.needs_leavers(config, leavers, is_alive));
+        // One hand-over needs two records.
+        let most = (config.membership.weight_window / 2).clamp(2, MAX_HURRIED);
+        let may_hurry = ctx.model.is_some() && self.owed_rounds + ROUNDS_PER_HURRY <= most * ROUNDS_PER_HURRY;
+        let is_hurried = may_hurry && (is_signed || chain.needs_leavers(config, leavers, is_alive));
         self.hurried_since = is_hurried.then(|| self.hurried_since.unwrap_or(ctx.now));
         if ctx.leaving {
             let alive = peers.alive(ctx, ctx.now);

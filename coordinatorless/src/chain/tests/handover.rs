@@ -143,6 +143,16 @@ fn members_that_are_cut_off_keep_their_seats_and_a_minority_hands_nothing_over()
 }
 
 #[test]
+fn absent_members_lose_their_seats_if_nobody_could_sign_without_them() {
+    let mut run = Run::with_signers([40, 40, 10, 10]);
+    run.decide_rounds(12, &ALL);
+    let survivors = [0, 1, 2].map(|member| run.keys[member].id());
+    run.chain = run.chain.regrouped(&run.config, 7, &survivors);
+    run.ask(&[0, 1]);
+    assert_eq!(run.indices(&run.open_statement().next_voters), [2]);
+}
+
+#[test]
 fn a_small_member_does_not_inherit_the_signers_weight() {
     let mut run = Run::with_signers([25; 4]);
     run.decide_rounds(12, &[0, 1, 2]);

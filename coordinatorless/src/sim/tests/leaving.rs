@@ -122,6 +122,30 @@ fn more_members_leave_at_once_than_a_record_can_name() {
 }
 
 #[test]
+fn leavers_cut_only_a_few_rounds_in_a_row_short() {
+    let Bench { scenario, config, .. } = bench(0, &[1; 4]);
+    let mut config = config.as_ref().clone();
+    config.membership.weight_window = 4;
+    let mut bench = Bench::of(scenario, config, ROUND_SECS * SECOND);
+    bench.until(5, |_| false);
+    leave(&mut bench, &[0, 1]);
+    bench.event(2, Event::Leave);
+    bench.until(60, |_| false);
+    assert_eq!(bench.round(3), Round(2));
+    assert!(bench.peers[2].state.as_ref().unwrap().is_handing_over());
+}
+
+#[test]
+fn a_leaver_without_heirs_knows_that_payouts_stop() {
+    for (weights, deserts) in [([90, 10], true), ([10, 90], false)] {
+        let mut bench = bench(0, &weights);
+        bench.event(0, Event::Leave);
+        let state = bench.peers[0].state.as_ref().unwrap();
+        assert_eq!((state.is_handing_over(), state.deserts_signers()), (false, deserts));
+    }
+}
+
+#[test]
 fn nobody_waits_if_all_leave_or_the_others_are_gone() {
     let mut all = bench(0, &[40, 20, 20, 20]);
     assert_eq!(leave(&mut all, &[0, 1, 2, 3]), 1);
