@@ -208,6 +208,20 @@ class Stopped(TypedDict):
     reason: str
 
 
+class RunEnded(TypedDict):
+    """The run has ended. The peer stops next."""
+
+    t: float
+    ev: Literal["run_ended"]
+    round: int
+    trained_round: int
+    tokens: int
+    points: int
+    unproven_points: int
+    contested: bool
+    model_root: NotRequired[str]
+
+
 Event = Union[
     Started,
     RoundDecided,
@@ -227,4 +241,5 @@ Event = Union[
     Sample,
     Warning,
     Stopped,
+    RunEnded,
 ]
