@@ -5,6 +5,7 @@ mod bench;
 mod digests;
 mod ending;
 mod healing;
+mod leaving;
 mod lines;
 mod records;
 mod regroup;
