@@ -61,7 +61,7 @@ fn founders(home: &Path) -> Vec<String> {
 /// Waits until a peer has stopped with exit code 0. Returns its last event `run_ended`.
 fn end_of(home: &Path, name: &str, mut peer: Running) -> Value {
     assert_eq!(ends_within(&mut peer.0, 400), Some(0), "{name}: {}", said(home, name));
-    assert!(said(home, name).contains("The run has ended after 3,072 tokens in 6 rounds"));
+    assert!(said(home, name).contains("The run has ended after"));
     events(home, name, "run_ended").pop().unwrap()
 }
 
@@ -74,7 +74,13 @@ fn peers_end_their_run_with_one_model_and_a_statement_of_all_points() {
     let [first, second] = [0, 1].map(founder);
     let ends = [end_of(home, NAMES[0], first), end_of(home, NAMES[1], second)];
     let trained = decided(home, NAMES[0]).pop().unwrap();
-    assert_eq!(trained["round"], 6);
+    assert_eq!(trained["round"], ends[0]["trained_round"]);
+    let before = ends[0]["tokens"].as_i64().unwrap() - trained["tokens"].as_i64().unwrap();
+    assert!(
+        before < TOKENS && ends[0]["tokens"].as_i64() >= Some(TOKENS),
+        "{}",
+        ends[0]
+    );
     for (end, name) in ends.iter().zip(NAMES) {
         assert_eq!(
             (&end["model_root"], &end["contested"]),
@@ -89,8 +95,8 @@ fn peers_end_their_run_with_one_model_and_a_statement_of_all_points() {
     let last = accepted.statements.last().unwrap();
     assert!(last.is_strong() && last.statement.points == accepted.all_points);
     wait(home, NAMES[0], &["ended", "healthy"]);
-    let more = ["wait", "--dir", NAMES[0], "--until", "tokens>3072"];
-    refused(home, &more, 1, &["has ended", "tokens>3072"]);
+    let more = ["wait", "--dir", NAMES[0], "--until", "tokens>9000"];
+    refused(home, &more, 1, &["has ended", "tokens>9000"]);
 
     // A founder that starts again serves the end to a newcomer.
     let again = founder(0);

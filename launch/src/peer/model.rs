@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use coordinatorless::node::{ModelSource, RecordWithShards, TrainerCommand, TrainerEvent};
-use coordinatorless::types::{Branch, Hash, PeerId, Round};
+use coordinatorless::types::{Branch, Hash, PeerId, Record, Round};
 use observer::peer_dir::PeerDir;
 use trainer::checkpoint;
 use trainer::local_round::set_threads;
@@ -79,8 +79,8 @@ struct AgreedModel {
     save_took: Duration,
     /// The root of the last snapshot. Rounds without work need no second file.
     snapshot: Option<Hash>,
-    /// Whether this thread has had the final model evaluated.
-    has_final_loss: bool,
+    /// The root of the last model that this thread has had evaluated.
+    evaluated: Option<Hash>,
 }
 
 /// The error if the training thread has ended. That thread reports the reason itself.
@@ -99,7 +99,7 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         saved_at: Instant::now(),
         save_took: Duration::ZERO,
         snapshot: None,
-        has_final_loss: false,
+        evaluated: None,
         setup,
     };
     for command in commands {
@@ -204,8 +204,10 @@ impl AgreedModel {
             let agreed: &mut Vec<f32> = Arc::make_mut(&mut self.agreed);
             self.setup.context.apply(agreed, step)?;
             at.model_root = self.setup.context.root(agreed);
-            self.evaluate_in_turn(step);
-        } else if is_idle && !std::mem::replace(&mut self.has_final_loss, true) {
+            at.round = slot.round.0;
+        }
+        // Every peer evaluates the final model.
+        if (is_idle || self.has_turn(record)) && self.evaluated.replace(at.model_root) != Some(at.model_root) {
             self.aside(at.round, "evaluated", |round, agreed| auditor::Task::Evaluate {
                 round,
                 agreed,
@@ -250,21 +252,15 @@ impl AgreedModel {
         Ok(path)
     }
 
-    /// Evaluates the model if it is this peer's turn. Every five rounds, the round's number selects some of the round's
+    /// Returns whether it is this peer's turn to evaluate. Every five rounds, the round's number selects some of the round's
     /// contributors. A peer that keeps the best model for its user evaluates each of these rounds.
-    fn evaluate_in_turn(&self, step: &RecordWithShards) {
-        let record = &step.decided.record;
+    fn has_turn(&self, record: &Record) -> bool {
         let (round, members) = (record.slot.round.0, &record.contributions);
         if members.is_empty() || !round.is_multiple_of(EVAL_ROUNDS) {
-            return;
+            return false;
         }
         let mut selected = turn(round, members.len()).map(|at| members[at].member);
-        if selected.any(|member| member == self.setup.me) || self.setup.keeping.measures() {
-            self.aside(round, "evaluated", |round, agreed| auditor::Task::Evaluate {
-                round,
-                agreed,
-            });
-        }
+        selected.any(|member| member == self.setup.me) || self.setup.keeping.measures()
     }
 
     /// Hands the model to the auditor's thread, unless too many models wait there. In that case, logs a

@@ -140,7 +140,7 @@ fn nobody_waits_if_all_leave_or_the_others_are_gone() {
 fn hand_overs_over_lossy_links_break_no_promise() {
     let conditions = Conditions {
         protocol: PROTOCOL,
-        lines: None,
+        ..Conditions::default()
     };
     for seed in 0..4 {
         let mut scenario = Scenario {
