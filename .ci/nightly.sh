@@ -31,6 +31,7 @@ nightly() {
   step "contracts" "$root/launch/contracts/pay.sh" "$binary"
   step "contracts: killed commands" "$root/launch/contracts/pay.sh" "$binary" --killed
   step "contracts: signers that are gone" "$root/launch/contracts/gone.sh" "$binary"
+  step "contracts: an ended run is paid in full" "$root/launch/contracts/ended.sh" "$binary"
   step "contracts: pay with the released ones" "$root/launch/contracts/pay.sh" "$binary" --released
   step "contracts: work with the released ones" "$root/launch/contracts/work.sh" "$binary" --released
 
