@@ -35,7 +35,7 @@ use self::bounds::audit_bounds;
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
-use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in};
+use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, stored_tables, trainer_of};
 
 /// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.
@@ -183,7 +183,7 @@ impl RunPlan {
             *text = Value::Array(vec![text.clone()]);
         }
         fill_in_algorithm_defaults(&mut table);
-        let end = end::take(&mut table)?;
+        let end = take_end(&mut table)?;
         let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
         let plan = Self::from_file(file, given.unwrap_or_default(), folder)?;

@@ -1,31 +1,6 @@
 //! The end of a new run: `training.end_tokens`, or else the `total_tokens` that its run file names.
 
-use anyhow::Result;
-use coordinatorless::config::END_TOKENS;
-use observer::output::usage;
-use toml::{Table, Value};
-
 use super::RunPlan;
-
-/// The value of `training.end_tokens` in the file of a run that does not end.
-const NEVER: &str = "never";
-
-/// Removes `training.end_tokens` from a run file. Returns `None` if the file lacks it, and `Some(None)` for no end.
-///
-/// # Errors
-/// The value is neither a number of tokens nor `"never"` (exit code 2).
-pub(super) fn take(file: &mut Table) -> Result<Option<Option<u64>>> {
-    let training = file.get_mut("training").and_then(Value::as_table_mut);
-    match training.and_then(|training| training.remove(END_TOKENS)) {
-        None => Ok(None),
-        Some(Value::Integer(tokens @ 1..)) => Ok(Some(Some(tokens.unsigned_abs()))),
-        Some(Value::String(text)) if text.eq_ignore_ascii_case(NEVER) => Ok(Some(None)),
-        Some(Value::Boolean(false)) => Ok(Some(None)),
-        Some(other) => Err(usage(format!(
-            "training.{END_TOKENS} = {other}: at least 1, or \"{NEVER}\"; leave it out to end at training.schedule.total_tokens"
-        ))),
-    }
-}
 
 impl RunPlan {
     /// Returns the number of tokens at which the run ends.

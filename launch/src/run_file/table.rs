@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use coordinatorless::config::END_TOKENS;
 use observer::output::usage;
 use toml::{Table, Value};
 
@@ -45,6 +46,26 @@ pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()
     }
     at.insert(last.to_owned(), value);
     Ok(())
+}
+
+/// The value of `training.end_tokens` in the file of a run that does not end.
+const NEVER: &str = "never";
+
+/// Removes `training.end_tokens` from a run file. Returns `None` if the file lacks it, and `Some(None)` for no end.
+///
+/// # Errors
+/// The value is neither a number of tokens nor `"never"` (exit code 2).
+pub(super) fn take_end(file: &mut Table) -> Result<Option<Option<u64>>> {
+    let training = file.get_mut("training").and_then(Value::as_table_mut);
+    match training.and_then(|training| training.remove(END_TOKENS)) {
+        None => Ok(None),
+        Some(Value::Integer(tokens @ 1..)) => Ok(Some(Some(tokens.unsigned_abs()))),
+        Some(Value::String(text)) if text.eq_ignore_ascii_case(NEVER) => Ok(Some(None)),
+        Some(Value::Boolean(false)) => Ok(Some(None)),
+        Some(other) => Err(usage(format!(
+            "training.{END_TOKENS} = {other}: at least 1, or \"{NEVER}\"; leave it out to end at training.schedule.total_tokens"
+        ))),
+    }
 }
 
 /// Settings that are paths.
