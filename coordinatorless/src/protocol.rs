@@ -11,8 +11,10 @@
 //! | `peers` | heartbeats: which members are alive, and which contributions they hold |
 //! | `contributions` | this peer's own training; commits and blobs of the round |
 //! | `deadline` | how long the round waits for contributions |
+//! | `idle` | nothing: it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
+//! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
 //! | `audits` | audits that this peer must do |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
 //! | `regroup` | statements of members that continue without a quorum |
@@ -51,6 +53,8 @@
 //! | R28 | a run in which cheating would pay is not created | [`crate::economics`] |
 //! | R29 | points | [`crate::chain::ledger`] |
 //! | R30 | voters sign statements of the ledger, by which contracts pay members | [`crate::chain::statements`] |
+//! | R30 | signers that leave hand over first | [`crate::chain::handover`], `leaving` |
+//! | R31 | a run ends at `end_tokens`, after its last audits and a last statement | [`crate::chain::ending`], `idle` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -80,6 +84,8 @@ mod context;
 mod contributions;
 mod deadline;
 pub mod event;
+mod idle;
+mod leaving;
 mod other_branches;
 mod peers;
 mod pool;
@@ -94,7 +100,7 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::beacon::VrfKeys;
-use crate::chain::{ChainState, Draft, StateCache};
+use crate::chain::{ChainState, Draft, StateCache, signatures};
 use crate::config::RunConfig;
 use crate::types::*;
 use crate::voters::Voters;
@@ -105,6 +111,7 @@ use context::{Context, Outbox, Topology};
 use contributions::{Contributions, Training};
 use deadline::Deadline;
 use event::{Effect, Event, Timer};
+use leaving::Leaving;
 use peers::Peers;
 use pool::Pool;
 use proposals::Proposals;
@@ -159,6 +166,7 @@ pub struct State {
     training: Training,
     proposals: Proposals,
     pool: Pool,
+    leaving: Leaving,
     audits: Audits,
     speed_tests: SpeedTests,
     regrouping: Regrouping,
@@ -214,6 +222,7 @@ impl State {
             training: Training::default(),
             proposals: Proposals::new(&ctx, log.agreement),
             pool: Pool::new(setup.join),
+            leaving: Leaving::default(),
             audits: Audits::default(),
             speed_tests: SpeedTests::default(),
             regrouping,
@@ -278,6 +287,7 @@ impl State {
             Event::Audited(verdict) => {
                 self.audits.on_verdict(verdict);
                 self.send_due_verdicts();
+                self.continue_training();
             }
             Event::SpeedAnswered(answer) => {
                 if let Some(claim) = self.speed_tests.claim(&self.ctx, answer) {
@@ -312,6 +322,10 @@ impl State {
         if slot.view > MAX_VIEW {
             let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
             return self.out.reject(signer, message.body.name(), reason);
+        }
+        // The signer of a statement may be no member any more.
+        if let Some(signature) = signatures::in_message(&self.ctx.config, &message.body) {
+            return self.leaving.on_signature(&self.ctx, signer, signature);
         }
         // Anybody can create any number of keys. So this peer ignores messages of strangers (peers that are not
         // members) that others pass on, except requests to join.
@@ -369,6 +383,11 @@ impl State {
         if self.ctx.has_worked(&signer) || self.ctx.is_outside() {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
         }
+        let has_left = self.ctx.chain.has_left(&signer) && self.ctx.chain.agreed.statements.is_signer(&signer);
+        if has_left && self.ctx.is_member(&self.ctx.me()) {
+            // A signer that waits for its hand-over must hear that the members are alive.
+            return self.peers.send_tip(&self.ctx, signer, &mut self.out);
+        }
         if !self.ctx.is_member(&signer) {
             return self.peers.answer_stranger(&self.ctx, signer, heartbeat, &mut self.out);
         }
@@ -381,9 +400,15 @@ impl State {
     }
 
     fn on_commit(&mut self, message: &Signed) {
-        if !self.is_ahead(message) {
-            self.contributions
-                .on_commit(&self.ctx, &self.peers, message, &mut self.out);
+        if self.is_ahead(message) {
+            return;
+        }
+        let held = self.contributions.held_members().len();
+        self.contributions
+            .on_commit(&self.ctx, &self.peers, message, &mut self.out);
+        // An empty commit has no blob whose arrival would be reported.
+        if self.ctx.is_idle() && self.contributions.held_members().len() > held {
+            self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
         }
     }
 
@@ -479,6 +504,7 @@ impl State {
             self.proposals.repeat_votes(&self.ctx, &mut self.out);
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
         }
+        self.hand_over();
         self.propose();
         self.regrouping.repeat_proof(&mut self.out);
         self.pool.repeat_evidence(&self.ctx, &mut self.out);
@@ -499,9 +525,37 @@ impl State {
 
     fn leave(&mut self) {
         self.ctx.leaving = true;
+        self.ask_to_leave();
+        if self.ctx.config.hands_over() {
+            let leavers = self.pool.leavers();
+            self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
+        }
+    }
+
+    fn ask_to_leave(&mut self) {
         if self.ctx.is_member(&self.ctx.me()) {
             let slot = self.ctx.slot();
-            self.ctx.sign_and_send(Body::Leave(Leave { slot }), &mut self.out);
+            let request = self.ctx.sign_and_send(Body::Leave(Leave { slot }), &mut self.out);
+            // This peer may stay for long enough to propose the record with its own request.
+            if self.ctx.config.hands_over() {
+                self.pool.on_request(&self.ctx, request, &mut self.out);
+            }
+        }
+    }
+
+    /// Takes the next step of a hand-over, if one is needed (R30).
+    fn hand_over(&mut self) {
+        if !self.ctx.config.hands_over() {
+            return;
+        }
+        if self.ctx.leaving {
+            self.ask_to_leave();
+        }
+        let leavers = self.pool.leavers();
+        self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
+        if self.leaving.is_proposal_overdue(&self.ctx) {
+            let outputs = self.proposals.skip_first_proposer(&self.ctx);
+            self.run_engine(outputs);
         }
     }
 
@@ -519,7 +573,10 @@ impl State {
     /// Signs and sends the commit for this peer's own contribution, once the contribution is ready (R8).
     fn publish_commit(&mut self) {
         let member = self.ctx.me();
-        let commit = self.training.commit(&self.ctx);
+        let commit = match self.ctx.is_idle() {
+            true => idle::commit(&self.ctx, self.audits.is_busy()),
+            false => self.training.commit(&self.ctx),
+        };
         let Some(commit) = commit.filter(|_| !self.contributions.has_commit_of(&member)) else {
             return;
         };
@@ -537,6 +594,9 @@ impl State {
         }
         self.contributions.add(&self.ctx, contribution);
         self.ctx.send(message, &mut self.out);
+        if self.ctx.is_idle() {
+            self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
+        }
         self.on_blob(blob);
     }
 
@@ -589,10 +649,13 @@ impl State {
             if self.regrouping.recovered_view() < required || !is_held {
                 return;
             }
-        } else if view == 0 {
+        } else if view == 0 && !self.leaving.is_hurried() {
             let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {
-                let complete = self.contributions.complete_at(&self.ctx, &self.peers);
+                let complete = match self.ctx.is_idle() {
+                    true => idle::complete_at(&self.ctx, &self.peers, &self.contributions),
+                    false => self.contributions.complete_at(&self.ctx, &self.peers),
+                };
                 match complete.filter(|at| *at < deadline) {
                     Some(at) if at <= self.ctx.now => {}
                     Some(at) => return self.out.push(Effect::SetTimer(Timer::Collect, at)),
@@ -623,7 +686,7 @@ impl State {
         };
         let draft = Draft {
             parent_view: ctx.parent_view,
-            changes: self.pool.changes(ctx, evicted),
+            changes: self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted)),
             contributions,
             model_root,
             verdicts: self.pool.verdicts(ctx),
@@ -785,7 +848,28 @@ impl State {
 
     /// Whether this peer has done all rounds that it was started for.
     pub fn is_finished(&self) -> bool {
-        self.ctx.is_finished()
+        self.ctx.has_done_last_round()
+    }
+
+    /// Whether this peer has waited in vain for enough members to end its idle run (R31). It should stop.
+    pub fn is_stranded(&self, now: Micros) -> bool {
+        idle::is_stranded(&self.ctx, &self.peers, now)
+    }
+
+    /// Whether this peer is leaving, but should go on until the others can vote and sign statements without it (R30).
+    pub fn is_handing_over(&self) -> bool {
+        self.ctx.leaving && self.leaving.must_stay(&self.ctx, &self.peers, &self.pool.leavers())
+    }
+
+    /// Whether this peer is leaving without a hand-over, although the members that stay need its signature (R30).
+    pub(crate) fn deserts_signers(&self) -> bool {
+        let (ctx, leavers) = (&self.ctx, self.pool.leavers());
+        let stays = |id: &PeerId| ctx.is_member(id) && !leavers.contains(id);
+        leavers.contains(&ctx.me())
+            && !ctx.is_finished()
+            && ctx.chain.active().any(|id| stays(&id))
+            && ctx.chain.agreed.statements.is_signer(&ctx.me())
+            && !ctx.chain.would_accept(stays)
     }
 
     /// Whether another process uses this peer's key. If so, this process signs nothing any more and should stop.
@@ -800,6 +884,7 @@ impl State {
             + self.contributions.load()
             + self.proposals.load()
             + self.pool.load()
+            + self.leaving.load()
             + self.audits.load()
             + self.speed_tests.load()
             + self.regrouping.load()

@@ -3,8 +3,8 @@
 
 use super::assignment;
 use super::ledger::REQUIRED_PROOFS;
-use super::members::{MEAN_SPEED, Member, MemberStatus};
-use super::{ChainState, RuleViolation, audits, beacon, speed_tests};
+use super::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
+use super::{ChainState, RuleViolation, audits, beacon, signatures, speed_tests};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -95,7 +95,11 @@ impl ChainState {
         next.disarm_double_voters(record, &mut notices);
         audits::apply_verdicts(&mut next, config, record, &mut notices);
         let base = self.assignment_base(record.recovered.as_ref());
-        next.count_work(config, record, base);
+        let was_idle = self.is_idle(config);
+        match was_idle {
+            true => next.count_presence(record, base),
+            false => next.count_work(config, record, base),
+        }
         next.update_retry_queue(config, record, base);
         next.change_members(record, config, &mut notices);
 
@@ -104,15 +108,19 @@ impl ChainState {
         next.agreed.seed = seed;
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
         // valid only on their own branch (R1), so this work cannot be audited here.
-        if record.recovered.is_none() {
+        if record.recovered.is_none() && !was_idle {
             audits::open_round(&mut next, record);
         }
-        speed_tests::apply_speed_tests(&mut next, config, record, &mut notices);
+        match next.is_idle(config) {
+            true => next.agreed.speed_tests.clear(),
+            false => speed_tests::apply_speed_tests(&mut next, config, record, &mut notices),
+        }
         next.end_contested_time(config, record);
         next.vest(config);
         assignment::normalise_speeds(&mut next.agreed.members);
         next.update_voters(config);
         next.update_statements(config, record);
+        next.approach_end(config, self);
         (next, notices)
     }
 
@@ -124,15 +132,8 @@ impl ChainState {
             return;
         };
         let length = record.slot.round.next().0.saturating_sub(contested.since.0);
-        let total: u64 = contested.weights.iter().map(|(_, weight)| weight).sum();
         let works = |id: &PeerId| contribution_of(&record.contributions, id).is_some();
-        let at_work: u64 = contested
-            .weights
-            .iter()
-            .filter(|(id, _)| works(id))
-            .map(|(_, weight)| weight)
-            .sum();
-        if length >= config.membership.finality_rounds && at_work.saturating_mul(2) > total {
+        if length >= config.membership.finality_rounds && contested.has_majority(works) {
             self.agreed.contested = None;
             self.ledger
                 .accounts
@@ -145,6 +146,12 @@ impl ChainState {
     /// longer be audited.
     fn vest(&mut self, config: &RunConfig) {
         let now = self.agreed.round;
+        // At the end of a run, all points are due at once (R31). Later changes of the voters let no further ones vest.
+        let due = match self.settles_in(config) {
+            Some(last) if now > last => return,
+            Some(last) if now == last => Round(u64::MAX),
+            _ => now,
+        };
         let contested_from = self.agreed.contested.as_ref().map(|contested| contested.from);
         let auditable = Round(now.0.saturating_sub(2 * config.verification.verdict_rounds));
         let open = self.agreed.disputes.iter().map(|open| open.round);
@@ -158,7 +165,7 @@ impl ChainState {
             true => REQUIRED_PROOFS,
             false => 0,
         };
-        self.ledger.vest(&config.rewards, now, contested_from, needed);
+        self.ledger.vest(&config.rewards, due, contested_from, needed);
     }
 
     /// Removes the voting weight of members that signed two contradicting votes for one slot (branch, round and view;
@@ -243,10 +250,20 @@ impl ChainState {
         }
     }
 
+    /// Notes which members of the state `base` have missed an idle round (R31).
+    fn count_presence(&mut self, record: &Record, base: &Self) {
+        for id in base.active() {
+            if let Some(member) = self.member_mut(&id) {
+                let present = contribution_of(&record.contributions, &id);
+                member.missed_rounds = present.map_or(member.missed_rounds.saturating_add(1), |_| 0);
+            }
+        }
+    }
+
     fn change_members(&mut self, record: &Record, config: &RunConfig, notices: &mut Vec<Notice>) {
         let round = record.slot.round;
-        let stays = self.last_member(record);
-        for change in &record.changes {
+        let stays = self.last_member(config, record);
+        for change in signatures::other_changes(config, record) {
             match change {
                 Change::Join(join, id, _) => {
                     let account = self.ledger.open(*id);
@@ -262,6 +279,9 @@ impl ChainState {
                 }
                 Change::Leave(_, id, _) => {
                     self.deactivate(id);
+                    if let Some(member) = self.member_mut(id).filter(|_| config.hands_over()) {
+                        member.missed_rounds = HAS_LEFT;
+                    }
                     notices.push(Notice::Left(*id, round));
                 }
                 Change::Evict(id) => {
@@ -270,21 +290,22 @@ impl ChainState {
                 }
             }
         }
-        self.forget_members(config, round);
+        self.forget_members(config, self.idle_after(config).unwrap_or(round));
     }
 
     /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight
     /// among those that asked to leave. Otherwise the run would have no members, or belong to keys that cost nothing.
-    fn last_member(&self, record: &Record) -> Option<PeerId> {
+    fn last_member(&self, config: &RunConfig, record: &Record) -> Option<PeerId> {
+        let changes = || signatures::other_changes(config, record);
         let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
         let anybody_has_worked = self.active().any(|id| has_worked(&id));
         let can_continue = |id: &PeerId| self.is_active(id) && (has_worked(id) || !anybody_has_worked);
-        let is_removed = |id: PeerId| record.changes.iter().any(|change| subject(change) == id);
+        let is_removed = |id: PeerId| changes().any(|change| subject(change) == id);
         if !self.active().filter(can_continue).all(is_removed) {
             return None;
         }
         let voters = self.voters();
-        let leaves = record.changes.iter().filter(|one| matches!(one, Change::Leave(..)));
+        let leaves = changes().filter(|one| matches!(one, Change::Leave(..)));
         let leaving = leaves.map(subject).filter(can_continue);
         leaving.max_by_key(|id| voters.weight_of(id))
     }
@@ -297,12 +318,17 @@ impl ChainState {
         // `verdict_rounds` more.
         let disputed = config.verification.verdict_rounds.saturating_mul(2).saturating_add(1);
         let (horizon, ledger) = (remembered_rounds(config).max(disputed), &self.ledger);
+        let statements = &self.agreed.statements;
         let forgotten = |member: &mut Member| {
             if member.status == MemberStatus::Active {
                 return false;
             }
             member.work.retain(|(at, _)| at.0 + horizon > round.0);
-            member.work.is_empty() && (member.status == MemberStatus::Inactive || ledger.is_unused(&member.id))
+            // A signer that has left stays until a statement has replaced it.
+            let is_signer = member.has_left() && statements.is_signer(&member.id);
+            !is_signer
+                && member.work.is_empty()
+                && (member.status == MemberStatus::Inactive || ledger.is_unused(&member.id))
         };
         let gone: Vec<Member> = self.agreed.members.extract_if(.., forgotten).collect();
         gone.iter().for_each(|member| self.ledger.forget_unused(&member.id));

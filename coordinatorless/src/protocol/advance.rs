@@ -42,6 +42,7 @@ impl State {
         self.peers.start_round(&self.ctx);
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
+        self.leaving.start_round(&self.ctx);
         self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
         let outputs = self.proposals.start_round(&self.ctx, votes && !self.ctx.is_finished());
         self.run_engine(outputs);
@@ -146,13 +147,16 @@ impl State {
         let sent = ended.map(|end| end.max(self.ctx.round_began));
         let (span, busy) = self.training.take_spent(now);
         let is_counted = record.contributions.iter().any(|one| one.member == self.ctx.me());
+        // A hand-over ends the round before anybody has finished. That is no fault of this peer.
+        let has_leave = record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
+        let is_cut_short = self.ctx.config.hands_over() && has_leave && record.contributions.is_empty();
         Timing {
             train: ended.zip(began).map_or(0, |(end, began)| end - began),
             exchange: sent.map_or(0, |sent| self.contributions.last_blob().saturating_sub(sent)),
             agree: self.contributions.last_commit(record).map_or(0, |at| now - at),
             span,
             busy,
-            missed: (!is_counted).then(|| self.training.missed(record.slot.round)),
+            missed: (!is_counted && !is_cut_short).then(|| self.training.missed(record.slot.round)),
         }
     }
 
@@ -164,7 +168,10 @@ impl State {
         if branch != self.ctx.chain.agreed.branch && known_branch.is_some_and(|known| known != branch) {
             return; // this peer has left the branch meanwhile
         }
-        if let Some(decided) = known.filter(|_| known_branch == Some(branch)) {
+        // An idle round leaves the model as it is.
+        let before = self.ctx.history.get(&round).map(|(before, _)| before);
+        let was_idle = before.is_some_and(|before| before.is_idle(&self.ctx.config));
+        if let Some(decided) = known.filter(|_| known_branch == Some(branch) && !was_idle) {
             let (record, timing) = (&decided.record, self.timing);
             self.out.notice(Notice::Advanced {
                 branch,
@@ -356,8 +363,7 @@ impl State {
 }
 
 fn contributors(record: &Record) -> Vec<(PeerId, u64)> {
-    let each = record.contributions.iter();
-    each.map(|one| (one.member, one.commit.tokens)).collect()
+    record.work().map(|one| (one.member, one.commit.tokens)).collect()
 }
 
 /// The mean of the losses that members state in their commits, weighted by tokens, in millionths of a nat per token.

@@ -3,7 +3,9 @@ use super::*;
 
 mod bench;
 mod digests;
+mod ending;
 mod healing;
+mod leaving;
 mod lines;
 mod records;
 mod regroup;
