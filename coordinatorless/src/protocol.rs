@@ -394,6 +394,7 @@ impl State {
         if heartbeat.slot == self.ctx.slot() {
             self.contributions.count_holder(&self.ctx, &signer, heartbeat);
             self.vote_on_speed_tests();
+            self.vote_in_idle_round();
         }
         self.propose();
     }
@@ -504,6 +505,7 @@ impl State {
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
         }
         self.hand_over();
+        self.vote_in_idle_round();
         self.propose();
         self.regrouping.repeat_proof(&mut self.out);
         self.pool.repeat_evidence(&self.ctx, &mut self.out);
@@ -760,9 +762,13 @@ impl State {
     /// Votes for the pending proposals that now fulfil all conditions (voting, R11; no censorship, R12).
     fn vote_on_ready_proposals(&mut self) {
         let (ctx, peers) = (&self.ctx, &self.peers);
-        let ready = self
-            .proposals
-            .take_ready(ctx, peers, &self.contributions, &self.speed_tests);
+        let ready = self.proposals.take_ready(
+            ctx,
+            peers,
+            &self.contributions,
+            &self.speed_tests,
+            self.leaving.is_hurried(),
+        );
         for hash in ready {
             let outputs = self.proposals.accept(&self.ctx, hash);
             self.run_engine(outputs);
@@ -773,6 +779,13 @@ impl State {
     /// results.
     fn vote_on_speed_tests(&mut self) {
         if self.proposals.has_speed_tests() {
+            self.vote_on_ready_proposals();
+        }
+    }
+
+    /// Checks the pending proposals of an idle round again, because they may have come too early (R31).
+    fn vote_in_idle_round(&mut self) {
+        if self.ctx.is_idle() {
             self.vote_on_ready_proposals();
         }
     }

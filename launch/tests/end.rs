@@ -10,8 +10,8 @@ use observer::peer_dir::PeerDir;
 use serde_json::Value;
 
 use crate::common::{
-    Running, decided, ends_within, events, json, murmur, refused, said, start, status_says, stderr, text, until, up,
-    wait,
+    Running, decided, ends_within, events, interrupt, json, murmur, refused, said, start, status_says, stderr, text,
+    until, up, wait,
 };
 
 /// A round ends when both peers have delivered, so the long deadlines cost no time. Each peer audits every round of the
@@ -108,6 +108,7 @@ fn peers_end_their_run_with_one_model_and_a_statement_of_all_points() {
         (&late["model_root"], &late["points"]),
         (&trained["model_root"], &0.into())
     );
+    interrupt(&again);
     assert_eq!(end_of(home, NAMES[0], again)["round"], late["round"]);
     let evaluated = murmur(home, &["eval", "--dir", "late", "--json"]);
     assert_eq!(json(&evaluated)["round"], late["round"]);

@@ -200,6 +200,7 @@ impl Driver {
         let begun = round > Round(0);
         let lost = begun && chain.member(&keys.id()).is_some() && store.wal_was_lost()?;
         let wal = if lost { None } else { Some(store.wal_entries()?) };
+        let linger = Linger::new(chain.has_ended(&config.run) && chain.ledger.get(&keys.id()).is_some());
         let state = State::new(Setup {
             config: config.run.clone(),
             keys: keys.clone(),
@@ -254,7 +255,7 @@ impl Driver {
             refusals: Refusals::default(),
             lost_notices: 0,
             last: None,
-            linger: Linger::default(),
+            linger,
             shutdown: Shutdown::default(),
         };
         let effects = driver.state.start(driver.now());

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 const SHORT: Duration = Duration::from_secs(3);
 /// The peer stays this long after the last request or transfer, if a member may lack the last record.
 const LONG: Duration = Duration::from_secs(20);
+/// The same for a member that was started after the end. Its owner may have done that for one who has missed the end.
+const RESTARTED: Duration = Duration::from_secs(60);
 /// The peer stays no longer than this, whatever others request. A model of 4 GB takes half of it at 20 Mbit/s.
 const LONGEST: Duration = Duration::from_secs(3600);
 
@@ -17,9 +19,18 @@ pub(super) struct Linger {
     traffic: (u64, u64),
     /// Whether the last attempt to load the model found no source.
     pub lacks_model: bool,
+    is_restarted: bool,
 }
 
 impl Linger {
+    /// `is_restarted`: this peer has an account, and had the end before its start.
+    pub fn new(is_restarted: bool) -> Self {
+        Self {
+            is_restarted,
+            ..Self::default()
+        }
+    }
+
     /// Notes that another peer has asked for something.
     pub fn on_request(&mut self, now: Instant) {
         self.times = self.times.map(|(ended, _)| (ended, now));
@@ -36,8 +47,8 @@ impl Linger {
         if std::mem::replace(&mut self.traffic, traffic) != traffic {
             *busy = now;
         }
-        let quiet = now - *busy;
-        now - *ended > LONGEST || quiet > LONG || (quiet > SHORT && !self.lacks_model && all_have_it())
+        let (quiet, long) = (now - *busy, if self.is_restarted { RESTARTED } else { LONG });
+        now - *ended > LONGEST || quiet > long || (quiet > SHORT && !self.lacks_model && all_have_it())
     }
 }
 
@@ -64,5 +75,8 @@ mod tests {
         assert!(!linger.is_due(at(30), (0, 0), || false));
         linger.reset();
         assert!(!linger.is_due(at(100), (0, 0), || true));
+
+        let mut linger = Linger::new(true);
+        assert_eq!((0..).find(|secs| linger.is_due(at(*secs), (0, 0), || false)), Some(61));
     }
 }

@@ -48,6 +48,32 @@ pub(super) fn complete_at(ctx: &Context, peers: &Peers, contributions: &Contribu
     }
 }
 
+/// Returns the time as of which a voter judges a round's first proposal, which has `arrived`. `None`: the voter waits,
+/// because an honest proposer would still wait too.
+///
+/// Empty commits cost nothing. Without this wait, a liar could propose at once and leave all others out. They would then
+/// come last among the proposers, and the liar would decide every round up to the end.
+pub(super) fn judged_at(
+    ctx: &Context,
+    peers: &Peers,
+    contributions: &Contributions,
+    record: &Record,
+    arrived: Micros,
+) -> Option<Micros> {
+    let weight = record.contributions.iter().map(|one| ctx.voters.weight_of(&one.member));
+    let has_quorum = ctx.voters.quorum(weight.sum());
+    let is_due = match ctx.chain.phase(&ctx.config) {
+        Phase::Waiting => ctx.chain.ends_wait(&record.contributions),
+        Phase::Auditing => has_quorum && complete_at(ctx, peers, contributions).is_some_and(|at| at <= ctx.now),
+        _ => has_quorum,
+    };
+    let deadline = ctx.deadline.at();
+    match is_due {
+        true => Some(arrived),
+        false => (ctx.now >= deadline).then_some(arrived.max(deadline)),
+    }
+}
+
 /// Whether these members may go on without the others. In an idle run they need more than half of the weight: the
 /// others may have ended the run, and a minority would then end it a second time, with other points.
 pub(super) fn may_regroup(ctx: &Context, alive: &[PeerId]) -> bool {

@@ -8,7 +8,7 @@ use super::contributions::Contributions;
 use super::event::Effect;
 use super::peers::Peers;
 use super::speed_tests::SpeedTests;
-use super::wal;
+use super::{idle, wal};
 use crate::agreement::{Agreement, AgreementTimer, Output, Timeouts};
 use crate::chain::rules::CENSORSHIP_VIEWS;
 use crate::fault_injection::{Bug, planted};
@@ -169,20 +169,28 @@ impl Proposals {
 
     /// Removes the proposals on which this peer can vote now, and returns their records' hashes. This peer votes for a
     /// record (R11) if it has the same model, holds the blob (data) of every contribution that the record names, and
-    /// has no objection. A polka overrules objections.
+    /// has no objection. A polka overrules objections. `is_hurried`: the round should end at once, for a hand-over (R30).
     pub fn take_ready(
         &mut self,
         ctx: &Context,
         peers: &Peers,
         contributions: &Contributions,
         speed_tests: &SpeedTests,
+        is_hurried: bool,
     ) -> Vec<Hash> {
         let Some(model) = ctx.model else { return Vec::new() };
         let is_accepted = |one: &PendingProposal| {
             let judges = one.view < CENSORSHIP_VIEWS;
+            let judged_at = || match ctx.is_idle() && one.view == 0 && !is_hurried {
+                true => idle::judged_at(ctx, peers, contributions, &one.record, one.arrived),
+                false => Some(one.arrived),
+            };
             // The first record of a new branch may have to count exactly the contributions of a proposal from before
             // the split (R20), so it may omit others.
-            let omits = || one.record.recovered.is_none() && contributions.is_omitted_by(ctx, &one.record, one.arrived);
+            let omits = || {
+                one.record.recovered.is_none()
+                    && judged_at().is_none_or(|at| contributions.is_omitted_by(ctx, &one.record, at))
+            };
             let is_unconfirmed = || speed_tests.unconfirmed(ctx, peers, &one.record).is_some();
             one.objection.is_none() && !(judges && (omits() || is_unconfirmed()))
         };

@@ -1,12 +1,16 @@
 //! The end of a run (R31). The checker tests its invariants in each of these runs.
 
 use super::*;
-use crate::chain::ChainState;
+use crate::chain::beacon::VrfKeys;
 use crate::chain::branches::verify_next;
 use crate::chain::ending::Phase;
+use crate::chain::{ChainState, Draft};
 use crate::config::{PROTOCOL, QuorumLoss, TimingConfig};
+use crate::protocol::event::{Effect, Event};
+use crate::protocol::{Setup, State};
 use crate::sim::world::World;
-use crate::types::{Round, SECOND};
+use crate::types::{Contribution, Proposal, Round, SECOND};
+use crate::wire::{Body, Keys};
 
 /// Tokens of a round in which all members deliver.
 const ROUND_TOKENS: u32 = 60 * 1024;
@@ -109,7 +113,7 @@ fn an_idle_round_refuses_work_and_other_rounds_refuse_empty_commits() {
     let work = &world.records(0).next().unwrap().record.contributions[0];
     let idle = states.iter().find(|state| state.is_idle(&config)).unwrap();
     let refusal = |state: &ChainState, commit| {
-        let one = crate::types::Contribution { commit, ..work.clone() };
+        let one = Contribution { commit, ..work.clone() };
         let checked = state.check_commit(&config, &state.assignment(&config), &one, scenario.scheme());
         checked.unwrap_err().to_string()
     };
@@ -117,6 +121,77 @@ fn an_idle_round_refuses_work_and_other_rounds_refuse_empty_commits() {
     (late.slot, late.parent) = (idle.next_slot(), idle.agreed.record);
     assert!(refusal(idle, late).contains("not empty"));
     assert!(refusal(&states[0], states[0].empty_commit(work.commit.model_root)).contains("not a prefix"));
+}
+
+/// Whether a voter in this state prevotes at once for a first proposal with the empty commits of so many members.
+fn is_prevoted(scenario: &Scenario, config: &Arc<RunConfig>, chain: &ChainState, commits: usize) -> bool {
+    let (slot, model_root) = (chain.next_slot(), Hash::of(b"model"));
+    let mut keys: Vec<Keys> = (0..scenario.peers).map(|peer| scenario.keys(peer)).collect();
+    keys.sort_by_key(|one| one.id() != chain.voters().proposer(slot.round, 0));
+    let commit = |one: &Keys| Contribution {
+        member: one.id(),
+        commit: chain.empty_commit(model_root),
+        signature: one.sign(&Body::Commit(chain.empty_commit(model_root))).signature,
+    };
+    let mut contributions: Vec<Contribution> = keys[..commits].iter().map(commit).collect();
+    contributions.sort();
+    let (from, voter) = (keys[0].id(), keys[scenario.peers - 1].clone());
+    let draft = Draft {
+        parent_view: 0,
+        changes: Vec::new(),
+        contributions,
+        model_root,
+        verdicts: Vec::new(),
+        evidence: Vec::new(),
+        speeds: Vec::new(),
+        beacon: VrfKeys::derive(&keys[0]).beacon(from, &chain.agreed.seed, slot.round, 0),
+        recovered: None,
+    };
+    let message = Arc::new(keys[0].sign(&Body::Proposal(Box::new(Proposal {
+        slot,
+        polka_view: None,
+        record: chain.draft(config, draft),
+    }))));
+    let mut state = State::new(Setup {
+        config: config.clone(),
+        keys: voter,
+        chain: chain.clone(),
+        history: Vec::new(),
+        wal: Some(Vec::new()),
+        join: None,
+        sequence: 0,
+        last_round: None,
+        cache: None,
+    });
+    state.start(0);
+    let (branch, round) = (slot.branch, chain.agreed.round);
+    state.handle(
+        1,
+        Event::Applied {
+            branch,
+            round,
+            model_root,
+        },
+    );
+    let is_prevote = |effect: &Effect| matches!(effect, Effect::Broadcast(sent) if matches!(&sent.body, Body::Vote(vote) if vote.record.is_some()));
+    state.handle(2, Event::Message { from, message }).iter().any(is_prevote)
+}
+
+#[test]
+fn a_proposer_cannot_rush_idle_rounds_or_leave_the_others_out() {
+    let scenario = audited(7, 1);
+    let world = simulated(&ending_after(2), &scenario);
+    let (config, states) = (world.saved().0, states(&world, &scenario, 0));
+    for (phase, expected) in [
+        (Phase::Auditing, [false, false]),
+        (Phase::Closing, [false, true]),
+        // These commits lack the signatures for which the run waits.
+        (Phase::Waiting, [false, false]),
+    ] {
+        let chain = states.iter().find(|state| state.phase(&config) == phase).unwrap();
+        let found = [1, 6].map(|commits| is_prevoted(&scenario, &config, chain, commits));
+        assert_eq!(found, expected, "{phase:?}");
+    }
 }
 
 #[test]

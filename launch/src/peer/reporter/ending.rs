@@ -13,7 +13,7 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Optio
     let doing = match node.chain.phase(config) {
         Phase::Training => return None,
         Phase::Ended => {
-            let text = "The run has ended. This peer stops as soon as no other one fetches from it.".to_owned();
+            let text = "The run has ended. This peer stops within a minute, unless others fetch from it.".to_owned();
             return Some(healthy(text));
         }
         _ if lacks_votes => {
