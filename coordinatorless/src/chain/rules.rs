@@ -469,7 +469,7 @@ impl ChainState {
 fn check_work(config: &RunConfig, known: &Member, quota: u64, commit: &Commit) -> Result<(), &'static str> {
     let batch = config.data.batch_tokens();
     // A member trains whole batches, in the assigned order, and at most its quota (R4).
-    if commit.tokens == 0 || commit.tokens % batch != 0 || commit.tokens / batch > quota {
+    if commit.tokens == 0 || !commit.tokens.is_multiple_of(batch) || commit.tokens / batch > quota {
         return Err("tokens are not a prefix of its batches");
     }
     let shards = commit.shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>();
