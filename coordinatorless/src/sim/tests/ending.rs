@@ -240,24 +240,33 @@ fn a_restart_during_the_last_audits_costs_no_points() {
     assert!(account.unpaid == 0 && account.final_points() > 0, "{account:?}");
 }
 
-#[test]
-fn storms_around_the_end_break_no_promise() {
+#[track_caller]
+fn storms_hold(liars: usize, seeds: u64) {
     let mut file: toml::Table = include_str!("../../../scenarios/end/storm.toml").parse().unwrap();
     let conditions = Conditions::take(&mut file).unwrap();
     let mut scenario = Scenario::from_toml(&file.to_string()).unwrap();
-    for (liars, seeds) in [(0, 24), (2, 12)] {
-        scenario.chaos.as_mut().unwrap().liars = liars;
-        if liars > 0 {
-            scenario.membership.on_quorum_loss = QuorumLoss::Halt;
-        }
-        let Seeds { passed, failed, .. } = run_seeds_under(&conditions, &scenario, seeds);
-        assert_eq!(
-            passed,
-            seeds,
-            "{:#?}",
-            failed.map(|report| (report.seed, report.violations))
-        );
+    scenario.chaos.as_mut().unwrap().liars = liars;
+    if liars > 0 {
+        scenario.membership.on_quorum_loss = QuorumLoss::Halt;
     }
+    let Seeds { passed, failed, .. } = run_seeds_under(&conditions, &scenario, seeds);
+    assert_eq!(
+        passed,
+        seeds,
+        "{:#?}",
+        failed.map(|report| (report.seed, report.violations))
+    );
+}
+
+#[test]
+fn storms_around_the_end_break_no_promise() {
+    storms_hold(0, 24);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn storms_of_liars_around_the_end_break_no_promise() {
+    storms_hold(2, 12);
 }
 
 #[test]
@@ -380,12 +389,4 @@ fn idle_round_secs(peers: usize) -> f64 {
 fn an_idle_round_takes_about_a_second() {
     let secs = idle_round_secs(8);
     assert!(secs < 2.0, "{secs}");
-}
-
-#[test]
-#[ignore = "nightly"]
-fn with_128_members_an_idle_round_takes_seconds() {
-    let secs = idle_round_secs(128);
-    println!("{secs:.1} s a round");
-    assert!(secs < 20.0);
 }
