@@ -384,7 +384,10 @@ impl State {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
         }
         let has_left = self.ctx.chain.has_left(&signer) && self.ctx.chain.agreed.statements.is_signer(&signer);
-        if has_left && self.ctx.is_member(&self.ctx.me()) {
+        // A sender that is ahead, or on another branch, may take this peer for a stranger and answer every answer.
+        let is_known =
+            heartbeat.slot.branch == self.ctx.slot().branch && heartbeat.tip_round <= self.ctx.chain.agreed.round;
+        if has_left && is_known && self.ctx.is_member(&self.ctx.me()) {
             // A signer that waits for its hand-over must hear that the members are alive.
             return self.peers.send_tip(&self.ctx, signer, &mut self.out);
         }
