@@ -503,12 +503,11 @@ async fn run(start: Start) -> Result<()> {
         })?;
     let progress = Progress::new(false);
     let end = RunEnded::read(&folder);
-    progress.line(
-        &end.as_ref()
-            .map_or(format!("Stopped. To continue: {again}"), RunEnded::in_words),
-    );
-    if end.is_some_and(|end| end.model_root.is_none()) {
-        return Ok(());
+    match end {
+        // A script must not export an earlier model as the run's result.
+        Some(end) if end.model_root.is_none() => anyhow::bail!("{}", end.in_words()),
+        Some(end) => progress.line(&end.in_words()),
+        None => progress.line(&format!("Stopped. To continue: {again}")),
     }
     progress.line(&format!(
         "To try the model: murmur generate --dir {dir} \"Once upon a time\""
