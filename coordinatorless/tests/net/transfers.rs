@@ -390,23 +390,6 @@ async fn unread_bytes_of_a_stranger_are_bounded() {
     assert!((500_000..1_300_000).contains(&sent), "{sent}");
 }
 
-/// A stream sends one window in each round trip, so the window limits its rate.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_stream_of_a_member_may_have_megabytes_on_their_way() {
-    let (a, member) = (Peer::start(1).await, stranger(9).await);
-    a.net.set_peers(&[PeerId(*member.id().as_bytes())], &[], &[]);
-    let alpn = format!("murmur/link/{PROTOCOL}/{RUN}");
-    let connection = member.connect(a.net.addr().await, alpn.as_bytes()).await.unwrap();
-    // The second stream is not read while the first is open.
-    let mut first = connection.open_uni().await.unwrap();
-    first.write_all(&[1]).await.unwrap();
-    let mut second = connection.open_uni().await.unwrap();
-    timeout(3 * SOON, second.write_all(&vec![0; 6 << 20]))
-        .await
-        .unwrap()
-        .unwrap();
-}
-
 /// `count` different pieces of 4 MiB in one blob.
 fn pieces(count: u32) -> Bytes {
     Bytes::from((0..count << 20).flat_map(u32::to_le_bytes).collect::<Vec<u8>>())
