@@ -17,8 +17,8 @@ const DISPUTED: [&str; 5] = [
     "storage.snapshot_rounds=64",
 ];
 
-/// Runs a short demo with these cheats, and returns the report.
-fn cheated(home: &Path, cheats: &[&str], peers: &str) -> Value {
+/// Runs a short demo with these cheats and further settings, and returns the report.
+fn cheated(home: &Path, cheats: &[&str], peers: &str, sets: &[&str]) -> Value {
     common::text(home);
     let mut args = vec![
         "demo", "--json", "--peers", peers, "--rounds", "16", "--text", "text.txt", "--dir", "demo", "--kill", "none",
@@ -26,7 +26,7 @@ fn cheated(home: &Path, cheats: &[&str], peers: &str) -> Value {
     for cheat in cheats {
         args.extend(["--cheat", cheat]);
     }
-    for set in SMALL.iter().chain(&DISPUTED) {
+    for set in SMALL.iter().chain(&DISPUTED).chain(sets) {
         args.extend(["--set", set]);
     }
     let output = murmur(home, &args);
@@ -64,7 +64,9 @@ fn audit(demo: &Path, dir: &str, round: &Value, member: &str, more: &[&str]) -> 
 fn a_dispute_is_replayed_by_those_who_hold_what_was_opened_and_an_honest_round_by_its_member() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    let (report, demo) = (cheated(home, &["skip"], "4"), home.join("demo"));
+    // An accusation has the cheat's trace only if its two replays end within half of these rounds.
+    let report = cheated(home, &["skip"], "4", &["verification.verdict_rounds=20"]);
+    let demo = home.join("demo");
     let caught = &report["caught"][0];
     let (cheat, round) = (caught["id"].as_str().unwrap(), &caught["round"]);
 
@@ -190,7 +192,7 @@ fn a_dispute_is_replayed_by_those_who_hold_what_was_opened_and_an_honest_round_b
 #[ignore = "nightly"]
 fn who_accuses_the_honest_and_who_vouches_without_a_replay_are_barred_in_a_swarm() {
     let home = tempfile::tempdir().unwrap();
-    let report = cheated(home.path(), &["accuse", "guess"], "7");
+    let report = cheated(home.path(), &["accuse", "guess"], "7", &[]);
     let caught: BTreeSet<&str> = report["caught"]
         .as_array()
         .unwrap()
