@@ -11,7 +11,7 @@
 //! | `peers` | heartbeats: which members are alive, and which contributions they hold |
 //! | `contributions` | this peer's own training; commits and blobs of the round |
 //! | `deadline` | how long the round waits for contributions |
-//! | `idle` | nothing: it times the rounds after the last training |
+//! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |

@@ -10,8 +10,8 @@
 //! still make single parts look missing, up to one step's worth in the rounds measured. So an accusation needs three
 //! steps' worth, and a twentieth of the round, beyond twice what any probe lacks.
 //!
-//! A member that leaves out some tokens of every part weakens all parts alike. Its round stays unclear. The
-//! parts have equal numbers of sequences, so a batch of 11 or 13 has only one.
+//! A member that leaves out some tokens of every part weakens all parts alike. Its round stays unclear.
+//! All parts have the same number of sequences, so a batch of 11 or 13 sequences has only one part.
 
 use trainer::sketch::{PartSums, Sketch};
 
@@ -27,7 +27,7 @@ const SURE: f64 = 5.0;
 const NEAR_ZERO: f64 = 3.0;
 /// The steps before and after a step that join its fit.
 const NEIGHBOURS: usize = 4;
-/// A step that lacks an eighth of its batch has about twice these flips of the weights, or more.
+/// A step is suspect if more of its weights' signs differ. A missing eighth of the batch flips about twice as many.
 const SUSPECT_FLIPS: f64 = 0.05;
 /// The missing work that an accusation needs: in steps, and as a share of the round.
 const ENOUGH_STEPS: usize = 3;
@@ -36,7 +36,7 @@ const ENOUGH_SHARE: f64 = 0.05;
 /// The sketches of one round, from several computations.
 pub struct Sketches<'a> {
     pub member: &'a [Sketch],
-    /// Those of the auditor's probes. They show how much work rounding alone makes look missing.
+    /// The probes omit nothing, so any work that they seem to lack is due to rounding.
     pub probes: &'a [Vec<Sketch>],
 }
 

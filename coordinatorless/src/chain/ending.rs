@@ -31,7 +31,7 @@ const WAIT_SHARE: u64 = 10;
 /// The least number of rounds in a wait. A member that returns needs one to join again, and one to sign.
 const MIN_WAIT_ROUNDS: u64 = 4;
 
-/// What the next round of a run is for.
+/// The purpose of a run's next round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Phase {

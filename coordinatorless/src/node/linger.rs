@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 const SHORT: Duration = Duration::from_secs(3);
 /// The peer stays this long after the last request or transfer, if a member may lack the last record.
 const LONG: Duration = Duration::from_secs(20);
-/// The same for a member that was started after the end. Its owner may have done that for one who has missed the end.
+/// A member that was started after the end stays this long, because it may serve another member that has missed the end.
 const RESTARTED: Duration = Duration::from_secs(60);
 /// The peer stays no longer than this, whatever others request. A model of 4 GB takes half of it at 20 Mbit/s.
 const LONGEST: Duration = Duration::from_secs(3600);

@@ -25,7 +25,6 @@ const MAX_HURRIED: u64 = 8;
 const ROUNDS_PER_HURRY: u64 = 8;
 
 #[derive(Default)]
-
 pub(super) struct Leaving {
     /// Signatures of the open statement that wait for a record, by signer.
     signatures: BTreeMap<PeerId, EvmSignature>,

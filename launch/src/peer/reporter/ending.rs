@@ -5,7 +5,7 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use observer::health::{Health, State, time};
 
-/// What the user can do if too few members are left to end the run.
+/// The advice for the user if too few members are left to end the run.
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";
 
 /// Returns the peer's health, or `None` while the run trains. `lacks_votes`: too few members answer to decide a record.

@@ -13,7 +13,7 @@ const SLOW_ROUNDS: f64 = 8.0;
 /// Seconds that are added to every limit. Data that moved within this time count as still moving.
 const GRACE_SECS: f64 = 30.0;
 
-/// What a peer sees of the run at one moment.
+/// A peer's view of the run at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Signs {
     /// Round and root of this peer's model, unless it is being loaded.
