@@ -263,7 +263,7 @@ impl ChainState {
     fn change_members(&mut self, record: &Record, config: &RunConfig, notices: &mut Vec<Notice>) {
         let round = record.slot.round;
         let stays = self.last_member(config, record);
-        for change in signatures::other_changes(config, record) {
+        for change in signatures::membership_changes(config, record) {
             match change {
                 Change::Join(join, id, _) => {
                     let account = self.ledger.open(*id);
@@ -296,7 +296,7 @@ impl ChainState {
     /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight
     /// among those that asked to leave. Otherwise the run would have no members, or belong to keys that cost nothing.
     fn last_member(&self, config: &RunConfig, record: &Record) -> Option<PeerId> {
-        let changes = || signatures::other_changes(config, record);
+        let changes = || signatures::membership_changes(config, record);
         let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
         let anybody_has_worked = self.active().any(|id| has_worked(&id));
         let can_continue = |id: &PeerId| self.is_active(id) && (has_worked(id) || !anybody_has_worked);

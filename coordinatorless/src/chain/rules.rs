@@ -234,7 +234,7 @@ impl ChainState {
         equal("parent", &self.agreed.record, &record.parent)?;
         equal("state_root", &self.state_root(), &record.state_root)?;
         equal("ledger_root", &self.ledger.root(), &record.ledger_root)?;
-        if signatures::other_changes(config, record).count() > MAX_CHANGES
+        if signatures::membership_changes(config, record).count() > MAX_CHANGES
             || self.select_verdicts(&record.verdicts).len() < record.verdicts.len()
             || record.evidence.len() > MAX_EVIDENCE
             || record.speeds.len() > speed_tests::MAX_TESTS

@@ -61,7 +61,7 @@ pub(crate) fn in_change(config: &RunConfig, change: &Change) -> Option<(PeerId, 
 }
 
 /// Returns the changes of a record that change the membership.
-pub(super) fn other_changes<'a>(config: &'a RunConfig, record: &'a Record) -> impl Iterator<Item = &'a Change> {
+pub(super) fn membership_changes<'a>(config: &'a RunConfig, record: &'a Record) -> impl Iterator<Item = &'a Change> {
     record.changes.iter().filter(|one| in_change(config, one).is_none())
 }
 

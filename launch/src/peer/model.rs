@@ -177,7 +177,7 @@ impl AgreedModel {
     fn load(&mut self, epoch: u64, branch: Branch, source: ModelSource) -> Result<TrainerEvent> {
         let last = source.records.last().map(|step| &step.decided.record);
         let round = last.map_or(source.round, |record| record.slot.round);
-        let is_still = last.is_some_and(|record| record.work().next().is_none());
+        let has_no_work = last.is_some_and(|record| record.work().next().is_none());
         let read = |step: &_| self.setup.contributions.read(step);
         let rebuilt = self.setup.context.rebuild_streaming(source, &read)?;
         // A round in progress fails if its agreed state is replaced, so an equal state stays.
@@ -190,7 +190,7 @@ impl AgreedModel {
             round: round.0,
             model_root,
         };
-        self.applied(epoch, at, is_still, false)
+        self.applied(epoch, at, has_no_work, false)
     }
 
     fn apply(&mut self, epoch: u64, step: &RecordWithShards, snapshot: bool) -> Result<TrainerEvent> {
@@ -198,9 +198,9 @@ impl AgreedModel {
             return Err(anyhow!("asked to apply a record without a model"));
         };
         let (record, slot) = (&step.decided.record, step.decided.record.slot);
-        let is_still = record.work().next().is_none();
-        let is_idle = is_still && !record.contributions.is_empty();
-        if !is_still {
+        let has_no_work = record.work().next().is_none();
+        let is_idle = has_no_work && !record.contributions.is_empty();
+        if !has_no_work {
             let agreed: &mut Vec<f32> = Arc::make_mut(&mut self.agreed);
             self.setup.context.apply(agreed, step)?;
             at.model_root = self.setup.context.root(agreed);
@@ -220,16 +220,16 @@ impl AgreedModel {
             });
         }
         (at.branch, at.round) = (slot.branch, slot.round.0);
-        self.applied(epoch, at, is_still, snapshot)
+        self.applied(epoch, at, has_no_work, snapshot)
     }
 
     /// Remembers that `agreed` is now the model `at`, and returns the answer for the node. Also writes a snapshot if
-    /// `snapshot` is set. `is_still` says that the round had no work, like all rounds before the end of a run.
-    fn applied(&mut self, epoch: u64, at: ModelVersion, is_still: bool, snapshot: bool) -> Result<TrainerEvent> {
+    /// `snapshot` is set. `has_no_work` says that the round had no work, like all rounds before the end of a run.
+    fn applied(&mut self, epoch: u64, at: ModelVersion, has_no_work: bool, snapshot: bool) -> Result<TrainerEvent> {
         let (branch, round, model_root) = (at.branch, Round(at.round), at.model_root);
         self.at = Some(at);
         // The peer may stop right after this answer, and then has no time to save a large model.
-        if is_still || self.setup.last_round.is_some_and(|last| round.0 >= last) {
+        if has_no_work || self.setup.last_round.is_some_and(|last| round.0 >= last) {
             self.save()?;
         }
         Ok(TrainerEvent::Applied {
