@@ -362,9 +362,8 @@ impl Incoming {
 const MEMBERS_ONLY: &[u8] = b"announcements are for members";
 
 impl Admitted {
-    /// Makes room for one more connection. If there are `most` or more connections for which `counts` is true, closes
-    /// those that have been idle longest.
-    fn make_room(&mut self, most: usize, counts: impl Fn(&HashSet<PeerId>, &Incoming) -> bool) {
+    /// Keeps at most `most` of the connections for which `counts` is true. Closes those that have been idle longest.
+    fn keep(&mut self, most: usize, counts: impl Fn(&HashSet<PeerId>, &Incoming) -> bool) {
         let Self { members, incoming, .. } = self;
         let mut counted: Vec<(Instant, u64)> = Vec::new();
         for (key, one) in incoming.iter_mut().filter(|(_, one)| counts(members, one)) {
@@ -372,12 +371,16 @@ impl Admitted {
             counted.push((one.last_frame, *key));
         }
         counted.sort_unstable();
-        let over = (counted.len() + 1).saturating_sub(most);
+        let over = counted.len().saturating_sub(most);
         for (_, key) in counted.into_iter().take(over) {
             if let Some(idlest) = incoming.remove(&key) {
                 idlest.close(b"too many connections");
             }
         }
+    }
+
+    fn keep_strangers(&mut self, most: usize) {
+        self.keep(most, |members, one| !members.contains(&one.peer));
     }
 }
 
@@ -392,6 +395,8 @@ impl Gate {
                 one.become_members(is_member);
             }
         }
+        // The connections of a former member now count as those of a stranger.
+        inner.keep_strangers(MAX_STRANGERS);
     }
 
     pub fn set_established(&self, members: HashSet<PeerId>) {
@@ -425,9 +430,9 @@ impl Gate {
     /// Admits a connection, and closes others if there are too many. Returns its key for [`Gate::watch`].
     fn admit(&self, peer: PeerId, handle: WeakConnectionHandle) -> u64 {
         let mut inner = self.inner();
-        inner.make_room(MAX_EACH, |_, one| one.peer == peer);
+        inner.keep(MAX_EACH - 1, |_, one| one.peer == peer);
         if !inner.members.contains(&peer) {
-            inner.make_room(MAX_STRANGERS, |members, one| !members.contains(&one.peer));
+            inner.keep_strangers(MAX_STRANGERS - 1);
         }
         inner.next += 1;
         let (key, now) = (inner.next, Instant::now());

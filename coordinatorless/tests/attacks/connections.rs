@@ -46,6 +46,33 @@ async fn asking_to_join_opens_no_more_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn former_members_count_towards_the_limit_for_strangers() {
+    let mut victim = Bare::start(1, |_| ()).await;
+    let mut members = Vec::new();
+    for i in 1..=17 {
+        members.push(Stranger::new(i, net::RUN).await);
+    }
+    victim
+        .net
+        .set_members(members.iter().map(|member| member.keys.id()).collect());
+    let mut open = Vec::new();
+    for member in &members {
+        for _ in 0..8 {
+            let sync = member.connect(&victim.addr, "sync").await.unwrap();
+            // The victim has admitted the connection once a request on it arrives.
+            tokio::select! {
+                _ = ask(&sync, &Request::Status) => panic!("the request was refused"),
+                event = victim.events.recv() => assert!(matches!(event, Some(NetEvent::Request { .. }))),
+            }
+            open.push(sync);
+        }
+    }
+    assert_eq!(victim.net.counters().strangers, 0);
+    victim.net.set_members(Vec::new());
+    assert_eq!(victim.net.counters().strangers, 128);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_that_nobody_reads_cannot_be_opened() {
     let victim = Bare::start(1, |_| ()).await;
     let stranger = Stranger::new(1, net::RUN).await;
