@@ -12,6 +12,7 @@
 //! | `https.rs` | trusted certificates; the proxy |
 //! | `links.rs` | one lasting connection to each member |
 //! | `pool.rs` | the connections for requests and blobs |
+//! | `stale.rs` | closes the connections to a peer's earlier process |
 //! | `pace.rs` | ends a transfer when its bytes stop arriving |
 //! | `gossip.rs` | announcements to the whole run |
 //! | `requests.rs` | a request to one peer, and its response |
@@ -64,6 +65,7 @@ mod pool;
 mod relay;
 mod requests;
 mod scope;
+mod stale;
 
 pub use blobs::{BlobsAtRest, FetchCounters, FetchError, HashedFile};
 pub use book::stored_addresses;

@@ -38,6 +38,7 @@ use super::bandwidth::{Meter, Rank};
 use super::https::{authorities, proxy_for};
 use super::pace::PAUSE;
 use super::scope::network;
+use super::stale::StaleConnections;
 use super::{LINK, NetConfig, NetError, Relay, text_of};
 use crate::ticket::MAX_ADDRESSES;
 use crate::types::{PeerId, RunId};
@@ -89,7 +90,8 @@ pub(super) async fn bind(
     loop {
         let port = earlier.next().unwrap_or(chosen);
         let builder = builder(config, lookup.clone(), port)?;
-        match builder.hooks(meter.clone()).hooks(gate.clone()).bind().await {
+        let builder = builder.hooks(meter.clone()).hooks(gate.clone());
+        match builder.hooks(StaleConnections::default()).bind().await {
             Ok(endpoint) => {
                 remember_port(&endpoint, config, last);
                 return Ok(endpoint);

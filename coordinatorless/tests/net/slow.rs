@@ -1,4 +1,4 @@
-//! Transfers that are slow or drip. The tests mostly wait, so one runs them all at once.
+//! Transfers that are slow, drip or stop. The tests mostly wait, so one runs most of them at once.
 
 use std::time::Duration;
 
@@ -116,4 +116,52 @@ async fn a_new_peer_asks_again_after_a_dial_without_answer() {
         matches!(&error, JoinError::NobodyAnswers { last, .. } if last.contains("does not know")),
         "{error}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fetch_does_not_wait_for_a_killed_process_when_its_peer_is_back() {
+    let blobs = [1, 2].map(|byte| Bytes::from(vec![byte; 100]));
+    let b = Peer::start(2).await;
+    let (started, first) = tokio::sync::oneshot::channel();
+    let (kill, killed) = tokio::sync::oneshot::channel();
+    let blob = blobs[0].clone();
+    // A runtime that nobody drives any more is as silent as a killed process.
+    let process = tokio::task::spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let a = runtime.block_on(async {
+            let a = Peer::start(1).await;
+            let hash = a.net.put(blob).await.unwrap();
+            started.send((a.id(), a.net.addr().await, hash)).unwrap();
+            killed.await.unwrap();
+            a
+        });
+        (a, runtime)
+    });
+    let (id, addr, hash) = first.await.unwrap();
+    b.net.know(addr);
+    b.net.fetch(hash, 100, vec![id], SOON).await.unwrap();
+    kill.send(()).unwrap();
+    let (old, runtime) = process.await.unwrap();
+    std::mem::forget((old.net, runtime));
+
+    let (net, hash) = (b.net.clone(), Hash::of(&blobs[1]));
+    let waiting = tokio::spawn(async move { net.fetch(hash, 100, vec![id], 6 * SOON).await });
+    let a = Peer::start(1).await;
+    a.net.put(blobs[1].clone()).await.unwrap();
+    a.knows(&b).await;
+    a.net.set_members(vec![b.id()]);
+    b.net.set_members(vec![id]);
+    while !waiting.is_finished() {
+        // Members send heartbeats.
+        a.net.send(b.id(), Bytes::from_static(b"alive"));
+        sleep(Duration::from_millis(500)).await;
+    }
+    let error = waiting.await.unwrap().unwrap_err().to_string();
+    assert!(error.contains("the connection ended"), "{error}");
+    // The new process has another port. Dials go to the old one until the link is renewed.
+    let fetched = async { while b.net.fetch(hash, 100, vec![id], SOON).await.is_err() {} };
+    timeout(3 * SOON, fetched).await.unwrap();
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use iroh::endpoint::Connection;
+use iroh::endpoint::{Connection, ConnectionError};
 use iroh_blobs::api::blobs::BlobStatus;
 use iroh_blobs::get::fsm::{self, BlobContentNext, ConnectedNext};
 use iroh_blobs::get::request::get_verified_size;
@@ -359,7 +359,7 @@ impl Blobs {
         let connection = self.connect(provider).await?;
         let proven = timeout(answer, get_verified_size(&connection, &iroh(hash))).await;
         let proven = proven.map_err(|_| Attempt::Failed(format!("silent for {answer:?}")))?;
-        let (size, _) = proven.map_err(|_| none())?;
+        let (size, _) = proven.map_err(|_| connection.close_reason().map_or_else(none, lost))?;
         Ok((connection, size))
     }
 
@@ -452,6 +452,10 @@ enum Asked<'a> {
 
 fn none() -> Attempt {
     Attempt::Failed("it does not have the blob".to_owned())
+}
+
+fn lost(reason: ConnectionError) -> Attempt {
+    failed(format_args!("the connection ended: {reason}"))
 }
 
 pub(super) fn failed(error: impl std::fmt::Display) -> Attempt {
