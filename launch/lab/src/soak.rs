@@ -1,5 +1,6 @@
-//! `murmur-lab soak`: four real peers go through many cheap rounds, with audits and kills. What they take of the machine
-//! at a tenth of the rounds must not have grown at the end.
+//! `murmur-lab soak`: four real peers go through many cheap rounds, with audits and kills. At the end they must take no
+//! more of the machine than the peers of a second run, which has a tenth of the rounds. Both runs are measured at the
+//! same time, since the speed of a machine changes.
 //!
 //! Peers keep some files for a fixed time, so the figures depend on the pace of the rounds. On a busy machine,
 //! `--max-upload` makes the pace steady.
@@ -39,7 +40,7 @@ const TELL_EVERY: Duration = Duration::from_secs(60);
 /// Arguments of `murmur-lab soak`.
 #[derive(Debug, Args)]
 pub struct SoakArgs {
-    /// The round of the late mark. The early mark is at a tenth of it.
+    /// The round of the late mark. The early mark is at a tenth of it, in a second run.
     #[arg(long, default_value_t = 20_000, value_name = "N", value_parser = clap::value_parser!(u64).range(80..=1 << 32))]
     rounds: u64,
     /// Seconds between two kills. Three of the peers take turns.
@@ -63,20 +64,27 @@ pub struct SoakArgs {
 pub fn run(args: &SoakArgs) -> Result<()> {
     // The folder for temporary files may be in memory.
     let folder = tempfile::tempdir_in(".")?;
-    let mut soak = Soak::start(args, folder.path())?;
+    let dir = args.dir.clone().unwrap_or_else(|| folder.path().join("peers"));
     let (early_round, window) = (args.rounds / 10, args.rounds / 40);
-    soak.run_until(1, false, |_| Ok(()))?;
+    // Nobody is killed in the rounds that are measured, or in as many before them.
+    let start = |dir: PathBuf, mark: u64| Soak::start(args, folder.path(), dir, mark - 2 * window);
+    let mut soak = start(dir.clone(), args.rounds)?;
+    soak.run_until(1)?;
     // The files that every new peer fetches stay for ever.
     let first_files = soak.blob_files();
-    let early = soak.mark(early_round, window)?;
+    soak.run_until(early_round)?;
     let early_files = &soak.blob_files() - &first_files;
-    let late = soak.mark(args.rounds, window)?;
-    let is_absent = |peer: &&Peer| {
-        soak.counted
-            .get(&peer.id)
-            .is_none_or(|last| last + 2 * window < args.rounds)
-    };
-    let absent = soak.peers.iter().filter(is_absent);
+    soak.run_until(args.rounds - early_round)?;
+    let mut young = start(dir.join("young"), early_round)?;
+    while young.round + window < early_round || soak.round + window < args.rounds {
+        step([&mut young, &mut soak])?;
+    }
+    // The peer that was killed last may need more than these rounds to come back.
+    let waiting = Instant::now();
+    while soak.absent().next().is_some() && waiting.elapsed() < PATIENCE {
+        step([&mut young, &mut soak])?;
+    }
+    let [early, late] = measure(&mut young, &mut soak, window)?;
     let report = Report {
         early,
         late,
@@ -84,7 +92,8 @@ pub fn run(args: &SoakArgs) -> Result<()> {
         shard_bytes: soak.shard_bytes()?,
         audits: soak.audits,
         kills: soak.kills,
-        failures: absent
+        failures: soak
+            .absent()
             .map(|peer| format!("the work of {} did not count at the end", peer.id.short()))
             .collect(),
         ..Report::default()
@@ -95,6 +104,35 @@ pub fn run(args: &SoakArgs) -> Result<()> {
         false => report.print(),
     }
     ensure!(report.ok, "{}", report.failures.join("; "));
+    Ok(())
+}
+
+/// Measures both runs side by side, until each has decided `window` more rounds.
+fn measure(young: &mut Soak, old: &mut Soak, window: u64) -> Result<[Mark; 2]> {
+    let (young_end, old_end) = (young.round + window, old.round + window);
+    let (mut early, mut late) = (vec![young.sample()?], vec![old.sample()?]);
+    while young.round < young_end || old.round < old_end {
+        step([young, old])?;
+        early.push(young.sample()?);
+        late.push(old.sample()?);
+    }
+    let mark = |samples: &[Sample]| Mark::of(samples).context("the run went back to an earlier round");
+    Ok([mark(&early)?, mark(&late)?])
+}
+
+/// Waits a moment, and then looks after the peers of these runs.
+fn step<const N: usize>(soaks: [&mut Soak; N]) -> Result<()> {
+    thread::sleep(POLL);
+    for soak in soaks {
+        soak.read_events()?;
+        ensure!(
+            soak.advanced_at.elapsed() < PATIENCE,
+            "the run has stalled after round {}:\n{}",
+            soak.round,
+            soak.peers[0].last_words()
+        );
+        soak.tend()?;
+    }
     Ok(())
 }
 
@@ -110,13 +148,16 @@ struct Soak {
     audits: u64,
     kills: usize,
     kill_every: Duration,
+    /// Nobody is killed from this round on.
+    calm_from: u64,
     began: Instant,
+    advanced_at: Instant,
     killed_at: Instant,
     told_at: Instant,
 }
 
 impl Soak {
-    fn start(args: &SoakArgs, folder: &Path) -> Result<Self> {
+    fn start(args: &SoakArgs, folder: &Path, dir: PathBuf, calm_from: u64) -> Result<Self> {
         let text = folder.join("text.txt");
         std::fs::write(&text, "The quick brown fox jumps over the lazy dog.\n".repeat(2000))?;
         let sets = SETS.split_whitespace().map(str::to_owned);
@@ -124,7 +165,7 @@ impl Soak {
             peers: 4,
             text: vec![text],
             seed: 0,
-            dir: Some(args.dir.clone().unwrap_or_else(|| folder.join("peers"))),
+            dir: Some(dir),
             cheat: Vec::new(),
             algorithm: None,
             sets: sets.chain(args.sets.iter().cloned()).collect(),
@@ -147,46 +188,30 @@ impl Soak {
             audits: 0,
             kills: 0,
             kill_every: Duration::from_secs(args.kill_secs),
+            calm_from,
             began: now,
+            advanced_at: now,
             killed_at: now,
             told_at: now,
         })
     }
 
-    /// Runs up to `round`, and measures the last `window` rounds. Nobody is killed in these, or in as many before them.
-    fn mark(&mut self, round: u64, window: u64) -> Result<Mark> {
-        self.run_until(round - 2 * window, true, |_| Ok(()))?;
-        self.run_until(round - window, false, |_| Ok(()))?;
-        let mut samples = Vec::new();
-        let mut sample = |soak: &Self| {
-            let taken = Sample::take(soak.round, soak.began.elapsed().as_secs_f64(), soak.pid, &soak.dirs);
-            samples.push(taken.context("the first peer's process cannot be measured")?);
-            Ok(())
-        };
-        sample(self)?;
-        self.run_until(round.max(self.round + 1), false, sample)?;
-        Mark::of(&samples).context("the run went back to an earlier round")
-    }
-
-    /// Runs up to `round`, and calls `each` after every look at the peers.
-    fn run_until(&mut self, round: u64, kills: bool, mut each: impl FnMut(&Self) -> Result<()>) -> Result<()> {
-        let mut advanced_at = Instant::now();
+    fn run_until(&mut self, round: u64) -> Result<()> {
         while self.round < round {
-            thread::sleep(POLL);
-            let before = self.round;
-            self.read_events()?;
-            if self.round != before {
-                advanced_at = Instant::now();
-            }
-            ensure!(
-                advanced_at.elapsed() < PATIENCE,
-                "the run has stalled after round {before}:\n{}",
-                self.peers[0].last_words()
-            );
-            self.tend(kills)?;
-            each(self)?;
+            step([self])?;
         }
         Ok(())
+    }
+
+    /// The peers whose work has not counted since the kills ended.
+    fn absent(&self) -> impl Iterator<Item = &Peer> {
+        let is_absent = |peer: &&Peer| self.counted.get(&peer.id).is_none_or(|last| *last < self.calm_from);
+        self.peers.iter().filter(is_absent)
+    }
+
+    fn sample(&self) -> Result<Sample> {
+        let taken = Sample::take(self.round, self.began.elapsed().as_secs_f64(), self.pid, &self.dirs);
+        taken.context("the first peer's process cannot be measured")
     }
 
     fn read_events(&mut self) -> Result<()> {
@@ -196,7 +221,7 @@ impl Soak {
                 Event::RoundDecided {
                     round, contributors, ..
                 } => {
-                    self.round = round;
+                    (self.round, self.advanced_at) = (round, Instant::now());
                     self.counted.extend(contributors.into_iter().map(|id| (id, round)));
                 }
                 Event::Audit { verdict, .. } if verdict == "match" => self.audits += 1,
@@ -212,7 +237,7 @@ impl Soak {
     }
 
     /// Checks that the peers run, starts a killed one again, and kills the next if that is due.
-    fn tend(&mut self, kills: bool) -> Result<()> {
+    fn tend(&mut self) -> Result<()> {
         for peer in &mut self.peers {
             if let Some(status) = peer.unexpected_end() {
                 bail!("{} has ended ({status}):\n{}", peer.id.short(), peer.last_words());
@@ -221,7 +246,7 @@ impl Soak {
                 peer.start(&["peer"])?;
             }
         }
-        if kills && self.killed_at.elapsed() >= self.kill_every {
+        if self.round < self.calm_from && self.killed_at.elapsed() >= self.kill_every {
             self.peers[1 + self.kills % 3].kill();
             (self.kills, self.killed_at) = (self.kills + 1, Instant::now());
         }

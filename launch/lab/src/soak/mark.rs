@@ -63,7 +63,7 @@ pub fn files_in(folders: impl IntoIterator<Item = PathBuf>) -> BTreeSet<PathBuf>
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Mark {
     pub round: u64,
-    /// Seconds from the start of the soak to the first sample, and to the last.
+    /// Seconds from the start of the run to the first sample, and to the last.
     pub secs: [f64; 2],
     pub rounds_per_sec: f64,
     pub files: f64,
