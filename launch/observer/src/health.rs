@@ -199,7 +199,8 @@ pub fn explain_missed(reason: Option<&Reason>, others: bool) -> String {
         }
         Some(Reason::Missed(Missed::TooLate)) => "your contribution was ready too late".to_owned(),
         Some(Reason::Missed(Missed::NoWork)) => "this peer had no work; it is still catching up or waits to be admitted".to_owned(),
-        Some(Reason::Missed(Missed::Failed)) | None => "training failed; the log says why".to_owned(),
+        Some(Reason::Missed(Missed::Failed)) => "training failed; the log says why".to_owned(),
+        None => "no contribution was ready when the round ended".to_owned(),
     }
 }
 
