@@ -34,7 +34,7 @@ list_conditions() {
 
 # count_tests NAME LEAST COMMAND...: runs a test runner and counts its tests. It fails unless at least LEAST tests ran.
 count_tests() {
-  local name=$1 least=$2 good bad test
+  local name=$1 least=$2 good bad test panics
   capture "$name" in_root "${@:3}"
   # Adds up nextest's summary, or else each result of cargo test. Nextest repeats such results in the output of failed tests.
   read -r good bad < <(awk '
@@ -48,7 +48,9 @@ count_tests() {
     skip "$test" "marked as ignored"
   done < <(sed -n 's/^test \(.*\) \.\.\. ignored.*/\1/p' <<<"$output")
   if ((bad > 0)); then
-    failures+=("$name: $bad failed"$'\n'"$(sed -nE 's/^test (.*) \.\.\. FAILED$/    \1/p
+    # Repeats the first lines of each panic, because some runners show only the end of a long log.
+    panics=$(sed -nE '/^ *thread .* panicked at /{N;N;s/(^|\n) */\1    /gp}' <<<"$output" | cut -c1-400 | sed -n 1,30p)
+    failures+=("$name: $bad failed"$'\n'"${panics:+$panics$'\n'}$(sed -nE 's/^test (.*) \.\.\. FAILED$/    \1/p
       /^ *Summary \[/,$ s/^ *[A-Z][A-Z +-]* \[[^]]*\] (\([^)]*\) )?/    /p' <<<"$output" | sort -u)")
   elif ((code != 0)); then
     fail_with_output "$name"
