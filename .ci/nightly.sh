@@ -51,6 +51,7 @@ nightly() {
   once soak soak --max-upload 350k
   # Strangers do all their attacks at once on a run of three: its pace, memory, disk and connections must stay flat.
   count_tests strangers 1 env MURMUR_FLOOD_SECS=300 cargo test "${WORKSPACE[@]}" --test attacks a_run_goes_on -- --nocapture
+  count_tests frozen 1 env HARDSHIPS_FROZEN_SECS=35 cargo test "${WORKSPACE[@]}" --test program one_of_four_is_frozen
   # Cheats in swarms of real peers. The tests have the quicker ones.
   for cheat in hide collude data copy garbage; do
     step "cheat-$cheat" in_root "$binary" demo --cheat "$cheat" --peers 7 --rounds 40 --kill none

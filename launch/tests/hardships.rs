@@ -27,8 +27,8 @@ view_timeout_secs = 1.0
 snapshot_rounds = 4
 "#;
 
-/// Seconds for which a peer is frozen, unless `HARDSHIPS_FROZEN_SECS` is set. Connections without traffic are closed
-/// earlier.
+/// Seconds for which a peer is frozen, unless `HARDSHIPS_FROZEN_SECS` is set. The nightly run sets it so high
+/// that the peer loses its connections.
 const FROZEN: u64 = 12;
 
 fn last_round(home: &Path, name: &str) -> u64 {

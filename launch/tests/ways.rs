@@ -19,6 +19,8 @@ fn told(home: &Path, algorithm: &str, rounds: &str, sets: &[&str]) -> Value {
         "timing.collect_secs=3.0",
         "timing.fetch_secs=1.5",
         "verification.audit_permille=400",
+        // The killed peer must be back before its auditors stop asking, also if it starts slowly.
+        "verification.verdict_rounds=16",
     ];
     all.extend(sets);
     let report = demo_story(
@@ -77,9 +79,11 @@ fn sparse_with_speed_tests_and_fewer_values_each_round() {
         assert!(shares.clone().all(|share| (0.0..=1.0).contains(&share)), "{name}");
         assert!(shares.sum::<f64>() > 0.0, "{name}");
     }
-    // Replays an audited round from the files of each peer. At least the auditor has all that are needed.
-    let told = events(&demo, "peer-2", "audit").pop().unwrap();
-    let (round, member) = (told["round"].to_string(), told["member"].as_str().unwrap().to_owned());
+    // Replays a member's last round from the files of each peer. At least the member has all that are needed. A round that
+    // was audited may be so old that its model is deleted.
+    let member = report["peers"][0]["id"].as_str().unwrap();
+    let mut rounds = decided(&demo, "peer-1").into_iter();
+    let round = rounds.rfind(|line| line["tokens_by"].get(member).is_some()).unwrap()["round"].to_string();
     let holders = ["peer-1", "peer-2", "peer-3", "peer-4", "newcomer"];
     let again: Vec<Value> = holders
         .iter()
@@ -89,7 +93,7 @@ fn sparse_with_speed_tests_and_fewer_values_each_round() {
                 "--round",
                 &round,
                 "--member",
-                &member,
+                member,
                 "--dir",
                 dir,
                 "--threads",

@@ -227,10 +227,10 @@ pub fn said(home: &Path, name: &str) -> String {
     fs::read_to_string(home.join(format!("{name}.log"))).unwrap_or_default()
 }
 
-/// Stops a peer as Ctrl-C does, and checks that it ends without an error.
+/// Stops a peer as Ctrl-C does, and checks that it ends without an error. A hand-over may take 45 seconds.
 pub fn leave(home: &Path, name: &str, mut peer: Running) {
     interrupt(&peer);
-    assert_eq!(ends_within(&mut peer.0, 30), Some(0), "{name}: {}", said(home, name));
+    assert_eq!(ends_within(&mut peer.0, 60), Some(0), "{name}: {}", said(home, name));
 }
 
 /// Sends the signal of Ctrl-C.

@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::common::gpu::{Gpu, counters, gpu_run};
-use crate::common::{decided, ends_within, events, json, leave, murmur, said, stderr, until, up};
+use crate::common::{decided, ends_within, events, json, leave, murmur, said, signal, stderr, until, up};
 
 mod large;
 mod speed;
@@ -187,7 +188,7 @@ fn in_a_swarm_an_audit_waits_for_memory_and_accuses_nobody() {
         "--set=verification.speed_test_secs=0",
         "--set=timing.train_secs=2",
     ];
-    let _founder = up(home, "cpu", &[&["new", "run.toml"], &sets[..]].concat());
+    let founder = up(home, "cpu", &[&["new", "run.toml"], &sets[..]].concat());
     let ticket = || {
         let said = said(home, "cpu");
         let mut words = said.split_inclusive(char::is_whitespace);
@@ -204,10 +205,13 @@ fn in_a_swarm_an_audit_waits_for_memory_and_accuses_nobody() {
     until(home, "an audit that waits", 150, || says(&waits));
     let log = said(home, "gpu");
     let round = log[..log.find(&waits).unwrap()].rsplit(' ').next().unwrap();
+    // Newer rounds are audited first, and they may come faster than the simulated GPU replays them.
+    signal(&founder, Signal::STOP);
     leave_free(home, MEMORY);
     until(home, "the same audit", 150, || {
         says(&format!(" in round {round}; replaying"))
     });
+    signal(&founder, Signal::CONT);
 
     has_no_words_of_libtorch(&said(home, "gpu"));
     assert!(!says("did not do the work"), "{}", said(home, "gpu"));
