@@ -11,6 +11,7 @@ pub mod beacon;
 pub mod branches;
 pub mod ending;
 pub mod forks;
+pub mod guests;
 pub mod handover;
 pub mod ledger;
 pub mod members;

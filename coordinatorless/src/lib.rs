@@ -20,6 +20,7 @@ pub(crate) mod fault_injection;
 pub mod net;
 pub mod node;
 pub mod notice;
+pub mod pass;
 pub mod protocol;
 pub mod released;
 pub mod sim;

@@ -4,6 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `endpoint.rs` | the UDP socket; limits for strangers |
+//! | `door.rs` | keeps strangers out of a private run |
 //! | `book.rs` | the address book; how peers find each other after their addresses changed |
 //! | `dial.rs` | dials a peer by its key, or says why the peer cannot be reached |
 //! | `lookup.rs` | addresses that peers publish on iroh's servers or on a DHT |
@@ -47,13 +48,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::PROTOCOL;
 use crate::notice::printable;
+use crate::pass::{Credential, Guest, Refusal};
 use crate::types::{Hash, PeerId, RunId};
+use crate::wire::{Keys, Scheme};
 
 mod bandwidth;
 mod blobs;
 mod book;
 mod data;
 mod dial;
+mod door;
 mod endpoint;
 mod gossip;
 mod https;
@@ -71,6 +75,7 @@ pub use blobs::{BlobsAtRest, FetchCounters, FetchError, HashedFile};
 pub use book::stored_addresses;
 pub use data::ReadBlock;
 pub use dial::DialError;
+pub use door::{Access, Admission};
 pub use https::{authorities, proxy_for};
 pub(crate) use links::FRAME_HEADER;
 pub use pace::Pace;
@@ -82,6 +87,7 @@ use blobs::Blobs;
 use book::Book;
 use data::DataServer;
 use dial::TellVersion;
+use door::Door;
 use endpoint::Gate;
 use gossip::Announcer;
 use links::Links;
@@ -230,6 +236,7 @@ impl Drop for Inner {
     /// Stops the tasks of a network that was not shut down, without notifying other peers.
     fn drop(&mut self) {
         self.stop.cancel();
+        self.gate.door.set_endpoint(None);
     }
 }
 
@@ -239,11 +246,22 @@ impl Net {
     /// # Errors
     /// [`NetError::PortTaken`], [`NetError::BadRelay`], [`NetError::Bind`], [`NetError::Blobs`].
     pub fn start(config: NetConfig) -> BoxFuture<'static, Result<(Self, mpsc::Receiver<NetEvent>), NetError>> {
+        Self::start_with(config, Admission::default())
+    }
+
+    /// Does the same as [`Net::start`] in a run that may be private.
+    ///
+    /// # Errors
+    /// Those of [`Net::start`].
+    pub fn start_with(
+        config: NetConfig,
+        admission: Admission,
+    ) -> BoxFuture<'static, Result<(Self, mpsc::Receiver<NetEvent>), NetError>> {
         async move {
             let (events, receiver) = mpsc::channel(EVENTS);
             let stop = CancellationToken::new();
             let lookup = MemoryLookup::new();
-            let (meter, gate) = (Meter::default(), Gate::default());
+            let (meter, gate) = (Meter::default(), Gate::new(Door::new(config.run, admission)));
             let book = Arc::new(Book::open(&config, lookup.clone(), gate.clone()));
             let endpoint = endpoint::bind(&config, lookup, &meter, &gate).await?;
             let upload = Arc::new(Upload::new(config.max_upload));
@@ -260,6 +278,7 @@ impl Net {
                     return Err(error);
                 }
             };
+            gate.door.set_endpoint(Some(endpoint.clone()));
             let gossip = Gossip::builder()
                 .max_message_size(gossip::MAX_MESSAGE)
                 .spawn(endpoint.clone());
@@ -277,6 +296,7 @@ impl Net {
                 .incoming_filter(dial::ignore_others(endpoint.id()))
                 .accept(link_alpn, links.clone())
                 .accept(dial::VERSION, TellVersion)
+                .accept(alpn("knock", config.run), gate.door.clone())
                 .accept(&sync_alpn, Answerer::new(events.clone(), gate.clone()))
                 .accept(&data_alpn, data.clone())
                 .accept(iroh_gossip::ALPN, gossip.clone())
@@ -373,6 +393,21 @@ impl Net {
         self.inner.links.set_members(&[neighbors, joiners].concat());
         let others: Vec<PeerId> = neighbors.iter().copied().filter(|&peer| peer != self.id()).collect();
         self.inner.announcer.set_members(&others);
+    }
+
+    /// Sets the peers that this peer talks to, and closes its connections to all others.
+    pub fn set_access(&self, access: Access) {
+        self.inner.gate.door.set_access(access);
+    }
+
+    /// This peer's pass for a private run.
+    pub fn guest(&self) -> Option<Guest> {
+        self.inner.gate.door.guest()
+    }
+
+    /// Returns the peers that have lately refused this peer because their run is private.
+    pub fn refusals(&self) -> Vec<(PeerId, Refusal)> {
+        self.inner.gate.door.refusals()
     }
 
     /// Returns the members that the last [`Net::set_peers`] named.
@@ -678,22 +713,32 @@ async fn announce_moves(
 pub struct Visitor {
     endpoint: Endpoint,
     questions: Pool,
+    run: RunId,
+    credential: Credential,
 }
 
 impl Visitor {
-    /// Opens a socket on any free port. Takes relay and known addresses from `config`.
+    /// Opens a socket on any free port. Takes relay and known addresses from `config`. In a private run, the visitor may
+    /// read as much as the peer with the key in `config`.
     ///
     /// # Errors
     /// [`NetError::BadRelay`], [`NetError::Bind`].
     pub fn start(config: NetConfig) -> BoxFuture<'static, Result<Self, NetError>> {
         async move {
+            let member = Keys::new(config.secret, Scheme::Ed25519);
             let config = NetConfig {
                 secret: rand::random(),
                 ..config
             };
             let endpoint = endpoint::bind_outgoing(&config).await?;
             let questions = Pool::new(endpoint.clone(), alpn("sync", config.run));
-            Ok(Self { endpoint, questions })
+            let credential = Credential::visitor(config.run, &member, endpoint::peer_id(endpoint.id()));
+            Ok(Self {
+                endpoint,
+                questions,
+                run: config.run,
+                credential,
+            })
         }
         .boxed()
     }
@@ -708,7 +753,23 @@ impl Visitor {
         request: Request,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Response, NetError>> {
-        async move { requests::ask(&self.questions, to, &request, deadline).await }.boxed()
+        async move {
+            match requests::ask(&self.questions, to, &request, deadline).await {
+                // The member of a private run closes the connection of a visitor that has not knocked.
+                Err(
+                    NetError::Unreachable { .. }
+                    | NetError::Dial {
+                        error: DialError::Refused(_),
+                        ..
+                    },
+                ) => {
+                    door::knock(&self.endpoint, self.run, endpoint::public_key(to)?, &self.credential).await;
+                    requests::ask(&self.questions, to, &request, deadline).await
+                }
+                outcome => outcome,
+            }
+        }
+        .boxed()
     }
 
     /// Closes all connections.

@@ -353,6 +353,12 @@ impl State {
         }
     }
 
+    /// Sets the pass with which this peer asks to join a private run.
+    pub fn with_pass(mut self, guest: Option<crate::pass::Guest>) -> Self {
+        self.pool.guest = guest;
+        self
+    }
+
     /// Takes a message with this peer's own signature. Either others sent this peer's message back, or another process
     /// uses the same key.
     fn on_own_message(&mut self, message: &Signed) {

@@ -7,6 +7,8 @@
 //! `‖` joins two byte strings. The digit after `murmur` is the version. The checksum shows whether a ticket is damaged,
 //! so that the error message can say so. A ticket proves nothing: peers are authenticated by their ids, records by
 //! their certificates.
+//!
+//! A ticket with a pass for a private run is a secret. It has version 3, and its body is followed by an [`Invitation`].
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -16,13 +18,16 @@ use iroh_base::{EndpointAddr, PublicKey, RelayUrl};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::config::{PROTOCOL, is_continued, other_protocol};
+use crate::pass::Invitation;
 use crate::types::{Branch, Hash, PeerId, Round, RunId};
-use crate::wire::Canonical;
+use crate::wire::{Canonical, WireError};
 
 /// First characters of a ticket, before its version.
 const PREFIX: &str = "murmur";
 /// Version that this build writes and reads.
 const VERSION: &str = "2";
+/// Version of tickets with a pass.
+const WITH_PASS: &str = "3";
 /// Maximum number of peers in a ticket.
 pub const MAX_PEERS: usize = 8;
 /// Maximum number of direct addresses of a peer. Further addresses are left out.
@@ -177,11 +182,16 @@ impl WireAddr {
     }
 }
 
-impl fmt::Display for Ticket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Ticket {
+    /// Returns the text of this ticket with a pass.
+    pub fn with_pass(&self, invitation: &Invitation) -> String {
+        encode(WITH_PASS, [self.body(), invitation.to_canonical()].concat())
+    }
+
+    fn body(&self) -> Vec<u8> {
         let (branch, round, record) = self.checkpoint;
         let peers = self.peers.iter().take(MAX_PEERS).map(WireAddr::from).collect();
-        let mut bytes = Body {
+        Body {
             protocol: PROTOCOL,
             run: self.run,
             branch,
@@ -189,57 +199,96 @@ impl fmt::Display for Ticket {
             record,
             peers,
         }
-        .to_canonical();
-        let checksum = blake3::hash(&bytes);
-        bytes.extend_from_slice(&checksum.as_bytes()[..CHECKSUM]);
-        write!(f, "{PREFIX}{VERSION}{}", base32(&bytes))
+        .to_canonical()
+    }
+}
+
+fn encode(version: &str, mut bytes: Vec<u8>) -> String {
+    let checksum = blake3::hash(&bytes);
+    bytes.extend_from_slice(&checksum.as_bytes()[..CHECKSUM]);
+    format!("{PREFIX}{version}{}", base32(&bytes))
+}
+
+impl fmt::Display for Ticket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&encode(VERSION, self.body()))
     }
 }
 
 impl FromStr for Ticket {
     type Err = TicketError;
 
+    /// Reads a ticket, and drops its pass.
     fn from_str(text: &str) -> Result<Self, TicketError> {
-        let text = text.trim();
-        let Some(rest) = text
-            .strip_prefix(PREFIX)
-            .filter(|rest| rest.starts_with(|first: char| first.is_ascii_digit()))
-        else {
-            return Err(TicketError::NotATicket {
-                found: text.chars().take(12).collect(),
-            });
-        };
-        let Some(data) = rest.strip_prefix(VERSION) else {
-            return Err(TicketError::Version {
-                found: rest.chars().take(1).collect(),
-            });
-        };
-        if data.len() > MAX_TEXT {
-            return Err(TicketError::Damaged {
-                reason: "it is too long",
-            });
-        }
-        let bytes = unbase32(data).ok_or(TicketError::Damaged {
-            reason: "it holds a character that tickets do not have",
-        })?;
-        let Some((body, checksum)) = bytes.split_last_chunk::<CHECKSUM>() else {
-            return Err(TicketError::Damaged {
-                reason: "it is too short",
-            });
-        };
-        if blake3::hash(body).as_bytes()[..CHECKSUM] != *checksum {
-            return Err(TicketError::Damaged {
-                reason: "its checksum does not fit",
-            });
-        }
-        let body = Body::from_canonical(body).map_err(|error| TicketError::Content {
-            reason: error.to_string(),
-        })?;
-        if !is_continued(body.protocol) {
-            return Err(TicketError::Protocol { found: body.protocol });
-        }
-        body.read().map_err(|reason| TicketError::Content { reason })
+        Ok(read(text)?.0)
     }
+}
+
+/// Reads a ticket and its pass, if it has one.
+pub fn read(text: &str) -> Result<(Ticket, Option<Invitation>), TicketError> {
+    let text = text.trim();
+    let Some(rest) = text
+        .strip_prefix(PREFIX)
+        .filter(|rest| rest.starts_with(|first: char| first.is_ascii_digit()))
+    else {
+        return Err(TicketError::NotATicket {
+            found: text.chars().take(12).collect(),
+        });
+    };
+    let Some(data) = rest.strip_prefix(VERSION).or(rest.strip_prefix(WITH_PASS)) else {
+        return Err(TicketError::Version {
+            found: rest.chars().take(1).collect(),
+        });
+    };
+    if data.len() > MAX_TEXT {
+        return Err(TicketError::Damaged {
+            reason: "it is too long",
+        });
+    }
+    let bytes = unbase32(data).ok_or(TicketError::Damaged {
+        reason: "it holds a character that tickets do not have",
+    })?;
+    let Some((body, checksum)) = bytes.split_last_chunk::<CHECKSUM>() else {
+        return Err(TicketError::Damaged {
+            reason: "it is too short",
+        });
+    };
+    if blake3::hash(body).as_bytes()[..CHECKSUM] != *checksum {
+        return Err(TicketError::Damaged {
+            reason: "its checksum does not fit",
+        });
+    }
+    let invalid = |error: WireError| TicketError::Content {
+        reason: error.to_string(),
+    };
+    let (body, invitation) = match rest.starts_with(WITH_PASS) {
+        true => {
+            let (body, pass) = body.split_at(body.len().saturating_sub(size_of::<rkyv::Archived<Invitation>>()));
+            (body, Some(Invitation::from_canonical(pass).map_err(invalid)?))
+        }
+        false => (body, None),
+    };
+    let body = Body::from_canonical(body).map_err(invalid)?;
+    if !is_continued(body.protocol) {
+        return Err(TicketError::Protocol { found: body.protocol });
+    }
+    let ticket = body.read().map_err(|reason| TicketError::Content { reason })?;
+    Ok((ticket, invitation))
+}
+
+/// Returns whether a text contains the beginning of a ticket.
+pub fn is_mentioned(text: &str) -> bool {
+    start_in(&text.to_ascii_lowercase()).is_some()
+}
+
+/// Returns whether a text contains the beginning of a ticket with a pass.
+pub fn mentions_pass(text: &str) -> bool {
+    text.to_ascii_lowercase().contains(&format!("{PREFIX}{WITH_PASS}"))
+}
+
+fn start_in(text: &str) -> Option<usize> {
+    let starts = [VERSION, WITH_PASS].map(|version| text.find(&format!("{PREFIX}{version}")));
+    starts.into_iter().flatten().min()
 }
 
 /// Returns the ticket in a pasted text, without the line breaks, quotation marks and invisible characters that mail and
@@ -261,7 +310,7 @@ pub fn unwrapped(text: &str) -> String {
             Err(TicketError::Damaged { .. } | TicketError::NotATicket { .. })
         )
     };
-    let start = letters.find(&format!("{PREFIX}{VERSION}"));
+    let start = start_in(&letters);
     let mut candidates = ends.into_iter().filter_map(|end| letters.get(start?..end));
     candidates.find(is_whole).unwrap_or(text).to_owned()
 }
@@ -367,6 +416,34 @@ mod tests {
         }
         let cut = lines[1..].join("\n").replacen("", "murmur2", 1);
         assert_eq!(unwrapped(&cut), cut);
+    }
+
+    #[test]
+    fn a_pass_travels_in_a_ticket_and_is_not_printed_with_it() {
+        use crate::pass::Terms;
+        use crate::wire::{Keys, Scheme};
+
+        let inviter = Keys::new([1; 32], Scheme::Ed25519);
+        let invitation = Invitation::new(ticket().run, &inviter, Terms::new(3, 4, Round(5)), [201; 32]);
+        let text = ticket().with_pass(&invitation);
+        assert_eq!(read(&text), Ok((ticket(), Some(invitation.clone()))));
+        assert_eq!(read(&ticket().to_string()), Ok((ticket(), None)));
+        assert_eq!(text.parse::<Ticket>().unwrap().to_string(), ticket().to_string());
+        assert_eq!(
+            unwrapped(&format!("join \"{}\n> {}\".", &text[..76], &text[76..])),
+            text
+        );
+        assert!(!format!("{invitation:?}").contains("201, 201"));
+        assert!(matches!(
+            read(&text[..text.len() - 8]),
+            Err(TicketError::Damaged { .. })
+        ));
+        for body in [Vec::new(), ticket().body()] {
+            assert!(matches!(
+                read(&encode(WITH_PASS, body)),
+                Err(TicketError::Content { .. })
+            ));
+        }
     }
 
     #[test]

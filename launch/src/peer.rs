@@ -11,6 +11,7 @@
 //!   auditor (and evaluations)  --evals-->   reporter: events.jsonl, status.json, a line a round
 //! ```
 
+pub(crate) mod admission;
 pub(crate) mod auditor;
 pub(crate) mod capacity;
 pub(crate) mod checkpoints;
@@ -177,6 +178,13 @@ async fn take_part(start: Start) -> Result<()> {
     let reporting = tokio::task::spawn_blocking(move || runtime.block_on(reporter.run(notices, evals, status, stage)));
 
     // The node takes part in the run until the user, the last round or the run's end stops it.
+    let refusal = admission::leave_if_refused(
+        net.clone(),
+        config.clone(),
+        last_status.clone(),
+        commands_sender.clone(),
+    );
+    let refusal = tokio::spawn(refusal);
     let is_leaving = Arc::new(AtomicBool::new(false));
     let listening = tokio::spawn(leave_on_signal(commands_sender, is_leaving.clone()));
     let mut node = Node {
@@ -202,6 +210,7 @@ async fn take_part(start: Start) -> Result<()> {
 
     // The node has closed its channels, so the threads save the model and end, and the reporter ends too.
     listening.abort();
+    refusal.abort();
     let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
     let mut log = reporting.await.context("the reporter failed")?;
     let last = last_status.borrow().clone();
@@ -212,8 +221,10 @@ async fn take_part(start: Start) -> Result<()> {
     let trained = last.as_ref().and_then(|last| last.chain.idle_after(&config));
     let stays = |trained: Round| options.last_round.is_none_or(|last| last > trained.0);
     let is_stranded = trained.is_some_and(stays) && end.is_none() && !is_leaving.load(Ordering::Relaxed);
+    let refusal = refusal.await.ok().flatten().map_or(Ok(()), Err);
     let outcome = computed
         .and(outcome.map_err(Into::into))
+        .and(refusal)
         .and_then(|()| match is_stranded {
             true => Err(anyhow!(
                 "training is complete, but too few members have answered to make the points final. {ASK_THE_OTHERS}"

@@ -65,6 +65,8 @@ pub struct RunPlan {
     /// Model to start from; without one, the first parameters are random.
     pub from: Option<PathBuf>,
     pub training: TrainingConfig,
+    /// Whether the founders are inviters, which makes the run private.
+    pub is_private: bool,
     /// The table `[training]` as the run file has it.
     given: Table,
     /// The run file's `training.end_tokens`, if it has one. `Some(None)`: the run does not end.
@@ -235,6 +237,7 @@ impl RunPlan {
             model,
             from,
             training: file.training,
+            is_private: false,
             given,
             end: None,
             assumed: file.economics,
@@ -304,7 +307,7 @@ impl RunPlan {
         training.extend(self.end_tokens().map(|end| (END_TOKENS.to_owned(), integer(end))));
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
-        let config = RunConfig {
+        let mut config = RunConfig {
             protocol: PROTOCOL,
             name: self.name.clone(),
             nonce: Hash(rand::random()).short(),
@@ -327,6 +330,9 @@ impl RunPlan {
             training,
             genesis,
         };
+        if self.is_private {
+            config.invite_by_founders();
+        }
         config.validate().map_err(usage)?;
         Ok(config)
     }
@@ -405,6 +411,11 @@ impl RunPlan {
                 self.end.is_none_or(|end| end == config.end_tokens()),
             ),
         ];
+        if self.is_private && config.steering().inviters.is_empty() {
+            return Err(usage(
+                "it was created as a public run, and --private cannot change that; choose another --dir, or propose training.steering.inviters",
+            ));
+        }
         match same.iter().find(|(_, same)| !same) {
             Some((what, _)) => Err(usage(format!(
                 "its {what} differs from the run file; choose another --dir, or use the run file from which it was created"

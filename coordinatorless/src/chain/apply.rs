@@ -4,7 +4,7 @@
 use super::assignment;
 use super::ledger::REQUIRED_PROOFS;
 use super::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
-use super::{ChainState, RuleViolation, audits, beacon, signatures, speed_tests};
+use super::{ChainState, RuleViolation, audits, beacon, guests, signatures, speed_tests};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -267,7 +267,8 @@ impl ChainState {
             match change {
                 Change::Join(join, id, _) => {
                     let account = self.ledger.open(*id);
-                    (account.address, account.signer) = (join.payout_address.clone(), join.signer);
+                    (account.address, account.signer) = (guests::payout_address(join), join.signer);
+                    self.take_seat(join, *id);
                     self.admit(*id, join.vrf_key, round.next(), config.verification.accumulator_zero);
                     notices.push(Notice::Joined(*id, round));
                 }

@@ -3,7 +3,7 @@
 use super::apply::{done_batches, subject};
 use super::assignment::Assignment;
 use super::members::{self, Member, MemberStatus};
-use super::{ChainState, audits, beacon, signatures, speed_tests, trace_proof};
+use super::{ChainState, audits, beacon, guests, signatures, speed_tests, trace_proof};
 use crate::agreement::Agreement;
 use crate::config::{RunConfig, is_payout_address};
 use crate::types::*;
@@ -160,7 +160,10 @@ impl ChainState {
                 {
                     return refuse("for another run or branch, or too old");
                 }
-                if !is_payout_address(&join.payout_address) {
+                if let Err(why) = self.check_guest(config, join, *id, scheme) {
+                    return refuse(why);
+                }
+                if !is_payout_address(&guests::payout_address(join)) {
                     return refuse("payout address is not up to 64 printable ASCII characters");
                 }
                 let signed = Signed {
@@ -279,6 +282,7 @@ impl ChainState {
             self.check_change(config, change, scheme)?;
         }
         self.check_evicted_weight(&record.changes)?;
+        self.check_seats(config, &record.changes)?;
         for verdict in &record.verdicts {
             self.check_verdict(config, verdict, scheme)?;
         }

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 mod accusations;
 mod conservation;
+mod guests;
 mod handover;
 mod probation;
 mod replays;

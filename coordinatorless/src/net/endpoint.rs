@@ -16,7 +16,8 @@
 //! - Strangers cannot take part in gossip, because members pass gossip on before they can check it.
 //!
 //! When a stranger joins the run, the limits no longer apply to its open connections. They apply again after it has
-//! left. Connections that this peer opened are not limited.
+//! left. Connections that this peer opened are not limited. In a private run, the gate's [`Door`] judges every connection
+//! first.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -27,14 +28,15 @@ use std::time::Duration;
 use iroh::address_lookup::MemoryLookup;
 use iroh::defaults::prod::default_relay_map;
 use iroh::endpoint::{
-    AfterHandshakeOutcome, BindError, BindOpts, Builder, Connection, EndpointHooks, PortmapperConfig,
-    QuicTransportConfig, Side, VarInt, WeakConnectionHandle, presets,
+    AfterHandshakeOutcome, BeforeConnectOutcome, BindError, BindOpts, Builder, Connection, EndpointHooks,
+    PortmapperConfig, QuicTransportConfig, Side, VarInt, WeakConnectionHandle, presets,
 };
 use iroh::{Endpoint, EndpointAddr, PublicKey, RelayConfig, RelayMode, RelayUrl, SecretKey, TransportAddr, Watcher};
 use iroh_relay::RelayQuicConfig;
 use tokio::time::{Instant, timeout};
 
 use super::bandwidth::{Meter, Rank};
+use super::door::{Door, code_of};
 use super::https::{authorities, proxy_for};
 use super::pace::PAUSE;
 use super::scope::network;
@@ -298,6 +300,7 @@ const STREAMS: u32 = 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gate {
     inner: Arc<Mutex<Admitted>>,
+    pub door: Door,
 }
 
 #[derive(Debug, Default)]
@@ -387,6 +390,13 @@ impl Admitted {
 }
 
 impl Gate {
+    pub fn new(door: Door) -> Self {
+        Self {
+            inner: Arc::default(),
+            door,
+        }
+    }
+
     pub fn set_members(&self, members: &[PeerId]) {
         let mut inner = self.inner();
         let members: HashSet<PeerId> = members.iter().copied().collect();
@@ -472,7 +482,18 @@ impl Gate {
 }
 
 impl EndpointHooks for Gate {
+    async fn before_connect<'a>(&'a self, peer: &'a EndpointAddr, alpn: &'a [u8]) -> BeforeConnectOutcome {
+        self.door.announce(peer.id, alpn).await;
+        BeforeConnectOutcome::Accept
+    }
+
     async fn after_handshake<'a>(&'a self, connection: &'a Connection) -> AfterHandshakeOutcome {
+        if let Err(refusal) = self.door.admit(connection) {
+            return AfterHandshakeOutcome::Reject {
+                error_code: code_of(refusal),
+                reason: refusal.to_string().into_bytes(),
+            };
+        }
         let peer = peer_id(connection.remote_id());
         let (is_incoming, is_gossip) = (
             connection.side() == Side::Server,

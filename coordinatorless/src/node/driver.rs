@@ -211,7 +211,8 @@ impl Driver {
             sequence: next_sequence(&store)?,
             last_round: config.last_round,
             cache: None,
-        });
+        })
+        .with_pass(net.guest());
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
@@ -612,6 +613,8 @@ impl Driver {
     /// Keeps links to the members that the protocol named last, and to peers that want to join.
     fn keep_connections(&mut self) {
         self.joiners.forget_silent(Instant::now());
+        let guests = self.state.chain().guest_list(&self.context.config.run);
+        self.context.net.set_access(guests.into());
         let members: Vec<PeerId> = self.state.chain().active().collect();
         let (neighbors, joiners) = (&self.context.members, self.joiners.ids());
         self.context.net.set_peers(&members, neighbors, &joiners);

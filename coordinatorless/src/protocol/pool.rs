@@ -20,7 +20,8 @@ use super::event::Effect;
 use crate::chain::members::MemberStatus;
 use crate::chain::rules::{MAX_CHANGES, MAX_EVIDENCE};
 use crate::chain::statements::signing_address;
-use crate::chain::{audits, subject};
+use crate::chain::{audits, guests, subject};
+use crate::pass::Guest;
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
@@ -34,6 +35,8 @@ const REPEATED_VERDICTS: usize = 4;
 pub(super) struct Pool {
     /// The payout address with which this peer asks to join whenever it is not a member. `None`: it never asks to join.
     join: Option<String>,
+    /// This peer's pass for a private run.
+    pub guest: Option<Guest>,
     /// Join and leave requests, by the peer that made them.
     requests: BTreeMap<PeerId, Change>,
     verdicts: BTreeMap<audits::Key, SignedVerdict>,
@@ -52,6 +55,7 @@ impl Pool {
     pub fn new(join: Option<String>) -> Self {
         Self {
             join,
+            guest: None,
             requests: BTreeMap::new(),
             verdicts: BTreeMap::new(),
             evidence: BTreeMap::new(),
@@ -92,7 +96,11 @@ impl Pool {
             signer: signing_address(&ctx.keys),
             payout_address,
         };
-        ctx.sign_and_send(Body::Join(join), out);
+        let guest = self
+            .guest
+            .iter()
+            .filter(|_| ctx.chain.needs_pass(&ctx.config, &ctx.me()));
+        ctx.sign_and_send(Body::Join(guest.cloned().fold(join, guests::with_pass)), out);
     }
 
     /// Keeps a join or leave request for the next record that this peer proposes.
@@ -210,6 +218,7 @@ impl Pool {
         let evicted = evicted.into_iter().filter(|id| !self.requests.contains_key(id));
         let requested = self.requests.values().cloned();
         let mut changes: Vec<Change> = requested.chain(evicted.map(Change::Evict)).collect();
+        ctx.chain.keep_seated(&ctx.config, &mut changes);
         if changes.len() > MAX_CHANGES {
             let (secret, record) = (ctx.keys.secret(), ctx.chain.agreed.record.0);
             changes.sort_by_cached_key(|change| match change {

@@ -3,11 +3,13 @@
 //! | file | tests of |
 //! |---|---|
 //! | `connections.rs` | how peers find and reach each other |
+//! | `private.rs` | whom a private run serves |
 //! | `slow.rs` | transfers that are slow or drip |
 //! | `transfers.rs` | what they send: frames, requests, blobs and blocks, and the limits on these |
 #![allow(clippy::unwrap_used)]
 
 mod connections;
+mod private;
 mod slow;
 mod transfers;
 

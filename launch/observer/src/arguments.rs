@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Command};
 use coordinatorless::ticket::{self, Ticket};
 
@@ -22,7 +22,7 @@ use crate::typed;
 /// The arguments are wrong, or ask for help.
 pub fn read(program: Command, words: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
     let (mut program, words) = (lenient(program), Vec::from_iter(words));
-    program.try_get_matches_from_mut(&words).or_else(|error| {
+    let read = program.try_get_matches_from_mut(&words).or_else(|error| {
         if !matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidValue) {
             return Err(error);
         }
@@ -30,7 +30,31 @@ pub fn read(program: Command, words: impl IntoIterator<Item = OsString>) -> Resu
         others
             .find_map(|words| program.try_get_matches_from_mut(words).ok())
             .ok_or(error)
-    })
+    });
+    read.map_err(|error| without_pass(error, &words))
+}
+
+/// Removes a ticket with a pass, and the pieces into which a shell has split it, from a message about wrong arguments.
+fn without_pass(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let words = words.iter().filter_map(|word| word.to_str());
+    let rest = words.skip_while(|word| !ticket::mentions_pass(word));
+    let is_piece =
+        |word: &&str| word.len() > 16 && (ticket::mentions_pass(word) || word.chars().all(char::is_alphanumeric));
+    let pieces: Vec<&str> = rest.filter(is_piece).collect();
+    for kind in [
+        ContextKind::InvalidArg,
+        ContextKind::InvalidValue,
+        ContextKind::InvalidSubcommand,
+    ] {
+        if let Some(ContextValue::String(text)) = error.get(kind)
+            && text.len() > 16
+            && pieces.iter().any(|piece| piece.contains(text.as_str()))
+        {
+            error.insert(kind, ContextValue::String("(a secret ticket)".to_owned()));
+            error.remove(ContextKind::Suggested);
+        }
+    }
+    error
 }
 
 /// Returns what a user may have meant by a command line that is wrong as it stands.
@@ -46,7 +70,7 @@ fn readings(words: &[OsString]) -> Vec<Vec<OsString>> {
     }
     // A shell splits a wrapped ticket into several words.
     let is_piece = |at: &usize| word(*at).is_some_and(|word| !word.starts_with('-'));
-    let begins = |at: &usize| word(*at).is_some_and(|word| word.to_ascii_lowercase().contains("murmur2"));
+    let begins = |at: &usize| word(*at).is_some_and(ticket::is_mentioned);
     if let Some(start) = (1..words.len()).find(begins) {
         let pieces: Vec<&str> = (start..words.len()).take_while(is_piece).filter_map(word).collect();
         let whole = ticket::unwrapped(&pieces.join(" "));

@@ -1,6 +1,7 @@
 //! Commands that need no libtorch, and the options that all commands have. Each module defines the arguments of its commands and runs them. The
 //! doc comments of arguments are the `--help` texts.
 
+mod invite;
 pub mod lab;
 pub mod ledger;
 mod offer;
@@ -108,7 +109,7 @@ pub enum Command {
 pub fn run(command: Command) -> Result<()> {
     match command {
         Command::Status(args) => status::status(&args),
-        Command::Ticket(args) => status::ticket(&args),
+        Command::Ticket(args) => invite::ticket(&args),
         Command::Wait(args) => status::wait(&args),
         Command::Watch(args) => watch::run(&args),
         Command::Web(args) => web::run(&args),

@@ -10,6 +10,7 @@
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
+//! - [`passes`]: its pass for a private run.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
 //! - [`events`]: the files in which a peer tells what it does.
@@ -28,6 +29,7 @@ pub mod folders;
 pub mod health;
 pub mod news;
 pub mod output;
+pub mod passes;
 pub mod peer_dir;
 pub mod plain;
 pub mod relay_limit;

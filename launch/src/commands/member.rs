@@ -13,7 +13,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
-use coordinatorless::net::Net;
+use coordinatorless::net::{Access, Net};
 use coordinatorless::node::join::{self, JoinError};
 use coordinatorless::store::{Store, StoreError};
 use coordinatorless::ticket::{Ticket, TicketError};
@@ -22,11 +22,12 @@ use coordinatorless::wire::Keys;
 use observer::end::RunEnded;
 use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
+use observer::passes::keep_pass;
 use observer::peer_dir::{PeerDir, PeerFile, free_disk, is_in_use, write_whole};
 
 pub use self::create::{create, create_telling};
 use crate::device::{devices, threads};
-use crate::peer::{self, RunOptions, Start, capacity, network, place};
+use crate::peer::{self, RunOptions, Start, admission, capacity, network, place};
 use crate::peer_files::{delete_damaged, delete_unfinished};
 use crate::run_file::{RunPlan, run_text};
 
@@ -37,6 +38,9 @@ pub struct NewArgs {
     /// Print the run file and stop. Change a copy of it to train on your own text.
     #[arg(long)]
     show: bool,
+    /// Admit only guests with a ticket from `murmur invite`, and show others nothing of the run.
+    #[arg(long)]
+    private: bool,
     /// Show why cheating does not pay: how soon a cheat is caught, and what it loses.
     #[arg(long)]
     show_economics: bool,
@@ -52,7 +56,7 @@ pub struct NewArgs {
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Ticket from `murmur new` or `murmur ticket`. A peer that has joined before needs none.
+    /// Ticket from `murmur new`, `murmur ticket` or `murmur invite`. A peer that has joined before needs none.
     ticket: Option<String>,
     /// Folder for this peer's files [default: a folder of the run in ~/.local/share/murmur/peers].
     #[arg(long, env = "MURMUR_DIR", value_name = "DIR")]
@@ -281,7 +285,8 @@ pub fn new(args: &NewArgs) -> Result<()> {
         print!("{}", run_text(run)?);
         return Ok(());
     }
-    let plan = RunPlan::load(run, sets)?;
+    let mut plan = RunPlan::load(run, sets)?;
+    plan.is_private = args.private;
     let progress = Progress::new(false);
     if let Some((dir, config)) = existing(&plan, dir.as_deref())? {
         let me = dir.key()?.id();
@@ -367,8 +372,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             )));
         }
         let mut local = args.peer.over(dir.peer_file()?);
-        if args.ticket.is_some() {
-            local.ticket.clone_from(&args.ticket);
+        if let Some(text) = &args.ticket {
+            local.ticket = Some(keep_pass(&dir, text)?);
         }
         check(&local)?;
         if args.new_key {
@@ -389,8 +394,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         )));
     };
     let mut local = args.peer.over(dir.peer_file()?);
-    local.ticket.clone_from(&args.ticket);
     check(&local)?;
+    local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
     args.peer.remember_address(&dir)?;
     in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket))
 }
@@ -586,9 +591,10 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
             let chain = ChainState::from_bytes(&state).context("the state after the last record cannot be read")?;
             network::must_have_own_key(&dir, &keys, chain, &reachable, ticket.as_ref()).await?;
         }
-        let (net, events) = network::start(&dir, &keys, run_id, &reachable, ticket.as_ref()).await?;
+        let (net, events) = network::start(&dir, &store, &keys, run_id, &reachable, ticket.as_ref()).await?;
         if let Some(ticket) = ticket.filter(|_| options.has_new_ticket) {
-            follow_ticket(&net, &store, &dir, &ticket).await?;
+            let followed = follow_ticket(&net, &store, &dir, &ticket).await;
+            followed.map_err(|error| admission::explain(&net, error))?;
         }
         run(Start {
             dir,
@@ -631,7 +637,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
         keys.id().short(),
         dir.path().display()
     ));
-    let (net, events) = network::start(&dir, &keys, ticket.run, &local, Some(ticket)).await?;
+    let (net, events) = network::start(&dir, &store, &keys, ticket.run, &local, Some(ticket)).await?;
     let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
         .await
         .and_then(|config| {
@@ -641,7 +647,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
         });
     if let Err(error) = prepared {
         net.shutdown().await;
-        return Err(error);
+        return Err(admission::explain(&net, error));
     }
     run(Start {
         dir,
@@ -684,6 +690,10 @@ async fn fetch_all(
     let reached = net.reached();
     peers.sort_by_key(|peer| !reached.contains(peer));
     let config = &agreed.settings;
+    // A former member of a private run may come without a pass.
+    if !config.steering().inviters.is_empty() {
+        net.set_access(Access::Closed);
+    }
     progress.line(&format!("The run is called {}.", config.name));
     capacity::must_fit_in_memory(config, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;

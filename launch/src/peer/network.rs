@@ -7,11 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
-use coordinatorless::net::{Net, NetConfig, NetEvent, Relay, stored_addresses};
+use coordinatorless::net::{Admission, Net, NetConfig, NetEvent, Relay, stored_addresses};
 use coordinatorless::node::key_use;
+use coordinatorless::store::Store;
 use coordinatorless::ticket::{PeerAddr, Ticket};
 use coordinatorless::types::{Hash, PeerId, RunId};
-use coordinatorless::wire::Keys;
+use coordinatorless::wire::{Keys, Scheme};
 use datasets::manifest::{MAX_BLOCKS, MAX_MANIFEST_BYTES};
 use datasets::provenance::MAX_PROVENANCE_BYTES;
 use datasets::vocabulary::{MAX_VOCABULARY_BYTES, vocabulary_path};
@@ -22,8 +23,8 @@ use tokio::sync::mpsc;
 use trainer::checkpoint;
 use trainer::model::Layout;
 
-use super::capacity;
 use super::download::{Meter, download};
+use super::{admission, capacity};
 use crate::model_source;
 use crate::trainer_config::{start_root, trainer_of};
 
@@ -76,6 +77,7 @@ pub async fn must_have_own_key(
 /// The port is in use, or `--relay` is not a URL (exit code 2).
 pub async fn start(
     dir: &PeerDir,
+    store: &Store,
     keys: &Keys,
     run: RunId,
     local: &PeerFile,
@@ -83,7 +85,7 @@ pub async fn start(
 ) -> Result<(Net, mpsc::Receiver<NetEvent>)> {
     let config = config(dir.path(), run, keys.secret(), local, &known(local, ticket))?;
     let (has_relay, public) = (config.relay != Relay::None, dir.public_address()?);
-    let (net, events) = listen(config).await?;
+    let (net, events) = listen(config, admission::at_start(dir, keys, run, store, ticket)?).await?;
     if let Some(public) = public {
         net.add_public_address(public).await;
     }
@@ -95,7 +97,7 @@ pub async fn start(
     Ok((net, events))
 }
 
-/// Joins the network a second time, with a random key and port, to download public data while the peer itself may be
+/// Joins the network a second time, with a random key and port, to download data while the peer itself may be
 /// running. The network layer stores its files in `folder`.
 ///
 /// # Errors
@@ -107,8 +109,13 @@ pub async fn visit(dir: &PeerDir, folder: &Path, run: RunId) -> Result<Net> {
         bind: local.bind.map(|bind| SocketAddr::new(bind.ip(), 0)),
         ..config(folder, run, rand::random(), &local, &known)?
     };
+    let admission = match dir.path().join("key").is_file().then(|| dir.key()) {
+        Some(Ok(member)) => Admission::of_visitor(run, &member, Keys::new(config.secret, Scheme::Ed25519).id()),
+        // A public run needs no key.
+        _ => Admission::default(),
+    };
     // Incoming messages are ignored.
-    Ok(listen(config).await?.0)
+    Ok(listen(config, admission).await?.0)
 }
 
 fn config(dir: &Path, run: RunId, secret: [u8; 32], local: &PeerFile, known: &[PeerAddr]) -> Result<NetConfig> {
@@ -125,10 +132,10 @@ fn config(dir: &Path, run: RunId, secret: [u8; 32], local: &PeerFile, known: &[P
     })
 }
 
-async fn listen(config: NetConfig) -> Result<(Net, mpsc::Receiver<NetEvent>)> {
+async fn listen(config: NetConfig, admission: Admission) -> Result<(Net, mpsc::Receiver<NetEvent>)> {
     let bind = config.bind;
     let at = bind.map_or("any port".to_owned(), |bind| bind.to_string());
-    Net::start(config)
+    Net::start_with(config, admission)
         .await
         .map_err(|error| usage(format!("cannot listen on {at}: {error}")))
 }

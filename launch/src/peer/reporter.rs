@@ -472,7 +472,7 @@ impl Reporter {
         let addr = PeerAddr::from(&self.net.addr().await);
         let ticket = self.ticket(node, &addr);
         let health = self.judge_health(node);
-        self.print_ticket_once(ticket.as_deref());
+        self.print_ticket_once(node, ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;
         let status = Status {
             run: self.run,
@@ -569,13 +569,15 @@ impl Reporter {
     }
 
     /// Prints the ticket once if this peer has created the run. `ticket` is `None` until others can reach this peer.
-    fn print_ticket_once(&mut self, ticket: Option<&str>) {
+    fn print_ticket_once(&mut self, node: &NodeStatus, ticket: Option<&str>) {
         let alone = self.context.config.genesis.len() == 1 && self.context.config.genesis[0].id == self.me;
         if let Some(ticket) = ticket.filter(|_| alone && !self.ticket_printed) {
-            self.progress
-                .line(&format!("Others can join with: murmur join {ticket}"));
+            let invite = match node.chain.guest_list(&self.context.config) {
+                Some(_) => "The run is private. To invite others: murmur invite".to_owned(),
+                None => format!("Others can join with: murmur join {ticket}\nFor a newer ticket: murmur ticket"),
+            };
             self.progress.line(&format!(
-                "For a newer ticket: murmur ticket --dir {0}\nTo watch the run in a browser: murmur web --dir {0}",
+                "{invite} --dir {0}\nTo watch the run in a browser: murmur web --dir {0}",
                 quoted(self.dir.path())
             ));
             self.ticket_printed = true;

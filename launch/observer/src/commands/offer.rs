@@ -143,6 +143,11 @@ fn check(node: &Node, offer: &Offer, statement_cost: u128) -> Result<Token> {
 fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
     let ticket = match &args.ticket {
         Some(ticket) => ticket.clone(),
+        None if super::invite::guest_list(dir)?.is_some() => {
+            return Err(usage(
+                "the run is private, so nobody could join with a published ticket; add --ticket none",
+            ));
+        }
         None => Status::of(dir)?.fresh_ticket(dir)?.to_owned(),
     };
     let own = args.publish_address.then(|| dir.key()).transpose()?;

@@ -1,4 +1,4 @@
-//! `murmur status`, `ticket` and `wait`: they read the status file that a peer writes, so they need no connection to it.
+//! `murmur status` and `wait`: they read the status file that a peer writes, so they need no connection to it.
 
 use std::str::FromStr;
 use std::time::{Duration, Instant};
@@ -129,12 +129,6 @@ fn print_member(member: &MemberStatus) {
         thousands(member.points),
         member.state
     );
-}
-
-pub fn ticket(args: &DirArg) -> Result<()> {
-    let dir = args.find()?;
-    println!("{}", Status::of(&dir)?.fresh_ticket(&dir)?);
-    Ok(())
 }
 
 #[derive(Debug, Args)]

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use coordinatorless::ticket::{Ticket, TicketError};
+use coordinatorless::ticket::{self, Ticket, TicketError};
 use coordinatorless::types::PeerId;
 use reqwest::Url;
 
@@ -13,11 +13,16 @@ use crate::output::{complain, usage};
 /// its relay. Returns `None` for a text that is no ticket, such as `none`.
 ///
 /// # Errors
-/// The ticket cannot be read, so its addresses cannot be removed, or it does not name `own` (exit code 2).
+/// The ticket has a pass; or it cannot be read, so its addresses cannot be removed; or it does not name `own` (exit code 2).
 pub fn without_addresses(text: &str, own: Option<PeerId>) -> Result<Option<Ticket>> {
+    if ticket::mentions_pass(text) {
+        return Err(usage(
+            "--ticket has a pass, which is a secret, and an offer publishes its ticket for ever; use --ticket none",
+        ));
+    }
     let mut ticket = match text.parse::<Ticket>() {
         Ok(ticket) => ticket,
-        Err(TicketError::NotATicket { .. }) if !text.to_lowercase().contains("murmur2") => return Ok(None),
+        Err(TicketError::NotATicket { .. }) if !ticket::is_mentioned(text) => return Ok(None),
         Err(error) => return Err(usage(format!("--ticket: {error}"))),
     };
     if own.is_some_and(|own| ticket.peers.iter().all(|peer| peer.id != own)) {
@@ -86,6 +91,8 @@ mod tests {
         assert_eq!(left(id(3)), [(0, true), (0, false), (1, true), (0, true)]);
         assert!(without_addresses(&text, id(5)).is_err());
         assert!(without_addresses("none", None).unwrap().is_none());
+        let error = without_addresses(&text.replacen("murmur2", "murmur3", 1), None).unwrap_err();
+        assert!(error.to_string().contains("has a pass"), "{error}");
         for unreadable in [&text[..text.len() - 3], &format!("murmur join {text}")] {
             assert!(without_addresses(unreadable, None).is_err());
         }
