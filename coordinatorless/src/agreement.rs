@@ -80,6 +80,11 @@ impl Agreement {
         }
     }
 
+    /// Sets the timeouts of the agreements that start from now on.
+    pub(crate) fn set_timeouts(&mut self, timeouts: Timeouts) {
+        self.timeouts = timeouts;
+    }
+
     /// Starts the agreement on the record of this branch and round, and gives up the agreement in progress, if any.
     /// Without voters, no agreement starts.
     ///

@@ -5,10 +5,13 @@
 //! Read [`ChainState`] first, then [`ChainState::apply`], which checks a record against every rule and returns the
 //! state after the record.
 
+pub mod amendments;
+pub mod annex;
 pub mod assignment;
 pub mod audits;
 pub mod beacon;
 pub mod branches;
+pub mod charter;
 pub mod ending;
 pub mod forks;
 pub mod handover;

@@ -10,6 +10,7 @@
 //! off has no key, and follows from the run's `protocol`.
 
 mod agreed;
+pub mod steering;
 
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +35,7 @@ pub const END_TOKENS: &str = "end_tokens";
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RunConfig {
-    /// The protocol with which the run was created, from [`OLDEST_PROTOCOL`] to [`PROTOCOL`].
+    /// The protocol with which the run was created, from [`OLDEST_PROTOCOL`] to [`PROTOCOL`]. An amendment may raise it.
     pub protocol: u16,
     /// Name of the run, for people; 1 to 64 characters.
     pub name: String,
@@ -453,6 +454,7 @@ impl RunConfig {
                 "let `murmur new` write this setting",
             )?;
         }
+        self.check_steering()?;
         let mirrors = &self.data.mirrors;
         check(
             mirrors.len() <= 8 && mirrors.iter().all(|url| is_public_url(url)),

@@ -13,6 +13,10 @@ pub enum Bug {
     SkipTheLog,
     /// Batches that a counted contribution already covers are assigned again (assignment, R7).
     CountTwice,
+    /// An auditor replays a round with the newest settings instead of the round's own (amendments, R32).
+    AuditWithCurrentSettings,
+    /// Members keep their accumulators when the model goes back (rollback, R33).
+    KeepAccumulators,
 }
 
 #[cfg(test)]

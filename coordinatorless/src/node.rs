@@ -14,6 +14,7 @@
 //! - `speed_tests`: the data with which members prove their results in speed tests.
 //! - `fetch`: contributions fetched from others. `providers`: which peers to ask first.
 //! - `model_sync`: keeps the trainer's model up to date with the decided records. `snapshots`: the list of snapshots.
+//! - `steering`: amendments and ballots of this peer's user. `old_snapshots`: the models kept for a rollback.
 //! - `forks`: after a split of the run, the search for the last record that both branches (continuations) share.
 //! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
 //! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
@@ -33,6 +34,7 @@ pub mod key_use;
 mod linger;
 mod loans;
 mod model_sync;
+mod old_snapshots;
 mod openings;
 mod providers;
 mod refusals;
@@ -43,14 +45,17 @@ mod serve;
 mod shutdown;
 mod snapshots;
 mod speed_tests;
+mod steering;
 mod storage;
 mod trainer;
 
 pub use context::{NodeConfig, NodeError};
-pub use driver::{Command, Node, NodeStatus, run, run_streaming};
+pub use driver::{Command, Node, NodeStatus, run, run_steered, run_streaming};
 pub use fetch::{MAX_SHARD, transfer_timeout};
-pub use model_sync::{max_records_after_snapshot, model_outline, model_source, read_record};
+pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, model_source, read_record};
+pub use old_snapshots::{max_old_snapshots, old_snapshots};
 pub use openings::read_sample;
 pub use snapshots::snapshots;
+pub use steering::{Charters, Steering};
 pub use storage::ACCUMULATOR_BRANCHES;
 pub use trainer::*;

@@ -14,6 +14,7 @@
 //! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
+//! | `amendments` | open amendments and their ballots. `consent` is the rule for following stewards |
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
 //! | `audits` | audits that this peer must do |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
@@ -55,6 +56,8 @@
 //! | R30 | voters sign statements of the ledger, by which contracts pay members | [`crate::chain::statements`] |
 //! | R30 | signers that leave hand over first | [`crate::chain::handover`], `leaving` |
 //! | R31 | a run ends at `end_tokens`, after its last audits and a last statement | [`crate::chain::ending`], `idle` |
+//! | R32 | amendments change the settings | [`crate::chain::amendments`], [`crate::chain::charter`], `amendments` |
+//! | R33 | an amendment can restore an earlier model | [`crate::chain::amendments`], [`crate::node`] |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -78,8 +81,10 @@
 //!   keeps its full weight by splitting the work over several keys. Below the cap, splitting gains nothing.
 
 mod advance;
+mod amendments;
 mod audits;
 pub mod clock;
+mod consent;
 mod context;
 mod contributions;
 mod deadline;
@@ -100,12 +105,13 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::beacon::VrfKeys;
-use crate::chain::{ChainState, Draft, StateCache, signatures};
-use crate::config::RunConfig;
+use crate::chain::{ChainState, Draft, StateCache, annex, signatures, subject};
+use crate::config::{PROTOCOL, RunConfig};
 use crate::types::*;
 use crate::voters::Voters;
 use crate::wire::{Body, Keys, Signed};
 use advance::Timing;
+use amendments::Amendments;
 use audits::Audits;
 use context::{Context, Outbox, Topology};
 use contributions::{Contributions, Training};
@@ -119,6 +125,8 @@ use regroup::Regrouping;
 use speed_tests::{NewClaim, SpeedTests};
 use sync::ChainSync;
 
+pub use amendments::OpenAmendment;
+pub use consent::Consent;
 pub use peers::first_sequence;
 
 /// A peer sends a heartbeat this often, and repeats messages that may have been lost.
@@ -166,6 +174,7 @@ pub struct State {
     training: Training,
     proposals: Proposals,
     pool: Pool,
+    amendments: Amendments,
     leaving: Leaving,
     audits: Audits,
     speed_tests: SpeedTests,
@@ -198,6 +207,10 @@ impl State {
             voters: Arc::new(chain.voters()),
             topology: Topology::default(),
             assignment: chain.assignment(&setup.config),
+            timing: setup.config.timing.clone(),
+            steering: setup.config.steering(),
+            amended: Hash::default(),
+            newest_protocol: PROTOCOL,
             model: None,
             parent_view,
             round_began: 0,
@@ -210,6 +223,7 @@ impl State {
             config: setup.config,
             keys: setup.keys,
         };
+        ctx.follow_charter();
         let mut regrouping = Regrouping::default();
         if let Some(branch) = regrouping.recall(&ctx, log.statements, log.began) {
             ctx.voters = Arc::new(branch.voters());
@@ -222,6 +236,7 @@ impl State {
             training: Training::default(),
             proposals: Proposals::new(&ctx, log.agreement),
             pool: Pool::new(setup.join),
+            amendments: Amendments::default(),
             leaving: Leaving::default(),
             audits: Audits::default(),
             speed_tests: SpeedTests::default(),
@@ -310,6 +325,22 @@ impl State {
         self.out.take()
     }
 
+    /// Takes an amendment or a ballot from this peer's user, and sends it to the others for as long as the amendment is
+    /// open. Does nothing if this peer has the message already, or if it is of no use now.
+    pub fn submit(&mut self, now: Micros, message: &Signed) -> Vec<Effect> {
+        self.ctx.now = now;
+        if message.body.slot().run == self.ctx.chain.agreed.run && message.verify(self.ctx.scheme).is_ok() {
+            self.amendments.on_message(&self.ctx, message, true, &mut self.out);
+        }
+        self.out.take()
+    }
+
+    /// Whether a message has the layout of a request to join, but another content.
+    pub(crate) fn is_annex(&self, body: &Body) -> bool {
+        let is_other = |join| annex::is_annex(join) && annex::kind(join) != Some(annex::Kind::Guest);
+        matches!(body, Body::Join(join) if is_other(join)) && self.ctx.config.has_amendments()
+    }
+
     /// Takes a message whose signature was verified.
     fn on_message(&mut self, from: PeerId, message: &Signed) {
         let (signer, slot) = (message.signer, message.body.slot());
@@ -322,6 +353,9 @@ impl State {
         if slot.view > MAX_VIEW {
             let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
             return self.out.reject(signer, message.body.name(), reason);
+        }
+        if self.is_annex(&message.body) {
+            return self.amendments.on_message(&self.ctx, message, false, &mut self.out);
         }
         // The signer of a statement may be no member any more.
         if let Some(signature) = signatures::in_message(&self.ctx.config, &message.body) {
@@ -508,6 +542,7 @@ impl State {
             self.proposals.repeat_votes(&self.ctx, &mut self.out);
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
         }
+        self.amendments.repeat(&self.ctx, &mut self.out);
         self.hand_over();
         self.vote_in_idle_round();
         self.propose();
@@ -689,9 +724,12 @@ impl State {
             0 => self.peers.members_to_evict(ctx),
             _ => Vec::new(),
         };
+        let mut changes = self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted));
+        changes.extend(self.amendments.enactment(ctx));
+        changes.sort_by_key(subject);
         let draft = Draft {
             parent_view: ctx.parent_view,
-            changes: self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted)),
+            changes,
             contributions,
             model_root,
             verdicts: self.pool.verdicts(ctx),
@@ -867,6 +905,21 @@ impl State {
         self.ctx.has_done_last_round()
     }
 
+    /// The amendments that may still pass, sorted by id.
+    pub fn open_amendments(&self) -> Vec<OpenAmendment> {
+        self.amendments.open()
+    }
+
+    /// Whether the run has changed to a protocol that this program does not know. This peer should stop.
+    pub fn is_outdated(&self) -> bool {
+        self.ctx.is_outdated()
+    }
+
+    /// Lets a simulated peer act as a later release.
+    pub(crate) fn know_protocol(&mut self, protocol: u16) {
+        self.ctx.newest_protocol = protocol;
+    }
+
     /// Whether this peer has waited in vain for enough members to end its idle run (R31). It should stop.
     pub fn is_stranded(&self, now: Micros) -> bool {
         idle::is_stranded(&self.ctx, &self.peers, now)
@@ -900,6 +953,7 @@ impl State {
             + self.contributions.load()
             + self.proposals.load()
             + self.pool.load()
+            + self.amendments.load()
             + self.leaving.load()
             + self.audits.load()
             + self.speed_tests.load()

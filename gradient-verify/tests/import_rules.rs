@@ -88,6 +88,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "peer_dir",
             "health",
             "end",
+            "amendments",
+            "outbox",
             "events",
             "news",
             "commands::status",

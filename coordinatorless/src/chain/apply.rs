@@ -106,6 +106,9 @@ impl ChainState {
         next.agreed.round = round;
         next.agreed.record = record.hash();
         next.agreed.seed = seed;
+        if let Some(amendment) = record.amendment() {
+            next.enact(config, amendment);
+        }
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
         // valid only on their own branch (R1), so this work cannot be audited here.
         if record.recovered.is_none() && !was_idle {
@@ -360,7 +363,7 @@ impl ChainState {
         self.agreed.members.insert(at, member);
     }
 
-    fn deactivate(&mut self, id: &PeerId) {
+    pub(super) fn deactivate(&mut self, id: &PeerId) {
         // A member that this record bans stays banned, even if the record has its leave request, too.
         if let Some(member) = self
             .member_mut(id)

@@ -1,6 +1,6 @@
-//! The end of a run (R31).
+//! The end of a run (R31), and pauses.
 //!
-//! A run is *idle* once it has counted `training.end_tokens` tokens. Nobody gets batches or speed tests then. Records go
+//! A run is *idle* while an amendment pauses it, and once its model has `training.end_tokens` tokens. Nobody gets batches or speed tests then. Records go
 //! on: members send empty commits, which show that they are present and carry their signatures of statements. Recent
 //! work does not age in an idle run, so the weights stay, and a member that returns gets its weight back.
 //!
@@ -15,7 +15,7 @@
 //! weight is enough. Without that, the present voters sign instead, which no contract can follow. A contested branch
 //! waits as long for the majority, and then ends without a last statement.
 //!
-//! The state has no field for any of this. `L` is the last round of any member's work, and an ended run has no voters
+//! The state has no field for any of this. `L` is the last round with work or an amendment, and an ended run has no voters
 //! for a next statement.
 
 use super::ChainState;
@@ -36,6 +36,8 @@ const MIN_WAIT_ROUNDS: u64 = 4;
 #[non_exhaustive]
 pub enum Phase {
     Training,
+    /// An amendment has paused the run. Rounds go on, so that members can vote.
+    Paused,
     /// The last work can still be audited, or a dispute is open.
     Auditing,
     /// Rounds pass until points vest, or until a statement is old enough to be signed.
@@ -49,18 +51,28 @@ pub enum Phase {
 impl ChainState {
     /// Whether the next round has no training.
     pub fn is_idle(&self, config: &RunConfig) -> bool {
-        config.end_tokens().is_some_and(|end| self.agreed.tokens >= end)
+        self.is_paused() || self.is_trained(config)
     }
 
-    /// The last round with counted work, if the run is idle.
+    /// Whether the model has all its tokens.
+    pub fn is_trained(&self, config: &RunConfig) -> bool {
+        self.end_tokens(config).is_some_and(|end| self.model_tokens() >= end)
+    }
+
+    /// The last round with counted work, if the run is idle. If that is long past, the round since which the run is idle.
     pub fn idle_after(&self, config: &RunConfig) -> Option<Round> {
         let members = self.is_idle(config).then_some(&self.agreed.members)?;
-        members.iter().filter_map(|member| Some(member.work.last()?.0)).max()
+        let worked = members.iter().filter_map(|member| Some(member.work.last()?.0)).max();
+        worked.or_else(|| self.last_amended())
+    }
+
+    fn last_amended(&self) -> Option<Round> {
+        self.charter().passed().last().map(|last| last.round)
     }
 
     /// Whether no record follows this state.
     pub fn has_ended(&self, config: &RunConfig) -> bool {
-        self.agreed.statements.voters.is_empty() && self.is_idle(config)
+        self.agreed.statements.voters.is_empty() && self.is_trained(config)
     }
 
     /// Whether the run has ended with an accepted last statement. No other branch replaces such an end.
@@ -72,6 +84,8 @@ impl ChainState {
         let agreed = &self.agreed;
         if !self.is_idle(config) {
             Phase::Training
+        } else if !self.is_trained(config) {
+            Phase::Paused
         } else if self.has_ended(config) {
             Phase::Ended
         } else if !agreed.auditable_rounds.is_empty() || !agreed.disputes.is_empty() {
@@ -83,10 +97,12 @@ impl ChainState {
         }
     }
 
-    /// The round whose record lets the points of proven members vest, if the run is idle. Every dispute is over by then.
+    /// The round whose record lets the points of proven members vest, if training is over. Every dispute is over by then.
     pub fn settles_in(&self, config: &RunConfig) -> Option<Round> {
         let rounds = config.verification.verdict_rounds.saturating_mul(2);
-        Some(Round(self.idle_after(config)?.0.saturating_add(rounds)))
+        let last = self.idle_after(config).filter(|_| self.is_trained(config))?;
+        let last = last.max(self.last_amended().unwrap_or_default());
+        Some(Round(last.0.saturating_add(rounds)))
     }
 
     /// The number of rounds for which an ending run waits for absent members.

@@ -66,7 +66,7 @@ impl ChainState {
     }
 
     /// The weights that the members for which `counts` holds would have if they were the active ones.
-    fn weights_among(&self, config: &RunConfig, counts: impl Fn(&Member) -> bool) -> Vec<(PeerId, u64)> {
+    pub(super) fn weights_among(&self, config: &RunConfig, counts: impl Fn(&Member) -> bool) -> Vec<(PeerId, u64)> {
         let members = self.agreed.members.iter();
         let members = members.filter(|member| member.status != MemberStatus::Banned && counts(member));
         let activated = |member: &Member| Member {

@@ -1,5 +1,6 @@
 //! The rules for a record that follow from the chain alone, one function for each part of a record.
 
+use super::amendments::is_enactment;
 use super::apply::{done_batches, subject};
 use super::assignment::Assignment;
 use super::members::{self, Member, MemberStatus};
@@ -86,6 +87,9 @@ impl ChainState {
         }
         let checked = match self.is_idle(config) {
             true => self.check_empty(commit),
+            false if commit.len > self.charter().max_contribution_bytes(config, commit.slot.round) => {
+                Err("longer than the run allows")
+            }
             false => check_work(config, known, assignment.quota(member), commit),
         };
         if let Err(why) = checked {
@@ -121,6 +125,9 @@ impl ChainState {
     /// each voter judges that by what it heard itself (R15).
     pub fn check_change(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
         let slot = self.next_slot();
+        if is_enactment(config, change) {
+            return self.check_enactment(config, change, scheme);
+        }
         if let Some((member, signature)) = signatures::in_change(config, change) {
             let is_for_this_record = *change == signatures::to_change(slot, member, &signature);
             if is_for_this_record && self.is_awaited(config, &member, &signature, scheme) {
@@ -144,6 +151,9 @@ impl ChainState {
                 let member = self.member(id);
                 if member.is_some_and(|member| member.status != MemberStatus::Inactive) {
                     return refuse("already a member, or banned");
+                }
+                if self.barred().contains(id) {
+                    return refuse("the members have removed it from the run");
                 }
                 // A member that joins again may still have weight from earlier work. If it could change its VRF key
                 // now, it could choose whom it audits (R24).
@@ -234,6 +244,9 @@ impl ChainState {
         equal("parent", &self.agreed.record, &record.parent)?;
         equal("state_root", &self.state_root(), &record.state_root)?;
         equal("ledger_root", &self.ledger.root(), &record.ledger_root)?;
+        if let Some(root) = self.restored_root() {
+            equal("model_root after a rollback", &root, &record.model_root)?;
+        }
         if signatures::membership_changes(config, record).count() > MAX_CHANGES
             || self.select_verdicts(&record.verdicts).len() < record.verdicts.len()
             || record.evidence.len() > MAX_EVIDENCE
@@ -382,7 +395,7 @@ impl ChainState {
             return refuse("shows the member's trace while other auditors may still ask for it");
         }
         let claim = self.auditable(round).and_then(|open| open.claim(&verdict.member));
-        let bound = config.verification.trace_bound;
+        let bound = self.trace_bound(config, round);
         if let Err(why) = trace_proof::check(verdict, auditor, claim, bound, scheme) {
             return refuse(why);
         }
@@ -475,9 +488,6 @@ fn check_work(config: &RunConfig, known: &Member, quota: u64, commit: &Commit) -
     let shards = commit.shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>();
     if commit.shards.is_empty() || commit.shards.len() > 4096 || Hash::of(&shards) != commit.blob {
         return Err("blob is not the hash sequence of its shards");
-    }
-    if commit.len > config.storage.max_contribution_bytes {
-        return Err("longer than the run allows");
     }
     // A member that lost its accumulator (what it has learned but not sent yet) in a restart may continue with one
     // of zeros (R19).

@@ -7,6 +7,7 @@
 //! - In a record, it is a [`Change::Leave`] that changes no membership. Its signature is the first 64 bytes, and its
 //!   view is 256 plus the last byte.
 
+use super::amendments::is_enactment;
 use crate::config::RunConfig;
 use crate::evm::EvmSignature;
 use crate::types::*;
@@ -62,7 +63,8 @@ pub(crate) fn in_change(config: &RunConfig, change: &Change) -> Option<(PeerId, 
 
 /// Returns the changes of a record that change the membership.
 pub(super) fn membership_changes<'a>(config: &'a RunConfig, record: &'a Record) -> impl Iterator<Item = &'a Change> {
-    record.changes.iter().filter(|one| in_change(config, one).is_none())
+    let changes = record.changes.iter().filter(|one| !is_enactment(config, one));
+    changes.filter(|one| in_change(config, one).is_none())
 }
 
 /// Returns all signatures of the open statement that a record contains, each with its signer.

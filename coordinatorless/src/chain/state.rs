@@ -109,7 +109,7 @@ pub struct TrainingTask {
     pub parent: Hash,
     /// The batches, in the order to be trained.
     pub batches: Vec<DataRange>,
-    /// Tokens of all members counted before this round. The learning-rate schedule depends on them.
+    /// Tokens of all members in the model before this round. The learning-rate schedule depends on them.
     pub tokens_seen: u64,
     /// The seed: random bytes that follow from the record before this round.
     pub seed: [u8; 32],
@@ -312,7 +312,10 @@ impl ChainState {
         let agreed = &self.agreed;
         let quotas = match self.is_idle(config) {
             true => self.active().map(|id| (id, 0)).collect(),
-            false => quotas(config, &agreed.members, agreed.round.next(), agreed.has_probation),
+            false => {
+                let config = self.quota_settings(config);
+                quotas(&config, &agreed.members, agreed.round.next(), agreed.has_probation)
+            }
         };
         Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
     }
@@ -325,7 +328,7 @@ impl ChainState {
             round: self.agreed.round.next(),
             parent: self.agreed.record,
             batches: self.assignment(config).of(member).to_vec(),
-            tokens_seen: self.agreed.tokens,
+            tokens_seen: self.model_tokens(),
             seed: self.agreed.seed,
             accumulator: self.member(member).map_or(zero, |member| member.accumulator),
             until,

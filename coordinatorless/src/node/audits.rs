@@ -423,7 +423,7 @@ fn on_trace(
         commitment: question,
         ..
     } = query;
-    let bound = context.config.run.verification.trace_bound;
+    let bound = chain.trace_bound(&context.config.run, slot.round);
     let limits = TraceLimits::new(&context.config.run.verification, &verdict);
     if verdict.draw > 0 {
         let Some(claim) = chain.dispute(&verdict).map(|open| open.claim) else {

@@ -9,6 +9,7 @@ use rand::seq::SliceRandom;
 
 use super::loans::Loans;
 use super::providers::connected_first;
+use super::steering::Steering;
 use super::trainer::{AccumulatorShape, TrainerCommand, leaf_count};
 use crate::chain::audits::is_sampled;
 use crate::config::RunConfig;
@@ -96,6 +97,7 @@ pub(super) struct Context {
     pub members: Vec<PeerId>,
     /// Set if the trainer reads the contributions of a model's source from the blob store.
     pub loans: Option<Loans>,
+    pub steering: Steering,
 }
 
 impl Context {

@@ -24,6 +24,7 @@ use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
 use super::shutdown::Shutdown;
 use super::speed_tests::{SpeedOutcome, SpeedTests};
+use super::steering::Steering;
 use super::storage::{NewSnapshot, SnapshotOutcome, Storage, own_files};
 use super::trainer::{TrainedRound, TrainerCommand, TrainerEvent, TrainerHandle};
 use crate::chain::ChainState;
@@ -147,19 +148,25 @@ struct Driver {
 /// Runs a node until its user stops it, its last round is done, its run has ended or lacks the members to end, or an error
 /// ends it.
 pub fn run(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-    drive(node, None)
+    drive(node, None, Steering::default())
 }
 
 /// Does the same as [`run`], but gives the trainer each [`ModelSource`](super::ModelSource) without shards, which may
 /// be more than the memory holds. The trainer gets those of one record at a time from
 /// [`read_record`](super::read_record). They stay in the blob store for as long as the trainer has the record.
 pub fn run_streaming(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-    drive(node, Some(Loans::default()))
+    run_steered(node, Steering::default())
 }
 
-fn drive(node: Node, loans: Option<Loans>) -> BoxFuture<'static, Result<(), NodeError>> {
+/// Does the same as [`run_streaming`], and lets the caller take part in amendments. The trainer must take the settings
+/// of each round from [`Steering::charters`]. The node also stops if the run changes to a protocol that it does not know.
+pub fn run_steered(node: Node, steering: Steering) -> BoxFuture<'static, Result<(), NodeError>> {
+    drive(node, Some(Loans::default()), steering)
+}
+
+fn drive(node: Node, loans: Option<Loans>, steering: Steering) -> BoxFuture<'static, Result<(), NodeError>> {
     async move {
-        let mut driver = Driver::new(node, loans).await?;
+        let mut driver = Driver::new(node, loans, steering).await?;
         let result = driver.run().await;
         driver.trainer.stop.up_to(u64::MAX);
         driver.tasks.abort_all();
@@ -180,7 +187,7 @@ fn next_sequence(store: &Store) -> Result<u64, NodeError> {
 }
 
 impl Driver {
-    async fn new(node: Node, loans: Option<Loans>) -> Result<Self, NodeError> {
+    async fn new(node: Node, loans: Option<Loans>, steering: Steering) -> Result<Self, NodeError> {
         let Node {
             config,
             store,
@@ -194,6 +201,7 @@ impl Driver {
         let keys = Keys::new(config.secret, Scheme::Ed25519);
         let agreed = agreed_config(&config.run, &store)?;
         let (chain, history) = read_chain(&agreed, &store)?;
+        steering.charters().note(&chain);
         let (branch, round) = (chain.agreed.branch, chain.agreed.round);
         // A member that has lost its write-ahead log observes for one round: it signs nothing (restart, R19). A new
         // peer, and every peer of a new run, has signed nothing yet and need not observe.
@@ -236,6 +244,7 @@ impl Driver {
                 net,
                 members: Vec::new(),
                 loans,
+                steering,
             },
             state,
             trainer,
@@ -313,6 +322,8 @@ impl Driver {
             self.fire_timers()?;
             self.storage.follow(self.state.chain());
             if self.is_over() || self.is_past_the_end() {
+                // The owner learns from the last status why this node has stopped.
+                self.publish_status();
                 return Ok(());
             }
         }
@@ -350,6 +361,7 @@ impl Driver {
                 let window = history_window(&self.context.config.run);
                 self.context.store.put_keeping([&*decided], &state.to_bytes(), window)?;
                 self.storage.stored(&decided);
+                self.context.steering.charters().note(&state);
             }
             Effect::Broadcast(message) => self.context.net.broadcast(self.link_frame(&message)),
             Effect::Multicast { to, message } => {
@@ -583,7 +595,9 @@ impl Driver {
                 return Ok(());
             }
         };
-        if let Body::Join(join) = &message.body {
+        if let Body::Join(join) = &message.body
+            && !self.state.is_annex(&message.body)
+        {
             self.hear_joiner(from, &message, join);
         }
         let message = Arc::new(message);
@@ -787,6 +801,16 @@ impl Driver {
         let me = self.state.chain().member(&self.context.keys.id());
         let is_banned = me.is_some_and(|me| me.status == MemberStatus::Banned);
         self.shutdown.check_ban(Instant::now(), is_banned)?;
+        for message in self.context.steering.take_submitted() {
+            let effects = self.state.submit(self.now(), &message);
+            self.carry_out(effects)?;
+        }
+        self.publish_status();
+        Ok(())
+    }
+
+    fn publish_status(&self) {
+        self.context.steering.show(self.state.open_amendments());
         let status = NodeStatus {
             chain: self.state.chain().clone(),
             model: self.sync.model(),
@@ -804,6 +828,5 @@ impl Driver {
             );
         }
         self.status.send_replace(Some(status));
-        Ok(())
     }
 }

@@ -83,7 +83,8 @@ impl Fetcher {
         self.running.insert(commit.blob, (commit.slot.round, known));
         let checks = self.checks.clone();
         let (net, check, blob) = (context.net.clone(), self.check.clone(), commit.blob);
-        let limit = context.config.run.storage.max_contribution_bytes;
+        let charter = context.steering.charters().of(commit.slot.branch);
+        let limit = charter.max_contribution_bytes(&context.config.run, commit.slot.round);
         Some(Next::spawn(async move {
             if !download_while_wanted(&net, &commit.shards, providers, limit).await {
                 return (blob, FetchOutcome::Missing);

@@ -13,6 +13,7 @@ use super::fetch::{fetch_record, fetch_records, transfer_timeout};
 use super::providers::connected_first;
 use super::snapshots::{SnapshotEntry, is_certified, snapshots};
 use super::trainer::{ModelSource, RecordWithShards, TrainerCommand};
+use crate::chain::charter::Restore;
 use crate::net::{Net, Request, Response, SnapshotInfo};
 use crate::store::Store;
 use crate::types::*;
@@ -104,6 +105,9 @@ impl ModelSync {
             return Some(self.restart(context, tip));
         }
         let decided = self.waiting.pop_front()?;
+        if decided.record.restore().is_some() {
+            return Some(self.load(context, (decided.record.slot.branch, decided.record.slot.round)));
+        }
         self.busy = true;
         let (net, epoch, others) = (context.net.clone(), self.epoch, context.others());
         Some(Next::spawn(async move {
@@ -253,7 +257,7 @@ async fn find_source(
 ) -> Result<ModelSource, String> {
     let mut usable = usable(store, round, snapshots(store));
     let newest = usable.last().map_or(Round(0), |newest| newest.round);
-    if round.0.saturating_sub(newest.0) <= spacing {
+    if round.0.saturating_sub(newest.0) <= spacing || last_restore(store, round.previous(), round).is_some() {
         match source_from(net, store, round, others, usable.clone(), spacing, shards).await {
             Ok(source) => return Ok(source),
             Err(reason) => tracing::debug!(reason, "no model from the snapshots known here"),
@@ -284,18 +288,22 @@ async fn source_from(
     spacing: u64,
     shards: Shards,
 ) -> Result<ModelSource, String> {
-    let mut base = (Round(0), None);
-    while let Some(entry) = usable.pop() {
-        match snapshot_bytes(net, &entry, others).await {
-            Ok(bytes) => {
-                base = (entry.round, Some(bytes));
-                break;
-            }
+    let oldest = Round(round.0.saturating_sub(max_records_after_snapshot(spacing) + 1));
+    let base = loop {
+        let entry = usable.pop();
+        // No model is computed across a rollback (R33).
+        let after = entry.map_or(oldest, |entry| entry.round.max(oldest));
+        if let Some((at, restore)) = last_restore(store, after, round) {
+            break (at, fetch_restored(net, &restore, others).await?);
+        }
+        let Some(entry) = entry else { break (Round(0), None) };
+        match snapshot_bytes(net, entry.model_root, entry.model_len, others).await {
+            Ok(bytes) => break (entry.round, Some(bytes)),
             Err(reason) => {
                 tracing::warn!(round = %entry.round, reason, "a snapshot cannot be had; trying an older one")
             }
         }
-    }
+    };
     if round.0.saturating_sub(base.0.0) > max_records_after_snapshot(spacing) {
         return Err(format!(
             "the newest snapshot to be had is of round {}, and round {round} is too far from it",
@@ -323,6 +331,26 @@ async fn source_from(
         round: base.0,
         records,
     })
+}
+
+/// Returns the last record that restores a model, among those after round `after` up to round `last`.
+fn last_restore(store: &Store, after: Round, last: Round) -> Option<(Round, Restore)> {
+    let mut rounds = (after.next().0..=last.0).rev().map(Round);
+    rounds.find_map(|round| Some((round, store.record(round).ok()??.record.restore()?)))
+}
+
+/// Returns the snapshot that a rollback restores, and fetches it from `others` if this peer lacks it. `None` stands for
+/// the model with which the run began.
+///
+/// # Errors
+/// No peer delivers the snapshot.
+pub async fn fetch_restored(net: &Net, restore: &Restore, others: &[PeerId]) -> Result<Option<Bytes>, String> {
+    match restore.round {
+        Round(0) => Ok(None),
+        _ => snapshot_bytes(net, restore.model_root, restore.model_len, others)
+            .await
+            .map(Some),
+    }
 }
 
 /// Fetches the contributions of these records that the blob store lacks.
@@ -384,20 +412,20 @@ pub(super) async fn offered_snapshots(
     offered
 }
 
-async fn snapshot_bytes(net: &Net, entry: &SnapshotEntry, others: &[PeerId]) -> Result<Bytes, String> {
-    let deadline = transfer_timeout(entry.model_len).min(MAX_ATTEMPT);
-    while !net.has(entry.model_root).await {
-        let (began, before) = (Instant::now(), net.held(entry.model_root).await);
-        let fetched = net.fetch(entry.model_root, entry.model_len, others.to_vec(), deadline);
+async fn snapshot_bytes(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> Result<Bytes, String> {
+    let deadline = transfer_timeout(len).min(MAX_ATTEMPT);
+    while !net.has(root).await {
+        let (began, before) = (Instant::now(), net.held(root).await);
+        let fetched = net.fetch(root, len, others.to_vec(), deadline);
         let Err(error) = fetched.await else { break };
-        let grown = net.held(entry.model_root).await.saturating_sub(before);
+        let grown = net.held(root).await.saturating_sub(before);
         // Compares with the time that the attempt really took, since all providers may have failed long before the
         // deadline.
         if grown < began.elapsed().as_secs().max(MIN_ATTEMPT_SECS) * MIN_BYTES_PER_SEC {
             return Err(error.to_string());
         }
     }
-    net.get(entry.model_root)
+    net.get(root)
         .await
         .map_err(|error| error.to_string())?
         .ok_or("it vanished from the store".into())

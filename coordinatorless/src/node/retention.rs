@@ -20,12 +20,13 @@ const MAX_YOUNG_SNAPSHOTS: usize = 8;
 const MIN_SNAPSHOTS: usize = 2;
 
 /// Lists a new snapshot, whose file is in `folder`, and deletes the snapshots that are no longer needed. Returns the
-/// blobs that must stay: the remaining snapshots, and the contributions since.
+/// blobs that must stay: the remaining snapshots, the contributions since, and the models in `keep`.
 pub(super) fn add_snapshot(
     store: &Store,
     config: &RunConfig,
     folder: &Path,
     new: SnapshotEntry,
+    mut keep: HashSet<Hash>,
 ) -> Result<HashSet<Hash>, StoreError> {
     let mut all = snapshots(store);
     // The list may have snapshots of this round or later. They belong to a branch that this peer left.
@@ -34,8 +35,7 @@ pub(super) fn add_snapshot(
     let finality = config.membership.finality_rounds;
     superseded(&mut all, MIN_SNAPSHOTS, finality, |entry| is_young(folder, entry));
     set_snapshots(store, &all)?;
-    delete_unlisted(folder, &all);
-    let mut keep: HashSet<Hash> = all.iter().map(|entry| entry.model_root).collect();
+    keep.extend(all.iter().map(|entry| entry.model_root));
     let spacing = config.storage.snapshot_rounds;
     let (bases, tip) = (
         bases(&all, MIN_SNAPSHOTS, spacing),
@@ -53,11 +53,13 @@ pub(super) fn add_snapshot(
             keep.extend(blobs_of(&decided));
         }
     }
+    delete_unlisted(folder, &new, &keep);
     Ok(keep)
 }
 
-/// Returns the shards and accumulators that a record names.
+/// Returns the shards and accumulators that a record names, and the model that it restores.
 pub(super) fn blobs_of(decided: &CertifiedRecord) -> impl Iterator<Item = Hash> {
+    let restored = decided.record.restore().map(|restore| restore.model_root);
     decided
         .record
         .contributions
@@ -66,6 +68,7 @@ pub(super) fn blobs_of(decided: &CertifiedRecord) -> impl Iterator<Item = Hash> 
             let accumulators = [commit.accumulator_before, commit.accumulator_after];
             commit.shards.iter().copied().chain(accumulators)
         })
+        .chain(restored)
 }
 
 /// Returns the rounds after `base`, up to `end`, whose contributions somebody may apply to a snapshot. If this peer was
@@ -77,10 +80,10 @@ fn useful_rounds(base: Round, end: Round, spacing: u64) -> impl Iterator<Item = 
     (base.0..head).chain(tail..end.0).map(|before| Round(before).next())
 }
 
-/// Deletes the files of snapshots that are not `listed`, also those that a killed process never listed. Files that are
-/// newer than the last listed one wait for their turn, and stay.
-fn delete_unlisted(folder: &Path, listed: &[SnapshotEntry]) {
-    let Some(newest) = listed.last().and_then(|entry| written(&snapshot_file(folder, entry))) else {
+/// Deletes the files of snapshots that are not in `keep`, also those that a killed process never listed. Files that are
+/// newer than the `last` listed one wait for their turn, and stay.
+fn delete_unlisted(folder: &Path, last: &SnapshotEntry, keep: &HashSet<Hash>) {
+    let Some(newest) = written(&snapshot_file(folder, last)) else {
         return;
     };
     // A time in the future is from before the clock was set back.
@@ -93,7 +96,7 @@ fn delete_unlisted(folder: &Path, listed: &[SnapshotEntry]) {
     {
         let name = path.file_name().and_then(|name| name.to_str());
         let root = name.and_then(|name| Hash::from_hex(name.strip_suffix(".safetensors")?));
-        let is_unlisted = root.is_some_and(|root| listed.iter().all(|entry| entry.model_root != root));
+        let is_unlisted = root.is_some_and(|root| !keep.contains(&root));
         if is_unlisted && written(&path).is_some_and(is_old) {
             // After a failure, the next call tries again.
             let _ = fs::remove_file(path);
@@ -200,7 +203,8 @@ mod tests {
         let [orphan, older, newest, waiting] = [(4, 40), (8, 30), (12, 20), (16, 10)]
             .map(|(round, age)| write(snapshot_file(folder.path(), &at(0, round)), age));
         let current = write(folder.path().join("current.safetensors"), 50);
-        delete_unlisted(folder.path(), &[at(0, 8), at(0, 12)]);
+        let keep = [at(0, 8).model_root, at(0, 12).model_root].into();
+        delete_unlisted(folder.path(), &at(0, 12), &keep);
         assert!(!orphan.exists());
         assert!([older, newest, waiting, current].iter().all(|path| path.exists()));
     }

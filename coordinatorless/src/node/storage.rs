@@ -11,9 +11,11 @@ use std::sync::mpsc::Sender;
 use bytes::Bytes;
 
 use super::context::{Context, Next, NodeConfig, NodeError, on_disk};
+use super::old_snapshots::{self, old_snapshots};
 use super::openings::{self, AccumulatorFile, News};
 use super::retention::{add_snapshot, blobs_of, snapshot_file};
 use super::snapshots::{SnapshotEntry, snapshots};
+use super::steering::Steering;
 use crate::chain::ChainState;
 use crate::config::RunConfig;
 use crate::net::Net;
@@ -170,7 +172,13 @@ impl Storage {
 
     fn list_next(&self, context: &Context) -> Option<Next<SnapshotOutcome>> {
         let (net, store, config) = (context.net.clone(), context.store.clone(), context.config.run.clone());
-        let listed = list(net, store, config, self.unlisted.front()?.clone());
+        let listed = list(
+            net,
+            store,
+            config,
+            context.steering.clone(),
+            self.unlisted.front()?.clone(),
+        );
         Some(Next::spawn(async {
             listed.await.unwrap_or_else(SnapshotOutcome::Failed)
         }))
@@ -193,7 +201,7 @@ impl Storage {
                 keep.extend(records.iter().flat_map(|decided| blobs_of(decided)));
                 keep.extend(self.accumulators.iter().map(|(_, _, root)| root));
                 keep.extend(self.shared.iter().chain(&self.own_shards));
-                keep.extend(current);
+                keep.extend(current.chain(context.steering.kept_models()));
                 context.net.retain(keep);
             }
             SnapshotOutcome::Unusable(reason) => next.push(Next::warn(reason)),
@@ -208,6 +216,7 @@ async fn list(
     net: Net,
     store: Arc<Store>,
     config: Arc<RunConfig>,
+    steering: Steering,
     snapshot: NewSnapshot,
 ) -> Result<SnapshotOutcome, NodeError> {
     let NewSnapshot {
@@ -233,7 +242,13 @@ async fn list(
         model_len,
     };
     on_disk(move || {
-        let mut keep = add_snapshot(&store, &config, file.parent().unwrap_or(Path::new(".")), entry)?;
+        let mut models = steering.kept_models();
+        if config.has_amendments() {
+            let old = old_snapshots::add(&store, &net.id(), config.storage.snapshot_rounds, entry)?;
+            models.extend(old.iter().map(|entry| entry.model_root));
+        }
+        let folder = file.parent().unwrap_or(Path::new("."));
+        let mut keep = add_snapshot(&store, &config, folder, entry, models)?;
         keep.extend(openings::samples(&net).map(|sample| sample.root));
         Ok(SnapshotOutcome::Listed(keep))
     })
@@ -254,7 +269,7 @@ pub(super) fn own_files(config: &NodeConfig, store: &Store) -> Vec<(Hash, PathBu
         .rev()
         .filter(|_| !config.samples_accumulators());
     let accumulators = accumulators.filter_map(|(_, file)| Some((hash_in_name(file)?, file.clone())));
-    let held = snapshots(store).into_iter().rev();
+    let held = old_snapshots(store).into_iter().chain(snapshots(store)).rev();
     let held = held.map(|entry| (entry.model_root, snapshot_file(&config.snapshots, &entry)));
     accumulators.chain(held.filter(|(_, file)| file.exists())).collect()
 }

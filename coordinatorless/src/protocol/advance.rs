@@ -33,15 +33,17 @@ impl State {
     /// nothing.
     pub(super) fn start_round(&mut self, votes: bool) {
         let ctx = &mut self.ctx;
+        ctx.follow_charter();
         ctx.voters = Arc::new(ctx.chain.voters());
         ctx.topology = Topology::new(&ctx.chain, &ctx.voters, &ctx.me()).after(&ctx.topology);
         ctx.assignment = ctx.chain.assignment(&ctx.config);
         ctx.round_began = ctx.now;
-        ctx.deadline = Deadline::new(&ctx.config, ctx.now);
+        ctx.deadline = Deadline::new(&ctx.timing, ctx.now);
         ctx.observing = !votes;
         self.peers.start_round(&self.ctx);
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
+        self.amendments.start_round(&self.ctx);
         self.leaving.start_round(&self.ctx);
         self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
         let outputs = self.proposals.start_round(&self.ctx, votes && !self.ctx.is_finished());
@@ -266,6 +268,9 @@ impl State {
     fn append(&mut self, from: PeerId, mut base: Arc<ChainState>, records: Vec<Arc<CertifiedRecord>>) {
         let first = base.agreed.round.next();
         for decided in records {
+            if self.ctx.is_outdated() {
+                return; // the rules of these records are unknown here
+            }
             let state = match sync::check_next(&self.ctx, &self.peers, &base, &decided) {
                 Ok(Some(state)) => state,
                 Ok(None) => return,

@@ -23,7 +23,8 @@ use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
 use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
-use crate::config::RunConfig;
+use crate::config::steering::SteeringConfig;
+use crate::config::{RunConfig, TimingConfig};
 use crate::notice::Notice;
 use crate::types::*;
 use crate::voters::Voters;
@@ -42,7 +43,16 @@ const LISTENERS: usize = 16;
 
 /// The data that all parts of the protocol read: the agreed state, this peer's keys, and the time.
 pub(super) struct Context {
+    /// The run's first settings.
     pub config: Arc<RunConfig>,
+    /// The deadlines of the round in progress.
+    pub timing: TimingConfig,
+    /// The stewards of the round in progress.
+    pub steering: SteeringConfig,
+    /// The last amendment that `timing` and `steering` contain.
+    pub amended: Hash,
+    /// The newest protocol that this peer's program knows.
+    pub newest_protocol: u16,
     pub keys: Keys,
     pub vrf: VrfKeys,
     pub scheme: Scheme,
@@ -76,6 +86,19 @@ pub(super) struct Context {
 impl Context {
     pub fn me(&self) -> PeerId {
         self.keys.id()
+    }
+
+    /// Takes the settings of the round after `chain`.
+    pub fn follow_charter(&mut self) {
+        let last = self.chain.charter().last_id();
+        if std::mem::replace(&mut self.amended, last) != last {
+            let settings = self.chain.settings(&self.config);
+            (self.timing, self.steering) = (settings.timing.clone(), settings.steering());
+        }
+    }
+
+    pub fn is_outdated(&self) -> bool {
+        self.chain.protocol(&self.config) > self.newest_protocol
     }
 
     /// The branch that this peer is on, and the round to be decided next.
@@ -123,7 +146,7 @@ impl Context {
 
     /// Whether this peer takes part in no further round.
     pub fn is_finished(&self) -> bool {
-        self.has_done_last_round() || self.chain.has_ended(&self.config)
+        self.has_done_last_round() || self.chain.has_ended(&self.config) || self.is_outdated()
     }
 
     /// Whether a message for this slot is for another branch, or at least two rounds ahead of this peer.

@@ -11,7 +11,7 @@
 //! Every peer applies this rule to what the heartbeats tell all of them. Records do not depend on time, so peers need not
 //! get the same result: if a proposer waits much longer than the voters, the next view begins.
 
-use crate::config::RunConfig;
+use crate::config::TimingConfig;
 use crate::types::*;
 
 /// The deadline moves to this many times `collect_secs` at most, plus the time for the contributions at `SLOWEST_LINE`.
@@ -39,10 +39,10 @@ pub(super) struct Deadline {
 
 impl Deadline {
     /// The deadline of a round that begins `now`.
-    pub fn new(config: &RunConfig, now: Micros) -> Self {
+    pub fn new(timing: &TimingConfig, now: Micros) -> Self {
         Self {
             began: now,
-            collect: micros(config.timing.collect_secs),
+            collect: micros(timing.collect_secs),
             applied: now,
             ..Self::default()
         }

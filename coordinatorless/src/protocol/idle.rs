@@ -1,6 +1,6 @@
 //! This peer's part in the rounds of an idle run (R31): its empty commit, and the length of these rounds.
 //!
-//! An idle round is as short as its purpose allows. Deadlines of audits count in rounds, so an auditor holds its commit
+//! A round of a pause lasts `collect_secs`. One after training is as short as its purpose allows. Deadlines of audits count in rounds, so an auditor holds its commit
 //! back until its audits are done, and the proposer waits for it as for a member that trains.
 
 use super::context::Context;
@@ -39,6 +39,7 @@ pub(super) fn complete_at(ctx: &Context, peers: &Peers, contributions: &Contribu
         Phase::Auditing if has_audits => {
             is_complete.then(|| ctx.round_began + missing().next().map_or(VERDICT_TIME, |_| RESTART_TIME))
         }
+        Phase::Paused => None,
         Phase::Waiting => ctx.chain.ends_wait(&present).then_some(ctx.now),
         _ if is_complete => Some(ctx.now),
         // Liars must not slow these many rounds. So the others get as long again as the quorum has taken.
@@ -63,6 +64,7 @@ pub(super) fn judged_at(
     let weight = record.contributions.iter().map(|one| ctx.voters.weight_of(&one.member));
     let has_quorum = ctx.voters.quorum(weight.sum());
     let is_due = match ctx.chain.phase(&ctx.config) {
+        Phase::Paused => false,
         Phase::Waiting => ctx.chain.ends_wait(&record.contributions),
         Phase::Auditing => has_quorum && complete_at(ctx, peers, contributions).is_some_and(|at| at <= ctx.now),
         _ => has_quorum,
@@ -74,10 +76,10 @@ pub(super) fn judged_at(
     }
 }
 
-/// Whether these members may go on without the others. In an idle run they need more than half of the weight: the
+/// Whether these members may go on without the others. After training they need more than half of the weight: the
 /// others may have ended the run, and a minority would then end it a second time, with other points.
 pub(super) fn may_regroup(ctx: &Context, alive: &[PeerId]) -> bool {
-    if !ctx.is_idle() {
+    if !ctx.chain.is_trained(&ctx.config) {
         return true;
     }
     let fork = ctx.chain.certified();
@@ -89,8 +91,8 @@ pub(super) fn may_regroup(ctx: &Context, alive: &[PeerId]) -> bool {
 /// Whether this peer should stop waiting for the end: it has had too few members for a record for as long as the run
 /// waits for absent ones.
 pub(super) fn is_stranded(ctx: &Context, peers: &Peers, now: Micros) -> bool {
-    let (config, time) = (&ctx.config, &ctx.config.timing);
-    if !ctx.is_idle() || ctx.chain.has_ended(config) {
+    let (config, time) = (&ctx.config, &ctx.timing);
+    if !ctx.chain.is_trained(config) || ctx.chain.has_ended(config) {
         return false;
     }
     let rounds = ctx.chain.waiting_rounds(config) as f64;

@@ -232,7 +232,7 @@ impl Peers {
     pub fn contact_absent_peer(&mut self, ctx: &Context, out: &mut Outbox) {
         let is_absent =
             |account: &&Account| account.id != ctx.me() && !ctx.is_member(&account.id) && ctx.has_worked(&account.id);
-        let mut absent: Vec<&Account> = ctx.chain.ledger.accounts.iter().filter(is_absent).collect();
+        let mut absent: Vec<&Account> = ctx.chain.ledger.members().filter(is_absent).collect();
         absent.sort_by_key(|account| Reverse(account.tokens));
         let turns = absent.len().clamp(1, MAX_CONTACTED);
         let turn = usize::try_from(ctx.now / SECOND).unwrap_or(0) % turns;
@@ -352,9 +352,13 @@ impl Peers {
     /// (eviction, R15). Heartbeats alone cost nothing.
     fn is_idle(ctx: &Context, id: &PeerId) -> bool {
         let rounds = IDLE_PERIODS.saturating_mul(ctx.config.membership.evict_after_rounds);
-        ctx.chain
-            .member(id)
-            .is_some_and(|member| u64::from(member.missed_rounds) >= rounds)
+        let has_missed = |id: &PeerId, rounds: u64| {
+            let member = ctx.chain.member(id);
+            member.is_some_and(|member| u64::from(member.missed_rounds) >= rounds)
+        };
+        // If the model has diverged, no voter can deliver. All must keep their votes, for a rollback.
+        let is_stuck = || ctx.config.has_amendments() && ctx.voters.iter().all(|(id, _)| has_missed(&id, 1));
+        has_missed(id, rounds) && !(ctx.voters.weight_of(id) > 0 && is_stuck())
     }
 
     /// Whether this peer objects to the eviction of a member, because the member was heard recently and is not idle

@@ -73,7 +73,7 @@ impl Pool {
         let Some(payout_address) = self
             .join
             .clone()
-            .filter(|_| !ctx.leaving && !ctx.chain.has_ended(&ctx.config))
+            .filter(|_| !ctx.leaving && !ctx.chain.has_ended(&ctx.config) && !ctx.is_outdated())
         else {
             return;
         };

@@ -50,14 +50,8 @@ pub(super) struct Proposals {
 impl Proposals {
     /// `log` holds the engine's entries since the last decision.
     pub fn new(ctx: &Context, log: Vec<Vec<u8>>) -> Self {
-        let time = &ctx.config.timing;
-        let timeouts = Timeouts {
-            propose_first: micros(time.collect_secs + time.fetch_secs),
-            view: micros(time.view_timeout_secs),
-            view_delta: SECOND / 2,
-        };
         Self {
-            agreement: Agreement::new(ctx.chain.agreed.run, ctx.keys.clone(), timeouts),
+            agreement: Agreement::new(ctx.chain.agreed.run, ctx.keys.clone(), timeouts(ctx)),
             log,
             awaited_view: None,
             pending: Vec::new(),
@@ -76,6 +70,7 @@ impl Proposals {
             return Vec::new();
         }
         let (branch, round) = ctx.height();
+        self.agreement.set_timeouts(timeouts(ctx));
         self.agreement
             .start(ctx.now, branch, round, ctx.voters.clone(), &self.log)
     }
@@ -101,7 +96,7 @@ impl Proposals {
         if (timer.branch, timer.round) != ctx.height() {
             return Vec::new();
         }
-        let due = ctx.deadline.at() + micros(ctx.config.timing.fetch_secs);
+        let due = ctx.deadline.at() + micros(ctx.timing.fetch_secs);
         if timer.awaits_first_proposal() && ctx.deadline.has_moved() && ctx.now < due {
             return vec![Output::SetTimer(timer, due)];
         }
@@ -275,6 +270,14 @@ impl Proposals {
     /// bounded.
     pub fn load(&self) -> usize {
         self.pending.len()
+    }
+}
+
+fn timeouts(ctx: &Context) -> Timeouts {
+    Timeouts {
+        propose_first: micros(ctx.timing.collect_secs + ctx.timing.fetch_secs),
+        view: micros(ctx.timing.view_timeout_secs),
+        view_delta: SECOND / 2,
     }
 }
 

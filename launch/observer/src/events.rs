@@ -243,7 +243,15 @@ impl EventLog {
     /// # Errors
     /// The disk fails or is full.
     pub fn write_end(&mut self, end: &RunEnded) -> Result<()> {
-        let mut line = serde_json::to_value(end)?;
+        self.write_other(end)
+    }
+
+    /// Logs an event that names its own `ev`. [`Tail`] reads it as [`Event::Other`].
+    ///
+    /// # Errors
+    /// The disk fails or is full.
+    pub fn write_other(&mut self, event: &impl Serialize) -> Result<()> {
+        let mut line = serde_json::to_value(event)?;
         line["t"] = json!(now());
         self.append(&format!("{line}\n"))
     }

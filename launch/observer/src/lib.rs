@@ -12,6 +12,7 @@
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
+//! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
 //! - [`commands`]: one file for each command, with its arguments.
@@ -19,6 +20,7 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+pub mod amendments;
 pub mod arguments;
 pub mod commands;
 pub mod end;
@@ -27,6 +29,7 @@ pub mod events;
 pub mod folders;
 pub mod health;
 pub mod news;
+pub mod outbox;
 pub mod output;
 pub mod peer_dir;
 pub mod plain;

@@ -1,0 +1,216 @@
+//! The charter: the amendments that have passed on a branch, and the settings that follow from them (R32).
+//!
+//! The settings of a round are those of `run.toml`, with all amendments of earlier records laid over them. `run.toml`
+//! never changes, so the run keeps its id, and tickets, signatures and contracts stay valid. The functions of
+//! [`ChainState`] take these first settings, and consult the charter themselves.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use rkyv::{Archive, Deserialize, Serialize};
+use toml::Value;
+
+use super::ChainState;
+use super::annex::{self, Part};
+use crate::config::RunConfig;
+use crate::config::steering::{keys, read_value};
+use crate::fault_injection::{Bug, planted};
+use crate::types::*;
+
+/// An earlier model to which a run goes back (R33).
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Restore {
+    /// The round after which the run had this model. 0 stands for the model with which it began.
+    pub round: Round,
+    pub model_root: Hash,
+    /// Length of the model's snapshot in bytes.
+    pub model_len: u64,
+    /// The tokens from which this model has learned.
+    pub tokens: u64,
+}
+
+impl Restore {
+    pub fn new(round: Round, model_root: Hash, model_len: u64, tokens: u64) -> Self {
+        Self {
+            round,
+            model_root,
+            model_len,
+            tokens,
+        }
+    }
+}
+
+/// An amendment that has passed.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Passed {
+    pub id: Hash,
+    /// The round of the record that contains the amendment. It is in force from the next round on.
+    pub round: Round,
+    pub author: PeerId,
+    pub reason: String,
+    /// Keys of settings, with their values in TOML.
+    pub set: Vec<(String, String)>,
+    pub restore: Option<Restore>,
+    /// Counted tokens that are not in the model, after all rollbacks up to this record.
+    pub discarded_tokens: u64,
+    /// The rounds of all pauses that have ended up to this record.
+    pub idle_rounds: u64,
+}
+
+/// The amendments that have passed on a branch.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Charter {
+    passed: Vec<Passed>,
+}
+
+impl Charter {
+    /// All amendments, oldest first.
+    pub fn passed(&self) -> &[Passed] {
+        &self.passed
+    }
+
+    /// The amendments that are in force in `round`, oldest first.
+    pub fn in_force(&self, round: Round) -> &[Passed] {
+        if planted(Bug::AuditWithCurrentSettings) {
+            return &self.passed;
+        }
+        &self.passed[..self.passed.partition_point(|one| one.round < round)]
+    }
+
+    /// The id of the last amendment; zeros if there is none.
+    pub fn last_id(&self) -> Hash {
+        self.passed.last().map_or(Hash::default(), |last| last.id)
+    }
+
+    /// Returns the settings of `round`. `first` are those of `run.toml`.
+    pub fn settings(&self, first: &RunConfig, round: Round) -> RunConfig {
+        match self.in_force(round) {
+            [] => first.clone(),
+            passed => first
+                .with(passed.iter().flat_map(|one| &one.set))
+                .unwrap_or_else(|reason| {
+                    unreachable!("an amendment passes only if its settings can be read: {reason}")
+                }),
+        }
+    }
+
+    /// Returns the number that `round` would have in a run without pauses. Settings that change from round to round
+    /// follow this number.
+    pub fn training_round(&self, round: Round) -> u64 {
+        let idle = self.in_force(round).last().map_or(0, |last| last.idle_rounds);
+        round.0.saturating_sub(idle)
+    }
+
+    /// Returns the counted tokens that are not in the model with which `round` begins.
+    pub fn discarded_tokens(&self, round: Round) -> u64 {
+        self.in_force(round).last().map_or(0, |last| last.discarded_tokens)
+    }
+
+    /// The most bytes of a contribution to `round`.
+    pub fn max_contribution_bytes(&self, first: &RunConfig, round: Round) -> u64 {
+        let amended = self.amended(keys::MAX_CONTRIBUTION, round).flatten();
+        let amended = amended.and_then(|bytes| bytes.try_into().ok());
+        amended.unwrap_or(first.storage.max_contribution_bytes)
+    }
+
+    /// Returns the value that amendments have given to a setting before `round`. `Some(None)`: they have removed it.
+    pub(super) fn amended(&self, key: &str, round: Round) -> Option<Option<Value>> {
+        let mut all = self.in_force(round).iter().flat_map(|one| &one.set);
+        let (_, text) = all.rfind(|(other, _)| other == key)?;
+        read_value(text).ok()
+    }
+
+    pub(super) fn with(&self, passed: Passed) -> Self {
+        let passed = self.passed.iter().cloned().chain([passed]).collect();
+        Self { passed }
+    }
+}
+
+thread_local! {
+    /// The charter that this thread has decoded last, with its text. Many rules read the charter, and it seldom changes.
+    static DECODED: RefCell<(String, Arc<Charter>)> = RefCell::default();
+}
+
+impl ChainState {
+    pub fn charter(&self) -> Arc<Charter> {
+        let text = self.ledger.get(&Part::Charter.id()).map_or("", |one| &one.address);
+        DECODED.with_borrow_mut(|(known, charter)| {
+            if known != text {
+                (*known, *charter) = (text.to_owned(), Arc::new(annex::decode(text).unwrap_or_default()));
+            }
+            charter.clone()
+        })
+    }
+
+    /// Returns the settings of the next round. `first` are those of `run.toml`.
+    pub fn settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
+        let charter = self.charter();
+        match charter.passed.is_empty() {
+            true => Cow::Borrowed(first),
+            false => Cow::Owned(charter.settings(first, self.agreed.round.next())),
+        }
+    }
+
+    /// The tokens from which the model has learned: all that were counted, without those that rollbacks have discarded.
+    pub fn model_tokens(&self) -> u64 {
+        let discarded = self.charter().discarded_tokens(self.agreed.round.next());
+        self.agreed.tokens.saturating_sub(discarded)
+    }
+
+    /// The protocol of the next round.
+    pub fn protocol(&self, first: &RunConfig) -> u16 {
+        let amended = self.amended_integer(keys::PROTOCOL);
+        amended
+            .and_then(|number| number.try_into().ok())
+            .unwrap_or(first.protocol)
+    }
+
+    /// The number of tokens in the model at which training ends (R31).
+    pub fn end_tokens(&self, first: &RunConfig) -> Option<u64> {
+        match self.amended(keys::END_TOKENS) {
+            Some(_) => self.amended_integer(keys::END_TOKENS),
+            None => first.end_tokens(),
+        }
+    }
+
+    /// Whether an amendment has paused the run.
+    pub fn is_paused(&self) -> bool {
+        self.amended(keys::PAUSED) == Some(Some(Value::Boolean(true)))
+    }
+
+    /// The keys that an amendment has barred from the run.
+    pub fn barred(&self) -> Vec<PeerId> {
+        let barred = self.amended(keys::BARRED).flatten();
+        barred.and_then(|ids| ids.try_into().ok()).unwrap_or_default()
+    }
+
+    /// The bound on the traces of an audit of `round`.
+    pub fn trace_bound(&self, first: &RunConfig, round: Round) -> f64 {
+        let amended = self.charter().amended(keys::TRACE_BOUND, round).flatten();
+        let amended = amended.and_then(|bound| bound.try_into().ok());
+        amended.unwrap_or(first.verification.trace_bound)
+    }
+
+    /// Returns `first` with the next round's sizes of quotas. This is faster than [`Self::settings`].
+    pub(super) fn quota_settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
+        let mut config = Cow::Borrowed(first);
+        if let Some(batches) = self.amended_integer(keys::ROUND_BATCHES) {
+            config.to_mut().membership.round_batches = batches;
+        }
+        if let Some(quota) = self.amended_integer(keys::MAX_QUOTA) {
+            config.to_mut().membership.max_quota = quota;
+        }
+        config
+    }
+
+    fn amended(&self, key: &str) -> Option<Option<Value>> {
+        self.charter().amended(key, self.agreed.round.next())
+    }
+
+    fn amended_integer(&self, key: &str) -> Option<u64> {
+        self.amended(key)??.as_integer()?.try_into().ok()
+    }
+}

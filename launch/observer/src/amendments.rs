@@ -1,0 +1,260 @@
+//! The amendments of a run as one peer sees them: the file `amendments.json`, and the events `amendment_…`.
+
+use std::path::Path;
+
+use anyhow::Result;
+use coordinatorless::chain::charter::Restore;
+use coordinatorless::config::RunConfig;
+use coordinatorless::notice::printable;
+use coordinatorless::types::{Hash, PeerId};
+use serde::{Deserialize, Serialize};
+
+use crate::health::time;
+use crate::output::{quoted, usage};
+use crate::peer_dir::write_whole;
+
+const FILE: &str = "amendments.json";
+/// The tables whose names people may leave out of a setting's key.
+const IMPLIED: &str = "training.steering.";
+
+/// The content of `amendments.json`. The peer writes it whenever it changes.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Amendments {
+    pub open: Vec<OpenAmendment>,
+    /// Oldest first.
+    pub passed: Vec<PassedAmendment>,
+    pub stewards: Vec<PeerId>,
+    /// The keys whose votes this peer follows.
+    pub follows: Vec<PeerId>,
+    pub paused: bool,
+    /// Counted tokens that rollbacks have taken out of the model. It has the run's `tokens` without these.
+    pub discarded_tokens: u64,
+    /// The tokens in the model at which training ends.
+    pub end_tokens: Option<u64>,
+}
+
+/// The content of an amendment.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Motion {
+    pub id: Hash,
+    pub author: PeerId,
+    pub reason: String,
+    pub changes: Vec<SettingChange>,
+    pub restore: Option<RestoredModel>,
+}
+
+/// A setting before and after an amendment, with its values in TOML. `None`: the run has no such setting.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SettingChange {
+    pub key: String,
+    pub old: Option<String>,
+    pub new: Option<String>,
+}
+
+/// The model to which an amendment goes back.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RestoredModel {
+    pub round: u64,
+    pub model_root: Hash,
+    pub tokens: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OpenAmendment {
+    #[serde(flatten)]
+    pub motion: Motion,
+    /// The first and the last round in which the amendment can pass.
+    pub earliest: u64,
+    pub expires: u64,
+    /// The shares of the weight that have voted for and against it, from 0 to 1.
+    pub yes: f64,
+    pub no: f64,
+    /// The share that `yes` must exceed.
+    pub needed: f64,
+    /// This peer's ballot.
+    pub vote: Option<bool>,
+    /// Unix seconds at which this peer votes yes if it is ready by then, unless its user objects.
+    pub votes_at: Option<f64>,
+    /// The reason why this peer cannot vote yes.
+    pub refusal: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PassedAmendment {
+    #[serde(flatten)]
+    pub motion: Motion,
+    /// The round of the record that contains the amendment. It is in force from the next round on.
+    pub round: u64,
+}
+
+impl Amendments {
+    /// Reads the file of the peer in `dir`. Without one, the run has had no amendments.
+    pub fn read(dir: &Path) -> Self {
+        let bytes = std::fs::read(dir.join(FILE)).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    /// # Errors
+    /// The disk fails.
+    pub fn write(&self, dir: &Path) -> Result<()> {
+        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
+    }
+
+    /// Returns the open amendment whose id begins with these digits.
+    ///
+    /// # Errors
+    /// There is none, or more than one (exit code 2).
+    pub fn find(&self, digits: &str) -> Result<&OpenAmendment> {
+        let digits = digits.trim().to_lowercase();
+        let fits = |motion: &Motion| !digits.is_empty() && motion.id.to_string().starts_with(&digits);
+        let found: Vec<&OpenAmendment> = self.open.iter().filter(|open| fits(&open.motion)).collect();
+        let passed = self.passed.iter().find(|passed| fits(&passed.motion));
+        let (digits, open) = (printable(&digits), self.open.iter().map(|open| open.motion.id.short()));
+        match (&found[..], passed) {
+            ([one], _) => Ok(one),
+            ([], Some(passed)) => Err(usage(format!(
+                "amendment {digits} has passed in round {}",
+                passed.round
+            ))),
+            _ if self.open.is_empty() => Err(usage(format!("amendment {digits}: this peer knows no open amendment"))),
+            _ => Err(usage(format!(
+                "amendment {digits}: expected the first digits of one open amendment: {}",
+                open.collect::<Vec<_>>().join(", ")
+            ))),
+        }
+    }
+}
+
+/// Returns the key of a setting as people write it.
+pub fn short_key(key: &str) -> &str {
+    key.strip_prefix(IMPLIED).unwrap_or(key)
+}
+
+impl Motion {
+    /// Describes an amendment to the settings `before`.
+    pub fn new(
+        (id, author, reason): (Hash, PeerId, &str),
+        set: &[(String, String)],
+        restore: Option<Restore>,
+        before: &RunConfig,
+    ) -> Self {
+        let change = |(key, new): &(String, String)| SettingChange {
+            key: short_key(key).to_owned(),
+            old: before.value(key).map(|value| value.to_string()),
+            // Only the value is shown, since a comment or a line break in the text could mislead a voter.
+            new: new.parse::<toml::Value>().ok().map(|value| value.to_string()),
+        };
+        Self {
+            id,
+            author,
+            reason: reason.to_owned(),
+            changes: set.iter().map(change).collect(),
+            restore: restore.map(|restore| RestoredModel {
+                round: restore.round.0,
+                model_root: restore.model_root,
+                tokens: restore.tokens,
+            }),
+        }
+    }
+
+    /// One sentence without a full stop for each thing that the amendment does.
+    pub fn effects(&self) -> Vec<String> {
+        let value = |value: &Option<String>| value.as_deref().map_or("none".to_owned(), printable);
+        let changes = self.changes.iter();
+        let changes = changes.map(|one| format!("{} from {} to {}", one.key, value(&one.old), value(&one.new)));
+        let restore = self
+            .restore
+            .map(|old| format!("back to the model after round {}", old.round));
+        restore.into_iter().chain(changes).collect()
+    }
+
+    /// The effects and the reason in one line.
+    pub fn in_words(&self) -> String {
+        format!("{}. Reason: {}", self.effects().join("; "), printable(&self.reason))
+    }
+}
+
+impl OpenAmendment {
+    /// Says how the vote stands, and what the user of the peer in `dir` can do. `now` is in Unix seconds.
+    pub fn standing(&self, dir: &Path, now: f64) -> String {
+        let command = |word: &str| format!("murmur vote {} {word} --dir {}", self.motion.id.short(), quoted(dir));
+        let own = match (self.vote, &self.refusal, self.votes_at) {
+            (Some(true), ..) => "This peer has voted yes.".to_owned(),
+            (Some(false), ..) => "This peer has voted no.".to_owned(),
+            (None, Some(refusal), _) => format!("This peer cannot vote yes: {}.", printable(refusal)),
+            (None, None, Some(at)) if at > now => {
+                format!(
+                    "This peer votes yes in {}. To object: {}",
+                    time(at - now),
+                    command("no")
+                )
+            }
+            (None, None, Some(_)) => "This peer votes yes as soon as it is ready for the change.".to_owned(),
+            (None, None, None) => format!("To vote: {} (or no)", command("yes")),
+        };
+        let [yes, no, needed] = [self.yes, self.no, self.needed].map(|share| 100.0 * share);
+        format!("{yes:.0}% yes and {no:.0}% no; it needs more than {needed:.0}%. {own}")
+    }
+}
+
+/// A line of `events.jsonl` about an amendment.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "ev")]
+#[non_exhaustive]
+pub enum AmendmentEvent {
+    /// This peer has learned of an amendment.
+    #[serde(rename = "amendment_opened")]
+    Opened(Motion),
+    /// This peer will follow the stewards at `votes_at` (Unix seconds), unless its user objects.
+    #[serde(rename = "amendment_followed")]
+    Followed { id: Hash, votes_at: f64 },
+    #[serde(rename = "amendment_voted")]
+    Voted { id: Hash, yes: bool },
+    /// This peer is not ready for the change, and does not vote yes.
+    #[serde(rename = "amendment_refused")]
+    Refused { id: Hash, reason: String },
+    #[serde(rename = "amendment_passed")]
+    Passed(PassedAmendment),
+    /// The amendment has expired, another has passed or displaced it, or this peer has left the branch that passed it.
+    #[serde(rename = "amendment_closed")]
+    Closed { id: Hash },
+}
+
+impl AmendmentEvent {
+    /// Describes the event for the user of the peer in `dir`. `now` is in Unix seconds.
+    pub fn in_words(&self, dir: &Path, now: f64) -> String {
+        match self {
+            Self::Opened(motion) => {
+                let (id, author) = (motion.id.short(), motion.author.short());
+                format!("{author} proposes amendment {id}: {}", motion.in_words())
+            }
+            Self::Followed { id, votes_at } => format!(
+                "this peer follows the stewards and votes for amendment {id} in {}. To object: murmur vote {id} no --dir {}",
+                time((votes_at - now).max(0.0)),
+                quoted(dir),
+                id = id.short()
+            ),
+            Self::Voted { id, yes: true } => format!("this peer has voted for amendment {}", id.short()),
+            Self::Voted { id, yes: false } => format!("this peer has voted against amendment {}", id.short()),
+            Self::Refused { id, reason } => {
+                format!(
+                    "this peer cannot vote for amendment {}: {}",
+                    id.short(),
+                    printable(reason)
+                )
+            }
+            Self::Passed(PassedAmendment { motion, round }) => {
+                let (id, effects) = (motion.id.short(), motion.effects().join("; "));
+                format!("amendment {id} has passed in round {round}: {effects}")
+            }
+            Self::Closed { id } => format!("amendment {} is closed, and has no effect", id.short()),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The folder `outbox` of a peer's directory, through which `murmur propose` and `murmur vote` reach the peer. Its
+//! files stay after they were sent, so that a restarted peer sends them again, and never votes both ways.
+//!
+//! | file | content |
+//! |---|---|
+//! | `ID.amendment` | a signed amendment |
+//! | `ID.SIGNER.ballot` | a signed ballot |
+//! | `ID.yes` | nothing: the user wants a yes, which the peer signs once it is ready for the change |
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use coordinatorless::chain::amendments::Ballot;
+use coordinatorless::types::{Hash, PeerId, RunId};
+use coordinatorless::wire::{Keys, Scheme, Signed};
+
+use crate::peer_dir::write_whole;
+
+/// Files of this age are deleted unless their amendment is open.
+const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
+
+pub struct Outbox(PathBuf);
+
+impl Outbox {
+    pub fn of(dir: &Path) -> Self {
+        Self(dir.join("outbox"))
+    }
+
+    /// # Errors
+    /// The disk fails.
+    pub fn propose(&self, id: Hash, message: &Signed) -> Result<()> {
+        self.write(&format!("{id}.amendment"), &message.to_frame())
+    }
+
+    /// Removes an amendment that the peer has not taken.
+    pub fn withdraw(&self, id: Hash) {
+        let _absent = fs::remove_file(self.0.join(format!("{id}.amendment")));
+    }
+
+    /// Asks the peer to vote yes.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn wish(&self, id: Hash) -> Result<()> {
+        self.write(&format!("{id}.yes"), &[])
+    }
+
+    pub fn has_wish(&self, id: Hash) -> bool {
+        self.0.join(format!("{id}.yes")).exists()
+    }
+
+    /// Signs a ballot, unless these keys have voted on the amendment here. Returns whether their ballot says yes.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn cast(&self, run: RunId, ballot: Ballot, keys: &Keys) -> Result<bool> {
+        fs::create_dir_all(&self.0).with_context(|| format!("cannot create {}", self.0.display()))?;
+        // The peer and its user may vote at the same moment.
+        let folder = fs::File::open(&self.0)?;
+        folder.lock()?;
+        if let Some(yes) = self.vote(ballot.amendment, keys.id()) {
+            return Ok(yes);
+        }
+        let name = format!("{}.{}.ballot", ballot.amendment, keys.id());
+        self.write(&name, &ballot.sign(run, keys).to_frame())?;
+        Ok(ballot.yes)
+    }
+
+    /// Returns whether the ballot of `signer` says yes, if there is one.
+    pub fn vote(&self, id: Hash, signer: PeerId) -> Option<bool> {
+        let message = read(&self.0.join(format!("{id}.{signer}.ballot")))?;
+        Some(Ballot::of(&message)?.yes)
+    }
+
+    /// Returns the amendments that have not passed, and then the ballots on `open` ones. Deletes old files.
+    pub fn messages(&self, open: &[Hash], passed: &[Hash]) -> Vec<Signed> {
+        let (mut amendments, mut ballots) = (Vec::new(), Vec::new());
+        for file in fs::read_dir(&self.0).into_iter().flatten().flatten() {
+            let name = file.file_name().into_string().unwrap_or_default();
+            let Some(id) = name.split('.').next().and_then(Hash::from_hex) else {
+                continue;
+            };
+            let age = file.metadata().and_then(|meta| meta.modified()).map(|at| at.elapsed());
+            if !open.contains(&id) && matches!(age, Ok(Ok(age)) if age > MAX_AGE) {
+                let _next_time = fs::remove_file(file.path());
+            } else if name.ends_with(".amendment") && !passed.contains(&id) {
+                amendments.extend(read(&file.path()));
+            } else if name.ends_with(".ballot") && open.contains(&id) {
+                ballots.extend(read(&file.path()));
+            }
+        }
+        [amendments, ballots].concat()
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        fs::create_dir_all(&self.0).with_context(|| format!("cannot create {}", self.0.display()))?;
+        write_whole(&self.0.join(name), bytes)
+    }
+}
+
+fn read(file: &Path) -> Option<Signed> {
+    Signed::from_frame(&fs::read(file).ok()?, Scheme::Ed25519).ok()
+}
