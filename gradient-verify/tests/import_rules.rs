@@ -90,6 +90,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "passes",
             "health",
             "end",
+            "amendments",
+            "outbox",
             "events",
             "news",
             "commands::status",
