@@ -11,6 +11,7 @@ mod check;
 mod conditions;
 mod fault;
 mod scenario;
+mod script;
 mod shrink;
 mod world;
 
@@ -19,6 +20,7 @@ pub use check::{Invariant, Violation};
 pub use conditions::{Conditions, Lines};
 pub use fault::{Chaos, Fault, FaultKind};
 pub use scenario::{Link, Scenario, ScenarioError};
+pub use script::{Planned, Script};
 pub use shrink::{shrink, shrink_under};
 
 use std::sync::atomic::{AtomicU64, Ordering};

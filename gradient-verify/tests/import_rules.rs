@@ -123,6 +123,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "commands::eval",
             "commands::doctor",
             "commands::shell",
+            "commands::vote",
+            "commands::propose",
             "demo",
             "commands",
         ],

@@ -7,8 +7,10 @@ mod doctor;
 pub mod eval;
 pub mod generate;
 pub mod member;
+mod propose;
 mod questions;
 mod shell;
+mod vote;
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -83,9 +85,46 @@ pub enum Command {
     Man(shell::ManArgs),
 }
 
+/// The commands with which members steer their run.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum Steer {
+    /// Proposes to change settings of the run, to pause or end it, or to go back to an earlier model.
+    ///
+    /// The amendment passes when members with more than 2/3 of the votes say yes. The peer must be running.
+    #[command(
+        after_help = "Example:\n  murmur propose --restore 4096 --set training.optimizer.lr=0.002 --reason \"loss spike\"\n  murmur propose --set paused=true --reason \"the loss rises\" --yes"
+    )]
+    Propose(propose::ProposeArgs),
+    /// Votes for or against an amendment. The peer must be running.
+    #[command(after_help = "Example:\n  murmur vote 3fa9 no --dir ~/murmur")]
+    Vote(vote::VoteArgs),
+}
+
+/// Every command of the program.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+#[allow(clippy::large_enum_variant)] // a process has one
+pub enum AnyCommand {
+    #[command(flatten)]
+    Main(Command),
+    #[command(flatten)]
+    Steer(Steer),
+}
+
+impl AnyCommand {
+    pub fn run(self) -> Result<()> {
+        match self {
+            Self::Main(command) => run(command),
+            Self::Steer(Steer::Propose(args)) => propose::run(&args),
+            Self::Steer(Steer::Vote(args)) => vote::run(&args),
+        }
+    }
+}
+
 /// Defines the program with all commands.
 fn program() -> clap::Command {
-    Command::augment_subcommands(observer::commands::program())
+    AnyCommand::augment_subcommands(observer::commands::program())
 }
 
 pub fn run(command: Command) -> Result<()> {

@@ -1,12 +1,12 @@
 //! The program `murmur-compute`: the whole of Murmur, with libtorch. Users start `murmur`, which becomes this program when it is needed.
 
-use murmur::commands;
+use murmur::commands::AnyCommand;
 use observer::output;
 
 fn main() -> ! {
     observer::commands::lab::hand_over(&std::env::args_os().skip(1).collect::<Vec<_>>());
     let (command, log) = observer::commands::parse(std::env::args_os());
-    let code = output::run(&log, || commands::run(command));
+    let code = output::run(&log, || AnyCommand::run(command));
     output::exit(code)
 }
 

@@ -8,6 +8,7 @@ pub mod cheat;
 pub mod losses;
 pub mod plot;
 mod report;
+mod rescue;
 mod script;
 pub mod summary;
 pub mod swarm;
@@ -31,6 +32,9 @@ pub struct DemoArgs {
     script: ScriptArgs,
     #[command(flatten)]
     swarm: SwarmArgs,
+    /// Show another story: the members ruin their model by vote, go back to an earlier one, add a text, and end the run.
+    #[arg(long, conflicts_with_all = ["rounds", "kill", "cheat"])]
+    rescue: bool,
     /// Print the report as one JSON object, and the progress on stderr.
     #[arg(long)]
     json: bool,
@@ -69,6 +73,9 @@ pub fn run_peer(args: &PeerArgs) -> Result<()> {
 
 pub fn run(args: &DemoArgs) -> Result<()> {
     let progress = Progress::new(args.json);
+    if args.rescue {
+        return rescue::run(&args.swarm, &progress, args.json);
+    }
     let mut swarm = swarm::prepare(&args.swarm, &progress)?;
     let outcome = script::run(&args.script, &mut swarm, &progress);
     let stubborn = swarm::stop(&mut swarm.peers, script::PATIENCE);

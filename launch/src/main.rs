@@ -11,7 +11,7 @@ use clap::Subcommand;
 use observer::output;
 
 /// The commands of `murmur-compute`, for `murmur --help`. `tests/cli.rs` compares the lists of both programs.
-const COMPUTING: [(&str, &str); 12] = [
+const COMPUTING: [(&str, &str); 14] = [
     (
         "demo",
         "Shows a whole run on this machine: peers train together, one is killed and restarted, one joins late",
@@ -45,6 +45,11 @@ const COMPUTING: [(&str, &str); 12] = [
         "Prints a script that completes commands and options in your shell",
     ),
     ("man", "Prints the manual page of murmur, or of one command"),
+    (
+        "propose",
+        "Proposes to change settings of the run, to pause or end it, or to go back to an earlier model",
+    ),
+    ("vote", "Votes for or against an amendment. The peer must be running"),
 ];
 /// Number of commands in [`COMPUTING`] that `murmur --help` lists first. Then come the commands that this program runs
 /// itself, then the rest of [`COMPUTING`].

@@ -26,7 +26,9 @@ pub(crate) mod network;
 pub(crate) mod place;
 mod placed;
 mod reporter;
+pub mod settings;
 pub mod speed_test;
+pub(crate) mod steering;
 pub mod text;
 mod threads;
 pub(crate) mod training;
@@ -37,8 +39,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow};
+use coordinatorless::chain::ChainState;
+use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Command, Node, NodeConfig, Stop, TrainerHandle, run_streaming};
+use coordinatorless::node::{Command, Node, NodeConfig, Steering, Stop, TrainerHandle, run_steered};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
@@ -54,6 +58,7 @@ use trainer::codec::Codec;
 use self::context::RunContext;
 use self::contributions::Contributions;
 use self::reporter::{ASK_THE_OTHERS, Reporter};
+use self::steering::Voter;
 use self::text::Sources;
 use self::threads::{Channels, Threads};
 use crate::device::threads;
@@ -174,14 +179,31 @@ async fn take_part(start: Start) -> Result<()> {
     );
     // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
     let (runtime, last_status) = (tokio::runtime::Handle::current(), status.clone());
-    let reporting = tokio::task::spawn_blocking(move || runtime.block_on(reporter.run(notices, evals, status, stage)));
+    let (amendments_sender, amendments) = mpsc::channel(4096);
+    let reports = reporter.run(notices, (evals, amendments), status, stage);
+    let reporting = tokio::task::spawn_blocking(move || runtime.block_on(reports));
+
+    // The voter takes this peer's part in amendments.
+    let (store, steering) = (Arc::new(store), Steering::new(context.charters().clone()));
+    let voter = Voter::new(steering::Setup {
+        context: context.clone(),
+        dir: dir.clone(),
+        keys: keys.clone(),
+        store: store.clone(),
+        net: net.clone(),
+        steering: steering.clone(),
+        follows: dir.follows()?,
+        events: amendments_sender,
+    });
+    let (runtime, votes) = (tokio::runtime::Handle::current(), voter.run(last_status.clone()));
+    tokio::task::spawn_blocking(move || runtime.block_on(votes));
 
     // The node takes part in the run until the user, the last round or the run's end stops it.
     let is_leaving = Arc::new(AtomicBool::new(false));
     let listening = tokio::spawn(leave_on_signal(commands_sender, is_leaving.clone()));
     let mut node = Node {
         config: node_config(&context, &dir, &keys, local, options.last_round),
-        store: Arc::new(store),
+        store,
         net,
         events,
         trainer: TrainerHandle {
@@ -198,7 +220,7 @@ async fn take_part(start: Start) -> Result<()> {
     if let Some(change) = options.change {
         node = change(node)?;
     }
-    let outcome = run_streaming(node).await;
+    let outcome = run_steered(node, steering).await;
 
     // The node has closed its channels, so the threads save the model and end, and the reporter ends too.
     listening.abort();
@@ -209,11 +231,16 @@ async fn take_part(start: Start) -> Result<()> {
         .as_ref()
         .and_then(|last| RunEnded::of(&last.chain, &config, &keys.id(), last.model));
     // Without a signal, its last round or the end, only a lack of members stops the node of an idle run.
-    let trained = last.as_ref().and_then(|last| last.chain.idle_after(&config));
+    let complete = last.as_ref().filter(|last| last.chain.is_trained(&config));
+    let trained = complete.and_then(|last| last.chain.idle_after(&config));
     let stays = |trained: Round| options.last_round.is_none_or(|last| last > trained.0);
     let is_stranded = trained.is_some_and(stays) && end.is_none() && !is_leaving.load(Ordering::Relaxed);
     let outcome = computed
         .and(outcome.map_err(Into::into))
+        .and_then(|()| {
+            last.as_ref()
+                .map_or(Ok(()), |last| must_know_protocol(&last.chain, &config))
+        })
         .and_then(|()| match is_stranded {
             true => Err(anyhow!(
                 "training is complete, but too few members have answered to make the points final. {ASK_THE_OTHERS}"
@@ -231,6 +258,16 @@ async fn take_part(start: Start) -> Result<()> {
     };
     log.write(Event::Stopped { reason })?;
     outcome
+}
+
+/// # Errors
+/// An amendment has moved the run to a protocol that this program does not know.
+fn must_know_protocol(chain: &ChainState, first: &RunConfig) -> Result<()> {
+    match chain.protocol(first) {
+        found if found > PROTOCOL => Err(anyhow!(ConfigError::Protocol { found }))
+            .context("this peer stops, and keeps its points; after the update, start it again with `murmur join`"),
+        _ => Ok(()),
+    }
 }
 
 fn node_config(

@@ -36,6 +36,7 @@ pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
+pub(crate) use self::written::typed_value;
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, stored_tables, trainer_of};
 
 /// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
+use coordinatorless::config::steering::STEERING;
 use coordinatorless::config::{END_TOKENS, RunConfig};
 use coordinatorless::released::fill_absent;
 use coordinatorless::types::{Hash, MAX_STEPS};
@@ -20,6 +21,7 @@ pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
     let model = model_of(&config.model)?;
     let mut training = fill_absent("training", &config.training);
     training.remove(END_TOKENS);
+    training.remove(STEERING);
     let sketched = training.remove(SKETCHED_STEPS);
     let training: TrainingConfig = training.try_into().map_err(|error| unknown("training", &error))?;
     // The optimizer's state would lie where auditors look for the sketches.

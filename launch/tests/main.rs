@@ -22,6 +22,7 @@ mod released;
 mod resume;
 mod slow_exchange;
 mod slow_links;
+mod steering;
 mod stop;
 mod surface;
 mod survivors;

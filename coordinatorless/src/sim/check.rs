@@ -1,5 +1,7 @@
 //! The invariants that must hold after every step, whatever the faults.
 
+mod steering;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::chain::ChainState;
@@ -69,8 +71,24 @@ const ALL: [&str; 13] = [
 const IDLE_UNPAID: &str = "idle rounds pay only for audits";
 const ALL_STATED: &str = "the last statement has all proven points";
 const ONE_END: &str = "a run ends with one list of final points";
-/// The invariants of a run that ends. Other runs' reports leave them out.
-const OF_THE_END: [&str; 3] = [IDLE_UNPAID, ALL_STATED, ONE_END];
+const ENOUGH_WEIGHT: &str = "no amendment passes without its share of the weight";
+const CONSENT: &str = "a peer votes yes only for its user, or after most of its stewards";
+const AUDIT_SETTINGS: &str = "an audit uses the settings of the audited round";
+const POINTS_STAY: &str = "amendments and rollbacks take no points";
+const RESTORED: &str = "a rollback gives the earlier model and empty accumulators";
+const AMENDED_AS_PLANNED: &str = "amendments pass or fail as the scenario plans";
+/// The invariants of a run that ends or is amended. Other runs' reports leave them out.
+const OF_SOME_RUNS: [&str; 9] = [
+    IDLE_UNPAID,
+    ALL_STATED,
+    ONE_END,
+    ENOUGH_WEIGHT,
+    CONSENT,
+    AUDIT_SETTINGS,
+    POINTS_STAY,
+    RESTORED,
+    AMENDED_AS_PLANNED,
+];
 
 /// The work of a peer that can reach most others again must count within this many rounds.
 const SOON: u64 = 10;
@@ -139,8 +157,8 @@ impl Checker {
             checks: self.checks.get(name).copied().unwrap_or(0),
             violations: self.violations.iter().filter(|one| one.invariant == name).count(),
         };
-        let of_the_end = OF_THE_END.into_iter().filter(|name| self.checks.contains_key(name));
-        ALL.into_iter().chain(of_the_end).map(of).collect()
+        let further = OF_SOME_RUNS.into_iter().filter(|name| self.checks.contains_key(name));
+        ALL.into_iter().chain(further).map(of).collect()
     }
 
     /// Checks a message that an honest peer signed and sends. `logged` is the number of entries in the peer's log;
@@ -324,13 +342,14 @@ impl Checker {
         self.add_violation(CHAIN_KEPT, round.0, vec![peer], warning.to_owned());
     }
 
-    /// Checks that every assigned batch was counted once, dropped, or waits to be assigned again.
+    /// Checks that every assigned batch was counted once, dropped, or waits to be assigned again. A rollback gives up
+    /// the waiting ones, so `records` begin after the last, when the stream was at `first_batch`.
     pub fn check_batches(
         &mut self,
         peer: usize,
         chain: &ChainState,
         records: &BTreeMap<Round, std::sync::Arc<CertifiedRecord>>,
-        batch: u64,
+        (first_batch, batch): (BatchIndex, u64),
     ) {
         self.count(COUNTED_ONCE);
         let counted: u64 = records
@@ -344,7 +363,7 @@ impl Checker {
             .map(|range| range.len)
             .sum();
         let waiting: u64 = chain.agreed.retry_queue.iter().map(|range| range.len).sum();
-        if counted + retired + waiting != chain.agreed.next_batch {
+        if first_batch + counted + retired + waiting != chain.agreed.next_batch {
             let trace = format!(
                 "handed out {}, counted {counted}, retired {retired}, waiting {waiting}",
                 chain.agreed.next_batch
@@ -353,7 +372,7 @@ impl Checker {
         }
     }
 
-    /// Checks a record after the last training, with the states before and after it (R31).
+    /// Checks a record of a pause or after the last training, with the states before and after it (R31).
     pub fn check_ending(
         &mut self,
         peer: usize,
@@ -362,7 +381,7 @@ impl Checker {
         record: &Record,
         after: &ChainState,
     ) {
-        if config.end_tokens().is_none_or(|end| before.agreed.tokens < end) {
+        if !before.is_paused() && before.end_tokens(config).is_none_or(|end| before.model_tokens() < end) {
             return;
         }
         let round = record.slot.round.0;
@@ -373,7 +392,8 @@ impl Checker {
         };
         let is_paid = after.ledger.issued > before.ledger.issued;
         let has_audits = !record.verdicts.is_empty() || !before.agreed.disputes.is_empty();
-        if trained(before) != trained(after) || (is_paid && !has_audits) || !after.agreed.speed_tests.is_empty() {
+        let has_speed_tests = after.is_idle(config) && !after.agreed.speed_tests.is_empty();
+        if trained(before) != trained(after) || (is_paid && !has_audits) || has_speed_tests {
             let trace = format!(
                 "tokens, batches and paid rounds: {:?}, then {:?}",
                 trained(before),

@@ -1,8 +1,9 @@
-//! The settings of a scenario's file beside the [`Scenario`]: the run's protocol and end, and the peers' lines.
+//! The settings of a scenario's file beside the [`Scenario`]: the run's protocol, end and amendments, and the peers' lines.
 
 use serde::{Deserialize, Serialize};
 
 use super::scenario::{Scenario, ScenarioError};
+use super::script::Script;
 use crate::config::{OLDEST_PROTOCOL, is_continued};
 
 /// The conditions under which a scenario runs.
@@ -18,6 +19,8 @@ pub struct Conditions {
     /// Without lines, each transfer has `link.bandwidth` for itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lines: Option<Lines>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub steering: Option<Script>,
 }
 
 /// Each peer's line to the internet, which all its transfers and messages share.
@@ -41,6 +44,7 @@ impl Default for Conditions {
             protocol: OLDEST_PROTOCOL,
             end_tokens: None,
             lines: None,
+            steering: None,
         }
     }
 }
@@ -64,7 +68,7 @@ impl Conditions {
     /// # Errors
     /// A key is unknown, or a value is out of bounds.
     pub fn take(file: &mut toml::Table) -> Result<Self, ScenarioError> {
-        let own = ["protocol", "end_tokens", "lines"]
+        let own = ["protocol", "end_tokens", "lines", "steering"]
             .into_iter()
             .filter_map(|key| file.remove_entry(key));
         let conditions: Self = own.collect::<toml::Table>().try_into()?;
@@ -78,6 +82,13 @@ impl Conditions {
             .filter(|end| *end == 0 || conditions.protocol < 16)
         {
             return refuse("end_tokens", end.to_string(), "at least 1, with protocol = 16 or later");
+        }
+        if let Some(script) = &conditions.steering
+            && (conditions.protocol < 16 || !script.is_valid())
+        {
+            let expected =
+                "protocol = 16 or later, at most 16 stewards, no more votes of stewards, and no negative time";
+            return refuse("steering", format!("{script:?}"), expected);
         }
         if let Some(lines) = &conditions.lines {
             let mut rates = [&lines.up_mbit, &lines.down_mbit].into_iter().chain(&lines.rates);

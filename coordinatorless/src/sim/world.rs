@@ -13,6 +13,7 @@
 //! | `faults` | faults of peers and links |
 //! | `duplicates` | two processes with one key |
 //! | `liars` | peers that attack the run |
+//! | `users` | amendments and votes |
 //! | `liveness` | measures how soon peers notice a crash |
 
 mod duplicates;
@@ -25,6 +26,7 @@ mod liveness;
 mod processes;
 mod speed_tests;
 mod transfers;
+mod users;
 mod work;
 
 use std::cmp::Reverse;
@@ -38,6 +40,7 @@ use self::faults::ActiveFaults;
 use self::liars::AllLiars;
 use self::lines::Traffic;
 use self::liveness::Liveness;
+use self::users::Users;
 use self::work::TraceQuery;
 use super::check::{Checker, Invariant, Violation};
 use super::conditions::Conditions;
@@ -47,6 +50,7 @@ use crate::chain::audits::AuditTask;
 use crate::chain::speed_tests::Key;
 use crate::chain::trace_proof::{OpeningWindow, Traces};
 use crate::chain::{ChainState, StateCache};
+use crate::config::steering::STEERING;
 use crate::config::{END_TOKENS, RunConfig};
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
@@ -187,6 +191,8 @@ enum Item {
     MeasureLiveness,
     /// The transfers on shared lines move on.
     Flow,
+    /// The users propose and vote.
+    Steer,
     Exit {
         peer: usize,
         life: u32,
@@ -220,6 +226,7 @@ pub(super) struct World {
     /// The number of peers that lost power and have not restarted yet.
     without_power: usize,
     liars: AllLiars,
+    users: Users,
     /// For each peer whose directory was copied, the index of the second process with its key.
     duplicates: BTreeMap<usize, usize>,
     /// For each reason, the number of encoded messages from liars that the decoder refused.
@@ -248,13 +255,19 @@ impl World {
 
     pub fn under(conditions: &Conditions, scenario: &Scenario) -> Self {
         let scenario = &scenario.expanded();
+        let script = conditions.steering.clone().unwrap_or_default();
+        let stewards: Vec<Keys> = (0..script.stewards).map(|at| scenario.keys(usize::MAX - at)).collect();
+        let steering = conditions.steering.as_ref().map(|_| {
+            let ids: Vec<String> = stewards.iter().map(|keys| keys.id().to_string()).collect();
+            (
+                STEERING.to_owned(),
+                toml::Table::from_iter([("stewards".to_owned(), ids.into())]).into(),
+            )
+        });
+        let end = conditions.end_tokens.map(|end| (END_TOKENS.to_owned(), end.into()));
         let config = Arc::new(RunConfig {
             protocol: conditions.protocol,
-            training: conditions
-                .end_tokens
-                .map(|end| (END_TOKENS.to_owned(), end.into()))
-                .into_iter()
-                .collect(),
+            training: end.into_iter().chain(steering).collect(),
             ..scenario.config()
         });
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();
@@ -286,6 +299,7 @@ impl World {
             peers,
             checker: Checker::default(),
             liars: AllLiars::new(scenario),
+            users: Users::new(script, stewards),
             duplicates: BTreeMap::new(),
             refused: BTreeMap::new(),
             noticed: BTreeMap::new(),
@@ -315,6 +329,9 @@ impl World {
         }
         if world.traffic.is_some() {
             world.push(1, Item::Flow);
+        }
+        if conditions.steering.is_some() {
+            world.push(1, Item::Steer);
         }
         world
     }
@@ -372,12 +389,20 @@ impl World {
                 } else {
                     self.scenario.rounds
                 };
-                match self.config.end_tokens() {
+                match state.chain().end_tokens(&self.config) {
                     Some(_) => self.checker.check_ended(at, round, self.is_there(at)),
                     None => self.checker.check_progress(at, round, goal),
                 }
+                if !self.users.script.amendments.is_empty() {
+                    self.checker.check_planned(at, round, self.unexpected_amendment(at));
+                }
                 if peer.disk.records.len() as u64 == round.0 {
-                    self.checker.check_batches(at, state.chain(), &peer.disk.records, batch);
+                    let mut records = peer.disk.records.clone();
+                    let restored = records.iter().rfind(|(_, one)| one.record.restore().is_some());
+                    let from = restored.map_or(Round(0), |(round, _)| *round);
+                    let first = peer.disk.states.get(&from).map_or(0, |state| state.agreed.next_batch);
+                    let since = records.split_off(&from.next());
+                    self.checker.check_batches(at, state.chain(), &since, (first, batch));
                 }
             }
         }
@@ -416,7 +441,11 @@ impl World {
             return true;
         }
         let mut honest = (0..self.peers.len()).filter(|at| !self.is_faulty(*at));
-        self.faults_left == 0 && self.without_power == 0 && honest.all(|at| self.is_there(at))
+        let is_amended = |at: usize| self.checker.too_many_liars || self.unexpected_amendment(at).is_none();
+        self.faults_left == 0
+            && self.without_power == 0
+            && honest.all(|at| self.is_there(at) && is_amended(at))
+            && self.are_all_updated()
     }
 
     /// Whether a peer is down, has reached the last round, or would stop because its run ends. A contested end counts
@@ -426,7 +455,7 @@ impl World {
             return true;
         };
         let (chain, config) = (state.chain(), &self.config);
-        if config.end_tokens().is_none() {
+        if chain.end_tokens(config).is_none() {
             return chain.agreed.round.0 >= self.scenario.rounds;
         }
         let mut others = (0..self.peers.len())
@@ -501,6 +530,7 @@ impl World {
             Item::Fault(at) => self.fault(at),
             Item::PowerOn(peer) => self.power_on(peer),
             Item::Flow => self.flow(),
+            Item::Steer => self.steer(),
             Item::MeasureLiveness => self.measure_liveness(),
             Item::Exit { peer, life } if self.peers[peer].life == life => {
                 match self.peers[peer].state.as_ref().is_some_and(State::is_handing_over) {

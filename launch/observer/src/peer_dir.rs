@@ -52,6 +52,29 @@ pub const UNFINISHED: &str = "murmur-new-unfinished";
 /// The key of [`PeerDir::public_address`] in `peer.toml`.
 const PUBLIC_ADDRESS: &str = "public_address";
 
+/// The key of [`PeerDir::follows`] in `peer.toml`.
+const FOLLOW: &str = "follow";
+
+/// The keys whose votes a peer follows. `None`: the run's stewards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Follow(Option<Vec<PeerId>>);
+
+impl std::str::FromStr for Follow {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let ids = text.split(',').map(|id| PeerId::from_hex(id.trim()));
+        match text.trim() {
+            "stewards" => Ok(Self(None)),
+            "none" => Ok(Self(Some(Vec::new()))),
+            _ => match ids.collect::<Option<std::collections::BTreeSet<_>>>() {
+                Some(ids) => Ok(Self(Some(ids.into_iter().collect()))),
+                None => Err("expected stewards, none, or ids of 64 hexadecimal digits with commas between them"),
+            },
+        }
+    }
+}
+
 /// Default limit for the text that a peer has downloaded and keeps, in bytes.
 const DATA_CACHE: u64 = 10_000_000_000;
 
@@ -427,7 +450,7 @@ impl PeerDir {
         let (path, mut unknown) = (self.0.join("peer.toml"), Vec::new());
         let file = serde_ignored::deserialize(self.peer_table()?, |key| unknown.push(printable(&key.to_string())));
         let file = file.map_err(|error| usage(format!("{}: {}", path.display(), error.message())))?;
-        unknown.retain(|key| key != PUBLIC_ADDRESS);
+        unknown.retain(|key| key != PUBLIC_ADDRESS && key != FOLLOW);
         if !unknown.is_empty() {
             WARNED.call_once(|| {
                 tracing::warn!(
@@ -460,6 +483,29 @@ impl PeerDir {
         let mut stored = self.peer_table()?;
         stored.remove(PUBLIC_ADDRESS);
         stored.extend(address.map(|address| (PUBLIC_ADDRESS.to_owned(), address.to_string().into())));
+        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
+    }
+
+    /// Returns the keys whose votes this peer follows; `None` for the run's stewards.
+    ///
+    /// # Errors
+    /// `peer.toml` cannot be read (exit code 2).
+    pub fn follows(&self) -> Result<Option<Vec<PeerId>>> {
+        let found = self.peer_table()?.remove(FOLLOW).map(toml::Value::try_into).transpose();
+        let path = self.0.join("peer.toml");
+        found.map_err(|_| usage(format!("{}: expected {FOLLOW} = [\"ID\", …]", path.display())))
+    }
+
+    /// Writes or removes `follow` in `peer.toml`.
+    ///
+    /// # Errors
+    /// The file cannot be read (exit code 2), or the disk fails.
+    pub fn write_follows(&self, Follow(ids): &Follow) -> Result<()> {
+        let mut stored = self.peer_table()?;
+        stored.remove(FOLLOW);
+        if let Some(ids) = ids {
+            stored.insert(FOLLOW.to_owned(), toml::Value::try_from(ids)?);
+        }
         write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
     }
 

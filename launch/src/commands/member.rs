@@ -22,7 +22,7 @@ use coordinatorless::wire::Keys;
 use observer::end::RunEnded;
 use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
-use observer::peer_dir::{PeerDir, PeerFile, free_disk, is_in_use, write_whole};
+use observer::peer_dir::{Follow, PeerDir, PeerFile, free_disk, is_in_use, write_whole};
 
 pub use self::create::{create, create_telling};
 use crate::device::{devices, threads};
@@ -197,6 +197,9 @@ struct NetworkOptions {
     /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…), on any chain, so name one whose key you hold, not a contract wallet or an exchange; by default they pay to one whose key `murmur payout key` prints.
     #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
     payout_address: Option<String>,
+    /// Vote for the amendments that more than half of these keys vote for, after a time to object: stewards (those of the run), none, or ids of members [default: stewards].
+    #[arg(long, env = "MURMUR_FOLLOW", value_name = "stewards|none|ID,ID")]
+    follow: Option<Follow>,
 }
 
 /// The value of `--public-address`.
@@ -237,8 +240,12 @@ impl PeerOptions {
         file
     }
 
-    /// Stores `--public-address`, which is no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    /// Stores `--public-address` and `--follow`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
     fn remember_address(&self, dir: &PeerDir) -> Result<()> {
+        if let Some(follow) = self.network.follow.as_ref().filter(|_| !is_in_use(dir.path())) {
+            dir.create()?;
+            dir.write_follows(follow)?;
+        }
         match self.network.public_address {
             Some(PublicAddress(address)) if !is_in_use(dir.path()) => {
                 dir.create()?;

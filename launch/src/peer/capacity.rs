@@ -10,6 +10,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
+use coordinatorless::node::max_old_snapshots;
 use datasets::Manifest;
 use observer::output::{Bytes, usage};
 use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, free_disk};
@@ -59,7 +60,8 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     let agreed = agreed_layout(&model, &training).total as u64;
     let kept = (Layout::trained(&model, &training).total + training.carried(&model)) as u64;
     let start = start_root(config)?.map_or(0, |_| model.param_count() as u64);
-    let models = 4 * (agreed * MODELS + start);
+    let old = max_old_snapshots(4 * agreed) * u64::from(config.has_amendments());
+    let models = 4 * (agreed * (MODELS + old) + start);
     let rounds = kept_accumulators(config) as u64;
     let accumulators = match samples_accumulators(&model, &training)? {
         true => kept
@@ -126,6 +128,28 @@ pub fn must_fit_in_memory(config: &RunConfig, local: &PeerFile) -> Result<()> {
             None => error,
         },
     )
+}
+
+/// Checks that a running peer has room for contributions that are `bytes` longer in each round.
+///
+/// # Errors
+/// The memory or the disk is too small (exit code 2).
+pub fn must_fit_more(config: &RunConfig, bytes: u64, dir: &PeerDir, limit: Option<Bytes>) -> Result<()> {
+    if let Some(free) = memory::free().filter(|free| free.bytes < bytes) {
+        return Err(usage(format!(
+            "the longer updates need {} more memory, and this machine has {} to spare",
+            Bytes(bytes),
+            Bytes(free.bytes)
+        )));
+    }
+    let stored = bytes.saturating_mul(config.storage.snapshot_rounds.saturating_mul(2));
+    if let Some(limit) = limit.filter(|limit| bytes_in(dir.path()).saturating_add(stored) > limit.0) {
+        return Err(usage(format!(
+            "the longer updates need {} more on the disk, which exceeds --max-disk {limit}",
+            Bytes(stored)
+        )));
+    }
+    compare_disk(stored, free_disk(dir.path())?, dir.path())
 }
 
 /// Names settings with which the same model trains within `free` bytes, if there are any.

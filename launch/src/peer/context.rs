@@ -7,8 +7,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::config::{AgreedConfig, RunConfig};
-use coordinatorless::node::{AccumulatorShape, ModelSource, RecordWithShards};
-use coordinatorless::types::{BatchIndex, DataRange, Hash, RunId};
+use coordinatorless::node::{AccumulatorShape, Charters, ModelSource, RecordWithShards};
+use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, Round, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
@@ -21,6 +21,7 @@ use trainer::outer_step::{OuterStep, agreed_layout};
 use trainer::placement::Placement;
 use trainer::sketch::SKETCH_VALUES;
 
+use super::settings::Settings;
 use super::text::Text;
 use crate::model_source;
 use crate::peer_files::{dataset, vocabulary};
@@ -32,11 +33,11 @@ pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShar
 
 /// Everything that follows from the agreed configuration and the data that it names.
 pub struct RunContext {
-    /// The configuration itself.
+    /// The configuration in `run.toml`. [`Self::settings`] gives that of a round, with its amendments.
     pub config: RunConfig,
     /// The model's shape.
     pub model: ModelConfig,
-    /// The training settings.
+    /// The first training settings.
     pub training: TrainingConfig,
     /// The position of each tensor in the trained parameters. In a run with LoRA, these are the adapters.
     pub layout: Layout,
@@ -53,6 +54,7 @@ pub struct RunContext {
     /// The file and the hash (model root) of the model that the run starts from, unless that model is random.
     pub start: Option<(PathBuf, Hash)>,
     run: RunId,
+    charters: Charters,
     order: Order,
     threads: usize,
 }
@@ -77,6 +79,7 @@ impl RunContext {
         let start = start_root(&config)?.map(|root| (dir.start_model(), root));
         Ok(Self {
             run,
+            charters: Charters::default(),
             start,
             layout: Layout::trained(&model, &training),
             agreed: agreed_layout(&model, &training),
@@ -94,6 +97,19 @@ impl RunContext {
     /// Returns the run's id.
     pub fn run(&self) -> RunId {
         self.run
+    }
+
+    /// Returns the amendments from which [`Self::settings`] follow. A node keeps them up to date.
+    pub fn charters(&self) -> &Charters {
+        &self.charters
+    }
+
+    /// Returns the settings of a round.
+    ///
+    /// # Errors
+    /// See [`Settings::of`].
+    pub fn settings(&self, branch: Branch, round: Round) -> Result<Settings> {
+        Settings::of(&self.config, &self.charters.of(branch), round)
     }
 
     /// Returns how many numbers a peer keeps from round to round: its accumulator (what it has learned but not sent
@@ -207,10 +223,17 @@ impl RunContext {
         if contributions.is_empty() {
             return Ok(());
         }
-        let (training, round) = (&self.training, record.slot.round.0);
-        let codec = self.codec.in_round(training, round);
-        OuterStep::new(training, round)
-            .and_then(|step| step.advance(agreed, &*codec, &contributions, training.rule, self.threads))
+        let settings = self.settings(record.slot.branch, record.slot.round)?;
+        OuterStep::new(&settings.training, settings.training_round)
+            .and_then(|step| {
+                step.advance(
+                    agreed,
+                    &settings.codec,
+                    &contributions,
+                    settings.training.rule,
+                    self.threads,
+                )
+            })
             .with_context(failure)
     }
 

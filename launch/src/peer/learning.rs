@@ -3,10 +3,12 @@
 
 use std::path::PathBuf;
 
+use coordinatorless::chain::charter::Charter;
+use coordinatorless::types::Round;
 use observer::health::{Health, State};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde::{Deserialize, Serialize};
-use trainer::config::ScheduleShape;
+use trainer::config::{ScheduleConfig, ScheduleShape};
 
 use super::context::RunContext;
 
@@ -47,6 +49,8 @@ pub struct Learning {
     text_tokens: u64,
     /// Tokens after which the learning rate stays at its lowest. `None` if the rate never falls.
     schedule_tokens: Option<u64>,
+    /// Counted tokens that rollbacks have taken out of the model.
+    discarded_tokens: u64,
     /// The evaluation with the lowest held-out loss, and the last one.
     seen: Option<(Losses, Losses)>,
     /// Evaluations in a row that were well above the best.
@@ -55,14 +59,32 @@ pub struct Learning {
     file: Option<PathBuf>,
 }
 
+fn schedule_tokens(schedule: &ScheduleConfig) -> Option<u64> {
+    (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens)
+}
+
 impl Learning {
     pub fn open(context: &RunContext, dir: &PeerDir) -> Self {
         let (data, schedule) = (&context.config.data, &context.training.schedule);
         Self {
             guess: (context.model.vocab_size as f64).ln(),
             text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
-            schedule_tokens: (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens),
+            schedule_tokens: schedule_tokens(schedule),
             ..Self::remembering(dir.path().join("best-loss.json"))
+        }
+    }
+
+    /// Takes the present schedule. After a rollback, forgets the losses of the discarded models.
+    pub fn follow(&mut self, schedule: &ScheduleConfig, charter: &Charter) {
+        self.schedule_tokens = schedule_tokens(schedule);
+        self.discarded_tokens = charter.discarded_tokens(Round(u64::MAX));
+        let restored = charter.passed().iter().rfind(|one| one.restore.is_some());
+        if self
+            .seen
+            .zip(restored)
+            .is_some_and(|((_, last), restored)| last.round <= restored.round.0)
+        {
+            (self.seen, self.worse) = (None, 0);
         }
     }
 
@@ -105,7 +127,11 @@ impl Learning {
     ///
     /// Only an exploded loss ends the state "healthy": with the other troubles, the run may be as its creator wants it.
     pub fn judge(&self, tokens: u64, health: &mut Health) -> Vec<Trouble> {
-        let troubles = [self.of_loss(), self.of_text(tokens), self.of_schedule(tokens)];
+        let troubles = [
+            self.of_loss(),
+            self.of_text(tokens),
+            self.of_schedule(tokens.saturating_sub(self.discarded_tokens)),
+        ];
         let mut found = Vec::new();
         for (trouble, text) in troubles.into_iter().flatten() {
             if trouble == Trouble::Exploded && health.state == State::Healthy {
@@ -125,7 +151,7 @@ impl Learning {
         let (best, last) = self.seen?;
         if last.held_out.is_nan() || last.held_out > EXPLODED * self.guess {
             let text = format!(
-                "The model's loss has exploded: it is {:.1} on held-out text, and guessing gives {:.1}. The run needs a new start with a lower learning rate.",
+                "The model's loss has exploded: it is {:.1} on held-out text, and guessing gives {:.1}. The run needs a lower learning rate and an earlier model: see `murmur propose --help`.",
                 last.held_out, self.guess
             );
             return Some((Trouble::Exploded, text));

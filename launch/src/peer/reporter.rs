@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
 use coordinatorless::net::{Net, stored_addresses};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::notice::{Missed, Notice};
 use coordinatorless::ticket::{PeerAddr, Ticket};
-use coordinatorless::types::{PeerId, RunId, SignedVerdict};
+use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
+use observer::amendments::AmendmentEvent;
 use observer::events::{Event, EventLog, MemberStatus, OwnStatus, Stage, Status, StatusFile, now};
 use observer::health::{Facts, Health, Reason, State, disk_health, explain_missed};
 use observer::news::event_line;
@@ -80,6 +82,8 @@ pub struct Reporter {
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
     reason: Option<Reason>,
+    /// The last amendment that `learning` and `run_pace` know.
+    amended: Hash,
     learning: Learning,
     run_pace: Pace,
     verdicts: Verdicts,
@@ -110,6 +114,7 @@ impl Reporter {
             has_decided: false,
             missed: 0,
             reason: None,
+            amended: Hash::default(),
             learning: Learning::open(&context, &dir),
             run_pace: Pace::new(&context.config.timing, Instant::now()),
             verdicts: Verdicts::default(),
@@ -144,7 +149,7 @@ impl Reporter {
     pub async fn run(
         mut self,
         mut notices: mpsc::Receiver<Notice>,
-        mut evals: mpsc::Receiver<Evaluation>,
+        (mut evals, mut amendments): (mpsc::Receiver<Evaluation>, mpsc::Receiver<AmendmentEvent>),
         mut status: watch::Receiver<Option<NodeStatus>>,
         stage: watch::Receiver<Option<Stage>>,
     ) -> EventLog {
@@ -170,6 +175,7 @@ impl Reporter {
                         self.write(Event::Sample { round, prompt, text });
                     }
                 }
+                Some(event) = amendments.recv() => self.amendment(&event),
                 Ok(()) = status.changed() => {
                     let node = status.borrow_and_update().clone();
                     if let Some(node) = node && written.elapsed() >= Duration::from_millis(400) {
@@ -208,6 +214,24 @@ impl Reporter {
     fn write(&mut self, event: Event) {
         if let Err(error) = self.log.write(event) {
             tracing::error!("{error:#}");
+        }
+    }
+
+    fn amendment(&mut self, event: &AmendmentEvent) {
+        self.progress.note(&event.in_words(self.dir.path(), now()));
+        if let Err(error) = self.log.write_other(event) {
+            tracing::error!("{error:#}");
+        }
+    }
+
+    /// Lets health follow the settings of the round after `chain`.
+    fn follow_amendments(&mut self, chain: &ChainState) {
+        let last = chain.charter().last_id();
+        if std::mem::replace(&mut self.amended, last) != last
+            && let Ok(settings) = self.context.settings(chain.agreed.branch, chain.agreed.round.next())
+        {
+            self.run_pace.plan(&settings.config.timing);
+            self.learning.follow(&settings.training.schedule, &chain.charter());
         }
     }
 
@@ -358,6 +382,9 @@ impl Reporter {
         let company = &self.company | &others(&mut node.chain.active());
         let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
         self.run_pace.observe(signs, moment);
+        if let Some(health) = ending::of_removed(node, &self.me) {
+            return self.tell_of_ending(health);
+        }
         if let Some(health) = ending::health(node, &self.context.config, self.run_pace.lacks_votes(moment)) {
             return self.tell_of_ending(disk_health(&self.dir).unwrap_or(health));
         }
@@ -438,9 +465,12 @@ impl Reporter {
 
     fn audit(&mut self, signed: &SignedVerdict) {
         let verdict = &signed.verdict;
+        let Ok(settings) = self.context.settings(verdict.slot.branch, verdict.slot.round) else {
+            return;
+        };
         let bounds = StepBounds {
-            training: &self.context.training,
-            trace_bound: self.context.config.verification.trace_bound,
+            training: &settings.training,
+            trace_bound: settings.config.verification.trace_bound,
         };
         let steps_agree = bounds.of_verdict(verdict);
         self.write(Event::Audit {
@@ -449,7 +479,7 @@ impl Reporter {
             member: verdict.member,
             verdict: verdict.finding.word().into(),
             rel_l2: verdict.distance_nanos as f64 / 1e9,
-            max_distance: self.context.config.verification.max_distance,
+            max_distance: settings.config.verification.max_distance,
             steps_agree,
         });
     }
@@ -471,6 +501,7 @@ impl Reporter {
         let (tokens_per_sec, points_per_sec) = self.paces();
         let addr = PeerAddr::from(&self.net.addr().await);
         let ticket = self.ticket(node, &addr);
+        self.follow_amendments(&node.chain);
         let health = self.judge_health(node);
         self.print_ticket_once(ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;

@@ -118,6 +118,7 @@ impl Threads {
             model: trained,
             device: devices[0],
             threads,
+            can_roll_back: context.config.has_amendments() && !local.alone,
             stop,
             done: channels.events.clone(),
             stage: channels.stage,

@@ -60,6 +60,8 @@ pub struct Setup {
     pub device: Device,
     /// The number of CPU threads for computing.
     pub threads: usize,
+    /// Whether the members can go back to an earlier model if this one diverges.
+    pub can_roll_back: bool,
     /// Tells which training tasks the node, which runs the protocol, has cancelled.
     pub stop: Stop,
     /// Sends answers to the node.
@@ -118,7 +120,7 @@ struct Trainer {
 }
 
 /// Counts the rounds in a row that ended in an infinite value or NaN. A single such round may have had a bad batch.
-/// After [`DivergedRounds::MOST`] of them, the peer stops.
+/// After [`DivergedRounds::MOST`] of them, the peer stops, unless the members can roll the model back.
 #[derive(Debug, Default)]
 struct DivergedRounds(u32);
 
@@ -176,8 +178,14 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         if let Some(reason) = trainer.fault.as_deref().or(trainer.prover.fault()) {
             return Err(peer_stops(reason));
         }
-        if let Some(reason) = trainer.diverged.reason_to_stop() {
-            return Err(anyhow!(reason));
+        match trainer.diverged.reason_to_stop() {
+            Some(reason) if !trainer.setup.can_roll_back => return Err(anyhow!(reason)),
+            Some(reason) if trainer.diverged.0 == DivergedRounds::MOST => {
+                tracing::warn!(
+                    "{reason}. This peer stays, so that the members can go back to an earlier model: murmur propose --restore ROUND"
+                );
+            }
+            _ => {}
         }
     }
     Ok(())
@@ -281,6 +289,7 @@ impl Trainer {
         tasks: &Receiver<Task>,
     ) -> Result<(LocalRound, Vec<Sketch>)> {
         let (context, task, deadline) = (self.setup.context.clone(), &job.task, job.deadline);
+        let settings = context.settings(task.branch, task.round)?;
         replicas.load_flat(context.parameters(&job.agreed()?))?;
         let state = match context.training.carried(&context.model) {
             0 => Vec::new(),
@@ -291,12 +300,12 @@ impl Trainer {
             }
         };
         let batches: Vec<BatchIndex> = batch_indices(&task.batches)
-            .take(context.training.max_inner_steps as usize)
+            .take(settings.training.max_inner_steps as usize)
             .collect();
         let expected = expected_next(&task.batches, &mut self.last_start);
         context.fetch_ahead(batches.iter().copied().chain(expected));
         let mut lacking = None;
-        let timing = &context.config.timing;
+        let timing = &settings.config.timing;
         let spare = Duration::try_from_secs_f64(timing.collect_secs - timing.train_secs).unwrap_or_default() / 2;
         let (latest, encoding, mut last_step) = (deadline + spare, self.encoding, Instant::now());
         let inputs = RoundInputs {
@@ -315,7 +324,7 @@ impl Trainer {
             },
             observe: &mut |step, loss| tracing::debug!(round = %task.round, step, loss, "trained"),
         };
-        let local = replicas.sketched_round(&context.training, inputs);
+        let local = replicas.sketched_round(&settings.training, inputs);
         if let Some(error) = lacking {
             // The finished steps count. A later round assigns the remaining batches again.
             tracing::warn!(round = %task.round, "the round ends early: {error:#}");
@@ -345,7 +354,7 @@ impl Trainer {
     ) -> Result<TrainedRound> {
         let (context, task) = (&self.setup.context, &job.task);
         let sketches = Sketch::to_values(&sketches, sketched_steps(&context.config) as usize);
-        let codec = context.codec.in_round(&context.training, task.round.0);
+        let codec = context.settings(task.branch, task.round)?.codec;
         let encode_and_save = |values: &mut [f32]| {
             let encode = |before: &[f32]| codec.encode_in_place(context.parameters(before), values, self.setup.threads);
             let (shards, before) = self.accumulators.read(task.accumulator, encode);
@@ -386,7 +395,8 @@ fn is_of_devices(error: &(dyn std::error::Error + 'static)) -> bool {
 pub fn checker(context: &Arc<RunContext>) -> Check {
     let context = context.clone();
     Arc::new(move |commit, shards| {
-        let codec = context.codec.in_round(&context.training, commit.slot.round.0);
+        let settings = context.settings(commit.slot.branch, commit.slot.round);
+        let codec = settings.map_err(|error| describe(&error))?.codec;
         codec.check(shards).map_err(|error| error.to_string())
     })
 }

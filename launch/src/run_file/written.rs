@@ -104,6 +104,14 @@ pub(super) fn value_of_set(key: &str, text: &str) -> Value {
     value.filter(fits).unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
+/// Returns the value of `--set key=text` with the type that its setting takes.
+pub(crate) fn typed_value(key: &str, text: &str) -> Value {
+    let (name, value) = (key.rsplit('.').next().unwrap_or(key), value_of_set(key, text));
+    let mut table = Table::from_iter([(name.to_owned(), value.clone())]);
+    make_plain(&mut table, text);
+    table.remove(name).unwrap_or(value)
+}
+
 fn flag(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" => Some(true),

@@ -38,6 +38,7 @@ impl World {
                 self.check_counted_soon(at, &decided);
                 self.check_liars_weight(at, &state.voters());
                 self.checker.check_record(at, &decided);
+                self.check_amended(at, &decided, &state);
                 if let Some(before) = self.peers[at].disk.states.get(&round.previous()) {
                     self.checker
                         .check_ending(at, &self.config, before, &decided.record, &state);

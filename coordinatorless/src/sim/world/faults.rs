@@ -130,6 +130,7 @@ impl World {
             | Item::Flow
             | Item::StartIfKeyIsFree(_)
             | Item::StartUnlessHeard { .. }
+            | Item::Steer
             | Item::Exit { .. } => return None,
         };
         Some(self.peers[peer].faults.paused_until).filter(|until| *until > self.now)
@@ -200,7 +201,11 @@ impl World {
     pub(super) fn check_counted_soon(&mut self, at: usize, decided: &CertifiedRecord) {
         // Idle rounds are too short to measure a wait by them.
         let is_idle = self.chain(at).is_some_and(|chain| chain.is_idle(&self.config));
-        if !self.checker.is_new(decided.record.slot) || self.liars.peers().next().is_some() || is_idle {
+        if !self.checker.is_new(decided.record.slot)
+            || self.liars.peers().next().is_some()
+            || is_idle
+            || self.users.hinders_work()
+        {
             return;
         }
         let (now, all) = (self.now, self.scenario.peers);

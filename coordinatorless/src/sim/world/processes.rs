@@ -53,6 +53,7 @@ impl World {
             cache: Some(self.cache.clone()),
         };
         let mut state = State::new(setup);
+        state.know_protocol(self.users.protocol_of(at));
         let effects = state.start(self.now);
         peer.state = Some(state);
         peer.applying = peer

@@ -170,6 +170,9 @@ impl World {
 /// Returns the simulated model root after a record: a hash of the root before it and the record's contributions, in the
 /// record's order.
 fn after(root: Hash, record: &Record, peer: usize) -> Hash {
+    if let Some(restore) = record.restore() {
+        return restore.model_root;
+    }
     let mut counted: Vec<&Contribution> = record.contributions.iter().collect();
     if planted(Bug::SumInArrivalOrder) && !counted.is_empty() {
         // With this planted bug, each peer adds the contributions in another order.

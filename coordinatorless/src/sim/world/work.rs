@@ -43,7 +43,7 @@ impl World {
             return; // the peer crashed, or its training was stopped
         }
         let (branch, round) = (task.branch, task.round);
-        let update = (done > 0).then(|| self.encode(at, task, done));
+        let update = (done > 0 && !self.diverges(at, round)).then(|| self.encode(at, task, done));
         self.event(at, life, Event::Trained { branch, round, update });
     }
 
@@ -72,6 +72,7 @@ impl World {
             accumulator_after: Hash::of(&blob.0),
         };
         self.worked.insert(blob, task);
+        self.note_settings(at, blob);
         update
     }
 
@@ -137,6 +138,7 @@ impl World {
     fn replay(&mut self, at: usize, task: AuditTask) {
         let (slot, member) = (task.contribution.commit.slot, task.contribution.member);
         let is_same_work = self.is_same_work(at, &task);
+        self.check_settings(at, &task.contribution.commit);
         let expected = audits::honest_finding(&task.contribution.commit);
         let lazy = self.liars.is_lazy(at);
         let finding = match is_same_work {

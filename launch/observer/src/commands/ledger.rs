@@ -154,7 +154,7 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
         records: state.agreed.round.0,
         record: state.agreed.record,
         ledger_root: state.ledger.root(),
-        accounts: state.ledger.accounts,
+        accounts: state.ledger.members().cloned().collect(),
     })
 }
 
@@ -408,7 +408,7 @@ fn terms(vesting_rounds: u64, audit_permille: u32) -> String {
 pub fn balances_json(dir: &PeerDir) -> Result<Value> {
     let (round, ledger) = balances_after(dir, None)?;
     // `paid` is always 0: contracts count what they have paid, and the ledger does not.
-    let members = ledger.accounts.iter().map(|account| json!({
+    let members = ledger.members().map(|account| json!({
         "id": account.id, "address": account.address, "tokens": account.tokens, "provisional": points(account.provisional_points()),
         "vested": points(account.vested), "slashed": points(account.slashed), "unpaid": points(account.unpaid), "strikes": account.strikes,
         "audits": account.audits, "proofs": account.proofs, "paid": 0,
@@ -429,7 +429,7 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
     println!(
         "  member            tokens  provisional       vested      slashed       unpaid  strikes  audited  confirmed  address"
     );
-    for account in &ledger.accounts {
+    for account in ledger.members() {
         let line = format!(
             "  {}  {:>12}  {:>11}  {:>11}  {:>11}  {:>11}  {:>7}  {:>7}  {:>9}  {}",
             account.id.short(),
@@ -472,7 +472,8 @@ fn history_of(dir: &PeerDir, id: PeerId, last: Round) -> Result<(History, Ledger
 /// Tells how a member came by its points. The lines add up to its balance.
 fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
     let (round, ledger) = balances_after(dir, None)?;
-    let found = find_member(digits, &ledger.accounts, |account| account.id, "the run")?;
+    let members: Vec<_> = ledger.members().cloned().collect();
+    let found = find_member(digits, &members, |account| account.id, "the run")?;
     let id = found.id;
     let (history, ledger) = match dir.protocol_8() {
         Some(_) => (protocol_8::history_of(found, round), ledger),

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use coordinatorless::types::PeerId;
 use serde::Serialize;
 
+use crate::amendments::Amendments;
 use crate::end::RunEnded;
-use crate::events::{MemberStatus, Status};
+use crate::events::{MemberStatus, Status, now};
 use crate::health::{State, disk_health};
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
@@ -36,7 +38,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     }
     // Checks the disk here, because a peer may be unable to write its status to a full disk.
     status.health = disk_health(&dir).or(status.health);
-    let ended = RunEnded::read(dir.path());
+    let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));
     if args.json {
         #[derive(Serialize)]
         struct Both {
@@ -44,11 +46,42 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             status: Status,
             #[serde(skip_serializing_if = "Option::is_none")]
             ended: Option<RunEnded>,
+            amendments: Amendments,
         }
-        return print_json(&Both { status, ended });
+        return print_json(&Both {
+            status,
+            ended,
+            amendments,
+        });
     }
     print_status(&status, live, ended.as_ref());
+    print_amendments(&amendments, &dir);
     Ok(())
+}
+
+/// The most amendments that `murmur status` lists of those that have passed.
+const PASSED_SHOWN: usize = 5;
+
+fn print_amendments(all: &Amendments, dir: &PeerDir) {
+    let ids = |ids: &[PeerId]| ids.iter().map(PeerId::short).collect::<Vec<_>>().join(", ");
+    if !all.stewards.is_empty() {
+        println!("stewards {}", ids(&all.stewards));
+    }
+    if !all.follows.is_empty() {
+        println!(
+            "follows  {}: this peer votes yes if most of them do, unless you object",
+            ids(&all.follows)
+        );
+    }
+    for passed in &all.passed[all.passed.len().saturating_sub(PASSED_SHOWN)..] {
+        let (id, words) = (passed.motion.id.short(), passed.motion.in_words());
+        println!("amended  {id} in round {}: {words}", passed.round);
+    }
+    for open in &all.open {
+        let (id, author) = (open.motion.id.short(), open.motion.author.short());
+        println!("open     {id} by {author}: {}", open.motion.in_words());
+        println!("         {}", open.standing(dir.path(), now()));
+    }
 }
 
 fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {

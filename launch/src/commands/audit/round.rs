@@ -69,6 +69,8 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         )
     })?;
     let context = RunContext::open(agreed, dir, threads(compute.threads)?)?;
+    context.charters().note(&found.last);
+    let settings = context.settings(found.order.work.branch, found.order.work.round)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
     let mut model = context.model_on(placements(&context.model, &context.training, &[device], None)?.remove(0))?;
@@ -81,10 +83,10 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     };
     let replayed = examined(&context, &mut model, &source, evidence, &mut NoiseMemory::default());
     let secs = began.elapsed().as_secs_f64();
-    let bound = context.config.verification.max_distance;
+    let bound = settings.config.verification.max_distance;
     let steps = StepBounds {
-        training: &context.training,
-        trace_bound: context.config.verification.trace_bound,
+        training: &settings.training,
+        trace_bound: settings.config.verification.trace_bound,
     };
     let traces = Traced::of(&found, &records.store, steps, replayed.as_ref().ok());
     let outcome = match replayed {
@@ -120,6 +122,8 @@ struct Found {
     leaf_seed: Option<[u8; 32]>,
     /// The run's current members.
     members: Vec<PeerId>,
+    /// The state after the last record.
+    last: ChainState,
 }
 
 impl Found {
@@ -180,6 +184,7 @@ fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, me
         verdicts,
         leaf_seed: seed,
         members: state.active().collect(),
+        last: state,
     })
 }
 
@@ -194,7 +199,7 @@ fn ordered(config: &RunConfig, state: &ChainState, decided: &CertifiedRecord, me
     }
     if state.is_idle(config) {
         return Err(usage(format!(
-            "--round {}: training had ended before this round, so it has no work to audit; choose an earlier one",
+            "--round {}: the run was paused or its training had ended before this round, so it has no work to audit; choose an earlier one",
             record.slot.round
         )));
     }

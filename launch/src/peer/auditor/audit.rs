@@ -49,7 +49,8 @@ pub fn audit(
         }
         Err(error) => return Err(error),
     };
-    let words = found.explain(order, context.config.verification.max_distance);
+    let settings = context.settings(order.work.branch, order.work.round)?;
+    let words = found.explain(order, settings.config.verification.max_distance);
     match found.weighed.outcome {
         Outcome::Match | Outcome::Mismatch => tracing::info!("{words}"),
         _ => tracing::warn!("{words}. If that happens often, the run needs a lower training.max_inner_steps"),
@@ -74,13 +75,14 @@ pub fn examined(
         opened,
         earlier,
     } = evidence;
+    let settings = context.settings(order.work.branch, order.work.round)?;
     let mut params = || {
         let mut agreed = context.rebuild_streaming(source.clone(), earlier)?;
         agreed.truncate(context.layout.total);
         Ok(agreed)
     };
     let indices: Vec<BatchIndex> = batch_indices(&order.work.batches)
-        .take(context.training.max_inner_steps as usize)
+        .take(settings.training.max_inner_steps as usize)
         .collect();
     let (leaves, before, after) = match opened {
         AccumulatorOpening::Whole(before, after) => (None, before, after),
@@ -93,8 +95,8 @@ pub fn examined(
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
     let audit = Audit {
         model,
-        training: &context.training,
-        codec: &context.codec.in_round(&context.training, order.work.round.0),
+        training: &settings.training,
+        codec: &settings.codec,
         params: params()?,
         order,
         batches: &mut |step| {
@@ -110,7 +112,7 @@ pub fn examined(
         accumulator_zero: context.config.verification.accumulator_zero,
     };
     let examiner = Examiner {
-        bound: context.config.verification.max_distance,
+        bound: settings.config.verification.max_distance,
         sketched_steps: sketched_steps(&context.config) as usize,
         seed: rand::random(),
         memory,

@@ -1,8 +1,9 @@
-//! The health of a peer whose run has finished training.
+//! The health of a peer that does not train: its run is paused or has finished training, or has removed it.
 
 use coordinatorless::chain::ending::Phase;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
+use coordinatorless::types::PeerId;
 use observer::health::{Health, State, time};
 
 /// The advice for the user if too few members are left to end the run.
@@ -12,6 +13,17 @@ pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask
 pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Option<Health> {
     let doing = match node.chain.phase(config) {
         Phase::Training => return None,
+        Phase::Paused if lacks_votes => {
+            return Some(Health {
+                state: State::Alone,
+                text: "The run is paused, and too few members answer to vote. Ask the others to start their peers."
+                    .to_owned(),
+            });
+        }
+        Phase::Paused => {
+            let text = "The members have paused the run. Keep this peer running, so that it can vote. To propose that the run goes on: murmur propose --set paused=false";
+            return Some(healthy(text.to_owned()));
+        }
         Phase::Ended => {
             let text = "The run has ended. This peer stops within a minute, unless others fetch from it.".to_owned();
             return Some(healthy(text));
@@ -34,6 +46,14 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Optio
     Some(healthy(format!(
         "Training is complete, and the members {doing}. Keep this peer running: it stops by itself."
     )))
+}
+
+/// Returns the health of the peer `me` if an amendment has removed it.
+pub fn of_removed(node: &NodeStatus, me: &PeerId) -> Option<Health> {
+    node.chain.barred().contains(me).then(|| Health {
+        state: State::Other,
+        text: "The members have removed this peer from the run by vote. It keeps its points, but trains and earns no more, so you can stop it.".to_owned(),
+    })
 }
 
 fn healthy(text: String) -> Health {

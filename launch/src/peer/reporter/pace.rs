@@ -49,10 +49,19 @@ pub struct Pace {
     quorum_at: Instant,
 }
 
+fn planned_secs(timing: &TimingConfig) -> f64 {
+    timing.collect_secs + timing.fetch_secs + timing.view_timeout_secs
+}
+
 impl Pace {
+    /// Takes new deadlines.
+    pub fn plan(&mut self, timing: &TimingConfig) {
+        self.planned_secs = planned_secs(timing);
+    }
+
     pub fn new(timing: &TimingConfig, now: Instant) -> Self {
         Self {
-            planned_secs: timing.collect_secs + timing.fetch_secs + timing.view_timeout_secs,
+            planned_secs: planned_secs(timing),
             last_secs: 0.0,
             model: None,
             traffic: (0, 0),

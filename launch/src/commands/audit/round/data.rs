@@ -185,7 +185,11 @@ impl<'a> RoundData<'a> {
                 break snapshot;
             }
             let decided = Arc::new(record(store, at)?);
-            self.own_shards(&decided)?;
+            match decided.record.restore() {
+                Some(restore) if restore.round == Round(0) => break None,
+                Some(_) => return Err(anyhow!("this directory lacks the model that round {at} has restored")),
+                None => self.own_shards(&decided)?,
+            };
             (at, root) = (at.previous(), decided.record.model_root);
             let shards = Vec::new();
             records.push(RecordWithShards { decided, shards });

@@ -1,0 +1,176 @@
+//! `murmur propose`: writes an amendment, shows what it would change, and gives it to the running peer.
+
+mod values;
+
+use std::io::{BufRead, IsTerminal};
+
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::chain::charter::Restore;
+use coordinatorless::config::RunConfig;
+use coordinatorless::node::{old_snapshots, snapshots};
+use coordinatorless::types::{PeerId, Round};
+use observer::amendments::{Amendments, Motion};
+use observer::output::usage;
+use trainer::optimizer::learning_rate;
+
+use super::vote::{Signer, SignerArgs};
+use crate::peer::steering::ready;
+use crate::trainer_config::trainer_of;
+
+#[derive(Debug, Args)]
+pub struct ProposeArgs {
+    /// Change a setting, such as training.optimizer.lr=0.001, paused=true, end_tokens=2B, stewards=ID,ID or barred=ID. Repeat it for several.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    sets: Vec<String>,
+    /// Go back to the model after this round, which must have a snapshot. All points stay.
+    #[arg(long, value_name = "ROUND")]
+    restore: Option<u64>,
+    /// Let the amendment pass in this round at the earliest [default: the next].
+    #[arg(long, value_name = "ROUND")]
+    earliest: Option<u64>,
+    /// The reason, in one line that all members see.
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Do not ask.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    signer: SignerArgs,
+}
+
+pub fn run(args: &ProposeArgs) -> Result<()> {
+    let signer = Signer::open(&args.signer)?;
+    let Signer { first, chain, dir, .. } = &signer;
+    let author = signer.keys.id();
+    if !chain.may_propose(first, &author) {
+        return Err(usage(format!(
+            "{} cannot propose an amendment: only stewards can, and members that have votes and are not on probation. Ask one of them, or let this peer train for some more rounds",
+            author.short()
+        )));
+    }
+    let present = chain.settings(first);
+    let members: Vec<PeerId> = chain.ledger.members().map(|account| account.id).collect();
+    let mut amendment = Amendment::new(chain, first, author, args.reason.trim().to_owned());
+    let set = values::read(&args.sets, &present, &members)?;
+    amendment.set = set.into_iter().collect();
+    amendment.restore = args.restore.map(|round| restore(&signer, Round(round))).transpose()?;
+    amendment.earliest = amendment.earliest.max(Round(args.earliest.unwrap_or(0)));
+    if amendment.earliest > amendment.expires {
+        return Err(usage(format!(
+            "--earliest {}: at most round {}, about a week ahead",
+            amendment.earliest, amendment.expires
+        )));
+    }
+    // Of two amendments of one author, peers keep the one that expires later.
+    let open = Amendments::read(dir.path()).open;
+    let replaced = open.iter().find(|open| open.motion.author == author);
+    amendment.expires = amendment
+        .expires
+        .max(Round(replaced.map_or(0, |open| open.expires + 1)));
+    let amended = ready::check(first, chain, &amendment, &signer.store, dir).context("this amendment is refused")?;
+    let id = amendment.id();
+    let motion = Motion::new(
+        (id, author, &amendment.reason),
+        &amendment.set,
+        amendment.restore,
+        &present,
+    );
+    let mut lines = motion.effects();
+    lines.extend(consequences(&signer, &amendment, &present, &amended)?);
+    lines.extend(replaced.map(|open| format!("it replaces your amendment {}", open.motion.id.short())));
+    eprintln!("Amendment {} to the run {}:", id.short(), first.name);
+    lines.iter().for_each(|line| eprintln!("  {line}"));
+    if !args.yes {
+        ask()?;
+    }
+    signer.outbox.propose(id, &amendment.sign(&signer.keys))?;
+    signer.vote(id, true)?;
+    if !signer.is_taken(id) {
+        signer.outbox.withdraw(id);
+        bail!(
+            "the peer has not taken the amendment: another has passed meanwhile, or 16 of heavier members are open. See `murmur status`, and propose it again"
+        );
+    }
+    signer.report(id, args.signer.json)
+}
+
+fn ask() -> Result<()> {
+    if !std::io::stdin().is_terminal() {
+        return Err(usage("nobody can be asked here; to propose this, add --yes"));
+    }
+    eprint!("Propose this, and vote for it? [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().lock().read_line(&mut answer)?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => bail!("nothing was proposed"),
+    }
+}
+
+/// Describes the model after `round` by this peer's records.
+fn restore(signer: &Signer, round: Round) -> Result<Restore> {
+    let Signer {
+        store, chain, first, ..
+    } = signer;
+    let (spacing, last) = (first.storage.snapshot_rounds, chain.agreed.round);
+    let held = [old_snapshots(store), snapshots(store)].concat();
+    let is_possible = round < last && round.0.is_multiple_of(spacing) && (round.0 == 0 || !held.is_empty());
+    let Some(next) = store.record(round.next())?.filter(|_| is_possible) else {
+        let mut rounds: Vec<u64> = held
+            .iter()
+            .map(|entry| entry.round.0)
+            .filter(|round| *round < last.0)
+            .collect();
+        rounds.sort_unstable();
+        rounds.dedup();
+        return Err(usage(format!(
+            "--restore {round}: expected a multiple of {spacing} before round {last} whose record this peer has, or 0 for the first model. This peer holds the snapshots of the rounds {rounds:?}; other members may hold more"
+        )));
+    };
+    let mut tokens = chain.agreed.tokens - chain.charter().discarded_tokens(round.next());
+    for later in (round.next().0..=last.0).map(Round) {
+        let decided = store
+            .record(later)?
+            .with_context(|| format!("record {later} is missing"))?;
+        tokens = tokens.saturating_sub(decided.record.work().map(|one| one.commit.tokens).sum());
+    }
+    let model_len = held.last().map_or(0, |entry| entry.model_len);
+    Ok(Restore::new(round, next.record.model_root, model_len, tokens))
+}
+
+/// Says what follows from an amendment without being named in it.
+fn consequences(signer: &Signer, amendment: &Amendment, old: &RunConfig, new: &RunConfig) -> Result<Vec<String>> {
+    let chain = &signer.chain;
+    let round = chain.charter().training_round(chain.agreed.round.next());
+    let rates = |config: &RunConfig, tokens: u64| {
+        let (_, training) = trainer_of(config)?;
+        let inner = learning_rate(&training, tokens);
+        anyhow::Ok([inner, training.outer_lr_and_beta(round).0])
+    };
+    let tokens = amendment.restore.map_or(chain.model_tokens(), |restore| restore.tokens);
+    let ([old_inner, old_outer], [inner, outer]) = (rates(old, chain.model_tokens())?, rates(new, tokens)?);
+    let mut lines = Vec::new();
+    if (old_inner - inner).abs() > 0.0 {
+        lines.push(format!(
+            "so the learning rate goes from {old_inner:.3e} to {inner:.3e} now"
+        ));
+    }
+    if amendment
+        .set
+        .iter()
+        .any(|(key, _)| key.ends_with("outer_lr") || key.starts_with("training.late"))
+    {
+        lines.push(format!(
+            "so the outer rate, with training.late, goes from {old_outer:.3} to {outer:.3} now"
+        ));
+    }
+    if new.end_tokens().is_some_and(|end| end <= tokens) {
+        lines.push("so the run ends at once, and for good".to_owned());
+    }
+    if amendment.needs_votes_by_hand() {
+        lines.push("no peer follows stewards in this: each member must vote with `murmur vote`".to_owned());
+    }
+    Ok(lines)
+}

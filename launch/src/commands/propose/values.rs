@@ -1,0 +1,183 @@
+//! Turns the options of `murmur propose` into the keys and values of an amendment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use coordinatorless::config::RunConfig;
+use coordinatorless::config::steering::{amendable_keys, keys};
+use coordinatorless::notice::printable;
+use coordinatorless::types::PeerId;
+use observer::amendments::short_key;
+use observer::output::usage;
+use toml::Value;
+use trainer::codec::Codec;
+
+use crate::run_file::{codec, typed_value};
+use crate::trainer_config::trainer_of;
+
+const TOTAL_TOKENS: &str = "training.schedule.total_tokens";
+const MAX_INNER_STEPS: &str = "training.max_inner_steps";
+const TRAIN_SECS: &str = "timing.train_secs";
+
+/// Keys with their values in TOML. An empty value removes its setting.
+pub type Set = BTreeMap<String, String>;
+
+/// Reads the options `--set KEY=VALUE`. Adds the settings that follow from them, as `murmur new` does, and leaves out
+/// those that keep their values. `members` are the ids that may be given by their first digits.
+///
+/// # Errors
+/// No amendment can change a key, or a value has the wrong form (exit code 2).
+pub fn read(sets: &[String], present: &RunConfig, members: &[PeerId]) -> Result<Set> {
+    let mut all = Set::new();
+    for set in sets {
+        let wrong = |why: String| usage(format!("--set {}: {why}", printable(set)));
+        let (name, text) = set.split_once('=').unwrap_or_default();
+        let key = full_key(name.trim()).map_err(wrong)?;
+        let value = value_of(key, text.trim(), members).map_err(wrong)?;
+        all.insert(key.to_owned(), value.map(|value| value.to_string()).unwrap_or_default());
+    }
+    add_consequences(&mut all, present);
+    let as_stored = |key: &str, text: &str| {
+        present
+            .with(&[(key.to_owned(), text.to_owned())])
+            .map(|new| new.value(key))
+    };
+    all.retain(|key, text| as_stored(key, text) != Ok(present.value(key)));
+    Ok(all)
+}
+
+fn full_key(name: &str) -> Result<&'static str, String> {
+    let is_meant = |key: &&str| [*key, short_key(key)].contains(&name) || (name, *key) == ("mirrors", "data.mirrors");
+    let found = amendable_keys().find(is_meant);
+    let found = found.or((name == "end_tokens").then_some(keys::END_TOKENS));
+    found.ok_or_else(|| {
+        let similar: Vec<&str> = amendable_keys().filter(|key| key.ends_with(&format!(".{name}"))).collect();
+        match &similar[..] {
+            _ if name.is_empty() => "expected key=value, for example training.optimizer.lr=0.001".to_owned(),
+            [] => format!(
+                "no amendment can change this; it needs a successor run (murmur new RUN --continue DIR). Amendments can change {}",
+                amendable_keys().map(short_key).collect::<Vec<_>>().join(", ")
+            ),
+            similar => format!("write the whole key: {}", similar.join(" or ")),
+        }
+    })
+}
+
+fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, String> {
+    let is_none = ["none", "never", "off"]
+        .iter()
+        .any(|word| text.eq_ignore_ascii_case(word));
+    let items = || {
+        let each = text.split(|c: char| "[]\"',".contains(c) || c.is_whitespace());
+        each.filter(|item| !item.is_empty() && !is_none)
+    };
+    Ok(match short_key(key) {
+        "stewards" | "inviters" | "barred" => {
+            let ids: BTreeSet<PeerId> = items().map(|digits| id_of(digits, members)).collect::<Result<_, _>>()?;
+            Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())
+        }
+        "data.mirrors" => Some(items().collect::<Vec<_>>().into()),
+        _ if is_none && key != keys::PAUSED => None,
+        _ => Some(typed_value(key, text)),
+    })
+}
+
+fn id_of(digits: &str, members: &[PeerId]) -> Result<PeerId, String> {
+    let digits = digits.to_lowercase();
+    let fitting: Vec<&PeerId> = members
+        .iter()
+        .filter(|id| id.to_string().starts_with(&digits))
+        .collect();
+    match (PeerId::from_hex(&digits), &fitting[..]) {
+        (Some(id), _) | (None, &[&id]) => Ok(id),
+        _ => Err(format!(
+            "{} begins the ids of {} members; give more digits of one, or all 64 of another key",
+            printable(&digits),
+            fitting.len()
+        )),
+    }
+}
+
+/// Adds the settings that were in step with a changed one, unless the user has named them.
+fn add_consequences(all: &mut Set, present: &RunConfig) {
+    for (cause, effect) in [(TOTAL_TOKENS, keys::END_TOKENS), (MAX_INNER_STEPS, keys::MAX_QUOTA)] {
+        if let Some(new) = all
+            .get(cause)
+            .cloned()
+            .filter(|_| present.value(cause) == present.value(effect))
+        {
+            all.entry(effect.to_owned()).or_insert(new);
+        }
+    }
+    if let Some(secs) = all.get(TRAIN_SECS).and_then(|text| text.parse::<f64>().ok()) {
+        let collect = secs * present.timing.collect_secs / present.timing.train_secs;
+        let collect = Value::from((collect * 1e3).ceil() / 1e3).to_string();
+        all.entry("timing.collect_secs".to_owned()).or_insert(collect);
+    }
+    let longest = || {
+        let set: Vec<_> = all.clone().into_iter().collect();
+        let (model, training) = trainer_of(&present.with(&set).ok()?).ok()?;
+        Some(codec(&model, &training).ok()?.max_total_bytes())
+    };
+    if let Some(longest) = longest().filter(|longest| *longest > present.storage.max_contribution_bytes) {
+        all.entry(keys::MAX_CONTRIBUTION.to_owned())
+            .or_insert(longest.to_string());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::path::Path;
+
+    use super::*;
+    use crate::run_file::RunPlan;
+
+    fn set(sets: &[&str]) -> Result<Vec<String>> {
+        let file = "[training]\nschedule.total_tokens = 5000000\noptimizer.lr = 0.003";
+        let config = RunPlan::parse(file, &[], Path::new(".")).unwrap().draft().unwrap();
+        let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
+        let all = read(&sets, &config, &[PeerId([0xab; 32]), PeerId([0xac; 32])])?;
+        Ok(all
+            .iter()
+            .map(|(key, text)| format!("{}={text}", short_key(key)))
+            .collect())
+    }
+
+    #[test]
+    fn values_are_read_as_people_type_them_and_bring_their_consequences() {
+        let total = ["training.end_tokens=8000000", "training.schedule.total_tokens=8000000"];
+        assert_eq!(set(&["training.schedule.total_tokens=8M"]).unwrap(), total);
+        assert_eq!(
+            set(&["end_tokens=never", "paused = Yes"]).unwrap(),
+            ["training.end_tokens=", "paused=true"]
+        );
+        assert_eq!(
+            set(&["timing.train_secs=2m"]).unwrap(),
+            ["timing.collect_secs=150.0", "timing.train_secs=120"]
+        );
+        assert_eq!(
+            set(&["barred=AB"]).unwrap(),
+            [format!("barred=[\"{}\"]", PeerId([0xab; 32]))]
+        );
+        assert!(set(&["training.compression.k=2048"]).unwrap()[0].starts_with("storage.max_contribution_bytes="));
+        assert!(
+            set(&["training.optimizer.lr=3e-3", "paused=off", "timing.train_secs=60"])
+                .unwrap()
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn a_wrong_key_or_id_gets_the_remedy() {
+        for (wrong, words) in [
+            ("training.seq_len=512", "successor run"),
+            ("lr=0.1", "training.optimizer.lr"),
+            ("paused", "key=value"),
+            ("barred=a", "2 members"),
+        ] {
+            let message = set(&[wrong]).unwrap_err().to_string();
+            assert!(message.contains(words), "{message}");
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! `murmur vote`, and what it shares with `murmur propose`: both leave files in a running peer's outbox, and wait for
+//! the peer's answer in `amendments.json`.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use clap::{Args, ValueEnum};
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::amendments::Ballot;
+use coordinatorless::config::RunConfig;
+use coordinatorless::notice::printable;
+use coordinatorless::store::Store;
+use coordinatorless::types::{Hash, PeerId, Round};
+use coordinatorless::wire::{Keys, Scheme};
+use observer::amendments::Amendments;
+use observer::events::now;
+use observer::outbox::Outbox;
+use observer::output::{print_json, quoted, usage};
+use observer::peer_dir::{DirArg, PeerDir, is_in_use};
+use serde_json::json;
+
+/// How long a peer may take to read its outbox.
+const TAKING: Duration = Duration::from_secs(60);
+/// How long the command waits for a peer that prepares for a change. A download goes on afterwards.
+const CHECKING: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Args)]
+pub struct VoteArgs {
+    /// The amendment's id, or its first digits. `murmur status` lists the open ones.
+    amendment: String,
+    /// A vote is final.
+    #[arg(ignore_case = true)]
+    vote: Vote,
+    #[command(flatten)]
+    signer: SignerArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Vote {
+    Yes,
+    No,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SignerArgs {
+    #[command(flatten)]
+    dir: DirArg,
+    /// Sign as a steward with the key in this file, which is like the file `key` of a peer [default: this peer's key].
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Print one JSON object.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A running peer, and the key with which its user signs.
+pub(super) struct Signer {
+    pub dir: PeerDir,
+    pub store: Store,
+    /// The settings in `run.toml`.
+    pub first: RunConfig,
+    /// The state after the peer's last record.
+    pub chain: ChainState,
+    pub keys: Keys,
+    /// Whether `keys` are the peer's own.
+    is_peer: bool,
+    pub outbox: Outbox,
+}
+
+impl Signer {
+    /// # Errors
+    /// The peer does not run, its run has no amendments, or the key cannot be read (exit code 2).
+    pub fn open(args: &SignerArgs) -> Result<Self> {
+        let dir = args.dir.find()?;
+        let agreed = dir.agreed_config()?;
+        if !agreed.settings.has_amendments() {
+            return Err(usage(format!(
+                "a run of protocol {} has no amendments; to change its settings, start a successor: murmur new RUN --continue {}",
+                agreed.settings.protocol,
+                quoted(dir.path())
+            )));
+        }
+        if !is_in_use(dir.path()) {
+            return Err(usage(format!(
+                "the peer must be running to send this to the other members; start it with: murmur join --dir {}",
+                quoted(dir.path())
+            )));
+        }
+        let (store, own) = (Store::open_read_only(dir.path())?, dir.key()?);
+        let chain = match store.state_at_or_below(Round(u64::MAX))? {
+            Some((_, bytes)) => ChainState::from_bytes(&bytes).context("the peer's state cannot be read")?,
+            None => ChainState::genesis_of(agreed.id(), &agreed.settings),
+        };
+        let keys = args.key_file.as_ref().map(read_key).transpose()?;
+        Ok(Self {
+            is_peer: keys.as_ref().is_none_or(|keys| keys.id() == own.id()),
+            keys: keys.unwrap_or(own),
+            outbox: Outbox::of(dir.path()),
+            first: agreed.settings,
+            chain,
+            store,
+            dir,
+        })
+    }
+
+    /// Votes on an amendment. The peer signs a yes of its own key only when it is ready for the change.
+    pub fn vote(&self, id: Hash, yes: bool) -> Result<()> {
+        let cast = match self.outbox.vote(id, self.keys.id()) {
+            None if self.is_peer && yes => return self.outbox.wish(id),
+            _ => self
+                .outbox
+                .cast(self.chain.agreed.run, Ballot::new(id, yes), &self.keys)?,
+        };
+        match cast == yes {
+            true => Ok(()),
+            false => Err(usage(format!(
+                "this key has already voted {} on amendment {}, and a vote is final",
+                if cast { "yes" } else { "no" },
+                id.short()
+            ))),
+        }
+    }
+
+    /// Waits until the peer shows an amendment as open or passed. Returns whether it does.
+    pub fn is_taken(&self, id: Hash) -> bool {
+        let is_shown = |all: &Amendments| {
+            all.open.iter().any(|one| one.motion.id == id) || all.passed.iter().any(|one| one.motion.id == id)
+        };
+        is_shown(&self.wait(TAKING, is_shown))
+    }
+
+    /// Waits until the peer has voted or refused to, and prints how the amendment stands.
+    ///
+    /// # Errors
+    /// The peer is not ready for the change, or the amendment was closed meanwhile.
+    pub fn report(&self, id: Hash, json: bool) -> Result<()> {
+        let all = self.wait(CHECKING, |all| {
+            let open = all.open.iter().find(|one| one.motion.id == id);
+            !self.is_peer || open.is_none_or(|one| one.vote.is_some() || one.refusal.is_some())
+        });
+        let open = all.open.iter().find(|one| one.motion.id == id);
+        let passed = all.passed.iter().find(|one| one.motion.id == id);
+        let standing = match (open, passed) {
+            (Some(open), _) => format!("is open: {}", open.standing(self.dir.path(), now())),
+            (None, Some(passed)) => format!("has passed in round {}.", passed.round),
+            (None, None) => bail!("amendment {} was closed meanwhile; see `murmur status`", id.short()),
+        };
+        if let Some(refusal) = open.and_then(|open| open.refusal.as_ref()).filter(|_| self.is_peer) {
+            bail!(
+                "this peer cannot vote for amendment {}: {}. It tries again while the amendment is open",
+                id.short(),
+                printable(refusal)
+            );
+        }
+        match json {
+            true => print_json(&json!({ "id": id, "open": open, "passed": passed }))?,
+            false => println!("Amendment {} {standing}", id.short()),
+        }
+        Ok(())
+    }
+
+    fn wait(&self, most: Duration, is_done: impl Fn(&Amendments) -> bool) -> Amendments {
+        let deadline = Instant::now() + most;
+        loop {
+            let all = Amendments::read(self.dir.path());
+            if is_done(&all) || Instant::now() >= deadline {
+                return all;
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+}
+
+fn read_key(file: &PathBuf) -> Result<Keys> {
+    let wrong = |why: String| usage(format!("--key-file {}: {why}", file.display()));
+    let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
+    let secret = PeerId::from_hex(text.trim_start_matches('\u{feff}').trim());
+    let secret =
+        secret.ok_or_else(|| wrong("expected 64 hexadecimal digits, as in the file `key` of a peer".into()))?;
+    Ok(Keys::new(secret.0, Scheme::Ed25519))
+}
+
+pub fn run(args: &VoteArgs) -> Result<()> {
+    let signer = Signer::open(&args.signer)?;
+    let (all, me) = (Amendments::read(signer.dir.path()), signer.keys.id());
+    let id = all.find(&args.amendment)?.motion.id;
+    if signer.chain.member(&me).is_none() && !all.stewards.contains(&me) {
+        return Err(usage(format!(
+            "{} is neither a member nor a steward of this run, so it has no vote",
+            me.short()
+        )));
+    }
+    signer.vote(id, args.vote == Vote::Yes)?;
+    signer.report(id, args.signer.json)
+}

@@ -1,0 +1,274 @@
+//! This peer's part in amendments. It sends what its user has put into the outbox, votes by hand or by following
+//! stewards once it is ready, and writes `amendments.json`.
+
+pub(crate) mod ready;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::amendments::Ballot;
+use coordinatorless::config::RunConfig;
+use coordinatorless::net::Net;
+use coordinatorless::node::{NodeStatus, Steering};
+use coordinatorless::protocol::{Consent, OpenAmendment as Open};
+use coordinatorless::store::Store;
+use coordinatorless::types::{Hash, Micros, PeerId, micros};
+use coordinatorless::wire::Keys;
+use futures::FutureExt;
+use observer::amendments::{AmendmentEvent, Amendments, Motion, OpenAmendment, PassedAmendment};
+use observer::events::now;
+use observer::outbox::Outbox;
+use observer::output::describe;
+use observer::peer_dir::PeerDir;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+
+use super::context::RunContext;
+
+/// The pause before this peer checks an amendment again that it has refused.
+const CHECK_AGAIN: Duration = Duration::from_secs(30);
+/// A model stays for this long after its amendment was last open. A restarted peer hears of it again within this time.
+const KEEP_MODEL: Duration = Duration::from_secs(300);
+
+/// Everything that the task needs from the start.
+pub struct Setup {
+    pub context: Arc<RunContext>,
+    pub dir: PeerDir,
+    pub keys: Keys,
+    pub store: Arc<Store>,
+    pub net: Net,
+    pub steering: Steering,
+    /// The keys whose votes this peer follows. `None`: the run's stewards.
+    pub follows: Option<Vec<PeerId>>,
+    /// Sends events to the reporter.
+    pub events: mpsc::Sender<AmendmentEvent>,
+}
+
+/// Whether this peer can vote for an amendment.
+#[derive(Default)]
+struct Readiness {
+    running: Option<JoinHandle<Result<()>>>,
+    is_ready: bool,
+    refusal: Option<(String, Instant)>,
+}
+
+impl Drop for Readiness {
+    fn drop(&mut self) {
+        self.running.iter().for_each(JoinHandle::abort);
+    }
+}
+
+pub struct Voter {
+    setup: Setup,
+    outbox: Outbox,
+    consent: Consent,
+    /// The start of this task, and the same moment in Unix seconds.
+    began: (Instant, f64),
+    checks: BTreeMap<Hash, Readiness>,
+    /// The models to which this peer would go back, and when their amendments were last open.
+    models: BTreeMap<Hash, Instant>,
+    /// The content of `amendments.json`.
+    shown: Amendments,
+}
+
+impl Voter {
+    /// Call this before the node starts, which could otherwise delete a model that this peer has promised to hold.
+    pub fn new(setup: Setup) -> Self {
+        let shown = Amendments::read(setup.dir.path());
+        let restores = shown.open.iter().filter_map(|open| open.motion.restore);
+        let models: BTreeMap<Hash, Instant> = restores.map(|old| (old.model_root, Instant::now())).collect();
+        setup.steering.keep_models(models.keys().copied().collect());
+        Self {
+            outbox: Outbox::of(setup.dir.path()),
+            consent: Consent::default(),
+            began: (Instant::now(), now()),
+            checks: BTreeMap::new(),
+            models,
+            shown,
+            setup,
+        }
+    }
+
+    /// Follows the node's status until the node stops. Waits for the disk, so it needs a thread of its own.
+    pub async fn run(mut self, mut status: watch::Receiver<Option<NodeStatus>>) {
+        let mut failure = None;
+        while status.changed().await.is_ok() {
+            let Some(chain) = status.borrow_and_update().as_ref().map(|node| node.chain.clone()) else {
+                continue;
+            };
+            let failed = self.update(&chain).err().map(|error| describe(&error));
+            if let Some(reason) = failed.as_ref().filter(|_| failed != failure) {
+                tracing::warn!("this peer cannot take part in amendments: {reason}");
+            }
+            failure = failed;
+        }
+    }
+
+    fn update(&mut self, chain: &Arc<ChainState>) -> Result<()> {
+        let context = self.setup.context.clone();
+        let (settings, open) = (chain.settings(&context.config), self.setup.steering.open());
+        let steering = settings.steering();
+        let mut shown = Amendments::default();
+        shown.follows = self.setup.follows.clone().unwrap_or_else(|| steering.stewards.clone());
+        let elapsed = micros(self.began.0.elapsed().as_secs_f64());
+        let plan = self
+            .consent
+            .plan(elapsed, &open, &shown.follows, micros(steering.wait_secs));
+        self.checks.retain(|id, _| open.iter().any(|one| one.id == *id));
+        for one in &open {
+            let followed = plan.get(&one.id).copied();
+            let vote = self.vote(chain, one, followed, elapsed)?;
+            shown.open.push(self.describe(chain, &settings, one, vote, followed));
+        }
+        self.models.retain(|_, seen| seen.elapsed() < KEEP_MODEL);
+        self.setup.steering.keep_models(self.models.keys().copied().collect());
+        shown.passed = self.passed(chain);
+        let open: Vec<Hash> = open.iter().map(|one| one.id).collect();
+        let passed: Vec<Hash> = shown.passed.iter().map(|one| one.motion.id).collect();
+        self.setup.steering.submit(self.outbox.messages(&open, &passed));
+        (shown.stewards, shown.paused) = (steering.stewards, chain.is_paused());
+        shown.discarded_tokens = chain.agreed.tokens - chain.model_tokens();
+        shown.end_tokens = chain.end_tokens(&context.config);
+        if shown != self.shown {
+            shown.write(self.setup.dir.path())?;
+            for event in news(&self.shown, &shown) {
+                // Sending fails only if the reporter is far behind, or has ended.
+                let _ = self.setup.events.try_send(event);
+            }
+            self.shown = shown;
+        }
+        Ok(())
+    }
+
+    /// Votes yes if that is due and this peer is ready. Returns this peer's ballot. `followed` is the time from which
+    /// it follows the stewards, and `elapsed` the present time.
+    fn vote(
+        &mut self,
+        chain: &Arc<ChainState>,
+        open: &Open,
+        followed: Option<Micros>,
+        elapsed: Micros,
+    ) -> Result<Option<bool>> {
+        let (me, is_wished) = (self.setup.keys.id(), self.outbox.has_wish(open.id));
+        let vote = self.outbox.vote(open.id, me).or(open.ballots.get(&me).copied());
+        let is_wanted = vote.unwrap_or(is_wished || followed.is_some());
+        if let Some(restore) = open.amendment.restore.filter(|_| is_wanted) {
+            self.models.insert(restore.model_root, Instant::now());
+        }
+        if vote.is_some() || !is_wanted {
+            self.checks.remove(&open.id);
+            return Ok(vote);
+        }
+        // The check begins at once, so that downloads use the time in which the user may object.
+        if !self.is_ready(chain, open) || !(is_wished || followed.is_some_and(|at| at <= elapsed)) {
+            return Ok(None);
+        }
+        let cast = self
+            .outbox
+            .cast(chain.agreed.run, Ballot::new(open.id, true), &self.setup.keys);
+        cast.map(Some)
+    }
+
+    /// Takes the result of this amendment's check, or starts one.
+    fn is_ready(&mut self, chain: &Arc<ChainState>, open: &Open) -> bool {
+        let check = self.checks.entry(open.id).or_default();
+        if let Some(done) = check.running.take_if(|task| task.is_finished()) {
+            match done.now_or_never() {
+                Some(Ok(Ok(()))) => (check.is_ready, check.refusal) = (true, None),
+                Some(Ok(Err(error))) => check.refusal = Some((describe(&error), Instant::now())),
+                _ => check.refusal = Some(("its check has failed".to_owned(), Instant::now())),
+            }
+        }
+        let is_due = check.refusal.as_ref().is_none_or(|(_, at)| at.elapsed() >= CHECK_AGAIN);
+        if !check.is_ready && check.running.is_none() && is_due {
+            let Setup {
+                context,
+                store,
+                dir,
+                net,
+                ..
+            } = &self.setup;
+            match ready::check(&context.config, chain, &open.amendment, store, dir) {
+                Ok(_) => {
+                    let (net, amendment) = (net.clone(), open.amendment.clone());
+                    check.running = Some(tokio::spawn(async move { ready::fetch(&net, &amendment).await }));
+                }
+                Err(error) => check.refusal = Some((describe(&error), Instant::now())),
+            }
+        }
+        check.is_ready
+    }
+
+    fn describe(
+        &self,
+        chain: &ChainState,
+        settings: &RunConfig,
+        open: &Open,
+        vote: Option<bool>,
+        followed: Option<Micros>,
+    ) -> OpenAmendment {
+        let (first, amendment) = (&self.setup.context.config, &open.amendment);
+        let (voters, (part, of)) = (chain.electorate(first), chain.needed_share(first, amendment));
+        let total: u64 = voters.iter().map(|(_, weight)| weight).sum();
+        let share = |yes: bool| {
+            let agreeing = voters.iter().filter(|(id, _)| open.ballots.get(id) == Some(&yes));
+            agreeing.map(|(_, weight)| weight).sum::<u64>() as f64 / total.max(1) as f64
+        };
+        let due = self.outbox.has_wish(open.id).then_some(0).or(followed);
+        let refusal = self.checks.get(&open.id).and_then(|check| check.refusal.as_ref());
+        let mut shown = OpenAmendment::default();
+        let about = (open.id, amendment.author, &amendment.reason[..]);
+        shown.motion = Motion::new(about, &amendment.set, amendment.restore, settings);
+        (shown.earliest, shown.expires) = (amendment.earliest.0, amendment.expires.0);
+        (shown.yes, shown.no, shown.needed) = (share(true), share(false), part as f64 / of as f64);
+        shown.votes_at = due.filter(|_| vote.is_none()).map(|at| self.began.1 + at as f64 / 1e6);
+        (shown.vote, shown.refusal) = (vote, refusal.map(|(reason, _)| reason.clone()));
+        shown
+    }
+
+    fn passed(&self, chain: &ChainState) -> Vec<PassedAmendment> {
+        let charter = chain.charter();
+        let each = charter.passed().iter().enumerate().map(|(at, passed)| {
+            let known = self.shown.passed.get(at);
+            let known = known.filter(|known| (known.motion.id, known.round) == (passed.id, passed.round.0));
+            known.cloned().unwrap_or_else(|| {
+                let before = charter.settings(&self.setup.context.config, passed.round);
+                let mut shown = PassedAmendment::default();
+                let about = (passed.id, passed.author, &passed.reason[..]);
+                (shown.motion, shown.round) =
+                    (Motion::new(about, &passed.set, passed.restore, &before), passed.round.0);
+                shown
+            })
+        });
+        each.collect()
+    }
+}
+
+/// Returns the events that lead from one content of `amendments.json` to the next.
+fn news(before: &Amendments, after: &Amendments) -> Vec<AmendmentEvent> {
+    let ids = |all: &Amendments| -> Vec<Hash> {
+        let passed = all.passed.iter().map(|one| one.motion.id);
+        passed.chain(all.open.iter().map(|one| one.motion.id)).collect()
+    };
+    let passed = after.passed.iter().filter(|one| !before.passed.contains(one));
+    let mut events: Vec<_> = passed.cloned().map(AmendmentEvent::Passed).collect();
+    let remaining = ids(after);
+    let closed = ids(before).into_iter().filter(|id| !remaining.contains(id));
+    events.extend(closed.map(|id| AmendmentEvent::Closed { id }));
+    for open in &after.open {
+        let id = open.motion.id;
+        let known = before.open.iter().find(|one| one.motion.id == id);
+        events.extend(known.is_none().then(|| AmendmentEvent::Opened(open.motion.clone())));
+        let known = known.cloned().unwrap_or_default();
+        let votes_at = open.votes_at.filter(|at| known.votes_at.is_none() && *at > now());
+        events.extend(votes_at.map(|votes_at| AmendmentEvent::Followed { id, votes_at }));
+        let refusal = open.refusal.clone().filter(|_| known.refusal.is_none());
+        events.extend(refusal.map(|reason| AmendmentEvent::Refused { id, reason }));
+        let vote = open.vote.filter(|_| known.vote.is_none());
+        events.extend(vote.map(|yes| AmendmentEvent::Voted { id, yes }));
+    }
+    events
+}

@@ -1,0 +1,169 @@
+//! The checks before a peer votes for an amendment. A yes also means "I am ready", so more than two thirds of the
+//! weight can go on with whatever passes.
+
+use anyhow::{Result, anyhow};
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::chain::audits::sketched_steps;
+use coordinatorless::config::{PROTOCOL, RunConfig};
+use coordinatorless::economics::{Assumptions, Economics};
+use coordinatorless::net::Net;
+use coordinatorless::node::fetch_restored;
+use coordinatorless::store::Store;
+use observer::output::usage;
+use observer::peer_dir::PeerDir;
+use trainer::codec::Codec;
+
+use crate::peer::capacity::must_fit_more;
+use crate::run_file::codec;
+use crate::trainer_config::trainer_of;
+
+/// With a larger bound on distances, audits would come near to passing other data, which is 0.94 away.
+const MAX_DISTANCE: f64 = 0.5;
+
+/// Checks everything that needs no other peer. Returns the amended settings.
+///
+/// # Errors
+/// The reason against the amendment (exit code 2).
+pub fn check(
+    first: &RunConfig,
+    chain: &ChainState,
+    amendment: &Amendment,
+    store: &Store,
+    dir: &PeerDir,
+) -> Result<RunConfig> {
+    let (old, new) = (
+        chain.settings(first),
+        chain.check_amendment(first, amendment).map_err(usage)?,
+    );
+    if new.protocol > PROTOCOL {
+        return Err(usage(format!(
+            "this program knows protocols up to {PROTOCOL}; install a release that knows protocol {}",
+            new.protocol
+        )));
+    }
+    let longest = must_train(&new)?;
+    must_not_pay_cheats(&old, &new)?;
+    let more = longest.saturating_sub(must_train(&old).unwrap_or(0));
+    if more > 0 {
+        let bytes = more.saturating_mul(chain.active().count() as u64);
+        must_fit_more(&new, bytes, dir, dir.peer_file()?.max_disk)?;
+    }
+    if let Some(restore) = amendment.restore {
+        let root = store.record(restore.round.next())?.map(|next| next.record.model_root);
+        // Without the record, the download still shows that the model exists. The first model is never downloaded.
+        if root.map_or(restore.round.0 == 0, |root| root != restore.model_root) {
+            return Err(usage(format!(
+                "this peer's records do not show that the run had this model after round {}",
+                restore.round
+            )));
+        }
+    }
+    Ok(new)
+}
+
+/// Fetches what this peer needs once the amendment has passed.
+///
+/// # Errors
+/// No member delivers it.
+pub async fn fetch(net: &Net, amendment: &Amendment) -> Result<()> {
+    let Some(restore) = amendment.restore else {
+        return Ok(());
+    };
+    let fetched = fetch_restored(net, &restore, &net.members()).await;
+    let lacking = |why| anyhow!("no member delivers the model after round {} ({why})", restore.round);
+    fetched.map(drop).map_err(lacking)
+}
+
+/// Checks the trainer's bounds. Returns the length of the longest contribution.
+fn must_train(config: &RunConfig) -> Result<u64> {
+    let (model, training) = trainer_of(config)?;
+    let (quota, steps) = (config.membership.max_quota, u64::from(training.max_inner_steps));
+    if quota > steps {
+        return Err(usage(format!(
+            "membership.max_quota = {quota}: at most training.max_inner_steps = {steps}"
+        )));
+    }
+    let sketched = sketched_steps(config);
+    if sketched > 0 && steps > sketched {
+        return Err(usage(format!(
+            "training.max_inner_steps = {steps}: at most {sketched}, because the run's accumulators have room for the sketches of so many steps; longer rounds need a successor run"
+        )));
+    }
+    let (longest, allowed) = (
+        codec(&model, &training)?.max_total_bytes(),
+        config.storage.max_contribution_bytes,
+    );
+    if longest > allowed {
+        return Err(usage(format!(
+            "storage.max_contribution_bytes = {allowed}: at least {longest}, the length of an update"
+        )));
+    }
+    Ok(longest)
+}
+
+/// Refuses settings that open a loophole for cheats, or widen one (rule R28 in `coordinatorless/README.md`).
+fn must_not_pay_cheats(old: &RunConfig, new: &RunConfig) -> Result<()> {
+    let economics = Economics::of(&old.verification, &old.rewards, Assumptions::default());
+    // The founder of such a run trusts all members.
+    if economics.objection().is_some() {
+        return Ok(());
+    }
+    let loopholes = |config: &RunConfig| {
+        let quota = config.membership.max_quota.min(config.membership.round_batches);
+        (economics.loopholes(quota, config.verification.max_distance), quota)
+    };
+    let ((known, old_quota), (found, new_quota)) = (loopholes(old), loopholes(new));
+    let is_like = |one, other| std::mem::discriminant(one) == std::mem::discriminant(other);
+    let is_known =
+        |one| known.contains(one) || (new_quota <= old_quota && known.iter().any(|other| is_like(one, other)));
+    if let Some(loophole) = found.iter().find(|one| !is_known(one)) {
+        return Err(usage(format!("it would let cheating pay: {loophole}")));
+    }
+    let distance = new.verification.max_distance;
+    if distance > old.verification.max_distance.max(MAX_DISTANCE) {
+        return Err(usage(format!(
+            "it would let cheating pay: with verification.max_distance = {distance}, audits would pass much false work; choose at most {MAX_DISTANCE}"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::path::Path;
+
+    use super::*;
+    use crate::run_file::RunPlan;
+
+    fn refusal(set: &[(&str, &str)]) -> Option<String> {
+        let file = "[training]\nmax_inner_steps = 400\n[membership]\nmax_quota = 15\nround_batches = 1000";
+        let old = RunPlan::parse(file, &[], Path::new(".")).unwrap().draft().unwrap();
+        let set: Vec<_> = set
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect();
+        let new = old.with(&set).unwrap();
+        let checked = must_train(&new).and_then(|_| must_not_pay_cheats(&old, &new));
+        checked.err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn settings_that_cannot_train_or_would_pay_cheats_are_refused_with_the_reason() {
+        assert_eq!(refusal(&[("training.optimizer.lr", "0.001")]), None);
+        assert_eq!(refusal(&[("membership.max_quota", "10")]), None);
+        for (key, value, words) in [
+            ("training.optimizer.lr", "7.0", "at most 1"),
+            ("training.optimizer.lr", "\"fast\"", "lr"),
+            ("training.max_inner_steps", "401", "successor run"),
+            ("training.max_inner_steps", "14", "max_quota = 15"),
+            ("training.compression.k", "2048", "max_contribution_bytes"),
+            ("membership.max_quota", "400", "mostly sleep"),
+            ("verification.max_distance", "2.0", "cheating pay"),
+        ] {
+            let found = refusal(&[(key, value)]).unwrap_or_default();
+            assert!(found.contains(words), "{key} = {value}: {found}");
+        }
+    }
+}
