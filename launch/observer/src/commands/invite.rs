@@ -46,7 +46,7 @@ pub(super) fn guest_list(dir: &PeerDir) -> Result<Option<GuestList>> {
     Ok(state.guest_list(&agreed.settings))
 }
 
-pub fn ticket(args: &DirArg) -> Result<()> {
+pub(super) fn ticket(args: &DirArg) -> Result<()> {
     let dir = args.find()?;
     println!("{}", Status::of(&dir)?.fresh_ticket(&dir)?);
     // The ticket is valid even if the records cannot be read.
@@ -56,6 +56,10 @@ pub fn ticket(args: &DirArg) -> Result<()> {
     Ok(())
 }
 
+/// Prints a ticket with a new pass.
+///
+/// # Errors
+/// The peer is not running, or is no inviter of a private run (exit code 2).
 pub fn run(args: &InviteArgs) -> Result<()> {
     if !(args.days > 0.0 && args.days <= MAX_DAYS) {
         return Err(usage(format!(
