@@ -78,12 +78,14 @@ fn a_private_run_admits_its_guests_and_nobody_else() {
     let id = PeerDir::new(home.join("guest")).key().unwrap().id().to_string();
     let joins = || events(home, "founder", "member_joined").len();
     until(home, "the guest's departure", 150, || {
-        !events(home, "founder", "member_left").is_empty()
+        ["member_left", "member_evicted"]
+            .iter()
+            .any(|kind| !events(home, "founder", kind).is_empty())
     });
     let mut guest = up(home, "guest", &["join"]);
     until(home, "the guest's return", 150, || joins() >= 2);
 
-    let set = format!("training.steering.barred=[\"{id}\"]");
+    let set = format!("barred={id}");
     let proposed = murmur(
         home,
         &[

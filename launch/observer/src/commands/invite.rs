@@ -104,7 +104,7 @@ pub fn run(args: &InviteArgs) -> Result<()> {
     }
     println!("{ticket}");
     eprintln!(
-        "This ticket admits {} within {}. Keep it secret: it opens the run's text and model.\nTo withdraw it, propose to add {pass} to training.steering.barred.",
+        "This ticket admits {} within {}. Keep it secret: it opens the run's text and model.\nTo withdraw it, add its pass to the barred keys: murmur propose --set barred={pass}",
         count(u64::from(args.seats), "peer"),
         time(secs)
     );
