@@ -119,6 +119,9 @@ fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
         .as_str()
         .unwrap()
         .to_owned();
+    // An earlier round is replayed with the earlier number of values.
+    let first = (restored["round"].as_u64().unwrap() - 1).to_string();
+    answer(home, &["audit", "--dir", "a", "--round", &first, "--member", &own_id]);
     let member = up(home, "b", &["join", ticket().trim(), "--follow", &own_id]);
     wait(home, "b", &["members>=2"]);
     let root = || answer(home, &["status", "--dir", "b"])["model_root"].clone();
@@ -158,8 +161,6 @@ fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
     wait_for_rounds(home, "b", 2);
     leave(home, "b", member);
     leave(home, "a", founder);
-    let first = (restored["round"].as_u64().unwrap() - 1).to_string();
-    answer(home, &["audit", "--dir", "a", "--round", &first, "--member", &own_id]);
     let rounds = decided(home, "a");
     let worked = rounds.iter().rfind(|event| {
         event["tokens_by"].get(&own_id).is_some() && event["round"] != rounds[rounds.len() - 1]["round"]
