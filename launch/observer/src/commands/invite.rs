@@ -104,7 +104,7 @@ pub fn run(args: &InviteArgs) -> Result<()> {
     }
     println!("{ticket}");
     eprintln!(
-        "This ticket admits {} within {}. Keep it secret: it opens the run's text and model.\nTo withdraw it, add its pass to the barred keys: murmur propose --set barred={pass}",
+        "This ticket admits {} within {}. Keep it secret: it opens the run's text and model.\nTo withdraw it, bar its pass, and list all keys that are barred already: murmur propose --set barred={pass}",
         count(u64::from(args.seats), "peer"),
         time(secs)
     );
