@@ -14,6 +14,7 @@ pub mod forks;
 pub mod handover;
 pub mod ledger;
 pub mod members;
+pub mod notes;
 pub mod rules;
 pub mod signatures;
 pub mod speed_tests;

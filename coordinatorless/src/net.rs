@@ -86,7 +86,7 @@ use endpoint::Gate;
 use gossip::Announcer;
 use links::Links;
 use pool::Pool;
-use requests::Answerer;
+use requests::{AnswerPast, Answerer, PastServer};
 
 /// Maximum number of events that wait for the node's event loop (the driver). While the channel is full, this peer
 /// reads no more messages, so their senders have to wait.
@@ -218,6 +218,7 @@ struct Inner {
     book: Arc<Book>,
     blobs: Blobs,
     questions: Pool,
+    past: PastServer,
     data: DataServer,
     data_pool: Pool,
     download: Option<Arc<Rate>>,
@@ -273,11 +274,12 @@ impl Net {
                 events.clone(),
                 stop.clone(),
             );
+            let past = PastServer::default();
             let router = Router::builder(endpoint.clone())
                 .incoming_filter(dial::ignore_others(endpoint.id()))
                 .accept(link_alpn, links.clone())
                 .accept(dial::VERSION, TellVersion)
-                .accept(&sync_alpn, Answerer::new(events.clone(), gate.clone()))
+                .accept(&sync_alpn, Answerer::new(events.clone(), gate.clone(), past.clone()))
                 .accept(&data_alpn, data.clone())
                 .accept(iroh_gossip::ALPN, gossip.clone())
                 .accept(iroh_blobs::ALPN, blobs.protocol(upload, gate.clone()))
@@ -309,6 +311,7 @@ impl Net {
                 book,
                 blobs,
                 questions,
+                past,
                 data,
                 data_pool,
                 download,
@@ -440,6 +443,21 @@ impl Net {
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Response, NetError>> {
         async move { requests::ask(&self.inner.questions, to, &request, deadline).await }.boxed()
+    }
+
+    /// Sends an encoded request about the run's past to one peer. Returns `None` if the peer has no answer.
+    pub(crate) fn ask_past(
+        &self,
+        to: PeerId,
+        question: Vec<u8>,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, NetError>> {
+        async move { requests::ask_past(&self.inner.questions, to, &question, deadline).await }.boxed()
+    }
+
+    /// Answers requests about the run's past from now on.
+    pub(crate) fn serve_past(&self, answer: AnswerPast) {
+        self.inner.past.serve(answer);
     }
 
     /// Serves blocks of the run's data set to other peers from now on.

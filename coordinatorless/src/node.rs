@@ -20,6 +20,7 @@
 //! - `joiners`: peers that want to join. `refusals`: counts of the messages that this peer refused.
 //! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end.
 //! - [`key_use`]: checks before the start that no other process uses this peer's key.
+//! - [`past`]: joining from a certified state, and pruning.
 //! - [`join`]: fetches and checks the chain before a new peer starts (joining, rule R18 in the README).
 
 mod audits;
@@ -34,6 +35,7 @@ mod linger;
 mod loans;
 mod model_sync;
 mod openings;
+pub mod past;
 mod providers;
 mod refusals;
 mod restore;

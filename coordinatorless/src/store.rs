@@ -3,7 +3,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `records.redb` | certified records, chain states, records of abandoned branches, and small values |
+//! | `records.redb` | certified records, chain states, notes of statements, records of abandoned branches, and small values |
 //! | `wal/log` | what this peer has signed in the current round |
 //! | `lock` | keeps other processes out of the directory |
 //!
@@ -28,8 +28,10 @@ use crate::chain::trace_proof::Traces;
 use crate::types::{Branch, CertifiedRecord, Hash, Round};
 use crate::wire::Canonical;
 
+mod past;
 mod wal;
 
+pub(crate) use past::MILESTONE_ROUNDS;
 use wal::Wal;
 
 /// Size of the database's page cache in bytes. The default of 1 GiB would fill with pages that are never read again.
@@ -49,12 +51,22 @@ const KEPT: TableDefinition<u64, ()> = TableDefinition::new("kept");
 /// Maps the hash of a record to its canonical [`CertifiedRecord`], for records of abandoned branches (choice of branch,
 /// R21).
 const VOID: TableDefinition<[u8; 32], &[u8]> = TableDefinition::new("void");
+/// Maps a round to the chain state after it, for the milestones of [`past`].
+const MILESTONES: TableDefinition<u64, &[u8]> = TableDefinition::new("milestones");
+/// Maps a round to the canonical note of its record ([`crate::chain::notes`]).
+const NOTES: TableDefinition<u64, &[u8]> = TableDefinition::new("notes");
 /// Small values by name.
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 /// Name of the entry in [`META`] that contains this peer's traces (loss and gradient norm of each training step).
 const TRACES: &str = "traces";
 /// Name of the entry in [`META`] that contains a copy of `run.toml`.
 const RUN_FILE: &str = "run.toml";
+/// Name of the entry in [`META`] for [`Store::base`].
+const BASE: &str = "base";
+/// Name of the entry in [`META`] for [`Store::unnoted`].
+const UNNOTED: &str = "unnoted";
+/// Name of the entry in [`META`] for [`Store::fetched`].
+const FETCHED: &str = "fetched";
 
 /// Why the storage failed.
 #[derive(Debug, thiserror::Error)]
@@ -339,34 +351,25 @@ impl Store {
     /// to it gives the state after `round`.
     pub fn state_at_or_below(&self, round: Round) -> Result<Option<(Round, Vec<u8>)>, StoreError> {
         self.read(|read| {
-            let states = read.open_table(STATES)?;
-            let last = states.range(..=round.0)?.next_back().transpose()?;
-            Ok(last.map(|(round, bytes)| (Round(round.value()), bytes.value().to_vec())))
+            let mut latest: Option<(Round, Vec<u8>)> = None;
+            for table in [STATES, MILESTONES] {
+                let Some(states) = if_present(read.open_table(table))? else {
+                    continue;
+                };
+                if let Some((round, bytes)) = states.range(..=round.0)?.next_back().transpose()?
+                    && latest.as_ref().is_none_or(|(other, _)| other.0 < round.value())
+                {
+                    latest = Some((Round(round.value()), bytes.value().to_vec()));
+                }
+            }
+            Ok(latest)
         })
     }
 
     /// Removes the records after `round` from the current branch, and deletes their states, in one transaction. The
     /// records remain available through [`Store::voided`].
     pub fn truncate_above(&self, round: Round) -> Result<(), StoreError> {
-        self.change(|write| {
-            let mut records = write.open_table(RECORDS)?;
-            let mut index = write.open_table(INDEX)?;
-            let mut void = write.open_table(VOID)?;
-            let (mut hashes, above) = (Vec::new(), round.0.saturating_add(1)..);
-            for entry in records.range(above.clone())? {
-                let (round, bytes) = entry?;
-                let hash = decode(Round(round.value()), bytes.value())?.record.hash();
-                void.insert(hash.0, bytes.value())?;
-                hashes.push(hash);
-            }
-            for hash in hashes {
-                index.remove(hash.0)?;
-            }
-            records.retain_in(above.clone(), |_, _| false)?;
-            write.open_table(STATES)?.retain_in(above.clone(), |_, _| false)?;
-            write.open_table(KEPT)?.retain_in(above, |_, ()| false)?;
-            Ok(())
-        })
+        self.change(|write| remove_above(write, round))
     }
 
     /// Reads a small value by name.
@@ -512,6 +515,48 @@ fn append<'a>(
     Ok(Some(round))
 }
 
+/// Removes everything that belongs to the rounds after `round`; see [`Store::truncate_above`].
+fn remove_above(write: &WriteTransaction, round: Round) -> Result<(), StoreError> {
+    let mut meta = write.open_table(META)?;
+    // No state is left from which the records before the base could go on, so the chain begins again.
+    let first = match round < round_in(&meta, BASE)? {
+        true => 1,
+        false => round.0.saturating_add(1),
+    };
+    if first == 1 {
+        for name in [BASE, UNNOTED, FETCHED] {
+            meta.remove(name)?;
+        }
+    }
+    let mut records = write.open_table(RECORDS)?;
+    let (mut index, mut void) = (write.open_table(INDEX)?, write.open_table(VOID)?);
+    for entry in records.range(first..)? {
+        let (round, bytes) = entry?;
+        let hash = decode(Round(round.value()), bytes.value())?.record.hash();
+        void.insert(hash.0, bytes.value())?;
+        index.remove(hash.0)?;
+    }
+    records.retain_in(first.., |_, _| false)?;
+    for table in [STATES, MILESTONES, NOTES] {
+        write.open_table(table)?.retain_in(first.., |_, _| false)?;
+    }
+    Ok(write.open_table(KEPT)?.retain_in(first.., |_, ()| false)?)
+}
+
+/// Reads a round from [`META`]; 0 if there is no such entry.
+fn round_in(meta: &impl ReadableTable<&'static str, &'static [u8]>, name: &str) -> Result<Round, StoreError> {
+    let bytes = meta.get(name)?.and_then(|bytes| bytes.value().try_into().ok());
+    Ok(Round(bytes.map_or(0, u64::from_le_bytes)))
+}
+
+/// Returns `None` for a table that a store of an earlier release lacks.
+fn if_present<T>(opened: Result<T, redb::TableError>) -> Result<Option<T>, StoreError> {
+    match opened {
+        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+        opened => Ok(Some(opened?)),
+    }
+}
+
 fn create_tables(database: &Database) -> Result<(), StoreError> {
     let write = database.begin_write()?;
     write.open_table(RECORDS)?;
@@ -519,6 +564,8 @@ fn create_tables(database: &Database) -> Result<(), StoreError> {
     write.open_table(STATES)?;
     write.open_table(KEPT)?;
     write.open_table(VOID)?;
+    write.open_table(MILESTONES)?;
+    write.open_table(NOTES)?;
     write.open_table(META)?;
     Ok(write.commit()?)
 }

@@ -2,6 +2,9 @@
 //! for.
 #![allow(clippy::unwrap_used)]
 
+#[path = "node/past.rs"]
+mod past;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;

@@ -2,9 +2,13 @@
 
 use std::path::Path;
 
+use coordinatorless::chain::statements::{final_points, points_tree};
 use coordinatorless::config::END_TOKENS;
+use coordinatorless::node::past;
+use coordinatorless::store::Store;
+use coordinatorless::types::Round;
 use murmur::demo::swarm::{SwarmArgs, prepare};
-use observer::commands::payout::accepted::Accepted;
+use observer::commands::payout::accepted::{Accepted, ledger_at_statement};
 use observer::output::Progress;
 use observer::peer_dir::PeerDir;
 use serde_json::Value;
@@ -112,4 +116,45 @@ fn peers_end_their_run_with_one_model_and_a_statement_of_all_points() {
     assert_eq!(end_of(home, NAMES[0], again)["round"], late["round"]);
     let evaluated = murmur(home, &["eval", "--dir", "late", "--json"]);
     assert_eq!(json(&evaluated)["round"], late["round"]);
+    money_outlasts_pruning(home, NAMES[1]);
+}
+
+/// Deletes all records of a peer but the last, in two steps. All that a claim needs must stay.
+fn money_outlasts_pruning(home: &Path, name: &str) {
+    let dir = PeerDir::new(home.join(name));
+    let statements = || Accepted::read(&dir).unwrap().statements;
+    let ask = |words: &[&str]| json(&murmur(home, &[words, &["--dir", name, "--json"]].concat()));
+    let (whole, shares, verified) = (statements(), ask(&["payout"]), ask(&["ledger", "verify"]));
+    let (tip, stated) = (verified["records"].as_u64().unwrap(), &whole.last().unwrap().statement);
+    assert!(stated.round.0 + 1 < tip && stated.points > 0);
+    for base in [stated.round.0, tip - 1] {
+        let store = Store::open(dir.path()).unwrap();
+        past::prune(&store, &dir.run_config().unwrap(), Round(base)).unwrap();
+        assert_eq!(store.record(Round(base)).unwrap(), None);
+        drop(store);
+        assert_eq!(format!("{:?}", statements()), format!("{whole:?}"));
+    }
+    for signed in &whole {
+        let (_, ledger) = ledger_at_statement(&dir, signed.statement.round).unwrap();
+        assert_eq!(points_tree(&final_points(&ledger)).root(), signed.statement.root);
+    }
+    assert_eq!(ask(&["payout"]), shares);
+    let pruned = ask(&["ledger", "verify"]);
+    assert_eq!(pruned["ledger_root"], verified["ledger_root"]);
+    assert_eq!((&pruned["records"], &pruned["first_round"]), (&1.into(), &tip.into()));
+    let id = dir.key().unwrap().id().short();
+    let history = ask(&["ledger", "show", "--member", &id]);
+    for column in ["points", "final"] {
+        let lines = history["lines"].as_array().unwrap().iter();
+        assert_eq!(
+            history[column],
+            lines.map(|line| line[column].as_i64().unwrap()).sum::<i64>()
+        );
+    }
+    for old in [
+        &["payout", "--round", "1"][..],
+        &["audit", "--round", "1", "--member", &id],
+    ] {
+        refused(home, &[old, &["--dir", name]].concat(), 2, &["murmur join --archive"]);
+    }
 }

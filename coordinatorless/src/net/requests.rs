@@ -7,12 +7,16 @@
 //! A request of a kind that this release does not know gets [`Response::Unknown`], so a new kind needs no new protocol.
 //! `rkyv` gives all variants of an enum one size, and numbers them in order. So a new variant comes last, and keeps
 //! large contents in a `Box`.
+//!
+//! Requests about the run's past, and their answers, are bytes that this module does not decode. They end with
+//! [`PAST`], in which other releases see a request of an unknown kind.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures::future::BoxFuture;
 use iroh::endpoint::{Connection, RecvStream, SendStream};
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -48,6 +52,32 @@ const CHUNK: usize = 64 << 10;
 
 /// Number of variants of [`Request`].
 const KINDS: u8 = 8;
+/// The end of a request about the past, and of its answer.
+const PAST: [u8; size_of::<ArchivedRequest>()] = [0xf5; size_of::<ArchivedRequest>()];
+
+/// Answers a request about the past. The second argument says whether a member asks.
+pub(crate) type AnswerPast = Arc<dyn Fn(Vec<u8>, bool) -> BoxFuture<'static, Option<Vec<u8>>> + Send + Sync>;
+
+/// The [`AnswerPast`] of a peer, once its node runs.
+#[derive(Clone, Default)]
+pub(super) struct PastServer(Arc<OnceLock<AnswerPast>>);
+
+impl std::fmt::Debug for PastServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("PastServer")
+    }
+}
+
+impl PastServer {
+    pub fn serve(&self, answer: AnswerPast) {
+        self.0.get_or_init(|| answer);
+    }
+
+    async fn answer(&self, question: &[u8], is_member: bool) -> Option<Vec<u8>> {
+        let answer = timeout(ANSWERING, self.0.get()?(question.to_vec(), is_member)).await;
+        Some([&answer.ok()??[..], &PAST].concat())
+    }
+}
 
 /// A request to one peer.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -167,20 +197,9 @@ pub(super) async fn ask(
     request: &Request,
     deadline: Duration,
 ) -> Result<Response, NetError> {
-    let question = request.to_canonical();
     let late = || NetError::Timeout { peer, limit: deadline };
-    let mut pace = Pace::at_least(RECORDS_RATE, deadline);
-    let sent = async {
-        let connection = pool.get(peer, OPENING.min(deadline)).await?;
-        let lost = |reason: String| NetError::Unreachable { peer, reason };
-        let (mut send, receive) = connection.open_bi().await.map_err(|error| lost(text_of(error)))?;
-        write(&mut send, &question).await.map_err(lost)?;
-        Ok((connection, receive))
-    };
     let exchange = async {
-        let (_connection, mut receive) = pace.wait(sent).await.ok_or_else(late)??;
-        let bytes = read(&mut receive, MAX_RECORDS, &mut pace).await;
-        let bytes = bytes.map_err(|error| error.into_net(peer, deadline))?;
+        let bytes = exchange(pool, peer, &request.to_canonical(), deadline).await?;
         let response = Response::from_canonical(&bytes).map_err(|error| NetError::BadAnswer {
             peer,
             reason: error.to_string(),
@@ -199,12 +218,40 @@ pub(super) async fn ask(
     }
 }
 
+/// Sends a request about the past. Returns `None` if the peer has no answer.
+pub(super) async fn ask_past(
+    pool: &Pool,
+    peer: PeerId,
+    question: &[u8],
+    deadline: Duration,
+) -> Result<Option<Vec<u8>>, NetError> {
+    let answer = exchange(pool, peer, &[question, &PAST].concat(), deadline).await?;
+    Ok(answer.strip_suffix(&PAST).map(<[u8]>::to_vec))
+}
+
+/// Sends an encoded request and reads the response. It may take longer than `deadline` while it keeps arriving.
+async fn exchange(pool: &Pool, peer: PeerId, question: &[u8], deadline: Duration) -> Result<Vec<u8>, NetError> {
+    let late = || NetError::Timeout { peer, limit: deadline };
+    let mut pace = Pace::at_least(RECORDS_RATE, deadline);
+    let sent = async {
+        let connection = pool.get(peer, OPENING.min(deadline)).await?;
+        let lost = |reason: String| NetError::Unreachable { peer, reason };
+        let (mut send, receive) = connection.open_bi().await.map_err(|error| lost(text_of(error)))?;
+        write(&mut send, question).await.map_err(lost)?;
+        Ok::<_, NetError>((connection, receive))
+    };
+    let (_connection, mut receive) = pace.wait(sent).await.ok_or_else(late)??;
+    let bytes = read(&mut receive, MAX_RECORDS, &mut pace).await;
+    bytes.map_err(|error| error.into_net(peer, deadline))
+}
+
 /// Receives requests and sends responses.
 #[derive(Clone, Debug)]
 pub(super) struct Answerer {
     events: mpsc::Sender<NetEvent>,
     gate: Gate,
     permits: Arc<Permits>,
+    past: PastServer,
 }
 
 /// The number of open requests of each peer.
@@ -250,25 +297,29 @@ impl Drop for Permit {
 
 impl Answerer {
     /// Passes requests to the driver (the node's event loop) through `events`.
-    pub fn new(events: mpsc::Sender<NetEvent>, gate: Gate) -> Self {
+    pub fn new(events: mpsc::Sender<NetEvent>, gate: Gate, past: PastServer) -> Self {
         Self {
             events,
             gate,
             permits: Arc::default(),
+            past,
         }
     }
 
     async fn answer(self, _permit: Permit, peer: PeerId, mut send: SendStream, mut receive: RecvStream) {
         let question = match read(&mut receive, MAX_REQUEST, &mut Pace::at_least(RECORDS_RATE, ASKING)).await {
-            Ok(bytes) => Request::read(&bytes).map_err(|error| error.to_string()),
+            Ok(bytes) => match Request::read(&bytes) {
+                Ok(request) => Ok((request, bytes)),
+                Err(error) => Err(error.to_string()),
+            },
             Err(ReadError::Slow) => Err(format!("not complete within {ASKING:?}")),
             Err(error) => Err(error.to_string()),
         };
         match question {
-            Ok(request) => {
+            Ok((request, question)) => {
                 let bytes = match request {
                     Some(request) => self.ask_driver(peer, request).await.fitting(),
-                    None => Response::Unknown.fitting(),
+                    None => self.answer_other(peer, &question).await,
                 };
                 // A peer that receives too slowly gets no response.
                 let limit = ANSWERING + Duration::from_secs(bytes.len() as u64) / RECORDS_RATE;
@@ -286,6 +337,15 @@ impl Answerer {
                     .await;
             }
         }
+    }
+
+    /// Answers a request that is no [`Request`].
+    async fn answer_other(&self, from: PeerId, question: &[u8]) -> Vec<u8> {
+        let answer = match question.strip_suffix(&PAST) {
+            Some(question) => self.past.answer(question, self.gate.is_member(&from)).await,
+            None => None,
+        };
+        answer.unwrap_or_else(|| Response::Unknown.fitting())
     }
 
     async fn ask_driver(&self, from: PeerId, request: Request) -> Response {

@@ -19,6 +19,7 @@ use super::linger::Linger;
 use super::loans::Loans;
 use super::model_sync::{ModelSync, SyncOutcome};
 use super::openings::AccumulatorFile;
+use super::past::{answers, keeper};
 use super::refusals::Refusals;
 use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
@@ -220,6 +221,8 @@ impl Driver {
             true => lost.await,
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }
+        answers::serve(&net, &store, &config.run);
+        tasks.spawn(keeper::run(net.clone(), store.clone(), config.run.clone()).map(|()| TaskOutcome::Nothing));
         let decided = watch::Sender::new(round);
         let reader = Reader::new(&agreed);
         let mut driver = Self {

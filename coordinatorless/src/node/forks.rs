@@ -35,7 +35,7 @@ impl ForkSearch {
         context: &Context,
         chain: &ChainState,
         from: PeerId,
-        records: Vec<Arc<CertifiedRecord>>,
+        mut records: Vec<Arc<CertifiedRecord>>,
     ) -> Option<Next<ForkOutcome>> {
         let now = Instant::now();
         let waits = chain.ledger.get(&from).is_none() && self.strangers_wait_until.is_some_and(|until| now < until);
@@ -45,6 +45,12 @@ impl ForkSearch {
         self.began = Some(now);
         let (store, config, run) = (context.store.clone(), context.config.run.clone(), chain.agreed.run);
         let search = move || {
+            // This peer cannot compare records from before its own, and never leaves its branch there.
+            let base = store.base().map_err(|error| error.to_string())?;
+            records.retain(|decided| decided.record.slot.round > base);
+            if records.is_empty() {
+                return Ok(Parting::After(base));
+            }
             let chain = StoreChain(&store, run);
             find_fork(&chain, &config, records, Scheme::Ed25519)
         };

@@ -2,10 +2,10 @@
 //! looks like that of a peer that took part before, so the node starts as after a restart. It then fetches the snapshot
 //! and the contributions.
 //!
-//! The whole chain is checked from the genesis, which follows from the run's id: every certificate, every rule, every
-//! balance. It must contain the ticket's checkpoint, a recent record that the ticket names. To trust the checkpoint
-//! alone would be less work. But the chain is also the ledger of points, and every member should be able to verify it
-//! (`murmur ledger verify`). The check repeats no training. A join that was interrupted continues where it stopped.
+//! The chain must contain the ticket's checkpoint, a recent record that the ticket names. It begins at the genesis, which
+//! follows from the run's id, or at a state that the checkpoint proves ([`super::past`]) if the store
+//! [prunes](Store::prunes) or nobody has the earlier records. From there on, every certificate, rule and balance is
+//! checked. The check repeats no training. A join that was interrupted continues where it stopped.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,6 +15,8 @@ use futures::future::BoxFuture;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::model_sync::offered_snapshots;
+use super::past::keeper::LEFT_BEHIND;
+use super::past::start::{self, Start};
 use super::providers::request_patiently;
 use super::snapshots::set_snapshots;
 use crate::chain::ChainState;
@@ -30,6 +32,8 @@ use crate::wire::Scheme;
 
 /// How long a peer may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a peer that starts again without a new ticket waits for the first answer. All others may be gone.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of records in one request to a peer.
 const MAX_RECORDS: u32 = 256;
 /// Name of a value in the store: the hash of the checkpoint against which the stored chain was checked.
@@ -133,11 +137,11 @@ pub fn agreed_config<'a>(
 /// The store fails.
 pub fn is_other_branch(store: &Store, ticket: &Ticket) -> Result<bool, StoreError> {
     let (_, round, record) = ticket.checkpoint;
-    let own = store.record(round)?;
-    Ok(own.is_some_and(|own| own.record.hash() != record))
+    let (own, base) = (store.record(round)?, store.base()?);
+    Ok(own.is_some_and(|own| round > base && own.record.hash() != record))
 }
 
-/// Fetches the chain, checks all of it, and stores it with the list of snapshots that peers offer. Returns the last
+/// Fetches the chain, checks it, and stores it with the list of snapshots that peers offer. Returns the last
 /// round.
 pub fn chain<'a>(
     net: &'a Net,
@@ -160,51 +164,102 @@ pub fn chain_with_progress<'a>(
 ) -> BoxFuture<'a, Result<Round, JoinError>> {
     async move {
         let mut chain = Chain::resume(store, config, ticket)?;
-        let (mut wrong, mut last, mut failures) = (None, String::from("no peers"), Vec::new());
-        let (mut left, mut furthest) = (peers.iter().copied().collect::<VecDeque<_>>(), chain.state.agreed.round);
-        loop {
-            let Some(peer) = left.pop_front() else {
-                let tried = peers.len();
-                return Err(wrong.unwrap_or(JoinError::NobodyAnswers { tried, last, failures }));
-            };
-            let began = chain.state.agreed.round;
-            match chain.follow(net, peer, progress).await {
-                Ok(()) if chain.is_met => break,
-                // The peer has no more records, and the chain has not reached the ticket's checkpoint.
-                Ok(()) => wrong = Some(chain.missed()),
-                Err(JoinError::NobodyAnswers {
-                    last: reason,
-                    failures: more,
-                    ..
-                }) => {
-                    last = reason;
-                    failures.extend(more);
-                    // A long download outlasts a lost connection, as long as each attempt brings new records.
-                    if chain.state.agreed.round > furthest {
-                        furthest = chain.state.agreed.round;
-                        left.push_back(peer);
-                    }
-                }
-                Err(error @ JoinError::Store(_)) => return Err(error),
-                // The valid records before this error may be of another branch, so the chain begins again. If they came
-                // from elsewhere, this peer may be right.
-                Err(error) => {
-                    if began > Round(0) {
-                        left.push_front(peer);
-                    }
-                    wrong = Some(error);
-                    chain = Chain::begin(store, config, ticket)?;
-                }
-            }
+        let own = (chain.state.agreed.round, store.prunes()?);
+        if let Some(start) = start::for_ticket(net, config, ticket, peers, own).await? {
+            chain = Chain::at(store, config, start)?;
         }
-        let last = chain.state.agreed.round;
-        // A young run has no snapshot yet, but peers still have all of its contributions.
-        let (at_most, spacing) = (last.previous(), config.storage.snapshot_rounds);
-        let offered = offered_snapshots(net, store, at_most, peers, spacing).await;
-        set_snapshots(store, &offered)?;
-        Ok(last)
+        complete(net, chain, peers, progress).await
     }
     .boxed()
+}
+
+/// Continues the stored chain from a newer state, if the members have deleted the records that follow it. Returns the
+/// last round then. `ticket` is one that the user has just given. Without it, the voters of the stored chain must vouch
+/// for the new state. The peer keeps its key, and so its points.
+pub fn after_absence<'a>(
+    net: &'a Net,
+    store: &'a Store,
+    agreed: &'a AgreedConfig,
+    ticket: Option<&'a Ticket>,
+) -> BoxFuture<'a, Result<Option<Round>, JoinError>> {
+    async move {
+        let (config, stored) = (&agreed.settings, store.state_at_or_below(Round(u64::MAX))?);
+        let own = stored.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
+        let own = own.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), config));
+        let (peers, patience): (Vec<PeerId>, _) = match ticket {
+            Some(ticket) => (ticket.peers.iter().map(|peer| peer.id).collect(), RESPONSE_TIMEOUT),
+            None => (own.agreed.weights.iter().map(|(id, _)| *id).collect(), RETURN_TIMEOUT),
+        };
+        let Some(ahead) = start::left_behind(net, config, &own, &peers, patience).await else {
+            return Ok(None);
+        };
+        let peers = ahead.peers();
+        let start = match ticket {
+            Some(ticket) => start::for_ticket(net, config, ticket, &peers, (Round(0), true)).await?,
+            None => ahead.start(net, config, &own).await?,
+        };
+        let Some(start) = start else {
+            tracing::warn!("{LEFT_BEHIND}");
+            return Ok(None);
+        };
+        let chain = Chain::at(store, config, start)?;
+        complete(net, chain, &peers, &mut |_, _| ()).await.map(Some)
+    }
+    .boxed()
+}
+
+/// Adds the records that `peers` have after the end of a chain, and stores the list of snapshots that they offer.
+/// Returns the last round.
+async fn complete(
+    net: &Net,
+    mut chain: Chain<'_>,
+    peers: &[PeerId],
+    progress: OnProgress<'_>,
+) -> Result<Round, JoinError> {
+    let (store, config) = (chain.store, chain.config);
+    let (mut wrong, mut last, mut failures) = (None, String::from("no peers"), Vec::new());
+    let (mut left, mut furthest) = (peers.iter().copied().collect::<VecDeque<_>>(), chain.state.agreed.round);
+    loop {
+        let Some(peer) = left.pop_front() else {
+            let tried = peers.len();
+            return Err(wrong.unwrap_or(JoinError::NobodyAnswers { tried, last, failures }));
+        };
+        let began = chain.state.agreed.round;
+        match chain.follow(net, peer, progress).await {
+            Ok(()) if chain.is_met => break,
+            // The peer has no more records, and the chain has not reached the ticket's checkpoint.
+            Ok(()) => wrong = Some(chain.missed()),
+            Err(JoinError::NobodyAnswers {
+                last: reason,
+                failures: more,
+                ..
+            }) => {
+                last = reason;
+                failures.extend(more);
+                // A long download outlasts a lost connection, as long as each attempt brings new records.
+                if chain.state.agreed.round > furthest {
+                    furthest = chain.state.agreed.round;
+                    left.push_back(peer);
+                }
+            }
+            Err(error @ JoinError::Store(_)) => return Err(error),
+            // The valid records before this error may be of another branch, so the chain begins again. If they came
+            // from elsewhere, this peer may be right.
+            Err(error) => {
+                if began > chain.first_round() {
+                    left.push_front(peer);
+                }
+                wrong = Some(error);
+                chain.begin()?;
+            }
+        }
+    }
+    let last = chain.state.agreed.round;
+    // A young run has no snapshot yet, but peers still have all of its contributions.
+    let (at_most, spacing) = (last.previous(), config.storage.snapshot_rounds);
+    let offered = offered_snapshots(net, store, at_most, peers, spacing).await;
+    set_snapshots(store, &offered)?;
+    Ok(last)
 }
 
 /// Asks a peer for its records from round `from` on, in the background.
@@ -212,6 +267,13 @@ fn request_records(net: &Net, peer: PeerId, from: Round) -> AbortOnDropHandle<Re
     let net = net.clone();
     AbortOnDropHandle::new(tokio::spawn(async move {
         let records = |response| match response {
+            Response::Records(batch) if batch.first().is_some_and(|first| first.record.slot.round > from) => {
+                Err(JoinError::NobodyAnswers {
+                    tried: 1,
+                    last: format!("{} no longer has record {from}", peer.short()),
+                    failures: Vec::new(),
+                })
+            }
             Response::Records(batch) => Ok(batch),
             _ => Err(JoinError::Unexpected),
         };
@@ -223,7 +285,10 @@ fn request_records(net: &Net, peer: PeerId, from: Round) -> AbortOnDropHandle<Re
 struct Chain<'a> {
     store: &'a Store,
     config: &'a RunConfig,
-    ticket: &'a Ticket,
+    /// Round and hash of the record that the chain must contain.
+    checkpoint: (Round, Hash),
+    /// The state at which the chain begins; `None` for the genesis.
+    start: Option<Start>,
     state: ChainState,
     /// Whether the chain contains the ticket's checkpoint.
     is_met: bool,
@@ -240,30 +305,57 @@ impl<'a> Chain<'a> {
         // A chain that ends before the checkpoint is checked alike for all tickets.
         let is_same = store.meta_get(CHECKED_FOR)?.is_some_and(|noted| noted == hash.0);
         let state = state.filter(|state| fits(state) && (is_same || state.agreed.round <= checkpoint));
-        let chain = match state {
-            Some(state) if !is_other_branch(store, ticket)? => Self {
-                store,
-                config,
-                ticket,
-                is_met: state.agreed.round >= checkpoint,
-                state,
-            },
-            _ => Self::begin(store, config, ticket)?,
+        let mut chain = Self {
+            store,
+            config,
+            checkpoint: (checkpoint, hash),
+            start: None,
+            state: ChainState::genesis_of(ticket.run, config),
+            is_met: false,
         };
+        match state {
+            Some(state) if !is_other_branch(store, ticket)? => {
+                (chain.is_met, chain.state) = (state.agreed.round >= checkpoint, state);
+            }
+            _ => chain.begin()?,
+        }
         store.meta_put(CHECKED_FOR, &hash.0)?;
         Ok(chain)
     }
 
-    /// Begins at the genesis. Deletes the stored records of an earlier attempt, which may be of another branch.
-    fn begin(store: &'a Store, config: &'a RunConfig, ticket: &'a Ticket) -> Result<Self, JoinError> {
-        store.truncate_above(Round(0))?;
-        Ok(Self {
+    /// Begins at a state that a checkpoint proves.
+    fn at(store: &'a Store, config: &'a RunConfig, start: Start) -> Result<Self, JoinError> {
+        let mut chain = Self {
             store,
             config,
-            ticket,
-            state: ChainState::genesis_of(ticket.run, config),
-            is_met: ticket.checkpoint.1 == Round(0),
-        })
+            checkpoint: (start.checkpoint.1, start.checkpoint.2),
+            state: start.last.clone(),
+            start: Some(start),
+            is_met: false,
+        };
+        chain.begin()?;
+        Ok(chain)
+    }
+
+    /// The last round that the chain has when it begins.
+    fn first_round(&self) -> Round {
+        self.start.as_ref().map_or(Round(0), |start| start.last.agreed.round)
+    }
+
+    /// Goes back to the beginning. Deletes the stored records of an earlier attempt, which may be of another branch.
+    fn begin(&mut self) -> Result<(), JoinError> {
+        self.state = match &self.start {
+            Some(start) => {
+                self.store.begin_at(&start.base, &start.records, &start.last)?;
+                start.last.clone()
+            }
+            None => {
+                self.store.truncate_above(Round(0))?;
+                ChainState::genesis_of(self.state.agreed.run, self.config)
+            }
+        };
+        self.is_met = self.state.agreed.round == self.checkpoint.0;
+        Ok(())
     }
 
     /// Fetches, checks and adds the records that `peer` has after the end of this chain.
@@ -283,7 +375,7 @@ impl<'a> Chain<'a> {
             }
             for some in batch.chunks(RECORDS_AT_ONCE) {
                 self.add(some)?;
-                let (done, known) = (self.state.agreed.round, self.ticket.checkpoint.1);
+                let (done, known) = (self.state.agreed.round, self.checkpoint.0);
                 progress(done, claimed.map_or(known, |claimed| claimed.max(known)).max(done));
             }
         }
@@ -306,7 +398,7 @@ impl<'a> Chain<'a> {
 
     /// Checks that the next record belongs to the ticket's branch. `next` is the state after it.
     fn follow_ticket(&mut self, decided: &CertifiedRecord, next: &ChainState) -> Result<(), JoinError> {
-        let (round, (_, checkpoint, hash)) = (decided.record.slot.round, self.ticket.checkpoint);
+        let (round, (checkpoint, hash)) = (decided.record.slot.round, self.checkpoint);
         // Refuses a branch that members with at most half of the weight (voting power) began, since they may be
         // cheating the others. `share` is in thousandths. A branch that begins at the ticket's checkpoint or earlier is
         // allowed: the ticket itself is from this branch, so the user wants to join it.
@@ -325,7 +417,7 @@ impl<'a> Chain<'a> {
     }
 
     fn missed(&self) -> JoinError {
-        let (_, round, hash) = self.ticket.checkpoint;
+        let (round, hash) = self.checkpoint;
         JoinError::Checkpoint { round, hash }
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn read_chain(agreed: &AgreedConfig, store: &Store) -> Result<(ChainS
     let Some((_, tip, _)) = store.tip()? else {
         return Ok((genesis, Vec::new()));
     };
-    let from = Round(tip.0.saturating_sub(history_window(config)));
+    let from = Round(tip.0.saturating_sub(history_window(config))).max(store.base()?);
     let mut state = genesis;
     if let Some((_, bytes)) = store.state_at_or_below(from)?.filter(|(round, _)| *round > Round(0)) {
         state = ChainState::from_bytes(&bytes).map_err(|error| NodeError::Chain(error.to_string()))?;

@@ -88,7 +88,11 @@ fn read(store: &Store, config: &[u8], round: Round, max_bytes: usize, request: R
     match request {
         Request::RunConfig => Response::RunConfig(config.to_vec()),
         Request::Records { from, max } => {
-            let records = store.records(from, max.min(MAX_RECORDS), max_bytes);
+            let records = store.base().and_then(|base| match base > Round(0) && from <= base {
+                // The first record shows where this peer's records begin. A search for a fork goes on from there.
+                true => store.records(base.next(), max.min(1), max_bytes),
+                false => store.records(from, max.min(MAX_RECORDS), max_bytes),
+            });
             Response::Records(records.unwrap_or_default())
         }
         Request::Record { hash } => Response::Record(store.by_hash(hash).ok().flatten().map(Box::new)),

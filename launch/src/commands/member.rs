@@ -188,6 +188,10 @@ struct NetworkOptions {
     /// read it: the URL of the relay, or with `--relay none` the IP address.
     #[arg(long, env = "MURMUR_DHT", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
     dht: Option<bool>,
+    /// Keep all records of the run, and fetch those that are missing. Otherwise a peer joins from a recent state, and keeps a
+    /// week of records [default: true for a run's founder, false for a peer that joins].
+    #[arg(long, env = "MURMUR_ARCHIVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
+    archive: Option<bool>,
     /// Send at most this many bytes per second, such as 5M.
     #[arg(long, env = "MURMUR_MAX_UPLOAD", value_name = "BYTES")]
     max_upload: Option<Bytes>,
@@ -301,7 +305,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
             dir.path().display()
         ));
         args.peer.remember_address(&dir)?;
-        return resume(dir, local, up_to(args.rounds));
+        return resume_as(dir, local, up_to(args.rounds), args.peer.network.archive);
     }
     let local = args.peer.over(PeerFile::default());
     check(&local)?;
@@ -320,7 +324,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
         dir.path().display()
     ));
     args.peer.remember_address(&dir)?;
-    resume(dir, local, up_to(args.rounds))
+    resume_as(dir, local, up_to(args.rounds), args.peer.network.archive)
 }
 
 /// Returns the directory and the run's configuration if the directory holds a run from this plan, or `None` if it holds no run.
@@ -379,7 +383,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
         };
-        return resume(dir, local, options);
+        return resume_as(dir, local, options, args.peer.network.archive);
     }
     let Some(ticket) = ticket else {
         return Err(usage(format!(
@@ -392,7 +396,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     local.ticket.clone_from(&args.ticket);
     check(&local)?;
     args.peer.remember_address(&dir)?;
-    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket))
+    let archive = args.peer.network.archive;
+    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, archive))
 }
 
 /// Gives a peer's directory a new key. The former key stays in the directory, because the points that it has earned
@@ -564,9 +569,17 @@ fn open_store(dir: &PeerDir) -> Result<Store> {
 /// # Errors
 /// Another process uses the directory (exit code 2), or the peer fails.
 pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> {
+    resume_as(dir, local, options, None)
+}
+
+/// Does the same as [`resume`]. `archive` is the value of `--archive`, which the store remembers.
+fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, archive: Option<bool>) -> Result<()> {
     let agreed = dir.agreed_config()?;
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
+    if let Some(archive) = archive {
+        store.set_prunes(!archive)?;
+    }
     // No other process can write to this directory now, because the open store locks it.
     delete_unfinished(&dir);
     delete_damaged(&dir)?;
@@ -587,7 +600,17 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
             network::must_have_own_key(&dir, &keys, chain, &reachable, ticket.as_ref()).await?;
         }
         let (net, events) = network::start(&dir, &keys, run_id, &reachable, ticket.as_ref()).await?;
-        if let Some(ticket) = ticket.filter(|_| options.has_new_ticket) {
+        let ticket = ticket.filter(|_| options.has_new_ticket);
+        if !options.alone
+            && join::after_absence(&net, &store, &agreed, ticket.as_ref())
+                .await?
+                .is_some()
+        {
+            Progress::new(false).line(&format!(
+                "The members have deleted the records that this peer missed, so it goes on from their state after round {}. It keeps its key and its points.",
+                store.base()?
+            ));
+        } else if let Some(ticket) = ticket {
             follow_ticket(&net, &store, &dir, &ticket).await?;
         }
         run(Start {
@@ -622,8 +645,18 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
 }
 
 /// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer.
-async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, ticket: &Ticket) -> Result<()> {
+async fn join_first_time(
+    dir: PeerDir,
+    local: PeerFile,
+    options: RunOptions,
+    ticket: &Ticket,
+    archive: Option<bool>,
+) -> Result<()> {
     let (store, keys) = open(&dir)?;
+    // Records that are here already stay, unless the user says otherwise.
+    if archive.is_some() || store.tip()?.is_none() {
+        store.set_prunes(archive != Some(true))?;
+    }
     let progress = Progress::new(false);
     progress.head(&format!(
         "Joining run {} as peer {}. This peer's files are in {}.",
@@ -689,9 +722,14 @@ async fn fetch_all(
     network::fetch_data(net, dir, config, local, &peers).await?;
     network::fetch_start(net, dir, config, &peers, progress).await?;
     let round = fetch_chain(net, store, config, ticket, &peers).await?;
+    let base = store.base()?;
+    let state = match base {
+        Round(0) => String::new(),
+        _ => format!(", and the state before them, after round {base}"),
+    };
     progress.line(&format!(
-        "Fetched and verified the records of {}.",
-        count(round.0, "round")
+        "Fetched and verified the records of {}{state}.",
+        count(round.0 - base.0, "round")
     ));
     Ok(agreed)
 }

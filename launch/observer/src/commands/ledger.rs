@@ -1,5 +1,6 @@
 //! `murmur ledger`: points and records, read from a peer's directory, whether the peer is running or not.
 
+mod base;
 mod history;
 mod protocol_8;
 
@@ -24,6 +25,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+pub use self::base::too_early;
+use self::base::{base_state, way_to_all};
 use self::history::{Cause, History, Line, account_of};
 use crate::output::{count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
@@ -74,6 +77,8 @@ pub struct Verified {
     pub record: Hash,
     /// Hash of the balances after the last record.
     pub ledger_root: Hash,
+    /// The round after which the checked records begin.
+    base: Round,
     accounts: Vec<Account>,
 }
 
@@ -132,6 +137,7 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
             records: round.0,
             record,
             ledger_root: last.ledger_root,
+            base: Round(0),
             accounts: last.ledger.accounts,
         });
     }
@@ -142,16 +148,20 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
         expected: "the run of the records".into(),
         found: agreed.id().to_string(),
     })?;
+    let first = base_state(&records.store).map_err(|error| unreadable(Round(1), &error))?;
+    let first = first.unwrap_or(genesis);
+    let base = first.agreed.round;
     let state = replay(
         &agreed.settings,
         &records.store,
-        genesis,
+        first,
         Round(u64::MAX),
         |_, _, _, _| (),
     )?;
     stored_state(&records.store, &state)?;
     Ok(Verified {
-        records: state.agreed.round.0,
+        records: state.agreed.round.0 - base.0,
+        base,
         record: state.agreed.record,
         ledger_root: state.ledger.root(),
         accounts: state.ledger.accounts,
@@ -181,6 +191,16 @@ fn no_records(dir: &PeerDir) -> anyhow::Error {
 pub fn genesis(dir: &PeerDir, agreed: &AgreedConfig, store: &Store) -> Result<ChainState> {
     dir.must_be_unchanged(agreed, store)?;
     Ok(ChainState::genesis_of(agreed.id(), &agreed.settings))
+}
+
+/// Returns the state before the first record that a peer's directory has: the [`genesis`], unless the peer joined from
+/// a state or has pruned.
+///
+/// # Errors
+/// See [`genesis`]; or the store is damaged.
+pub fn first_state(dir: &PeerDir, agreed: &AgreedConfig, store: &Store) -> Result<ChainState> {
+    let genesis = genesis(dir, agreed, store)?;
+    Ok(base_state(store)?.unwrap_or(genesis))
 }
 
 /// Checks and applies the records after `state`, up to round `last` or the last record. Calls `each` for each record,
@@ -290,7 +310,7 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
     match result {
         Ok(verified) if json => print_json(&json!({
             "ok": true, "records": verified.records, "record": verified.record, "ledger_root": verified.ledger_root,
-            "first_bad": null, "secs": secs, "rules_checked": rules_checked,
+            "first_bad": null, "secs": secs, "rules_checked": rules_checked, "first_round": verified.base.next(),
         })),
         Ok(verified) => {
             let checked = match rules_checked {
@@ -303,6 +323,10 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
             );
             println!("record       {}", verified.record);
             println!("ledger root  {}", verified.ledger_root);
+            if verified.base > Round(0) {
+                let (base, way) = (verified.base, way_to_all(dir));
+                println!("The check began at the certified state after round {base}; {way}.");
+            }
             Ok(())
         }
         Err(error) => {
@@ -310,7 +334,8 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
                 return Err(error);
             };
             if json {
-                let records = bad.round.saturating_sub(1);
+                let base = Store::open_read_only(dir.path()).and_then(|store| store.base());
+                let records = bad.round.saturating_sub(base.unwrap_or(Round(0)).next().0);
                 print_json(&json!({
                     "ok": false, "records": records, "record": null, "ledger_root": null, "first_bad": bad, "secs": secs,
                     "rules_checked": rules_checked,
@@ -324,7 +349,7 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
 /// Returns the run's state after `round`, or after the last record if `round` is `None` or later.
 ///
 /// # Errors
-/// There are no records yet (exit code 2), or they are damaged.
+/// There are no records yet, or they begin after `round` (exit code 2); or they are damaged.
 pub fn state_after(dir: &PeerDir, round: Option<Round>) -> Result<ChainState> {
     let agreed = dir.agreed_config()?;
     let store = Store::open_read_only(dir.path()).map_err(usage)?;
@@ -333,6 +358,10 @@ pub fn state_after(dir: &PeerDir, round: Option<Round>) -> Result<ChainState> {
         genesis(dir, &agreed, &store)?,
         round.map_or(last, |round| round.min(last)),
     );
+    let base = store.base()?;
+    if round < base {
+        return Err(too_early(dir, round, base));
+    }
     // The store has the states after a few rounds. Starts from the latest of them up to `round`, so that few records
     // have to be replayed.
     let start = match store.state_at_or_below(round)? {
@@ -456,16 +485,25 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
 /// Replays the records up to round `last`. Returns how a member came by its points, and the balances.
 fn history_of(dir: &PeerDir, id: PeerId, last: Round) -> Result<(History, Ledger)> {
     let (agreed, records) = (dir.agreed_config()?, open_records(dir.path())?);
-    let (genesis, config) = (genesis(dir, &agreed, &records.store)?, agreed.settings);
-    let mut history = History::new(id);
-    if genesis.is_active(&id) {
+    let (first, config) = (first_state(dir, &agreed, &records.store)?, agreed.settings);
+    let (mut history, base) = (History::new(id), first.agreed.round);
+    if let Some(account) = first.ledger.get(&id).filter(|_| base > Round(0)) {
+        let earlier = Cause::Event("the balance before this directory's first record".to_owned());
+        history.add(
+            base,
+            earlier,
+            0,
+            (account.provisional_points() + account.vested) as i128,
+        );
+        history.add(base, Cause::Vesting, 0, account.final_points() as i128);
+    } else if first.is_active(&id) {
         let first = Cause::Event("was one of the run's first members".to_owned());
         history.add(Round(1), first, 0, 0);
     }
     let add = |before: &ChainState, _: &Record, after: &ChainState, notices: &[Notice]| {
         history.add_record(&config, before, after, notices);
     };
-    let state = replay(&config, &records.store, genesis, last, add)?;
+    let state = replay(&config, &records.store, first, last, add)?;
     Ok((history, state.ledger))
 }
 

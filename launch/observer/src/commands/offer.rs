@@ -12,7 +12,7 @@ use coordinatorless::evm::{Address, keccak, number};
 use self::journal::Journal;
 use self::once::{Offer, approval};
 use super::ledger::state_after;
-use super::payout::accepted::Accepted;
+use super::payout::accepted::{Accepted, ledger_at_statement};
 use super::payout::contract::cost;
 use super::payout::sending::{Call, Outcome, SendArgs, announce, report, with_advice};
 use crate::ethereum::{Argument, Chain, Node, Token, bytes, call, hex, list};
@@ -182,7 +182,7 @@ fn describe_offer(args: &OfferArgs, dir: &PeerDir) -> Result<(Offer, u128)> {
             let round = signed.statement.round;
             (
                 signed.statement.words(),
-                final_points(&state_after(dir, Some(round))?.ledger),
+                final_points(&ledger_at_statement(dir, round)?.1),
             )
         }
         (None, Some(0)) => (accepted.first_words(), Vec::new()),

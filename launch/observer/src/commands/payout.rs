@@ -13,6 +13,7 @@ use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::evm::Address;
+use coordinatorless::store::Store;
 use coordinatorless::types::{PeerId, Round};
 use serde_json::{Value, json};
 
@@ -57,8 +58,9 @@ fn table(args: &TableArgs) -> Result<()> {
     let dir = args.dir.find()?;
     let (round, ledger) = balances_after(&dir, args.round.map(Round))?;
     if let Some(asked) = args.round.filter(|asked| *asked > round.0) {
+        let first = Store::open_read_only(dir.path())?.base()?.next();
         return Err(usage(format!(
-            "--round {asked}: this directory's records go from round 1 to {round}"
+            "--round {asked}: this directory's records go from round {first} to {round}"
         )));
     }
     if let Some(asked) = args.round.filter(|asked| *asked < round.0) {

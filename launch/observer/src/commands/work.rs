@@ -289,8 +289,9 @@ impl Worker<'_> {
         // If this machine has worked there, it can compare the contracts with the run's records.
         let dir = PeerDir::default_for(run)?;
         let has_records = dir.path().join("records.redb").is_file() && has_joined(run);
-        let all = match has_records.then(|| AllSeries::read(&dir)).transpose() {
-            Ok(all) => all,
+        let all = match has_records.then(|| AllSeries::read_known(&dir)).transpose() {
+            // Without the earlier statements, a true contract would look false.
+            Ok(all) => all.and_then(|(all, lack)| lack.is_none().then_some(all)),
             Err(error) if self.job.as_ref().is_some_and(|job| job.run == run) => return Err(error),
             Err(error) => {
                 tracing::debug!(

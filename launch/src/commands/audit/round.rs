@@ -57,8 +57,11 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let (agreed, round) = (dir.agreed_config()?, Round(round));
     let device = compute.prepare()?;
     let records = ledger::open_records(dir.path()).map_err(usage)?;
-    let genesis = ledger::genesis(dir, &agreed, &records.store)?;
-    let mut found = find(&agreed.settings, genesis, &records.store, round, member)?;
+    let first = ledger::first_state(dir, &agreed, &records.store)?;
+    if (Round(1)..=first.agreed.round).contains(&round) {
+        return Err(ledger::too_early(dir, round, first.agreed.round));
+    }
+    let mut found = find(&agreed.settings, first, &records.store, round, member)?;
     let data = RoundData::open(dir, &agreed, fetch.then(|| found.likely()))?;
     let source = data.model_after(&records.store, found.order.work.round.previous(), round)?;
     let commit = &found.order.contribution.commit;
@@ -139,8 +142,9 @@ impl Found {
 
 /// Checks all records, and collects what they say about the round: the member's work, and the auditors' verdicts on it,
 /// which later records contain.
-fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, member: &str) -> Result<Found> {
-    let (mut state, mut order, mut verdicts) = (genesis, None, Vec::new());
+fn find(config: &RunConfig, start: ChainState, store: &Store, round: Round, member: &str) -> Result<Found> {
+    let from = start.agreed.round.next();
+    let (mut state, mut order, mut verdicts) = (start, None, Vec::new());
     let mut seed = None;
     loop {
         let first = state.agreed.round.next();
@@ -172,7 +176,7 @@ fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, me
     let last = state.agreed.round;
     let order = order.ok_or_else(|| {
         usage(format!(
-            "--round {round}: this directory's records go from round 1 to {last}"
+            "--round {round}: this directory's records go from round {from} to {last}"
         ))
     })?;
     Ok(Found {

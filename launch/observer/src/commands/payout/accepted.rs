@@ -2,15 +2,17 @@
 //! that contracts can pay the members. The voters sign one every hour or two.
 
 use anyhow::Result;
-use coordinatorless::chain::ledger::Account;
-use coordinatorless::chain::statements::{FinalPoints, OpenStatement, Signer, Statement, final_points, voters_hash};
-use coordinatorless::chain::{ChainState, signatures};
-use coordinatorless::config::RunConfig;
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::ledger::{Account, Ledger};
+use coordinatorless::chain::notes::Note;
+use coordinatorless::chain::statements::{FinalPoints, Signer, Statement, final_points, voters_hash};
 use coordinatorless::evm::{EvmSignature, Word, number};
 use coordinatorless::notice::Notice;
+use coordinatorless::store::Store;
 use coordinatorless::types::{Record, Round};
 
-use crate::commands::ledger::{genesis, open_records, replay};
+use crate::commands::ledger::{first_state, genesis, open_records, replay, state_after, too_early};
+use crate::output::{quoted, usage};
 use crate::peer_dir::PeerDir;
 
 /// A statement with the voters and signatures by which a contract checks it.
@@ -60,54 +62,66 @@ pub struct Accepted {
 }
 
 impl AllSeries {
-    /// Replays all records of a peer's directory, and checks them.
+    /// Replays all records of a peer's directory, and checks them. Reads the notes of those that the peer lacks.
     ///
     /// # Errors
-    /// A record is wrong, or there are none.
+    /// A record is wrong, or there are none; or the peer has not fetched its notes yet (exit code 2).
     pub fn read(dir: &PeerDir) -> Result<Self> {
+        match Self::read_known(dir)? {
+            (all, None) => Ok(all),
+            (_, Some(lack)) => Err(usage(lack)),
+        }
+    }
+
+    /// Does the same as [`Self::read`]. If earlier statements are missing, returns the later ones, and a message.
+    pub(crate) fn read_known(dir: &PeerDir) -> Result<(Self, Option<String>)> {
         let (agreed, records) = (dir.agreed_config()?, open_records(dir.path())?);
-        let (genesis, config) = (genesis(dir, &agreed, &records.store)?, agreed.settings);
+        let (store, config) = (&records.store, &agreed.settings);
+        let (first, unnoted) = (first_state(dir, &agreed, store)?, store.unnoted()?);
         let mut all = Self {
             earlier: Vec::new(),
-            present: Accepted::begin(&genesis),
+            present: Accepted::begin(&genesis(dir, &agreed, store)?),
         };
         let mut open = None;
+        store.notes(unnoted, first.agreed.round, |note| {
+            all.add(&mut open, note);
+            true
+        })?;
         let add = |_: &ChainState, record: &Record, after: &ChainState, _: &[Notice]| {
-            all.add(&config, &mut open, record, after);
+            if let Some(note) = Note::of(config, record, after) {
+                all.add(&mut open, note);
+            }
         };
-        let last = replay(&config, &records.store, genesis, Round(u64::MAX), add)?;
+        let last = replay(config, store, first, Round(u64::MAX), add)?;
         let points = |account: &Account| account.vested + account.provisional_points();
         all.present.all_points = last.ledger.accounts.iter().map(points).sum();
-        Ok(all)
+        all.present.last_round = last.agreed.round;
+        Ok((all, (unnoted > Round(0)).then(|| lacks_notes(dir, unnoted))))
     }
 
     /// Adds what a record says about statements. `open` is the statement that waits for signatures.
-    fn add(&mut self, config: &RunConfig, open: &mut Option<Signed>, record: &Record, after: &ChainState) {
-        let (round, agreed) = (record.slot.round, &after.agreed.statements);
-        self.present.last_round = round;
+    fn add(&mut self, open: &mut Option<Signed>, note: Note) {
+        self.present.last_round = note.round;
         if let Some(open) = open {
-            for (member, signature) in signatures::in_record(config, record) {
+            for (member, signature) in note.signatures {
                 if let Some(voter) = open.voters.iter().position(|voter| voter.member == member) {
                     open.signatures[voter] = Some(signature);
                 }
             }
         }
-        if agreed.accepted == round {
-            match agreed.open {
-                None => self.present.statements.extend(open.take()),
-                Some(_) if agreed.is_handing_over() => self.present.statements.extend(open.take()),
-                // The members have named new voters, because the old ones did not sign.
-                Some(_) => self
-                    .earlier
-                    .push(std::mem::replace(&mut self.present, Accepted::begin(after))),
-            }
+        if note.accepts {
+            self.present.statements.extend(open.take());
         }
-        let is_new = |new: &&OpenStatement| new.statement.round == round;
-        if let Some(new) = agreed.open.as_ref().filter(is_new) {
+        // The members have named new voters, because the old ones did not sign.
+        if let Some((voters, leaves)) = note.series {
+            let next = Accepted::named(note.round, voters, &leaves.to_ledger());
+            self.earlier.push(std::mem::replace(&mut self.present, next));
+        }
+        if let Some((statement, voters, _)) = note.opened {
             *open = Some(Signed {
-                statement: new.statement.clone(),
-                voters: agreed.voters.clone(),
-                signatures: vec![None; agreed.voters.len()],
+                statement,
+                signatures: vec![None; voters.len()],
+                voters,
             });
         }
     }
@@ -151,11 +165,19 @@ impl Accepted {
     }
 
     fn begin(state: &ChainState) -> Self {
+        Self::named(
+            state.agreed.round,
+            state.agreed.statements.voters.clone(),
+            &state.ledger,
+        )
+    }
+
+    fn named(round: Round, voters: Vec<Signer>, ledger: &Ledger) -> Self {
         Self {
-            first_voters: state.agreed.statements.voters.clone(),
-            first_points: final_points(&state.ledger),
+            first_voters: voters,
+            first_points: final_points(ledger),
             statements: Vec::new(),
-            last_round: state.agreed.round,
+            last_round: round,
             all_points: 0,
         }
     }
@@ -183,4 +205,35 @@ impl Accepted {
         let found = statements.find(|statement| u128::from(statement.round.0) == round)?;
         Some(found.words())
     }
+}
+
+/// Returns the ledger after the round of a statement. If the directory's records begin later, the ledger has only what
+/// the statement says: final points and convictions.
+///
+/// # Errors
+/// The records begin later, and no note has a statement about this round (exit code 2); or they are damaged.
+pub fn ledger_at_statement(dir: &PeerDir, round: Round) -> Result<(Round, Ledger)> {
+    let store = Store::open_read_only(dir.path()).map_err(usage)?;
+    let (base, unnoted) = (store.base()?, store.unnoted()?);
+    if round >= base {
+        drop(store);
+        return state_after(dir, Some(round)).map(|state| (state.agreed.round, state.ledger));
+    }
+    let mut opened = None;
+    store.notes(round.previous(), round, |note| {
+        opened = note.opened;
+        false
+    })?;
+    match opened {
+        Some((_, _, leaves)) => Ok((round, leaves.to_ledger())),
+        None if round <= unnoted => Err(usage(lacks_notes(dir, unnoted))),
+        None => Err(too_early(dir, round, base)),
+    }
+}
+
+fn lacks_notes(dir: &PeerDir, last: Round) -> String {
+    format!(
+        "this peer joined from the state after round {last}, and has not fetched the earlier statements yet. It does so while it runs and reaches a third of the voters: `murmur join --dir {}`. The directory of any other member serves as well",
+        quoted(dir.path())
+    )
 }

@@ -12,7 +12,7 @@ use coordinatorless::evm::{Address, Word, number};
 use coordinatorless::types::{PeerId, Round};
 use serde_json::json;
 
-use super::accepted::{AllSeries, Signed};
+use super::accepted::{AllSeries, Signed, ledger_at_statement};
 use super::contract::{Contract, Funds, claim_call, claim_part_call, slash_call, state_call, state_part_call};
 use super::plan::{Plan, Position, plan};
 use super::sending::{Call, SendArgs, announce};
@@ -122,7 +122,10 @@ fn open(args: &ContractArgs, dir: &PeerDir) -> Result<Contract> {
 fn state(args: &StateArgs) -> Result<()> {
     let dir = args.contract.dir.find()?;
     // The records come first: replaying them takes long, and the contract may change meanwhile.
-    let all = AllSeries::read(&dir)?;
+    let (all, lack) = AllSeries::read_known(&dir)?;
+    if let Some(lack) = lack {
+        complain(&lack);
+    }
     let contract = open(&args.contract, &dir)?;
     let (node, funds) = (contract.node(), contract.funds()?);
     let mut statements = all.statements();
@@ -264,15 +267,15 @@ fn stated_ledger(contract: &Contract, words: &[Word; 5], dir: &PeerDir) -> Resul
             "{address} knows no statement of this run yet; bring it one with `murmur payout state {address}`"
         )));
     }
-    let state = state_after(dir, Some(Round(u64::try_from(round).unwrap_or(u64::MAX))))?;
-    if round > state.agreed.round.0.into() {
-        return Err(behind(contract, state.agreed.round, round));
+    let (found, ledger) = ledger_at_statement(dir, Round(u64::try_from(round).unwrap_or(u64::MAX)))?;
+    if round > found.0.into() {
+        return Err(behind(contract, found, round));
     }
     let is_stated = |ledger: &Ledger| {
         points_tree(&final_points(ledger)).root() == words[1] && convicts_tree(convicts(ledger)).root() == words[3]
     };
-    let handed_over = handover::stated_ledger(&dir.agreed_config()?.settings, &state.ledger, state.agreed.round);
-    [state.ledger, handed_over].into_iter().find(is_stated).ok_or_else(|| {
+    let handed_over = handover::stated_ledger(&dir.agreed_config()?.settings, &ledger, found);
+    [ledger, handed_over].into_iter().find(is_stated).ok_or_else(|| {
         usage(format!(
             "what {address} knows about round {round} is not what this run's members have signed; `murmur payout check {address}` tells more"
         ))
@@ -495,10 +498,12 @@ fn check(args: &ContractArgs) -> Result<()> {
             .iter()
             .find(|one| one.member == own)
             .map_or(0, |one| one.points),
-        None => state_after(&dir, Some(Round(round as u64)))?
-            .ledger
-            .get(&own)
-            .map_or(0, Account::final_points),
+        None => match ledger_at_statement(&dir, Round(round as u64)) {
+            Ok((_, ledger)) => ledger.get(&own).map_or(0, Account::final_points),
+            // A false contract may name an old round without a statement.
+            Err(_) if !is_true => 0,
+            Err(error) => return Err(error),
+        },
     };
     let (price, left, token) = (funds.price, contract.unearned()?, funds.token.address);
     // Members have earned points that the contract does not know yet.

@@ -1,0 +1,265 @@
+//! Finds a state from which a peer can begin, and binds it to a checkpoint.
+//!
+//! Each record contains the hash of its parent, and the hashes of the state before it. So the records from a state to
+//! the checkpoint prove the state. This module checks these hashes before it applies any record, so that a forged state
+//! never reaches the rules.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+
+use super::ages::{YOUNG_ROUNDS, has_states, kept_rounds, lookback};
+use super::questions::{Extent, PAGE, Question, ask, extents, records, vouched};
+use crate::chain::ChainState;
+use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
+use crate::config::{ConfigError, RunConfig};
+use crate::net::Net;
+use crate::ticket::Ticket;
+use crate::types::*;
+use crate::wire::Scheme;
+
+/// Maximum number of pages of a state: 256 MiB, enough for a million accounts.
+const MAX_PAGES: u32 = 1024;
+/// Maximum number of records that stay in memory while the hashes are checked. Later ones are fetched again.
+const MAX_HELD: usize = 512;
+
+/// Branch, round and hash of a record.
+type Checkpoint = (Branch, Round, Hash);
+
+/// A state that a checkpoint proves, and the first records after it, all checked.
+pub(in crate::node) struct Start {
+    pub checkpoint: Checkpoint,
+    pub base: ChainState,
+    pub records: Vec<CertifiedRecord>,
+    /// The state after `records`.
+    pub last: ChainState,
+}
+
+/// Returns a state to join from, or `None` if the peer should fetch the records after its last round, `own`. A peer
+/// that `prunes` takes a state if that saves many records; other peers only if nobody has those records.
+///
+/// # Errors
+/// The run has changed to a protocol that this program does not know.
+pub(in crate::node) async fn for_ticket(
+    net: &Net,
+    config: &RunConfig,
+    ticket: &Ticket,
+    peers: &[PeerId],
+    (own, prunes): (Round, bool),
+) -> Result<Option<Start>, ConfigError> {
+    if !has_states(config) {
+        return Ok(None);
+    }
+    let round = ticket.checkpoint.1;
+    let base = Round(round.0.saturating_sub(lookback(config)));
+    let saves = prunes && base.0.saturating_sub(own.0) >= YOUNG_ROUNDS;
+    let is_old = |extent: &Extent| prunes && extent.tip.0.saturating_sub(round.0.max(own.0)) > kept_rounds(config);
+    let (mut answers, mut heard, mut failed) = (extents(net, peers), Vec::new(), Vec::new());
+    while let Some((peer, extent)) = answers.next().await {
+        heard.push((peer, extent));
+        if is_old(&extent) {
+            continue;
+        }
+        if extent.base <= own && !saves {
+            return Ok(None);
+        }
+        if saves && extent.base <= base {
+            match fetch(net, config, ticket.run, ticket.checkpoint, &[peer]).await? {
+                Some(start) => return Ok(Some(start)),
+                None => failed.push(peer),
+            }
+        }
+    }
+    // The ticket's own checkpoint needs no trust in its peers, so it comes first unless most of them call it old.
+    if heard.iter().filter(|(_, extent)| is_old(extent)).count() * 2 <= heard.len() {
+        let reach = heard.iter().filter(|(_, extent)| extent.base <= base);
+        let reach: Vec<PeerId> = reach.map(|(peer, _)| *peer).collect();
+        let untried: Vec<PeerId> = reach.iter().copied().filter(|peer| !failed.contains(peer)).collect();
+        if !saves && heard.iter().any(|(_, extent)| extent.base <= own) {
+            return Ok(None);
+        }
+        if !reach.is_empty() {
+            return fetch(net, config, ticket.run, ticket.checkpoint, &untried).await;
+        }
+    }
+    let weights = heard.iter().map(|(peer, _)| (*peer, 1)).collect();
+    let start = at_new_checkpoint(net, config, ticket.run, &heard, weights, 2).await?;
+    if let Some(start) = &start {
+        tracing::warn!(
+            "the ticket is old (round {round}), so this peer trusts the record of round {} that most of the ticket's peers name. A fresh ticket needs no such trust",
+            start.checkpoint.1
+        );
+    }
+    Ok(start)
+}
+
+/// Returns the extents of `peers` if all that answer have deleted the records that a peer in state `own` needs, and
+/// otherwise none. Waits for the first answer up to `patience`.
+pub(in crate::node) async fn left_behind(
+    net: &Net,
+    config: &RunConfig,
+    own: &ChainState,
+    peers: &[PeerId],
+    patience: Duration,
+) -> Option<Ahead> {
+    if !has_states(config) || own.has_ended(config) {
+        return None;
+    }
+    let contested = own.agreed.contested.as_ref();
+    let shared = contested.map_or(own.agreed.round, |contested| contested.from.previous());
+    let (mut answers, mut heard) = (extents(net, peers), Vec::new());
+    let mut next = Some(tokio::time::timeout(patience, answers.next()).await.ok()??);
+    while let Some((peer, extent)) = next {
+        if extent.base <= shared {
+            return None;
+        }
+        heard.push((peer, extent));
+        next = answers.next().await;
+    }
+    Some(Ahead(heard))
+}
+
+/// Peers that no longer have the records that this peer needs.
+pub(in crate::node) struct Ahead(Vec<(PeerId, Extent)>);
+
+impl Ahead {
+    pub fn peers(&self) -> Vec<PeerId> {
+        self.0.iter().map(|(peer, _)| *peer).collect()
+    }
+
+    /// Returns a state to return from, if voters with more than a third of the weight in state `own` name the same
+    /// record. One of them is honest. The voters of a contested branch cannot speak for the run.
+    ///
+    /// # Errors
+    /// See [`for_ticket`].
+    pub async fn start(&self, net: &Net, config: &RunConfig, own: &ChainState) -> Result<Option<Start>, ConfigError> {
+        match own.agreed.contested {
+            Some(_) => Ok(None),
+            None => at_new_checkpoint(net, config, own.agreed.run, &self.0, own.agreed.weights.clone(), 3).await,
+        }
+    }
+}
+
+/// Fetches the state for a recent record that peers with more than `1 / parts` of the weight name.
+async fn at_new_checkpoint(
+    net: &Net,
+    config: &RunConfig,
+    run: RunId,
+    heard: &[(PeerId, Extent)],
+    weights: Vec<(PeerId, u64)>,
+    parts: u128,
+) -> Result<Option<Start>, ConfigError> {
+    let mut tips: Vec<Round> = heard.iter().map(|(_, extent)| extent.tip).collect();
+    tips.sort_unstable();
+    // More than half of the peers have this round.
+    let Some(round) = tips.get(tips.len().saturating_sub(1) / 2).copied() else {
+        return Ok(None);
+    };
+    let name = |peer| async move {
+        let record = records(net, peer, round, round).await?.swap_remove(0).record;
+        Some((record.slot.branch, round, record.hash()))
+    };
+    let Some((checkpoint, _)) = vouched(net, weights, parts, name).await else {
+        return Ok(None);
+    };
+    let peers: Vec<PeerId> = heard.iter().map(|(peer, _)| *peer).collect();
+    fetch(net, config, run, checkpoint, &peers).await
+}
+
+/// Asks one peer after the other for a state that the checkpoint proves.
+async fn fetch(
+    net: &Net,
+    config: &RunConfig,
+    run: RunId,
+    checkpoint: Checkpoint,
+    peers: &[PeerId],
+) -> Result<Option<Start>, ConfigError> {
+    let round = Round(checkpoint.1.0.saturating_sub(lookback(config)));
+    for peer in peers.iter().copied().filter(|_| round > Round(0)) {
+        let Some(bytes) = state_bytes(net, peer, round).await else {
+            continue;
+        };
+        let base = ChainState::from_bytes(&bytes).ok();
+        let base = base.filter(|base| base.agreed.run == run && base.agreed.round <= round);
+        let proof = match &base {
+            Some(base) => proof(net, peer, base, checkpoint).await,
+            None => None,
+        };
+        let Some((base, records)) = base.zip(proof) else {
+            refuse(peer, "its records do not lead from that state to the checkpoint");
+            continue;
+        };
+        must_be_known(config, &base)?;
+        match verify(config, &base, &records) {
+            Ok(last) => {
+                return Ok(Some(Start {
+                    checkpoint,
+                    base,
+                    records,
+                    last,
+                }));
+            }
+            Err(reason) => refuse(peer, &reason),
+        }
+    }
+    Ok(None)
+}
+
+fn must_be_known(_config: &RunConfig, _state: &ChainState) -> Result<(), ConfigError> {
+    Ok(())
+}
+
+fn refuse(peer: PeerId, reason: &str) {
+    tracing::warn!("this peer refuses the state that {} offers: {reason}", peer.short());
+}
+
+async fn state_bytes(net: &Net, peer: PeerId, round: Round) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for page in 0..MAX_PAGES {
+        let part: Vec<u8> = ask(net, peer, Question::State { round, page }).await?;
+        bytes.extend(part.iter().take(PAGE));
+        if part.len() < PAGE {
+            return Some(bytes);
+        }
+    }
+    None
+}
+
+/// Fetches the records from a state to the checkpoint. Returns the first of them if their hashes prove the state.
+async fn proof(
+    net: &Net,
+    peer: PeerId,
+    base: &ChainState,
+    (_, last, hash): Checkpoint,
+) -> Option<Vec<CertifiedRecord>> {
+    let (mut round, mut parent, mut held) = (base.agreed.round, base.agreed.record, Vec::new());
+    while round < last {
+        for decided in records(net, peer, round.next(), last).await? {
+            let record = &decided.record;
+            if (record.slot.round, record.parent) != (round.next(), parent) {
+                return None;
+            }
+            (round, parent) = (round.next(), record.hash());
+            if held.len() < MAX_HELD {
+                held.push(decided);
+            }
+        }
+    }
+    let first = &held.first()?.record;
+    let is_named = (first.state_root, first.ledger_root) == (base.state_root(), base.ledger.root());
+    (is_named && parent == hash).then_some(held)
+}
+
+/// Checks consecutive records completely, and returns the state after them.
+pub(super) fn verify(config: &RunConfig, base: &ChainState, records: &[CertifiedRecord]) -> Result<ChainState, String> {
+    let mut state = base.clone();
+    for some in records.chunks(RECORDS_AT_ONCE) {
+        let states = verify_many(&state, config, some, Scheme::Ed25519);
+        let states = states.map_err(|invalid| {
+            let round = some[invalid.index].record.slot.round;
+            format!("record {round} is not valid: {}", invalid.reason)
+        })?;
+        state = states.into_iter().next_back().map_or(state, |(last, _)| last);
+    }
+    Ok(state)
+}

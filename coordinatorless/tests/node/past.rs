@@ -1,0 +1,222 @@
+//! Joining from a state, and pruning. The founder's node never gets its model, so it only serves its chain.
+
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::notes::Note;
+use coordinatorless::config::{AgreedConfig, RunConfig};
+use coordinatorless::net::Net;
+use coordinatorless::node::{self, join, past};
+use coordinatorless::store::Store;
+use coordinatorless::ticket::Ticket;
+use coordinatorless::types::{CertifiedRecord, Round};
+use tempfile::TempDir;
+
+use super::{Ends, keys, killed_while_deciding, net_in, node_in};
+
+/// The last round of the chain. A pruning peer has deleted the first 256 records by then.
+const TIP: u64 = 1340;
+
+/// A run whose week has few rounds, and whose voter changes now and then because it signs no statement.
+fn run() -> RunConfig {
+    let mut config = super::run();
+    (config.membership.evict_after_rounds, config.membership.finality_rounds) = (10_000, 8);
+    (config.verification.verdict_rounds, config.storage.snapshot_rounds) = (4, 4);
+    (config.rewards.nominal_round_secs, config.rewards.statement_rounds) = (86_400, 10);
+    config
+}
+
+/// Each record with the state after it, as a peer that replays everything has them.
+static CHAIN: LazyLock<Vec<(Arc<CertifiedRecord>, Arc<ChainState>)>> =
+    LazyLock::new(|| killed_while_deciding(&run(), Round(TIP + 1)).records);
+
+fn state(round: u64) -> &'static ChainState {
+    &CHAIN[round as usize - 1].1
+}
+
+/// Appends the records of some rounds, with `last` as the state after them.
+fn append(store: &Store, rounds: std::ops::RangeInclusive<u64>, last: &ChainState) {
+    let records = rounds.map(|round| &*CHAIN[round as usize - 1].0);
+    store.put_many(records, &last.to_bytes()).unwrap();
+    store.keep_state(last.agreed.round).unwrap();
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(300), "{what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+struct Peer {
+    net: Net,
+    store: Arc<Store>,
+    _dir: TempDir,
+}
+
+impl Peer {
+    /// Starts the founder's node. `write` fills its store.
+    async fn founder(write: impl FnOnce(&Store)) -> (Self, Ends) {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, ends) = node_in(dir.path(), run()).await;
+        write(&node.store);
+        let (net, store) = (node.net.clone(), node.store.clone());
+        let mut status = node.status.subscribe();
+        tokio::spawn(node::run(node));
+        status.changed().await.unwrap();
+        (Self { net, store, _dir: dir }, ends)
+    }
+
+    /// Starts the founder's node with the whole chain, and waits for its last milestone.
+    async fn whole(prunes: bool) -> (Self, Ends) {
+        let (founder, ends) = Self::founder(|store| {
+            append(store, 1..=TIP - 20, state(TIP - 20));
+            append(store, TIP - 19..=TIP, state(TIP));
+            store.set_prunes(prunes).unwrap();
+        })
+        .await;
+        until("notes", || notes(&founder.store, TIP) == replayed_notes(TIP)).await;
+        until("pruning", || {
+            founder.store.record(Round(256)).unwrap().is_none() == prunes
+        })
+        .await;
+        (founder, ends)
+    }
+
+    async fn joiner(of: &Self, secret: u8, prunes: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (net, _) = net_in(dir.path(), &run(), [secret; 32]).await;
+        net.know(of.net.addr().await);
+        let store = Arc::new(Store::open(dir.path()).unwrap());
+        store.set_prunes(prunes).unwrap();
+        Self { net, store, _dir: dir }
+    }
+
+    /// Joins with a ticket of this round. Returns the base, after it has checked the last state.
+    async fn join(&self, checkpoint: u64) -> u64 {
+        let (config, ticket, peers) = (run(), ticket(checkpoint), [keys().id()]);
+        let last = join::chain(&self.net, &self.store, &config, &ticket, &peers).await;
+        assert_eq!(last.unwrap(), Round(TIP));
+        self.base()
+    }
+
+    fn base(&self) -> u64 {
+        assert_eq!(self.store.state(Round(TIP)).unwrap(), Some(state(TIP).to_bytes()));
+        self.store.base().unwrap().0
+    }
+
+    /// Starts a node on this peer's store.
+    async fn start(&self, founder: &Self, secret: u8) -> (Ends, TempDir) {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (mut node, ends) = node_in(dirs[0].path(), run()).await;
+        (node.net, node.events) = net_in(dirs[1].path(), &run(), [secret; 32]).await;
+        node.net.know(founder.net.addr().await);
+        (node.config.secret, node.store) = ([secret; 32], self.store.clone());
+        tokio::spawn(node::run(node));
+        let [_, dir] = dirs;
+        (ends, dir)
+    }
+}
+
+fn ticket(round: u64) -> Ticket {
+    Ticket {
+        run: run().id(),
+        checkpoint: (0, Round(round), state(round).agreed.record),
+        peers: Vec::new(),
+    }
+}
+
+fn notes(store: &Store, last: u64) -> Vec<Note> {
+    let mut all = Vec::new();
+    let add = |note| {
+        all.push(note);
+        true
+    };
+    store.notes(Round(0), Round(last), add).unwrap();
+    all
+}
+
+fn replayed_notes(last: u64) -> Vec<Note> {
+    let (config, some) = (run(), CHAIN[..last as usize].iter());
+    let notes = some.filter_map(|(decided, after)| Note::of(&config, &decided.record, after));
+    notes.collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_joins_from_a_state_reaches_the_roots_of_one_that_replays_everything() {
+    let ((founder, _ends), lookback) = (Peer::whole(false).await, past::lookback(&run()));
+    let joiner = Peer::joiner(&founder, 8, true).await;
+    let base = joiner.join(TIP - 100).await;
+    assert_eq!(base, TIP - 100 - lookback);
+    assert_eq!(joiner.store.record(Round(base)).unwrap(), None);
+
+    // Its node fetches the notes, and as an archive also the records.
+    assert_eq!(joiner.store.unnoted().unwrap(), Round(base));
+    let _node = joiner.start(&founder, 9).await;
+    until("the notes", || joiner.store.unnoted().unwrap() == Round(0)).await;
+    assert!(replayed_notes(base).len() > 5);
+    assert_eq!(notes(&joiner.store, base), replayed_notes(base));
+    joiner.store.set_prunes(false).unwrap();
+    until("the records", || joiner.store.base().unwrap() == Round(0)).await;
+    let all = |peer: &Peer| peer.store.records(Round(1), TIP as u32, usize::MAX).unwrap();
+    assert!(all(&joiner) == all(&founder));
+
+    // A state would save too little, or the ticket is older than a week.
+    assert_eq!(Peer::joiner(&founder, 10, true).await.join(1000).await, 0);
+    assert_eq!(Peer::joiner(&founder, 11, true).await.join(5).await, TIP - lookback);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forged_state_is_refused() {
+    let round = 1100 - past::lookback(&run());
+    let mut forged = state(round).clone();
+    forged.ledger.open(keys().id()).vested += 1_000_000;
+    let (founder, _ends) = Peer::founder(|store| {
+        append(store, 1..=round, &forged);
+        append(store, round + 1..=TIP - 60, state(TIP - 60));
+        append(store, TIP - 59..=TIP - 20, state(TIP - 20));
+        append(store, TIP - 19..=TIP, state(TIP));
+    })
+    .await;
+    assert_eq!(Peer::joiner(&founder, 8, true).await.join(1100).await, 0);
+    let honest = Peer::joiner(&founder, 9, true).await.join(TIP).await;
+    assert!(honest > round, "the same peer's true state is taken");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_returns_after_the_others_have_pruned_its_last_round() {
+    let ((founder, _ends), lookback) = (Peer::whole(true).await, past::lookback(&run()));
+    assert_eq!(founder.base(), 256);
+    let agreed = AgreedConfig::from(run());
+    for (secret, last, base) in [(8, 255, TIP - lookback), (9, 256, 0)] {
+        let peer = Peer::joiner(&founder, secret, false).await;
+        append(&peer.store, 1..=last, state(last));
+        // The first answer is awaited only briefly, so the connection must stand.
+        join::agreed_config(&peer.net, &ticket(1), &[keys().id()])
+            .await
+            .unwrap();
+        let began = Instant::now();
+        while join::after_absence(&peer.net, &peer.store, &agreed, None)
+            .await
+            .unwrap()
+            .is_none()
+            && base > 0
+        {
+            assert!(began.elapsed() < Duration::from_secs(300));
+        }
+        assert_eq!(peer.store.base().unwrap(), Round(base));
+        assert!(
+            peer.store.record(Round(last)).unwrap().is_some(),
+            "an archive deletes nothing"
+        );
+        assert_eq!(peer.join(TIP).await, base);
+    }
+    // Nobody has the first records, so an archive begins at a state too, whatever the age of its ticket.
+    assert_eq!(
+        Peer::joiner(&founder, 10, false).await.join(1300).await,
+        1300 - lookback
+    );
+    assert_eq!(Peer::joiner(&founder, 11, false).await.join(100).await, TIP - lookback);
+}
