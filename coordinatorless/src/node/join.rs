@@ -21,7 +21,7 @@ use super::providers::request_patiently;
 use super::snapshots::set_snapshots;
 use crate::chain::ChainState;
 use crate::chain::branches::fork_share;
-use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
+use crate::chain::verify::{InvalidRecord, RECORDS_AT_ONCE, verify_many};
 use crate::config::{AgreedConfig, ConfigError, RunConfig};
 use crate::net::{DialError, Net, NetError, Request, Response};
 use crate::protocol::history_window;
@@ -242,7 +242,7 @@ async fn complete(
                     left.push_back(peer);
                 }
             }
-            Err(error @ JoinError::Store(_)) => return Err(error),
+            Err(error @ (JoinError::Store(_) | JoinError::Config(_))) => return Err(error),
             // The valid records before this error may be of another branch, so the chain begins again. If they came
             // from elsewhere, this peer may be right.
             Err(error) => {
@@ -384,12 +384,19 @@ impl<'a> Chain<'a> {
     /// Checks and adds consecutive records.
     fn add(&mut self, records: &[CertifiedRecord]) -> Result<(), JoinError> {
         let states = verify_many(&self.state, self.config, records, Scheme::Ed25519);
-        let states = states.map_err(|invalid| JoinError::Record {
-            round: records[invalid.index].record.slot.round,
-            reason: invalid.reason,
-        })?;
+        let states = match states {
+            Ok(states) => states,
+            Err(InvalidRecord { index, reason }) => {
+                // The record may follow rules that this program does not know.
+                let (before, _) = start::verify(self.config, &self.state, &records[..index]);
+                start::must_be_known(self.config, &before)?;
+                let round = records[index].record.slot.round;
+                return Err(JoinError::Record { round, reason });
+            }
+        };
         for (decided, (next, _)) in records.iter().zip(states) {
             self.follow_ticket(decided, &next)?;
+            start::must_be_known(self.config, &next)?;
             self.state = next;
         }
         let window = history_window(self.config);

@@ -18,7 +18,7 @@ use super::{Ends, keys, killed_while_deciding, net_in, node_in};
 /// The last round of the chain. A pruning peer has deleted the first 256 records by then.
 const TIP: u64 = 1340;
 
-/// A run whose week has few rounds, and whose voter changes now and then because it signs no statement.
+/// A run whose week has few rounds. Its founder signs no statement, so new series of statements begin.
 fn run() -> RunConfig {
     let mut config = super::run();
     (config.membership.evict_after_rounds, config.membership.finality_rounds) = (10_000, 8);

@@ -258,6 +258,7 @@ impl Peer {
             "MURMUR_BIND",
             "MURMUR_RELAY",
             "MURMUR_DHT",
+            "MURMUR_ARCHIVE",
         ] {
             command.env_remove(variable);
         }

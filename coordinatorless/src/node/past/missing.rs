@@ -61,10 +61,11 @@ pub(super) async fn fetch_records(
         while let Some(some) = records(net, peer, state.agreed.round.next(), base).await {
             let (store, config, before) = (store.clone(), config.clone(), state.clone());
             let add = move || {
-                let fits = |last: &ChainState| last.agreed.round < base || Some(last.agreed.record) == goal;
-                let last = verify(&config, &before, &some).ok().filter(fits);
-                last.map(|last| store.put_earlier(&some, &last).map(|()| last))
-                    .transpose()
+                let (last, fault) = verify(&config, &before, &some);
+                if fault.is_some() || (last.agreed.round >= base && Some(last.agreed.record) != goal) {
+                    return Ok(None);
+                }
+                store.put_earlier(&some, &last).map(|()| Some(last))
             };
             let last = on_disk(add).await?;
             is_contradicted = last.is_none();

@@ -12,7 +12,7 @@ use super::ages::{YOUNG_ROUNDS, has_states, kept_rounds, lookback};
 use super::questions::{Extent, PAGE, Question, ask, extents, records, vouched};
 use crate::chain::ChainState;
 use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
-use crate::config::{ConfigError, RunConfig};
+use crate::config::{ConfigError, PROTOCOL, RunConfig};
 use crate::net::Net;
 use crate::ticket::Ticket;
 use crate::types::*;
@@ -93,8 +93,8 @@ pub(in crate::node) async fn for_ticket(
     Ok(start)
 }
 
-/// Returns the extents of `peers` if all that answer have deleted the records that a peer in state `own` needs, and
-/// otherwise none. Waits for the first answer up to `patience`.
+/// Returns those of `peers` that answer, if all of them have deleted the records that a peer in state `own` needs.
+/// Waits for the first answer up to `patience`.
 pub(in crate::node) async fn left_behind(
     net: &Net,
     config: &RunConfig,
@@ -190,8 +190,10 @@ async fn fetch(
             continue;
         };
         must_be_known(config, &base)?;
-        match verify(config, &base, &records) {
-            Ok(last) => {
+        let (last, fault) = verify(config, &base, &records);
+        must_be_known(config, &last)?;
+        match fault {
+            None => {
                 return Ok(Some(Start {
                     checkpoint,
                     base,
@@ -199,14 +201,18 @@ async fn fetch(
                     last,
                 }));
             }
-            Err(reason) => refuse(peer, &reason),
+            Some(reason) => refuse(peer, &reason),
         }
     }
     Ok(None)
 }
 
-fn must_be_known(_config: &RunConfig, _state: &ChainState) -> Result<(), ConfigError> {
-    Ok(())
+/// Checks that this program knows the rules for the records after `state`.
+pub(in crate::node) fn must_be_known(config: &RunConfig, state: &ChainState) -> Result<(), ConfigError> {
+    match state.protocol(config) {
+        found if found > PROTOCOL => Err(ConfigError::Protocol { found }),
+        _ => Ok(()),
+    }
 }
 
 fn refuse(peer: PeerId, reason: &str) {
@@ -250,16 +256,22 @@ async fn proof(
     (is_named && parent == hash).then_some(held)
 }
 
-/// Checks consecutive records completely, and returns the state after them.
-pub(super) fn verify(config: &RunConfig, base: &ChainState, records: &[CertifiedRecord]) -> Result<ChainState, String> {
+/// Checks consecutive records completely. Returns the state after the last valid one, and the fault of the next.
+pub(in crate::node) fn verify(
+    config: &RunConfig,
+    base: &ChainState,
+    records: &[CertifiedRecord],
+) -> (ChainState, Option<String>) {
     let mut state = base.clone();
     for some in records.chunks(RECORDS_AT_ONCE) {
-        let states = verify_many(&state, config, some, Scheme::Ed25519);
-        let states = states.map_err(|invalid| {
-            let round = some[invalid.index].record.slot.round;
-            format!("record {round} is not valid: {}", invalid.reason)
-        })?;
-        state = states.into_iter().next_back().map_or(state, |(last, _)| last);
+        match verify_many(&state, config, some, Scheme::Ed25519) {
+            Ok(states) => state = states.into_iter().next_back().map_or(state, |(last, _)| last),
+            Err(invalid) => {
+                let (last, _) = verify(config, &state, &some[..invalid.index]);
+                let fault = format!("record {} is not valid: {}", last.agreed.round.next(), invalid.reason);
+                return (last, Some(fault));
+            }
+        }
     }
-    Ok(state)
+    (state, None)
 }
