@@ -230,7 +230,8 @@ impl Driver {
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }
         answers::serve(&net, &store, &config.run);
-        tasks.spawn(keeper::run(net.clone(), store.clone(), config.run.clone()).map(|()| TaskOutcome::Nothing));
+        let keeper = keeper::run(net.clone(), store.clone(), config.run.clone(), agreed.id());
+        tasks.spawn(keeper.map(|()| TaskOutcome::Nothing));
         let decided = watch::Sender::new(round);
         let reader = Reader::new(&agreed);
         let mut driver = Self {

@@ -66,7 +66,7 @@ impl Answers {
                 let base = store.base().ok()?;
                 Some(Extent { base, tip }.to_canonical())
             }
-            Question::State { round, page } => {
+            Question::StatePage { round, page } => {
                 let state = self.state(store, round)?;
                 let page = state.chunks(PAGE).nth(page as usize).unwrap_or_default();
                 Some(page.to_vec().to_canonical())

@@ -28,13 +28,14 @@ struct Keeper {
     net: Net,
     store: Arc<Store>,
     config: Arc<RunConfig>,
+    run: RunId,
     /// The last round at the previous attempt that asked other peers.
-    tip: Round,
+    tip: Option<Round>,
     has_warned: bool,
 }
 
 /// Runs until the node ends.
-pub(in crate::node) async fn run(net: Net, store: Arc<Store>, config: Arc<RunConfig>) {
+pub(in crate::node) async fn run(net: Net, store: Arc<Store>, config: Arc<RunConfig>, run: RunId) {
     if !has_states(&config) {
         return;
     }
@@ -42,7 +43,8 @@ pub(in crate::node) async fn run(net: Net, store: Arc<Store>, config: Arc<RunCon
         net,
         store,
         config,
-        tip: Round(0),
+        run,
+        tip: None,
         has_warned: false,
     };
     let (mut pause, mut due, mut has_failed) = (PAUSE, Instant::now(), false);
@@ -64,9 +66,10 @@ pub(in crate::node) async fn run(net: Net, store: Arc<Store>, config: Arc<RunCon
 }
 
 impl Keeper {
-    async fn chain(&self) -> Result<Option<ChainState>, NodeError> {
+    async fn chain(&self) -> Result<ChainState, NodeError> {
         let store = self.store.clone();
-        on_disk(move || stored_state(&store, Round(u64::MAX))).await
+        let stored = on_disk(move || stored_state(&store, Round(u64::MAX))).await?;
+        Ok(stored.unwrap_or_else(|| ChainState::genesis_of(self.run, &self.config)))
     }
 
     /// Repeats a step on the disk until it returns `false`. The node can end between two steps.
@@ -84,9 +87,7 @@ impl Keeper {
 
     /// Writes milestones and notes, and deletes old records. A young run needs neither.
     async fn tidy(&self) -> Result<(), NodeError> {
-        let Some(chain) = self.chain().await? else {
-            return Ok(());
-        };
+        let chain = self.chain().await?;
         let (run, tip) = (chain.agreed.run, chain.agreed.round);
         if tip.0 < YOUNG_ROUNDS {
             return Ok(());
@@ -100,9 +101,7 @@ impl Keeper {
 
     /// Fetches missing notes and records, and warns if this peer cannot catch up.
     async fn ask_others(&mut self) -> Result<(), NodeError> {
-        let Some(chain) = self.chain().await? else {
-            return Ok(());
-        };
+        let chain = self.chain().await?;
         let (net, store, last) = (&self.net, self.store.clone(), self.store.unnoted()?);
         if last > Round(0)
             && let Some(notes) = fetch_notes(net, &chain, last).await
@@ -113,7 +112,7 @@ impl Keeper {
         if lacks_records && fetch_records(net, &self.store, &self.config, chain.agreed.run).await? {
             tracing::info!("this peer has fetched all records of the run");
         }
-        let stands = std::mem::replace(&mut self.tip, chain.agreed.round) == chain.agreed.round;
+        let stands = self.tip.replace(chain.agreed.round) == Some(chain.agreed.round);
         if !self.has_warned && (stands || chain.agreed.contested.is_some()) {
             let peers = net.connected();
             self.has_warned = left_behind(net, &self.config, &chain, &peers, MAX_PAUSE)

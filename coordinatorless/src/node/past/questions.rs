@@ -26,7 +26,7 @@ pub(super) enum Question {
     /// The peer's [`Extent`].
     Extent,
     /// A part of the encoded state after this round, or of an earlier state if that one is contested.
-    State { round: Round, page: u32 },
+    StatePage { round: Round, page: u32 },
     /// The [`Digest`] of the notes up to this round.
     Digest { last: Round },
     /// The first notes of the rounds after `after` up to `last`.

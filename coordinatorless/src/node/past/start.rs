@@ -222,7 +222,7 @@ fn refuse(peer: PeerId, reason: &str) {
 async fn state_bytes(net: &Net, peer: PeerId, round: Round) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for page in 0..MAX_PAGES {
-        let part: Vec<u8> = ask(net, peer, Question::State { round, page }).await?;
+        let part: Vec<u8> = ask(net, peer, Question::StatePage { round, page }).await?;
         bytes.extend(part.iter().take(PAGE));
         if part.len() < PAGE {
             return Some(bytes);
