@@ -25,10 +25,12 @@ pub struct Note {
     pub series: Option<(Vec<Signer>, Leaves)>,
     /// A new statement, the voters that are asked to sign it, and its leaves.
     pub opened: Option<(Statement, Vec<Signer>, Leaves)>,
+    /// Only in round 1: the root of the model with which the run began. A rollback may name it at any time (R33).
+    pub first_model: Option<Hash>,
 }
 
 impl Note {
-    /// Returns the note of a record, or `None` if it changes no statement. `after` is the state after the record.
+    /// Returns the note of a record, or `None` if there is nothing to note. `after` is the state after the record.
     pub fn of(config: &RunConfig, record: &Record, after: &ChainState) -> Option<Self> {
         let (round, agreed) = (record.slot.round, &after.agreed.statements);
         let is_settled = agreed.accepted == round;
@@ -42,12 +44,14 @@ impl Note {
         };
         let new = agreed.open.as_ref().filter(|open| open.statement.round == round);
         let signatures: Vec<_> = signatures::in_record(config, record).collect();
-        (is_settled || new.is_some() || !signatures.is_empty()).then(|| Self {
+        let first_model = (round == Round(1)).then_some(record.model_root);
+        (is_settled || new.is_some() || first_model.is_some() || !signatures.is_empty()).then(|| Self {
             round,
             signatures,
             accepts,
             series: (is_settled && !accepts).then(|| (agreed.voters.clone(), Leaves::of(&after.ledger))),
             opened: new.map(opened),
+            first_model,
         })
     }
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::chain::ChainState;
 use crate::chain::notes::Note;
-use crate::types::{CertifiedRecord, Round};
+use crate::types::{CertifiedRecord, Hash, Round};
 use crate::wire::Canonical;
 
 /// Name of the entry in [`META`] that is 1 if old records may be deleted.
@@ -58,6 +58,16 @@ impl Store {
             }
             Ok(())
         })
+    }
+
+    /// The root of the model after `round`, if the next record is here. A note has that of round 0.
+    pub fn model_root(&self, round: Round) -> Result<Option<Hash>, StoreError> {
+        let mut root = self.record(round.next())?.map(|next| next.record.model_root);
+        self.notes(round, round.next(), |note| {
+            root = root.or(note.first_model);
+            false
+        })?;
+        Ok(root)
     }
 
     /// The round of the latest milestone that is not after `round`; 0 if there is none.

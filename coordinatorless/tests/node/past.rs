@@ -158,6 +158,7 @@ async fn a_peer_that_joins_from_a_state_reaches_the_roots_of_one_that_replays_ev
     until("the notes", || joiner.store.unnoted().unwrap() == Round(0)).await;
     assert!(replayed_notes(base).len() > 5);
     assert_eq!(notes(&joiner.store, base), replayed_notes(base));
+    assert_eq!(joiner.store.model_root(Round(0)).unwrap(), Some(super::root(Round(0))));
     joiner.store.set_prunes(false).unwrap();
     until("the records", || joiner.store.base().unwrap() == Round(0)).await;
     let all = |peer: &Peer| peer.store.records(Round(1), TIP as u32, usize::MAX).unwrap();

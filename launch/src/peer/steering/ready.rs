@@ -50,7 +50,7 @@ pub fn check(
         must_fit_more(&new, bytes, dir, dir.peer_file()?.max_disk)?;
     }
     if let Some(restore) = amendment.restore {
-        let root = store.record(restore.round.next())?.map(|next| next.record.model_root);
+        let root = store.model_root(restore.round)?;
         // Without the record, the download still shows that the model exists. The first model is never downloaded.
         if root.map_or(restore.round.0 == 0, |root| root != restore.model_root) {
             return Err(usage(format!(
