@@ -18,6 +18,7 @@ pub mod guests;
 pub mod handover;
 pub mod ledger;
 pub mod members;
+pub mod notes;
 pub mod rules;
 pub mod signatures;
 pub mod speed_tests;
