@@ -10,6 +10,7 @@
 //! off has no key, and follows from the run's `protocol`.
 
 mod agreed;
+mod predecessor;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,7 @@ use crate::notice::printable;
 use crate::types::{Hash, MAX_STEPS, PeerId, RunId};
 
 pub use agreed::AgreedConfig;
+pub use predecessor::{PREDECESSOR, Predecessor};
 
 /// Version of the protocol that this program speaks to other peers, and gives to new runs. A release raises it by one
 /// at most.

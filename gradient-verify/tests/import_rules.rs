@@ -86,6 +86,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "ethereum",
             "folders",
             "peer_dir",
+            "carried",
+            "legacy",
             "health",
             "end",
             "events",

@@ -266,6 +266,7 @@ fn shared_files(dir: &PeerDir, context: &RunContext) -> Vec<PathBuf> {
         .chain(lists)
         .chain(vocabulary)
         .chain(start)
+        .chain(observer::carried::Carried::of(dir).map(|_| observer::carried::Carried::path(dir)))
         .collect()
 }
 

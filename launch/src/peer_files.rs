@@ -236,6 +236,11 @@ pub fn load_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVers
     Ok((params, version))
 }
 
+/// Returns the version of the current model without reading the model.
+pub(crate) fn saved_version(dir: &PeerDir) -> Option<ModelVersion> {
+    read_version(&model_files(dir).1)
+}
+
 fn read_version(path: &Path) -> Option<ModelVersion> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }

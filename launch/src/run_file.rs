@@ -8,7 +8,9 @@ mod bounds;
 mod choices;
 mod end;
 mod former;
+mod inherited;
 mod model;
+mod stewards;
 mod table;
 mod written;
 
@@ -16,7 +18,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::audits::{SKETCHED_STEPS, is_sampled};
-use coordinatorless::config::{DataConfig, END_TOKENS, GenesisMember, PROTOCOL, RunConfig, VerificationConfig};
+use coordinatorless::config::{
+    DataConfig, END_TOKENS, GenesisMember, PREDECESSOR, PROTOCOL, Predecessor, RunConfig, VerificationConfig,
+};
 use coordinatorless::economics::{Assumptions, Economics, Loophole};
 use coordinatorless::types::{Hash, MAX_STEPS};
 use datasets::{PrepareOptions, Reading, Vocabulary};
@@ -33,10 +37,12 @@ use trainer::sketch::SKETCH_VALUES;
 pub use self::bounds::StepBounds;
 use self::bounds::audit_bounds;
 pub use self::former::{accept_former_settings, drop_quantizer};
+pub(crate) use self::inherited::Inherited;
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
+use self::stewards::Stewards;
 use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
-use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, stored_tables, trainer_of};
+use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, planned_trainer_of, stored_tables};
 
 /// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.
 const MAX_CHOSEN_VESTING: u64 = 20_000;
@@ -69,6 +75,9 @@ pub struct RunPlan {
     given: Table,
     /// The run file's `training.end_tokens`, if it has one. `Some(None)`: the run does not end.
     end: Option<Option<u64>>,
+    /// The run that this one continues.
+    predecessor: Option<Predecessor>,
+    stewards: Stewards,
     /// The table `[economics]`: the assumptions with which `murmur new` checks that cheating does not pay. The
     /// configuration that peers share does not contain them.
     assumed: Assumptions,
@@ -162,13 +171,22 @@ impl RunPlan {
     /// # Errors
     /// One message (exit code 2) that names the value, its bound and the fix.
     pub fn load(path: &Path, sets: &[String]) -> Result<Self> {
+        Self::load_with(path, sets, None)
+    }
+
+    /// Does the same as [`Self::load`], also for a successor with its `inherited` settings.
+    pub(crate) fn load_with(path: &Path, sets: &[String], inherited: Option<&Inherited>) -> Result<Self> {
         let text = run_text(path)?;
         let folder = path.parent().unwrap_or(Path::new("."));
-        Self::parse(&text, sets, folder).with_context(|| format!("in {}", path.display()))
+        Self::parse_with(&text, sets, folder, inherited).with_context(|| format!("in {}", path.display()))
     }
 
     /// Does the same as [`Self::load`] with the file's text. Relative paths start from `folder`.
     pub fn parse(text: &str, sets: &[String], folder: &Path) -> Result<Self> {
+        Self::parse_with(text, sets, folder, None)
+    }
+
+    fn parse_with(text: &str, sets: &[String], folder: &Path, inherited: Option<&Inherited>) -> Result<Self> {
         let mut table = written::table(text)?;
         written::make_plain(&mut table, text);
         former::must_have_one_name(&table)?;
@@ -182,27 +200,40 @@ impl RunPlan {
         if let Some(text) = table.get_mut("text").filter(|text| text.is_str()) {
             *text = Value::Array(vec![text.clone()]);
         }
+        if let Some(inherited) = inherited {
+            inherited.fill_in(&mut table, folder)?;
+        }
+        let stewards = Stewards::take(&mut table)?;
         fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
         let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
-        let plan = Self::from_file(file, given.unwrap_or_default(), folder)?;
-        Ok(Self { end, ..plan })
+        let plan = Self::from_file(file, given.unwrap_or_default(), folder, inherited)?;
+        Ok(Self { end, stewards, ..plan })
     }
 
-    fn from_file(file: RunFile, given: Table, folder: &Path) -> Result<Self> {
+    /// Adds the stewards of `--steward` to those of the run file.
+    ///
+    /// # Errors
+    /// A key is no id (exit code 2).
+    pub(crate) fn add_stewards(&mut self, keys: &[String]) -> Result<()> {
+        keys.iter().try_for_each(|key| self.stewards.add(key, "--steward"))
+    }
+
+    fn from_file(file: RunFile, given: Table, folder: &Path, inherited: Option<&Inherited>) -> Result<Self> {
         let from = start_of(&file.model, folder)?;
-        let tokenizer = match (&file.tokenizer, &from) {
-            (Some(name), _) => vocabulary(name, folder, "tokenizer")?,
-            (None, Some(from)) => vocabulary_of_model(from)?,
-            (None, None) => Vocabulary::bytes(),
+        let tokenizer = match (inherited, &file.tokenizer, &from) {
+            (Some(inherited), ..) => inherited.tokenizer.clone(),
+            (None, Some(name), _) => vocabulary(name, folder, "tokenizer")?,
+            (None, None, Some(from)) => vocabulary_of_model(from)?,
+            (None, None, None) => Vocabulary::bytes(),
         };
         let tokenizer = model::within_model(tokenizer, from.as_deref());
         let tokenizer = model::as_prepared(tokenizer, &file.text, folder, from.as_deref());
         let model = model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?;
         model::warn_of_forced_tokenizer(&model, &tokenizer);
         file.training.validate_with(&model).map_err(usage)?;
-        must_have_base(&file.training, from.is_some())?;
+        must_have_base(&file.training, from.is_some() || inherited.is_some())?;
         if !(1..=500).contains(&file.held_out_permille) {
             let found = file.held_out_permille;
             return Err(usage(format!(
@@ -237,6 +268,8 @@ impl RunPlan {
             training: file.training,
             given,
             end: None,
+            predecessor: inherited.map(|inherited| inherited.predecessor),
+            stewards: Stewards::default(),
             assumed: file.economics,
         };
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
@@ -279,7 +312,7 @@ impl RunPlan {
             weight: 1,
             payout_address: String::new(),
         };
-        let start = self.from.is_some().then(Hash::default);
+        let start = (self.from.is_some() || self.predecessor.is_some()).then(Hash::default);
         self.agree(Hash::default(), 1, start, vec![stand_in])
     }
 
@@ -302,6 +335,11 @@ impl RunPlan {
         let sketched = steps_to_sketch(&self.training, &self.shared.verification);
         training.extend((sketched > 0).then(|| (SKETCHED_STEPS.to_owned(), integer(sketched))));
         training.extend(self.end_tokens().map(|end| (END_TOKENS.to_owned(), integer(end))));
+        if let Some(predecessor) = self.predecessor {
+            training.insert(PREDECESSOR.to_owned(), Value::try_from(predecessor)?);
+        }
+        self.stewards
+            .store(&mut training, genesis.first().map(|founder| founder.id));
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
         let config = RunConfig {
@@ -395,10 +433,12 @@ impl RunPlan {
     /// # Errors
     /// The name, the model or the training differs (exit code 2).
     pub fn must_fit(&self, config: &RunConfig) -> Result<()> {
-        let (model, training) = trainer_of(config)?;
+        let (model, training) = planned_trainer_of(config)?;
+        let founder = config.genesis.first().map(|founder| founder.id);
         let same = [
             ("name", self.name == config.name),
             ("[model]", self.model == model),
+            ("choice of stewards", self.stewards.fit(&config.training, founder)),
             ("[training]", self.with_choices_of(&training) == training),
             (
                 "training.end_tokens",
@@ -543,7 +583,7 @@ fn text_of(text: Vec<String>, folder: &Path) -> Result<Text> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trainer_config::start_root;
+    use crate::trainer_config::{start_root, trainer_of};
     use observer::output::exit_code;
 
     pub(super) fn parse(text: &str, sets: &[&str]) -> Result<RunPlan> {

@@ -2,25 +2,64 @@
 
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
-use coordinatorless::config::{END_TOKENS, RunConfig};
+use coordinatorless::config::{END_TOKENS, PREDECESSOR, RunConfig};
 use coordinatorless::released::fill_absent;
 use coordinatorless::types::{Hash, MAX_STEPS};
 use observer::output::usage;
 use toml::{Table, Value};
-use trainer::config::{InnerState, ModelConfig, TrainingConfig};
+use trainer::config::{InnerState, LateConfig, ModelConfig, TrainingConfig};
 
 /// Key in a run's `[model]` table for the hash of the model that the run starts from (its model root).
 pub const START_KEY: &str = "start";
 
-/// Returns the trainer's part of a run's configuration.
+/// Returns the trainer's part of a run's configuration. The settings of a successor go on where its predecessor stopped.
 ///
 /// # Errors
 /// This version cannot train the run (exit code 2). Another peer may have written the configuration.
 pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
+    let (model, training) = planned_trainer_of(config)?;
+    let rounds = config.predecessor().map_or(0, |predecessor| predecessor.trained_rounds);
+    Ok((model, after_rounds(&training, rounds)))
+}
+
+/// Returns the settings whose round 1 is round `rounds + 1` of `training`.
+///
+/// The accumulator's memory and k change evenly, and the outer rate follows `beta`. So the rest of each course is a
+/// course of the same kind; only k may be rounded to the next value. All machines get the same bits.
+pub fn after_rounds(training: &TrainingConfig, rounds: u64) -> TrainingConfig {
+    let mut rest = training.clone();
+    if rounds == 0 {
+        return rest;
+    }
+    let left = |last: u64| last.checked_sub(rounds).filter(|left| *left >= 2);
+    (rest.outer_lr, rest.compression.beta) = training.outer_lr_and_beta(rounds.saturating_add(1));
+    rest.late = training.late.and_then(|late| {
+        let round = left(late.round)?;
+        Some(LateConfig { round, ..late })
+    });
+    let compression = &mut rest.compression;
+    if let Some(last) = compression.k_last {
+        let span = compression.k_rounds.saturating_sub(1).max(1);
+        let change = (last as i128 - compression.k as i128) * i128::from(rounds.min(span)) / i128::from(span);
+        compression.k = compression.k.saturating_add_signed(change as isize);
+        compression.k_rounds = left(compression.k_rounds).unwrap_or(0);
+        compression.k_last = (compression.k_rounds > 0).then_some(last);
+    }
+    rest
+}
+
+/// Does the same as [`trainer_of`], but returns the settings as they are stored. In a successor, their rounds count from
+/// the start of the first run.
+///
+/// # Errors
+/// See [`trainer_of`].
+pub fn planned_trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
     let model = model_of(&config.model)?;
     let mut training = fill_absent("training", &config.training);
     training.remove(END_TOKENS);
     let sketched = training.remove(SKETCHED_STEPS);
+    // An entry that cannot be read stays, and is refused as an unknown setting.
+    training.retain(|key, _| key != PREDECESSOR || config.predecessor().is_none());
     let training: TrainingConfig = training.try_into().map_err(|error| unknown("training", &error))?;
     // The optimizer's state would lie where auditors look for the sketches.
     let is_valid = sketched_steps(config) > 0 && training.optimizer.state == InnerState::Reset;
@@ -141,6 +180,34 @@ mod tests {
         assert_eq!(fill_absent("model", &model), model);
         assert_eq!(fill_absent("training", &training), training);
         assert_eq!(training.try_into(), Ok(TrainingConfig::default()));
+    }
+
+    #[test]
+    fn a_successor_goes_on_with_the_rate_beta_and_k_of_its_predecessor() {
+        let mut training = TrainingConfig {
+            late: Some(LateConfig::default()),
+            ..TrainingConfig::default()
+        };
+        (training.compression.k_last, training.compression.k_rounds) = (Some(56), 101);
+        for (done, k) in [
+            (0, 256),
+            (1, 254),
+            (99, 58),
+            (100, 56),
+            (238, 56),
+            (239, 56),
+            (100_000, 56),
+        ] {
+            let rest = after_rounds(&training, done);
+            rest.validate().unwrap();
+            let last = rest.compression.k_last.map(|_| done + rest.compression.k_rounds);
+            assert_eq!((rest.compression.k, last), (k, (k > 56).then_some(101)), "{done}");
+            for round in 1..300 {
+                let (found, expected) = (rest.outer_lr_and_beta(round), training.outer_lr_and_beta(done + round));
+                let error = (found.0 - expected.0).abs() + (found.1 - expected.1).abs();
+                assert!(error < 1e-12, "{done} {round}: {found:?} {expected:?}");
+            }
+        }
     }
 
     #[test]

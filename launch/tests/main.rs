@@ -23,6 +23,7 @@ mod resume;
 mod slow_exchange;
 mod slow_links;
 mod stop;
+mod successor;
 mod surface;
 mod survivors;
 mod text;

@@ -37,7 +37,7 @@ pub struct Agreed {
     pub next_batch: BatchIndex,
     /// Batches to be assigned again, sorted.
     pub retry_queue: Vec<DataRange>,
-    /// Tokens of all contributions that records have counted so far.
+    /// Tokens of all contributions that records have counted so far, and those in a predecessor's model.
     pub tokens: u64,
     /// Members, sorted by id.
     pub members: Vec<Member>,
@@ -164,7 +164,7 @@ impl ChainState {
             seed: blake3::derive_key("murmur/v1/genesis-seed", &run.0),
             next_batch: 0,
             retry_queue: Vec::new(),
-            tokens: 0,
+            tokens: config.inherited_tokens(),
             members,
             weights: Vec::new(),
             has_probation: false,

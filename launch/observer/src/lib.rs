@@ -10,6 +10,8 @@
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
+//! - [`carried`]: the points that a successor run carries over.
+//! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
 //! - [`events`]: the files in which a peer tells what it does.
@@ -20,12 +22,14 @@
 #![allow(rustdoc::private_intra_doc_links)]
 
 pub mod arguments;
+pub mod carried;
 pub mod commands;
 pub mod end;
 pub mod ethereum;
 pub mod events;
 pub mod folders;
 pub mod health;
+pub mod legacy;
 pub mod news;
 pub mod output;
 pub mod peer_dir;

@@ -393,19 +393,14 @@ impl PeerDir {
     /// Says what this program can do with a run of protocol 8, and how to start a run that follows it.
     fn way_to_successor(&self, settings: &protocol_8::Settings) -> String {
         let dir = quoted(self.path());
-        let text = toml::Value::from(self.data().to_string_lossy().as_ref());
-        let (tokenizer, seq_len) = (
-            toml::Value::from(settings.data.tokenizer.as_str()),
-            settings.data.seq_len,
-        );
+        let name = toml::Value::from(settings.name.as_str());
         format!(
             "{dir} holds a run of protocol 8, in which this version of Murmur cannot train, audit rounds or pay. \
             Nothing is lost: `export`, `generate`, `eval`, `ledger` and `data` read it. \
-            To train on, start a successor run from its model and text. Write these lines to successor.toml:\n\n\
-            name = \"successor\"\ntext = [{text}]\ntokenizer = {tokenizer}\n\
-            [model]\nfrom = \"last-model\"\n[training]\nseq_len = {seq_len}\n\n\
+            To train on, start a successor run with its model, text, schedule and final points. Write this line to successor.toml:\n\n\
+            name = {name}\n\n\
             Then run:\n\n\
-            murmur export --dir {dir} last-model\nmurmur new successor.toml"
+            murmur new successor.toml --continue {dir}"
         )
     }
 

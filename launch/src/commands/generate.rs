@@ -9,6 +9,7 @@ use coordinatorless::types::Round;
 use datasets::Dataset;
 use gradient_verify::proof::Statement;
 use gradient_verify::proof::inference::Inference;
+use observer::carried::Carried;
 use observer::commands::{ledger, payout};
 use observer::output::{describe, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
@@ -210,13 +211,15 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
 /// Writes `contributors.csv`, which lists the members with points after `round`, and a model card (`README.md`) that
 /// links to this list. Writes neither if nobody has points.
 fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> {
-    let (counted, ledger) = match ledger::balances_after(dir, Some(round)) {
+    let (counted, mut ledger) = match ledger::balances_after(dir, Some(round)) {
         Ok(balances) => balances,
         Err(error) => {
             println!("It has no contributors.csv: {}", describe(&error));
             return Ok(());
         }
     };
+    let carried = Carried::of(dir).map(|(_, carried)| carried.credit(&mut ledger));
+    let earlier = carried.map_or("", |()| ", and their final points in the runs that this one continues");
     // Provisional points count, too: it takes many rounds until the first points are final.
     let shares = payout::shares(&ledger, |account| account.provisional_points() + account.vested);
     if shares.is_empty() {
@@ -231,7 +234,7 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
         "# {name}\n\n\
         This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n\n\
         [contributors.csv](contributors.csv) says who built it: each member's points, its share of all points, and its \
-        payout address. It counts all points that the members held after round {counted}, final or not. One point stands for \
+        payout address. It counts all points that the members held after round {counted}, final or not{earlier}. One point stands for \
         a billion operations of training.\n"
     );
     let table = payout::to_csv(counted, &shares)?;

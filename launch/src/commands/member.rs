@@ -1,6 +1,7 @@
 //! `murmur new`, `join` and `train`: three ways to start a peer, which [`crate::peer`] then runs.
 
 mod create;
+mod successor;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -24,7 +25,9 @@ use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, free_disk, is_in_use, write_whole};
 
+use self::create::create_from;
 pub use self::create::{create, create_telling};
+use self::successor::Source;
 use crate::device::{devices, threads};
 use crate::peer::{self, RunOptions, Start, capacity, network, place};
 use crate::peer_files::{delete_damaged, delete_unfinished};
@@ -43,6 +46,9 @@ pub struct NewArgs {
     /// Create the run even if cheating pays, because you trust everybody who will join.
     #[arg(long)]
     unsafe_economics: bool,
+    /// Id of a steward, whose votes on amendments the members follow unless they object; self for this peer. Repeat it for several.
+    #[arg(long = "steward", value_name = "KEY")]
+    stewards: Vec<String>,
     /// Stop after this round, once the other peers have received this peer's work.
     #[arg(long, value_name = "N")]
     rounds: Option<u64>,
@@ -127,6 +133,26 @@ struct PlanArgs {
     /// ~/.local/share/murmur/peers].
     #[arg(long, env = "MURMUR_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
+    /// Succeed the run of the stopped peer in this directory: take over its model, settings, place in the schedule and final points.
+    #[arg(long = "continue", value_name = "DIR")]
+    predecessor: Option<PathBuf>,
+    /// Succeed that run even if members with at most half of its votes went on alone.
+    #[arg(long, requires = "predecessor")]
+    accept_contested: bool,
+}
+
+impl PlanArgs {
+    fn load(&self) -> Result<(RunPlan, Option<Source>)> {
+        match &self.predecessor {
+            Some(from) => successor::plan(
+                (&self.run, &self.sets),
+                from,
+                self.dir.as_deref(),
+                self.accept_contested,
+            ),
+            None => Ok((RunPlan::load(&self.run, &self.sets)?, None)),
+        }
+    }
 }
 
 /// Settings of a peer in a network. An option overrides its environment variable, which overrides `peer.toml`.
@@ -276,12 +302,13 @@ fn replace<T: Clone>(remembered: &mut Option<T>, given: &Option<T>) {
 
 /// Creates a run and trains in it. Continues if the directory has this run already, as after a restart of the machine.
 pub fn new(args: &NewArgs) -> Result<()> {
-    let PlanArgs { run, sets, dir } = &args.plan;
+    let PlanArgs { run, dir, .. } = &args.plan;
     if args.show {
         print!("{}", run_text(run)?);
         return Ok(());
     }
-    let plan = RunPlan::load(run, sets)?;
+    let (mut plan, source) = args.plan.load()?;
+    plan.add_stewards(&args.stewards)?;
     let progress = Progress::new(false);
     if let Some((dir, config)) = existing(&plan, dir.as_deref())? {
         let me = dir.key()?.id();
@@ -312,7 +339,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     if args.show_economics {
         progress.line(&plan.economics().to_string());
     }
-    let (dir, config) = create(&plan, dir.as_deref(), &local)?;
+    let (dir, config) = create_from(&plan, source.as_ref(), dir.as_deref(), &local, progress)?;
     progress.head(&format!(
         "Created the run {} ({}). This peer's files are in {}.",
         config.name,
@@ -414,9 +441,9 @@ fn take_new_key(dir: &PeerDir) -> Result<()> {
 
 /// Trains alone.
 pub fn train(args: &TrainArgs) -> Result<()> {
-    let PlanArgs { run, sets, dir } = &args.plan;
+    let dir = &args.plan.dir;
     args.unused.warn();
-    let mut plan = RunPlan::load(run, sets)?;
+    let (mut plan, source) = args.plan.load()?;
     let existing = existing(&plan, dir.as_deref())?.map(|(dir, _)| dir);
     let remembered = existing.as_ref().map(PeerDir::peer_file).transpose()?;
     let mut local = args.machine.over(remembered.unwrap_or_default());
@@ -428,7 +455,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
         None => {
             plan.last_at_least(args.rounds.unwrap_or(0));
             Progress::new(false).line(&plan.size());
-            create(&plan, dir.as_deref(), &local)?.0
+            create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?.0
         }
     };
     Progress::new(false).head(&format!(
@@ -687,6 +714,7 @@ async fn fetch_all(
     progress.line(&format!("The run is called {}.", config.name));
     capacity::must_fit_in_memory(config, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;
+    network::fetch_carried(net, dir, config, &peers).await?;
     network::fetch_start(net, dir, config, &peers, progress).await?;
     let round = fetch_chain(net, store, config, ticket, &peers).await?;
     progress.line(&format!(

@@ -45,6 +45,8 @@ pub struct Learning {
     guess: f64,
     /// Tokens in one pass over the training text.
     text_tokens: u64,
+    /// Tokens of the run's predecessors, which may have read other text.
+    inherited_tokens: u64,
     /// Tokens after which the learning rate stays at its lowest. `None` if the rate never falls.
     schedule_tokens: Option<u64>,
     /// The evaluation with the lowest held-out loss, and the last one.
@@ -61,6 +63,7 @@ impl Learning {
         Self {
             guess: (context.model.vocab_size as f64).ln(),
             text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
+            inherited_tokens: context.config.inherited_tokens(),
             schedule_tokens: (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens),
             ..Self::remembering(dir.path().join("best-loss.json"))
         }
@@ -149,6 +152,7 @@ impl Learning {
 
     fn of_text(&self, tokens: u64) -> Option<(Trouble, String)> {
         let passes = tokens
+            .saturating_sub(self.inherited_tokens)
             .checked_div(self.text_tokens)
             .filter(|passes| *passes > USEFUL_PASSES)?;
         let text = format!("The run has read its text {passes} times, and learns less each time. It needs more text.");

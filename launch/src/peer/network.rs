@@ -16,6 +16,7 @@ use datasets::manifest::{MAX_BLOCKS, MAX_MANIFEST_BYTES};
 use datasets::provenance::MAX_PROVENANCE_BYTES;
 use datasets::vocabulary::{MAX_VOCABULARY_BYTES, vocabulary_path};
 use datasets::{Manifest, Vocabulary, install_list, install_manifest};
+use observer::carried::{self, Carried};
 use observer::output::{Bytes, Progress, complain, usage};
 use observer::peer_dir::{PeerDir, PeerFile, write_whole};
 use tokio::sync::mpsc;
@@ -205,6 +206,18 @@ pub async fn fetch_start(
     let mut meter = Meter::new(net.held(root).await, size);
     let model = download(net, root, size, providers, |held| meter.show(held, progress)).await?;
     write_whole(&path, &model)
+}
+
+/// Downloads the points that a successor run carries over, unless they are here.
+///
+/// # Errors
+/// No peer provides them, or the disk fails.
+pub async fn fetch_carried(net: &Net, dir: &PeerDir, config: &RunConfig, providers: &[PeerId]) -> Result<()> {
+    let Some(predecessor) = config.predecessor().filter(|named| Carried::read(dir, named).is_err()) else {
+        return Ok(());
+    };
+    let bytes = fetch(net, predecessor.points, carried::MAX_BYTES, providers).await?;
+    write_whole(&Carried::path(dir), &bytes)
 }
 
 async fn fetch(net: &Net, hash: Hash, limit: u64, providers: &[PeerId]) -> Result<bytes::Bytes> {

@@ -4,6 +4,7 @@ use observer::output::{count, thousands};
 use trainer::config::{LateConfig, ScheduleShape, TrainingConfig};
 
 use super::RunPlan;
+use crate::trainer_config::after_rounds;
 
 impl RunPlan {
     /// Returns the settings that suit this run.
@@ -58,17 +59,27 @@ impl RunPlan {
     /// Describes the run's length, and its outer learning rate and `beta`, in one line.
     pub fn length(&self) -> String {
         let planned = |rounds| format!("is planned for {} rounds", thousands(rounds));
+        let before = self.predecessor.unwrap_or_default();
+        let to_come = self.training.schedule.total_tokens.saturating_sub(before.tokens);
+        let rounds = self
+            .rounds()
+            .map(|_| self.rounds_for(to_come))
+            .filter(|rounds| *rounds > 0);
         let length = match self.end_tokens().zip(self.last_round()) {
             Some((tokens, last)) => format!("ends after {} (about {})", count(tokens, "token"), count(last, "round")),
-            None => self.rounds().map_or("has no planned end".to_owned(), planned),
+            None => rounds.map_or("has no planned end".to_owned(), planned),
         };
-        let training = &self.training;
-        let mut text = format!("The run {length}, and trains with outer_lr = {}", training.outer_lr);
+        let training = after_rounds(&self.training, before.trained_rounds);
+        let short = |value: f64| (value * 1e4).round() / 1e4;
+        let mut text = format!(
+            "The run {length}, and trains with outer_lr = {}",
+            short(training.outer_lr)
+        );
         if training.compression.algorithm == "sparse" {
-            text += &format!(" and compression.beta = {}", training.compression.beta);
+            text += &format!(" and compression.beta = {}", short(training.compression.beta));
         }
         if let Some(late) = training.late {
-            let round = self.rounds().map_or(late.round, |rounds| rounds.min(late.round));
+            let round = rounds.map_or(late.round, |rounds| rounds.min(late.round));
             let (outer_lr, beta) = training.outer_lr_and_beta(round);
             text += &format!(
                 " at first, and with {outer_lr:.1} and {beta:.2} by round {}",

@@ -11,7 +11,8 @@ impl RunPlan {
 
     /// Returns the round in which the run ends, if the members train all batches of each round.
     pub(super) fn last_round(&self) -> Option<u64> {
-        Some(self.rounds_for(self.end_tokens()?))
+        let inherited = self.predecessor.map_or(0, |predecessor| predecessor.tokens);
+        Some(self.rounds_for(self.end_tokens()?.saturating_sub(inherited)))
     }
 
     /// Keeps `total_tokens` from ending the run before it has trained this many rounds. An `end_tokens` stays.

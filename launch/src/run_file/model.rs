@@ -16,6 +16,9 @@ use crate::hub::{is_model_file, is_vocabulary_file, on_disk};
 use crate::trainer_config::plain;
 use crate::vocabulary::Vocabulary as AnyVocabulary;
 
+/// The settings of a model that change none of its parameters, unless it has learned positions.
+const FREE: [&str; 3] = ["max_seq_len", "rope_theta", "rope_scaling"];
+
 /// Returns the default for a run file that names no model.
 pub(super) fn default_model() -> Value {
     Value::String("demo".to_owned())
@@ -181,10 +184,7 @@ fn shaped(mut given: Table, vocab: usize, seq_len: usize) -> Result<ModelConfig>
 /// Returns the shape of the model at `path`, changed by the `given` values, which must not change its parameters.
 fn started(given: Table, path: &Path) -> Result<ModelConfig> {
     let base = checkpoint::model_config(path).map_err(|error| usage(format!("model.from: {error}")))?;
-    if let Some(key) = given
-        .keys()
-        .find(|key| !["max_seq_len", "rope_theta", "rope_scaling"].contains(&key.as_str()))
-    {
+    if let Some(key) = given.keys().find(|key| !FREE.contains(&key.as_str())) {
         return Err(usage(format!(
             "model.{key}: with model.from, the shape is that of the model; leave this key out (only max_seq_len, rope_theta and rope_scaling can be set)"
         )));
@@ -198,6 +198,44 @@ fn started(given: Table, path: &Path) -> Result<ModelConfig> {
         )));
     }
     Ok(model)
+}
+
+/// Returns the shape of a successor's model: that of its predecessor's, `base`. The run file's `value` may repeat that
+/// shape, and may change the settings that change no parameter.
+pub(super) fn continued(
+    value: Option<Value>,
+    base: &ModelConfig,
+    tokenizer: &Vocabulary,
+    seq_len: usize,
+) -> Result<ModelConfig> {
+    let value = value.unwrap_or_else(|| Table::new().into());
+    if value.get("from").is_some() {
+        return Err(usage(
+            "model.from: with --continue, the run starts from its predecessor's model; leave this key out",
+        ));
+    }
+    let names = |key: &str| value.get(key).is_some();
+    let named = match value.as_table().filter(|_| !names("preset")) {
+        Some(given) => laid_over(base, given.clone())?,
+        None => model_of(value.clone(), tokenizer, seq_len, None)?,
+    };
+    let mut model = base.clone();
+    if model.family.has_rope() {
+        model.max_seq_len = model.max_seq_len.max(seq_len);
+    }
+    let (mut model, named) = (Table::try_from(model)?, Table::try_from(named)?);
+    for key in base.family.has_rope().then_some(FREE).into_iter().flatten() {
+        model.extend(value.get(key).map(|given| (key.to_owned(), given.clone())));
+    }
+    let is_fixed = |key: &&String| !FREE.contains(&key.as_str()) || (names(key) && !base.family.has_rope());
+    let mut keys = named.keys().chain(model.keys()).filter(is_fixed);
+    if let Some(key) = keys.find(|key| named.get(*key) != model.get(*key)) {
+        let [given, own] = [&named, &model].map(|shape| shape.get(key).map_or("the default".into(), Value::to_string));
+        return Err(usage(format!(
+            "model.{key} is {given}, and the predecessor's model has {own}. A successor keeps the model's shape; leave the model out of the run file"
+        )));
+    }
+    laid_over(base, model)
 }
 
 fn laid_over(base: &ModelConfig, given: Table) -> Result<ModelConfig> {

@@ -7,8 +7,9 @@ use observer::typed;
 use toml::{Table, Value};
 
 /// Settings that are texts, even if they look like numbers.
-const TEXTS: [&str; 8] = [
+const TEXTS: [&str; 9] = [
     "name",
+    "stewards",
     "text",
     "tokenizer",
     "column",

@@ -44,6 +44,34 @@ fn points_model_key_text_and_proofs_open() {
 }
 
 #[test]
+fn a_successor_takes_over_once_the_last_model_is_saved() {
+    let home = unpack("protocol-15");
+    let home = home.path();
+    let train =
+        |from: &str| format!("train run.toml --continue {from} --dir after-{from} --rounds 1 --threads 1 --device cpu");
+    let remedy = "join --dir c --rounds 73";
+    refused(home, &words(&train("c")), 2, &["the model of round 72", remedy]);
+    succeeds(
+        home,
+        &format!("{remedy} --relay none --bind 127.0.0.1:0 --threads 1 --device cpu"),
+    );
+    succeeds(home, &format!("{} --set rewards.vesting_rounds=1500", train("c")));
+    let next = crate::successor::assert_succeeds(home, "after-c", "a");
+    let predecessor = next.config.predecessor().unwrap();
+    assert_eq!((predecessor.tokens, predecessor.trained_rounds), (25_088, 73));
+    assert_eq!(next.training.late.map(|late| late.round), Some(240 - 73));
+
+    // The successor of a run with LoRA trains new adapters for the merged model.
+    fs::write(home.join("empty.toml"), "").unwrap();
+    succeeds(home, &train("lora").replace("run.toml", "empty.toml"));
+    assert_same_file(
+        home,
+        "after-lora/start.safetensors",
+        "expected/merged/model.safetensors",
+    );
+}
+
+#[test]
 fn a_stored_round_is_trained_today_as_the_release_trained_it() {
     let home = unpack("protocol-15");
     let home = home.path();

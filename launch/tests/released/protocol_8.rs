@@ -102,6 +102,17 @@ fn a_changed_signature_hash_or_run_file_is_found() {
 }
 
 #[test]
+fn an_export_and_the_prepared_text_start_a_run() {
+    let home = unpack("protocol-8");
+    let home = home.path();
+    let run = "text = [\"a/data\"]\ntokenizer = \"bytes\"\nmodel.from = \"model\"\ntraining.seq_len = 32";
+    fs::write(home.join("next.toml"), run).unwrap();
+    succeeds(home, "train next.toml --dir next --rounds 1 --threads 1 --device cpu");
+    let loss = decided(home, "next")[0]["loss"].as_f64().unwrap();
+    assert!(loss < expected(home, "eval")["loss"].as_f64().unwrap() + 0.5, "{loss}");
+}
+
+#[test]
 fn join_names_the_way_to_a_successor_and_this_way_works() {
     let home = unpack("protocol-8");
     let home = home.path();
@@ -118,10 +129,9 @@ fn join_names_the_way_to_a_successor_and_this_way_works() {
         .lines()
         .map(|line| line.trim().strip_prefix("murmur ").unwrap())
         .collect();
-    succeeds(home, commands[0]);
     let new = format!(
         "{} --dir next --rounds 1 --relay none --bind 127.0.0.1:0 --threads 1",
-        commands[1]
+        commands[0]
     );
 
     // A conversion that fails leaves nothing, and can be repeated.
@@ -138,6 +148,12 @@ fn join_names_the_way_to_a_successor_and_this_way_works() {
     // A model with random parameters begins with a loss of 5.5.
     let loss = decided(home, "next")[0]["loss"].as_f64().unwrap();
     assert!(loss < expected(home, "eval")["loss"].as_f64().unwrap() + 0.5, "{loss}");
+    let next = crate::successor::assert_succeeds(home, "next", "a");
+    let predecessor = next.config.predecessor().unwrap();
+    assert_eq!((predecessor.tokens, predecessor.trained_rounds), (11_648, 109));
+    assert!(next.training.outer_lr < 2.5, "{}", next.training.outer_lr);
+    let behind = words("train successor.toml --continue c --dir other --rounds 1");
+    refused(home, &behind, 2, &["the model of round 107", "up to round 109"]);
     let mut old = Text::open(&home.join("a/data")).unwrap().unwrap();
     let manifest = Manifest::from_bytes(&fs::read(home.join("next/data/manifest.json")).unwrap()).unwrap();
     let new = Dataset::open(&home.join("next/data"), &manifest.root()).unwrap();

@@ -6,7 +6,7 @@ mod protocol_8;
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
@@ -25,6 +25,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use self::history::{Cause, History, Line, account_of};
+use crate::carried::Carried;
+use crate::legacy;
 use crate::output::{count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
 
@@ -45,12 +47,18 @@ pub struct LedgerArgs {
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
+    /// Check instead what this run has taken over from the run in this directory: points, model and place in the schedule.
+    #[arg(long, value_name = "DIR")]
+    predecessor: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct ShowArgs {
     #[command(flatten)]
-    common: LedgerArgs,
+    dir: DirArg,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
     /// Tell how this member came by its points. The first digits of its id suffice.
     #[arg(long, value_name = "ID")]
     member: Option<String>,
@@ -58,12 +66,23 @@ pub struct ShowArgs {
 
 pub fn run(command: &LedgerCommand) -> Result<()> {
     match command {
-        LedgerCommand::Show(ShowArgs { common, member }) => match member {
-            Some(digits) => show_member(&common.dir.find()?, digits, common.json),
-            None => show(&common.dir.find()?, common.json),
+        LedgerCommand::Show(ShowArgs { dir, json, member }) => match member {
+            Some(digits) => show_member(&dir.find()?, digits, *json),
+            None => show(&dir.find()?, *json),
         },
-        LedgerCommand::Verify(args) => verify_command(&args.dir.find()?, args.json),
+        LedgerCommand::Verify(args) => match &args.predecessor {
+            Some(earlier) => verify_predecessor(&args.dir.find()?, &PeerDir::new(earlier), args.json),
+            None => verify_command(&args.dir.find()?, args.json),
+        },
     }
+}
+
+fn verify_predecessor(dir: &PeerDir, earlier: &PeerDir, json: bool) -> Result<()> {
+    legacy::verify(dir, earlier, json, |round| {
+        verify(earlier).with_context(|| format!("in {}", earlier.path().display()))?;
+        let state = || state_after(earlier, Some(round));
+        earlier.protocol_8().is_none().then(state).transpose()
+    })
 }
 
 /// The result of a check that found no fault in a chain of records.
@@ -414,7 +433,11 @@ pub fn balances_json(dir: &PeerDir) -> Result<Value> {
         "audits": account.audits, "proofs": account.proofs, "paid": 0,
     }));
     let members: Vec<Value> = members.collect();
-    Ok(json!({"round": round, "issued": points(ledger.issued), "members": members}))
+    let mut balances = json!({"round": round, "issued": points(ledger.issued), "members": members});
+    if let Some((predecessor, carried)) = Carried::of(dir) {
+        balances["predecessor"] = carried.to_json(&predecessor);
+    }
+    Ok(balances)
 }
 
 fn show(dir: &PeerDir, json: bool) -> Result<()> {
@@ -450,6 +473,9 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
     println!("unpaid       for rounds that nobody could check");
     println!("strikes      failures that do not prove cheating, such as data not shown to an auditor");
     println!("audited      rounds of other members that this one has recomputed");
+    if let Some((predecessor, carried)) = Carried::of(dir) {
+        carried.print(&predecessor);
+    }
     Ok(())
 }
 
@@ -471,7 +497,11 @@ fn history_of(dir: &PeerDir, id: PeerId, last: Round) -> Result<(History, Ledger
 
 /// Tells how a member came by its points. The lines add up to its balance.
 fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
-    let (round, ledger) = balances_after(dir, None)?;
+    let (round, mut ledger) = balances_after(dir, None)?;
+    let carried = Carried::of(dir).unwrap_or_default().1;
+    for member in carried.members() {
+        ledger.open(member);
+    }
     let found = find_member(digits, &ledger.accounts, |account| account.id, "the run")?;
     let id = found.id;
     let (history, ledger) = match dir.protocol_8() {
@@ -484,6 +514,7 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
         let lines: Vec<Value> = history.lines.iter().map(Line::to_json).collect();
         return print_json(&json!({
             "round": round, "id": id, "address": account.address, "lines": lines, "points": points(balance), "final": points(vested),
+            "carried": carried.points_of(&id),
         }));
     }
     println!("Points of member {} after round {round}:", id.short());
@@ -502,6 +533,9 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
         count(balance, "point"),
         thousands(vested)
     );
+    if let points @ 1.. = carried.points_of(&id) {
+        println!("  carried over from earlier runs: {}", count(points, "final point"));
+    }
     Ok(())
 }
 

@@ -9,17 +9,26 @@ use coordinatorless::chain::members::founder;
 use coordinatorless::config::{GenesisMember, RunConfig};
 use coordinatorless::types::Hash;
 use datasets::Part;
+use observer::carried;
 use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, must_be_new, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, is_in_use};
 
+use super::successor::Source;
 use crate::commands::data;
 use crate::model_source;
 use crate::peer::{capacity, place};
 use crate::run_file::{RunPlan, Text};
 
 /// Files and folders of a new peer, besides `run.toml`.
-const PARTS: [&str; 5] = ["data", "key", "peer.toml", "start.safetensors", crate::hub::ORIGIN];
+const PARTS: [&str; 6] = [
+    "data",
+    "key",
+    "peer.toml",
+    "start.safetensors",
+    crate::hub::ORIGIN,
+    carried::FILE,
+];
 
 /// Creates a run whose only member is this peer.
 ///
@@ -44,6 +53,17 @@ pub fn create_telling(
     local: &PeerFile,
     progress: Progress,
 ) -> Result<(PeerDir, RunConfig)> {
+    create_from(plan, None, dir, local, progress)
+}
+
+/// Does the same as [`create_telling`], also for a successor of the run in `source`.
+pub(super) fn create_from(
+    plan: &RunPlan,
+    source: Option<&Source>,
+    dir: Option<&Path>,
+    local: &PeerFile,
+    progress: Progress,
+) -> Result<(PeerDir, RunConfig)> {
     let place = match dir {
         Some(dir) => PeerDir::new(dir),
         None => PeerDir::new(data_home()?.join("peers")),
@@ -52,6 +72,7 @@ pub fn create_telling(
     if dir.is_some() {
         must_be_free(&place)?;
     }
+    source.map_or(Ok(()), |source| source.introduce(plan, progress))?;
     let sources = match &plan.text {
         Text::Demo => datasets::demo::iambic(&cache_home())?,
         Text::Paths(paths) => paths.clone(),
@@ -60,7 +81,7 @@ pub fn create_telling(
     let was_there = place.path().exists();
     let aside = PeerDir::new(place.path().join(UNFINISHED));
     let _lock = clear(&aside)?;
-    let made = fill(plan, &aside, &sources, local, progress).and_then(|config| {
+    let made = fill(plan, source, &aside, &sources, local, progress).and_then(|config| {
         let dir = match dir {
             Some(_) => place.clone(),
             None => PeerDir::default_for(config.id())?,
@@ -171,10 +192,20 @@ fn publish(aside: &PeerDir, dir: &PeerDir, config: &RunConfig) -> Result<()> {
     remove(aside.path())
 }
 
-fn fill(plan: &RunPlan, dir: &PeerDir, sources: &[PathBuf], local: &PeerFile, progress: Progress) -> Result<RunConfig> {
-    let keys = dir.key()?;
+fn fill(
+    plan: &RunPlan,
+    source: Option<&Source>,
+    dir: &PeerDir,
+    sources: &[PathBuf],
+    local: &PeerFile,
+    progress: Progress,
+) -> Result<RunConfig> {
     // Checks the start model first, because preparing the text may take hours.
-    let start = model_source::install_start_model(plan, dir)?;
+    let start = match source {
+        Some(source) => Some(source.install(plan, dir)?),
+        None => model_source::install_start_model(plan, dir)?,
+    };
+    let keys = dir.key()?;
     let (manifest, report) = data::prepare(plan, sources, &dir.data())?;
     // Deletes half-prepared text of a killed process. `data::prepare` leaves it here if it only copies text that was
     // prepared before.

@@ -1,0 +1,273 @@
+//! `--continue DIR`: a new run takes over the model, the place in the schedule and the final points of another one.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use coordinatorless::config::{Predecessor, RunConfig};
+use coordinatorless::released::protocol_8;
+use coordinatorless::types::Hash;
+use datasets::Vocabulary;
+use observer::carried::{self, Carried};
+use observer::commands::ledger::state_after;
+use observer::legacy::Legacy;
+use observer::output::{Progress, count, quoted, thousands, usage};
+use observer::peer_dir::{PeerDir, is_in_use, write_whole};
+use toml::{Table, Value};
+use trainer::checkpoint::{self, model_root};
+use trainer::model::Layout;
+use trainer::optimizer::learning_rate;
+
+use crate::model_source::LoadedModel;
+use crate::peer_files::{ModelVersion, dataset, saved_version};
+use crate::run_file::{Inherited, RunPlan, Text};
+use crate::trainer_config::{model_of, planned_trainer_of, stored_tables};
+
+/// The settings in `[training]` that mean the same in protocol 8. The others suited its codec.
+const KEPT_OF_PROTOCOL_8: [&str; 6] = [
+    "optimizer",
+    "schedule",
+    "grad_clip",
+    "seq_len",
+    "batch_sequences",
+    "max_inner_steps",
+];
+
+/// The directory of a stopped run that can be continued.
+pub(super) struct Source {
+    dir: PeerDir,
+    legacy: Legacy,
+    version: ModelVersion,
+    inherited: Inherited,
+}
+
+/// Reads the run file of a successor of the run in `from`. Returns no [`Source`] if `dir` holds the successor already:
+/// it then needs its predecessor no more.
+///
+/// # Errors
+/// The run cannot be continued, or not with these settings (exit code 2).
+pub(super) fn plan(
+    (run, sets): (&Path, &[String]),
+    from: &Path,
+    dir: Option<&Path>,
+    accepts_contested: bool,
+) -> Result<(RunPlan, Option<Source>)> {
+    if let Some(dir) = dir.map(PeerDir::new).filter(|dir| dir.run_file().is_file()) {
+        let inherited = own_settings(&dir, &PeerDir::new(from))?;
+        return Ok((RunPlan::load_with(run, sets, Some(&inherited))?, None));
+    }
+    let source = Source::open(from, accepts_contested).context("--continue")?;
+    Ok((RunPlan::load_with(run, sets, Some(&source.inherited))?, Some(source)))
+}
+
+/// Returns the first settings of the successor in `dir`, for comparing them with its run file.
+fn own_settings(dir: &PeerDir, from: &PeerDir) -> Result<Inherited> {
+    let config = dir.protocol_8().is_none().then(|| dir.run_config()).transpose()?;
+    let named = match from.protocol_8() {
+        Some(settings) => Some(settings.run),
+        None => from.agreed_config().ok().map(|agreed| agreed.id()),
+    };
+    let predecessor = config.as_ref().and_then(RunConfig::predecessor);
+    match config.zip(predecessor.filter(|predecessor| named.is_none_or(|run| run == predecessor.run))) {
+        Some((config, predecessor)) => Ok(Inherited {
+            text: Some(dir.data()),
+            ..inherit(dir, &config, predecessor)?
+        }),
+        None => Err(usage(format!(
+            "{} already holds a run that does not continue the one in {}; a successor needs a directory of its own, so choose another --dir",
+            dir.path().display(),
+            from.path().display()
+        ))),
+    }
+}
+
+fn inherit(dir: &PeerDir, settings: &RunConfig, predecessor: Predecessor) -> Result<Inherited> {
+    let (model, training) = planned_trainer_of(settings)?;
+    Ok(Inherited {
+        predecessor,
+        training: stored_tables(&model, &training)?.1,
+        model,
+        tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
+        end_tokens: settings.end_tokens(),
+        stored: Table::try_from(settings)?,
+        text: (!settings.training.contains_key("data")).then(|| dir.data()),
+        mirrors: settings.data.mirrors.clone(),
+    })
+}
+
+fn inherit_protocol_8(dir: &PeerDir, settings: &protocol_8::Settings, predecessor: Predecessor) -> Result<Inherited> {
+    let mut file: Table = fs::read_to_string(dir.run_file())?.parse()?;
+    let mut training: Table = file
+        .remove("training")
+        .map(Value::try_into)
+        .transpose()?
+        .unwrap_or_default();
+    training.retain(|key, _| KEPT_OF_PROTOCOL_8.contains(&key));
+    if let Some(Value::Table(optimizer)) = training.get_mut("optimizer") {
+        optimizer.remove("weight_decay");
+    }
+    Ok(Inherited {
+        predecessor,
+        model: model_of(&settings.model)?,
+        tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
+        training,
+        end_tokens: None,
+        stored: file,
+        text: Some(dir.data()),
+        mirrors: Vec::new(),
+    })
+}
+
+impl Source {
+    fn open(path: &Path, accepts_contested: bool) -> Result<Self> {
+        let (dir, shown) = (PeerDir::new(path), path.display());
+        if !dir.run_file().is_file() || !path.join("records.redb").is_file() {
+            return Err(usage(format!(
+                "{shown} is not the directory of a peer that has trained: it lacks run.toml or records.redb. To start from an exported model, write model.from in the run file"
+            )));
+        }
+        if is_in_use(path) {
+            return Err(usage(format!(
+                "the peer in {shown} is running, so its model and points still change; stop it first"
+            )));
+        }
+        let legacy = Legacy::read(&dir, || state_after(&dir, None))?;
+        if legacy.is_contested && !accepts_contested {
+            return Err(usage(format!(
+                "{shown} is on a contested branch: members with at most half of the votes went on alone, and the others may have continued elsewhere. Take the directory of one of the others. If they are gone for good, add --accept-contested; the points since the split are then not carried over"
+            )));
+        }
+        let inherited = match (&legacy.settings, dir.protocol_8()) {
+            (Some(settings), _) => inherit(&dir, settings, legacy.predecessor)?,
+            (None, settings) => {
+                inherit_protocol_8(&dir, &settings.context("run.toml has changed")?, legacy.predecessor)?
+            }
+        };
+        Ok(Self {
+            version: last_model(&dir, &legacy)?,
+            dir,
+            legacy,
+            inherited,
+        })
+    }
+
+    /// Checks that the successor has something to train on, and tells the user what it takes over.
+    ///
+    /// # Errors
+    /// The successor would end at once, or its text is not complete (exit code 2).
+    pub fn introduce(&self, plan: &RunPlan, progress: Progress) -> Result<()> {
+        let (legacy, predecessor) = (&self.legacy, &self.legacy.predecessor);
+        if let Some(end) = plan.draft()?.end_tokens().filter(|end| *end <= predecessor.tokens) {
+            return Err(usage(format!(
+                "the run would end after {}, and its predecessor has already trained on {}, which count. Raise training.schedule.total_tokens, or training.end_tokens if the run has it",
+                count(end, "token"),
+                thousands(predecessor.tokens)
+            )));
+        }
+        self.must_have_text(plan)?;
+        progress.line(&format!(
+            "It continues the run {} after round {} and {}, with an inner learning rate of {:.2e}, and carries over {}.",
+            predecessor.run.short(),
+            predecessor.round,
+            count(predecessor.tokens, "token"),
+            learning_rate(&plan.training, predecessor.tokens),
+            legacy.carried.in_words()
+        ));
+        let changes = self
+            .inherited
+            .differences(&stored_tables(&plan.model, &plan.training)?.1);
+        if !changes.is_empty() {
+            progress.line(&format!("It changes {}.", changes.join(", ")));
+        }
+        if legacy.left_behind > 0 {
+            progress.line(&format!(
+                "It leaves behind {} that did not become final.",
+                count(legacy.left_behind, "point")
+            ));
+        }
+        if legacy
+            .settings
+            .as_ref()
+            .is_some_and(|settings| settings.training.contains_key("steering"))
+        {
+            progress.line("It does not inherit stewards, invitations or barred members.");
+        }
+        Ok(())
+    }
+
+    /// Refuses the predecessor's text if this member has only the blocks that it has trained on. Nobody could serve the
+    /// others.
+    fn must_have_text(&self, plan: &RunPlan) -> Result<()> {
+        let own = self.dir.data().canonicalize().ok();
+        let is_same =
+            matches!(&plan.text, Text::Paths(paths) if paths.iter().all(|path| path.canonicalize().ok() == own));
+        let Some(settings) = self
+            .legacy
+            .settings
+            .as_ref()
+            .filter(|_| is_same && plan.mirrors.is_empty())
+        else {
+            return Ok(());
+        };
+        match dataset(&self.dir, settings)?.verify().map_err(usage)?.missing {
+            0 => Ok(()),
+            missing => Err(usage(format!(
+                "{} lacks {} of the predecessor's text; name the text or `mirrors` in the run file, or take the founder's directory",
+                self.dir.data().display(),
+                count(missing, "block")
+            ))),
+        }
+    }
+
+    /// Copies the model, the points and the member's key to the successor's directory. Returns the model's root.
+    ///
+    /// # Errors
+    /// The model is damaged or has changed, or the disk fails.
+    pub fn install(&self, plan: &RunPlan, dir: &PeerDir) -> Result<Hash> {
+        let loaded = LoadedModel::of_dir(&self.dir)?;
+        if loaded.version != Some(self.version) {
+            return Err(usage(format!(
+                "--continue: the model in {} has just changed; stop its peer, and try again",
+                self.dir.path().display()
+            )));
+        }
+        let points = self.legacy.carried.to_bytes();
+        if points.len() as u64 > carried::MAX_BYTES {
+            return Err(usage(format!(
+                "--continue: {} are more than a run can carry over; start from an export with model.from",
+                self.legacy.carried.in_words()
+            )));
+        }
+        write_whole(&Carried::path(dir), &points)?;
+        // The carried points belong to the member's id, so the founder keeps it.
+        let key = self.dir.path().join("key");
+        if key.is_file() {
+            fs::copy(&key, dir.path().join("key")).with_context(|| format!("cannot copy {}", key.display()))?;
+        }
+        let layout = Layout::new(&plan.model);
+        checkpoint::save(&dir.start_model(), &layout, &loaded.params)?;
+        Ok(Hash(model_root(&layout, &loaded.params)))
+    }
+}
+
+/// Returns the version of the saved model, which must be the model after the last record.
+fn last_model(dir: &PeerDir, legacy: &Legacy) -> Result<ModelVersion> {
+    let last = legacy.predecessor.round;
+    let has = match saved_version(dir) {
+        Some(saved) if (saved.branch, saved.round) == (legacy.branch, last) => return Ok(saved),
+        Some(saved) if saved.round == last => "the model of another branch".to_owned(),
+        Some(saved) => format!("the model of round {}", saved.round),
+        None => "no model".to_owned(),
+    };
+    let remedy = match legacy.settings {
+        Some(_) => format!(
+            "`murmur join --dir {} --rounds {last}` saves the last one",
+            quoted(dir.path())
+        ),
+        None => "Take the directory of another member, or start from an export with model.from".to_owned(),
+    };
+    Err(usage(format!(
+        "{} has saved {has}, and its records go up to round {last}. {remedy}",
+        dir.path().display()
+    )))
+}

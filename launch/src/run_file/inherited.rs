@@ -1,0 +1,201 @@
+//! Fills in the run file of a successor: it has its predecessor's model, tokenizer, text, `[training]` and size of
+//! rounds, unless it names others.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use coordinatorless::config::{END_TOKENS, Predecessor};
+use datasets::Vocabulary;
+use observer::output::usage;
+use toml::{Table, Value};
+use trainer::config::{ModelConfig, TrainingConfig};
+
+use super::model::{continued, vocabulary};
+use super::table::default;
+
+/// The settings outside `[training]` that decide how much a round learns.
+const ROUNDS: [(&str, &str); 2] = [("membership", "round_batches"), ("timing", "train_secs")];
+
+/// Settings that Murmur chooses to suit others, after the settings that they must suit. A successor that changes one of
+/// the first does not inherit the second.
+const DEPENDENT: [(&[&str], &[&str]); 6] = [
+    (
+        &["algorithm", "compression.algorithm"],
+        &["compression", "outer_lr", "late", "outer_momentum"],
+    ),
+    (
+        &["compression.k", "compression.chunk", "compression.rotate"],
+        &["outer_lr", "late", "compression.beta"],
+    ),
+    (
+        &[
+            "algorithm",
+            "compression.algorithm",
+            "optimizer.kind",
+            "optimizer.state",
+        ],
+        &[
+            "optimizer.weight_decay",
+            "optimizer.embedding_eps",
+            "optimizer.embedding_lr_ratio",
+            "optimizer.ramp",
+        ],
+    ),
+    (&["seq_len", "batch_sequences"], &["optimizer.embedding_eps"]),
+    (&["batch_sequences"], &["micro_batch"]),
+    (&["schedule.shape"], &["schedule.decay_tokens"]),
+];
+
+/// The settings that a successor inherits.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Inherited {
+    pub predecessor: Predecessor,
+    pub model: ModelConfig,
+    pub tokenizer: Vocabulary,
+    /// The table `[training]` in force, with rounds and tokens counted from the start of the first run.
+    pub training: Table,
+    pub end_tokens: Option<u64>,
+    /// The settings in force as a table like `run.toml`. Only those of [`ROUNDS`] are inherited from it.
+    pub stored: Table,
+    /// The folder with the prepared text; `None` if the run has several data sets.
+    pub text: Option<PathBuf>,
+    pub mirrors: Vec<String>,
+}
+
+impl Inherited {
+    /// Adds the inherited settings to a run file whose paths start from `folder`.
+    ///
+    /// # Errors
+    /// The file names another model or tokenizer, or lacks a text that it needs (exit code 2).
+    pub(super) fn fill_in(&self, file: &mut Table, folder: &Path) -> Result<()> {
+        if let Some(name) = file.get("tokenizer").and_then(Value::as_str) {
+            self.must_read_alike(name, &vocabulary(name, folder, "tokenizer")?)?;
+        }
+        for (table, key) in ROUNDS {
+            if let Some(value) = self.stored.get(table).and_then(|table| table.get(key)) {
+                default(file, table, key, value.clone());
+            }
+        }
+        let training = file.entry("training").or_insert_with(|| Table::new().into());
+        // The reader of the file reports a value that is no table.
+        let Some(training) = training.as_table_mut() else {
+            return Ok(());
+        };
+        let has_other_length = self.changes(training, "seq_len");
+        fill(training, self.training_for(training));
+        let seq_len = training.get("seq_len").and_then(Value::as_integer);
+        let seq_len = seq_len.and_then(|length| length.try_into().ok()).unwrap_or(0);
+        let model = continued(file.remove("model"), &self.model, &self.tokenizer, seq_len)?;
+        file.insert("model".to_owned(), Value::try_from(model)?);
+        if !file.contains_key("text") {
+            file.insert("text".to_owned(), vec![self.same_text(has_other_length)?].into());
+            file.entry("mirrors").or_insert_with(|| self.mirrors.clone().into());
+        }
+        Ok(())
+    }
+
+    fn must_read_alike(&self, name: &str, named: &Vocabulary) -> Result<()> {
+        // Releases read fewer of a tokenizer's files, and so gave it another name.
+        let [ours, theirs] = [named, &self.tokenizer].map(|one| one.files().get("tokenizer.json"));
+        match named.name() == self.tokenizer.name() || (ours.is_some() && ours == theirs) {
+            true => Ok(()),
+            false => Err(usage(format!(
+                "tokenizer = {name:?}: the predecessor's model has learned the tokens of another tokenizer ({}); leave this key out",
+                self.tokenizer.name()
+            ))),
+        }
+    }
+
+    fn same_text(&self, has_other_length: bool) -> Result<String> {
+        let why = match &self.text {
+            None => "the predecessor has several data sets",
+            Some(_) if has_other_length => "the predecessor's text was prepared for another training.seq_len",
+            Some(path) => {
+                let path = std::path::absolute(path).with_context(|| format!("cannot find {}", path.display()))?;
+                return Ok(path.to_string_lossy().into_owned());
+            }
+        };
+        Err(usage(format!(
+            "text is missing, and {why}; name the files to train on with text = [\"PATH\"]"
+        )))
+    }
+
+    /// Returns whether the table `[training]` of a run file gives a setting another value than the predecessor has.
+    fn changes(&self, given: &Table, setting: &str) -> bool {
+        get(given, setting).is_some_and(|value| Some(value) != get(&self.training, setting))
+    }
+
+    /// Returns the inherited settings that suit the `given` ones.
+    fn training_for(&self, given: &Table) -> Table {
+        let (mut training, names) = (self.training.clone(), |setting| get(given, setting).is_some());
+        // A rate or a `beta` in the run file holds for the whole run. The other one keeps its last value.
+        if (names("outer_lr") || names("compression.beta"))
+            && !names("late")
+            && training.contains_key("late")
+            && let Ok(last) = training.clone().try_into::<TrainingConfig>()
+        {
+            let (outer_lr, beta) = last.outer_lr_and_beta(self.predecessor.trained_rounds.saturating_add(1));
+            training.remove("late");
+            training.insert("outer_lr".to_owned(), outer_lr.into());
+            if let Some(Value::Table(compression)) = training.get_mut("compression") {
+                compression.insert("beta".to_owned(), beta.into());
+            }
+        }
+        for (causes, dependent) in DEPENDENT {
+            if causes.iter().any(|cause| self.changes(given, cause)) {
+                dependent.iter().for_each(|setting| remove(&mut training, setting));
+            }
+        }
+        // A run file that names `total_tokens` ends there, and the filled-in file always names it.
+        let end = self.end_tokens.and_then(|end| i64::try_from(end).ok());
+        let total = get(&training, "schedule.total_tokens").and_then(Value::as_integer);
+        if !names("schedule.total_tokens") && end != total {
+            training.insert(END_TOKENS.to_owned(), end.map_or(false.into(), Value::from));
+        }
+        training
+    }
+
+    /// Lists the settings in which `training` differs from the predecessor's, as `KEY from OLD to NEW`.
+    pub fn differences(&self, training: &Table) -> Vec<String> {
+        let mut found = Vec::new();
+        differences("training", &self.training, training, &mut found);
+        found
+    }
+}
+
+fn differences(path: &str, old: &Table, new: &Table, found: &mut Vec<String>) {
+    for (key, old) in old {
+        match (old, new.get(key)) {
+            (Value::Table(old), Some(Value::Table(new))) => differences(&format!("{path}.{key}"), old, new, found),
+            (old, Some(new)) if old != new => found.push(format!("{path}.{key} from {old} to {new}")),
+            (_, None) => found.push(format!("{path}.{key} to none")),
+            _ => {}
+        }
+    }
+}
+
+/// Returns a setting such as `compression.beta`.
+fn get<'a>(table: &'a Table, setting: &str) -> Option<&'a Value> {
+    match setting.split_once('.') {
+        Some((inner, key)) => table.get(inner)?.get(key),
+        None => table.get(setting),
+    }
+}
+
+fn remove(table: &mut Table, setting: &str) {
+    match setting.split_once('.') {
+        Some((inner, key)) => table.get_mut(inner).and_then(|inner| inner.as_table_mut()?.remove(key)),
+        None => table.remove(setting),
+    };
+}
+
+/// Adds the settings of `inherited` that `given` lacks.
+fn fill(given: &mut Table, inherited: Table) {
+    for (key, value) in inherited {
+        match (given.get_mut(&key), value) {
+            (Some(Value::Table(given)), Value::Table(inherited)) => fill(given, inherited),
+            (Some(_), _) => {}
+            (None, value) => drop(given.insert(key, value)),
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! A successor takes over the model, the place in the schedule and the final points of a run, and refuses what it
+//! cannot continue.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::ledger::Ledger;
+use coordinatorless::config::{MAX_CONFIG, PREDECESSOR, RunConfig};
+use coordinatorless::types::{Hash, PeerId};
+use murmur::peer::context::RunContext;
+use observer::carried::{self, Carried};
+use observer::peer_dir::PeerDir;
+use serde_json::Value;
+
+use crate::common::{copy, decided, json, murmur, refused, run_file, stderr, until, up, wait};
+
+/// A round has 128 tokens, and the run ends after four. Points become final without audits.
+const RUN: &str = r#"
+max_inner_steps = 2
+schedule = { warmup_tokens = 128, total_tokens = 512 }
+[membership]
+round_batches = 2
+finality_rounds = 4
+[timing]
+train_secs = 100
+[verification]
+audit_permille = 0
+verdict_rounds = 2
+[rewards]
+flops_per_token = 1_000_000_000
+"#;
+const LONGER: &str = "--set training.schedule.total_tokens=100000";
+const CPU: &str = "--threads 1 --device cpu";
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn succeeds(home: &Path, line: &str) -> String {
+    let output = murmur(home, &words(line));
+    assert!(output.status.success(), "{line}: {}", stderr(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn report(home: &Path, line: &str) -> Value {
+    serde_json::from_str(&succeeds(home, &format!("{line} --json"))).unwrap()
+}
+
+fn context(home: &Path, name: &str) -> RunContext {
+    let dir = PeerDir::new(home.join(name));
+    RunContext::open(dir.agreed_config().unwrap(), &dir, 1).unwrap()
+}
+
+/// Trains the run `first` to its end. Also writes `empty.toml`.
+fn ended_run() -> tempfile::TempDir {
+    let home = tempfile::tempdir().unwrap();
+    run_file(home.path(), "first", RUN);
+    fs::write(home.path().join("empty.toml"), "").unwrap();
+    succeeds(home.path(), &format!("train run.toml --dir first {CPU}"));
+    home
+}
+
+/// Checks that the run in `name` has taken over the points and the model of the run in `earlier`, and returns its
+/// context. `earlier` must be no successor itself.
+pub fn assert_succeeds(home: &Path, name: &str, earlier: &str) -> RunContext {
+    let (paid, shown) = (
+        report(home, &format!("payout --dir {earlier}")),
+        report(home, &format!("ledger show --dir {name}")),
+    );
+    let sorted = |members: &Value| {
+        let share = |member: &Value| ["id", "points", "address"].map(|field| member[field].to_string());
+        let mut shares: Vec<_> = members.as_array().unwrap().iter().map(share).collect();
+        shares.sort();
+        shares
+    };
+    assert!(paid["points"].as_u64() > Some(0), "{paid}");
+    assert_eq!(sorted(&shown["predecessor"]["members"]), sorted(&paid["members"]));
+    let last = report(home, &format!("ledger verify --dir {earlier}"));
+    assert_eq!(shown["predecessor"]["record"], last["record"]);
+    let checked = report(home, &format!("ledger verify --dir {name} --predecessor {earlier}"));
+    assert!(checked["ok"] == true && checked["model_checked"] == true, "{checked}");
+    // Sponsors of the successor pay for none of these points.
+    assert_eq!(report(home, &format!("payout --dir {name}"))["points"], 0);
+    succeeds(home, &format!("ledger verify --dir {name}"));
+    context(home, name)
+}
+
+#[test]
+fn a_successor_with_a_longer_context_goes_on_where_its_predecessor_ended() {
+    let home = ended_run();
+    let home = home.path();
+    let next = format!("train run.toml --continue first --dir second --set training.seq_len=512 {LONGER} {CPU}");
+    let said = succeeds(home, &format!("{next} --rounds 1"));
+    assert!(said.contains("training.seq_len from 32 to 512"), "{said}");
+    let (first, second) = (context(home, "first"), assert_succeeds(home, "second", "first"));
+    assert_eq!(second.model.max_seq_len, 512);
+    // The rounds after the last training do not count.
+    assert_eq!(
+        second.training.outer_lr_and_beta(1),
+        first.training.outer_lr_and_beta(5)
+    );
+    let founder = second.config.genesis[0].id;
+    let task = ChainState::genesis(&second.config).training_task(&second.config, &founder, Default::default());
+    assert_eq!((task.tokens_seen, founder), (512, first.config.genesis[0].id));
+    let history = report(home, &format!("ledger show --dir second --member {founder}"));
+    assert_eq!(history["carried"], report(home, "payout --dir first")["points"]);
+    succeeds(home, "export --dir second model");
+    let all = history["carried"].as_u64().unwrap() + history["points"].as_u64().unwrap();
+    let contributors = fs::read_to_string(home.join("model/contributors.csv")).unwrap();
+    assert!(contributors.contains(&format!(",{all},")), "{contributors}");
+
+    // The same command continues the successor, also without its predecessor.
+    fs::rename(home.join("first"), home.join("moved")).unwrap();
+    succeeds(home, &format!("{next} --rounds 2"));
+    assert_eq!(decided(home, "second").last().unwrap()["round"], 2);
+
+    // An empty run file inherits everything, and the totals add up.
+    succeeds(
+        home,
+        &format!("train empty.toml --continue second --dir third --rounds 1 {CPU}"),
+    );
+    let third = context(home, "third");
+    let [before, after] = [&second, &third].map(|run| run.config.predecessor().unwrap());
+    assert_eq!((after.tokens, after.trained_rounds), (512 + 2 * 1024, 6));
+    assert_eq!(
+        (after.points, third.config.end_tokens()),
+        (before.points, Some(100_000))
+    );
+    assert_eq!(third.training.outer_lr_and_beta(1), first.training.outer_lr_and_beta(7));
+    assert_eq!(third.training.optimizer, second.training.optimizer);
+    assert_eq!((third.model, third.config.data), (second.model, second.config.data));
+    // The predecessor may go on afterwards.
+    succeeds(home, &format!("{next} --rounds 3"));
+    let checked = report(home, "ledger verify --dir third --predecessor second");
+    assert_eq!(checked["model_checked"], true);
+    let other = words("ledger verify --dir third --predecessor moved");
+    refused(home, &other, 2, &["the predecessor is"]);
+
+    assert_false_claims_are_found(home, &second.config);
+}
+
+/// Writes the settings of successors of the run in `moved` that claim something else than `honest`.
+fn assert_false_claims_are_found(home: &Path, honest: &RunConfig) {
+    let liar = PeerDir::new(home.join("liar"));
+    liar.create().unwrap();
+    let points = fs::read(home.join("second/carried.json")).unwrap();
+    let more = String::from_utf8(points.clone())
+        .unwrap()
+        .replace("\"points\":", "\"points\":1");
+    let hash = |bytes: &[u8]| toml::Value::from(Hash::of(bytes).to_string());
+    for (key, value, file, fault) in [
+        ("points", hash(more.as_bytes()), more.as_bytes(), "other points"),
+        ("points", hash(&points), more.as_bytes(), "carried.json"),
+        ("tokens", 128.into(), &points[..], "another place"),
+        ("start", hash(b"another model"), &points[..], "another model"),
+    ] {
+        let mut config = honest.clone();
+        match key {
+            "start" => config.model[key] = value,
+            _ => config.training[PREDECESSOR][key] = value,
+        }
+        liar.write_run_config(&config).unwrap();
+        fs::write(Carried::path(&liar), file).unwrap();
+        let output = murmur(home, &words("ledger verify --dir liar --predecessor moved --json"));
+        assert_eq!((output.status.code(), &json(&output)["ok"]), (Some(1), &false.into()));
+        assert!(stderr(&output).contains(fault), "{}", stderr(&output));
+    }
+}
+
+#[test]
+fn a_successor_that_cannot_be_is_refused_with_the_reason() {
+    let home = ended_run();
+    let home = home.path();
+    let refuses = |options: &str, reason: &str| {
+        let line = format!("new {options} --unsafe-economics --relay none --bind 127.0.0.1:0 --rounds 1");
+        refused(home, &[&words(&line)[..], &["--dir", "next"]].concat(), 2, &[reason]);
+        assert!(!home.join("next").exists(), "{options}");
+    };
+    for (set, reason) in [
+        ("model.dim=64", "model.dim is 64, and the predecessor's model has 32"),
+        ("model=demo", "keeps the model's shape"),
+        ("model.from=first", "leave this key out"),
+        ("tokenizer=gpt2", "another tokenizer"),
+        ("training.seq_len=64", "text is missing"),
+        ("name=same", "already trained on 512"),
+        ("stewards=3fa9", "64 hexadecimal digits"),
+        ("steward_wait_secs=soon", "steward_wait_secs"),
+    ] {
+        refuses(&format!("empty.toml --continue first --set {set}"), reason);
+    }
+    refuses("run.toml --continue first/data", "not the directory of a peer");
+    let same = words("train run.toml --continue first --dir first");
+    refused(home, &same, 2, &["a directory of its own"]);
+
+    copy(&home.join("first"), &home.join("partial"));
+    fs::remove_dir_all(home.join("partial/data/blocks")).unwrap();
+    refuses(
+        &format!("empty.toml --continue partial {LONGER}"),
+        "of the predecessor's text",
+    );
+    let lock = File::open(home.join("first/lock")).unwrap();
+    lock.lock().unwrap();
+    refuses("empty.toml --continue first", "is running");
+}
+
+#[test]
+fn a_member_of_a_successor_gets_its_stewards_and_its_carried_points() {
+    let home = ended_run();
+    let home = home.path();
+    let other = PeerDir::new(home).key().unwrap().id();
+    let line = format!(
+        "new run.toml --continue first {LONGER} --set training.end_tokens=never --unsafe-economics --steward self \
+        --set stewards=[\"{other}\"] --set steward_wait_secs=2min"
+    );
+    let _founder = up(home, "founder", &words(&line));
+    let ticket = || murmur(home, &["ticket", "--dir", "founder"]);
+    until(home, "a ticket", 120, || ticket().status.success());
+    let ticket = String::from_utf8(ticket().stdout).unwrap();
+    let _member = up(home, "member", &["join", ticket.trim()]);
+    wait(home, "member", &["round>=1"]);
+    let carried = |name| report(home, &format!("ledger show --dir {name}"))["predecessor"].clone();
+    assert!(carried("member")["points"].as_u64() > Some(0));
+    assert_eq!(carried("member"), carried("founder"));
+    let config = context(home, "member").config;
+    let mut stewards = vec![config.genesis[0].id, other];
+    stewards.sort();
+    assert_eq!(
+        (config.steering().stewards, config.steering().wait_secs),
+        (stewards, 120.0)
+    );
+}
+
+#[test]
+fn the_points_of_more_members_than_the_settings_could_hold_are_carried() {
+    let (mut ledger, mut carried) = (Ledger::default(), Carried::default());
+    for number in 0..5000_u64 {
+        let account = ledger.open(PeerId(Hash::of(&number.to_le_bytes()).0));
+        (account.vested, account.contested, account.address) = (1 << 50, number.into(), "0".repeat(42));
+    }
+    carried.add(&ledger);
+    carried.add(&ledger);
+    let length = carried.to_bytes().len();
+    assert!(
+        length > MAX_CONFIG && length as u64 * 80 < carried::MAX_BYTES,
+        "{length}"
+    );
+    for account in &ledger.accounts {
+        assert_eq!(u128::from(carried.points_of(&account.id)), 2 * account.final_points());
+    }
+}
