@@ -194,7 +194,7 @@ fn a_successor_that_cannot_be_is_refused_with_the_reason() {
     refused(home, &same, 2, &["a directory of its own"]);
 
     copy(&home.join("first"), &home.join("partial"));
-    fs::remove_dir_all(home.join("partial/data/blocks")).unwrap();
+    fs::remove_file(home.join("partial/data/train-00000.bin")).unwrap();
     refuses(
         &format!("empty.toml --continue partial {LONGER}"),
         "of the predecessor's text",
