@@ -90,6 +90,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "legacy",
             "health",
             "end",
+            "amendments",
+            "outbox",
             "events",
             "news",
             "commands::status",

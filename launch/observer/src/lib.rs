@@ -14,6 +14,7 @@
 //! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
+//! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
 //! - [`commands`]: one file for each command, with its arguments.
@@ -21,6 +22,7 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+pub mod amendments;
 pub mod arguments;
 pub mod carried;
 pub mod commands;
@@ -31,6 +33,7 @@ pub mod folders;
 pub mod health;
 pub mod legacy;
 pub mod news;
+pub mod outbox;
 pub mod output;
 pub mod peer_dir;
 pub mod plain;
