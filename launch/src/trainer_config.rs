@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
+use coordinatorless::config::steering::STEERING;
 use coordinatorless::config::{END_TOKENS, PREDECESSOR, RunConfig};
 use coordinatorless::released::fill_absent;
 use coordinatorless::types::{Hash, MAX_STEPS};
@@ -57,6 +58,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingCo
     let model = model_of(&config.model)?;
     let mut training = fill_absent("training", &config.training);
     training.remove(END_TOKENS);
+    training.remove(STEERING);
     let sketched = training.remove(SKETCHED_STEPS);
     // An entry that cannot be read stays, and is refused as an unknown setting.
     training.retain(|key, _| key != PREDECESSOR || config.predecessor().is_none());

@@ -70,7 +70,7 @@ impl Carried {
 
     /// Adds the final points of a run that ends.
     pub fn add(&mut self, ledger: &Ledger) {
-        for account in ledger.accounts.iter().filter(|account| account.final_points() > 0) {
+        for account in ledger.members().filter(|account| account.final_points() > 0) {
             let share = self.0.entry(account.id).or_default();
             let points = u64::try_from(account.final_points()).unwrap_or(u64::MAX);
             share.points = share.points.saturating_add(points);

@@ -7,7 +7,7 @@ use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::config::{Predecessor, RunConfig};
 use coordinatorless::released::protocol_8::{self, records};
 use coordinatorless::store::Store;
-use coordinatorless::types::{Branch, Hash, Round};
+use coordinatorless::types::{Hash, Round};
 use serde_json::{Value, json};
 use toml::Table;
 
@@ -23,8 +23,6 @@ pub struct Legacy {
     pub carried: Carried,
     /// The settings in force after the last record; `None` for a run of protocol 8.
     pub settings: Option<RunConfig>,
-    /// The branch of the last record.
-    pub branch: Branch,
     /// Whether members with at most half of the weight have gone on alone.
     pub is_contested: bool,
     /// The points that are not final, and so are not carried over.
@@ -45,21 +43,24 @@ impl Legacy {
         let (agreed, earlier) = (&state.agreed, first.predecessor());
         let mut predecessor = Predecessor::default();
         (predecessor.run, predecessor.round, predecessor.record) = (agreed.run, agreed.round.0, agreed.record);
-        predecessor.tokens = agreed.tokens;
-        let own_rounds = state.idle_after(&first).unwrap_or(agreed.round).0;
+        predecessor.tokens = state.model_tokens();
+        let own_rounds = state
+            .charter()
+            .training_round(state.idle_after(&first).unwrap_or(agreed.round));
         predecessor.trained_rounds = own_rounds.saturating_add(earlier.map_or(0, |earlier| earlier.trained_rounds));
         let carried = earlier.map(|earlier| Carried::read(dir, &earlier)).transpose()?;
         Ok(Self {
-            settings: Some(first.clone()),
+            settings: Some(state.settings(&first).into_owned()),
             is_contested: agreed.contested.is_some(),
-            ..Self::with_points(predecessor, agreed.branch, carried.unwrap_or_default(), &state.ledger)
+            ..Self::with_points(predecessor, carried.unwrap_or_default(), &state.ledger)
         })
     }
 
     fn of_protocol_8(dir: &PeerDir, settings: &protocol_8::Settings) -> Result<Self> {
         let store = Store::open_read_only(dir.path()).map_err(usage)?;
-        let last = records::balances(&store, Round(u64::MAX))?.zip(store.tip()?);
-        let Some((balances, (branch, round, record))) = last.filter(|(balances, tip)| balances.round == tip.1) else {
+        let balances = records::balances(&store, Round(u64::MAX))?;
+        let round = balances.as_ref().map_or(Round(0), |balances| balances.round);
+        let Some((balances, record)) = balances.zip(records::last_record(&store, round)?) else {
             return Err(usage(format!(
                 "{} has no points for its last round; take the directory of another member",
                 dir.path().display()
@@ -70,11 +71,10 @@ impl Legacy {
         (predecessor.run, predecessor.round, predecessor.record) = (settings.run, round.0, record);
         predecessor.tokens = accounts.fold(0, |sum, account| sum.saturating_add(account.tokens));
         predecessor.trained_rounds = round.0;
-        let legacy = Self::with_points(predecessor, branch, Carried::default(), &balances.ledger);
-        Ok(legacy)
+        Ok(Self::with_points(predecessor, Carried::default(), &balances.ledger))
     }
 
-    fn with_points(mut predecessor: Predecessor, branch: Branch, mut carried: Carried, ledger: &Ledger) -> Self {
+    fn with_points(mut predecessor: Predecessor, mut carried: Carried, ledger: &Ledger) -> Self {
         carried.add(ledger);
         predecessor.points = Hash::of(&carried.to_bytes());
         let open = |account: &Account| account.provisional_points().saturating_add(account.contested);
@@ -82,9 +82,8 @@ impl Legacy {
             predecessor,
             carried,
             settings: None,
-            branch,
-            is_contested: ledger.accounts.iter().any(|account| account.contested > 0),
-            left_behind: ledger.accounts.iter().map(open).fold(0, u128::saturating_add),
+            is_contested: ledger.members().any(|account| account.contested > 0),
+            left_behind: ledger.members().map(open).fold(0, u128::saturating_add),
         }
     }
 }
@@ -187,8 +186,7 @@ fn model_matches(successor: &RunConfig, earlier: &PeerDir, legacy: &Legacy) -> R
     let noted = || {
         let note = std::fs::read(earlier.snapshots().join("current.json")).ok()?;
         let note: Value = serde_json::from_slice(&note).ok()?;
-        let is_last = note["round"] == round && note["branch"] == legacy.branch;
-        Hash::from_hex(note["model_root"].as_str().filter(|_| is_last)?)
+        Hash::from_hex(note["model_root"].as_str().filter(|_| note["round"] == round)?)
     };
     let Some(root) = next.map(|decided| decided.record.model_root).or_else(noted) else {
         return Ok(None);

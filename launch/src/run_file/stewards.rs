@@ -1,6 +1,7 @@
 //! The stewards of a new run: `stewards` and `steward_wait_secs` in its file, and `--steward`.
 
 use anyhow::Result;
+use coordinatorless::config::steering::STEERING;
 use coordinatorless::types::PeerId;
 use observer::output::usage;
 use toml::{Table, Value};
@@ -10,7 +11,7 @@ const FOUNDER: &str = "self";
 const STEWARDS: &str = "stewards";
 const WAIT: &str = "steward_wait_secs";
 /// The table in `[training]` of a stored `run.toml`, and its key for [`WAIT`].
-const STORED: (&str, &str) = ("steering", "wait_secs");
+const STORED: (&str, &str) = (STEERING, "wait_secs");
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Stewards {

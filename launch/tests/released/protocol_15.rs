@@ -11,7 +11,7 @@ use serde_json::Value;
 use trainer::config::*;
 
 use super::{assert_opens, assert_same_file, assert_says, expected, report, succeeds, unpack, words};
-use crate::common::{decided, leave, refused, tiny_run, up, wait};
+use crate::common::{decided, ends_within, leave, refused, tiny_run, up, wait};
 
 #[test]
 fn points_model_key_text_and_proofs_open() {
@@ -60,6 +60,17 @@ fn a_successor_takes_over_once_the_last_model_is_saved() {
     let predecessor = next.config.predecessor().unwrap();
     assert_eq!((predecessor.tokens, predecessor.trained_rounds), (25_088, 73));
     assert_eq!(next.training.late.map(|late| late.round), Some(240 - 73));
+
+    // Alone, this member has less than half of the weight.
+    let mut alone = up(home, "c", &words("join --rounds 74"));
+    assert_eq!(ends_within(&mut alone.0, 200), Some(0));
+    let contested = train("c").replace("after-c", "contested");
+    refused(home, &words(&contested), 2, &["contested branch"]);
+    succeeds(home, &format!("{contested} --accept-contested"));
+    let checked = report(home, "ledger verify --dir contested --predecessor c");
+    assert_eq!(checked["contested"], true);
+    let other = words("ledger verify --dir contested --predecessor a");
+    refused(home, &other, 2, &["behind, or on another branch"]);
 
     // The successor of a run with LoRA trains new adapters for the merged model.
     fs::write(home.join("empty.toml"), "").unwrap();

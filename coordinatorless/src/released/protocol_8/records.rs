@@ -67,6 +67,19 @@ pub fn balances(store: &Store, round: Round) -> Result<Option<Balances>, Fault> 
     stored.map(|(round, bytes)| read_balances(round, &bytes)).transpose()
 }
 
+/// Returns the hash of the record of `round`, or `None` if that record is not the last one.
+///
+/// # Errors
+/// The store fails, or the record is damaged.
+pub fn last_record(store: &Store, round: Round) -> Result<Option<Hash>, Fault> {
+    let read = |round| store.undecoded(round).map_err(|error| Fault::unreadable(round, error));
+    let (Some((_, bytes)), None) = (read(round)?, read(round.next())?) else {
+        return Ok(None);
+    };
+    let decided = CertifiedRecord::from_canonical(&bytes).map_err(|error| Fault::unreadable(round, error))?;
+    Ok(Some(decided.certificate.record))
+}
+
 fn read_balances(round: Round, bytes: &[u8]) -> Result<Balances, Fault> {
     // A state consists of the length of its first part, this part, and the ledger.
     let parts = bytes.split_first_chunk().and_then(|(length, rest)| {

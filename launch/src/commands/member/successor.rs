@@ -6,7 +6,8 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use coordinatorless::config::{Predecessor, RunConfig};
 use coordinatorless::released::protocol_8;
-use coordinatorless::types::Hash;
+use coordinatorless::store::Store;
+use coordinatorless::types::{Hash, Round};
 use datasets::Vocabulary;
 use observer::carried::{self, Carried};
 use observer::commands::ledger::state_after;
@@ -32,6 +33,9 @@ const KEPT_OF_PROTOCOL_8: [&str; 6] = [
     "batch_sequences",
     "max_inner_steps",
 ];
+
+/// The key in `[training]` of a run with several data sets.
+const DATA_SETS: &str = "data";
 
 /// The directory of a stopped run that can be continued.
 pub(super) struct Source {
@@ -90,7 +94,7 @@ fn inherit(dir: &PeerDir, settings: &RunConfig, predecessor: Predecessor) -> Res
         tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
         end_tokens: settings.end_tokens(),
         stored: Table::try_from(settings)?,
-        text: (!settings.training.contains_key("data")).then(|| dir.data()),
+        text: (!settings.training.contains_key(DATA_SETS)).then(|| dir.data()),
         mirrors: settings.data.mirrors.clone(),
     })
 }
@@ -157,7 +161,8 @@ impl Source {
     /// The successor would end at once, or its text is not complete (exit code 2).
     pub fn introduce(&self, plan: &RunPlan, progress: Progress) -> Result<()> {
         let (legacy, predecessor) = (&self.legacy, &self.legacy.predecessor);
-        if let Some(end) = plan.draft()?.end_tokens().filter(|end| *end <= predecessor.tokens) {
+        let draft = plan.draft()?;
+        if let Some(end) = draft.end_tokens().filter(|end| *end <= predecessor.tokens) {
             return Err(usage(format!(
                 "the run would end after {}, and its predecessor has already trained on {}, which count. Raise training.schedule.total_tokens, or training.end_tokens if the run has it",
                 count(end, "token"),
@@ -185,12 +190,8 @@ impl Source {
                 count(legacy.left_behind, "point")
             ));
         }
-        if legacy
-            .settings
-            .as_ref()
-            .is_some_and(|settings| settings.training.contains_key("steering"))
-        {
-            progress.line("It does not inherit stewards, invitations or barred members.");
+        if let Some(old) = &legacy.settings {
+            warn_of_losses(old, &draft);
         }
         Ok(())
     }
@@ -250,12 +251,47 @@ impl Source {
     }
 }
 
+/// Warns of the settings that a successor does not inherit, and that its run file does not name either.
+fn warn_of_losses(old: &RunConfig, new: &RunConfig) {
+    let [before, now] = [old, new].map(RunConfig::steering);
+    let losses = [
+        (
+            !before.inviters.is_empty() && now.inviters.is_empty(),
+            "was private, and this run shows its model and text to everybody with a ticket; --private prevents that",
+        ),
+        (
+            !before.stewards.is_empty() && now.stewards.is_empty(),
+            "had stewards, and this run has none; --steward names them",
+        ),
+        (
+            !before.barred.is_empty(),
+            "has barred members, who are not barred from this run; an amendment can bar them again",
+        ),
+        (
+            old.training.contains_key(DATA_SETS) && !new.training.contains_key(DATA_SETS),
+            "had several data sets, and this run has only those that its run file names",
+        ),
+    ];
+    for (_, loss) in losses.iter().filter(|(is_lost, _)| *is_lost) {
+        tracing::warn!("the predecessor {loss}");
+    }
+}
+
 /// Returns the version of the saved model, which must be the model after the last record.
 fn last_model(dir: &PeerDir, legacy: &Legacy) -> Result<ModelVersion> {
     let last = legacy.predecessor.round;
+    // The last record names the model before its round, which stays if the round has no work and restores no model.
+    let is_unchanged = |root: Hash| -> Result<bool> {
+        if legacy.settings.is_none() {
+            return Ok(false);
+        }
+        let record = Store::open_read_only(dir.path())?.record(Round(last))?;
+        Ok(record.map(|decided| decided.record).is_some_and(|record| {
+            record.model_root == root && record.work().next().is_none() && record.amendment().is_none()
+        }))
+    };
     let has = match saved_version(dir) {
-        Some(saved) if (saved.branch, saved.round) == (legacy.branch, last) => return Ok(saved),
-        Some(saved) if saved.round == last => "the model of another branch".to_owned(),
+        Some(saved) if saved.round == last || is_unchanged(saved.model_root)? => return Ok(saved),
         Some(saved) => format!("the model of round {}", saved.round),
         None => "no model".to_owned(),
     };
