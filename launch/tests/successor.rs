@@ -122,20 +122,34 @@ fn a_successor_with_a_longer_context_goes_on_where_its_predecessor_ended() {
     );
     let third = context(home, "third");
     let [before, after] = [&second, &third].map(|run| run.config.predecessor().unwrap());
-    assert_eq!((after.tokens, after.trained_rounds), (512 + 2 * 1024, 6));
+    assert_eq!((after.tokens, after.trained_rounds), (512 + 2 * 2048, 6));
     assert_eq!(
         (after.points, third.config.end_tokens()),
         (before.points, Some(100_000))
     );
     assert_eq!(third.training.outer_lr_and_beta(1), first.training.outer_lr_and_beta(7));
     assert_eq!(third.training.optimizer, second.training.optimizer);
-    assert_eq!((third.model, third.config.data), (second.model, second.config.data));
+    assert_eq!((&third.model, &third.config.data), (&second.model, &second.config.data));
     // The predecessor may go on afterwards.
     succeeds(home, &format!("{next} --rounds 3"));
     let checked = report(home, "ledger verify --dir third --predecessor second");
     assert_eq!(checked["model_checked"], true);
     let other = words("ledger verify --dir third --predecessor moved");
     refused(home, &other, 2, &["the predecessor is"]);
+
+    let changed = |name: &str, set: &str| {
+        let line = format!("train empty.toml --continue moved --dir {name} {LONGER} --set {set} --rounds 1 {CPU}");
+        succeeds(home, &line);
+        context(home, name).training
+    };
+    // A named rate holds for the whole run, and another algorithm gets the settings that suit it.
+    let (fixed, beta) = (
+        changed("fixed", "training.outer_lr=1.5"),
+        first.training.outer_lr_and_beta(5).1,
+    );
+    assert_eq!([1, 1000].map(|round| fixed.outer_lr_and_beta(round)), [(1.5, beta); 2]);
+    let diloco = changed("diloco", "training.algorithm=diloco");
+    assert_eq!((diloco.outer_lr, diloco.outer_momentum, diloco.late), (0.7, 0.9, None));
 
     assert_false_claims_are_found(home, &second.config);
 }
