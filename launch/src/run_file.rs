@@ -42,6 +42,7 @@ pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 use self::stewards::Stewards;
 use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
+pub(crate) use self::written::typed_value;
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, planned_trainer_of, stored_tables};
 
 /// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.
