@@ -13,7 +13,7 @@ use observer::carried::{self, Carried};
 use observer::peer_dir::PeerDir;
 use serde_json::Value;
 
-use crate::common::{copy, decided, json, murmur, refused, run_file, stderr, until, up, wait};
+use crate::common::{copy, decided, json, leave, murmur, refused, run_file, stderr, until, up, wait};
 
 /// A round has 128 tokens, and the run ends after four. Points become final without audits.
 const RUN: &str = r#"
@@ -243,6 +243,41 @@ fn a_member_of_a_successor_gets_its_stewards_and_its_carried_points() {
         (config.steering().stewards, config.steering().wait_secs),
         (stewards, 120.0)
     );
+}
+
+#[test]
+fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left() {
+    let home = ended_run();
+    let home = home.path();
+    let line = "new run.toml --continue first --set training.end_tokens=never --unsafe-economics --steward self";
+    let second = up(home, "second", &words(line));
+    wait(home, "second", &["round>=2"]);
+    let sets = "--set training.optimizer.lr=0.0005 --set paused=true";
+    succeeds(
+        home,
+        &format!("propose --dir second --restore 0 {sets} --reason spike --yes"),
+    );
+    let version = || serde_json::from_slice::<Value>(&fs::read(home.join("second/snapshots/current.json")).unwrap());
+    let start = context(home, "second").config.model["start"].clone();
+    until(home, "the first model", 150, || {
+        version().unwrap()["model_root"].as_str() == start.as_str()
+    });
+    leave(home, "second", second);
+    let line = format!("train empty.toml --continue second --dir third --rounds 1 {CPU}");
+    let output = murmur(home, &words(&line));
+    assert!(
+        output.status.success() && stderr(&output).contains("had stewards"),
+        "{}",
+        stderr(&output)
+    );
+    let third = context(home, "third");
+    assert_eq!(
+        (third.training.optimizer.lr, third.config.inherited_tokens()),
+        (0.0005, 512)
+    );
+    assert_eq!(third.config.model["start"], start);
+    assert_eq!(decided(home, "third")[0]["tokens"], 128, "the pause is not inherited");
+    succeeds(home, "ledger verify --dir third --predecessor second");
 }
 
 #[test]
