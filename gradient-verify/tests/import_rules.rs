@@ -88,6 +88,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "folders",
             "peer_dir",
             "passes",
+            "carried",
+            "legacy",
             "health",
             "end",
             "amendments",

@@ -25,6 +25,7 @@ mod slow_exchange;
 mod slow_links;
 mod steering;
 mod stop;
+mod successor;
 mod surface;
 mod survivors;
 mod text;

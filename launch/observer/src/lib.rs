@@ -11,6 +11,8 @@
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`passes`]: its pass for a private run.
+//! - [`carried`]: the points that a successor run carries over.
+//! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
 //! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
@@ -23,12 +25,14 @@
 
 pub mod amendments;
 pub mod arguments;
+pub mod carried;
 pub mod commands;
 pub mod end;
 pub mod ethereum;
 pub mod events;
 pub mod folders;
 pub mod health;
+pub mod legacy;
 pub mod news;
 pub mod outbox;
 pub mod output;

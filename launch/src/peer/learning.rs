@@ -47,6 +47,8 @@ pub struct Learning {
     guess: f64,
     /// Tokens in one pass over the training text.
     text_tokens: u64,
+    /// Tokens of the run's predecessors, which may have read other text.
+    inherited_tokens: u64,
     /// Tokens after which the learning rate stays at its lowest. `None` if the rate never falls.
     schedule_tokens: Option<u64>,
     /// Counted tokens that rollbacks have taken out of the model.
@@ -69,6 +71,7 @@ impl Learning {
         Self {
             guess: (context.model.vocab_size as f64).ln(),
             text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
+            inherited_tokens: context.config.inherited_tokens(),
             schedule_tokens: schedule_tokens(schedule),
             ..Self::remembering(dir.path().join("best-loss.json"))
         }
@@ -175,6 +178,7 @@ impl Learning {
 
     fn of_text(&self, tokens: u64) -> Option<(Trouble, String)> {
         let passes = tokens
+            .saturating_sub(self.inherited_tokens)
             .checked_div(self.text_tokens)
             .filter(|passes| *passes > USEFUL_PASSES)?;
         let text = format!("The run has read its text {passes} times, and learns less each time. It needs more text.");
