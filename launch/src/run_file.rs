@@ -31,7 +31,7 @@ use trainer::outer_step::agreed_layout;
 use trainer::sketch::SKETCH_VALUES;
 
 pub use self::bounds::StepBounds;
-use self::bounds::audit_bounds;
+pub(crate) use self::bounds::audit_bounds;
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};

@@ -115,7 +115,11 @@ impl Amendment {
 
     /// Whether this amendment does nothing but pause the run, which harms nobody and may be urgent.
     pub fn only_pauses(&self) -> bool {
-        self.restore.is_none() && self.set == [(keys::PAUSED.to_owned(), true.to_string())]
+        self.only_sets_paused(true)
+    }
+
+    fn only_sets_paused(&self, paused: bool) -> bool {
+        self.restore.is_none() && self.set == [(keys::PAUSED.to_owned(), paused.to_string())]
     }
 
     /// Whether this amendment changes a setting, named by its full key.
@@ -206,6 +210,15 @@ impl Record {
     }
 }
 
+/// Whether a majority that returns could not undo an amendment, or would be at the mercy of its authors. A minority
+/// that goes on alone has all the weight of its branch, so it must not pass such an amendment.
+fn outlasts_minority(amendment: &Amendment, before: &RunConfig, after: &RunConfig) -> bool {
+    let ends_sooner = after.end_tokens().unwrap_or(u64::MAX) < before.end_tokens().unwrap_or(u64::MAX);
+    let (mut old, new) = (before.steering(), after.steering());
+    old.paused &= new.paused;
+    amendment.needs_votes_by_hand() || amendment.sets(keys::PROTOCOL) || ends_sooner || old != new
+}
+
 /// The number of rounds for which an amendment may be open.
 fn open_rounds(first: &RunConfig) -> u64 {
     (OPEN_SECS / first.rewards.nominal_round_secs).max(64)
@@ -238,7 +251,12 @@ impl ChainState {
         if self.settles_in(first).is_some_and(|round| round <= next) {
             return Err("the run is ending, and its points are final".to_owned());
         }
-        if charter.to_canonical().len() + amendment.to_canonical().len() > MAX_CHARTER {
+        // Peers follow a pause at once, and each one that passed would let all other amendments lapse.
+        if amendment.only_pauses() && self.is_paused() {
+            return Err("the run is paused already".to_owned());
+        }
+        let is_full = charter.to_canonical().len() + amendment.to_canonical().len() > MAX_CHARTER;
+        if is_full && !(self.is_paused() && amendment.only_sets_paused(false)) {
             return Err("the run has had as many amendments as its state can hold".to_owned());
         }
         let is_earlier = |old: Restore| old.round < self.agreed.round && old.tokens <= self.agreed.tokens;
@@ -247,8 +265,14 @@ impl ChainState {
         }
         let present = self.settings(first);
         let amended = present.with(&amendment.set)?;
-        if amendment.sets(keys::PROTOCOL) {
-            self.check_upgrade(present.protocol, amended.protocol)?;
+        if amendment.sets(keys::PROTOCOL) && present.protocol.checked_add(1) != Some(amended.protocol) {
+            return Err(format!(
+                "protocol {} does not follow protocol {}",
+                amended.protocol, present.protocol
+            ));
+        }
+        if self.agreed.contested.is_some() && outlasts_minority(amendment, &present, &amended) {
+            return Err("while a minority goes on alone, it can change training, but cannot pause or end the run, or change its members, stewards, audits or protocol".to_owned());
         }
         let known = RunConfig {
             protocol: amended.protocol.min(PROTOCOL),
@@ -260,17 +284,6 @@ impl ChainState {
             return Err("it would remove all voters".to_owned());
         }
         Ok(amended)
-    }
-
-    fn check_upgrade(&self, from: u16, to: u16) -> Result<(), String> {
-        if from.checked_add(1) != Some(to) {
-            return Err(format!("protocol {to} does not follow protocol {from}"));
-        }
-        // Members that have continued elsewhere could not compare their branch with this one any more.
-        match self.agreed.contested {
-            Some(_) => Err("the protocol cannot change while a minority goes on alone".to_owned()),
-            None => Ok(()),
-        }
     }
 
     /// Whether this key may propose an amendment: that of a steward or an established voter.
@@ -405,6 +418,10 @@ impl ChainState {
                 member.accumulator = first.verification.accumulator_zero;
             }
         }
-        self.barred().iter().for_each(|id| self.deactivate(id));
+        // The other members may leave with the same record. A run always keeps a member.
+        let barred = self.barred();
+        if !self.active().all(|id| barred.contains(&id)) {
+            barred.iter().for_each(|id| self.deactivate(id));
+        }
     }
 }

@@ -104,6 +104,19 @@ impl Charter {
         round.0.saturating_sub(idle)
     }
 
+    /// Returns the round of the record that has ended the last pause.
+    pub(super) fn resumed_in(&self) -> Option<Round> {
+        let idle_rounds = self
+            .passed
+            .last()
+            .map(|last| last.idle_rounds)
+            .filter(|rounds| *rounds > 0)?;
+        self.passed
+            .iter()
+            .find(|one| one.idle_rounds == idle_rounds)
+            .map(|one| one.round)
+    }
+
     /// Returns the counted tokens that are not in the model with which `round` begins.
     pub fn discarded_tokens(&self, round: Round) -> u64 {
         self.in_force(round).last().map_or(0, |last| last.discarded_tokens)

@@ -352,8 +352,12 @@ impl ChainState {
         let last = self.idle_after(config).unwrap_or(agreed.round);
         let fresh = weights(config, &agreed.members, last.next(), agreed.has_probation);
         self.agreed.has_probation = fresh.has_probation;
-        if fresh.voters.is_empty() {
-            // No member has recent counted work: the last weights stay (R5), except those of members that left.
+        // After a pause, all votes would otherwise go to those who are first to deliver.
+        let settling = config.membership.weight_delay + config.membership.weight_window;
+        let is_recent = |resumed: Round| last.0 < resumed.0.saturating_add(settling);
+        let has_just_resumed = self.charter().resumed_in().is_some_and(is_recent) && !self.is_idle(config);
+        if fresh.voters.is_empty() || has_just_resumed {
+            // There is too little recent work: the last weights stay (R5), except those of members that left.
             let mut active: Vec<PeerId> = self.active().collect();
             self.agreed.weights.retain(|(id, _)| active.contains(id));
             if self.agreed.weights.is_empty() {

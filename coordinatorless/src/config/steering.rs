@@ -57,7 +57,6 @@ pub mod keys {
 
 /// The settings that a peer may change by following stewards. None of them changes the shape of a tensor.
 const FOLLOWED: &[&str] = &[
-    "data.mirrors",
     keys::MAX_QUOTA,
     keys::ROUND_BATCHES,
     keys::PROTOCOL,

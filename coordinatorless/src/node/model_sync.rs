@@ -294,7 +294,13 @@ async fn source_from(
         // No model is computed across a rollback (R33).
         let after = entry.map_or(oldest, |entry| entry.round.max(oldest));
         if let Some((at, restore)) = last_restore(store, after, round) {
-            break (at, fetch_restored(net, &restore, others).await?);
+            break match restore.round {
+                Round(0) => (at, None),
+                _ => (
+                    at,
+                    Some(snapshot_bytes(net, restore.model_root, restore.model_len, others).await?),
+                ),
+            };
         }
         let Some(entry) = entry else { break (Round(0), None) };
         match snapshot_bytes(net, entry.model_root, entry.model_len, others).await {
@@ -339,17 +345,15 @@ fn last_restore(store: &Store, after: Round, last: Round) -> Option<(Round, Rest
     rounds.find_map(|round| Some((round, store.record(round).ok()??.record.restore()?)))
 }
 
-/// Returns the snapshot that a rollback restores, and fetches it from `others` if this peer lacks it. `None` stands for
-/// the model with which the run began.
+/// Fetches the snapshot that a rollback restores from `others`, unless this peer has it. The model with which the run
+/// began needs none.
 ///
 /// # Errors
 /// No peer delivers the snapshot.
-pub async fn fetch_restored(net: &Net, restore: &Restore, others: &[PeerId]) -> Result<Option<Bytes>, String> {
+pub async fn fetch_restored(net: &Net, restore: &Restore, others: &[PeerId]) -> Result<(), String> {
     match restore.round {
-        Round(0) => Ok(None),
-        _ => snapshot_bytes(net, restore.model_root, restore.model_len, others)
-            .await
-            .map(Some),
+        Round(0) => Ok(()),
+        _ => fetch_snapshot(net, restore.model_root, restore.model_len, others).await,
     }
 }
 
@@ -412,7 +416,7 @@ pub(super) async fn offered_snapshots(
     offered
 }
 
-async fn snapshot_bytes(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> Result<Bytes, String> {
+async fn fetch_snapshot(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> Result<(), String> {
     let deadline = transfer_timeout(len).min(MAX_ATTEMPT);
     while !net.has(root).await {
         let (began, before) = (Instant::now(), net.held(root).await);
@@ -425,6 +429,11 @@ async fn snapshot_bytes(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> R
             return Err(error.to_string());
         }
     }
+    Ok(())
+}
+
+async fn snapshot_bytes(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> Result<Bytes, String> {
+    fetch_snapshot(net, root, len, others).await?;
     net.get(root)
         .await
         .map_err(|error| error.to_string())?

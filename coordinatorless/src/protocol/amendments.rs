@@ -70,10 +70,10 @@ pub(super) struct Amendments {
 }
 
 impl Amendments {
-    /// Drops the amendments that can no longer pass, and the ballots of peers that the chain has forgotten.
+    /// Drops the amendments that can no longer pass, and the ballots that no longer matter.
     pub fn start_round(&mut self, ctx: &Context) {
         self.open.retain(|_, open| {
-            open.ballots.retain(|id, _| may_vote(ctx, id));
+            open.ballots.retain(|id, (_, kept)| kept.is_own || may_vote(ctx, id));
             ctx.chain.check_amendment(&ctx.config, &open.amendment).is_ok()
         });
     }
@@ -82,7 +82,7 @@ impl Amendments {
     pub fn on_message(&mut self, ctx: &Context, message: &Signed, is_own: bool, out: &mut Outbox) {
         if let Some(ballot) = Ballot::of(message) {
             if let Some(open) = self.open.get_mut(&ballot.amendment)
-                && may_vote(ctx, &message.signer)
+                && (is_own || may_vote(ctx, &message.signer))
             {
                 let new = || (ballot.yes, Kept::new(ctx, message, is_own, out));
                 open.ballots.entry(message.signer).or_insert_with(new).1.is_own |= is_own;
@@ -167,6 +167,7 @@ fn may_propose(ctx: &Context, id: &PeerId) -> bool {
     ctx.chain.is_established(id) || ctx.steering.stewards.contains(id)
 }
 
+/// Whether a key's ballots are worth keeping and repeating. Anybody can make any number of members without work.
 fn may_vote(ctx: &Context, id: &PeerId) -> bool {
-    ctx.chain.member(id).is_some() || ctx.steering.stewards.contains(id)
+    ctx.voters.weight_of(id) > 0 || ctx.chain.trusted_tokens(id) > 0 || ctx.steering.stewards.contains(id)
 }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use super::deadline::Deadline;
 use super::event::Effect;
+use crate::chain::annex::{self, Kind};
 use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
@@ -315,6 +316,8 @@ impl Topology {
             Body::Heartbeat(_) => Some(mesh.listeners.clone()),
             // A lost quorum concerns all members: any of them may be a survivor.
             Body::Regroup(_) => None,
+            // A steward may use the peer of any member.
+            Body::Join(join) if matches!(annex::kind(join), Some(Kind::Amendment | Kind::Ballot)) => None,
             _ => Some(mesh.voters.clone()),
         }
     }

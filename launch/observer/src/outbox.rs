@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `ID.amendment` | a signed amendment |
 //! | `ID.SIGNER.ballot` | a signed ballot |
+//! | `ID.ROOT.ROUND.model` | nothing: the peer has promised to hold this model until this round |
 //! | `ID.yes` | nothing: the user wants a yes, which the peer signs once it is ready for the change |
 
 use std::fs;
@@ -13,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::amendments::Ballot;
-use coordinatorless::types::{Hash, PeerId, RunId};
+use coordinatorless::types::{Hash, PeerId, Round, RunId};
 use coordinatorless::wire::{Keys, Scheme, Signed};
 
 use crate::peer_dir::write_whole;
@@ -51,6 +52,25 @@ impl Outbox {
         self.0.join(format!("{id}.yes")).exists()
     }
 
+    /// Notes that this peer must hold a model for as long as a record may restore it. A yes stays valid even after
+    /// the amendment was replaced, and a run cannot recover from restoring a model that nobody has.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn promise(&self, id: Hash, model_root: Hash, expires: Round) -> Result<()> {
+        self.write(&format!("{id}.{model_root}.{expires}.model"), &[])
+    }
+
+    /// Returns the roots of the models that this peer must still hold after this round.
+    pub fn promised(&self, round: Round) -> Vec<Hash> {
+        let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let root = |file: fs::DirEntry| match file.file_name().to_str()?.split('.').collect::<Vec<_>>()[..] {
+            [_, root, expires, "model"] if expires.parse::<u64>().ok()? >= round.0 => Hash::from_hex(root),
+            _ => None,
+        };
+        files.filter_map(root).collect()
+    }
+
     /// Signs a ballot, unless these keys have voted on the amendment here. Returns whether their ballot says yes.
     ///
     /// # Errors
@@ -83,7 +103,7 @@ impl Outbox {
                 continue;
             };
             let age = file.metadata().and_then(|meta| meta.modified()).map(|at| at.elapsed());
-            if !open.contains(&id) && matches!(age, Ok(Ok(age)) if age > MAX_AGE) {
+            if !open.contains(&id) && !name.ends_with(".model") && matches!(age, Ok(Ok(age)) if age > MAX_AGE) {
                 let _next_time = fs::remove_file(file.path());
             } else if name.ends_with(".amendment") && !passed.contains(&id) {
                 amendments.extend(read(&file.path()));

@@ -7,9 +7,7 @@ use std::io::{BufRead, IsTerminal};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use coordinatorless::chain::amendments::Amendment;
-use coordinatorless::chain::charter::Restore;
 use coordinatorless::config::RunConfig;
-use coordinatorless::node::{old_snapshots, snapshots};
 use coordinatorless::types::{PeerId, Round};
 use observer::amendments::{Amendments, Motion};
 use observer::output::usage;
@@ -55,7 +53,10 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let mut amendment = Amendment::new(chain, first, author, args.reason.trim().to_owned());
     let set = values::read(&args.sets, &present, &members)?;
     amendment.set = set.into_iter().collect();
-    amendment.restore = args.restore.map(|round| restore(&signer, Round(round))).transpose()?;
+    amendment.restore = args
+        .restore
+        .map(|round| ready::model_after(Round(round), first, chain, &signer.store))
+        .transpose()?;
     amendment.earliest = amendment.earliest.max(Round(args.earliest.unwrap_or(0)));
     if amendment.earliest > amendment.expires {
         return Err(usage(format!(
@@ -107,37 +108,6 @@ fn ask() -> Result<()> {
         "y" | "yes" => Ok(()),
         _ => bail!("nothing was proposed"),
     }
-}
-
-/// Describes the model after `round` by this peer's records.
-fn restore(signer: &Signer, round: Round) -> Result<Restore> {
-    let Signer {
-        store, chain, first, ..
-    } = signer;
-    let (spacing, last) = (first.storage.snapshot_rounds, chain.agreed.round);
-    let held = [old_snapshots(store), snapshots(store)].concat();
-    let is_possible = round < last && round.0.is_multiple_of(spacing) && (round.0 == 0 || !held.is_empty());
-    let Some(next) = store.record(round.next())?.filter(|_| is_possible) else {
-        let mut rounds: Vec<u64> = held
-            .iter()
-            .map(|entry| entry.round.0)
-            .filter(|round| *round < last.0)
-            .collect();
-        rounds.sort_unstable();
-        rounds.dedup();
-        return Err(usage(format!(
-            "--restore {round}: expected a multiple of {spacing} before round {last} whose record this peer has, or 0 for the first model. This peer holds the snapshots of the rounds {rounds:?}; other members may hold more"
-        )));
-    };
-    let mut tokens = chain.agreed.tokens - chain.charter().discarded_tokens(round.next());
-    for later in (round.next().0..=last.0).map(Round) {
-        let decided = store
-            .record(later)?
-            .with_context(|| format!("record {later} is missing"))?;
-        tokens = tokens.saturating_sub(decided.record.work().map(|one| one.commit.tokens).sum());
-    }
-    let model_len = held.last().map_or(0, |entry| entry.model_len);
-    Ok(Restore::new(round, next.record.model_root, model_len, tokens))
 }
 
 /// Says what follows from an amendment without being named in it.

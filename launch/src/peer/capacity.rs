@@ -149,7 +149,13 @@ pub fn must_fit_more(config: &RunConfig, bytes: u64, dir: &PeerDir, limit: Optio
             Bytes(stored)
         )));
     }
-    compare_disk(stored, free_disk(dir.path())?, dir.path())
+    must_have_room(stored, dir)
+}
+
+/// # Errors
+/// The disk has no room for so many more bytes (exit code 2).
+pub fn must_have_room(bytes: u64, dir: &PeerDir) -> Result<()> {
+    compare_disk(bytes, free_disk(dir.path())?, dir.path())
 }
 
 /// Names settings with which the same model trains within `free` bytes, if there are any.

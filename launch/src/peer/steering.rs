@@ -15,7 +15,7 @@ use coordinatorless::net::Net;
 use coordinatorless::node::{NodeStatus, Steering};
 use coordinatorless::protocol::{Consent, OpenAmendment as Open};
 use coordinatorless::store::Store;
-use coordinatorless::types::{Hash, Micros, PeerId, micros};
+use coordinatorless::types::{Hash, Micros, PeerId, Round, micros};
 use coordinatorless::wire::Keys;
 use futures::FutureExt;
 use observer::amendments::{AmendmentEvent, Amendments, Motion, OpenAmendment, PassedAmendment};
@@ -30,8 +30,6 @@ use super::context::RunContext;
 
 /// The pause before this peer checks an amendment again that it has refused.
 const CHECK_AGAIN: Duration = Duration::from_secs(30);
-/// A model stays for this long after its amendment was last open. A restarted peer hears of it again within this time.
-const KEEP_MODEL: Duration = Duration::from_secs(300);
 
 /// Everything that the task needs from the start.
 pub struct Setup {
@@ -68,8 +66,6 @@ pub struct Voter {
     /// The start of this task, and the same moment in Unix seconds.
     began: (Instant, f64),
     checks: BTreeMap<Hash, Readiness>,
-    /// The models to which this peer would go back, and when their amendments were last open.
-    models: BTreeMap<Hash, Instant>,
     /// The content of `amendments.json`.
     shown: Amendments,
 }
@@ -78,15 +74,15 @@ impl Voter {
     /// Call this before the node starts, which could otherwise delete a model that this peer has promised to hold.
     pub fn new(setup: Setup) -> Self {
         let shown = Amendments::read(setup.dir.path());
-        let restores = shown.open.iter().filter_map(|open| open.motion.restore);
-        let models: BTreeMap<Hash, Instant> = restores.map(|old| (old.model_root, Instant::now())).collect();
-        setup.steering.keep_models(models.keys().copied().collect());
+        let outbox = Outbox::of(setup.dir.path());
+        setup
+            .steering
+            .keep_models(outbox.promised(Round(0)).into_iter().collect());
         Self {
-            outbox: Outbox::of(setup.dir.path()),
+            outbox,
             consent: Consent::default(),
             began: (Instant::now(), now()),
             checks: BTreeMap::new(),
-            models,
             shown,
             setup,
         }
@@ -118,13 +114,17 @@ impl Voter {
             .consent
             .plan(elapsed, &open, &shown.follows, micros(steering.wait_secs));
         self.checks.retain(|id, _| open.iter().any(|one| one.id == *id));
+        let wanted = open
+            .iter()
+            .filter(|one| plan.contains_key(&one.id) || self.outbox.has_wish(one.id));
+        let wanted = wanted.filter_map(|one| Some(one.amendment.restore?.model_root));
+        let models = wanted.chain(self.outbox.promised(chain.agreed.round));
+        self.setup.steering.keep_models(models.collect());
         for one in &open {
             let followed = plan.get(&one.id).copied();
             let vote = self.vote(chain, one, followed, elapsed)?;
             shown.open.push(self.describe(chain, &settings, one, vote, followed));
         }
-        self.models.retain(|_, seen| seen.elapsed() < KEEP_MODEL);
-        self.setup.steering.keep_models(self.models.keys().copied().collect());
         shown.passed = self.passed(chain);
         let open: Vec<Hash> = open.iter().map(|one| one.id).collect();
         let passed: Vec<Hash> = shown.passed.iter().map(|one| one.motion.id).collect();
@@ -154,17 +154,17 @@ impl Voter {
     ) -> Result<Option<bool>> {
         let (me, is_wished) = (self.setup.keys.id(), self.outbox.has_wish(open.id));
         let vote = self.outbox.vote(open.id, me).or(open.ballots.get(&me).copied());
-        let is_wanted = vote.unwrap_or(is_wished || followed.is_some());
-        if let Some(restore) = open.amendment.restore.filter(|_| is_wanted) {
-            self.models.insert(restore.model_root, Instant::now());
-        }
-        if vote.is_some() || !is_wanted {
+        if vote.is_some() || !(is_wished || followed.is_some()) {
             self.checks.remove(&open.id);
             return Ok(vote);
         }
         // The check begins at once, so that downloads use the time in which the user may object.
         if !self.is_ready(chain, open) || !(is_wished || followed.is_some_and(|at| at <= elapsed)) {
             return Ok(None);
+        }
+        if let Some(restore) = open.amendment.restore {
+            self.outbox
+                .promise(open.id, restore.model_root, open.amendment.expires)?;
         }
         let cast = self
             .outbox

@@ -8,7 +8,7 @@ use trainer::config::{Precision, TrainingConfig};
 ///
 /// The first holds honest rounds of 15 steps; beyond it, an auditor measures the round's noise. The second must hold
 /// most rounds of the run's length, because a record takes only traces within it as proof of an audit.
-pub(super) fn audit_bounds(training: &TrainingConfig, steps: f64) -> (f64, f64) {
+pub(crate) fn audit_bounds(training: &TrainingConfig, steps: f64) -> (f64, f64) {
     let ramp = if training.optimizer.ramp.is_some() { 2.0 } else { 1.0 };
     let (bound, by_length) = match training.precision {
         Precision::Fp32 => (0.01, [1e-3, 1e-3, 0.15]),

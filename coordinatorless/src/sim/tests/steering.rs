@@ -131,9 +131,48 @@ fn a_long_pause_keeps_the_votes_of_those_that_left_and_is_no_part_of_the_schedul
     let pause = &run.steps[paused + 1..=resumed];
     assert!(pause.len() > 500 && pause.iter().any(|(state, _)| state.active().count() == 1));
     assert!(pause.iter().all(|(state, _)| state.electorate(&run.config).len() == 4));
+    let (state, record) = &pause[9];
+    let mut again = Amendment::new(state, &run.config, record.beacon.proposer, String::new());
+    again.set = vec![("training.steering.paused".to_owned(), "true".to_owned())];
+    assert!(
+        state
+            .check_amendment(&run.config, &again)
+            .unwrap_err()
+            .contains("already")
+    );
+    let weights = |at: usize| run.steps.get(at).map(|(state, _)| &state.agreed.weights);
+    assert_eq!(
+        weights(resumed + 10),
+        weights(resumed),
+        "one round of work does not replace the weights"
+    );
     let round = run.steps[resumed + 1].1.slot.round;
     assert_eq!(run.last.charter().training_round(round), paused as u64 + 2);
     assert_eq!(run.steps.last().unwrap().1.work().count(), 4);
+}
+
+#[test]
+fn a_minority_alone_can_repair_training_but_cannot_take_the_run() {
+    let run = Run::of("stolen_key");
+    let (me, other) = (run.scenario.keys(0).id(), run.scenario.keys(1).id());
+    let alone = run.steps[25].0.regrouped(&run.config, 7, &[me]);
+    let check = |key: &str, value: String| {
+        let mut amendment = Amendment::new(&alone, &run.config, me, String::new());
+        amendment.set = vec![(key.to_owned(), value)];
+        alone.check_amendment(&run.config, &amendment).err()
+    };
+    assert_eq!(check("training.optimizer.lr", "0.001".to_owned()), None);
+    for (key, value) in [
+        ("training.steering.barred", format!("[\"{other}\"]")),
+        ("training.steering.stewards", format!("[\"{me}\"]")),
+        ("training.steering.inviters", format!("[\"{me}\"]")),
+        ("training.steering.paused", "true".to_owned()),
+        ("training.end_tokens", "1".to_owned()),
+        ("verification.max_distance", "0.4".to_owned()),
+        ("protocol", "17".to_owned()),
+    ] {
+        assert!(check(key, value).is_some_and(|why| why.contains("minority")), "{key}");
+    }
 }
 
 #[test]

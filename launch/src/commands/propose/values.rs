@@ -47,7 +47,7 @@ pub fn read(sets: &[String], present: &RunConfig, members: &[PeerId]) -> Result<
 }
 
 fn full_key(name: &str) -> Result<&'static str, String> {
-    let is_meant = |key: &&str| [*key, short_key(key)].contains(&name) || (name, *key) == ("mirrors", "data.mirrors");
+    let is_meant = |key: &&str| [*key, short_key(key)].contains(&name);
     let found = amendable_keys().find(is_meant);
     let found = found.or((name == "end_tokens").then_some(keys::END_TOKENS));
     found.ok_or_else(|| {
@@ -76,7 +76,6 @@ fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, 
             let ids: BTreeSet<PeerId> = items().map(|digits| id_of(digits, members)).collect::<Result<_, _>>()?;
             Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())
         }
-        "data.mirrors" => Some(items().collect::<Vec<_>>().into()),
         _ if is_none && key != keys::PAUSED => None,
         _ => Some(typed_value(key, text)),
     })

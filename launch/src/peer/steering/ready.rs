@@ -1,21 +1,25 @@
 //! The checks before a peer votes for an amendment. A yes also means "I am ready", so more than two thirds of the
 //! weight can go on with whatever passes.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, anyhow};
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::chain::audits::sketched_steps;
+use coordinatorless::chain::charter::Restore;
 use coordinatorless::config::{PROTOCOL, RunConfig};
 use coordinatorless::economics::{Assumptions, Economics};
 use coordinatorless::net::Net;
-use coordinatorless::node::fetch_restored;
+use coordinatorless::node::{fetch_restored, old_snapshots, snapshots};
 use coordinatorless::store::Store;
+use coordinatorless::types::Round;
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
 use trainer::codec::Codec;
 
-use crate::peer::capacity::must_fit_more;
-use crate::run_file::codec;
+use crate::peer::capacity::{must_fit_more, must_have_room};
+use crate::run_file::{audit_bounds, codec};
 use crate::trainer_config::trainer_of;
 
 /// With a larger bound on distances, audits would come near to passing other data, which is 0.94 away.
@@ -44,22 +48,61 @@ pub fn check(
     }
     let longest = must_train(&new)?;
     must_not_pay_cheats(&old, &new)?;
+    must_stay_auditable(&old, &new)?;
     let more = longest.saturating_sub(must_train(&old).unwrap_or(0));
     if more > 0 {
         let bytes = more.saturating_mul(chain.active().count() as u64);
         must_fit_more(&new, bytes, dir, dir.peer_file()?.max_disk)?;
     }
     if let Some(restore) = amendment.restore {
-        let root = store.record(restore.round.next())?.map(|next| next.record.model_root);
-        // Without the record, the download still shows that the model exists. The first model is never downloaded.
-        if root.map_or(restore.round.0 == 0, |root| root != restore.model_root) {
+        if model_after(restore.round, first, chain, store)? != restore {
             return Err(usage(format!(
-                "this peer's records do not show that the run had this model after round {}",
+                "by this peer's records, the model after round {} has another root, length or number of tokens",
                 restore.round
             )));
         }
+        must_have_room(restore.model_len, dir)?;
     }
     Ok(new)
+}
+
+/// Describes the model after `round` by this peer's records.
+///
+/// # Errors
+/// The round has no snapshot, or this peer lacks the records since (exit code 2).
+pub fn model_after(round: Round, first: &RunConfig, chain: &ChainState, store: &Store) -> Result<Restore> {
+    let (spacing, last) = (first.storage.snapshot_rounds, chain.agreed.round);
+    let held = [old_snapshots(store), snapshots(store)].concat();
+    let model_len = held.last().map(|entry| entry.model_len).filter(|_| round.0 > 0);
+    if round >= last || !round.0.is_multiple_of(spacing) || (round.0 > 0 && model_len.is_none()) {
+        let rounds: BTreeSet<u64> = held
+            .iter()
+            .map(|entry| entry.round.0)
+            .filter(|round| *round < last.0)
+            .collect();
+        return Err(usage(format!(
+            "--restore {round}: expected a multiple of {spacing} before round {last}, or 0 for the first model. This peer holds the snapshots of the rounds {:?}; other members may hold more",
+            Vec::from_iter(rounds)
+        )));
+    }
+    let record = |at: Round| {
+        let lacking = || {
+            usage(format!(
+                "this peer lacks the record of round {at}; start it with --archive, which fetches all records"
+            ))
+        };
+        anyhow::Ok(store.record(at)?.ok_or_else(lacking)?.record)
+    };
+    let mut tokens = chain.agreed.tokens - chain.charter().discarded_tokens(round.next());
+    for later in round.next().0..=last.0 {
+        tokens = tokens.saturating_sub(record(Round(later))?.work().map(|one| one.commit.tokens).sum());
+    }
+    Ok(Restore::new(
+        round,
+        record(round.next())?.model_root,
+        model_len.unwrap_or(0),
+        tokens,
+    ))
 }
 
 /// Fetches what this peer needs once the amendment has passed.
@@ -72,7 +115,7 @@ pub async fn fetch(net: &Net, amendment: &Amendment) -> Result<()> {
     };
     let fetched = fetch_restored(net, &restore, &net.members()).await;
     let lacking = |why| anyhow!("no member delivers the model after round {} ({why})", restore.round);
-    fetched.map(drop).map_err(lacking)
+    fetched.map_err(lacking)
 }
 
 /// Checks the trainer's bounds. Returns the length of the longest contribution.
@@ -100,6 +143,21 @@ fn must_train(config: &RunConfig) -> Result<u64> {
         )));
     }
     Ok(longest)
+}
+
+/// Refuses rounds that are noisier than the bounds of audits allow. Audits would confirm no honest member then.
+fn must_stay_auditable(old: &RunConfig, new: &RunConfig) -> Result<()> {
+    let needed =
+        |config: &RunConfig| anyhow::Ok(audit_bounds(&trainer_of(config)?.1, config.membership.max_quota as f64));
+    let ((old_distance, old_trace), (distance, trace), given) = (needed(old)?, needed(new)?, &new.verification);
+    if given.audit_permille > 0
+        && (distance > old_distance.max(given.max_distance) || trace > old_trace.max(given.trace_bound))
+    {
+        return Err(usage(format!(
+            "rounding moves such rounds further, so they also need verification.max_distance = {distance} and verification.trace_bound = {trace}"
+        )));
+    }
+    Ok(())
 }
 
 /// Refuses settings that open a loophole for cheats, or widen one (rule R28 in `coordinatorless/README.md`).
