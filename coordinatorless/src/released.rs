@@ -6,8 +6,8 @@
 //! | protocol 8 | reads them, and never writes to them | [`protocol_8`]: settings, records, balances, prepared text |
 //! | protocol 15 | continues them | [`fill_absent`]: the meaning of the keys that its `run.toml` leaves out |
 //!
-//! Records and states of protocol 15 have the layouts of [`crate::types`] and [`crate::chain`]. A change of one of these
-//! types must first copy the type here, and keep hashing the runs of protocol 15 in that layout.
+//! Records and states of protocol 15 have the layouts of [`crate::types`] and [`crate::chain`], which are frozen too.
+//! Later protocols add their data as [annexes](crate::chain::annex).
 
 pub mod protocol_8;
 
