@@ -35,7 +35,7 @@ use trainer::outer_step::agreed_layout;
 use trainer::sketch::SKETCH_VALUES;
 
 pub use self::bounds::StepBounds;
-use self::bounds::audit_bounds;
+pub(crate) use self::bounds::audit_bounds;
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
 pub use self::model::vocabulary;

@@ -138,6 +138,12 @@ fn money_outlasts_pruning(home: &Path, name: &str) {
         let (_, ledger) = ledger_at_statement(&dir, signed.statement.round).unwrap();
         assert_eq!(points_tree(&final_points(&ledger)).root(), signed.statement.root);
     }
+    // A rollback needs the tokens before a record, not those after it.
+    let first = Store::open_read_only(dir.path())
+        .unwrap()
+        .noted_model(Round(0))
+        .unwrap();
+    assert_eq!(first.map(|(_, tokens)| tokens), Some(0));
     assert_eq!(ask(&["payout"]), shares);
     let pruned = ask(&["ledger", "verify"]);
     assert_eq!(pruned["ledger_root"], verified["ledger_root"]);

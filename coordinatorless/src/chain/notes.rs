@@ -1,4 +1,5 @@
-//! Notes: all that a record says about statements (R30), with the leaves of each statement's Merkle trees.
+//! Notes: all that a record says about statements (R30), with the leaves of each statement's Merkle trees, and
+//! the roots of the models to which the run can go back.
 //!
 //! A contract needs every statement that named new voters, and a claim needs the leaves. So a peer keeps the notes of
 //! the records that it deletes. Equal records give equal notes, so peers can compare theirs by a hash.
@@ -12,7 +13,10 @@ use crate::config::RunConfig;
 use crate::evm::{Address, EvmSignature};
 use crate::types::*;
 
-/// The changes that one record makes to the statements. They take effect in the order of the fields.
+/// Notes name the model of every fourth snapshot. Peers keep no others for long.
+const NOTED_SNAPSHOTS: u64 = 4;
+
+/// The part of a record that outlasts pruning. Its changes to the statements take effect in the order of the fields.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Note {
@@ -25,8 +29,9 @@ pub struct Note {
     pub series: Option<(Vec<Signer>, Leaves)>,
     /// A new statement, the voters that are asked to sign it, and its leaves.
     pub opened: Option<(Statement, Vec<Signer>, Leaves)>,
-    /// Only in round 1: the root of the model with which the run began. A rollback may name it at any time (R33).
-    pub first_model: Option<Hash>,
+    /// The root of the model before this record, and the tokens counted until then, if peers may keep this model for a
+    /// rollback (R33).
+    pub model: Option<(Hash, u64)>,
 }
 
 impl Note {
@@ -44,14 +49,18 @@ impl Note {
         };
         let new = agreed.open.as_ref().filter(|open| open.statement.round == round);
         let signatures: Vec<_> = signatures::in_record(config, record).collect();
-        let first_model = (round == Round(1)).then_some(record.model_root);
-        (is_settled || new.is_some() || first_model.is_some() || !signatures.is_empty()).then(|| Self {
+        let spacing = config.storage.snapshot_rounds.saturating_mul(NOTED_SNAPSHOTS);
+        let model = round.previous().0.is_multiple_of(spacing).then(|| {
+            let counted = record.work().map(|one| one.commit.tokens).sum();
+            (record.model_root, after.agreed.tokens.saturating_sub(counted))
+        });
+        (is_settled || new.is_some() || model.is_some() || !signatures.is_empty()).then(|| Self {
             round,
             signatures,
             accepts,
             series: (is_settled && !accepts).then(|| (agreed.voters.clone(), Leaves::of(&after.ledger))),
             opened: new.map(opened),
-            first_model,
+            model,
         })
     }
 }

@@ -60,14 +60,14 @@ impl Store {
         })
     }
 
-    /// The root of the model after `round`, if the next record is here. A note has that of round 0.
-    pub fn model_root(&self, round: Round) -> Result<Option<Hash>, StoreError> {
-        let mut root = self.record(round.next())?.map(|next| next.record.model_root);
+    /// The root of the model after `round`, and the tokens counted until then, if a note has them.
+    pub fn noted_model(&self, round: Round) -> Result<Option<(Hash, u64)>, StoreError> {
+        let mut model = None;
         self.notes(round, round.next(), |note| {
-            root = root.or(note.first_model);
+            model = note.model;
             false
         })?;
-        Ok(root)
+        Ok(model)
     }
 
     /// The round of the latest milestone that is not after `round`; 0 if there is none.
