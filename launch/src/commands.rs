@@ -85,7 +85,7 @@ pub enum Command {
     Man(shell::ManArgs),
 }
 
-/// The commands with which members steer their run.
+// The commands with which members steer their run.
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
 pub enum Steer {
@@ -104,7 +104,7 @@ pub enum Steer {
     Invite(observer::commands::invite::InviteArgs),
 }
 
-/// Every command of the program.
+// Every command of the program. A doc comment on these enums would replace the first line of `--help`.
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
 #[allow(clippy::large_enum_variant)] // a process has one
