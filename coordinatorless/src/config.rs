@@ -10,6 +10,7 @@
 //! off has no key, and follows from the run's `protocol`.
 
 mod agreed;
+pub mod mix;
 
 use serde::{Deserialize, Serialize};
 
@@ -388,6 +389,24 @@ impl RunConfig {
             .filter(|tokens| *tokens > 0 && self.protocol >= 16)
     }
 
+    /// The run's data sets and their weights. [`Self::validate`] refuses settings from which they cannot be read.
+    pub fn mix(&self) -> mix::Mix {
+        self.checked_mix().unwrap_or_else(|_| self.single_set())
+    }
+
+    fn single_set(&self) -> mix::Mix {
+        let main = mix::DataSet::new(self.data.manifest, self.data.sequences);
+        mix::Mix::single(main, self.data.batch_sequences)
+    }
+
+    fn checked_mix(&self) -> Result<mix::Mix, String> {
+        match self.training.get(mix::DATA) {
+            None => Ok(self.single_set()),
+            Some(_) if self.protocol < 16 => Err("a run of protocol 15 has one set".to_owned()),
+            Some(table) => self.single_set().with(table),
+        }
+    }
+
     /// Writes the configuration in canonical form: the text of `run.toml` for a new run.
     pub fn to_canonical_toml(&self) -> String {
         // This cannot fail, because TOML can express every field: strings, integers, finite floats (checked by
@@ -461,6 +480,9 @@ impl RunConfig {
             "at most 8 URLs with https and the name of a public host",
             "let each peer name other mirrors with --mirror",
         )?;
+        if let Err(why) = self.checked_mix() {
+            check(false, "data", "{ sets, stages }".to_owned(), &why, "correct them")?;
+        }
         let batch = self.data.batch_tokens();
         check(
             (1..1 << 32).contains(&batch),

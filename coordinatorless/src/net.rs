@@ -69,7 +69,7 @@ mod stale;
 
 pub use blobs::{BlobsAtRest, FetchCounters, FetchError, HashedFile};
 pub use book::stored_addresses;
-pub use data::ReadBlock;
+pub use data::{ReadBlock, ReadSetBlock};
 pub use dial::DialError;
 pub use https::{authorities, proxy_for};
 pub(crate) use links::FRAME_HEADER;
@@ -460,9 +460,29 @@ impl Net {
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, NetError>> {
         async move {
             let download = self.inner.download.as_deref();
-            data::fetch(&self.inner.data_pool, from, block, max_len, download).await
+            data::fetch(&self.inner.data_pool, from, (None, block), max_len, download).await
         }
         .boxed()
+    }
+
+    /// Serves blocks of the run's further data sets to other peers from now on.
+    pub fn serve_set_blocks(&self, read: ReadSetBlock) {
+        self.inner.data.serve_sets(read);
+    }
+
+    /// Does the same as [`Self::fetch_block`] for the further data set whose manifest has the hash `set`.
+    ///
+    /// # Errors
+    /// See [`Self::fetch_block`].
+    pub fn fetch_set_block(
+        &self,
+        from: PeerId,
+        set: Hash,
+        block: u32,
+        max_len: u64,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, NetError>> {
+        let download = self.inner.download.as_deref();
+        data::fetch(&self.inner.data_pool, from, (Some(set), block), max_len, download).boxed()
     }
 
     /// Stores bytes as a blob, which other peers can then fetch. Returns their BLAKE3 hash.

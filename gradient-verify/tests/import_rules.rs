@@ -88,6 +88,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "peer_dir",
             "health",
             "end",
+            "sets",
             "events",
             "news",
             "commands::status",

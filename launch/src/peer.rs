@@ -12,6 +12,7 @@
 //! ```
 
 pub(crate) mod auditor;
+pub(crate) mod batches;
 pub(crate) mod capacity;
 pub(crate) mod checkpoints;
 pub mod context;
@@ -26,6 +27,7 @@ pub(crate) mod network;
 pub(crate) mod place;
 mod placed;
 mod reporter;
+pub(crate) mod sets;
 pub mod speed_test;
 pub mod text;
 mod threads;
@@ -128,7 +130,7 @@ async fn take_part(start: Start) -> Result<()> {
         peers: None,
         cache: local.data_cache(),
     };
-    context.text.connect(&net, sources)?;
+    context.connect(&net, sources)?;
     // The peer may change to a branch that has not ended.
     RunEnded::remove(dir.path())?;
     let mut log = EventLog::open(dir.path())?;

@@ -9,6 +9,7 @@ mod choices;
 mod end;
 mod former;
 mod model;
+mod sets;
 mod table;
 mod written;
 
@@ -35,6 +36,7 @@ use self::bounds::audit_bounds;
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
+pub use self::sets::{PlannedSet, PlannedSets};
 use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, stored_tables, trainer_of};
 
@@ -69,6 +71,8 @@ pub struct RunPlan {
     given: Table,
     /// The run file's `training.end_tokens`, if it has one. `Some(None)`: the run does not end.
     end: Option<Option<u64>>,
+    /// The table `[data]`.
+    further: PlannedSets,
     /// The table `[economics]`: the assumptions with which `murmur new` checks that cheating does not pay. The
     /// configuration that peers share does not contain them.
     assumed: Assumptions,
@@ -184,10 +188,12 @@ impl RunPlan {
         }
         fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
+        let further = PlannedSets::take(&mut table, text, folder)?;
         let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
         let plan = Self::from_file(file, given.unwrap_or_default(), folder)?;
-        Ok(Self { end, ..plan })
+        further.draft(plan.draft()?)?;
+        Ok(Self { end, further, ..plan })
     }
 
     fn from_file(file: RunFile, given: Table, folder: &Path) -> Result<Self> {
@@ -237,6 +243,7 @@ impl RunPlan {
             training: file.training,
             given,
             end: None,
+            further: PlannedSets::default(),
             assumed: file.economics,
         };
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
@@ -254,6 +261,11 @@ impl RunPlan {
         // Checks that every setting is within its bounds.
         plan.draft()?;
         Ok(plan)
+    }
+
+    /// Returns the data sets besides the first one, and the stages.
+    pub fn further(&self) -> &PlannedSets {
+        &self.further
     }
 
     /// Returns the settings for preparing the text.
@@ -399,6 +411,7 @@ impl RunPlan {
         let same = [
             ("name", self.name == config.name),
             ("[model]", self.model == model),
+            ("[data]", self.further.fits(config)),
             ("[training]", self.with_choices_of(&training) == training),
             (
                 "training.end_tokens",

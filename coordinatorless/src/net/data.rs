@@ -1,10 +1,10 @@
-//! Blocks (parts of 1 MiB) of the data set that the run trains on. A peer need not hold all of them: it asks others for
+//! Blocks (parts of 1 MiB) of the data sets that the run trains on. A peer need not hold all of them: it asks others for
 //! those that it trains on next.
 //!
 //! Each request has its own stream. The receiver checks the block against its hash.
 //!
 //! ```text
-//! request    index of the block, u32 LE
+//! request    index of the block, u32 LE; for a further set, u32::MAX and the hash of its manifest come first
 //! response   length, u32 LE (0: the peer does not have it), then the bytes
 //! ```
 
@@ -22,7 +22,7 @@ use super::endpoint::{Gate, peer_id};
 use super::pace::{PAUSE, Pace};
 use super::pool::Pool;
 use super::{NetError, text_of};
-use crate::types::PeerId;
+use crate::types::{Hash, PeerId};
 
 /// Maximum number of blocks that this peer sends at once to established members, and as many to other members. They
 /// are in memory meanwhile. Further requests wait.
@@ -38,9 +38,16 @@ const OPENING: Duration = Duration::from_secs(4);
 const DRAIN: Duration = Duration::from_secs(20);
 /// Bytes sent or received at a time. Blobs have the same unit, so both get equal shares of a limited upload.
 const CHUNK: usize = 16 << 10;
+/// The start of a request that names a set. No block has this index.
+const NAMES_SET: u32 = u32::MAX;
 
 /// Returns the bytes of a block, if this peer has it. It may read from the disk.
 pub type ReadBlock = Box<dyn Fn(u32) -> Option<Bytes> + Send + Sync>;
+/// Does the same as [`ReadBlock`] for the further set whose manifest has this hash.
+pub type ReadSetBlock = Box<dyn Fn(Hash, u32) -> Option<Bytes> + Send + Sync>;
+
+/// A further set or `None` for the first one, and the index of a block in it.
+type Wanted = (Option<Hash>, u32);
 
 /// Sends blocks to other peers.
 #[derive(Clone)]
@@ -49,6 +56,7 @@ pub(super) struct DataServer(Arc<Inner>);
 struct Inner {
     /// Set by the first [`DataServer::serve`].
     read: OnceLock<ReadBlock>,
+    read_set: OnceLock<ReadSetBlock>,
     gate: Gate,
     upload: Arc<Upload>,
     established: Semaphore,
@@ -66,6 +74,7 @@ impl DataServer {
     pub fn new(gate: Gate, upload: Arc<Upload>) -> Self {
         Self(Arc::new(Inner {
             read: OnceLock::new(),
+            read_set: OnceLock::new(),
             gate,
             upload,
             established: Semaphore::new(MEMBERS),
@@ -79,10 +88,13 @@ impl DataServer {
         let _ = self.0.read.set(read);
     }
 
+    /// Serves blocks of further sets from now on. Later calls change nothing.
+    pub fn serve_sets(&self, read: ReadSetBlock) {
+        let _ = self.0.read_set.set(read);
+    }
+
     async fn answer(&self, peer: PeerId, send: &mut SendStream, receive: &mut RecvStream) -> Result<(), String> {
-        let mut index = [0; 4];
-        let asked = timeout(ASKING, receive.read_exact(&mut index)).await;
-        asked.map_err(text_of)?.map_err(text_of)?;
+        let (set, index) = timeout(ASKING, read_request(receive)).await.map_err(text_of)??;
         let rank = self.0.gate.rank(&peer);
         let places = match rank {
             Rank::Established => &self.0.established,
@@ -92,7 +104,10 @@ impl DataServer {
         // This fails only if the semaphore is closed, which never happens.
         let _place = places.acquire().await.map_err(text_of)?;
         let inner = self.0.clone();
-        let read = move || inner.read.get().and_then(|read| read(u32::from_le_bytes(index)));
+        let read = move || match set {
+            None => inner.read.get()?(index),
+            Some(set) => inner.read_set.get()?(set, index),
+        };
         let block = tokio::task::spawn_blocking(read).await.map_err(text_of)?;
         let block = block.unwrap_or_default();
         let header = (block.len() as u32).to_le_bytes();
@@ -107,6 +122,17 @@ impl DataServer {
         let _ = timeout(DRAIN, send.stopped()).await;
         Ok(())
     }
+}
+
+async fn read_request(receive: &mut RecvStream) -> Result<Wanted, String> {
+    let (mut index, mut set) = ([0; 4], [0; 32]);
+    receive.read_exact(&mut index).await.map_err(text_of)?;
+    if u32::from_le_bytes(index) != NAMES_SET {
+        return Ok((None, u32::from_le_bytes(index)));
+    }
+    receive.read_exact(&mut set).await.map_err(text_of)?;
+    receive.read_exact(&mut index).await.map_err(text_of)?;
+    Ok((Some(Hash(set)), u32::from_le_bytes(index)))
 }
 
 impl ProtocolHandler for DataServer {
@@ -131,14 +157,16 @@ impl ProtocolHandler for DataServer {
 pub(super) async fn fetch(
     pool: &Pool,
     peer: PeerId,
-    block: u32,
+    (set, block): Wanted,
     max_len: u64,
     download: Option<&Rate>,
 ) -> Result<Option<Vec<u8>>, NetError> {
     let connection = pool.get(peer, OPENING).await?;
     let lost = |reason: String| NetError::Unreachable { peer, reason };
     let (mut send, mut receive) = connection.open_bi().await.map_err(|error| lost(text_of(error)))?;
-    let asked = send.write_all(&block.to_le_bytes()).await;
+    let mut request = set.map_or(Vec::new(), |set| [&NAMES_SET.to_le_bytes()[..], &set.0].concat());
+    request.extend(block.to_le_bytes());
+    let asked = send.write_all(&request).await;
     asked.map_err(|error| lost(text_of(error)))?;
     // This fails only if the stream was closed, which the next read reports.
     let _ = send.finish();

@@ -23,6 +23,7 @@ use crate::end::RunEnded;
 use crate::health::Health;
 use crate::output::usage;
 use crate::peer_dir::{PeerDir, is_in_use, write_whole};
+use crate::sets::SetEval;
 
 const EVENTS: &str = "events.jsonl";
 /// Size of the event log, in bytes, at which the peer shortens it to half: some ten thousand rounds of a small run.
@@ -244,6 +245,16 @@ impl EventLog {
     /// The disk fails or is full.
     pub fn write_end(&mut self, end: &RunEnded) -> Result<()> {
         let mut line = serde_json::to_value(end)?;
+        line["t"] = json!(now());
+        self.append(&format!("{line}\n"))
+    }
+
+    /// Logs the event `set_eval`. [`Tail`] reads it as [`Event::Other`].
+    ///
+    /// # Errors
+    /// The disk fails or is full.
+    pub fn write_set_eval(&mut self, eval: &SetEval) -> Result<()> {
+        let mut line = serde_json::to_value(eval)?;
         line["t"] = json!(now());
         self.append(&format!("{line}\n"))
     }

@@ -12,6 +12,7 @@
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
+//! - [`sets`]: the data sets of its run.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
 //! - [`commands`]: one file for each command, with its arguments.
@@ -31,4 +32,5 @@ pub mod output;
 pub mod peer_dir;
 pub mod plain;
 pub mod relay_limit;
+pub mod sets;
 pub mod typed;

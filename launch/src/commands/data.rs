@@ -2,6 +2,7 @@
 
 mod check;
 mod format_1;
+mod sets;
 mod show;
 
 use std::fs;
@@ -11,10 +12,12 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
+use coordinatorless::config::RunConfig;
+use coordinatorless::config::mix::{DataSet, Mix};
 use coordinatorless::released::protocol_8::text::Text;
 use coordinatorless::types::Hash;
 use datasets::{Dataset, Manifest, NO_LOSS, Part, PrepareOptions, Reading, Report};
-use observer::output::{Bytes, count, must_be_new, print_json, thousands, usage};
+use observer::output::{Bytes, complain, count, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::PeerDir;
 use serde_json::json;
 
@@ -165,20 +168,24 @@ fn batches(dir: &Path, range: Range<u64>, tokens: bool, json: bool) -> Result<()
     let dir = PeerDir::find(Some(dir))?;
     if let Some(settings) = dir.protocol_8() {
         let mut text = Text::of_run(&dir.data(), &settings)?;
-        return print_batches(range, false, json, |batch| {
+        return print_batches(range, false, None, json, |batch| {
             format_1::batch(&mut text, &settings, batch, tokens)
         });
     }
     let context = RunContext::open(dir.checked_config()?, &dir, 1)?;
-    print_batches(range, context.text.manifest().masked, json, |batch| {
-        let tokens = tokens.then(|| context.batch(batch, Instant::now())).transpose()?;
-        Ok((context.sequences(batch).collect(), tokens))
+    let mix = context.config.mix();
+    let batches = context.batches(&mix);
+    let several = mix.further_sets().next().map(|_| &mix);
+    print_batches(range, batches.are_masked(), several, json, |batch| {
+        let tokens = tokens.then(|| batches.tokens(batch, Instant::now())).transpose()?;
+        Ok((batches.sequences(batch)?, tokens))
     })
 }
 
 fn print_batches(
     range: Range<u64>,
     masked: bool,
+    mix: Option<&Mix>,
     json: bool,
     mut read: impl FnMut(u64) -> Result<Batch>,
 ) -> Result<()> {
@@ -193,15 +200,20 @@ fn print_batches(
             .flatten()
             .flatten()
             .for_each(|token| *token &= !NO_LOSS);
+        let sets: Option<Vec<&str>> = mix.map(|mix| mix.batch(batch).map(|(name, _)| name).collect());
         if json {
             let mut line = json!({"batch": batch, "sequences": sequences, "tokens": tokens});
             if let Some(predicted) = predicted {
                 line["predicted"] = json!(predicted);
             }
+            if let Some(sets) = sets {
+                line["sets"] = json!(sets);
+            }
             print_json(&line)?;
             continue;
         }
-        println!("batch {batch}: sequences {sequences:?}");
+        let sets = sets.map_or(String::new(), |sets| format!(" of the sets {sets:?}"));
+        println!("batch {batch}: sequences {sequences:?}{sets}");
         for sequence in tokens.iter().flatten() {
             println!("  {sequence:?}");
         }
@@ -214,10 +226,46 @@ fn print_batches(
 /// # Errors
 /// The files contain no text or too little, or were prepared for other settings (exit code 2).
 pub fn prepare(plan: &RunPlan, sources: &[PathBuf], out: &Path) -> Result<(Manifest, Report)> {
+    prepare_with(&plan.prepare_options(), sources, out)
+}
+
+fn prepare_with(options: &PrepareOptions, sources: &[PathBuf], out: &Path) -> Result<(Manifest, Report)> {
     match prepared(sources) {
-        Some(folder) => Ok((take(plan, folder, out)?, Report::default())),
-        None => datasets::prepare(sources, out, &plan.prepare_options()).map_err(usage),
+        Some(folder) => Ok((take(options, folder, out)?, Report::default())),
+        None => datasets::prepare(sources, out, options).map_err(usage),
     }
+}
+
+/// Writes a text as a further data set into a peer's folder `data`.
+///
+/// # Errors
+/// See [`prepare`].
+pub fn prepare_set(options: &PrepareOptions, sources: &[PathBuf], data: &Path) -> Result<DataSet> {
+    sets::install(data, sources, |out| {
+        let (manifest, report) = prepare_with(options, sources, out)?;
+        if !report.skipped.is_empty() {
+            complain(&format!("not used as text: {}", report.skipped));
+        }
+        Ok(manifest)
+    })
+}
+
+/// Writes the further sets of a run file into the folder `data`, and returns the new run's settings with them.
+///
+/// # Errors
+/// See [`prepare`].
+pub fn prepare_sets(plan: &RunPlan, data: &Path, config: RunConfig) -> Result<RunConfig> {
+    plan.further().add_to(config, |set| {
+        let reading = Reading {
+            column: set.column.clone(),
+            separator: set.separator.clone().map_or(Reading::default().separator, Into::into),
+        };
+        let options = PrepareOptions {
+            reading,
+            ..plan.prepare_options()
+        };
+        prepare_set(&options, &set.text, data).with_context(|| format!("the set {}", set.name))
+    })
 }
 
 /// Returns the folder if `sources` is a single folder that `murmur data prepare` has written.
@@ -242,20 +290,24 @@ pub fn size_in_run(folder: &Path, can_link: bool) -> Result<u64> {
 
 /// Copies a prepared folder to `out`, if it was prepared with the run's tokenizer and sequence length. Converts a folder
 /// of format 1.
-fn take(plan: &RunPlan, from: &Path, out: &Path) -> Result<Manifest> {
+fn take(options: &PrepareOptions, from: &Path, out: &Path) -> Result<Manifest> {
     if let Some(text) = Text::open(from).map_err(usage)? {
-        must_fit(plan, from, (&text.manifest.tokenizer, text.manifest.seq_len as usize))?;
-        return format_1::convert(&text, plan.prepare_options(), out);
+        must_fit(
+            options,
+            from,
+            (&text.manifest.tokenizer, text.manifest.seq_len as usize),
+        )?;
+        return format_1::convert(&text, options.clone(), out);
     }
     let manifest = manifest_of(from)?;
-    must_fit(plan, from, (&manifest.tokenizer, manifest.seq_len))?;
+    must_fit(options, from, (&manifest.tokenizer, manifest.seq_len))?;
     copy_folder(from, out).with_context(|| format!("cannot copy {} to {}", from.display(), out.display()))?;
     Ok(manifest)
 }
 
 /// Checks that a folder was prepared with the run's tokenizer and sequence length.
-fn must_fit(plan: &RunPlan, from: &Path, found: (&str, usize)) -> Result<()> {
-    let expected = (plan.tokenizer.name(), plan.training.seq_len);
+fn must_fit(options: &PrepareOptions, from: &Path, found: (&str, usize)) -> Result<()> {
+    let expected = (options.tokenizer.name(), options.seq_len);
     if found != expected {
         return Err(usage(format!(
             "{} was prepared with tokenizer {} and seq_len {}, and this run has tokenizer {} and seq_len {}: set them alike, or prepare the text again",

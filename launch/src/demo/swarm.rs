@@ -117,6 +117,7 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
         start,
         genesis.collect(),
     )?;
+    let config = data::prepare_sets(&plan, &prepared, config)?;
     let known = addresses(keys.iter().map(|keys| keys.id()))?;
     let kinds = args
         .cheat

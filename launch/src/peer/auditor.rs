@@ -21,6 +21,7 @@ use trainer::local_round::set_threads;
 use trainer::model::Model;
 
 mod audit;
+mod sets;
 mod waiting;
 
 pub use self::audit::{Evidence, examined};
@@ -131,6 +132,8 @@ pub struct Evaluation {
     pub round: u64,
     /// The model's loss on held-out text.
     pub found: HeldOut,
+    /// The loss of each data set, if the run has several.
+    pub sets: Vec<(String, HeldOut)>,
     /// The beginning of a held-out text, and how the model continues it.
     pub sample: Option<(String, String)>,
 }
@@ -217,18 +220,25 @@ impl Setup {
 
     fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
         let context = &self.context;
-        let (found, sample) = self.model.take().run(|replicas| {
-            let found = evaluate(context, replicas.lend(), params)?;
+        let mix = context.config.mix();
+        let (found, sets, sample) = self.model.take().run(|replicas| {
+            let (found, count) = evaluate(context, replicas.lend(), params)?;
+            let sets = sets::evaluate(context, &mix, replicas.lend(), params, (found, count))?;
             // A full GPU costs only the sample.
             match catch(|| write_sample(context, replicas.lend(), params)) {
                 Err(error) if matches!(Fault::of(&error), Some(Fault::Broken(_))) => Err(error),
-                sample => Ok((found, sample)),
+                sample => Ok((found, sets, sample)),
             }
         })?;
         let log = |error: &anyhow::Error| tracing::debug!(round, "no sample: {}", describe(error));
         let sample = sample.inspect_err(log).ok();
         log_error(self.checkpoints.consider(round, found, params));
-        let _ = self.evals.blocking_send(Evaluation { round, found, sample });
+        let _ = self.evals.blocking_send(Evaluation {
+            round,
+            found,
+            sets,
+            sample,
+        });
         Ok(())
     }
 }
@@ -245,15 +255,15 @@ fn next(tasks: &Receiver<Task>, waiting: &mut Waiting<Task>) -> Option<Task> {
     }
 }
 
-/// Measures the loss on held-out text.
-fn evaluate(context: &RunContext, model: &mut Model, params: &[f32]) -> Result<HeldOut> {
+/// Measures the loss on the first set's held-out text. Also returns the number of sequences that it asks for.
+fn evaluate(context: &RunContext, model: &mut Model, params: &[f32]) -> Result<(HeldOut, u64)> {
     // The number does not depend on this machine's memory, so that all members measure the same text.
     let count = match takes_turns(&context.model, &context.training, None) {
         true => (EVALUATED_IN_TURN / context.training.seq_len as u64).clamp(1, EVALUATED),
         false => EVALUATED,
     };
     let sequences = context.text.held_out(count, Instant::now() + PATIENCE)?;
-    Ok(held_out_loss(model, params, &sequences, &context.vocabulary)?)
+    Ok((held_out_loss(model, params, &sequences, &context.vocabulary)?, count))
 }
 
 /// Number of tokens of held-out text with which a sample begins, and of tokens that the model adds.

@@ -2,11 +2,14 @@
 //! and the computations that all peers do alike.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use coordinatorless::chain::audits::sketched_steps;
+use coordinatorless::config::mix::Mix;
 use coordinatorless::config::{AgreedConfig, RunConfig};
+use coordinatorless::net::Net;
 use coordinatorless::node::{AccumulatorShape, ModelSource, RecordWithShards};
 use coordinatorless::types::{BatchIndex, DataRange, Hash, RunId};
 use datasets::{Order, Vocabulary};
@@ -21,7 +24,9 @@ use trainer::outer_step::{OuterStep, agreed_layout};
 use trainer::placement::Placement;
 use trainer::sketch::SKETCH_VALUES;
 
-use super::text::Text;
+use super::batches::Batches;
+use super::sets::Sets;
+use super::text::{Sources, Text};
 use crate::model_source;
 use crate::peer_files::{dataset, vocabulary};
 use crate::run_file::codec;
@@ -46,7 +51,7 @@ pub struct RunContext {
     /// The position of each tensor in the agreed state: first the model's tensors, then the outer momentum if the run
     /// has one.
     pub agreed: Layout,
-    /// The text as tokens.
+    /// The first data set.
     pub text: Text,
     /// The text's vocabulary, which is also the model's.
     pub vocabulary: Vocabulary,
@@ -54,6 +59,7 @@ pub struct RunContext {
     pub start: Option<(PathBuf, Hash)>,
     run: RunId,
     order: Order,
+    sets: Arc<Sets>,
     threads: usize,
 }
 
@@ -78,6 +84,7 @@ impl RunContext {
         Ok(Self {
             run,
             start,
+            sets: Sets::new(dir.data(), run, data.manifest().clone()),
             layout: Layout::trained(&model, &training),
             agreed: agreed_layout(&model, &training),
             codec: codec(&model, &training)?,
@@ -113,28 +120,41 @@ impl RunContext {
         matches!(&self.codec, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF)
     }
 
-    /// Returns the sequences of one batch. Waits until `deadline` for blocks of the text that have to be fetched.
+    /// Connects all data sets to the network; see [`Text::connect`].
+    pub(crate) fn connect(&self, net: &Net, sources: Sources) -> Result<()> {
+        self.sets.connect(net, sources.clone());
+        self.text.connect(net, sources)
+    }
+
+    /// Returns the data sets besides the first one.
+    pub(crate) fn sets(&self) -> &Arc<Sets> {
+        &self.sets
+    }
+
+    /// Returns the batches under the mix of a round's settings.
+    pub(crate) fn batches<'a>(&'a self, mix: &'a Mix) -> Batches<'a> {
+        Batches {
+            mix,
+            first: (&self.text, &self.order),
+            sets: &self.sets,
+        }
+    }
+
+    /// Returns the sequences of one batch under the run's first settings. Waits until `deadline` for blocks of the text
+    /// that have to be fetched.
     ///
     /// # Errors
     /// A part of the text is not on this machine, and no peer delivers it in time.
     pub fn batch(&self, index: BatchIndex, deadline: Instant) -> Result<Vec<Vec<u32>>> {
-        let sequences = self.sequences(index);
-        sequences.map(|sequence| self.text.train(sequence, deadline)).collect()
+        self.batches(&self.config.mix()).tokens(index, deadline)
     }
 
     /// Starts to fetch the text of these batches in the background, before training needs it.
     pub fn fetch_ahead(&self, batches: impl IntoIterator<Item = BatchIndex>) {
-        let last = self.training.batch_sequences as u64 - 1;
-        // Sequences that are trained one after the other mostly lie in the same block of the text. So the first and the
-        // last sequence of a batch show which blocks it needs.
-        let ends = batches.into_iter().flat_map(|batch| {
-            let first = batch.wrapping_mul(last + 1);
-            [first, first.wrapping_add(last)]
-        });
-        self.text.fetch_ahead(ends.map(|position| self.order.at(position)));
+        self.batches(&self.config.mix()).fetch_ahead(batches);
     }
 
-    /// Returns the indices of a batch's sequences within the training data.
+    /// Returns the indices of a batch's sequences within the training data of a run with one set.
     pub fn sequences(&self, index: BatchIndex) -> impl Iterator<Item = u64> + '_ {
         let n = self.training.batch_sequences as u64;
         (0..n).map(move |i| self.order.at(index.wrapping_mul(n).wrapping_add(i)))

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use observer::health::{Health, State};
 use observer::peer_dir::{PeerDir, write_whole};
+use observer::sets::SetStatus;
 use serde::{Deserialize, Serialize};
 use trainer::config::ScheduleShape;
 
@@ -36,6 +37,9 @@ struct Losses {
     round: u64,
     held_out: f64,
     training: Option<f64>,
+    /// The first batch of the stage, whose weights give the mean over several data sets.
+    #[serde(default)]
+    stage: u64,
 }
 
 /// The losses that a peer has measured, and the run's figures by which it judges them.
@@ -45,6 +49,10 @@ pub struct Learning {
     guess: f64,
     /// Tokens in one pass over the training text.
     text_tokens: u64,
+    /// The data sets, if the run has several.
+    sets: Vec<SetStatus>,
+    /// The first batch of the present stage.
+    stage: u64,
     /// Tokens after which the learning rate stays at its lowest. `None` if the rate never falls.
     schedule_tokens: Option<u64>,
     /// The evaluation with the lowest held-out loss, and the last one.
@@ -77,12 +85,24 @@ impl Learning {
         }
     }
 
+    /// Takes note of how far the run has read its data sets.
+    pub fn has_read(&mut self, sets: &[SetStatus]) {
+        sets.clone_into(&mut self.sets);
+    }
+
+    /// Names the stage of the next evaluations. The losses of other stages belong to another mix of texts.
+    pub fn enter_stage(&mut self, stage: u64) {
+        self.stage = stage;
+        self.seen = self.seen.filter(|(best, _)| best.stage == stage);
+    }
+
     /// Takes note of an evaluation, and of the training loss at its time.
     pub fn evaluated(&mut self, round: u64, held_out: f64, training: Option<f64>) {
         let new = Losses {
             round,
             held_out,
             training,
+            stage: self.stage,
         };
         // After a switch of branch, rounds come again and the earlier losses belong to another model.
         let best = self
@@ -148,11 +168,23 @@ impl Learning {
     }
 
     fn of_text(&self, tokens: u64) -> Option<(Trouble, String)> {
+        if !self.sets.is_empty() {
+            return self.of_sets();
+        }
         let passes = tokens
             .checked_div(self.text_tokens)
             .filter(|passes| *passes > USEFUL_PASSES)?;
         let text = format!("The run has read its text {passes} times, and learns less each time. It needs more text.");
         Some((Trouble::TextRepeats, text))
+    }
+
+    fn of_sets(&self) -> Option<(Trouble, String)> {
+        let used = self.sets.iter().filter(|set| set.share > 0.0);
+        let (passes, name) = used.map(|set| (set.epochs as u64, &set.name)).max()?;
+        let text = format!(
+            "The run has read its text {name} {passes} times, and learns less each time. It needs more text, or a lower weight for this one."
+        );
+        (passes > USEFUL_PASSES).then_some((Trouble::TextRepeats, text))
     }
 
     fn of_schedule(&self, tokens: u64) -> Option<(Trouble, String)> {
@@ -231,6 +263,32 @@ mod tests {
         let mut learning = start();
         (2..5).for_each(|turn| learning.evaluated(5 * turn, 4.9, Some(0.4)));
         assert_eq!(learning.of_loss().map(|(trouble, _)| trouble), Some(Trouble::Overfits));
+    }
+
+    #[test]
+    fn several_texts_are_judged_by_their_own_epochs_and_within_one_stage() {
+        let set = |name: &str, share, epochs| {
+            let mut set = SetStatus::default();
+            (set.name, set.share, set.epochs) = (name.to_owned(), share, epochs);
+            set
+        };
+        let mut learning = Learning {
+            guess: 256_f64.ln(),
+            text_tokens: 1000,
+            ..Learning::default()
+        };
+        learning.has_read(&[set("main", 0.0, 9.0), set("code", 1.0, 4.9)]);
+        assert_eq!(learning.of_text(50_000), None, "the repeated text has left the mix");
+        learning.has_read(&[set("main", 0.9, 0.1), set("code", 0.1, 6.5)]);
+        assert!(learning.of_text(10).unwrap().1.contains("its text code 6 times"));
+
+        learning.evaluated(1, 2.0, None);
+        learning.enter_stage(80);
+        (2..6).for_each(|round| learning.evaluated(round, 3.0, None));
+        assert_eq!(learning.of_loss(), None, "a harder mix is no rise");
+        learning.enter_stage(80);
+        (6..9).for_each(|round| learning.evaluated(round, 3.5, None));
+        assert_eq!(learning.of_loss().map(|(trouble, _)| trouble), Some(Trouble::Rises));
     }
 
     #[test]

@@ -16,15 +16,19 @@ use observer::health::{Facts, Health, Reason, State, disk_health, explain_missed
 use observer::news::event_line;
 use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
+use observer::sets::SetEval;
 use tokio::sync::{mpsc, watch};
+use trainer::eval::HeldOut;
 
 mod ending;
 mod pace;
+mod sets;
 mod traffic;
 mod verdicts;
 
 pub(super) use self::ending::ASK_THE_OTHERS;
 use self::pace::{Pace, Signs};
+use self::sets::SetReport;
 use self::traffic::Traffic;
 use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
@@ -81,6 +85,7 @@ pub struct Reporter {
     missed: u64,
     reason: Option<Reason>,
     learning: Learning,
+    sets: SetReport,
     run_pace: Pace,
     verdicts: Verdicts,
     /// The model's troubles at the last check.
@@ -111,6 +116,7 @@ impl Reporter {
             missed: 0,
             reason: None,
             learning: Learning::open(&context, &dir),
+            sets: SetReport::open(&dir),
             run_pace: Pace::new(&context.config.timing, Instant::now()),
             verdicts: Verdicts::default(),
             troubles: Vec::new(),
@@ -158,9 +164,9 @@ impl Reporter {
                     }
                     None => break,
                 },
-                Some(Evaluation { round, found, sample }) = evals.recv() => {
+                Some(Evaluation { round, found, sets, sample }) = evals.recv() => {
                     self.val_loss = Some(found.loss);
-                    self.learning.evaluated(round, found.loss, self.loss);
+                    self.evaluated(round, found.loss, &sets);
                     self.write(Event::Eval {
                         round,
                         val_loss: found.loss,
@@ -208,6 +214,21 @@ impl Reporter {
     fn write(&mut self, event: Event) {
         if let Err(error) = self.log.write(event) {
             tracing::error!("{error:#}");
+        }
+    }
+
+    /// Logs the held-out loss of each data set, and judges the model by their mean.
+    fn evaluated(&mut self, round: u64, of_main: f64, sets: &[(String, HeldOut)]) {
+        for (name, found) in sets {
+            let event = SetEval::new(round, name, found.loss, found.bits_per_byte);
+            if let Err(error) = self.log.write_set_eval(&event) {
+                tracing::error!("{error:#}");
+            }
+        }
+        let losses = sets.iter().map(|(name, found)| (name.clone(), found.loss));
+        if let Some((stage, mean)) = self.sets.evaluated(losses.collect(), of_main) {
+            self.learning.enter_stage(stage);
+            self.learning.evaluated(round, mean, self.loss);
         }
     }
 
@@ -471,6 +492,8 @@ impl Reporter {
         let (tokens_per_sec, points_per_sec) = self.paces();
         let addr = PeerAddr::from(&self.net.addr().await);
         let ticket = self.ticket(node, &addr);
+        self.sets.update(&self.dir, &self.context, &node.chain);
+        self.learning.has_read(self.sets.sets());
         let health = self.judge_health(node);
         self.print_ticket_once(ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;
@@ -495,7 +518,7 @@ impl Reporter {
                 upload: node.traffic.0,
                 download: node.traffic.1,
                 disk: node.disk,
-                text: self.context.text.status(),
+                text: self.context.sets().status(self.context.text.status()),
             },
             ticket,
             pid: std::process::id(),

@@ -14,7 +14,7 @@ use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use coordinatorless::net::Net;
 use coordinatorless::node::transfer_timeout;
-use coordinatorless::types::PeerId;
+use coordinatorless::types::{Hash, PeerId};
 use datasets::cache::distance;
 use datasets::manifest::MAX_BLOCK_BYTES;
 use datasets::{BlockError, Dataset, InstallError, Manifest, Part};
@@ -37,7 +37,7 @@ const LATER: Duration = Duration::from_secs(10);
 /// Number of blocks that are fetched ahead at the same time.
 const AHEAD: usize = 2;
 
-/// The text of a run, on this machine and on others.
+/// One data set of a run, on this machine and on others.
 pub struct Text {
     data: Arc<Dataset>,
     peers: OnceLock<Arc<Peers>>,
@@ -46,7 +46,7 @@ pub struct Text {
 }
 
 /// From where missing blocks are fetched.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Sources {
     /// URLs of folders on web servers.
     pub mirrors: Vec<String>,
@@ -83,16 +83,18 @@ impl Text {
     /// # Errors
     /// The URL of a mirror is not valid (exit code 2).
     pub fn connect(&self, net: &Net, sources: Sources) -> Result<()> {
+        let data = self.data.clone();
+        net.serve_blocks(Box::new(move |block| held_block(&data, block)));
+        self.fetch_from(net, sources, None)
+    }
+
+    /// Fetches missing blocks from now on. `set` is the root of a further set, and `None` for the run's first one.
+    pub(super) fn fetch_from(&self, net: &Net, sources: Sources, set: Option<Hash>) -> Result<()> {
         let mirrors = Mirrors::new(&sources.mirrors)?;
         self.data.limit_cache(sources.cache, net.id().0);
-        let data = self.data.clone();
-        let read = move |block| {
-            let exists = data.hash(block).is_some();
-            let bytes = exists.then(|| data.block(block).ok()).flatten()?;
-            Some(Bytes::from(Arc::unwrap_or_clone(bytes)))
-        };
-        net.serve_blocks(Box::new(read));
         let peers = Peers {
+            set,
+            room: AtomicU64::new(sources.cache),
             data: self.data.clone(),
             net: net.clone(),
             runtime: Handle::current(),
@@ -103,12 +105,39 @@ impl Text {
             fetched: AtomicU64::new(0),
         };
         let peers = Arc::new(peers);
-        if sources.cache > 0 && self.manifest().held_out_sequences > 0 {
+        // A further set may be only proposed, so its held-out text is fetched when an evaluation needs it.
+        if set.is_none() && sources.cache > 0 && self.manifest().held_out_sequences > 0 {
             tokio::spawn(peers.clone().fetch_held_out());
         }
         // `set` fails only if the text is already connected. Each process connects it once, at the start.
         let _ = self.peers.set(peers);
         Ok(())
+    }
+
+    /// Returns a block for another peer, if it is here.
+    pub(super) fn block(&self, block: u32) -> Option<Bytes> {
+        held_block(&self.data, block)
+    }
+
+    /// Notes that a peer probably has the text.
+    pub(super) fn ask_early(&self, peer: PeerId) {
+        if let Some(peers) = self.peers.get() {
+            peers.known().givers.push(peer);
+        }
+    }
+
+    /// Changes the most bytes of fetched blocks to keep on the disk.
+    pub(super) fn limit_cache(&self, bytes: u64) {
+        let Some(peers) = self.peers.get() else { return };
+        // The cache deletes blocks only when it stores one, and a set that has left the mix stores none. So a held-out
+        // block is stored again.
+        let before = peers.room.swap(bytes, Ordering::Relaxed);
+        self.data.limit_cache(bytes, peers.net.id().0);
+        if bytes < before.min(self.manifest().total_bytes()) {
+            let (data, block) = (self.data.clone(), self.manifest().blocks_of(Part::Train) as u32);
+            let store = move || data.insert(block, held_block(&data, block)?.into()).ok();
+            peers.runtime.spawn_blocking(store);
+        }
     }
 
     /// Returns a training sequence. Waits for its block until `deadline`, if it has to be fetched. Call this on a
@@ -162,7 +191,10 @@ impl Text {
         let mut seen = BTreeSet::new();
         let blocks = sequences.into_iter().map(|sequence| self.data.block_of(sequence));
         // Fetches at most half as many blocks as the disk may keep, so that other blocks have room.
-        let most = self.data.cache_blocks() / 2;
+        let most = match peers.room.load(Ordering::Relaxed) < self.manifest().total_bytes() {
+            true => self.data.cache_blocks() / 2,
+            false => self.manifest().block_count(),
+        };
         let wanted = blocks.filter(|block| seen.insert(*block)).take(most as usize);
         let wanted: Vec<u32> = wanted.collect();
         peers.runtime.clone().spawn(async move {
@@ -183,11 +215,20 @@ impl Text {
     }
 }
 
+fn held_block(data: &Dataset, block: u32) -> Option<Bytes> {
+    data.hash(block)?;
+    Some(Bytes::from(Arc::unwrap_or_clone(data.block(block).ok()?)))
+}
+
 /// A fetch that several threads may wait for. The error is a message.
 type Fetch = Shared<BoxFuture<'static, Result<(), String>>>;
 
 /// The mirrors and peers from which blocks are fetched.
 struct Peers {
+    /// The root of a further set; `None` for the run's first one.
+    set: Option<Hash>,
+    /// The most bytes of fetched blocks to keep on the disk.
+    room: AtomicU64,
     data: Arc<Dataset>,
     net: Net,
     runtime: Handle,
@@ -255,7 +296,10 @@ impl Peers {
             // attempts have enough time.
             let patience = transfer_timeout(place.bytes.end - place.bytes.start) * 4u32.pow(attempt);
             for peer in order {
-                let fetched = self.net.fetch_block(peer, block, MAX_BLOCK_BYTES);
+                let fetched = match self.set {
+                    None => self.net.fetch_block(peer, block, MAX_BLOCK_BYTES),
+                    Some(set) => self.net.fetch_set_block(peer, set, block, MAX_BLOCK_BYTES),
+                };
                 match timeout(patience, fetched).await {
                     Ok(Ok(Some(bytes))) => match self.store(Some(peer), block, bytes).await {
                         true => return Ok(()),

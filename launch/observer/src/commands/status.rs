@@ -12,6 +12,7 @@ use crate::events::{MemberStatus, Status};
 use crate::health::{State, disk_health};
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::sets::{self, SetStatus};
 
 /// How often `murmur wait` reads the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -37,6 +38,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     // Checks the disk here, because a peer may be unable to write its status to a full disk.
     status.health = disk_health(&dir).or(status.health);
     let ended = RunEnded::read(dir.path());
+    let sets = sets::read(dir.path());
     if args.json {
         #[derive(Serialize)]
         struct Both {
@@ -44,10 +46,13 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             status: Status,
             #[serde(skip_serializing_if = "Option::is_none")]
             ended: Option<RunEnded>,
+            #[serde(skip_serializing_if = "Vec::is_empty")]
+            sets: Vec<SetStatus>,
         }
-        return print_json(&Both { status, ended });
+        return print_json(&Both { status, ended, sets });
     }
     print_status(&status, live, ended.as_ref());
+    sets.iter().for_each(|set| println!("set      {}", set.in_words()));
     Ok(())
 }
 

@@ -184,6 +184,7 @@ fn fill(plan: &RunPlan, dir: &PeerDir, sources: &[PathBuf], local: &PeerFile, pr
         ..founder(&keys)
     };
     let config = plan.agree(Hash(manifest.root()), manifest.train_sequences, start, vec![founder])?;
+    let config = data::prepare_sets(plan, &dir.data(), config)?;
     dir.write_peer_file(local)?;
     if let Some(earlier) = &report.earlier {
         progress.line(earlier);

@@ -100,7 +100,7 @@ impl<'a> RoundData<'a> {
             cache: 0,
         };
         let _runtime = self.runtime.enter();
-        context.text.connect(&visit.net, sources)
+        context.connect(&visit.net, sources)
     }
 
     /// Returns a blob from the peer's directory, if it is there.

@@ -1,0 +1,55 @@
+//! Puts a further data set into a peer's folder `data`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use coordinatorless::config::mix::DataSet;
+use coordinatorless::types::Hash;
+use datasets::{Dataset, Manifest};
+use observer::output::usage;
+
+use crate::peer::sets::{SETS, folder};
+
+/// Lets `prepare` write the tokens of `sources` to a folder, and makes that folder a set within `data`.
+pub(super) fn install(
+    data: &Path,
+    sources: &[PathBuf],
+    prepare: impl FnOnce(&Path) -> Result<Manifest>,
+) -> Result<DataSet> {
+    // The same sources get the same folder, so an interrupted preparation continues.
+    let name = Hash::of(format!("{sources:?}").as_bytes()).short();
+    let aside = data.join(SETS).join(format!("new-{name}"));
+    fs::create_dir_all(data.join(SETS)).with_context(|| format!("cannot write to {}", data.display()))?;
+    // The folder exists only after a kill. If it cannot be removed, `prepare` says so.
+    let _ = fs::remove_dir_all(&aside);
+    let installed = prepare(&aside).and_then(|manifest| {
+        let root = Hash(manifest.root());
+        let missing = Dataset::open(&aside, &root.0)?.verify()?.missing;
+        if missing > 0 {
+            return Err(usage(format!(
+                "this prepared text lacks {missing} of its blocks; name a folder that has all of them"
+            )));
+        }
+        let target = folder(data, root);
+        move_files(&aside, &target).with_context(|| format!("cannot write to {}", target.display()))?;
+        Ok(DataSet::new(root, manifest.train_sequences))
+    });
+    let _ = fs::remove_dir_all(&aside);
+    installed
+}
+
+/// Moves the files of a set, the manifest last. `to` may exist, and a running peer may be reading it.
+fn move_files(from: &Path, to: &Path) -> std::io::Result<()> {
+    if !to.exists() {
+        return fs::rename(from, to);
+    }
+    let manifest = datasets::manifest_path(from);
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        if entry.path() != manifest && entry.path().is_file() {
+            fs::rename(entry.path(), to.join(entry.file_name()))?;
+        }
+    }
+    fs::rename(manifest, datasets::manifest_path(to))
+}

@@ -1,0 +1,101 @@
+//! Reports the data sets of a run that has several: their shares, epochs and held-out losses.
+
+use std::collections::BTreeMap;
+
+use coordinatorless::chain::{Agreed, ChainState};
+use coordinatorless::config::mix::{Mix, Weights};
+use coordinatorless::types::{BatchIndex, Hash};
+use observer::peer_dir::PeerDir;
+use observer::sets::{self, SetStatus};
+
+use crate::peer::context::RunContext;
+
+pub(super) struct SetReport {
+    /// The content of `sets.json`.
+    written: Vec<SetStatus>,
+    /// The latest held-out loss of each set.
+    losses: BTreeMap<String, f64>,
+    /// The first batch and the weights of the present stage; `None` in a run with one set.
+    stage: Option<(BatchIndex, Weights)>,
+    /// The last record for which the sets were updated.
+    record: Option<Hash>,
+}
+
+impl SetReport {
+    pub fn open(dir: &PeerDir) -> Self {
+        let written = sets::read(dir.path());
+        let loss = |set: &SetStatus| Some((set.name.clone(), set.val_loss?));
+        Self {
+            losses: written.iter().filter_map(loss).collect(),
+            written,
+            stage: None,
+            record: None,
+        }
+    }
+
+    pub fn sets(&self) -> &[SetStatus] {
+        &self.written
+    }
+
+    /// Takes note of an evaluation. Returns the first batch of the present stage, and the mean loss by its weights.
+    /// Returns `None` if a set with a weight was not evaluated.
+    pub fn evaluated(&mut self, losses: BTreeMap<String, f64>, of_main: f64) -> Option<(BatchIndex, f64)> {
+        let mean = match &self.stage {
+            None => Some((0, of_main)),
+            Some((from, weights)) => mean(weights, &losses).map(|mean| (*from, mean)),
+        };
+        self.losses.extend(losses);
+        self.record = None;
+        mean
+    }
+
+    /// Lets the peer fetch the sets that the run has now, and writes `sets.json` if it has changed.
+    pub fn update(&mut self, dir: &PeerDir, context: &RunContext, chain: &ChainState) {
+        let agreed = &chain.agreed;
+        if self.record.replace(agreed.record) != Some(agreed.record) {
+            let mix = context.config.mix();
+            context.sets().follow(&mix, &context.text);
+            self.write(dir, &mix, agreed, context.config.data.seq_len);
+        }
+    }
+
+    fn write(&mut self, dir: &PeerDir, mix: &Mix, agreed: &Agreed, seq_len: u32) {
+        let (from, weights) = mix.stage(agreed.next_batch);
+        self.stage = mix.further_sets().next().map(|_| (from, weights.clone()));
+        let total: u32 = weights.values().sum();
+        let mut read = mix.given(agreed.next_batch);
+        // Batches that wait for another attempt were assigned, but not read.
+        for range in &agreed.retry_queue {
+            let before = mix.given(range.start);
+            for (name, after) in mix.given(range.start.saturating_add(range.len)) {
+                let waiting = after - before.get(&name).unwrap_or(&0);
+                read.entry(name)
+                    .and_modify(|count| *count = count.saturating_sub(waiting));
+            }
+        }
+        let mut all = Vec::new();
+        for (name, set) in mix.sets().filter(|_| self.stage.is_some()) {
+            let (mut status, read) = (SetStatus::default(), *read.get(name).unwrap_or(&0));
+            (status.name, status.root) = (name.to_owned(), set.manifest);
+            status.share = f64::from(*weights.get(name).unwrap_or(&0)) / f64::from(total);
+            status.tokens = read.saturating_mul(seq_len.into());
+            status.epochs = read as f64 / set.sequences as f64;
+            status.val_loss = self.losses.get(name).copied().filter(|loss| loss.is_finite());
+            all.push(status);
+        }
+        if all != self.written {
+            if let Err(error) = sets::write(dir.path(), &all) {
+                tracing::error!("{error:#}");
+            }
+            self.written = all;
+        }
+    }
+}
+
+fn mean(weights: &Weights, losses: &BTreeMap<String, f64>) -> Option<f64> {
+    let weighted = weights.iter().filter(|(_, weight)| **weight > 0);
+    let sum: Option<f64> = weighted
+        .map(|(name, weight)| Some(f64::from(*weight) * losses.get(name)?))
+        .sum();
+    Some(sum? / f64::from(weights.values().sum::<u32>()))
+}

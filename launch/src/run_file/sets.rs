@@ -1,0 +1,136 @@
+//! The table `[data]` of a run file: further data sets, and stages with their weights.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use coordinatorless::config::RunConfig;
+use coordinatorless::config::mix::{DATA, DataSet, MAIN, Weights};
+use coordinatorless::types::Hash;
+use observer::output::usage;
+use serde::Deserialize;
+use toml::{Table, Value};
+
+use super::table::path_in;
+use super::written::make_plain;
+use crate::trainer_config::plain;
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct PlannedSets {
+    sets: Vec<PlannedSet>,
+    stages: Vec<PlannedStage>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PlannedSet {
+    pub name: String,
+    pub text: Vec<PathBuf>,
+    pub column: Option<String>,
+    pub separator: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PlannedStage {
+    from_tokens: Option<u64>,
+    from_batch: Option<u64>,
+    #[serde(alias = "permille")]
+    mix: Weights,
+}
+
+impl PlannedSets {
+    /// Removes the table `[data]` from a run file in `folder`, and reads it. `written` is all that the user wrote.
+    pub(super) fn take(file: &mut Table, written: &str, folder: &Path) -> Result<Self> {
+        let Some(mut data) = file.remove(DATA) else {
+            return Ok(Self::default());
+        };
+        let lists = data.as_table_mut().into_iter().flatten();
+        let entries = lists.filter_map(|(_, list)| list.as_array_mut()).flatten();
+        for entry in entries.filter_map(Value::as_table_mut) {
+            make_plain(entry, written);
+            if let Some(text) = entry.get_mut("text").filter(|text| text.is_str()) {
+                *text = Value::Array(vec![text.clone()]);
+            }
+        }
+        let mut planned: Self = data.try_into().map_err(|error| {
+            usage(format!(
+                "[data]: {}; it has [[data.sets]] with name and text, and [[data.stages]] with from_tokens and mix",
+                plain(&error)
+            ))
+        })?;
+        for path in planned.sets.iter_mut().flat_map(|set| &mut set.text) {
+            *path = path_in(folder, &path.to_string_lossy());
+        }
+        Ok(planned)
+    }
+
+    pub fn sets(&self) -> &[PlannedSet] {
+        &self.sets
+    }
+
+    /// Writes the sets and stages into the settings of a new run. `prepare` turns the text of a set into tokens.
+    ///
+    /// # Errors
+    /// The sets and stages do not fit together (exit code 2), or `prepare` fails.
+    pub fn add_to(
+        &self,
+        mut config: RunConfig,
+        mut prepare: impl FnMut(&PlannedSet) -> Result<DataSet>,
+    ) -> Result<RunConfig> {
+        if *self == Self::default() {
+            return Ok(config);
+        }
+        let (mut sets, mut stages) = (Table::new(), Table::new());
+        for stage in &self.stages {
+            let from = match (stage.from_tokens, stage.from_batch) {
+                (tokens, None) => tokens.unwrap_or(0).div_ceil(config.data.batch_tokens()),
+                (None, Some(batch)) => batch,
+                _ => return Err(usage("[[data.stages]]: give from_tokens or from_batch, not both")),
+            };
+            if stages.insert(from.to_string(), Value::try_from(&stage.mix)?).is_some() {
+                return Err(usage(format!(
+                    "[[data.stages]]: two stages start at batch {from}; give each its own from_tokens"
+                )));
+            }
+        }
+        for set in &self.sets {
+            let name = &set.name;
+            if name == MAIN || sets.contains_key(name) {
+                return Err(usage(format!(
+                    "[[data.sets]]: two sets are called {name:?}; rename one. The run's `text` is the set {MAIN}"
+                )));
+            }
+            if !self.stages.iter().any(|stage| stage.mix.contains_key(name)) {
+                return Err(usage(format!(
+                    "[[data.sets]]: no stage names the set {name:?}; add [[data.stages]] with mix = {{ {MAIN} = 70, {name:?} = 30 }}"
+                )));
+            }
+            sets.insert(name.clone(), Value::try_from(prepare(set)?)?);
+        }
+        let data = [("sets", sets), ("stages", stages)].map(|(key, table)| (key.to_owned(), Value::Table(table)));
+        config.training.insert(DATA.to_owned(), Table::from_iter(data).into());
+        config.validate().map_err(usage)?;
+        Ok(config)
+    }
+
+    /// Does the same as [`Self::add_to`] with stand-ins for the prepared texts.
+    pub(super) fn draft(&self, config: RunConfig) -> Result<RunConfig> {
+        self.add_to(config, |set| Ok(DataSet::new(Hash::of(set.name.as_bytes()), 1)))
+    }
+
+    /// Returns whether a run was created with these names of sets and these stages.
+    pub(super) fn fits(&self, config: &RunConfig) -> bool {
+        let mut bare = config.clone();
+        bare.training.remove(DATA);
+        self.draft(bare).is_ok_and(|planned| {
+            let mixes = [planned.mix(), config.mix()];
+            let names = mixes
+                .each_ref()
+                .map(|mix| mix.sets().map(|(name, _)| name).collect::<BTreeSet<_>>());
+            names[0] == names[1] && mixes[0].stages().eq(mixes[1].stages())
+        })
+    }
+}
