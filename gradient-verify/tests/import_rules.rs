@@ -89,6 +89,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "health",
             "end",
             "sets",
+            "amendments",
+            "outbox",
             "events",
             "news",
             "commands::status",
