@@ -18,6 +18,7 @@ pub mod handover;
 pub mod ledger;
 pub mod members;
 pub mod rules;
+pub mod sets;
 pub mod signatures;
 pub mod speed_tests;
 pub mod statements;

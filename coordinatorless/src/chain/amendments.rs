@@ -15,7 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind, Part};
 use super::charter::{Passed, Restore};
-use super::{ChainState, RuleViolation};
+use super::{ChainState, RuleViolation, sets};
 use crate::config::steering::{amendable_keys, keys, needs_vote_by_hand};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::fault_injection::{Bug, planted};
@@ -140,7 +140,7 @@ impl Amendment {
             return Err("its settings are not sorted, or repeated".to_owned());
         }
         for (key, value) in &self.set {
-            if !amendable_keys().any(|amendable| amendable == key) {
+            if !amendable_keys().any(|amendable| amendable == key) && !sets::is_data_key(key) {
                 return Err(format!("no amendment can change {}", printable(key)));
             }
             if value.is_empty() && !OPTIONAL.contains(&key.as_str()) {
@@ -246,6 +246,7 @@ impl ChainState {
             return Err("it goes back to a round that is not over yet".to_owned());
         }
         let present = self.settings(first);
+        sets::check(&present, self.agreed.next_batch, &amendment.set)?;
         let amended = present.with(&amendment.set)?;
         if amendment.sets(keys::PROTOCOL) {
             self.check_upgrade(present.protocol, amended.protocol)?;
@@ -383,7 +384,7 @@ impl ChainState {
             round,
             author: amendment.author,
             reason: amendment.reason,
-            set: amendment.set,
+            set: sets::dated(amendment.set, self.agreed.next_batch),
             restore: amendment.restore,
             discarded_tokens: discarded.unwrap_or(charter.discarded_tokens(round)),
             idle_rounds: round.0 - charter.training_round(round),

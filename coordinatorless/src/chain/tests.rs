@@ -4,6 +4,7 @@ mod conservation;
 mod handover;
 mod probation;
 mod replays;
+mod sets;
 mod speeds;
 mod statements;
 mod strangers;

@@ -134,3 +134,38 @@ impl PlannedSets {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{parse, refused};
+
+    const SET: &str = "[[data.sets]]\nname = 'code'\ntext = 'src'\n";
+    const STAGE: &str = "[[data.stages]]\nfrom_tokens = '1M'\nmix = { main = 7, code = 3 }\n";
+
+    #[test]
+    fn a_stage_begins_with_the_first_batch_after_its_tokens() {
+        let plan = parse(&[SET, STAGE].concat(), &[]).unwrap();
+        assert_eq!(plan.further.sets[0].text, [std::path::Path::new("/runs/src")]);
+        let config = plan.further.draft(plan.draft().unwrap()).unwrap();
+        let starts: Vec<u64> = config.mix().stages().map(|(from, _)| from).collect();
+        assert_eq!(starts, [0, 1_000_000_u64.div_ceil(config.data.batch_tokens())]);
+        plan.must_fit(&config).unwrap();
+        let error = parse("", &[]).unwrap().must_fit(&config).unwrap_err();
+        assert!(error.to_string().contains("[data]"), "{error}");
+    }
+
+    #[test]
+    fn sets_and_stages_that_do_not_fit_together_are_refused() {
+        for (parts, words) in [
+            (&[SET][..], "no stage names"),
+            (&[STAGE], "has only main"),
+            (&[SET, SET, STAGE], "two sets are called"),
+            (&[SET, STAGE, STAGE], "two stages start"),
+            (&[SET, STAGE, "from_batch = 1"], "not both"),
+            (&[SET, "weight = 1"], "unknown field"),
+        ] {
+            let message = refused(&parts.concat(), &[]);
+            assert!(message.contains(words), "{message}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Amendments add data sets and stages, and change no batch that was assigned.
+
+use super::*;
+use crate::chain::amendments::{Amendment, Ballot, Enactment};
+use crate::chain::sets::{SET, STAGE};
+use crate::config::mix::{MAIN, MAX_STAGES};
+
+fn new_set(name: &str, text: &str) -> (String, String) {
+    let value = format!("{{ manifest = '{}', sequences = 50 }}", Hash::of(text.as_bytes()));
+    (format!("{SET}{name}"), value)
+}
+
+fn stage(start: impl ToString, weights: &str) -> (String, String) {
+    (format!("{STAGE}{}", start.to_string()), format!("{{ {weights} }}"))
+}
+
+impl Run {
+    fn data_amendment(&self, set: &[(String, String)]) -> Amendment {
+        let mut amendment = Amendment::new(&self.chain, &self.config, self.keys[0].id(), "more".into());
+        amendment.set = set.to_vec();
+        amendment.set.sort();
+        amendment
+    }
+
+    fn pass_data(&mut self, amendment: Amendment) {
+        let ballot = |keys: &Keys| {
+            let signed = Ballot::new(amendment.id(), true).sign(amendment.run, keys);
+            (signed.signer, signed.signature)
+        };
+        let ballots = self.keys.iter().map(ballot).collect();
+        let change = Enactment { amendment, ballots }.to_change();
+        let record = self.record_of(self.record().contributions, vec![change], Vec::new());
+        self.advance(&record);
+    }
+
+    /// Returns the set of each sequence in these batches, by the present settings.
+    fn sets_of(&self, batches: std::ops::Range<u64>) -> Vec<String> {
+        let mix = self.chain.settings(&self.config).mix();
+        let sequences = batches.flat_map(|batch| mix.batch(batch));
+        sequences.map(|(name, _)| name.to_owned()).collect()
+    }
+}
+
+#[test]
+fn a_stage_begins_after_all_batches_that_its_record_has_assigned() {
+    // The second stage names the first batch of the round in which it passes.
+    for is_now in [true, false] {
+        let mut run = Run::new();
+        let start = if is_now { "now" } else { "0" };
+        run.pass_data(run.data_amendment(&[new_set("code", "a"), stage(start, "code = 1")]));
+        let next = run.chain.agreed.next_batch;
+        assert!(next > 0);
+        assert!(run.sets_of(0..next).iter().all(|name| name == MAIN));
+        assert_eq!(run.sets_of(next..next + 1), ["code", "code"]);
+        assert_eq!(run.chain.charter().settings(&run.config, Round(1)), run.config);
+
+        let planned = next + 1000;
+        run.pass_data(run.data_amendment(&[stage(planned, "main = 1")]));
+        run.pass_data(run.data_amendment(&[stage(planned, "main = 1, code = 1")]));
+        assert_eq!(run.sets_of(planned - 1..planned + 1), ["code", "code", MAIN, "code"]);
+    }
+}
+
+#[test]
+fn no_amendment_changes_a_set_or_a_stage_that_has_begun() {
+    let mut run = Run::new();
+    run.pass_data(run.data_amendment(&[new_set("code", "a"), stage("now", "main = 1, code = 1")]));
+    let begun = run.chain.agreed.next_batch;
+    run.pass_data(run.data_amendment(&[stage(1_000_000, "code = 1")]));
+    assert!(run.chain.agreed.next_batch > begun);
+    let raw = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+    for (change, words) in [
+        (new_set("code", "b"), "sets never change"),
+        (new_set(MAIN, "b"), "sets never change"),
+        (new_set("copy", "a"), "the same text"),
+        (raw("training.data.sets.code", ""), "needs a value"),
+        (raw("training.data.sets.code.sequences", "7"), "cannot name a set"),
+        (raw("training.data.sets", "{}"), "no amendment can change"),
+        (raw("training.data", "{}"), "no amendment can change"),
+        (stage(begun, "main = 1"), "cannot begin at"),
+        (raw(&format!("{STAGE}{begun}.code"), "5"), "cannot begin at"),
+        (stage("now", "math = 1"), "has only code, main"),
+        (stage("now", "code = 0"), "above 0"),
+    ] {
+        let amendment = run.data_amendment(std::slice::from_ref(&change));
+        let refusal = run.chain.check_amendment(&run.config, &amendment).unwrap_err();
+        assert!(refusal.contains(words), "{change:?}: {refusal}");
+    }
+}
+
+#[test]
+fn a_run_with_the_most_stages_takes_no_more() {
+    let mut run = Run::new();
+    for start in [1000, 2000, 3000] {
+        let stages: Vec<_> = (0..MAX_STAGES / 3).map(|i| stage(start + i, "main = 1")).collect();
+        run.pass_data(run.data_amendment(&stages));
+    }
+    assert_eq!(run.chain.settings(&run.config).mix().stages().count(), MAX_STAGES);
+    let refusal = run
+        .chain
+        .check_amendment(&run.config, &run.data_amendment(&[stage("now", "main = 1")]));
+    assert!(refusal.unwrap_err().contains("at most 256 stages"));
+}
