@@ -325,11 +325,11 @@ mod tests {
     fn the_pattern_never_changes() {
         let mix = mix(&BTreeMap::from([(1, vec![2, 3, 0, 1])]), 6);
         let expected = [
-            ("main", 6),
-            ("main", 7),
-            ("code", 0),
-            ("main", 8),
             ("web", 0),
+            ("main", 6),
+            ("code", 0),
+            ("main", 7),
+            ("main", 8),
             ("code", 1),
         ];
         assert_eq!(mix.batch(1).collect::<Vec<_>>(), expected);

@@ -173,7 +173,7 @@ fn batches(dir: &Path, range: Range<u64>, tokens: bool, json: bool) -> Result<()
         });
     }
     let context = RunContext::open(dir.checked_config()?, &dir, 1)?;
-    let mix = context.config.mix();
+    let mix = sets::present_mix(&dir, &context.config)?;
     let batches = context.batches(&mix);
     let several = mix.further_sets().next().map(|_| &mix);
     print_batches(range, batches.are_masked(), several, json, |batch| {

@@ -220,10 +220,9 @@ impl Setup {
 
     fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
         let context = &self.context;
-        let mix = context.config.mix();
         let (found, sets, sample) = self.model.take().run(|replicas| {
             let (found, count) = evaluate(context, replicas.lend(), params)?;
-            let sets = sets::evaluate(context, &mix, replicas.lend(), params, (found, count))?;
+            let sets = sets::evaluate(context, replicas.lend(), params, (found, count))?;
             // A full GPU costs only the sample.
             match catch(|| write_sample(context, replicas.lend(), params)) {
                 Err(error) if matches!(Fault::of(&error), Some(Fault::Broken(_))) => Err(error),

@@ -84,7 +84,7 @@ impl RunContext {
         Ok(Self {
             run,
             start,
-            sets: Sets::new(dir.data(), run, data.manifest().clone()),
+            sets: Sets::new(dir.data(), run, data.manifest().clone(), config.mix()),
             layout: Layout::trained(&model, &training),
             agreed: agreed_layout(&model, &training),
             codec: codec(&model, &training)?,

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
+use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{DataSet, Mix};
 use coordinatorless::net::Net;
 use coordinatorless::types::{Hash, PeerId, RunId};
@@ -26,10 +27,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use self::description::Description;
-use super::text::{Sources, Text};
+use super::text::{SETS, Sources, Text};
 
-/// The folder within `data` that holds the further sets.
-pub const SETS: &str = "sets";
 /// The age at which a fetched set is deleted if the run does not have it. Its amendment has expired by then.
 const UNUSED: Duration = Duration::from_secs(30 * 86_400);
 
@@ -53,6 +52,8 @@ pub struct Sets {
     /// The first set's manifest. All sets have its tokenizer and sequence length.
     first: Manifest,
     link: OnceLock<Link>,
+    /// The mix of the run's present settings.
+    mix: Mutex<Arc<Mix>>,
     open: Mutex<HashMap<Hash, Arc<Set>>>,
     running: Mutex<HashMap<Hash, Fetch>>,
 }
@@ -75,12 +76,13 @@ impl Link {
 }
 
 impl Sets {
-    pub fn new(data: PathBuf, run: RunId, first: Manifest) -> Arc<Self> {
+    pub fn new(data: PathBuf, run: RunId, first: Manifest, mix: Mix) -> Arc<Self> {
         Arc::new(Self {
             data,
             run,
             first,
             link: OnceLock::new(),
+            mix: Mutex::new(Arc::new(mix)),
             open: Mutex::default(),
             running: Mutex::default(),
         })
@@ -115,11 +117,7 @@ impl Sets {
         let (order, text) = (Order::new(seed, data.manifest()), Text::new(data));
         if let Some(link) = self.link.get() {
             let _runtime = link.runtime.enter();
-            let mut sources = link.sources.clone();
-            for url in &mut sources.mirrors {
-                *url = format!("{}/{SETS}/{root}", url.trim_end_matches('/'));
-            }
-            text.fetch_from(&link.net, sources, Some(root))?;
+            text.fetch_from(&link.net, link.sources.clone(), Some(root))?;
         }
         let set = Arc::new(Set { text, order });
         Ok(lock(&self.open).entry(root).or_insert(set).clone())
@@ -196,15 +194,16 @@ impl Sets {
     }
 
     /// Checks that this peer can train on a proposed set: fetches its description, and a block that is drawn at random.
-    /// Call this on a thread outside the runtime.
     ///
     /// # Errors
     /// Nobody has the set, or it does not fit the run.
-    pub fn try_out(self: &Arc<Self>, proposed: DataSet, deadline: Instant) -> Result<Arc<Set>> {
-        let set = self.get(proposed.manifest, deadline)?;
+    pub async fn try_out(self: &Arc<Self>, proposed: DataSet) -> Result<Arc<Set>> {
+        let link = self.link.get().context("this peer has no network")?;
+        let set = self.fetch(link, proposed.manifest).await.map_err(|why| anyhow!(why))?;
         let (found, claimed) = (set.text.manifest().train_sequences, proposed.sequences);
         ensure!(found == claimed, "it has {found} sequences, not {claimed}");
-        let tokens = set.text.train(rand::random_range(0..found), deadline)?;
+        let tokens = set.text.fetch_sequence(rand::random_range(0..found)).await;
+        let tokens = tokens.context("nobody has a part of this text")?;
         let known = self.first.vocab_size;
         let is_known = |token: &u32| ((token & !datasets::NO_LOSS) as usize) < known;
         ensure!(
@@ -214,10 +213,13 @@ impl Sets {
         Ok(set)
     }
 
-    /// Starts to fetch the sets of the run that are not open yet, and divides the room for fetched blocks among all sets.
-    pub fn follow(self: &Arc<Self>, mix: &Mix, first: &Text) {
-        let Some(link) = self.link.get() else { return };
-        self.delete_unused(mix);
+    /// Follows the `present` settings of a run that began with `first`: fetches the sets that are not open yet, uses the
+    /// present mirrors, and divides the room for fetched blocks among all sets. `main` is the first set.
+    pub fn follow(self: &Arc<Self>, first: &RunConfig, present: &RunConfig, main: &Text) -> Arc<Mix> {
+        let mix = Arc::new(present.mix());
+        *lock(&self.mix) = mix.clone();
+        let Some(link) = self.link.get() else { return mix };
+        self.delete_unused(&mix);
         let mut open = Vec::new();
         for (_, set) in mix.further_sets() {
             match self.opened(set.manifest) {
@@ -225,14 +227,23 @@ impl Sets {
                 None => drop(self.fetch(link, set.manifest)),
             }
         }
-        if open.is_empty() {
-            return;
+        let texts: Vec<&Text> = open.iter().map(|set| &set.text).chain([main]).collect();
+        let all = &link.sources.mirrors[..];
+        let own = all.strip_suffix(&first.data.mirrors[..]).unwrap_or(all);
+        let mirrors = [own, &present.data.mirrors].concat();
+        texts.iter().for_each(|text| text.use_mirrors(&mirrors));
+        if !open.is_empty() {
+            let sizes: Vec<u64> = texts.iter().map(|text| text.manifest().total_bytes()).collect();
+            for (text, room) in texts.iter().zip(divide(link.sources.cache, &sizes)) {
+                text.limit_cache(room);
+            }
         }
-        let texts: Vec<&Text> = open.iter().map(|set| &set.text).chain([first]).collect();
-        let sizes: Vec<u64> = texts.iter().map(|text| text.manifest().total_bytes()).collect();
-        for (text, room) in texts.iter().zip(divide(link.sources.cache, &sizes)) {
-            text.limit_cache(room);
-        }
+        mix
+    }
+
+    /// Returns the mix of the run's present settings.
+    pub fn mix(&self) -> Arc<Mix> {
+        lock(&self.mix).clone()
     }
 
     /// Deletes old fetched sets that the run does not have. Sets that were prepared here stay.

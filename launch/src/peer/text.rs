@@ -26,6 +26,8 @@ use tokio::time::timeout;
 
 use super::mirrors::Mirrors;
 
+/// The folder within `data` that holds the further sets.
+pub(crate) const SETS: &str = "sets";
 /// Number of peers that are asked first because they have the smallest [`distance`] to the block.
 const NEAREST: usize = 2;
 /// How many times all peers are asked for a block, and the pause in between. A peer that has just started may not know
@@ -90,7 +92,7 @@ impl Text {
 
     /// Fetches missing blocks from now on. `set` is the root of a further set, and `None` for the run's first one.
     pub(super) fn fetch_from(&self, net: &Net, sources: Sources, set: Option<Hash>) -> Result<()> {
-        let mirrors = Mirrors::new(&sources.mirrors)?;
+        let mirrors = Arc::new(Mirrors::new(&folders(&sources.mirrors, set))?);
         self.data.limit_cache(sources.cache, net.id().0);
         let peers = Peers {
             set,
@@ -99,7 +101,7 @@ impl Text {
             net: net.clone(),
             runtime: Handle::current(),
             others: sources.peers,
-            mirrors,
+            mirrors: Mutex::new((sources.mirrors, mirrors)),
             running: Mutex::default(),
             known: Mutex::default(),
             fetched: AtomicU64::new(0),
@@ -124,6 +126,28 @@ impl Text {
         if let Some(peers) = self.peers.get() {
             peers.known().givers.push(peer);
         }
+    }
+
+    /// Fetches from these mirrors from now on.
+    pub(super) fn use_mirrors(&self, urls: &[String]) {
+        let Some(peers) = self.peers.get().filter(|peers| peers.mirrors().0 != urls) else {
+            return;
+        };
+        let mirrors = Mirrors::new(&folders(urls, peers.set)).map(Arc::new);
+        let mut used = peers.mirrors();
+        urls.clone_into(&mut used.0);
+        match mirrors {
+            Ok(mirrors) => used.1 = mirrors,
+            Err(error) => tracing::warn!("the run's new mirrors are not used: {error:#}"),
+        }
+    }
+
+    /// Does the same as [`Text::train`] within the runtime, and waits until all peers were asked.
+    pub(super) async fn fetch_sequence(&self, sequence: u64) -> Result<Vec<u32>> {
+        if let (Err(error), Some(peers)) = (self.data.train(sequence), self.peers.get()) {
+            peers.fetch(error.block()).await.map_err(|why| anyhow!(why))?;
+        }
+        Ok(self.data.train(sequence)?)
     }
 
     /// Changes the most bytes of fetched blocks to keep on the disk.
@@ -215,6 +239,15 @@ impl Text {
     }
 }
 
+/// Returns the URLs of a set's folder on these mirrors.
+fn folders(mirrors: &[String], set: Option<Hash>) -> Vec<String> {
+    let folder = |url: &String| match set {
+        None => url.clone(),
+        Some(root) => format!("{}/{SETS}/{root}", url.trim_end_matches('/')),
+    };
+    mirrors.iter().map(folder).collect()
+}
+
 fn held_block(data: &Dataset, block: u32) -> Option<Bytes> {
     data.hash(block)?;
     Some(Bytes::from(Arc::unwrap_or_clone(data.block(block).ok()?)))
@@ -232,7 +265,8 @@ struct Peers {
     data: Arc<Dataset>,
     net: Net,
     runtime: Handle,
-    mirrors: Mirrors,
+    /// The URLs of the mirrors, and the mirrors.
+    mirrors: Mutex<(Vec<String>, Arc<Mirrors>)>,
     /// See [`Sources::peers`].
     others: Option<Vec<PeerId>>,
     running: Mutex<HashMap<u32, Fetch>>,
@@ -285,7 +319,8 @@ impl Peers {
                 tokio::time::sleep(PAUSE).await;
             }
             let (place, hash) = (self.data.manifest().place(block), self.data.hash(block));
-            if let Some(bytes) = self.mirrors.fetch(&place, hash.unwrap_or_default()).await
+            let mirrors = self.mirrors().1.clone();
+            if let Some(bytes) = mirrors.fetch(&place, hash.unwrap_or_default()).await
                 && self.store(None, block, bytes).await
             {
                 return Ok(());
@@ -346,6 +381,10 @@ impl Peers {
         let hash = self.data.hash(block).unwrap_or_default();
         let all = self.others.clone().unwrap_or_else(|| self.net.members());
         order(self.net.id(), &hash, all, &self.net.reached(), &self.known())
+    }
+
+    fn mirrors(&self) -> MutexGuard<'_, (Vec<String>, Arc<Mirrors>)> {
+        self.mirrors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn running(&self) -> MutexGuard<'_, HashMap<u32, Fetch>> {

@@ -1,15 +1,35 @@
-//! Puts a further data set into a peer's folder `data`.
+//! The further data sets in a peer's directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use coordinatorless::config::mix::DataSet;
-use coordinatorless::types::Hash;
+use coordinatorless::chain::ChainState;
+use coordinatorless::config::RunConfig;
+use coordinatorless::config::mix::{DataSet, Mix};
+use coordinatorless::store::StoreError;
+use coordinatorless::types::{Hash, Round};
 use datasets::{Dataset, Manifest};
+use observer::commands::ledger::open_records;
 use observer::output::usage;
+use observer::peer_dir::PeerDir;
 
-use crate::peer::sets::{SETS, folder};
+use crate::peer::sets::folder;
+use crate::peer::text::SETS;
+
+/// Returns the mix after the last record of a peer. `first` are the settings of its `run.toml`.
+pub(super) fn present_mix(dir: &PeerDir, first: &RunConfig) -> Result<Mix> {
+    let stored = match first.has_amendments().then(|| open_records(dir.path())) {
+        None => None,
+        Some(Err(error)) if matches!(error.downcast_ref(), Some(StoreError::Missing { .. })) => None,
+        Some(records) => records?.store.state_at_or_below(Round(u64::MAX))?,
+    };
+    let Some((_, bytes)) = stored else {
+        return Ok(first.mix());
+    };
+    let chain = ChainState::from_bytes(&bytes).context("the peer's state cannot be read")?;
+    Ok(chain.settings(first).mix())
+}
 
 /// Lets `prepare` write the tokens of `sources` to a folder, and makes that folder a set within `data`.
 pub(super) fn install(

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use coordinatorless::config::mix::{MAIN, Mix};
+use coordinatorless::config::mix::MAIN;
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::model::Model;
 
@@ -18,11 +18,11 @@ const FEWER: u64 = 4;
 /// sequences that it was measured on. Leaves out a set whose text has not arrived.
 pub(super) fn evaluate(
     context: &RunContext,
-    mix: &Mix,
     model: &mut Model,
     params: &[f32],
     (first, count): (HeldOut, u64),
 ) -> Result<Vec<(String, HeldOut)>> {
+    let mix = context.sets().mix();
     let deadline = Instant::now() + PATIENCE;
     let (mut texts, mut found) = (Vec::new(), Vec::new());
     for (name, set) in mix.further_sets() {

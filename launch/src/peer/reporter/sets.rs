@@ -53,8 +53,8 @@ impl SetReport {
     pub fn update(&mut self, dir: &PeerDir, context: &RunContext, chain: &ChainState) {
         let agreed = &chain.agreed;
         if self.record.replace(agreed.record) != Some(agreed.record) {
-            let mix = context.config.mix();
-            context.sets().follow(&mix, &context.text);
+            let present = chain.settings(&context.config);
+            let mix = context.sets().follow(&context.config, &present, &context.text);
             self.write(dir, &mix, agreed, context.config.data.seq_len);
         }
     }
