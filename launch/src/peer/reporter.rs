@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
 use coordinatorless::net::{Net, stored_addresses};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::notice::{Missed, Notice};
 use coordinatorless::ticket::{PeerAddr, Ticket};
-use coordinatorless::types::{PeerId, RunId, SignedVerdict};
+use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
+use observer::amendments::AmendmentEvent;
 use observer::events::{Event, EventLog, MemberStatus, OwnStatus, Stage, Status, StatusFile, now};
 use observer::health::{Facts, Health, Reason, State, disk_health, explain_missed};
 use observer::news::event_line;
@@ -84,6 +86,8 @@ pub struct Reporter {
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
     reason: Option<Reason>,
+    /// The last amendment that `learning` and `run_pace` know.
+    amended: Hash,
     learning: Learning,
     sets: SetReport,
     run_pace: Pace,
@@ -115,6 +119,7 @@ impl Reporter {
             has_decided: false,
             missed: 0,
             reason: None,
+            amended: Hash::default(),
             learning: Learning::open(&context, &dir),
             sets: SetReport::open(&dir),
             run_pace: Pace::new(&context.config.timing, Instant::now()),
@@ -150,7 +155,7 @@ impl Reporter {
     pub async fn run(
         mut self,
         mut notices: mpsc::Receiver<Notice>,
-        mut evals: mpsc::Receiver<Evaluation>,
+        (mut evals, mut amendments): (mpsc::Receiver<Evaluation>, mpsc::Receiver<AmendmentEvent>),
         mut status: watch::Receiver<Option<NodeStatus>>,
         stage: watch::Receiver<Option<Stage>>,
     ) -> EventLog {
@@ -176,6 +181,7 @@ impl Reporter {
                         self.write(Event::Sample { round, prompt, text });
                     }
                 }
+                Some(event) = amendments.recv() => self.amendment(&event),
                 Ok(()) = status.changed() => {
                     let node = status.borrow_and_update().clone();
                     if let Some(node) = node && written.elapsed() >= Duration::from_millis(400) {
@@ -221,7 +227,7 @@ impl Reporter {
     fn evaluated(&mut self, round: u64, of_main: f64, sets: &[(String, HeldOut)]) {
         for (name, found) in sets {
             let event = SetEval::new(round, name, found.loss, found.bits_per_byte);
-            if let Err(error) = self.log.write_set_eval(&event) {
+            if let Err(error) = self.log.write_other(&event) {
                 tracing::error!("{error:#}");
             }
         }
@@ -229,6 +235,24 @@ impl Reporter {
         if let Some((stage, mean)) = self.sets.evaluated(losses.collect(), of_main) {
             self.learning.enter_stage(stage);
             self.learning.evaluated(round, mean, self.loss);
+        }
+    }
+
+    fn amendment(&mut self, event: &AmendmentEvent) {
+        self.progress.note(&event.in_words(self.dir.path(), now()));
+        if let Err(error) = self.log.write_other(event) {
+            tracing::error!("{error:#}");
+        }
+    }
+
+    /// Lets health follow the settings of the round after `chain`.
+    fn follow_amendments(&mut self, chain: &ChainState) {
+        let last = chain.charter().last_id();
+        if std::mem::replace(&mut self.amended, last) != last
+            && let Ok(settings) = self.context.settings(chain.agreed.branch, chain.agreed.round.next())
+        {
+            self.run_pace.plan(&settings.config.timing);
+            self.learning.follow(&settings.training.schedule, &chain.charter());
         }
     }
 
@@ -379,6 +403,9 @@ impl Reporter {
         let company = &self.company | &others(&mut node.chain.active());
         let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
         self.run_pace.observe(signs, moment);
+        if let Some(health) = ending::of_removed(node, &self.me) {
+            return self.tell_of_ending(health);
+        }
         if let Some(health) = ending::health(node, &self.context.config, self.run_pace.lacks_votes(moment)) {
             return self.tell_of_ending(disk_health(&self.dir).unwrap_or(health));
         }
@@ -459,9 +486,12 @@ impl Reporter {
 
     fn audit(&mut self, signed: &SignedVerdict) {
         let verdict = &signed.verdict;
+        let Ok(settings) = self.context.settings(verdict.slot.branch, verdict.slot.round) else {
+            return;
+        };
         let bounds = StepBounds {
-            training: &self.context.training,
-            trace_bound: self.context.config.verification.trace_bound,
+            training: &settings.training,
+            trace_bound: settings.config.verification.trace_bound,
         };
         let steps_agree = bounds.of_verdict(verdict);
         self.write(Event::Audit {
@@ -470,7 +500,7 @@ impl Reporter {
             member: verdict.member,
             verdict: verdict.finding.word().into(),
             rel_l2: verdict.distance_nanos as f64 / 1e9,
-            max_distance: self.context.config.verification.max_distance,
+            max_distance: settings.config.verification.max_distance,
             steps_agree,
         });
     }
@@ -494,6 +524,7 @@ impl Reporter {
         let ticket = self.ticket(node, &addr);
         self.sets.update(&self.dir, &self.context, &node.chain);
         self.learning.has_read(self.sets.sets());
+        self.follow_amendments(&node.chain);
         let health = self.judge_health(node);
         self.print_ticket_once(ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;

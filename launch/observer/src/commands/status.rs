@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use coordinatorless::types::PeerId;
 use serde::Serialize;
 
+use crate::amendments::Amendments;
 use crate::end::RunEnded;
-use crate::events::{MemberStatus, Status};
+use crate::events::{MemberStatus, Status, now};
 use crate::health::{State, disk_health};
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
@@ -37,8 +39,8 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     }
     // Checks the disk here, because a peer may be unable to write its status to a full disk.
     status.health = disk_health(&dir).or(status.health);
-    let ended = RunEnded::read(dir.path());
     let sets = sets::read(dir.path());
+    let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));
     if args.json {
         #[derive(Serialize)]
         struct Both {
@@ -48,12 +50,44 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             ended: Option<RunEnded>,
             #[serde(skip_serializing_if = "Vec::is_empty")]
             sets: Vec<SetStatus>,
+            amendments: Amendments,
         }
-        return print_json(&Both { status, ended, sets });
+        return print_json(&Both {
+            status,
+            ended,
+            sets,
+            amendments,
+        });
     }
     print_status(&status, live, ended.as_ref());
     sets.iter().for_each(|set| println!("set      {}", set.in_words()));
+    print_amendments(&amendments, &dir);
     Ok(())
+}
+
+/// The most amendments that `murmur status` lists of those that have passed.
+const PASSED_SHOWN: usize = 5;
+
+fn print_amendments(all: &Amendments, dir: &PeerDir) {
+    let ids = |ids: &[PeerId]| ids.iter().map(PeerId::short).collect::<Vec<_>>().join(", ");
+    if !all.stewards.is_empty() {
+        println!("stewards {}", ids(&all.stewards));
+    }
+    if !all.follows.is_empty() {
+        println!(
+            "follows  {}: this peer votes yes if most of them do, unless you object",
+            ids(&all.follows)
+        );
+    }
+    for passed in &all.passed[all.passed.len().saturating_sub(PASSED_SHOWN)..] {
+        let (id, words) = (passed.motion.id.short(), passed.motion.in_words());
+        println!("amended  {id} in round {}: {words}", passed.round);
+    }
+    for open in &all.open {
+        let (id, author) = (open.motion.id.short(), open.motion.author.short());
+        println!("open     {id} by {author}: {}", open.motion.in_words());
+        println!("         {}", open.standing(dir.path(), now()));
+    }
 }
 
 fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {
