@@ -90,6 +90,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "legacy",
             "health",
             "end",
+            "sets",
             "amendments",
             "outbox",
             "events",

@@ -10,6 +10,7 @@ mod end;
 mod former;
 mod inherited;
 mod model;
+mod sets;
 mod stewards;
 mod table;
 mod written;
@@ -40,6 +41,7 @@ pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
+pub use self::sets::{PlannedSet, PlannedSets};
 use self::stewards::Stewards;
 use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
 pub(crate) use self::written::typed_value;
@@ -79,6 +81,8 @@ pub struct RunPlan {
     /// The run that this one continues.
     predecessor: Option<Predecessor>,
     stewards: Stewards,
+    /// The table `[data]`.
+    further: PlannedSets,
     /// The table `[economics]`: the assumptions with which `murmur new` checks that cheating does not pay. The
     /// configuration that peers share does not contain them.
     assumed: Assumptions,
@@ -207,10 +211,17 @@ impl RunPlan {
         let stewards = Stewards::take(&mut table)?;
         fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
+        let further = PlannedSets::take(&mut table, text, folder)?;
         let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
         let plan = Self::from_file(file, given.unwrap_or_default(), folder, inherited)?;
-        Ok(Self { end, stewards, ..plan })
+        further.draft(plan.draft()?)?;
+        Ok(Self {
+            end,
+            stewards,
+            further,
+            ..plan
+        })
     }
 
     /// Adds the stewards of `--steward` to those of the run file.
@@ -271,6 +282,7 @@ impl RunPlan {
             end: None,
             predecessor: inherited.map(|inherited| inherited.predecessor),
             stewards: Stewards::default(),
+            further: PlannedSets::default(),
             assumed: file.economics,
         };
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
@@ -288,6 +300,11 @@ impl RunPlan {
         // Checks that every setting is within its bounds.
         plan.draft()?;
         Ok(plan)
+    }
+
+    /// Returns the data sets besides the first one, and the stages.
+    pub fn further(&self) -> &PlannedSets {
+        &self.further
     }
 
     /// Returns the settings for preparing the text.
@@ -440,6 +457,7 @@ impl RunPlan {
             ("name", self.name == config.name),
             ("[model]", self.model == model),
             ("choice of stewards", self.stewards.fit(&config.training, founder)),
+            ("[data]", self.further.fits(config)),
             ("[training]", self.with_choices_of(&training) == training),
             (
                 "training.end_tokens",

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
+use coordinatorless::config::mix::DATA;
 use coordinatorless::config::steering::STEERING;
 use coordinatorless::config::{END_TOKENS, PREDECESSOR, RunConfig};
 use coordinatorless::released::fill_absent;
@@ -59,6 +60,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingCo
     let mut training = fill_absent("training", &config.training);
     training.remove(END_TOKENS);
     training.remove(STEERING);
+    training.remove(DATA);
     let sketched = training.remove(SKETCHED_STEPS);
     // An entry that cannot be read stays, and is refused as an unknown setting.
     training.retain(|key, _| key != PREDECESSOR || config.predecessor().is_none());

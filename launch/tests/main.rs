@@ -20,6 +20,7 @@ mod proofs;
 mod python;
 mod released;
 mod resume;
+mod sets;
 mod slow_exchange;
 mod slow_links;
 mod steering;

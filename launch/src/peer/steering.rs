@@ -2,6 +2,7 @@
 //! stewards once it is ready, and writes `amendments.json`.
 
 pub(crate) mod ready;
+mod text;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -192,9 +193,13 @@ impl Voter {
                 ..
             } = &self.setup;
             match ready::check(&context.config, chain, &open.amendment, store, dir) {
-                Ok(_) => {
+                Ok(amended) => {
+                    let (context, dir) = (context.clone(), dir.clone());
                     let (net, amendment) = (net.clone(), open.amendment.clone());
-                    check.running = Some(tokio::spawn(async move { ready::fetch(&net, &amendment).await }));
+                    check.running = Some(tokio::spawn(async move {
+                        text::fetch(&context, &dir, &amendment, &amended).await?;
+                        ready::fetch(&net, &amendment).await
+                    }));
                 }
                 Err(error) => check.refusal = Some((describe(&error), Instant::now())),
             }

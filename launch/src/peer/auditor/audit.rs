@@ -93,6 +93,8 @@ pub fn examined(
         ),
     };
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
+    let mix = settings.config.mix();
+    let text = context.batches(&mix);
     let audit = Audit {
         model,
         training: &settings.training,
@@ -100,7 +102,7 @@ pub fn examined(
         params: params()?,
         order,
         batches: &mut |step| {
-            let batch = context.batch(*indices.get(step as usize)?, Instant::now() + PATIENCE);
+            let batch = text.tokens(*indices.get(step as usize)?, Instant::now() + PATIENCE);
             // Without the batch, the replay fails, and the auditor accuses nobody.
             let log = |error: &anyhow::Error| tracing::warn!("{error:#}");
             batch.inspect_err(log).ok()

@@ -1,0 +1,157 @@
+//! The options of `murmur propose` that add a text and change the weights of a run's data sets.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use coordinatorless::chain::sets::{SET, STAGE};
+use coordinatorless::config::RunConfig;
+use coordinatorless::config::mix::{MAX_SETS, MAX_WEIGHT, Mix, NOW, Weights, check_name};
+use coordinatorless::notice::printable;
+use coordinatorless::types::BatchIndex;
+use datasets::PrepareOptions;
+use observer::output::{thousands, usage};
+use toml::Value;
+
+use crate::commands::data::prepare_set;
+use crate::commands::vote::{Signer, SignerArgs};
+use crate::peer::sets::folder;
+use crate::peer_files::vocabulary;
+
+#[derive(Debug, Args)]
+pub struct TextArgs {
+    /// Add a data set: a file, folder or URL, or a folder of `murmur data prepare`. Repeat it for several parts. This peer serves the text.
+    #[arg(long, value_name = "PATH", requires = "mix")]
+    add_text: Vec<PathBuf>,
+    /// Weights of the data sets, such as main=70,math=30. The run's first text is main, and a new name is that of --add-text.
+    #[arg(long, value_name = "NAME=WEIGHT,…")]
+    mix: Option<String>,
+    /// Use these weights from this batch on [default: as soon as the amendment passes].
+    #[arg(long, value_name = "N", requires = "mix")]
+    from_batch: Option<BatchIndex>,
+}
+
+/// The part of an amendment that changes the data.
+#[derive(Default)]
+pub struct TextChange {
+    /// Keys with their values in TOML.
+    pub set: Vec<(String, String)>,
+    /// Its consequences, for the user.
+    pub lines: Vec<String>,
+}
+
+impl TextArgs {
+    /// Prepares the new text in the peer's directory. That may take hours, so read the run's state afterwards.
+    ///
+    /// # Errors
+    /// The weights do not fit the run, or the text cannot be used (exit code 2).
+    pub fn prepare(&self, signer: &SignerArgs) -> Result<TextChange> {
+        let mut change = TextChange::default();
+        let Some(written) = &self.mix else {
+            return Ok(change);
+        };
+        let Signer {
+            dir,
+            first,
+            chain,
+            keys,
+            store,
+            ..
+        } = Signer::open(signer)?;
+        drop(store);
+        // The caller refuses this key.
+        if !chain.may_propose(&first, &keys.id()) {
+            return Ok(change);
+        }
+        let (mix, next) = (chain.settings(&first).mix(), chain.agreed.next_batch);
+        if let Some(from) = self.from_batch.filter(|from| *from < next) {
+            return Err(usage(format!(
+                "--from-batch {from}: at least {next}, because the batches before it are assigned"
+            )));
+        }
+        let from = self.from_batch.unwrap_or(next);
+        let wrong = |why| usage(format!("--mix {}: {why}", printable(written)));
+        let weights = weights(written).map_err(wrong)?;
+        if let Some(name) = new_name(&weights, &mix, from, !self.add_text.is_empty()).map_err(wrong)? {
+            let options = PrepareOptions {
+                tokenizer: vocabulary(&dir, &first)?,
+                seq_len: first.data.seq_len as usize,
+                ..PrepareOptions::default()
+            };
+            let set = prepare_set(&options, &self.add_text, &dir.data()).context("--add-text")?;
+            let value = Value::try_from(set)?.to_string();
+            change.set.push((format!("{SET}{name}"), value));
+            change.lines.push(format!(
+                "the set {name} has {} tokens in {}; keep this peer online, since the others fetch them from it",
+                thousands(set.sequences.saturating_mul(first.data.seq_len.into())),
+                folder(&dir.data(), set.manifest).display()
+            ));
+        }
+        let start = self.from_batch.map_or(NOW.to_owned(), |from| from.to_string());
+        let value = Value::try_from(&weights)?.to_string();
+        change.set.push((format!("{STAGE}{start}"), value));
+        let (old, new) = (shares(mix.stage(from).1), shares(&weights));
+        change.lines.push(format!("so the mix goes from {old} to {new}"));
+        change.lines.extend(next_stage(&first, &mix, from));
+        Ok(change)
+    }
+}
+
+/// Reads the value of `--mix`.
+fn weights(written: &str) -> Result<Weights, String> {
+    let mut weights = Weights::new();
+    for part in written.split(',').filter(|part| !part.trim().is_empty()) {
+        let (name, weight) = part.split_once('=').unwrap_or((part, ""));
+        let (name, weight) = (name.trim(), weight.trim().trim_end_matches('%').parse::<u32>());
+        let weight = weight
+            .ok()
+            .filter(|weight| *weight <= MAX_WEIGHT)
+            .ok_or_else(|| format!("expected names with whole numbers up to {MAX_WEIGHT}, such as main=70,math=30"))?;
+        check_name(name)?;
+        if weights.insert(name.to_owned(), weight).is_some() {
+            return Err(format!("it names {name} twice"));
+        }
+    }
+    match weights.values().any(|weight| *weight > 0) {
+        true => Ok(weights),
+        false => Err("one weight must be above 0".to_owned()),
+    }
+}
+
+/// Checks the names of a stage that begins at the batch `from`. Returns the name of the new text, if there is one.
+fn new_name<'a>(weights: &'a Weights, mix: &Mix, from: BatchIndex, adds_text: bool) -> Result<Option<&'a str>, String> {
+    let known = mix.sets().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
+    let new: Vec<&String> = weights.keys().filter(|name| mix.set(name).is_none()).collect();
+    if new.len() != usize::from(adds_text) {
+        return Err(match adds_text {
+            true => format!("the run has the sets {known}; give exactly one other name, for the new text"),
+            false => format!("the run has only the sets {known}; a new one needs --add-text"),
+        });
+    }
+    if mix.sets().count() + new.len() > MAX_SETS {
+        return Err(format!("a run has at most {MAX_SETS} sets"));
+    }
+    let mut used = mix.stage(from).1.iter().filter(|(_, weight)| **weight > 0);
+    match used.find(|(name, _)| !weights.contains_key(*name)) {
+        Some((name, _)) => Err(format!(
+            "it lacks the set {name}; to stop training on it, write {name}=0"
+        )),
+        None => Ok(new.first().map(|name| name.as_str())),
+    }
+}
+
+fn shares(weights: &Weights) -> String {
+    let total = f64::from(weights.values().sum::<u32>());
+    let share = |(name, weight): (&String, &u32)| format!("{name} {:.1}%", 100.0 * f64::from(*weight) / total);
+    weights.iter().map(share).collect::<Vec<_>>().join(", ")
+}
+
+/// Describes the planned stage that ends a stage from this batch.
+fn next_stage(config: &RunConfig, mix: &Mix, from: BatchIndex) -> Option<String> {
+    let (start, weights) = mix.stages().find(|(start, _)| *start > from)?;
+    Some(format!(
+        "the planned stage with {} still begins after {} tokens; to replace it, propose --mix with --from-batch {start}",
+        shares(weights),
+        thousands(start.saturating_mul(config.data.batch_tokens()))
+    ))
+}
