@@ -151,6 +151,28 @@ fn a_successor_with_a_longer_context_goes_on_where_its_predecessor_ended() {
     let diloco = changed("diloco", "training.algorithm=diloco");
     assert_eq!((diloco.outer_lr, diloco.outer_momentum, diloco.late), (0.7, 0.9, None));
 
+    // Stages count the predecessor's tokens, too. A batch has 64.
+    let stage = |(tokens, more)| {
+        format!(
+            "[[data.stages]]\nfrom_tokens = {tokens}\nmix = {{ main = {}, more = {more} }}\n",
+            100 - more
+        )
+    };
+    let stages = [(0, 10), (500, 20), (1152, 30)].map(stage).concat();
+    let sets = "[[data.sets]]\nname = \"more\"\ntext = \"more.txt\"\n";
+    fs::write(
+        home.join("more.txt"),
+        fs::read_to_string(home.join("text.txt")).unwrap().to_uppercase(),
+    )
+    .unwrap();
+    fs::write(home.join("empty.toml"), format!("{sets}{stages}")).unwrap();
+    changed("mixed", "name=mixed");
+    let stages = context(home, "mixed").config.training["data"]["stages"].clone();
+    assert_eq!(
+        ["0", "10"].map(|batch| stages[batch]["more"].as_integer()),
+        [Some(20), Some(30)]
+    );
+
     assert_false_claims_are_found(home, &second.config);
 }
 

@@ -84,13 +84,19 @@ impl PlannedSets {
             return Ok(config);
         }
         let (mut sets, mut stages) = (Table::new(), Table::new());
-        for stage in &self.stages {
+        // A successor begins in the stage that its predecessor's tokens have reached.
+        let (done, mut planned) = (config.inherited_tokens(), Vec::from_iter(&self.stages));
+        planned.sort_by_key(|stage| stage.from_tokens);
+        for stage in planned {
             let from = match (stage.from_tokens, stage.from_batch) {
-                (tokens, None) => tokens.unwrap_or(0).div_ceil(config.data.batch_tokens()),
+                (tokens, None) => tokens
+                    .unwrap_or(0)
+                    .saturating_sub(done)
+                    .div_ceil(config.data.batch_tokens()),
                 (None, Some(batch)) => batch,
                 _ => return Err(usage("[[data.stages]]: give from_tokens or from_batch, not both")),
             };
-            if stages.insert(from.to_string(), Value::try_from(&stage.mix)?).is_some() {
+            if stages.insert(from.to_string(), Value::try_from(&stage.mix)?).is_some() && (from > 0 || done == 0) {
                 return Err(usage(format!(
                     "[[data.stages]]: two stages start at batch {from}; give each its own from_tokens"
                 )));

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use coordinatorless::config::mix::DATA;
 use coordinatorless::config::{Predecessor, RunConfig};
 use coordinatorless::released::protocol_8;
 use coordinatorless::store::Store;
@@ -33,9 +34,6 @@ const KEPT_OF_PROTOCOL_8: [&str; 6] = [
     "batch_sequences",
     "max_inner_steps",
 ];
-
-/// The key in `[training]` of a run with several data sets.
-const DATA_SETS: &str = "data";
 
 /// The directory of a stopped run that can be continued.
 pub(super) struct Source {
@@ -94,7 +92,7 @@ fn inherit(dir: &PeerDir, settings: &RunConfig, predecessor: Predecessor) -> Res
         tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
         end_tokens: settings.end_tokens(),
         stored: Table::try_from(settings)?,
-        text: (!settings.training.contains_key(DATA_SETS)).then(|| dir.data()),
+        text: (!settings.training.contains_key(DATA)).then(|| dir.data()),
         mirrors: settings.data.mirrors.clone(),
     })
 }
@@ -191,7 +189,7 @@ impl Source {
             ));
         }
         if let Some(old) = &legacy.settings {
-            warn_of_losses(old, &draft);
+            warn_of_losses(old, &draft, plan);
         }
         Ok(())
     }
@@ -252,7 +250,7 @@ impl Source {
 }
 
 /// Warns of the settings that a successor does not inherit, and that its run file does not name either.
-fn warn_of_losses(old: &RunConfig, new: &RunConfig) {
+fn warn_of_losses(old: &RunConfig, new: &RunConfig, plan: &RunPlan) {
     let [before, now] = [old, new].map(RunConfig::steering);
     let losses = [
         (
@@ -268,8 +266,8 @@ fn warn_of_losses(old: &RunConfig, new: &RunConfig) {
             "has barred members, who are not barred from this run; an amendment can bar them again",
         ),
         (
-            old.training.contains_key(DATA_SETS) && !new.training.contains_key(DATA_SETS),
-            "had several data sets, and this run has only those that its run file names",
+            old.training.contains_key(DATA) && plan.further().sets().is_empty(),
+            "had several data sets, and this run has only its `text`; [[data.sets]] names more",
         ),
     ];
     for (_, loss) in losses.iter().filter(|(is_lost, _)| *is_lost) {
