@@ -99,6 +99,9 @@ pub enum Steer {
     /// Votes for or against an amendment. The peer must be running.
     #[command(after_help = "Example:\n  murmur vote 3fa9 no --dir ~/murmur")]
     Vote(vote::VoteArgs),
+    /// Prints a ticket with which guests can join a private run. The peer must be running.
+    #[command(after_help = "Example:\n  murmur invite --seats 3 --days 7 --dir ~/murmur")]
+    Invite(observer::commands::invite::InviteArgs),
 }
 
 /// Every command of the program.
@@ -118,6 +121,7 @@ impl AnyCommand {
             Self::Main(command) => run(command),
             Self::Steer(Steer::Propose(args)) => propose::run(&args),
             Self::Steer(Steer::Vote(args)) => vote::run(&args),
+            Self::Steer(Steer::Invite(args)) => observer::commands::invite::run(&args),
         }
     }
 }

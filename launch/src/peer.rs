@@ -11,6 +11,7 @@
 //!   auditor (and evaluations)  --evals-->   reporter: events.jsonl, status.json, a line a round
 //! ```
 
+pub(crate) mod admission;
 pub(crate) mod auditor;
 pub(crate) mod batches;
 pub(crate) mod capacity;
@@ -201,6 +202,13 @@ async fn take_part(start: Start) -> Result<()> {
     tokio::task::spawn_blocking(move || runtime.block_on(votes));
 
     // The node takes part in the run until the user, the last round or the run's end stops it.
+    let refusal = admission::leave_if_refused(
+        net.clone(),
+        config.clone(),
+        last_status.clone(),
+        commands_sender.clone(),
+    );
+    let refusal = tokio::spawn(refusal);
     let is_leaving = Arc::new(AtomicBool::new(false));
     let listening = tokio::spawn(leave_on_signal(commands_sender, is_leaving.clone()));
     let mut node = Node {
@@ -226,6 +234,7 @@ async fn take_part(start: Start) -> Result<()> {
 
     // The node has closed its channels, so the threads save the model and end, and the reporter ends too.
     listening.abort();
+    refusal.abort();
     let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
     let mut log = reporting.await.context("the reporter failed")?;
     let last = last_status.borrow().clone();
@@ -237,8 +246,10 @@ async fn take_part(start: Start) -> Result<()> {
     let trained = complete.and_then(|last| last.chain.idle_after(&config));
     let stays = |trained: Round| options.last_round.is_none_or(|last| last > trained.0);
     let is_stranded = trained.is_some_and(stays) && end.is_none() && !is_leaving.load(Ordering::Relaxed);
+    let refusal = refusal.await.ok().flatten().map_or(Ok(()), Err);
     let outcome = computed
         .and(outcome.map_err(Into::into))
+        .and(refusal)
         .and_then(|()| {
             last.as_ref()
                 .map_or(Ok(()), |last| must_know_protocol(&last.chain, &config))

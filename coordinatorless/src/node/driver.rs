@@ -19,6 +19,7 @@ use super::linger::Linger;
 use super::loans::Loans;
 use super::model_sync::{ModelSync, SyncOutcome};
 use super::openings::AccumulatorFile;
+use super::past::{answers, keeper};
 use super::refusals::Refusals;
 use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
@@ -219,7 +220,8 @@ impl Driver {
             sequence: next_sequence(&store)?,
             last_round: config.last_round,
             cache: None,
-        });
+        })
+        .with_pass(net.guest());
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
@@ -228,6 +230,9 @@ impl Driver {
             true => lost.await,
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }
+        answers::serve(&net, &store, &config.run);
+        let keeper = keeper::run(net.clone(), store.clone(), config.run.clone(), agreed.id());
+        tasks.spawn(keeper.map(|()| TaskOutcome::Nothing));
         let decided = watch::Sender::new(round);
         let reader = Reader::new(&agreed);
         let mut driver = Self {
@@ -626,6 +631,8 @@ impl Driver {
     /// Keeps links to the members that the protocol named last, and to peers that want to join.
     fn keep_connections(&mut self) {
         self.joiners.forget_silent(Instant::now());
+        let guests = self.state.chain().guest_list(&self.context.config.run);
+        self.context.net.set_access(guests.into());
         let members: Vec<PeerId> = self.state.chain().active().collect();
         let (neighbors, joiners) = (&self.context.members, self.joiners.ids());
         self.context.net.set_peers(&members, neighbors, &joiners);

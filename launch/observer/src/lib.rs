@@ -10,6 +10,7 @@
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
+//! - [`passes`]: its pass for a private run.
 //! - [`carried`]: the points that a successor run carries over.
 //! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
@@ -36,6 +37,7 @@ pub mod legacy;
 pub mod news;
 pub mod outbox;
 pub mod output;
+pub mod passes;
 pub mod peer_dir;
 pub mod plain;
 pub mod relay_limit;

@@ -14,7 +14,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
-use coordinatorless::net::Net;
+use coordinatorless::net::{Access, Net};
 use coordinatorless::node::join::{self, JoinError};
 use coordinatorless::store::{Store, StoreError};
 use coordinatorless::ticket::{Ticket, TicketError};
@@ -23,13 +23,14 @@ use coordinatorless::wire::Keys;
 use observer::end::RunEnded;
 use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
+use observer::passes::keep_pass;
 use observer::peer_dir::{Follow, PeerDir, PeerFile, free_disk, is_in_use, write_whole};
 
 use self::create::create_from;
 pub use self::create::{create, create_telling};
 use self::successor::Source;
 use crate::device::{devices, threads};
-use crate::peer::{self, RunOptions, Start, capacity, network, place};
+use crate::peer::{self, RunOptions, Start, admission, capacity, network, place};
 use crate::peer_files::{delete_damaged, delete_unfinished};
 use crate::run_file::{RunPlan, run_text};
 
@@ -40,6 +41,9 @@ pub struct NewArgs {
     /// Print the run file and stop. Change a copy of it to train on your own text.
     #[arg(long)]
     show: bool,
+    /// Admit only guests with a ticket from `murmur invite`, and show others nothing of the run.
+    #[arg(long)]
+    private: bool,
     /// Show why cheating does not pay: how soon a cheat is caught, and what it loses.
     #[arg(long)]
     show_economics: bool,
@@ -58,7 +62,7 @@ pub struct NewArgs {
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Ticket from `murmur new` or `murmur ticket`. A peer that has joined before needs none.
+    /// Ticket from `murmur new`, `murmur ticket` or `murmur invite`. A peer that has joined before needs none.
     ticket: Option<String>,
     /// Folder for this peer's files [default: a folder of the run in ~/.local/share/murmur/peers].
     #[arg(long, env = "MURMUR_DIR", value_name = "DIR")]
@@ -214,6 +218,10 @@ struct NetworkOptions {
     /// read it: the URL of the relay, or with `--relay none` the IP address.
     #[arg(long, env = "MURMUR_DHT", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
     dht: Option<bool>,
+    /// Keep all records of the run, and fetch those that are missing. Otherwise a peer joins from a recent state, and keeps a
+    /// week of records [default: true for a run's founder, false for a peer that joins].
+    #[arg(long, env = "MURMUR_ARCHIVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
+    archive: Option<bool>,
     /// Send at most this many bytes per second, such as 5M.
     #[arg(long, env = "MURMUR_MAX_UPLOAD", value_name = "BYTES")]
     max_upload: Option<Bytes>,
@@ -316,6 +324,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     }
     let (mut plan, source) = args.plan.load()?;
     plan.add_stewards(&args.stewards)?;
+    plan.is_private = args.private;
     let progress = Progress::new(false);
     if let Some((dir, config)) = existing(&plan, dir.as_deref())? {
         let me = dir.key()?.id();
@@ -335,7 +344,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
             dir.path().display()
         ));
         args.peer.remember_address(&dir)?;
-        return resume(dir, local, up_to(args.rounds));
+        return resume_as(dir, local, up_to(args.rounds), args.peer.network.archive);
     }
     let local = args.peer.over(PeerFile::default());
     check(&local)?;
@@ -354,7 +363,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
         dir.path().display()
     ));
     args.peer.remember_address(&dir)?;
-    resume(dir, local, up_to(args.rounds))
+    resume_as(dir, local, up_to(args.rounds), args.peer.network.archive)
 }
 
 /// Returns the directory and the run's configuration if the directory holds a run from this plan, or `None` if it holds no run.
@@ -401,8 +410,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             )));
         }
         let mut local = args.peer.over(dir.peer_file()?);
-        if args.ticket.is_some() {
-            local.ticket.clone_from(&args.ticket);
+        if let Some(text) = &args.ticket {
+            local.ticket = Some(keep_pass(&dir, text)?);
         }
         check(&local)?;
         if args.new_key {
@@ -413,7 +422,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
         };
-        return resume(dir, local, options);
+        return resume_as(dir, local, options, args.peer.network.archive);
     }
     let Some(ticket) = ticket else {
         return Err(usage(format!(
@@ -423,10 +432,11 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         )));
     };
     let mut local = args.peer.over(dir.peer_file()?);
-    local.ticket.clone_from(&args.ticket);
     check(&local)?;
+    local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
     args.peer.remember_address(&dir)?;
-    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket))
+    let archive = args.peer.network.archive;
+    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, archive))
 }
 
 /// Gives a peer's directory a new key. The former key stays in the directory, because the points that it has earned
@@ -598,9 +608,17 @@ fn open_store(dir: &PeerDir) -> Result<Store> {
 /// # Errors
 /// Another process uses the directory (exit code 2), or the peer fails.
 pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> {
+    resume_as(dir, local, options, None)
+}
+
+/// Does the same as [`resume`]. `archive` is the value of `--archive`, which the store remembers.
+fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, archive: Option<bool>) -> Result<()> {
     let agreed = dir.agreed_config()?;
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
+    if let Some(archive) = archive {
+        store.set_prunes(!archive)?;
+    }
     // No other process can write to this directory now, because the open store locks it.
     delete_unfinished(&dir);
     delete_damaged(&dir)?;
@@ -620,9 +638,21 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
             let chain = ChainState::from_bytes(&state).context("the state after the last record cannot be read")?;
             network::must_have_own_key(&dir, &keys, chain, &reachable, ticket.as_ref()).await?;
         }
-        let (net, events) = network::start(&dir, &keys, run_id, &reachable, ticket.as_ref()).await?;
-        if let Some(ticket) = ticket.filter(|_| options.has_new_ticket) {
-            follow_ticket(&net, &store, &dir, &ticket).await?;
+        let (net, events) = network::start(&dir, &store, &keys, run_id, &reachable, ticket.as_ref()).await?;
+        let ticket = ticket.filter(|_| options.has_new_ticket);
+        if !options.alone
+            && join::after_absence(&net, &store, &agreed, ticket.as_ref())
+                .await
+                .map_err(|error| admission::explain(&net, error.into()))?
+                .is_some()
+        {
+            Progress::new(false).line(&format!(
+                "The members have deleted the records that this peer missed, so it goes on from their state after round {}. It keeps its key and its points.",
+                store.base()?
+            ));
+        } else if let Some(ticket) = ticket {
+            let followed = follow_ticket(&net, &store, &dir, &ticket).await;
+            followed.map_err(|error| admission::explain(&net, error))?;
         }
         run(Start {
             dir,
@@ -656,8 +686,18 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
 }
 
 /// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer.
-async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, ticket: &Ticket) -> Result<()> {
+async fn join_first_time(
+    dir: PeerDir,
+    local: PeerFile,
+    options: RunOptions,
+    ticket: &Ticket,
+    archive: Option<bool>,
+) -> Result<()> {
     let (store, keys) = open(&dir)?;
+    // Records that are here already stay, unless the user says otherwise.
+    if archive.is_some() || store.tip()?.is_none() {
+        store.set_prunes(archive != Some(true))?;
+    }
     let progress = Progress::new(false);
     progress.head(&format!(
         "Joining run {} as peer {}. This peer's files are in {}.",
@@ -665,7 +705,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
         keys.id().short(),
         dir.path().display()
     ));
-    let (net, events) = network::start(&dir, &keys, ticket.run, &local, Some(ticket)).await?;
+    let (net, events) = network::start(&dir, &store, &keys, ticket.run, &local, Some(ticket)).await?;
     let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
         .await
         .and_then(|config| {
@@ -675,7 +715,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
         });
     if let Err(error) = prepared {
         net.shutdown().await;
-        return Err(error);
+        return Err(admission::explain(&net, error));
     }
     run(Start {
         dir,
@@ -718,15 +758,24 @@ async fn fetch_all(
     let reached = net.reached();
     peers.sort_by_key(|peer| !reached.contains(peer));
     let config = &agreed.settings;
+    // A former member of a private run may come without a pass.
+    if !config.steering().inviters.is_empty() {
+        net.set_access(Access::Closed);
+    }
     progress.line(&format!("The run is called {}.", config.name));
     capacity::must_fit_in_memory(config, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;
     network::fetch_carried(net, dir, config, &peers).await?;
     network::fetch_start(net, dir, config, &peers, progress).await?;
     let round = fetch_chain(net, store, config, ticket, &peers).await?;
+    let base = store.base()?;
+    let state = match base {
+        Round(0) => String::new(),
+        _ => format!(", and the state before them, after round {base}"),
+    };
     progress.line(&format!(
-        "Fetched and verified the records of {}.",
-        count(round.0, "round")
+        "Fetched and verified the records of {}{state}.",
+        count(round.0 - base.0, "round")
     ));
     Ok(agreed)
 }
