@@ -272,7 +272,8 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
     let home = ended_run();
     let home = home.path();
     let line = "new run.toml --continue first --set training.end_tokens=never --unsafe-economics --steward self";
-    let second = up(home, "second", &words(line));
+    // A paused peer saves its model with each record, and these come every `collect_secs`.
+    let second = up(home, "second", &words(&format!("{line} --set timing.train_secs=2")));
     wait(home, "second", &["round>=2"]);
     let sets = "--set training.optimizer.lr=0.0005 --set paused=true";
     succeeds(
@@ -285,7 +286,7 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
         version().unwrap()["model_root"].as_str() == start.as_str()
     });
     leave(home, "second", second);
-    let line = format!("train empty.toml --continue second --dir third --rounds 1 {CPU}");
+    let line = format!("train empty.toml --continue second --dir third --set timing.train_secs=100 --rounds 1 {CPU}");
     let output = murmur(home, &words(&line));
     assert!(
         output.status.success() && stderr(&output).contains("had stewards"),
