@@ -20,6 +20,7 @@ pub mod ledger;
 pub mod members;
 pub mod notes;
 pub mod rules;
+pub mod sets;
 pub mod signatures;
 pub mod speed_tests;
 pub mod statements;

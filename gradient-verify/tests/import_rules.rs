@@ -92,6 +92,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "legacy",
             "health",
             "end",
+            "sets",
             "amendments",
             "outbox",
             "events",

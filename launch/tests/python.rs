@@ -114,14 +114,18 @@ fn events(source: &str) -> Vec<Kind> {
     kinds
 }
 
-/// The event `run_ended`, which is a struct of its own.
 fn run_ended(source: &str) -> Kind {
-    let (head, body) = source.split_once("pub struct RunEnded {\n").unwrap();
+    struct_event(source, "RunEnded")
+}
+
+/// An event that is a struct of its own.
+fn struct_event(source: &str, name: &str) -> Kind {
+    let (head, body) = source.split_once(&format!("pub struct {name} {{\n")).unwrap();
     let meaning = head.lines().rev().find_map(|line| line.strip_prefix("/// ")).unwrap();
     let lines = body.lines().take_while(|line| *line != "}");
     let fields = lines.filter_map(|line| line.trim().strip_prefix("pub "));
     Kind {
-        name: "RunEnded".to_owned(),
+        name: name.to_owned(),
         meaning: meaning.to_owned(),
         fields: fields.map(|line| field(line, line.contains("Option<"))).collect(),
     }
@@ -155,6 +159,7 @@ fn the_package_knows_every_event() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let source = |name: &str| fs::read_to_string(folder.join("observer/src").join(name)).unwrap();
     let mut kinds = events(&source("events.rs"));
+    kinds.push(struct_event(&source("sets.rs"), "SetEval"));
     kinds.push(run_ended(&source("end.rs")));
     let wanted = python_types(&kinds);
     let file = folder.join("python/murmur/events.py");

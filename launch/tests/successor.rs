@@ -151,6 +151,28 @@ fn a_successor_with_a_longer_context_goes_on_where_its_predecessor_ended() {
     let diloco = changed("diloco", "training.algorithm=diloco");
     assert_eq!((diloco.outer_lr, diloco.outer_momentum, diloco.late), (0.7, 0.9, None));
 
+    // Stages count the predecessor's tokens, too. A batch has 64.
+    let stage = |(tokens, more)| {
+        format!(
+            "[[data.stages]]\nfrom_tokens = {tokens}\nmix = {{ main = {}, more = {more} }}\n",
+            100 - more
+        )
+    };
+    let stages = [(0, 10), (500, 20), (1152, 30)].map(stage).concat();
+    let sets = "[[data.sets]]\nname = \"more\"\ntext = \"more.txt\"\n";
+    fs::write(
+        home.join("more.txt"),
+        fs::read_to_string(home.join("text.txt")).unwrap().to_uppercase(),
+    )
+    .unwrap();
+    fs::write(home.join("empty.toml"), format!("{sets}{stages}")).unwrap();
+    changed("mixed", "name=mixed");
+    let stages = context(home, "mixed").config.training["data"]["stages"].clone();
+    assert_eq!(
+        ["0", "10"].map(|batch| stages[batch]["more"].as_integer()),
+        [Some(20), Some(30)]
+    );
+
     assert_false_claims_are_found(home, &second.config);
 }
 
@@ -250,7 +272,8 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
     let home = ended_run();
     let home = home.path();
     let line = "new run.toml --continue first --set training.end_tokens=never --unsafe-economics --steward self";
-    let second = up(home, "second", &words(line));
+    // A paused peer saves its model with each record, and these come every `collect_secs`.
+    let second = up(home, "second", &words(&format!("{line} --set timing.train_secs=2")));
     wait(home, "second", &["round>=2"]);
     let sets = "--set training.optimizer.lr=0.0005 --set paused=true";
     succeeds(
@@ -263,7 +286,7 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
         version().unwrap()["model_root"].as_str() == start.as_str()
     });
     leave(home, "second", second);
-    let line = format!("train empty.toml --continue second --dir third --rounds 1 {CPU}");
+    let line = format!("train empty.toml --continue second --dir third --set timing.train_secs=100 --rounds 1 {CPU}");
     let output = murmur(home, &words(&line));
     assert!(
         output.status.success() && stderr(&output).contains("had stewards"),

@@ -15,6 +15,7 @@
 //! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
+//! - [`sets`]: the data sets of its run.
 //! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
@@ -40,4 +41,5 @@ pub mod passes;
 pub mod peer_dir;
 pub mod plain;
 pub mod relay_limit;
+pub mod sets;
 pub mod typed;

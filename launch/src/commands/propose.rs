@@ -1,5 +1,6 @@
 //! `murmur propose`: writes an amendment, shows what it would change, and gives it to the running peer.
 
+mod text;
 mod values;
 
 use std::io::{BufRead, IsTerminal};
@@ -13,6 +14,7 @@ use observer::amendments::{Amendments, Motion};
 use observer::output::usage;
 use trainer::optimizer::learning_rate;
 
+use self::text::TextArgs;
 use super::vote::{Signer, SignerArgs};
 use crate::peer::steering::ready;
 use crate::trainer_config::trainer_of;
@@ -25,6 +27,8 @@ pub struct ProposeArgs {
     /// Go back to the model after this round, which must have a snapshot. All points stay.
     #[arg(long, value_name = "ROUND")]
     restore: Option<u64>,
+    #[command(flatten)]
+    text: TextArgs,
     /// Let the amendment pass in this round at the earliest [default: the next].
     #[arg(long, value_name = "ROUND")]
     earliest: Option<u64>,
@@ -39,6 +43,7 @@ pub struct ProposeArgs {
 }
 
 pub fn run(args: &ProposeArgs) -> Result<()> {
+    let text = args.text.prepare(&args.signer)?;
     let signer = Signer::open(&args.signer)?;
     let Signer { first, chain, dir, .. } = &signer;
     let author = signer.keys.id();
@@ -51,7 +56,8 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let present = chain.settings(first);
     let members: Vec<PeerId> = chain.ledger.members().map(|account| account.id).collect();
     let mut amendment = Amendment::new(chain, first, author, args.reason.trim().to_owned());
-    let set = values::read(&args.sets, &present, &members)?;
+    let mut set = values::read(&args.sets, &present, &members)?;
+    set.extend(text.set);
     amendment.set = set.into_iter().collect();
     amendment.restore = args
         .restore
@@ -79,6 +85,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
         &present,
     );
     let mut lines = motion.effects();
+    lines.extend(text.lines);
     lines.extend(consequences(&signer, &amendment, &present, &amended)?);
     lines.extend(replaced.map(|open| format!("it replaces your amendment {}", open.motion.id.short())));
     eprintln!("Amendment {} to the run {}:", id.short(), first.name);

@@ -303,7 +303,9 @@ impl Trainer {
             .take(settings.training.max_inner_steps as usize)
             .collect();
         let expected = expected_next(&task.batches, &mut self.last_start);
-        context.fetch_ahead(batches.iter().copied().chain(expected));
+        let mix = settings.config.mix();
+        let text = context.batches(&mix);
+        text.fetch_ahead(batches.iter().copied().chain(expected));
         let mut lacking = None;
         let timing = &settings.config.timing;
         let spare = Duration::try_from_secs_f64(timing.collect_secs - timing.train_secs).unwrap_or_default() / 2;
@@ -313,7 +315,7 @@ impl Trainer {
             state: &state,
             tokens_seen: task.tokens_seen,
             batches: &mut |step| {
-                let batch = context.batch(*batches.get(step as usize)?, deadline);
+                let batch = text.tokens(*batches.get(step as usize)?, deadline);
                 batch.map_err(|error| lacking = Some(error)).ok()
             },
             keep_going: &mut |_| {

@@ -14,6 +14,7 @@ use crate::events::{MemberStatus, Status, now};
 use crate::health::{State, disk_health};
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::sets::{self, SetStatus};
 
 /// How often `murmur wait` reads the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -38,6 +39,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     }
     // Checks the disk here, because a peer may be unable to write its status to a full disk.
     status.health = disk_health(&dir).or(status.health);
+    let sets = sets::read(dir.path());
     let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));
     if args.json {
         #[derive(Serialize)]
@@ -46,15 +48,19 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             status: Status,
             #[serde(skip_serializing_if = "Option::is_none")]
             ended: Option<RunEnded>,
+            #[serde(skip_serializing_if = "Vec::is_empty")]
+            sets: Vec<SetStatus>,
             amendments: Amendments,
         }
         return print_json(&Both {
             status,
             ended,
+            sets,
             amendments,
         });
     }
     print_status(&status, live, ended.as_ref());
+    sets.iter().for_each(|set| println!("set      {}", set.in_words()));
     print_amendments(&amendments, &dir);
     Ok(())
 }

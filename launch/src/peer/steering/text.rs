@@ -1,0 +1,31 @@
+//! The check of the texts that an amendment adds, before this peer votes for it.
+
+use anyhow::{Context, Result};
+use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::chain::sets::SET;
+use coordinatorless::config::RunConfig;
+use observer::peer_dir::PeerDir;
+
+use crate::peer::capacity::{must_fit_on_disk, text_on_disk};
+use crate::peer::context::RunContext;
+
+/// Fetches the description and a block of each new set. `amended` are the settings that the amendment gives.
+///
+/// # Errors
+/// Nobody has a set, or it does not fit the run or this peer's disk.
+pub async fn fetch(context: &RunContext, dir: &PeerDir, amendment: &Amendment, amended: &RunConfig) -> Result<()> {
+    let mix = amended.mix();
+    let is_new = |name: &str| amendment.sets(&format!("{SET}{name}"));
+    let new: Vec<_> = mix.further_sets().filter(|(name, _)| is_new(name)).collect();
+    for (name, proposed) in new {
+        let set = context.sets().try_out(proposed).await;
+        let (set, local) = (set.with_context(|| format!("the set {name}"))?, dir.peer_file()?);
+        must_fit_on_disk(
+            amended,
+            text_on_disk(set.text.manifest(), dir, &local),
+            dir,
+            local.max_disk,
+        )?;
+    }
+    Ok(())
+}
