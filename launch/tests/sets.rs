@@ -88,7 +88,7 @@ fn a_text_joins_by_amendment_and_audits_match() {
         snapshot_rounds = 1024";
     run_file(home, "amended", rest);
     sums(home);
-    let a = up(home, "a", &["new", "run.toml"]);
+    let a = up(home, "a", &["new", "run.toml", "--unsafe-economics"]);
     wait(home, "a", &["round>=1"]);
     let ticket = |dir| {
         ask(home, &format!("status --dir {dir}"))["ticket"]

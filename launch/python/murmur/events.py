@@ -208,6 +208,17 @@ class Stopped(TypedDict):
     reason: str
 
 
+class SetEval(TypedDict):
+    """The loss on the held-out text of one set."""
+
+    t: float
+    ev: Literal["set_eval"]
+    round: int
+    set: str
+    val_loss: float
+    bits_per_byte: float
+
+
 class RunEnded(TypedDict):
     """The run has ended. The peer stops next."""
 
@@ -241,5 +252,6 @@ Event = Union[
     Sample,
     Warning,
     Stopped,
+    SetEval,
     RunEnded,
 ]
