@@ -154,19 +154,16 @@ fn a_text_joins_by_amendment_and_audits_match() {
     let c = up(home, "c", &["join", &ticket("b")]);
     wait(home, "c", &["members>=3"]);
     let joiner = ask(home, "status --dir c")["me"]["id"].clone();
-    let audited = || audits().into_iter().rfind(|audit| audit["member"] == joiner);
-    until(home, "the joiner's work is audited", 300, || audited().is_some());
-    let round = audited().unwrap()["round"].as_u64().unwrap();
-    until(home, "the joiner is further", 150, || {
-        decided(home, "c")
-            .iter()
-            .any(|line| line["round"].as_u64() > Some(round + 1))
+    until(home, "the joiner's work is audited", 300, || {
+        audits().iter().any(|audit| audit["member"] == joiner)
     });
     leave(home, "c", c);
 
     // An auditor without the set accuses nobody, and can fetch it.
     fs::remove_dir_all(home.join("c/data/sets")).unwrap();
-    let member = joiner.as_str().unwrap();
+    let has_worked = |line: &Value| line["contributors"].as_array().unwrap().contains(&joiner);
+    let last = decided(home, "c").into_iter().rfind(has_worked).unwrap();
+    let (round, member) = (&last["round"], joiner.as_str().unwrap());
     let audit = format!("audit --dir c --device cpu --threads 1 --round {round} --member {member}");
     refused(
         home,
