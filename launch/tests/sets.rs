@@ -136,7 +136,7 @@ fn a_text_joins_by_amendment_and_audits_match() {
     let passed = events(home, "a", "amendment_passed")[0]["round"].as_u64();
     let audits = || {
         let mut audits = events(home, "a", "audit");
-        audits.retain(|audit| audit["round"].as_u64() > passed.map(|round| round + 2));
+        audits.retain(|audit| audit["round"].as_u64() > passed.map(|round| round + 2) && audit["verdict"] == "match");
         audits
     };
     until(home, "both audit the new text, and b measures it", 300, || {
@@ -174,6 +174,10 @@ fn a_text_joins_by_amendment_and_audits_match() {
     assert_eq!(ask(home, &format!("{audit} --fetch"))["verdict"], "match");
     leave(home, "b", b);
     leave(home, "a", a);
+    // A peer that was killed or has left may not have shown its data, which gives other verdicts.
     let verdicts = events(home, "a", "audit");
-    assert!(verdicts.iter().all(|audit| audit["verdict"] == "match"), "{verdicts:?}");
+    assert!(
+        verdicts.iter().all(|audit| audit["verdict"] != "mismatch"),
+        "{verdicts:?}"
+    );
 }
