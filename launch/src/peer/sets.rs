@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{DataSet, Mix};
 use coordinatorless::net::Net;
 use coordinatorless::types::{Hash, PeerId, RunId};
@@ -213,10 +212,10 @@ impl Sets {
         Ok(set)
     }
 
-    /// Follows the `present` settings of a run that began with `first`: fetches the sets that are not open yet, uses the
-    /// present mirrors, and divides the room for fetched blocks among all sets. `main` is the first set.
-    pub fn follow(self: &Arc<Self>, first: &RunConfig, present: &RunConfig, main: &Text) -> Arc<Mix> {
-        let mix = Arc::new(present.mix());
+    /// Follows the mix of the run's present settings: fetches the sets that are not open yet, and divides the room for
+    /// fetched blocks among all sets. `main` is the first set.
+    pub fn follow(self: &Arc<Self>, mix: Mix, main: &Text) -> Arc<Mix> {
+        let mix = Arc::new(mix);
         *lock(&self.mix) = mix.clone();
         let Some(link) = self.link.get() else { return mix };
         self.delete_unused(&mix);
@@ -228,10 +227,6 @@ impl Sets {
             }
         }
         let texts: Vec<&Text> = open.iter().map(|set| &set.text).chain([main]).collect();
-        let all = &link.sources.mirrors[..];
-        let own = all.strip_suffix(&first.data.mirrors[..]).unwrap_or(all);
-        let mirrors = [own, &present.data.mirrors].concat();
-        texts.iter().for_each(|text| text.use_mirrors(&mirrors));
         if !open.is_empty() {
             let sizes: Vec<u64> = texts.iter().map(|text| text.manifest().total_bytes()).collect();
             for (text, room) in texts.iter().zip(divide(link.sources.cache, &sizes)) {

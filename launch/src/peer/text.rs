@@ -92,7 +92,7 @@ impl Text {
 
     /// Fetches missing blocks from now on. `set` is the root of a further set, and `None` for the run's first one.
     pub(super) fn fetch_from(&self, net: &Net, sources: Sources, set: Option<Hash>) -> Result<()> {
-        let mirrors = Arc::new(Mirrors::new(&folders(&sources.mirrors, set))?);
+        let mirrors = Mirrors::new(&folders(&sources.mirrors, set))?;
         self.data.limit_cache(sources.cache, net.id().0);
         let peers = Peers {
             set,
@@ -101,7 +101,7 @@ impl Text {
             net: net.clone(),
             runtime: Handle::current(),
             others: sources.peers,
-            mirrors: Mutex::new((sources.mirrors, mirrors)),
+            mirrors,
             running: Mutex::default(),
             known: Mutex::default(),
             fetched: AtomicU64::new(0),
@@ -125,20 +125,6 @@ impl Text {
     pub(super) fn ask_early(&self, peer: PeerId) {
         if let Some(peers) = self.peers.get() {
             peers.known().givers.push(peer);
-        }
-    }
-
-    /// Fetches from these mirrors from now on.
-    pub(super) fn use_mirrors(&self, urls: &[String]) {
-        let Some(peers) = self.peers.get().filter(|peers| peers.mirrors().0 != urls) else {
-            return;
-        };
-        let mirrors = Mirrors::new(&folders(urls, peers.set)).map(Arc::new);
-        let mut used = peers.mirrors();
-        urls.clone_into(&mut used.0);
-        match mirrors {
-            Ok(mirrors) => used.1 = mirrors,
-            Err(error) => tracing::warn!("the run's new mirrors are not used: {error:#}"),
         }
     }
 
@@ -265,8 +251,7 @@ struct Peers {
     data: Arc<Dataset>,
     net: Net,
     runtime: Handle,
-    /// The URLs of the mirrors, and the mirrors.
-    mirrors: Mutex<(Vec<String>, Arc<Mirrors>)>,
+    mirrors: Mirrors,
     /// See [`Sources::peers`].
     others: Option<Vec<PeerId>>,
     running: Mutex<HashMap<u32, Fetch>>,
@@ -319,8 +304,7 @@ impl Peers {
                 tokio::time::sleep(PAUSE).await;
             }
             let (place, hash) = (self.data.manifest().place(block), self.data.hash(block));
-            let mirrors = self.mirrors().1.clone();
-            if let Some(bytes) = mirrors.fetch(&place, hash.unwrap_or_default()).await
+            if let Some(bytes) = self.mirrors.fetch(&place, hash.unwrap_or_default()).await
                 && self.store(None, block, bytes).await
             {
                 return Ok(());
@@ -381,10 +365,6 @@ impl Peers {
         let hash = self.data.hash(block).unwrap_or_default();
         let all = self.others.clone().unwrap_or_else(|| self.net.members());
         order(self.net.id(), &hash, all, &self.net.reached(), &self.known())
-    }
-
-    fn mirrors(&self) -> MutexGuard<'_, (Vec<String>, Arc<Mirrors>)> {
-        self.mirrors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn running(&self) -> MutexGuard<'_, HashMap<u32, Fetch>> {
