@@ -99,6 +99,11 @@ impl Backlog {
             .is_ok()
     }
 
+    /// Returns whether no model is being evaluated or saved, and none waits.
+    pub fn is_empty(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
+
     fn leave(&self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

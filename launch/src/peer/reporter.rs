@@ -103,6 +103,7 @@ impl Reporter {
     ) -> Self {
         Self {
             run: context.run(),
+            val_loss: Status::read(dir.path()).and_then(|former| former.val_loss),
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
             has_relay: local.relay.as_deref() != Some("none"),
@@ -128,7 +129,6 @@ impl Reporter {
             traffic: (0, 0),
             reported_traffic: (0, 0),
             loss: None,
-            val_loss: None,
             last_round_at: Instant::now(),
             pace: VecDeque::new(),
             busy: VecDeque::new(),
@@ -139,7 +139,7 @@ impl Reporter {
         }
     }
 
-    /// Reports until the node, which runs the protocol, stops. Returns the event log, so that the caller can write its
+    /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its
     /// last line.
     pub async fn run(
         mut self,
@@ -158,18 +158,7 @@ impl Reporter {
                     }
                     None => break,
                 },
-                Some(Evaluation { round, found, sample }) = evals.recv() => {
-                    self.val_loss = Some(found.loss);
-                    self.learning.evaluated(round, found.loss, self.loss);
-                    self.write(Event::Eval {
-                        round,
-                        val_loss: found.loss,
-                        bits_per_byte: found.bits_per_byte,
-                    });
-                    if let Some((prompt, text)) = sample {
-                        self.write(Event::Sample { round, prompt, text });
-                    }
-                }
+                Some(evaluation) = evals.recv() => self.evaluated(evaluation),
                 Ok(()) = status.changed() => {
                     let node = status.borrow_and_update().clone();
                     if let Some(node) = node && written.elapsed() >= Duration::from_millis(400) {
@@ -188,12 +177,28 @@ impl Reporter {
                 }
             }
         }
+        while let Ok(evaluation) = evals.try_recv() {
+            self.evaluated(evaluation);
+        }
         let last = status.borrow().clone();
         if let Some(last) = last {
             self.status(&last, None).await;
         }
         self.progress.stage("");
         self.log
+    }
+
+    fn evaluated(&mut self, Evaluation { round, found, sample }: Evaluation) {
+        self.val_loss = Some(found.loss);
+        self.learning.evaluated(round, found.loss, self.loss);
+        self.write(Event::Eval {
+            round,
+            val_loss: found.loss,
+            bits_per_byte: found.bits_per_byte,
+        });
+        if let Some((prompt, text)) = sample {
+            self.write(Event::Sample { round, prompt, text });
+        }
     }
 
     /// Logs an event and prints it. The printed line says "this peer" instead of this peer's id, which the user may not

@@ -31,6 +31,9 @@ const NICE: i32 = 5;
 /// How long a peer that stops waits for its threads.
 const PATIENCE: Duration = Duration::from_millis(600);
 
+/// How long a peer that stops by itself waits for the evaluation of its last model.
+const EVALUATION_PATIENCE: Duration = Duration::from_secs(30);
+
 /// Connects the threads to the rest of the peer.
 pub struct Channels {
     /// Reads contributions from the blob store.
@@ -63,7 +66,7 @@ impl Drop for Alarm {
 }
 
 /// The running threads.
-pub struct Threads(Vec<JoinHandle<Result<()>>>);
+pub struct Threads(Vec<JoinHandle<Result<()>>>, Backlog);
 
 impl Threads {
     /// Starts the threads. They end when the returned channel, which takes the node's commands, is closed.
@@ -130,7 +133,7 @@ impl Threads {
             contributions: channels.contributions,
             keeping,
             last_round,
-            backlog,
+            backlog: backlog.clone(),
             done: channels.events.clone(),
             training: tasks_sender,
             auditor: audits_sender,
@@ -142,7 +145,17 @@ impl Threads {
             spawn("model", alarm(), move || model::work(model, &commands))?,
             spawn("auditor", alarm(), move || auditor::work(auditor, &audits))?,
         ];
-        Ok((Self(handles), commands_sender))
+        Ok((Self(handles, backlog), commands_sender))
+    }
+
+    /// Waits until the last model is evaluated and kept, but no longer than [`EVALUATION_PATIENCE`], and only until the
+    /// user wants to stop.
+    pub async fn finish_models(&self, is_leaving: impl Fn() -> bool) {
+        let deadline = Instant::now() + EVALUATION_PATIENCE;
+        let auditor_runs = || self.0.last().is_some_and(|auditor| !auditor.is_finished());
+        while !self.1.is_empty() && auditor_runs() && !is_leaving() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     /// Waits until all threads have ended, but no longer than [`PATIENCE`]: a training step may take minutes, and its
