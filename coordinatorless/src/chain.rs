@@ -35,4 +35,4 @@ pub use rules::RuleViolation;
 pub use state::{Agreed, ChainState, Contested, TrainingTask};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

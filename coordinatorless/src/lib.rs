@@ -6,7 +6,7 @@
 //! share), [`wire`] (signed messages), [`chain`] (the agreed state, and the rules for records), [`protocol`] (one peer,
 //! as a state machine without I/O), [`agreement`] (the BFT engine), [`economics`] (whether cheating pays), [`sim`] (the
 //! protocol under simulated faults). Then [`store`], [`net`] and [`node`] connect the state machine to disk and
-//! network. [`released`] reads what earlier releases stored.
+//! network. [`released`] reads what earlier releases stored, and [`names`] has the members' names.
 
 // Items whose names explain them need no comment.
 #![allow(missing_docs)]
@@ -17,6 +17,7 @@ pub mod config;
 pub mod economics;
 pub mod evm;
 pub(crate) mod fault_injection;
+pub mod names;
 pub mod net;
 pub mod node;
 pub mod notice;

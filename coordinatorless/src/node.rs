@@ -19,6 +19,7 @@
 //! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
 //! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
 //! - `joiners`: peers that want to join. `refusals`: counts of the messages that this peer refused.
+//! - `naming`: the members' names.
 //! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end.
 //! - [`key_use`]: checks before the start that no other process uses this peer's key.
 //! - [`join`]: fetches and checks the chain before a new peer starts (joining, rule R18 in the README).
@@ -34,6 +35,7 @@ pub mod key_use;
 mod linger;
 mod loans;
 mod model_sync;
+mod naming;
 mod old_snapshots;
 mod openings;
 mod providers;
@@ -53,6 +55,7 @@ pub use context::{NodeConfig, NodeError};
 pub use driver::{Command, Node, NodeStatus, run, run_steered, run_streaming};
 pub use fetch::{MAX_SHARD, transfer_timeout};
 pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, model_source, read_record};
+pub use naming::Naming;
 pub use old_snapshots::{max_old_snapshots, old_snapshots};
 pub use openings::read_sample;
 pub use snapshots::snapshots;

@@ -38,7 +38,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Command, Node, NodeConfig, Stop, TrainerHandle, run_streaming};
+use coordinatorless::node::{Command, Naming, Node, NodeConfig, Steering, Stop, TrainerHandle, run_steered};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
@@ -129,6 +129,8 @@ async fn take_part(start: Start) -> Result<()> {
         cache: local.data_cache(),
     };
     context.text.connect(&net, sources)?;
+    let steering = Steering::default();
+    steering.set_naming(Naming::open(dir.path().to_owned(), context.run(), &keys, dir.name()?));
     // The peer may change to a branch that has not ended.
     RunEnded::remove(dir.path())?;
     let mut log = EventLog::open(dir.path())?;
@@ -192,17 +194,22 @@ async fn take_part(start: Start) -> Result<()> {
             check_speed: speed_test::checker(&context),
         },
         commands,
-        notices: notices_sender,
+        notices: notices_sender.clone(),
         status: status_sender,
     };
     if let Some(change) = options.change {
         node = change(node)?;
     }
-    let outcome = run_streaming(node).await;
+    let outcome = run_steered(node, steering).await;
 
-    // The node has closed its channels, so the threads save the model and end, and the reporter ends too.
+    // The node has closed its channels, so the threads save the model and end.
+    if outcome.is_ok() {
+        computing.finish_models(|| is_leaving.load(Ordering::Relaxed)).await;
+    }
     listening.abort();
     let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
+    // The reporter has stayed, because the threads may have finished an evaluation meanwhile.
+    drop(notices_sender);
     let mut log = reporting.await.context("the reporter failed")?;
     let last = last_status.borrow().clone();
     let end = last

@@ -63,7 +63,16 @@ fn two_peers_hold_one_model_and_one_ledger_and_what_was_changed_is_found() {
         home,
         "a",
         &ports[0],
-        &["new", "run.toml", "--dir", "a", "--rounds", ROUNDS[0]],
+        &[
+            "new",
+            "run.toml",
+            "--dir",
+            "a",
+            "--rounds",
+            ROUNDS[0],
+            "--name",
+            "Zoë's attic",
+        ],
     );
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
@@ -72,7 +81,7 @@ fn two_peers_hold_one_model_and_one_ledger_and_what_was_changed_is_found() {
         home,
         "b",
         &ports[1],
-        &["join", ticket, "--dir", "b", "--rounds", ROUNDS[0]],
+        &["join", ticket, "--dir", "b", "--rounds", ROUNDS[0], "--name", "cellar"],
     );
     wait(home, "a", &["members>=2"]);
     wait(home, "b", &["members>=2", "tokens>=1"]);
@@ -87,11 +96,13 @@ fn two_peers_hold_one_model_and_one_ledger_and_what_was_changed_is_found() {
     ends_well(home, "b", second);
 
     both_trained(home);
+    both_show_the_names(home, ["Zoë's attic", "cellar"]);
     let roots = both_verify(home);
     points_are_told(home);
     a_changed_byte_is_named(home);
     another_run_is_refused(home, ticket);
     a_changed_snapshot_heals(home, &ports);
+    both_show_the_names(home, ["Zoë's attic", "語 lab"]);
     assert_ne!(both_verify(home), roots, "the second act brought new records");
 }
 
@@ -105,6 +116,32 @@ fn both_trained(home: &Path) {
         .filter(|line| line["contributors"].as_array().unwrap().len() == 2)
         .count();
     assert!(together >= 3, "only {together} rounds count both: {}", said(home, "b"));
+}
+
+/// Checks that each stopped peer shows both names, each after its member's id.
+fn both_show_the_names(home: &Path, names: [&str; 2]) {
+    for (peer, name) in ["a", "b"].into_iter().zip(names) {
+        let id = events(home, peer, "started")[0]["peer"].as_str().unwrap().to_owned();
+        for dir in ["a", "b"] {
+            assert_eq!(
+                json(&murmur(home, &["status", "--dir", dir, "--json"]))["names"][&id],
+                name
+            );
+            let ledger = json(&murmur(home, &["ledger", "show", "--dir", dir, "--json"]));
+            let members = ledger["members"].as_array().unwrap();
+            assert!(
+                members.iter().any(|one| one["id"] == id && one["name"] == name),
+                "{ledger}"
+            );
+            for command in [&["status"][..], &["ledger", "show"]] {
+                let text = String::from_utf8(murmur(home, &[command, &["--dir", dir]].concat()).stdout).unwrap();
+                assert!(text.contains(&format!("{} {name}", &id[..10])), "{text}");
+            }
+        }
+    }
+    for (name, words) in [("a\u{202e}b", "U+202E"), (&"a".repeat(33), "at most 32 characters")] {
+        refused(home, &["join", "--dir", "a", "--name", name], 2, &["--name", words]);
+    }
 }
 
 fn both_verify(home: &Path) -> Value {
@@ -223,7 +260,12 @@ fn a_changed_snapshot_heals(home: &Path, ports: &[String; 2]) {
     assert!(changed >= 2, "{changed} snapshots");
     refused(home, &["generate", "--dir", "b", "x"], 1, &["current.safetensors"]);
     let first = start(home, "a", &ports[0], &["join", "--dir", "a", "--rounds", ROUNDS[1]]);
-    let second = start(home, "b", &ports[1], &["join", "--dir", "b", "--rounds", ROUNDS[1]]);
+    let second = start(
+        home,
+        "b",
+        &ports[1],
+        &["join", "--dir", "b", "--rounds", ROUNDS[1], "--name", "語 lab"],
+    );
     ends_well(home, "a", first);
     ends_well(home, "b", second);
     assert!(

@@ -23,15 +23,15 @@ use crate::wire::{Body, Keys, Scheme};
 const SCHEME: Scheme = Scheme::Ed25519;
 
 /// A run of four equal members, at its genesis, with a root for the model that all of them hold.
-struct Run {
+pub(crate) struct Run {
     config: RunConfig,
-    keys: Vec<Keys>,
-    chain: ChainState,
+    pub keys: Vec<Keys>,
+    pub chain: ChainState,
     model_root: Hash,
 }
 
 impl Run {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let mut keys: Vec<Keys> = (1..=4).map(|n| Keys::new([n; 32], SCHEME)).collect();
         keys.sort_by_key(Keys::id);
         let genesis = keys.iter().map(founder).collect();

@@ -18,6 +18,7 @@ use super::joiners::Joiners;
 use super::linger::Linger;
 use super::loans::Loans;
 use super::model_sync::{ModelSync, SyncOutcome};
+use super::naming::Naming;
 use super::openings::AccumulatorFile;
 use super::refusals::Refusals;
 use super::restore::{agreed_config, has_moved, read_chain, restore_files};
@@ -133,6 +134,7 @@ struct Driver {
     /// The id of the last training task that the trainer was given, and the task's round.
     training: (u64, Round),
     joiners: Joiners,
+    naming: Naming,
     reader: Reader,
     /// Permits to ask strangers for records.
     asked_strangers: Arc<Semaphore>,
@@ -170,6 +172,7 @@ fn drive(node: Node, loans: Option<Loans>, steering: Steering) -> BoxFuture<'sta
         let result = driver.run().await;
         driver.trainer.stop.up_to(u64::MAX);
         driver.tasks.abort_all();
+        driver.naming.close().await;
         driver.context.net.shutdown().await;
         result
     }
@@ -235,6 +238,7 @@ impl Driver {
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),
             fetcher: Fetcher::new(trainer.check.clone()),
             fork_search: ForkSearch::default(),
+            naming: steering.take_naming(),
             sync: ModelSync::new(),
             storage,
             context: Context {
@@ -595,6 +599,9 @@ impl Driver {
                 return Ok(());
             }
         };
+        if self.naming.hear(self.state.chain(), &message) {
+            return Ok(());
+        }
         if let Body::Join(join) = &message.body
             && !self.state.is_annex(&message.body)
         {
@@ -798,6 +805,7 @@ impl Driver {
         // If the peer's directory was deleted, its key is lost. Further work would be paid to that lost key.
         self.context.store.must_be_there()?;
         self.keep_connections();
+        self.naming.tick(&self.context, &self.state, self.now());
         let me = self.state.chain().member(&self.context.keys.id());
         let is_banned = me.is_some_and(|me| me.status == MemberStatus::Banned);
         self.shutdown.check_ban(Instant::now(), is_banned)?;

@@ -3,6 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::naming::Naming;
 use crate::chain::ChainState;
 use crate::chain::charter::Charter;
 use crate::protocol::OpenAmendment;
@@ -54,6 +55,7 @@ struct Shared {
     submitted: Vec<Signed>,
     open: Vec<OpenAmendment>,
     models: HashSet<Hash>,
+    naming: Naming,
 }
 
 impl Steering {
@@ -81,6 +83,15 @@ impl Steering {
     /// Names the models that the node must not delete, because an amendment may restore them.
     pub fn keep_models(&self, roots: HashSet<Hash>) {
         lock(&self.shared).models = roots;
+    }
+
+    /// Gives a node that has not started yet this peer's name, and the names that the peer has heard.
+    pub fn set_naming(&self, naming: Naming) {
+        lock(&self.shared).naming = naming;
+    }
+
+    pub(super) fn take_naming(&self) -> Naming {
+        std::mem::take(&mut lock(&self.shared).naming)
     }
 
     pub(super) fn kept_models(&self) -> HashSet<Hash> {

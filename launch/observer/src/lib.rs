@@ -8,6 +8,7 @@
 //! - [`arguments`]: command lines as people type and paste them.
 //! - [`ethereum`]: calls of contracts, through a node of their chain.
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
+//! - [`names`]: members' names in tables.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
@@ -28,6 +29,7 @@ pub mod ethereum;
 pub mod events;
 pub mod folders;
 pub mod health;
+pub mod names;
 pub mod news;
 pub mod outbox;
 pub mod output;

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{AgreedConfig, ConfigError, PROTOCOL, RunConfig};
+use coordinatorless::names::Name;
 use coordinatorless::notice::printable;
 use coordinatorless::released::protocol_8;
 use coordinatorless::store::Store;
@@ -51,6 +52,9 @@ pub const UNFINISHED: &str = "murmur-new-unfinished";
 
 /// The key of [`PeerDir::public_address`] in `peer.toml`.
 const PUBLIC_ADDRESS: &str = "public_address";
+
+/// The key of [`PeerDir::name`] in `peer.toml`.
+const NAME: &str = "name";
 
 /// Default limit for the text that a peer has downloaded and keeps, in bytes.
 const DATA_CACHE: u64 = 10_000_000_000;
@@ -427,7 +431,7 @@ impl PeerDir {
         let (path, mut unknown) = (self.0.join("peer.toml"), Vec::new());
         let file = serde_ignored::deserialize(self.peer_table()?, |key| unknown.push(printable(&key.to_string())));
         let file = file.map_err(|error| usage(format!("{}: {}", path.display(), error.message())))?;
-        unknown.retain(|key| key != PUBLIC_ADDRESS);
+        unknown.retain(|key| key != PUBLIC_ADDRESS && key != NAME);
         if !unknown.is_empty() {
             WARNED.call_once(|| {
                 tracing::warn!(
@@ -460,6 +464,28 @@ impl PeerDir {
         let mut stored = self.peer_table()?;
         stored.remove(PUBLIC_ADDRESS);
         stored.extend(address.map(|address| (PUBLIC_ADDRESS.to_owned(), address.to_string().into())));
+        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
+    }
+
+    /// Reads `name` in `peer.toml`, which others see beside this peer's id. It is empty if the peer has none.
+    ///
+    /// # Errors
+    /// The file or the name cannot be read (exit code 2).
+    pub fn name(&self) -> Result<Name> {
+        let found = self.peer_table()?.remove(NAME).map(toml::Value::try_into);
+        let path = self.0.join("peer.toml");
+        found
+            .unwrap_or_else(|| Ok(Name::default()))
+            .map_err(|error| usage(format!("{}: {NAME}: {}", path.display(), error.message())))
+    }
+
+    /// Writes `name` in `peer.toml`.
+    ///
+    /// # Errors
+    /// The file cannot be read (exit code 2), or the disk fails.
+    pub fn write_name(&self, name: &Name) -> Result<()> {
+        let mut stored = self.peer_table()?;
+        stored.insert(NAME.to_owned(), name.as_str().into());
         write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
     }
 

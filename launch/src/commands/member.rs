@@ -13,6 +13,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
+use coordinatorless::names::Name;
 use coordinatorless::net::Net;
 use coordinatorless::node::join::{self, JoinError};
 use coordinatorless::store::{Store, StoreError};
@@ -174,6 +175,9 @@ struct MachineOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network options, remembered as well")]
 struct NetworkOptions {
+    /// Name that all members see beside this peer's id: up to 32 characters; "" removes it.
+    #[arg(long, env = "MURMUR_NAME", value_name = "NAME")]
+    name: Option<Name>,
     /// Address and port to listen on [default: any free port, on all networks].
     #[arg(long, env = "MURMUR_BIND", value_name = "ADDR:PORT")]
     bind: Option<SocketAddr>,
@@ -237,8 +241,12 @@ impl PeerOptions {
         file
     }
 
-    /// Stores `--public-address`, which is no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    /// Stores `--name` and `--public-address`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
     fn remember_address(&self, dir: &PeerDir) -> Result<()> {
+        if let Some(name) = self.network.name.as_ref().filter(|_| !is_in_use(dir.path())) {
+            dir.create()?;
+            dir.write_name(name)?;
+        }
         match self.network.public_address {
             Some(PublicAddress(address)) if !is_in_use(dir.path()) => {
                 dir.create()?;

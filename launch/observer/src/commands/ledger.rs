@@ -15,6 +15,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::{Account, Ledger, REQUIRED_PROOFS};
 use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use coordinatorless::config::{AgreedConfig, RunConfig};
+use coordinatorless::names::Names;
 use coordinatorless::notice::Notice;
 use coordinatorless::released::protocol_8::records::{Fault, verify as verify_protocol_8};
 use coordinatorless::store::{Store, StoreError};
@@ -25,6 +26,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use self::history::{Cause, History, Line, account_of};
+use crate::names::NameColumn;
 use crate::output::{count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
 
@@ -413,7 +415,13 @@ pub fn balances_json(dir: &PeerDir) -> Result<Value> {
         "vested": points(account.vested), "slashed": points(account.slashed), "unpaid": points(account.unpaid), "strikes": account.strikes,
         "audits": account.audits, "proofs": account.proofs, "paid": 0,
     }));
-    let members: Vec<Value> = members.collect();
+    let mut members: Vec<Value> = members.collect();
+    let names = Names::read(dir.path());
+    for member in &mut members {
+        if let Some(name) = member["id"].as_str().and_then(|id| names.get(&PeerId::from_hex(id)?)) {
+            member["name"] = json!(name);
+        }
+    }
     Ok(json!({"round": round, "issued": points(ledger.issued), "members": members}))
 }
 
@@ -426,13 +434,16 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
         "Points after round {round}; {} were issued in total.",
         thousands(ledger.issued)
     );
+    let names = Names::read(dir.path());
+    let names = NameColumn::new(&names, ledger.accounts.iter().map(|account| account.id));
     println!(
-        "  member            tokens  provisional       vested      slashed       unpaid  strikes  audited  confirmed  address"
+        "  member{}            tokens  provisional       vested      slashed       unpaid  strikes  audited  confirmed  address",
+        names.blank()
     );
     for account in &ledger.accounts {
         let line = format!(
             "  {}  {:>12}  {:>11}  {:>11}  {:>11}  {:>11}  {:>7}  {:>7}  {:>9}  {}",
-            account.id.short(),
+            account.id.short() + &names.cell(&account.id),
             thousands(account.tokens),
             thousands(account.provisional_points()),
             thousands(account.vested),
@@ -486,7 +497,8 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
             "round": round, "id": id, "address": account.address, "lines": lines, "points": points(balance), "final": points(vested),
         }));
     }
-    println!("Points of member {} after round {round}:", id.short());
+    let name = NameColumn::new(&Names::read(dir.path()), [id]).cell(&id);
+    println!("Points of member {}{name} after round {round}:", id.short());
     for line in &history.lines {
         println!("  {}: {line}", line.rounds());
     }

@@ -1,15 +1,19 @@
 //! `murmur status`, `ticket` and `wait`: they read the status file that a peer writes, so they need no connection to it.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use coordinatorless::names::{Name, Names};
+use coordinatorless::types::PeerId;
 use serde::Serialize;
 
 use crate::end::RunEnded;
 use crate::events::{MemberStatus, Status};
 use crate::health::{State, disk_health};
+use crate::names::NameColumn;
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
 
@@ -37,17 +41,26 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     // Checks the disk here, because a peer may be unable to write its status to a full disk.
     status.health = disk_health(&dir).or(status.health);
     let ended = RunEnded::read(dir.path());
+    let names = Names::read(dir.path());
     if args.json {
         #[derive(Serialize)]
         struct Both {
             #[serde(flatten)]
             status: Status,
+            #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+            names: BTreeMap<PeerId, Name>,
             #[serde(skip_serializing_if = "Option::is_none")]
             ended: Option<RunEnded>,
         }
-        return print_json(&Both { status, ended });
+        return print_json(&Both {
+            status,
+            names: names.all(),
+            ended,
+        });
     }
     print_status(&status, live, ended.as_ref());
+    let names = NameColumn::new(&names, status.members.iter().map(|member| member.id));
+    status.members.iter().for_each(|member| print_member(member, &names));
     Ok(())
 }
 
@@ -111,10 +124,9 @@ fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {
         }
     }
     println!("members");
-    status.members.iter().for_each(print_member);
 }
 
-fn print_member(member: &MemberStatus) {
+fn print_member(member: &MemberStatus, names: &NameColumn<'_>) {
     let last = member.last_round.map_or("never counted".to_owned(), |round| {
         format!("last counted in round {round}")
     });
@@ -123,7 +135,7 @@ fn print_member(member: &MemberStatus) {
         .map_or(String::new(), |gflops| format!("  at least {gflops:.1} GFLOP/s"));
     println!(
         "  {}  {:>5.1}% of the votes  {:>12} tokens  {:>10} points  {last}{speed}  {}",
-        member.id.short(),
+        member.id.short() + &names.cell(&member.id),
         100.0 * member.weight,
         thousands(member.tokens),
         thousands(member.points),

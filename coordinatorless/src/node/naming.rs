@@ -1,0 +1,257 @@
+//! Spreads this peer's name, and collects those of the other members ([`crate::names`]).
+//!
+//! A peer sends its name over the link to each member that appears, and gossips it every ten minutes. Both times it adds
+//! a few names of absent members, so that newcomers learn these too.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use rand::seq::SliceRandom;
+use tokio::task::JoinHandle;
+
+use super::context::Context;
+use crate::chain::ChainState;
+use crate::chain::annex::{self, Kind};
+use crate::names::{Name, Names, SignedName};
+use crate::protocol::State;
+use crate::types::{Hash, Micros, PeerId, Round, RunId, Signature};
+use crate::wire::{Body, Keys, Scheme, Signed};
+
+const REPEAT_EVERY: Duration = Duration::from_secs(600);
+/// The shortest time between two writes of the file, however often a member changes its name.
+const SAVE_EVERY: Duration = Duration::from_secs(2);
+/// Number of absent members whose names a peer sends with its own.
+const PASSED_ON: usize = 4;
+/// Most names that a peer keeps: twice the members of the largest run.
+const MOST_NAMES: usize = 2048;
+
+/// The part of a node that deals with names.
+#[derive(Debug, Default)]
+pub struct Naming {
+    /// The peer's directory. Without one, the names are not stored.
+    dir: Option<PathBuf>,
+    names: Names,
+    /// The round in which this peer has seen itself become a member. Peers at earlier rounds would ignore its name.
+    member_since: Option<Round>,
+    /// The members that have got this peer's name since they appeared.
+    greeted: BTreeSet<PeerId>,
+    announced_at: Option<Instant>,
+    is_unsaved: bool,
+    /// The last write of the file, and its start.
+    saving: Option<(JoinHandle<()>, Instant)>,
+}
+
+impl Naming {
+    /// Reads the names in a peer's directory, and signs the peer's own `name` if it is new.
+    pub fn open(dir: PathBuf, run: RunId, keys: &Keys, name: Name) -> Self {
+        let mut naming = Self {
+            names: Names::read(&dir),
+            dir: Some(dir),
+            ..Self::default()
+        };
+        let former = naming.names.0.get(&keys.id());
+        if former.map(|former| former.name.clone()).unwrap_or_default() != name {
+            // The clock orders the names if the file was lost, and the file if the clock was set back.
+            let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let next = former.map_or(0, |former| former.version.saturating_add(1));
+            let version = next.max(u64::try_from(wall.as_millis()).unwrap_or(0));
+            naming.keep(&keys.sign(&body(run, version, &name)), version, name);
+        }
+        naming
+    }
+
+    /// Takes note of a message with a valid signature, if it is the newest name of a present or former member. Returns
+    /// whether the message is about a name.
+    pub(super) fn hear(&mut self, chain: &ChainState, message: &Signed) -> bool {
+        let Body::Join(join) = &message.body else { return false };
+        if annex::kind(join) != Some(Kind::Name) {
+            return false;
+        }
+        let known = self.names.0.get(&message.signer).map(|known| known.version);
+        if standing(chain, &message.signer) > (false, 0)
+            && let Some((version, text)) = annex::open::<(u64, String)>(join, Kind::Name)
+            && Some(version) > known
+            && let Ok(name) = text.parse()
+            // This also refuses a name from another run.
+            && message.body == body(chain.agreed.run, version, &name)
+        {
+            self.keep(message, version, name);
+            if self.names.0.len() > MOST_NAMES
+                && let Some(least) = self.names.0.keys().copied().min_by_key(|id| standing(chain, id))
+            {
+                self.names.0.remove(&least);
+            }
+        }
+        true
+    }
+
+    fn keep(&mut self, message: &Signed, version: u64, name: Name) {
+        let half = |at: usize| Hash(std::array::from_fn(|i| message.signature.0[32 * at + i]));
+        let signed = SignedName {
+            name,
+            version,
+            signature: [half(0), half(1)],
+        };
+        self.names.0.insert(message.signer, signed);
+        self.is_unsaved = true;
+    }
+
+    /// Sends and saves the names if that is due.
+    pub(super) fn tick(&mut self, context: &Context, state: &State, now: Micros) {
+        self.save();
+        let (chain, me) = (state.chain(), context.keys.id());
+        if !chain.is_active(&me) {
+            (self.member_since, self.announced_at) = (None, None);
+            return self.greeted.clear();
+        }
+        if self.names.0.is_empty() {
+            return;
+        }
+        // A change of branch may lower the round.
+        let round = chain.agreed.round;
+        let since = *self
+            .member_since
+            .insert(self.member_since.map_or(round, |since| since.min(round)));
+        let alive: BTreeSet<PeerId> = state.alive(now).into_iter().collect();
+        self.greeted.retain(|id| alive.contains(id));
+        for (id, tip) in state.tips() {
+            if tip >= since
+                && id != me
+                && alive.contains(&id)
+                && context.members.contains(&id)
+                && self.greeted.insert(id)
+            {
+                for frame in self.frames(chain.agreed.run, me, &alive) {
+                    context.net.send(id, frame);
+                }
+            }
+        }
+        if !self.greeted.is_empty() && self.announced_at.is_none_or(|at| at.elapsed() >= REPEAT_EVERY) {
+            self.announced_at = Some(Instant::now());
+            for frame in self.frames(chain.agreed.run, me, &alive) {
+                context.net.announce(frame);
+            }
+        }
+    }
+
+    /// Returns the messages with this peer's name, and with those of some random absent members.
+    fn frames(&self, run: RunId, me: PeerId, alive: &BTreeSet<PeerId>) -> Vec<Bytes> {
+        let mut chosen: Vec<_> = self.names.0.iter().collect();
+        chosen.retain(|(id, _)| **id == me || !alive.contains(id));
+        chosen.shuffle(&mut rand::rng());
+        chosen.sort_by_key(|(id, _)| Reverse(**id == me));
+        let frame = |(id, one): (&PeerId, &SignedName)| {
+            let message = Signed {
+                signer: *id,
+                body: body(run, one.version, &one.name),
+                signature: Signature(std::array::from_fn(|i| one.signature[i / 32].0[i % 32])),
+            };
+            // The file may be damaged, and others count a wrong signature against the sender.
+            message.verify(Scheme::Ed25519).ok().map(|()| message.to_frame().into())
+        };
+        chosen.into_iter().take(1 + PASSED_ON).filter_map(frame).collect()
+    }
+
+    fn save(&mut self) {
+        let is_free = |(task, at): &(JoinHandle<()>, Instant)| task.is_finished() && at.elapsed() >= SAVE_EVERY;
+        if self.saving.as_ref().is_none_or(is_free) {
+            self.begin_save();
+        }
+    }
+
+    fn begin_save(&mut self) {
+        let Some(dir) = self.dir.clone().filter(|_| self.is_unsaved) else {
+            return;
+        };
+        let names = self.names.clone();
+        let task = tokio::task::spawn_blocking(move || {
+            if let Err(error) = names.write(&dir) {
+                tracing::warn!("cannot store the members' names in {}: {error}", dir.display());
+            }
+        });
+        (self.is_unsaved, self.saving) = (false, Some((task, Instant::now())));
+    }
+
+    /// Waits until all names are stored.
+    pub(super) async fn close(&mut self) {
+        self.end_save().await;
+        self.begin_save();
+        self.end_save().await;
+    }
+
+    async fn end_save(&mut self) {
+        if let Some((task, _)) = self.saving.take() {
+            let _ = task.await;
+        }
+    }
+}
+
+fn body(run: RunId, version: u64, name: &Name) -> Body {
+    Body::Join(annex::wrap(run, Kind::Name, &(version, name.to_string())))
+}
+
+/// Returns whether a peer is a member, and its counted tokens. A stranger has neither.
+fn standing(chain: &ChainState, id: &PeerId) -> (bool, u64) {
+    (
+        chain.is_active(id),
+        chain.ledger.get(id).map_or(0, |account| account.tokens),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chain::tests::Run;
+
+    fn signed(keys: &Keys, run: RunId, version: u64, text: &str) -> Signed {
+        keys.sign(&Body::Join(annex::wrap(run, Kind::Name, &(version, text.to_owned()))))
+    }
+
+    fn name_of(naming: &Naming, keys: &Keys) -> Option<String> {
+        naming.names.get(&keys.id()).map(Name::to_string)
+    }
+
+    #[test]
+    fn only_the_newest_valid_name_of_a_member_counts() {
+        let (Run { chain, keys, .. }, mut naming) = (Run::new(), Naming::default());
+        let (run, member, stranger) = (chain.agreed.run, &keys[0], &Keys::new([99; 32], Scheme::Ed25519));
+        for (keys, run, version, text, expected) in [
+            (stranger, run, 1, "attic", None),
+            (member, run, 5, "attic", Some("attic")),
+            (member, run, 4, "older", Some("attic")),
+            (member, RunId::default(), 6, "other run", Some("attic")),
+            (member, run, 6, "a\u{202e}b", Some("attic")),
+            (member, run, 6, &"a".repeat(33), Some("attic")),
+            (member, run, 6, "cellar", Some("cellar")),
+            (member, run, 7, "", None),
+            (member, run, 6, "cellar", None),
+        ] {
+            assert!(naming.hear(&chain, &signed(keys, run, version, text)));
+            assert_eq!(name_of(&naming, keys).as_deref(), expected, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restarted_peer_passes_on_its_new_name_and_those_of_absent_members() {
+        let (Run { chain, keys, .. }, dir) = (Run::new(), tempfile::tempdir().unwrap());
+        let run = chain.agreed.run;
+        let open = |name: &str| Naming::open(dir.path().to_owned(), run, &keys[0], name.parse().unwrap());
+        let mut newcomer = Naming::default();
+        let mut pass_on = |naming: &Naming| {
+            for frame in naming.frames(run, keys[0].id(), &[keys[0].id(), keys[2].id()].into()) {
+                newcomer.hear(&chain, &Signed::from_frame(&frame, Scheme::Ed25519).unwrap());
+            }
+        };
+        let mut first = open("attic");
+        pass_on(&first);
+        first.hear(&chain, &signed(&keys[1], run, 1, "absent"));
+        first.hear(&chain, &signed(&keys[2], run, 1, "present"));
+        first.close().await;
+        pass_on(&open("cellar"));
+        let heard = [0, 1, 2].map(|i| name_of(&newcomer, &keys[i]));
+        assert_eq!(heard, [Some("cellar".into()), Some("absent".into()), None]);
+    }
+}
