@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{Running, command, leave, murmur, start, tiny_run, up, wait};
+use crate::common::{Running, command, ends_within, events, json, leave, murmur, said, start, tiny_run, up, wait};
 use serde_json::{Value, json};
 
 /// Starts `murmur web` for a peer; returns it with its address.
@@ -114,6 +114,29 @@ fn a_run_is_served_live_and_read_only_and_to_no_foreign_page() {
         (&Value::from(false), &Value::Null)
     );
     assert_eq!(get(&address, "/ticket.svg", "a").0, 404);
+}
+
+#[test]
+fn a_stopped_peer_shows_its_last_held_out_loss_also_after_a_restart() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    // The peer evaluates every fifth round, so its second start measures nothing.
+    for args in [&["new", "run.toml", "--rounds", "10"][..], &["join", "--rounds", "12"]] {
+        let mut peer = up(home, "a", args);
+        assert_eq!(ends_within(&mut peer.0, 150), Some(0), "{}", said(home, "a"));
+        let last = events(home, "a", "eval").pop().unwrap();
+        let (_web, address) = serve(home, "a", &[]);
+        let live = send(&address, &format!("GET /live HTTP/1.1\r\nHost: {address}"), "");
+        let page = await_update(live, |update| update["status"].is_object());
+        assert_eq!(page["held_out"]["round"], 10, "{last}");
+        for loss in [&page["held_out"]["loss"], &page["status"]["val_loss"]] {
+            assert!(
+                (loss.as_f64().unwrap() - last["val_loss"].as_f64().unwrap()).abs() < 1e-9,
+                "{loss}"
+            );
+        }
+    }
 }
 
 /// A browser that is driven through `chromedriver`.
@@ -237,6 +260,38 @@ impl Drop for Browser {
     }
 }
 
+fn is_accessible(browser: &Browser, axe: &str) {
+    browser.run(&std::fs::read_to_string(axe).unwrap());
+    let check = "const done = arguments[0]; axe.run().then((found) => done(found.violations.map((one) => one.id + ': ' + one.nodes.map((node) => node.html).join(' '))));";
+    let found = browser.call("/execute/async", &json!({"script": check, "args": []}));
+    assert_eq!(found, json!([]));
+}
+
+/// Peer `b` proposes an end, and peer `a` votes with the command on its page.
+fn an_amendment_is_shown_until_it_passes(home: &Path, browser: &Browser, axe: &str) {
+    let reason = "<img src=x> enough";
+    let set = "end_tokens=9000000000";
+    let propose = [
+        "propose", "--dir", "b", "--set", set, "--reason", reason, "--yes", "--json",
+    ];
+    let id = json(&murmur(home, &propose))["id"].as_str().unwrap()[..10].to_owned();
+    let text = |selector: &str| format!("return (document.querySelector('{selector}')?.textContent ?? '')");
+    browser.until(&format!("{} === '{reason}'", text("#open .reason")));
+    browser.until(&format!(
+        "{} === 'end_tokens from none to 9000000000'",
+        text("#open li")
+    ));
+    browser.until(&format!("{} === 'murmur vote {id} yes'", text("#open .command")));
+    is_accessible(browser, axe);
+    assert!(murmur(home, &["vote", &id, "yes", "--dir", "a"]).status.success());
+    browser.until(&format!("{}.endsWith('{reason}')", text("#passed li")));
+    browser.until(&format!(
+        "{}.includes('of 9B tokens (0%). At this speed')",
+        text("#end")
+    ));
+    browser.until("return document.getElementById('amendments').hidden");
+}
+
 /// Also checks the page's accessibility. The environment variable `MURMUR_AXE` must name the file `axe.min.js` of
 /// axe-core.
 #[test]
@@ -255,7 +310,12 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
     );
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
-    let mut second = start(home, "b", "127.0.0.1:0", &["join", ticket.trim(), "--dir", "b"]);
+    let mut second = start(
+        home,
+        "b",
+        "127.0.0.1:0",
+        &["join", ticket.trim(), "--dir", "b", "--name", "<b>lab</b>"],
+    );
     let (_web, address) = serve(home, "a", &[]);
     browser.open(&address);
     browser.until("return document.querySelectorAll('#member-rows tr').length === 2");
@@ -266,6 +326,9 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
     ));
     browser.until("return document.getElementById('command').textContent.startsWith('murmur join murmur2')");
     browser.until("return document.getElementById('sample').querySelector('.given') !== null");
+
+    browser.until("return document.querySelector('#member-rows .name')?.textContent === '<b>lab</b>'");
+    an_amendment_is_shown_until_it_passes(home, &browser, &axe);
 
     second.0.kill().unwrap();
     browser.until("return document.querySelector('#member-rows .silent') !== null");
@@ -285,10 +348,7 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
         "No member matches."
     );
 
-    browser.run(&std::fs::read_to_string(axe).unwrap());
-    let check = "const done = arguments[0]; axe.run().then((found) => done(found.violations.map((one) => one.id + ': ' + one.nodes.map((node) => node.html).join(' '))));";
-    let found = browser.call("/execute/async", &json!({"script": check, "args": []}));
-    assert_eq!(found, json!([]));
+    is_accessible(&browser, &axe);
     drop(second);
     leave(home, "a", first);
     browser.until("return document.getElementById('health').dataset.state === 'stopped'");

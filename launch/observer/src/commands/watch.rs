@@ -21,6 +21,7 @@ use tokio::time::MissedTickBehavior;
 use self::peer_state::PeerState;
 use self::view::View;
 use super::status::{StatusArgs, status};
+use crate::amendments::{AmendmentEvent, Amendments, OpenAmendment};
 use crate::events::{Status, Tail, now};
 use crate::news::event_line;
 use crate::output::{Progress, complain, exit_without_reader, is_screen};
@@ -122,6 +123,8 @@ async fn print_lines(dir: &PeerDir) -> Result<()> {
     let earlier = new_lines();
     let first = earlier.len().saturating_sub(EARLIER);
     earlier[first..].iter().for_each(|line| println!("{line}"));
+    let mut known = Amendments::read(dir.path());
+    known.open.clear();
     loop {
         // The event log is read after this, so nothing that the peer wrote before it stopped is missing.
         let has_stopped = Status::read(dir.path()).is_some_and(|status| !status.is_live(dir)) && !is_in_use(dir.path());
@@ -132,7 +135,26 @@ async fn print_lines(dir: &PeerDir) -> Result<()> {
             };
             return status(&StatusArgs { dir, json: false });
         }
+        let present = Amendments::read(dir.path());
+        print_changes(dir, &known, &present);
+        known = present;
         exit_without_reader();
         tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Prints the amendments that have opened or passed since `before`, and those on which this peer's vote has changed.
+fn print_changes(dir: &PeerDir, before: &Amendments, after: &Amendments) {
+    let own = |one: &OpenAmendment| (one.motion.id, one.vote, one.votes_at.is_some());
+    for open in after
+        .open
+        .iter()
+        .filter(|open| !before.open.iter().any(|known| own(known) == own(open)))
+    {
+        println!("open amendment {}: {}", open.motion.id.short(), open.motion.in_words());
+        println!("      {}", open.standing(dir.path(), now()));
+    }
+    for passed in after.passed.iter().filter(|passed| !before.passed.contains(passed)) {
+        println!("{}", AmendmentEvent::Passed(passed.clone()).in_words(dir.path(), now()));
     }
 }

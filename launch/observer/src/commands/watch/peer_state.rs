@@ -1,9 +1,12 @@
 //! The data that `murmur watch` shows: a peer's state and the recent past of its run. The amount of data is limited, however long the run is.
 
 use std::collections::VecDeque;
+use std::path::PathBuf;
 
+use coordinatorless::names::Names;
 use coordinatorless::notice::printable;
 
+use crate::amendments::Amendments;
 use crate::events::{Event, Line, Status, Tail};
 use crate::health::disk_health;
 use crate::news::news;
@@ -21,6 +24,10 @@ pub struct PeerState {
     pub status: Option<Status>,
     /// Whether the peer is running.
     pub is_live: bool,
+    pub names: Names,
+    pub amendments: Amendments,
+    /// The peer's directory, for the commands that the screen suggests.
+    pub dir: PathBuf,
     /// (Round, loss in training in nats per token) of each round with counted work.
     pub training: Vec<(f64, f64)>,
     /// (Round, loss on held-out text in nats per token) of each evaluated round.
@@ -33,6 +40,8 @@ impl PeerState {
     /// Reads the peer's status, and what is new in its event log.
     pub fn update(&mut self, dir: &PeerDir, tail: &mut Tail) {
         tail.new_lines().into_iter().for_each(|line| self.add(line));
+        (self.names, self.amendments) = (Names::read(dir.path()), Amendments::read(dir.path()));
+        dir.path().clone_into(&mut self.dir);
         let status = Status::read(dir.path());
         let is_live = status.as_ref().is_some_and(|status| status.is_live(dir));
         self.set_status(status, is_live);

@@ -10,11 +10,15 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Axis, Block, Borders, Chart, Dataset, GraphType, Paragraph};
 
 use super::peer_state::PeerState;
+use crate::amendments::OpenAmendment;
 use crate::events::{MemberStatus, Status};
 use crate::health::State;
+use crate::names::{self, NameColumn};
 
 /// Number of members that the keys PageUp and PageDown scroll.
 const PAGE: usize = 10;
+/// A name fills at most one of this many parts of a line.
+const NAME_SHARE: usize = 4;
 
 #[derive(Debug)]
 pub struct View {
@@ -63,11 +67,12 @@ impl View {
         let left = usize::from(frame.area().height - top.height);
         let [curve, members, events] = heights(left, status.members.len());
         self.draw_curve(frame, take(curve), peer);
-        self.draw_members(frame, take(members), status);
+        self.draw_members(frame, take(members), peer, status);
         draw_events(frame, take(events), peer, now);
     }
 
-    /// Returns the lines about the peer itself: the run's name and what the peer does now, the most important numbers, and the peer's health.
+    /// Returns the lines about the peer itself: the run's name and what the peer does now, the most important numbers, the peer's health,
+    /// and open amendments.
     fn summary(&self, peer: &PeerState, now: f64, width: usize) -> Vec<Line<'static>> {
         let name = match &peer.status {
             Some(status) => status.name.clone(),
@@ -89,6 +94,10 @@ impl View {
             false => Style::new(),
         };
         lines.extend(wrap(&health, width).into_iter().map(|line| Line::styled(line, style)));
+        let amendments = open_amendments(peer, now)
+            .into_iter()
+            .flat_map(|text| wrap(&text, width));
+        lines.extend(amendments.map(|line| Line::styled(line, self.colour(Color::Yellow))));
         lines
     }
 
@@ -124,20 +133,28 @@ impl View {
         frame.render_widget(chart, area);
     }
 
-    fn draw_members(&mut self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
+    fn draw_members(&mut self, frame: &mut Frame<'_>, area: Rect, peer: &PeerState, status: &Status) {
         // Two lines are for the title and the names of the columns.
         let rows = usize::from(area.height).saturating_sub(2);
         self.scrolled = self.scrolled.min(status.members.len().saturating_sub(rows));
         let names = ["member", "state", "votes", "points", "FLOP/s", "tokens", "last round"];
-        let width = area.width.into();
-        let mut lines = vec![Line::styled(row(names.map(str::to_owned), width), Modifier::DIM)];
+        let width = usize::from(area.width);
+        let named =
+            NameColumn::new(&peer.names, status.members.iter().map(|member| member.id)).at_most(width / NAME_SHARE);
+        let mut lines = vec![Line::styled(
+            row(names.map(str::to_owned), &named.blank(), width),
+            Modifier::DIM,
+        )];
         for member in status.members.iter().skip(self.scrolled).take(rows) {
             let is_own = member.id == status.me.id;
             let style = match is_own {
                 true => Style::from(Modifier::BOLD),
                 false => Style::new(),
             };
-            lines.push(Line::styled(row(cells(member, is_own), width), style));
+            lines.push(Line::styled(
+                row(cells(member, is_own), &named.cell(&member.id), width),
+                style,
+            ));
         }
         let title = format!("Members ({})", status.members.len());
         let keys = match area.width {
@@ -192,6 +209,9 @@ fn activity(peer: &PeerState, now: f64) -> String {
     if !peer.is_live {
         return "stopped".to_owned();
     }
+    if peer.amendments.paused {
+        return "paused".to_owned();
+    }
     status.stage.map_or("running".to_owned(), |stage| stage.in_words(now))
 }
 
@@ -230,6 +250,27 @@ fn health(peer: &PeerState, now: f64) -> (String, bool) {
     }
 }
 
+/// Describes the open amendment on which this peer votes next, and counts the others. A stopped peer does not know them.
+fn open_amendments(peer: &PeerState, now: f64) -> Vec<String> {
+    /// Most characters of an amendment's effects and reason, which may fill a screen.
+    const LONGEST: usize = 150;
+    let open = &peer.amendments.open;
+    let urgency = |one: &&OpenAmendment| (one.vote.is_some(), one.votes_at.map_or(u64::MAX, |at| at as u64));
+    let Some(next) = open.iter().min_by_key(urgency).filter(|_| peer.is_live) else {
+        return Vec::new();
+    };
+    let mut words = next.motion.in_words();
+    if let Some((end, _)) = words.char_indices().nth(LONGEST) {
+        words.replace_range(end.., "…");
+    }
+    let others = (open.len() > 1).then(|| format!("`murmur status` lists all {} open amendments.", open.len()));
+    let first = format!("Open amendment {}: {words}", next.motion.id.short());
+    [first, next.standing(&peer.dir, now)]
+        .into_iter()
+        .chain(others)
+        .collect()
+}
+
 /// Returns what the table says about a member.
 fn cells(member: &MemberStatus, is_own: bool) -> [String; 7] {
     let you = if is_own { " you" } else { "" };
@@ -245,9 +286,9 @@ fn cells(member: &MemberStatus, is_own: bool) -> [String; 7] {
 }
 
 /// Returns a row of the members' table, with as many columns as fit.
-fn row([member, state, votes, points, speed, tokens, last_round]: [String; 7], width: usize) -> String {
+fn row([member, state, votes, points, speed, tokens, last_round]: [String; 7], name: &str, width: usize) -> String {
     let columns = [
-        format!("{member:<14}"),
+        format!("{member:<14}{name}"),
         format!("{state:<8}"),
         format!("{votes:>6}"),
         format!("{points:>6}"),
@@ -293,7 +334,7 @@ fn fitting(parts: &[String], width: usize) -> String {
     let mut line = String::new();
     for part in parts {
         let gap = if line.is_empty() { "" } else { "  " };
-        if line.len() + gap.len() + part.len() > width {
+        if names::cells(&line) + gap.len() + names::cells(part) > width {
             break;
         }
         line = line + gap + part;
@@ -462,6 +503,39 @@ mod tests {
             );
             shows(&screen, &["Events", "3 min    0202020202 became a member in round 4"]);
         }
+    }
+
+    #[test]
+    fn the_most_urgent_amendment_is_shown_as_text_with_the_command_to_object() {
+        let open = |id: u8, votes_at| {
+            let mut open = OpenAmendment::default();
+            (open.motion.id, open.votes_at) = (Hash([id; 32]), votes_at);
+            open.motion.reason = format!("a spike\u{1b}[2J{}", " and more".repeat(500));
+            open
+        };
+        let mut peer = peer();
+        (peer.amendments.open, peer.dir) = (vec![open(8, None), open(9, Some(NOW + 600.0))], "d".into());
+        let command = "To object: murmur vote 0909090909 no --dir d";
+        let texts = ["a spike\u{fffd}[2J", command, "all 2 open amendments", "Members (3)"];
+        shows(&screen(&peer, 140, 24), &texts);
+    }
+
+    #[test]
+    fn names_stand_beside_the_ids_and_keep_the_columns() {
+        let dir = tempfile::tempdir().unwrap();
+        let signature = [Hash::default(); 2];
+        let signed = |name: &str| serde_json::json!({"name": name, "version": 1, "signature": signature});
+        let id = |byte: u8| PeerId([byte; 32]).to_string();
+        let names = serde_json::json!({id(1): signed("Zoë"), id(2): signed(&"x".repeat(32))});
+        std::fs::write(dir.path().join("names.json"), names.to_string()).unwrap();
+        let mut peer = peer();
+        peer.names = coordinatorless::names::Names::read(dir.path());
+        let rows = [
+            "0101010101     Zoë              training",
+            "0202020202     xxxxxxxxxxxxxx…  silent",
+            "0303030303 you                  training",
+        ];
+        shows(&screen(&peer, 60, 24), &rows);
     }
 
     #[test]

@@ -1,13 +1,16 @@
 //! Collects what the page shows from the peer's event log and status file. The amount of data is limited, however long the run is and however many
 //! people watch.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coordinatorless::names::{Name, Names};
+use coordinatorless::types::PeerId;
 use serde::Serialize;
 use tokio::sync::broadcast;
 
+use crate::amendments::Amendments;
 use crate::events::{Event, Line, Status, Tail};
 use crate::health::disk_health;
 use crate::news::news;
@@ -30,7 +33,16 @@ pub struct Update {
     is_whole: bool,
     /// Whether the peer is running.
     is_live: bool,
+    /// Whether newcomers need an invitation.
+    is_private: bool,
     status: Option<Status>,
+    /// The members' names and the run's amendments. Each is absent if it has not changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    names: Option<BTreeMap<PeerId, Name>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    amendments: Option<Amendments>,
+    /// The last evaluation in the event log.
+    held_out: Option<Eval>,
     rounds: Vec<Point>,
     /// Number of rounds that one point should stand for (0 means 1). It doubles whenever points are merged.
     #[serde(skip)]
@@ -121,7 +133,9 @@ impl Update {
                 sent: bytes_sent,
                 held_out: None,
             }),
-            Event::Eval { round, val_loss, .. } => self.evals.push(Eval { round, loss: val_loss }),
+            Event::Eval { round, val_loss, .. } => {
+                self.evals.push(*self.held_out.insert(Eval { round, loss: val_loss }));
+            }
             Event::Sample { round, prompt, text } => self.samples.push_back(Sample { round, prompt, text }),
             _ => {}
         }
@@ -154,12 +168,26 @@ impl Update {
                 point.held_out = Some(eval.loss);
             }
         }
+        self.held_out = later.held_out.or(self.held_out);
+        self.names = later.names.clone().or(self.names.take());
+        self.amendments = later.amendments.clone().or(self.amendments.take());
         self.samples.extend(later.samples.iter().cloned());
         self.samples.drain(..self.samples.len().saturating_sub(MOST_SAMPLES));
         self.news.extend(later.news.iter().cloned());
         self.news.drain(..self.news.len().saturating_sub(MOST_NEWS));
         self.status.clone_from(&later.status);
-        self.is_live = later.is_live;
+        (self.is_live, self.is_private) = (later.is_live, later.is_private);
+    }
+
+    /// Adds the lines of the event log that follow the update `all`.
+    fn read(&mut self, all: &Self, lines: Vec<Line>) {
+        // The peer may log an evaluation before the evaluated round. It is repeated until the round has a point.
+        let last = all.rounds.last().map_or(0, |point| point.round);
+        let early = all.held_out.filter(|eval| eval.round > last);
+        lines.into_iter().for_each(|line| self.add(line));
+        if let Some(early) = early.filter(|_| !self.rounds.is_empty()) {
+            self.evals.insert(0, early);
+        }
     }
 
     fn json(&self) -> Arc<str> {
@@ -203,9 +231,27 @@ impl Feed {
     pub async fn follow(&self) {
         let mut tail = Tail::new(self.dir.path());
         let mut last = None;
+        let inviters = self
+            .dir
+            .run_config()
+            .ok()
+            .and_then(|first| first.value("training.steering.inviters"));
+        let inviters = inviters.map(|list| list.to_string());
         loop {
             let mut update = Update::default();
-            tail.new_lines().into_iter().for_each(|line| update.add(line));
+            let lines = tail.new_lines();
+            let (names, amendments) = (Names::read(self.dir.path()).all(), Amendments::read(self.dir.path()));
+            let mut changes = amendments.passed.iter().flat_map(|passed| &passed.motion.changes);
+            let inviters = changes
+                .rfind(|change| change.key == "inviters")
+                .map_or(&inviters, |change| &change.new);
+            update.is_private = inviters.as_ref().is_some_and(|list| list != "[]");
+            {
+                let all = self.all();
+                update.read(&all, lines);
+                update.names = Some(names).filter(|names| all.names.as_ref() != Some(names));
+                update.amendments = Some(amendments).filter(|found| all.amendments.as_ref() != Some(found));
+            }
             update.status = Status::read(self.dir.path());
             update.is_live = update.status.as_ref().is_some_and(|status| status.is_live(&self.dir));
             if let Some(status) = &mut update.status {
@@ -219,7 +265,8 @@ impl Feed {
             let state = (update.is_live, update.status.clone());
             let is_news = last.as_ref() != Some(&state) || !update.news.is_empty() || !update.rounds.is_empty();
             last = Some(state);
-            if is_news || !update.samples.is_empty() || !update.evals.is_empty() {
+            let has_files = update.names.is_some() || update.amendments.is_some();
+            if is_news || has_files || !update.samples.is_empty() || !update.evals.is_empty() {
                 let mut all = self.all();
                 all.extend(&update);
                 // Sends while `all` is locked, so that every new watcher gets this update exactly once. Sending fails if nobody watches.
@@ -288,6 +335,23 @@ mod tests {
             [None, None, Some(2.5), None]
         );
         assert_eq!(all.rounds[2].merged(all.rounds[3]).held_out, Some(2.5));
+    }
+
+    #[test]
+    fn an_evaluation_that_is_logged_before_its_round_is_not_lost() {
+        let mut all = rounds((1..=4).map(|i| round(i, 1, 1.0)));
+        let event = Event::Eval {
+            round: 5,
+            val_loss: 2.5,
+            bits_per_byte: 1.0,
+        };
+        let evaluated = (Update::default(), vec![Line { t: 0.0, event }]);
+        for (mut update, lines) in [evaluated, (rounds([round(5, 1, 1.0)]), Vec::new())] {
+            update.read(&all, lines);
+            all.extend(&update);
+            assert_eq!(all.held_out.map(|eval| (eval.round, eval.loss)), Some((5, 2.5)));
+        }
+        assert_eq!(all.rounds[4].held_out, Some(2.5));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 "use strict";
 
 const at = (id) => document.getElementById(id);
-const all = { rounds: [], samples: [], news: [], status: null, is_live: false };
+const all = { rounds: [], samples: [], news: [], status: null, is_live: false, names: {}, amendments: null, held_out: null };
 // With more points than this, the page asks for everything again. The server then sends fewer points.
 const MOST_POINTS = 4000;
 
@@ -13,7 +13,7 @@ const day = new Intl.DateTimeFormat([], { month: "short", day: "numeric", hour: 
 const nats = (loss) => (loss == null ? "–" : loss.toFixed(3));
 const bytes = (count) => `${short.format(count).replace("K", "k").replace("B", "G")}B`;
 const name = (id) => id.slice(0, 10);
-const when = (t) => (Date.now() / 1000 - t < 80000 ? clock : day).format(t * 1000);
+const when = (t) => (Math.abs(Date.now() / 1000 - t) < 80000 ? clock : day).format(t * 1000);
 
 // An element with text and children. Text is never read as HTML, since strangers write some of it.
 function make(tag, attributes, ...inside) {
@@ -22,6 +22,9 @@ function make(tag, attributes, ...inside) {
   made.append(...inside.filter((part) => part != null));
   return made;
 }
+
+// A member's id, with the name that it has given itself. `bdi` keeps a name from reordering the text around it.
+const who = (id) => [name(id), all.names[id] ? make("bdi", { class: "name" }, all.names[id]) : null];
 
 // ---- what the server sends
 
@@ -54,6 +57,9 @@ function take(update) {
   all.samples.push(...update.samples);
   all.news = [...all.news, ...update.news].slice(-100);
   all.status = update.status;
+  all.held_out = update.held_out ?? (update.is_whole ? null : all.held_out);
+  all.names = update.names ?? all.names;
+  all.amendments = update.amendments ?? (update.is_whole ? null : all.amendments);
   all.is_live = update.is_live;
   if (all.status) draw(update);
 }
@@ -75,9 +81,9 @@ function draw(update) {
   at("round").textContent = whole.format(status.round);
   at("loss").textContent = nats(status.loss);
   // Members take turns to evaluate, so this peer's last result may be many rounds old.
-  const evaluated = all.rounds.findLast((point) => point.held_out != null);
-  const age = evaluated ? ` in round ${whole.format(evaluated.round)}` : "";
-  at("held-out").textContent = status.val_loss == null ? "not evaluated yet" : `${nats(status.val_loss)} on held-out text${age}`;
+  const heldOut = all.held_out?.loss ?? status.val_loss;
+  const age = all.held_out ? ` in round ${whole.format(all.held_out.round)}` : "";
+  at("held-out").textContent = heldOut == null ? "not evaluated yet" : `${nats(heldOut)} on held-out text${age}`;
   at("tokens").textContent = short.format(status.tokens);
   at("speed").textContent = `${short.format(status.tokens_per_sec)} per second`;
   at("members").textContent = whole.format(status.members.length);
@@ -87,13 +93,14 @@ function draw(update) {
   at("updated").textContent = `Last change: ${when(status.updated)}.`;
   stage();
   members(status);
-  join(status.ticket);
+  at("private").hidden = !update.is_private;
+  join(update.is_private ? null : status.ticket);
   if (update.samples.length) samples();
   if (update.news.length) news();
-  if (update.rounds.length || update.evals.length) {
-    charts();
-    ledger();
-  }
+  steering();
+  if (update.names) list();
+  if (update.rounds.length || update.evals.length || update.amendments) charts();
+  if (update.rounds.length) ledger();
 }
 
 // Shows how far this peer's training in the current round is, by the clock of this computer.
@@ -117,7 +124,7 @@ function members(status) {
   const rows = status.members.toSorted((a, b) => b.points - a.points).map((member) => {
     const share = Math.round(1000 * member.weight) / 10;
     return make("tr", {},
-      make("td", { class: "id", title: member.id }, name(member.id), member.id === status.me.id ? make("b", {}, "this peer") : null),
+      make("td", { class: "id", title: member.id }, ...who(member.id), member.id === status.me.id ? make("b", {}, "this peer") : null),
       make("td", { class: member.state }, member.state),
       make("td", {}, make("meter", { value: member.weight, "aria-label": "Share of the votes" }), `${share}%`),
       make("td", { class: "n" }, whole.format(member.tokens)),
@@ -167,6 +174,123 @@ function news() {
   at("news").replaceChildren(...all.news.toReversed().map(line));
 }
 
+// ---- amendments
+
+const percent = (share) => `${Math.round(1000 * share) / 10}%`;
+const listed = (items) => items.flatMap((item, i) => (i ? [", ", ...item] : item));
+
+function duration(secs) {
+  if (secs < 90) return `${Math.ceil(secs)} s`;
+  if (secs < 5400) return `${Math.round(secs / 60)} min`;
+  return secs < 172800 ? `${Math.round(secs / 3600)} h` : `${whole.format(Math.round(secs / 86400))} days`;
+}
+
+// Replaces an element's children unless its text stays the same, so that a selection survives.
+function refresh(place, ...children) {
+  const made = make("div", {}, ...children);
+  if (made.textContent !== place.textContent) place.replaceChildren(...made.childNodes);
+}
+
+function steering() {
+  if (!all.amendments || !all.status) return;
+  course(all.amendments, all.status);
+  // A stopped peer does not know which amendments are still open.
+  const open = all.is_live ? all.amendments.open : [];
+  at("amendments").hidden = !open.length;
+  const place = at("open");
+  if (place.dataset.ids !== String(open.map((one) => one.id))) {
+    place.dataset.ids = open.map((one) => one.id);
+    place.replaceChildren(...open.map(() => make("article", {}, make("div", {}), make("p", {}), make("p", {}), make("div", { class: "command" }))));
+  }
+  open.forEach((one, i) => amendment(one).forEach((part, j) => refresh(place.children[i].children[j], ...part)));
+  at("passed").hidden = !all.amendments.passed.length;
+  refresh(at("passed"), ...all.amendments.passed.map((one) =>
+    make("li", { class: one.restore ? "rollback" : "" }, `Round ${whole.format(one.round)}: `, ...listed(effects(one)), ". ", make("bdi", { class: "reason" }, one.reason))));
+}
+setInterval(steering, 1000);
+
+// Shows how much of its training the model has had, when the run will end, and who its stewards are.
+function course({ end_tokens: end, discarded_tokens: discarded, paused, stewards, follows }, status) {
+  const tokens = Math.max(0, status.tokens - discarded), secs = (end - tokens) / status.tokens_per_sec;
+  let text = end ? `${short.format(tokens)} of ${short.format(end)} tokens (${Math.floor(100 * Math.min(1, tokens / end))}%).` : "This run has no end.";
+  if (discarded) text += ` Rollbacks have discarded ${short.format(discarded)} ${end ? "more" : "tokens"}.`;
+  if (end && tokens >= end) text += " Training is complete.";
+  else if (paused) text = `The members have paused the run. ${text}`;
+  else if (end && all.is_live && Number.isFinite(secs)) {
+    const date = secs < 300 * 86400 ? ` (${when(Date.now() / 1000 + secs)})` : "";
+    text += ` At this speed, training ends in ${duration(secs)}${date}.`;
+  }
+  at("course").hidden = !end && !paused && !stewards.length && !follows.length;
+  refresh(at("end"), text);
+  at("end").classList.toggle("paused", paused);
+  at("done").hidden = !end;
+  at("done").value = end ? Math.min(1, tokens / end) : 0;
+  const ids = (list) => listed(list.map((id) => [make("code", { title: id }, ...who(id))]));
+  const same = follows.length === stewards.length && follows.every((id) => stewards.includes(id));
+  const own = same ? ["their votes"] : follows.length ? ["the votes of ", ...ids(follows)] : ["nobody's votes"];
+  const named = stewards.length ? ["Stewards: ", ...ids(stewards), ". "] : [];
+  refresh(at("stewards"), ...named, ...(named.length || follows.length ? ["This peer follows ", ...own, "."] : []));
+}
+
+// Returns the parts of one phrase for each thing that an amendment does.
+function effects({ restore, changes }) {
+  const code = (text) => make("code", {}, make("bdi", {}, text ?? "none"));
+  const back = restore ? [[`back to the model after round ${whole.format(restore.round)}`]] : [];
+  return [...back, ...changes.map((one) => [code(one.key), " from ", code(one.old), " to ", code(one.new)])];
+}
+
+// Returns the four parts of an open amendment: its content, the votes, this peer's vote, and the command.
+function amendment(one) {
+  const left = one.votes_at - Date.now() / 1000;
+  let [own, word] = ["This peer has not voted. To agree, run this; to object, write no in place of yes:", "yes"];
+  if (one.vote != null) [own, word] = [`This peer has voted ${one.vote ? "yes" : "no"}.`, null];
+  else if (one.refusal != null) [own, word] = [`This peer cannot vote yes: ${one.refusal}. To object:`, "no"];
+  else if (one.votes_at != null) [own, word] = [`This peer votes yes ${left > 0 ? `in ${duration(left)}` : "as soon as it is ready"}. To object:`, "no"];
+  return [
+    [
+      make("h3", {}, make("code", { title: one.id }, name(one.id)), make("span", {}, " proposed by ", make("code", { title: one.author }, ...who(one.author)))),
+      make("ul", {}, ...effects(one).map((parts) => make("li", {}, ...parts))),
+      make("p", { class: "reason" }, make("bdi", {}, one.reason)),
+    ],
+    [
+      make("meter", { value: one.yes, "aria-label": "Share of the votes for the amendment" }),
+      `${percent(one.yes)} yes, ${percent(one.no)} no. It needs more than ${percent(one.needed)} by round ${whole.format(one.expires)}.`,
+    ],
+    [make("strong", {}, own)],
+    word ? [make("code", {}, `murmur vote ${name(one.id)} ${word}`)] : [],
+  ];
+}
+
+// Draws a numbered line into the loss chart for each amendment that has passed, and shades the rounds that a rollback
+// has discarded. `rounds` has the round of each point.
+function marks(chart, rounds) {
+  const { ctx, bbox } = chart, scale = uPlot.pxRatio;
+  const x = (round) => chart.valToPos(chart.data[0][Math.max(0, rounds.findLastIndex((one) => one <= round))], "x", true);
+  let free = 0;
+  ctx.save();
+  Object.assign(ctx, { font: `600 ${12 * scale}px system-ui`, textAlign: "left", textBaseline: "top", lineWidth: 1.5 * scale });
+  ctx.setLineDash([4 * scale, 4 * scale]);
+  all.amendments?.passed.forEach((one, i) => {
+    // The peer's log may begin after the amendment.
+    if (!(rounds[0] <= one.round)) return;
+    const place = x(one.round), ink = colour(one.restore ? "--bad" : "--wait");
+    if (one.restore) {
+      ctx.fillStyle = `${ink}1a`;
+      ctx.fillRect(x(one.restore.round), bbox.top, place - x(one.restore.round), bbox.height);
+    }
+    ctx.strokeStyle = ctx.fillStyle = ink;
+    ctx.beginPath();
+    ctx.moveTo(place, bbox.top);
+    ctx.lineTo(place, bbox.top + bbox.height);
+    ctx.stroke();
+    const label = one.restore ? `${i + 1} rollback` : String(i + 1), width = ctx.measureText(label).width;
+    const left = Math.max(free, Math.min(place - width / 2, ctx.canvas.width - width));
+    ctx.fillText(label, left, bbox.top - 15 * scale);
+    free = left + width + 6 * scale;
+  });
+  ctx.restore();
+}
+
 // ---- ledger
 
 let accounts = [];
@@ -182,10 +306,10 @@ async function ledger() {
 
 function list() {
   const words = at("search").value.trim().toLowerCase();
-  const shown = accounts.filter((one) => one.id.startsWith(words) || one.address.toLowerCase().includes(words));
+  const shown = accounts.filter((one) => one.id.startsWith(words) || [one.address, all.names[one.id] ?? ""].some((text) => text.toLowerCase().includes(words)));
   const number = (count) => make("td", { class: "n" }, whole.format(count));
   const rows = shown.map((one) =>
-    make("tr", {}, make("td", { class: "id", title: one.id }, name(one.id)), number(one.tokens), number(one.provisional), number(one.vested),
+    make("tr", {}, make("td", { class: "id", title: one.id }, ...who(one.id)), number(one.tokens), number(one.provisional), number(one.vested),
       number(one.slashed), number(one.audits), make("td", {}, one.address || "–")));
   at("ledger-rows").replaceChildren(...(rows.length ? rows : [make("tr", {}, make("td", { colspan: 7 }, "No member matches."))]));
 }
@@ -196,6 +320,7 @@ at("search").oninput = list;
 const colour = (variable) => getComputedStyle(document.documentElement).getPropertyValue(variable).trim();
 const drawn = {};
 let axis = "tokens";
+let drawnRounds = [];
 
 // The tokens of the run after each round. The peer's log may begin in the middle of the run, so this counts back from
 // the total.
@@ -214,6 +339,7 @@ function charts() {
   const only = (list) => list.filter((_, i) => counted[i]);
   const rounds = only(all.rounds), x = axis === "time" ? rounds.map((round) => round.t) : only(tokens());
   const time = axis === "time";
+  drawnRounds = rounds.map((round) => round.round);
   plot("loss-chart", time, [x, rounds.map((round) => round.loss), rounds.map((round) => round.held_out)], [["in training", "--accent", nats], ["on held-out text", "--second", nats]]);
   // A peer that catches up gets many rounds at once. They have no speed.
   const speed = rounds.map((round) => (round.secs > 0 ? round.tokens / round.secs : null));
@@ -233,6 +359,7 @@ function plot(id, time, data, series) {
   const show = series[0][2], tick = show === nats ? (loss) => String(+loss.toFixed(2)) : show;
   const options = {
     width: place.clientWidth, height: place.clientHeight - 28, cursor: { drag: { x: false, y: false } }, legend: { markers: { width: 0, fill: (_, i) => lines[i - 1]?.stroke } },
+    ...(id === "loss-chart" ? { padding: [18, null, null, null], hooks: { draw: [(chart) => marks(chart, drawnRounds)] } } : {}),
     scales: { x: { time }, y: show === nats ? {} : { range: (_, low, high) => [0, 1.1 * high || 1] } },
     axes: [
       { ...look, size: 28, space: 70, ...(time ? {} : { values: (_, ticks) => ticks.map((tick) => short.format(tick)) }) },
