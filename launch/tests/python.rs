@@ -1,8 +1,11 @@
-//! Checks that the Python package knows all events that a peer logs. With `MURMUR_RENEW_EVENTS=1`, this test writes the
+//! Checks that the Python package steers a run, and knows all events that a peer logs. With `MURMUR_RENEW_EVENTS=1`, a test writes the
 //! package's list of events again.
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
+
+use crate::common::{leave, said, stderr, tiny_run, up, wait};
 
 const HEAD: &str = r#""""What happened to a peer: the lines of `events.jsonl`. `ev` is the kind, by which type checkers know the other fields.
 
@@ -34,6 +37,7 @@ fn python_type(rust: &str) -> String {
         "f64" => "float",
         "bool" => "bool",
         "String" | "PeerId" | "Hash" => "str",
+        "SettingChange" | "RestoredModel" => rust,
         other => panic!("events have a new type of field, {other}; add it here"),
     };
     plain.to_owned()
@@ -127,8 +131,58 @@ fn run_ended(source: &str) -> Kind {
     }
 }
 
-fn python_types(kinds: &[Kind]) -> String {
-    let mut text = HEAD.to_owned();
+/// The fields of a struct in `amendments.rs`. An absent value is `None`.
+fn struct_fields(source: &str, name: &str) -> Vec<(String, String)> {
+    let (_, body) = source.split_once(&format!("pub struct {name} {{\n")).unwrap();
+    let lines = body.lines().take_while(|line| *line != "}");
+    let fields = |line: &str| match line {
+        "motion: Motion," => struct_fields(source, "Motion"),
+        _ => {
+            let (name, kind) = field(line, false);
+            vec![(name, kind + if line.contains("Option<") { " | None" } else { "" })]
+        }
+    };
+    let lines = lines.filter_map(|line| line.trim().strip_prefix("pub "));
+    lines.flat_map(fields).collect()
+}
+
+/// The types of the fields of amendments.
+fn amendment_parts(source: &str) -> String {
+    let class = |name: &str| {
+        let fields = struct_fields(source, name).into_iter();
+        let fields: String = fields.map(|(name, kind)| format!("    {name}: {kind}\n")).collect();
+        format!("\n\nclass {name}(TypedDict):\n{fields}")
+    };
+    class("SettingChange") + &class("RestoredModel")
+}
+
+/// The events `amendment_…`, which have an enum of their own.
+fn amendment_events(source: &str) -> Vec<Kind> {
+    let (_, body) = source.split_once("pub enum AmendmentEvent {\n").unwrap();
+    let (mut kinds, mut doc) = (Vec::new(), Vec::new());
+    for line in body.lines().take_while(|line| *line != "}").map(str::trim) {
+        let (name, fields) = if let Some(comment) = line.strip_prefix("/// ") {
+            doc.push(comment);
+            continue;
+        } else if line.starts_with("#[") {
+            continue;
+        } else if let Some((name, inner)) = line.split_once('(') {
+            (name, struct_fields(source, inner.trim_end_matches("),")))
+        } else {
+            let (name, fields) = line.split_once(" { ").unwrap();
+            let fields = fields.trim_end_matches(" },").split(", ");
+            (name, fields.map(|one| field(one, false)).collect())
+        };
+        let name = format!("Amendment{name}");
+        assert!(body.contains(&format!("rename = \"{}\"", snake_case(&name))), "{name}");
+        let meaning = std::mem::take(&mut doc).join(" ");
+        kinds.push(Kind { name, meaning, fields });
+    }
+    kinds
+}
+
+fn python_types(parts: &str, kinds: &[Kind]) -> String {
+    let mut text = HEAD.to_owned() + parts;
     for Kind { name, meaning, fields } in kinds {
         let own = [
             ("t".to_owned(), "float".to_owned()),
@@ -156,7 +210,9 @@ fn the_package_knows_every_event() {
     let source = |name: &str| fs::read_to_string(folder.join("observer/src").join(name)).unwrap();
     let mut kinds = events(&source("events.rs"));
     kinds.push(run_ended(&source("end.rs")));
-    let wanted = python_types(&kinds);
+    let amendments = source("amendments.rs");
+    kinds.extend(amendment_events(&amendments));
+    let wanted = python_types(&amendment_parts(&amendments), &kinds);
     let file = folder.join("python/murmur/events.py");
     if std::env::var_os("MURMUR_RENEW_EVENTS").is_some() {
         fs::write(&file, &wanted).unwrap();
@@ -166,4 +222,59 @@ fn the_package_knows_every_event() {
         found == wanted,
         "events have changed; run this test with MURMUR_RENEW_EVENTS=1\n{wanted}"
     );
+}
+
+const STEER: &str = r#"
+import time
+import murmur
+from murmur import events
+
+run = murmur.open("a")
+
+def logged(kind, id):
+    deadline = time.monotonic() + 150
+    while time.monotonic() < deadline:
+        for event in run.events(follow=False):
+            if event["ev"] == kind and event["id"] == id:
+                return event
+        time.sleep(0.2)
+    raise TimeoutError(kind)
+
+def refused(call, words):
+    try:
+        call()
+    except murmur.Failed as error:
+        assert error.code == 2 and words in str(error), error
+    else:
+        raise AssertionError(words)
+
+refused(lambda: run.propose(set={"model.dim": 64}, reason="wider"), "model.dim")
+id = run.propose(set={"training.optimizer.lr": 0.0005, "paused": True}, reason="-ü 'slower'")
+passed = logged("amendment_passed", id)
+assert passed.keys() == events.AmendmentPassed.__annotations__.keys(), passed
+assert passed["reason"] == "-ü 'slower'", passed
+assert {one["key"]: one["new"] for one in passed["changes"]} == {"training.optimizer.lr": "0.0005", "paused": "true"}, passed
+assert logged("amendment_voted", id)["yes"] is True
+while not run.amendments()["paused"]:
+    time.sleep(0.2)
+assert [one["id"] for one in run.amendments()["passed"]] == [id]
+refused(lambda: run.vote(id, yes=False), "has passed")
+"#;
+
+#[test]
+fn the_package_proposes_an_amendment_and_follows_it() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let peer = up(home, "a", &["new", "run.toml"]);
+    wait(home, "a", &["round>=1"]);
+    let output = Command::new("python3")
+        .args(["-B", "-c", STEER])
+        .current_dir(home)
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("python"))
+        .env("MURMUR_BINARY", env!("CARGO_BIN_EXE_murmur"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}{}", stderr(&output), said(home, "a"));
+    leave(home, "a", peer);
 }

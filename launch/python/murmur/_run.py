@@ -136,11 +136,39 @@ class Run:
             raise Failed(waiting.returncode, message)
         return self.status()
 
+    def propose(self, set: Mapping[str, Any] | None = None, restore: int | None = None, *, reason: str, **options: Any) -> str:
+        """Proposes an amendment without asking, and returns its id: `murmur propose`.
+
+        `set` has new settings, such as `{"training.optimizer.lr": 0.002}`. `restore` is the round whose model the run goes back
+        to. Raises `Failed` with the cause if the amendment is refused."""
+        words = _words({"set": set, "restore": restore, "reason": reason, **options})
+        return cast(str, json.loads(_call("propose", "--yes", "--json", "--dir", str(self.dir), *words))["id"])
+
+    def vote(self, id: str, yes: bool = True, **options: Any) -> None:
+        """Votes on an open amendment: `murmur vote`. The vote is final."""
+        # Otherwise the text "no" would count as yes.
+        if not isinstance(yes, bool):
+            raise TypeError(f"yes must be True or False, not {yes!r}")
+        _call("vote", "--json", "--dir", str(self.dir), *_words(options), "--", id, "yes" if yes else "no")
+
+    def amendments(self) -> dict[str, Any]:
+        """Returns the peer's `amendments.json`. Its lists `open` and `passed` are empty until the peer has started."""
+        try:
+            return cast("dict[str, Any]", json.loads((self.dir / "amendments.json").read_bytes()))
+        except FileNotFoundError:
+            if self._process is None and not self.dir.is_dir():
+                raise
+            return {"open": [], "passed": []}
+
     def stop(self, timeout: float = 60) -> None:
         """Leaves the run in good order, as Ctrl-C does."""
         if self._process is not None and self.is_running():
             self._process.send_signal(signal.SIGINT)
-            self._process.wait(timeout)
+            try:
+                self._process.wait(timeout)
+            except subprocess.TimeoutExpired:
+                # The peer's command line may contain the ticket of a private run.
+                raise subprocess.TimeoutExpired("murmur", timeout) from None
 
     def eval(self, **options: Any) -> dict[str, Any]:
         """Measures the last saved model on held-out text, and returns what `murmur eval --json` prints."""

@@ -11,6 +11,18 @@ if TYPE_CHECKING:
     from typing_extensions import NotRequired
 
 
+class SettingChange(TypedDict):
+    key: str
+    old: str | None
+    new: str | None
+
+
+class RestoredModel(TypedDict):
+    round: int
+    model_root: str
+    tokens: int
+
+
 class Started(TypedDict):
     """The peer has started and can be reached."""
 
@@ -222,6 +234,66 @@ class RunEnded(TypedDict):
     model_root: NotRequired[str]
 
 
+class AmendmentOpened(TypedDict):
+    """This peer has learned of an amendment."""
+
+    t: float
+    ev: Literal["amendment_opened"]
+    id: str
+    author: str
+    reason: str
+    changes: list[SettingChange]
+    restore: RestoredModel | None
+
+
+class AmendmentFollowed(TypedDict):
+    """This peer will follow the stewards at `votes_at` (Unix seconds), unless its user objects."""
+
+    t: float
+    ev: Literal["amendment_followed"]
+    id: str
+    votes_at: float
+
+
+class AmendmentVoted(TypedDict):
+    """"""
+
+    t: float
+    ev: Literal["amendment_voted"]
+    id: str
+    yes: bool
+
+
+class AmendmentRefused(TypedDict):
+    """This peer is not ready for the change, and does not vote yes."""
+
+    t: float
+    ev: Literal["amendment_refused"]
+    id: str
+    reason: str
+
+
+class AmendmentPassed(TypedDict):
+    """"""
+
+    t: float
+    ev: Literal["amendment_passed"]
+    id: str
+    author: str
+    reason: str
+    changes: list[SettingChange]
+    restore: RestoredModel | None
+    round: int
+
+
+class AmendmentClosed(TypedDict):
+    """The amendment has expired, another has passed or displaced it, or this peer has left the branch that passed it."""
+
+    t: float
+    ev: Literal["amendment_closed"]
+    id: str
+
+
 Event = Union[
     Started,
     RoundDecided,
@@ -242,4 +314,10 @@ Event = Union[
     Warning,
     Stopped,
     RunEnded,
+    AmendmentOpened,
+    AmendmentFollowed,
+    AmendmentVoted,
+    AmendmentRefused,
+    AmendmentPassed,
+    AmendmentClosed,
 ]
