@@ -186,6 +186,7 @@ async fn take_part(start: Start) -> Result<()> {
 
     // The voter takes this peer's part in amendments.
     let (store, steering) = (Arc::new(store), Steering::new(context.charters().clone()));
+    steering.set_naming(naming);
     let voter = Voter::new(steering::Setup {
         context: context.clone(),
         dir: dir.clone(),

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use coordinatorless::wire::{Keys, Scheme};
+
 use crate::common::{leave, said, stderr, tiny_run, up, wait};
 
 const HEAD: &str = r#""""What happened to a peer: the lines of `events.jsonl`. `ev` is the kind, by which type checkers know the other fields.
@@ -197,7 +199,8 @@ fn python_types(parts: &str, kinds: &[Kind]) -> String {
             text += &format!("\n\n# {meaning}\n{name} = TypedDict(\n    \"{name}\",\n    {{\n{fields}    }},\n)\n");
         } else {
             let fields: String = fields.map(|(name, kind)| format!("    {name}: {kind}\n")).collect();
-            text += &format!("\n\nclass {name}(TypedDict):\n    \"\"\"{meaning}\"\"\"\n\n{fields}");
+            let doc = (!meaning.is_empty()).then(|| format!("    \"\"\"{meaning}\"\"\"\n\n"));
+            text += &format!("\n\nclass {name}(TypedDict):\n{}{fields}", doc.unwrap_or_default());
         }
     }
     let names: Vec<&str> = kinds.iter().map(|kind| kind.name.as_str()).collect();
@@ -225,14 +228,14 @@ fn the_package_knows_every_event() {
 }
 
 const STEER: &str = r#"
+import sys
 import time
 import murmur
 from murmur import events
 
-run = murmur.open("a")
+run, deadline = murmur.open("a"), time.monotonic() + 300
 
 def logged(kind, id):
-    deadline = time.monotonic() + 150
     while time.monotonic() < deadline:
         for event in run.events(follow=False):
             if event["ev"] == kind and event["id"] == id:
@@ -249,27 +252,36 @@ def refused(call, words):
         raise AssertionError(words)
 
 refused(lambda: run.propose(set={"model.dim": 64}, reason="wider"), "model.dim")
+first = run.propose(set={"stewards": [sys.argv[1]]}, reason="help")
+logged("amendment_passed", first)
+while not run.amendments()["stewards"] and time.monotonic() < deadline:
+    time.sleep(0.2)
+id = run.propose(restore=0, reason="again", key_file="steward")
+run.vote(id, yes=False)
+assert logged("amendment_voted", id)["yes"] is False
+assert logged("amendment_opened", id)["restore"]["round"] == 0
 id = run.propose(set={"training.optimizer.lr": 0.0005, "paused": True}, reason="-ü 'slower'")
 passed = logged("amendment_passed", id)
 assert passed.keys() == events.AmendmentPassed.__annotations__.keys(), passed
 assert passed["reason"] == "-ü 'slower'", passed
 assert {one["key"]: one["new"] for one in passed["changes"]} == {"training.optimizer.lr": "0.0005", "paused": "true"}, passed
 assert logged("amendment_voted", id)["yes"] is True
-while not run.amendments()["paused"]:
+while not run.amendments()["paused"] and time.monotonic() < deadline:
     time.sleep(0.2)
-assert [one["id"] for one in run.amendments()["passed"]] == [id]
+assert [one["id"] for one in run.amendments()["passed"]] == [first, id]
 refused(lambda: run.vote(id, yes=False), "has passed")
 "#;
 
 #[test]
-fn the_package_proposes_an_amendment_and_follows_it() {
+fn the_package_proposes_amendments_and_votes() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     tiny_run(home);
+    fs::write(home.join("steward"), "07".repeat(32)).unwrap();
     let peer = up(home, "a", &["new", "run.toml"]);
     wait(home, "a", &["round>=1"]);
     let output = Command::new("python3")
-        .args(["-B", "-c", STEER])
+        .args(["-B", "-c", STEER, &Keys::new([7; 32], Scheme::Ed25519).id().to_string()])
         .current_dir(home)
         .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("python"))
         .env("MURMUR_BINARY", env!("CARGO_BIN_EXE_murmur"))

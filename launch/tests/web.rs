@@ -6,7 +6,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{Running, command, ends_within, events, json, leave, murmur, said, start, tiny_run, up, wait};
+use crate::common::{
+    Running, command, ends_within, events, json, leave, murmur, said, start, stderr, tiny_run, until, up, wait,
+};
+use coordinatorless::types::Hash;
+use coordinatorless::wire::{Keys, Scheme};
 use serde_json::{Value, json};
 
 /// Starts `murmur web` for a peer; returns it with its address.
@@ -267,13 +271,15 @@ fn is_accessible(browser: &Browser, axe: &str) {
     assert_eq!(found, json!([]));
 }
 
-/// Peer `b` proposes an end, and peer `a` votes with the command on its page.
+/// The secret key of the run's steward, who is no member.
+const STEWARD: [u8; 32] = [7; 32];
+
+/// The steward proposes an end. The page says how to object, until the members have agreed.
 fn an_amendment_is_shown_until_it_passes(home: &Path, browser: &Browser, axe: &str) {
+    std::fs::write(home.join("steward"), Hash(STEWARD).to_string()).unwrap();
     let reason = "<img src=x> enough";
-    let set = "end_tokens=9000000000";
-    let propose = [
-        "propose", "--dir", "b", "--set", set, "--reason", reason, "--yes", "--json",
-    ];
+    let propose = "propose --dir a --key-file steward --set end_tokens=9000000000 --yes --json --reason";
+    let propose: Vec<&str> = propose.split(' ').chain([reason]).collect();
     let id = json(&murmur(home, &propose))["id"].as_str().unwrap()[..10].to_owned();
     let text = |selector: &str| format!("return (document.querySelector('{selector}')?.textContent ?? '')");
     browser.until(&format!("{} === '{reason}'", text("#open .reason")));
@@ -281,10 +287,17 @@ fn an_amendment_is_shown_until_it_passes(home: &Path, browser: &Browser, axe: &s
         "{} === 'end_tokens from none to 9000000000'",
         text("#open li")
     ));
-    browser.until(&format!("{} === 'murmur vote {id} yes'", text("#open .command")));
+    browser.until(&format!("{} === 'murmur vote {id} no'", text("#open .command")));
     is_accessible(browser, axe);
-    assert!(murmur(home, &["vote", &id, "yes", "--dir", "a"]).status.success());
-    browser.until(&format!("{}.endsWith('{reason}')", text("#passed li")));
+    for dir in ["a", "b"] {
+        let vote = murmur(home, &["vote", &id, "yes", "--dir", dir]);
+        assert!(
+            vote.status.success() || stderr(&vote).contains("has passed"),
+            "{}",
+            stderr(&vote)
+        );
+    }
+    browser.until(&format!("{}.endsWith('{reason}')", text("#passed li:last-child")));
     browser.until(&format!(
         "{}.includes('of 9B tokens (0%). At this speed')",
         text("#end")
@@ -309,6 +322,14 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
         &["new", "run.toml", "--set", "membership.evict_after_rounds=65536"],
     );
     wait(home, "a", &["round>=1"]);
+    let stewards = format!("stewards={}", Keys::new(STEWARD, Scheme::Ed25519).id());
+    murmur(
+        home,
+        &["propose", "--dir", "a", "--set", &stewards, "--reason", "help", "--yes"],
+    );
+    until(home, "a has a steward", 150, || {
+        !events(home, "a", "amendment_passed").is_empty()
+    });
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
     let mut second = start(
         home,

@@ -205,7 +205,7 @@ function steering() {
   open.forEach((one, i) => amendment(one).forEach((part, j) => refresh(place.children[i].children[j], ...part)));
   at("passed").hidden = !all.amendments.passed.length;
   refresh(at("passed"), ...all.amendments.passed.map((one) =>
-    make("li", { class: one.restore ? "rollback" : "" }, `Round ${whole.format(one.round)}: `, ...listed(effects(one)), ". ", make("bdi", { class: "reason" }, one.reason))));
+    make("li", { class: one.restore ? "rollback" : "" }, `Round ${whole.format(one.round)}: `, ...listed(effects(one, true)), ". ", make("bdi", { class: "reason" }, one.reason))));
 }
 setInterval(steering, 1000);
 
@@ -232,10 +232,11 @@ function course({ end_tokens: end, discarded_tokens: discarded, paused, stewards
   refresh(at("stewards"), ...named, ...(named.length || follows.length ? ["This peer follows ", ...own, "."] : []));
 }
 
-// Returns the parts of one phrase for each thing that an amendment does.
-function effects({ restore, changes }) {
-  const code = (text) => make("code", {}, make("bdi", {}, text ?? "none"));
-  const back = restore ? [[`back to the model after round ${whole.format(restore.round)}`]] : [];
+// Returns the parts of one phrase for each thing that an amendment does. Voters see whole ids; later, short ones suffice.
+function effects({ restore, changes }, hasPassed = false) {
+  const shown = (text) => (hasPassed ? text.replace(/\b[0-9a-f]{64}\b/g, name) : text);
+  const code = (text) => make("code", {}, make("bdi", {}, shown(text ?? "none")));
+  const back = restore ? [[`back to the model after round ${whole.format(restore.round)}${hasPassed ? " (the shaded training is discarded)" : ""}`]] : [];
   return [...back, ...changes.map((one) => [code(one.key), " from ", code(one.old), " to ", code(one.new)])];
 }
 
