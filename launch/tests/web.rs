@@ -284,7 +284,7 @@ fn an_amendment_is_shown_until_it_passes(home: &Path, browser: &Browser, axe: &s
     let text = |selector: &str| format!("return (document.querySelector('{selector}')?.textContent ?? '')");
     browser.until(&format!("{} === '{reason}'", text("#open .reason")));
     browser.until(&format!(
-        "{} === 'end_tokens from none to 9000000000'",
+        "{} === 'training.end_tokens from none to 9000000000'",
         text("#open li")
     ));
     browser.until(&format!("{} === 'murmur vote {id} no'", text("#open .command")));

@@ -256,8 +256,6 @@ class AmendmentFollowed(TypedDict):
 
 
 class AmendmentVoted(TypedDict):
-    """"""
-
     t: float
     ev: Literal["amendment_voted"]
     id: str
@@ -274,8 +272,6 @@ class AmendmentRefused(TypedDict):
 
 
 class AmendmentPassed(TypedDict):
-    """"""
-
     t: float
     ev: Literal["amendment_passed"]
     id: str
