@@ -45,7 +45,7 @@ use anyhow::{Context, Result, anyhow};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Command, Node, NodeConfig, Steering, Stop, TrainerHandle, run_steered};
+use coordinatorless::node::{Command, Naming, Node, NodeConfig, Steering, Stop, TrainerHandle, run_steered};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
@@ -137,6 +137,7 @@ async fn take_part(start: Start) -> Result<()> {
         cache: local.data_cache(),
     };
     context.connect(&net, sources)?;
+    let naming = Naming::open(dir.path().to_owned(), context.run(), &keys, dir.name()?);
     // The peer may change to a branch that has not ended.
     RunEnded::remove(dir.path())?;
     let mut log = EventLog::open(dir.path())?;
@@ -188,6 +189,7 @@ async fn take_part(start: Start) -> Result<()> {
 
     // The voter takes this peer's part in amendments.
     let (store, steering) = (Arc::new(store), Steering::new(context.charters().clone()));
+    steering.set_naming(naming);
     let voter = Voter::new(steering::Setup {
         context: context.clone(),
         dir: dir.clone(),
@@ -199,7 +201,7 @@ async fn take_part(start: Start) -> Result<()> {
         events: amendments_sender,
     });
     let (runtime, votes) = (tokio::runtime::Handle::current(), voter.run(last_status.clone()));
-    tokio::task::spawn_blocking(move || runtime.block_on(votes));
+    let voting = tokio::task::spawn_blocking(move || runtime.block_on(votes));
 
     // The node takes part in the run until the user, the last round or the run's end stops it.
     let refusal = admission::leave_if_refused(
@@ -224,7 +226,7 @@ async fn take_part(start: Start) -> Result<()> {
             check_speed: speed_test::checker(&context),
         },
         commands,
-        notices: notices_sender,
+        notices: notices_sender.clone(),
         status: status_sender,
     };
     if let Some(change) = options.change {
@@ -232,10 +234,16 @@ async fn take_part(start: Start) -> Result<()> {
     }
     let outcome = run_steered(node, steering).await;
 
-    // The node has closed its channels, so the threads save the model and end, and the reporter ends too.
+    // The node has closed its channels, so the threads save the model and end.
+    if outcome.is_ok() {
+        computing.finish_models(|| is_leaving.load(Ordering::Relaxed)).await;
+    }
     listening.abort();
     refusal.abort();
     let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
+    // The reporter has stayed, because the threads may have finished an evaluation meanwhile.
+    drop(notices_sender);
+    voting.await.context("the voter failed")?;
     let mut log = reporting.await.context("the reporter failed")?;
     let last = last_status.borrow().clone();
     let end = last

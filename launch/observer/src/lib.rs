@@ -8,6 +8,7 @@
 //! - [`arguments`]: command lines as people type and paste them.
 //! - [`ethereum`]: calls of contracts, through a node of their chain.
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
+//! - [`names`]: members' names in tables.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`passes`]: its pass for a private run.
@@ -34,6 +35,7 @@ pub mod events;
 pub mod folders;
 pub mod health;
 pub mod legacy;
+pub mod names;
 pub mod news;
 pub mod outbox;
 pub mod output;

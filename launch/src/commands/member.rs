@@ -14,6 +14,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
+use coordinatorless::names::Name;
 use coordinatorless::net::{Access, Net};
 use coordinatorless::node::join::{self, JoinError};
 use coordinatorless::store::{Store, StoreError};
@@ -204,6 +205,9 @@ struct MachineOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network options, remembered as well")]
 struct NetworkOptions {
+    /// Name that all members see beside this peer's id: up to 32 characters; "" removes it.
+    #[arg(long, env = "MURMUR_NAME", value_name = "NAME")]
+    name: Option<Name>,
     /// Address and port to listen on [default: any free port, on all networks].
     #[arg(long, env = "MURMUR_BIND", value_name = "ADDR:PORT")]
     bind: Option<SocketAddr>,
@@ -274,8 +278,12 @@ impl PeerOptions {
         file
     }
 
-    /// Stores `--public-address` and `--follow`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    /// Stores `--name`, `--follow` and `--public-address`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
     fn remember_address(&self, dir: &PeerDir) -> Result<()> {
+        if let Some(name) = self.network.name.as_ref().filter(|_| !is_in_use(dir.path())) {
+            dir.create()?;
+            dir.write_name(name)?;
+        }
         if let Some(follow) = self.network.follow.as_ref().filter(|_| !is_in_use(dir.path())) {
             dir.create()?;
             dir.write_follows(follow)?;

@@ -177,7 +177,8 @@ impl AgreedModel {
     fn load(&mut self, epoch: u64, branch: Branch, source: ModelSource) -> Result<TrainerEvent> {
         let last = source.records.last().map(|step| &step.decided.record);
         let round = last.map_or(source.round, |record| record.slot.round);
-        let has_no_work = last.is_some_and(|record| record.work().next().is_none());
+        // A rollback is saved at once, like a round without work: the run may be paused.
+        let has_no_work = last.map_or(self.at.is_some(), |record| record.work().next().is_none());
         let read = |step: &_| self.setup.contributions.read(step);
         let rebuilt = self.setup.context.rebuild_streaming(source, &read)?;
         // A round in progress fails if its agreed state is replaced, so an equal state stays.
