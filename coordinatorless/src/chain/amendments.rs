@@ -388,7 +388,7 @@ impl ChainState {
     /// Puts an amendment into force. This state has counted the work of the amendment's record, and has its round.
     pub(super) fn enact(&mut self, first: &RunConfig, amendment: Amendment) {
         let (charter, round) = (self.charter(), self.agreed.round);
-        let idle_after = self.idle_after(first);
+        let (idle_after, frozen) = (self.idle_after(first), self.electorate(first));
         let discarded = amendment
             .restore
             .map(|old| self.agreed.tokens.saturating_sub(old.tokens));
@@ -404,6 +404,7 @@ impl ChainState {
         };
         self.ledger.set_annex(Part::Charter, &charter.with(passed.clone()));
         if let Some(since) = idle_after.filter(|_| !self.is_idle(first)) {
+            self.ledger.set_annex(Part::Weights, &frozen);
             passed.idle_rounds += round.0.saturating_sub(since.0);
             self.ledger.set_annex(Part::Charter, &charter.with(passed));
         }

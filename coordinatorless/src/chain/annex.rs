@@ -36,6 +36,8 @@ pub enum Part {
     Charter = 1,
     /// The seats that guests of a private run have taken.
     Guests = 2,
+    /// The weights with which the last pause has ended.
+    Weights = 3,
 }
 
 /// The first 31 bytes of a reserved account's id.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::annex::Part;
 use super::assignment::{Assignment, quotas};
 use super::audits::{AuditableRound, Dispute};
 use super::ledger::Ledger;
@@ -356,6 +357,10 @@ impl ChainState {
         let settling = config.membership.weight_delay + config.membership.weight_window;
         let is_recent = |resumed: Round| last.0 < resumed.0.saturating_add(settling);
         let has_just_resumed = self.charter().resumed_in().is_some_and(is_recent) && !self.is_idle(config);
+        if has_just_resumed {
+            // A member that restarts meanwhile gets its weight back.
+            self.agreed.weights = self.ledger.annex(Part::Weights).unwrap_or_default();
+        }
         if fresh.voters.is_empty() || has_just_resumed {
             // There is too little recent work: the last weights stay (R5), except those of members that left.
             let mut active: Vec<PeerId> = self.active().collect();

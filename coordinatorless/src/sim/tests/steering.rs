@@ -146,6 +146,15 @@ fn a_long_pause_keeps_the_votes_of_those_that_left_and_is_no_part_of_the_schedul
         weights(resumed),
         "one round of work does not replace the weights"
     );
+    let (mut state, me) = (run.steps[resumed + 5].0.clone(), run.scenario.keys(0).id());
+    state.agreed.weights.retain(|(id, _)| *id == me);
+    let all: Vec<PeerId> = state.active().collect();
+    let returned = state.regrouped(&run.config, 7, &all);
+    assert_eq!(
+        Some(&returned.agreed.weights),
+        weights(resumed),
+        "members that return get theirs back"
+    );
     let round = run.steps[resumed + 1].1.slot.round;
     assert_eq!(run.last.charter().training_round(round), paused as u64 + 2);
     assert_eq!(run.steps.last().unwrap().1.work().count(), 4);
