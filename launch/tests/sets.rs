@@ -78,14 +78,16 @@ fn a_text_joins_by_amendment_and_audits_match() {
     let rest = "
         max_inner_steps = 4
         [membership]
-        round_batches = 8
+        # All members get the largest quota, and so equal weights.
+        round_batches = 8000
         [timing]
         train_secs = 2.0
         collect_secs = 8.0
         [verification]
         audit_permille = 1000
+        verdict_rounds = 64
         [storage]
-        snapshot_rounds = 1024";
+        snapshot_rounds = 32";
     run_file(home, "amended", rest);
     sums(home);
     let a = up(home, "a", &["new", "run.toml", "--unsafe-economics"]);
