@@ -81,7 +81,7 @@ fn the_rescue_demo_ruins_a_model_restores_it_adds_a_text_and_ends() {
 fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    let rest = "\nmax_inner_steps = 8\n[membership]\nround_batches = 8\nregroup_secs = 300\n[timing]\ntrain_secs = 2.0\n[storage]\nsnapshot_rounds = 1000";
+    let rest = "\nmax_inner_steps = 8\n[membership]\nround_batches = 8000\nregroup_secs = 300\n[timing]\ntrain_secs = 2.0\n[storage]\nsnapshot_rounds = 1000";
     run_file(home, "steered", rest);
     let founder = up(home, "a", &["new", "run.toml"]);
     wait(home, "a", &["round>=2"]);

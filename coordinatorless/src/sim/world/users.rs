@@ -121,7 +121,8 @@ impl World {
             return;
         };
         self.submit(at, &message);
-        for keys in self.users.stewards[..planned.stewards].to_vec() {
+        for steward in 0..planned.stewards {
+            let keys = self.users.stewards[steward].clone();
             self.cast(at, &keys, amendment.id(), true);
         }
         self.users.proposed.insert(number, (amendment, message));
