@@ -16,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::model_sync::offered_snapshots;
 use super::past::keeper::LEFT_BEHIND;
+use super::past::note_all;
 use super::past::start::{self, Start};
 use super::providers::request_patiently;
 use super::snapshots::set_snapshots;
@@ -141,6 +142,14 @@ pub fn is_other_branch(store: &Store, ticket: &Ticket) -> Result<bool, StoreErro
     Ok(own.is_some_and(|own| round > base && own.record.hash() != record))
 }
 
+/// Returns the round of the earliest state that may replace the stored chain.
+fn floor(store: &Store, ticket: &Ticket) -> Result<Round, StoreError> {
+    match is_other_branch(store, ticket)? {
+        true => Ok(Round(0)),
+        false => store.base(),
+    }
+}
+
 /// Fetches the chain, checks it, and stores it with the list of snapshots that peers offer. Returns the last
 /// round.
 pub fn chain<'a>(
@@ -165,8 +174,9 @@ pub fn chain_with_progress<'a>(
     async move {
         let mut chain = Chain::resume(store, config, ticket)?;
         let own = (chain.state.agreed.round, store.prunes()?);
-        if let Some(start) = start::for_ticket(net, config, ticket, peers, own).await? {
+        if let Some(start) = start::for_ticket(net, config, ticket, peers, own, floor(store, ticket)?).await? {
             chain = Chain::at(store, config, start)?;
+            store.meta_put(CHECKED_FOR, &ticket.checkpoint.2.0)?;
         }
         complete(net, chain, peers, progress).await
     }
@@ -195,8 +205,11 @@ pub fn after_absence<'a>(
         };
         let peers = ahead.peers();
         let start = match ticket {
-            Some(ticket) => start::for_ticket(net, config, ticket, &peers, (Round(0), true)).await?,
-            None => ahead.start(net, config, &own).await?,
+            Some(ticket) => {
+                let own = (Round(0), store.prunes()?);
+                start::for_ticket(net, config, ticket, &peers, own, floor(store, ticket)?).await?
+            }
+            None => ahead.start(net, config, &own, store.base()?).await?,
         };
         let Some(start) = start else {
             tracing::warn!("{LEFT_BEHIND}");
@@ -226,6 +239,11 @@ async fn complete(
         };
         let began = chain.state.agreed.round;
         match chain.follow(net, peer, progress).await {
+            Ok(()) if chain.is_met && chain.stored == Stored::Guarded => {
+                chain.begin()?;
+                chain.stored = Stored::Other;
+                left.push_front(peer);
+            }
             Ok(()) if chain.is_met => break,
             // The peer has no more records, and the chain has not reached the ticket's checkpoint.
             Ok(()) => wrong = Some(chain.missed()),
@@ -254,6 +272,7 @@ async fn complete(
             }
         }
     }
+    chain.make_room()?;
     let last = chain.state.agreed.round;
     // A young run has no snapshot yet, but peers still have all of its contributions.
     let (at_most, spacing) = (last.previous(), config.storage.snapshot_rounds);
@@ -281,6 +300,18 @@ fn request_records(net: &Net, peer: PeerId, from: Round) -> AbortOnDropHandle<Re
     }))
 }
 
+/// The relation of the stored records to a [`Chain`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stored {
+    /// They are the chain's records.
+    Same,
+    /// They may be of another branch, and stay until the first valid records arrive.
+    Other,
+    /// They may be of another branch, and notes stand in for earlier ones. These stay until a peer has shown all
+    /// records up to the checkpoint. The chain is then fetched again, and stored.
+    Guarded,
+}
+
 /// The chain, as far as it was fetched and checked.
 struct Chain<'a> {
     store: &'a Store,
@@ -292,6 +323,7 @@ struct Chain<'a> {
     state: ChainState,
     /// Whether the chain contains the ticket's checkpoint.
     is_met: bool,
+    stored: Stored,
 }
 
 impl<'a> Chain<'a> {
@@ -312,19 +344,24 @@ impl<'a> Chain<'a> {
             start: None,
             state: ChainState::genesis_of(ticket.run, config),
             is_met: false,
+            stored: Stored::Same,
         };
         match state {
             Some(state) if !is_other_branch(store, ticket)? => {
                 (chain.is_met, chain.state) = (state.agreed.round >= checkpoint, state);
+                store.meta_put(CHECKED_FOR, &hash.0)?;
             }
             _ => chain.begin()?,
         }
-        store.meta_put(CHECKED_FOR, &hash.0)?;
         Ok(chain)
     }
 
     /// Begins at a state that a checkpoint proves.
     fn at(store: &'a Store, config: &'a RunConfig, start: Start) -> Result<Self, JoinError> {
+        // Other peers can replace these notes, so damaged records must not stop the join.
+        if let Err(error) = note_all(store, config, start.base.agreed.run, start.base.agreed.round) {
+            tracing::warn!("this peer cannot read its earlier statements, and fetches them from others: {error}");
+        }
         let mut chain = Self {
             store,
             config,
@@ -332,6 +369,7 @@ impl<'a> Chain<'a> {
             state: start.last.clone(),
             start: Some(start),
             is_met: false,
+            stored: Stored::Same,
         };
         chain.begin()?;
         Ok(chain)
@@ -342,7 +380,7 @@ impl<'a> Chain<'a> {
         self.start.as_ref().map_or(Round(0), |start| start.last.agreed.round)
     }
 
-    /// Goes back to the beginning. Deletes the stored records of an earlier attempt, which may be of another branch.
+    /// Goes back to the beginning. The stored records of an earlier attempt may be of another branch.
     fn begin(&mut self) -> Result<(), JoinError> {
         self.state = match &self.start {
             Some(start) => {
@@ -350,11 +388,24 @@ impl<'a> Chain<'a> {
                 start.last.clone()
             }
             None => {
-                self.store.truncate_above(Round(0))?;
+                self.stored = match self.store.base()? {
+                    Round(0) => Stored::Other,
+                    _ => Stored::Guarded,
+                };
                 ChainState::genesis_of(self.state.agreed.run, self.config)
             }
         };
         self.is_met = self.state.agreed.round == self.checkpoint.0;
+        Ok(())
+    }
+
+    /// Deletes the stored records, unless they are this chain's.
+    fn make_room(&mut self) -> Result<(), StoreError> {
+        if self.stored != Stored::Same {
+            self.store.truncate_above(Round(0))?;
+            self.store.meta_put(CHECKED_FOR, &self.checkpoint.1.0)?;
+            self.stored = Stored::Same;
+        }
         Ok(())
     }
 
@@ -399,6 +450,10 @@ impl<'a> Chain<'a> {
             start::must_be_known(self.config, &next)?;
             self.state = next;
         }
+        if self.stored == Stored::Guarded {
+            return Ok(());
+        }
+        self.make_room()?;
         let window = history_window(self.config);
         Ok(self.store.put_keeping(records, &self.state.to_bytes(), window)?)
     }

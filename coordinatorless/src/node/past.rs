@@ -17,4 +17,5 @@ mod replay;
 pub(super) mod start;
 
 pub use ages::{kept_rounds, lookback};
+pub(super) use replay::note_all;
 pub use replay::prune;

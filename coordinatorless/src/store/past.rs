@@ -113,7 +113,8 @@ impl Store {
         })
     }
 
-    /// Makes `base` the base of the chain, followed by `records`. `last` is the state after them.
+    /// Continues the chain from the state `base` with `records`. `last` is the state after them. The store's base moves
+    /// there, unless the store's own records and notes lead to that state. No record or note up to it is deleted.
     pub(crate) fn begin_at(
         &self,
         base: &ChainState,
@@ -122,19 +123,21 @@ impl Store {
     ) -> Result<(), StoreError> {
         let round = base.agreed.round;
         self.change(|write| {
+            if !leads_to(write, base)? {
+                write.open_table(MILESTONES)?.retain(|_, _| false)?;
+                let mut meta = write.open_table(META)?;
+                for name in [BASE, UNNOTED] {
+                    meta.insert(name, round.0.to_le_bytes().as_slice())?;
+                }
+                meta.remove(FETCHED)?;
+            }
             remove_above(write, round)?;
             write.open_table(STATES)?.retain(|_, _| false)?;
             write.open_table(KEPT)?.retain(|_, ()| false)?;
-            write.open_table(MILESTONES)?.retain(|_, _| false)?;
             for (table, state) in [(MILESTONES, base), (STATES, last)] {
                 let mut states = write.open_table(table)?;
                 states.insert(state.agreed.round.0, state.to_bytes().as_slice())?;
             }
-            let mut meta = write.open_table(META)?;
-            for name in [BASE, UNNOTED] {
-                meta.insert(name, round.0.to_le_bytes().as_slice())?;
-            }
-            meta.remove(FETCHED)?;
             insert_records(write, records)
         })
     }
@@ -187,6 +190,19 @@ impl Store {
             Ok(write.open_table(MILESTONES)?.retain(|_, _| false)?)
         })
     }
+}
+
+/// Whether the stored chain passes through `state`, and has a milestone there or later.
+fn leads_to(write: &WriteTransaction, state: &ChainState) -> Result<bool, StoreError> {
+    let (round, milestones) = (state.agreed.round, write.open_table(MILESTONES)?);
+    if round <= round_in(&write.open_table(META)?, BASE)? {
+        let own = milestones.get(round.0)?;
+        return Ok(own.is_some_and(|own| own.value() == state.to_bytes().as_slice()));
+    }
+    let records = write.open_table(RECORDS)?;
+    let own = records.get(round.0)?.map(|bytes| decode(round, bytes.value()));
+    let is_noted = milestones.range(round.0..)?.next().is_some();
+    Ok(is_noted && own.transpose()?.map(|own| own.record.hash()) == Some(state.agreed.record))
 }
 
 fn insert_notes(write: &WriteTransaction, notes: &[Note]) -> Result<(), StoreError> {

@@ -3,8 +3,8 @@
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use coordinatorless::chain::ChainState;
 use coordinatorless::chain::notes::Note;
+use coordinatorless::chain::{ChainState, Contested};
 use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::net::Net;
 use coordinatorless::node::{self, join, past};
@@ -102,6 +102,11 @@ impl Peer {
         self.base()
     }
 
+    async fn is_refused(&self, ticket: &Ticket) {
+        let joined = join::chain(&self.net, &self.store, &run(), ticket, &[keys().id()]).await;
+        assert!(joined.is_err(), "{joined:?}");
+    }
+
     fn base(&self) -> u64 {
         assert_eq!(self.store.state(Round(TIP)).unwrap(), Some(state(TIP).to_bytes()));
         self.store.base().unwrap().0
@@ -126,6 +131,12 @@ fn ticket(round: u64) -> Ticket {
         checkpoint: (0, Round(round), state(round).agreed.record),
         peers: Vec::new(),
     }
+}
+
+fn of_other_branch(round: u64) -> Ticket {
+    let mut other = ticket(round);
+    other.checkpoint.2 = state(1).agreed.record;
+    other
 }
 
 fn notes(store: &Store, last: u64) -> Vec<Note> {
@@ -166,9 +177,17 @@ async fn a_peer_that_joins_from_a_state_reaches_the_roots_of_one_that_replays_ev
     let all = |peer: &Peer| peer.store.records(Round(1), TIP as u32, usize::MAX).unwrap();
     assert!(all(&joiner) == all(&founder));
 
-    // A state would save too little, or the ticket is older than a week.
+    // A state would save too little, and an old ticket still binds while a peer has its records.
     assert_eq!(Peer::joiner(&founder, 10, true).await.join(1000).await, 0);
-    assert_eq!(Peer::joiner(&founder, 11, true).await.join(5).await, TIP - lookback);
+    assert_eq!(Peer::joiner(&founder, 11, true).await.join(5).await, 0);
+
+    // A ticket whose checkpoint nobody proves costs no notes, although the first records are valid.
+    let peer = Peer::joiner(&founder, 12, true).await;
+    let base = peer.join(TIP - 100).await;
+    peer.is_refused(&of_other_branch(TIP - 5)).await;
+    assert_eq!(peer.base(), base);
+    // An older state does not replace the stored one, but the records from the genesis do.
+    assert_eq!(peer.join(TIP - 110).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -186,6 +205,26 @@ async fn a_forged_state_is_refused() {
     assert_eq!(Peer::joiner(&founder, 8, true).await.join(1100).await, 0);
     let honest = Peer::joiner(&founder, 9, true).await.join(TIP).await;
     assert!(honest > round, "the same peer's true state is taken");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_true_state_that_is_older_than_the_requested_one_is_refused() {
+    // The founder believes in a contest that the records do not show, so it offers a state from before it.
+    let round = 1100 - past::lookback(&run());
+    let mut forged = state(round).clone();
+    forged.agreed.contested = Some(Contested {
+        from: Round(600 + past::lookback(&run())),
+        since: Round(round),
+        weights: Vec::new(),
+    });
+    let (founder, _ends) = Peer::founder(|store| {
+        append(store, 1..=590, state(590));
+        append(store, 591..=round, &forged);
+        append(store, round + 1..=TIP - 20, state(TIP - 20));
+        append(store, TIP - 19..=TIP, state(TIP));
+    })
+    .await;
+    assert_eq!(Peer::joiner(&founder, 8, true).await.join(1100).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,12 +253,30 @@ async fn a_peer_returns_after_the_others_have_pruned_its_last_round() {
             peer.store.record(Round(last)).unwrap().is_some(),
             "an archive deletes nothing"
         );
+        if base > 0 {
+            assert_eq!(notes(&peer.store, last), replayed_notes(last));
+        }
         assert_eq!(peer.join(TIP).await, base);
+        // A failed change of branch deletes nothing.
+        peer.is_refused(&of_other_branch(TIP - 5)).await;
+        assert_eq!(peer.base(), base);
+        assert!(peer.store.record(Round(last)).unwrap().is_some());
     }
-    // Nobody has the first records, so an archive begins at a state too, whatever the age of its ticket.
+    // A quarter of the weight cannot vouch for a state, even if it is all the weight of the others.
+    let (large, mut own) = (Peer::joiner(&founder, 12, true).await, state(255).clone());
+    own.agreed.weights = vec![(keys().id(), 1), (large.net.id(), 3)];
+    append(&large.store, 1..=255, &own);
+    join::agreed_config(&large.net, &ticket(1), &[keys().id()])
+        .await
+        .unwrap();
+    let returned = join::after_absence(&large.net, &large.store, &agreed, None).await;
+    assert_eq!(returned.unwrap(), None);
+
+    // Nobody has the first records, so an archive begins at a state too, but only at its ticket's.
     assert_eq!(
         Peer::joiner(&founder, 10, false).await.join(1300).await,
         1300 - lookback
     );
-    assert_eq!(Peer::joiner(&founder, 11, false).await.join(100).await, TIP - lookback);
+    Peer::joiner(&founder, 13, false).await.is_refused(&ticket(100)).await;
+    assert_eq!(Peer::joiner(&founder, 11, true).await.join(100).await, TIP - lookback);
 }

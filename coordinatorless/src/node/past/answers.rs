@@ -103,6 +103,10 @@ impl Answers {
             return Some(state.clone());
         }
         let state: Arc<[u8]> = loop {
+            // The first record of a branch names the regrouped state, so it cannot prove the state before it.
+            while round > base && !store.record(round.next()).ok()??.regroup.is_empty() {
+                round = round.previous();
+            }
             let near = stored_state(store, round).ok()??;
             if round.0 - near.agreed.round.0 > MILESTONE_ROUNDS {
                 return None;

@@ -15,11 +15,13 @@ use crate::node::context::{NodeError, on_disk};
 use crate::store::Store;
 use crate::types::*;
 
-/// Fetches the notes up to round `last`. No record names their hash, so voters with more than a third of the weight
-/// must name the same one. One of them is honest.
+/// Fetches the notes up to round `last`. No record names their hash, so voters with more than a third of the others'
+/// weight must name the same one. Counting this peer's weight would leave a large member without notes for ever.
 pub(super) async fn fetch_notes(net: &Net, chain: &ChainState, last: Round) -> Option<Vec<Note>> {
     let digest = |peer| ask::<Digest>(net, peer, Question::Digest { last });
-    let (digest, peers) = vouched(net, chain.agreed.weights.clone(), 3, digest).await?;
+    let mut others = chain.agreed.weights.clone();
+    others.retain(|(peer, _)| *peer != net.id());
+    let (digest, peers) = vouched(net, others, 3, digest).await?;
     for peer in peers {
         if let Some(notes) = notes_of(net, peer, last, digest).await {
             return Some(notes);

@@ -82,17 +82,17 @@ pub(super) async fn records(net: &Net, peer: PeerId, from: Round, last: Round) -
 }
 
 /// Asks peers until those with more than `1 / parts` of the weight have given the same answer. Returns the answer and
-/// these peers. This peer's own weight does not count.
+/// these peers. This peer's own weight counts for the total, but for no answer.
 pub(super) async fn vouched<T: PartialEq, F: Future<Output = Option<T>>>(
     net: &Net,
     mut weights: Vec<(PeerId, u64)>,
     parts: u128,
     ask: impl Fn(PeerId) -> F,
 ) -> Option<(T, Vec<PeerId>)> {
+    let total: u128 = weights.iter().map(|(_, weight)| u128::from(*weight)).sum();
     weights.retain(|(peer, _)| *peer != net.id());
     let reached = net.reached();
     weights.sort_by_key(|(peer, weight)| std::cmp::Reverse((reached.contains(peer), *weight)));
-    let total: u128 = weights.iter().map(|(_, weight)| u128::from(*weight)).sum();
     let mut asked = Vec::new();
     for (peer, weight) in weights {
         let answer = ask(peer);

@@ -56,6 +56,13 @@ pub(super) fn note_some(store: &Store, config: &RunConfig, run: RunId, last: Rou
     Ok(true)
 }
 
+/// Writes the notes of the stored records up to round `last`, before the chain begins anew there.
+pub(in crate::node) fn note_all(store: &Store, config: &RunConfig, run: RunId, last: Round) -> Result<(), StoreError> {
+    let last = last.min(store.tip()?.map_or(Round(0), |(_, tip, _)| tip));
+    while note_some(store, config, run, last)? {}
+    Ok(())
+}
+
 /// Returns the round up to which a peer with this last round writes notes. Not every round is worth a transaction.
 pub(super) fn noted_round(tip: Round) -> Round {
     Round(tip.0 - tip.0 % NOTED_EVERY)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 
-use super::ages::{YOUNG_ROUNDS, has_states, kept_rounds, lookback};
+use super::ages::{YOUNG_ROUNDS, has_states, lookback};
 use super::questions::{Extent, PAGE, Question, ask, extents, records, vouched};
 use crate::chain::ChainState;
 use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
@@ -36,7 +36,9 @@ pub(in crate::node) struct Start {
 }
 
 /// Returns a state to join from, or `None` if the peer should fetch the records after its last round, `own`. A peer
-/// that `prunes` takes a state if that saves many records; other peers only if nobody has those records.
+/// that `prunes` takes a state if that saves many records; other peers only if nobody has those records. The state is
+/// not before round `floor`. Only a peer that prunes replaces the ticket's checkpoint, and only if no peer offers a proof
+/// of it.
 ///
 /// # Errors
 /// The run has changed to a protocol that this program does not know.
@@ -46,6 +48,7 @@ pub(in crate::node) async fn for_ticket(
     ticket: &Ticket,
     peers: &[PeerId],
     (own, prunes): (Round, bool),
+    floor: Round,
 ) -> Result<Option<Start>, ConfigError> {
     if !has_states(config) {
         return Ok(None);
@@ -53,40 +56,35 @@ pub(in crate::node) async fn for_ticket(
     let round = ticket.checkpoint.1;
     let base = Round(round.0.saturating_sub(lookback(config)));
     let saves = prunes && base.0.saturating_sub(own.0) >= YOUNG_ROUNDS;
-    let is_old = |extent: &Extent| prunes && extent.tip.0.saturating_sub(round.0.max(own.0)) > kept_rounds(config);
-    let (mut answers, mut heard, mut failed) = (extents(net, peers), Vec::new(), Vec::new());
+    let (mut answers, mut heard) = (extents(net, peers), Vec::new());
+    let from_ticket =
+        |peers: Vec<PeerId>| async move { fetch(net, config, ticket.run, ticket.checkpoint, &peers, floor).await };
     while let Some((peer, extent)) = answers.next().await {
         heard.push((peer, extent));
-        if is_old(&extent) {
-            continue;
-        }
         if extent.base <= own && !saves {
             return Ok(None);
         }
-        if saves && extent.base <= base {
-            match fetch(net, config, ticket.run, ticket.checkpoint, &[peer]).await? {
-                Some(start) => return Ok(Some(start)),
-                None => failed.push(peer),
-            }
+        if saves
+            && extent.base <= base
+            && let Some(start) = from_ticket(vec![peer]).await?
+        {
+            return Ok(Some(start));
         }
     }
-    // The ticket's own checkpoint needs no trust in its peers, so it comes first unless most of them call it old.
-    if heard.iter().filter(|(_, extent)| is_old(extent)).count() * 2 <= heard.len() {
-        let reach = heard.iter().filter(|(_, extent)| extent.base <= base);
-        let reach: Vec<PeerId> = reach.map(|(peer, _)| *peer).collect();
-        let untried: Vec<PeerId> = reach.iter().copied().filter(|peer| !failed.contains(peer)).collect();
-        if !saves && heard.iter().any(|(_, extent)| extent.base <= own) {
-            return Ok(None);
-        }
-        if !reach.is_empty() {
-            return fetch(net, config, ticket.run, ticket.checkpoint, &untried).await;
-        }
+    // One honest peer outweighs any number of peers that call the ticket old, even if its answer has failed this time.
+    let reach = heard.iter().filter(|(_, extent)| extent.base <= base);
+    let reach: Vec<PeerId> = reach.map(|(peer, _)| *peer).collect();
+    match (reach.is_empty(), saves) {
+        (false, true) => return Ok(None),
+        (false, false) => return from_ticket(reach).await,
+        (true, _) if !prunes => return Ok(None),
+        (true, _) => {}
     }
     let weights = heard.iter().map(|(peer, _)| (*peer, 1)).collect();
-    let start = at_new_checkpoint(net, config, ticket.run, &heard, weights, 2).await?;
+    let start = at_new_checkpoint(net, config, ticket.run, &heard, (weights, 2), floor).await?;
     if let Some(start) = &start {
         tracing::warn!(
-            "the ticket is old (round {round}), so this peer trusts the record of round {} that most of the ticket's peers name. A fresh ticket needs no such trust",
+            "no peer of the ticket proves its checkpoint (round {round}), so this peer trusts the ticket's peers: it takes the record of round {} that most of them name. If they lie, the state and its points are invented. If the ticket is less than a week old, or you do not trust them, join with a fresh ticket from another member",
             start.checkpoint.1
         );
     }
@@ -132,10 +130,17 @@ impl Ahead {
     ///
     /// # Errors
     /// See [`for_ticket`].
-    pub async fn start(&self, net: &Net, config: &RunConfig, own: &ChainState) -> Result<Option<Start>, ConfigError> {
+    pub async fn start(
+        &self,
+        net: &Net,
+        config: &RunConfig,
+        own: &ChainState,
+        floor: Round,
+    ) -> Result<Option<Start>, ConfigError> {
+        let voters = (own.agreed.weights.clone(), 3);
         match own.agreed.contested {
             Some(_) => Ok(None),
-            None => at_new_checkpoint(net, config, own.agreed.run, &self.0, own.agreed.weights.clone(), 3).await,
+            None => at_new_checkpoint(net, config, own.agreed.run, &self.0, voters, floor).await,
         }
     }
 }
@@ -146,8 +151,8 @@ async fn at_new_checkpoint(
     config: &RunConfig,
     run: RunId,
     heard: &[(PeerId, Extent)],
-    weights: Vec<(PeerId, u64)>,
-    parts: u128,
+    (weights, parts): (Vec<(PeerId, u64)>, u128),
+    floor: Round,
 ) -> Result<Option<Start>, ConfigError> {
     let mut tips: Vec<Round> = heard.iter().map(|(_, extent)| extent.tip).collect();
     tips.sort_unstable();
@@ -163,16 +168,17 @@ async fn at_new_checkpoint(
         return Ok(None);
     };
     let peers: Vec<PeerId> = heard.iter().map(|(peer, _)| *peer).collect();
-    fetch(net, config, run, checkpoint, &peers).await
+    fetch(net, config, run, checkpoint, &peers, floor).await
 }
 
-/// Asks one peer after the other for a state that the checkpoint proves.
+/// Asks one peer after the other for a state that the checkpoint proves, and that is not before round `floor`.
 async fn fetch(
     net: &Net,
     config: &RunConfig,
     run: RunId,
     checkpoint: Checkpoint,
     peers: &[PeerId],
+    floor: Round,
 ) -> Result<Option<Start>, ConfigError> {
     let round = Round(checkpoint.1.0.saturating_sub(lookback(config)));
     for peer in peers.iter().copied().filter(|_| round > Round(0)) {
@@ -181,6 +187,10 @@ async fn fetch(
         };
         let base = ChainState::from_bytes(&bytes).ok();
         let base = base.filter(|base| base.agreed.run == run && base.agreed.round <= round);
+        if base.as_ref().is_some_and(|base| base.agreed.round < floor) {
+            refuse(peer, "it is older than the state at which this peer's records begin");
+            continue;
+        }
         let proof = match &base {
             Some(base) => proof(net, peer, base, checkpoint).await,
             None => None,
@@ -193,6 +203,9 @@ async fn fetch(
         let (last, fault) = verify(config, &base, &records);
         must_be_known(config, &last)?;
         match fault {
+            None if base.agreed.round < round && !must_go_back(net, config, peer, &base, round, checkpoint).await => {
+                refuse(peer, "it is older than the state that this peer asked for");
+            }
             None => {
                 return Ok(Some(Start {
                     checkpoint,
@@ -205,6 +218,37 @@ async fn fetch(
         }
     }
     Ok(None)
+}
+
+/// Whether the records from `base` to the checkpoint show why a peer cannot begin after round `asked`: that state is
+/// contested, or a branch begins there. The same must hold again and again on the way back to `base`.
+async fn must_go_back(
+    net: &Net,
+    config: &RunConfig,
+    peer: PeerId,
+    base: &ChainState,
+    asked: Round,
+    (_, last, hash): Checkpoint,
+) -> bool {
+    let (mut state, mut calm) = (base.clone(), 0);
+    while state.agreed.round < last {
+        let Some(some) = records(net, peer, state.agreed.round.next(), last).await else {
+            return false;
+        };
+        for decided in some {
+            let is_calm = state.agreed.contested.is_none() && decided.regroup.is_empty();
+            calm = if is_calm { calm + 1 } else { 0 };
+            let round = state.agreed.round;
+            if (round == asked && is_calm) || (round < asked && calm > lookback(config)) {
+                return false;
+            }
+            match verify(config, &state, &[decided]) {
+                (next, None) => state = next,
+                _ => return false,
+            }
+        }
+    }
+    state.agreed.record == hash
 }
 
 /// Checks that this program knows the rules for the records after `state`.
