@@ -28,6 +28,7 @@ fn is_refused(home: &Path, name: &str, ticket: &str, reason: &str) {
     let log = said(home, name);
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains(reason) && log.contains("murmur invite"), "{log}");
+    assert!(log.contains("joining failed: "), "{log}");
     assert!(!log.contains("The run is called") && !home.join(name).join("data").exists());
 }
 

@@ -259,6 +259,7 @@ fn a_member_of_a_successor_gets_its_stewards_and_its_carried_points() {
     assert!(carried("member")["points"].as_u64() > Some(0));
     assert_eq!(carried("member"), carried("founder"));
     let config = context(home, "member").config;
+    assert_eq!(config.steering().inviters, []);
     let mut stewards = vec![config.genesis[0].id, other];
     stewards.sort();
     assert_eq!(
@@ -273,7 +274,11 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
     let home = home.path();
     let line = "new run.toml --continue first --set training.end_tokens=never --unsafe-economics --steward self";
     // A paused peer saves its model with each record, and these come every `collect_secs`.
-    let second = up(home, "second", &words(&format!("{line} --set timing.train_secs=2")));
+    let second = up(
+        home,
+        "second",
+        &words(&format!("{line} --private --set timing.train_secs=2")),
+    );
     wait(home, "second", &["round>=2"]);
     let sets = "--set training.optimizer.lr=0.0005 --set paused=true";
     succeeds(
@@ -299,6 +304,7 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
         (0.0005, 512)
     );
     assert_eq!(third.config.model["start"], start);
+    assert_eq!(third.config.steering().inviters, [third.config.genesis[0].id]);
     assert_eq!(decided(home, "third")[0]["tokens"], 128, "the pause is not inherited");
     succeeds(home, "ledger verify --dir third --predecessor second");
 }

@@ -147,6 +147,18 @@ impl State {
         }
     }
 
+    /// Whether `peer` may need this peer's credential. After the chain has admitted this peer, only a peer that lacks
+    /// records needs it, and shows that by a refusal.
+    fn must_knock(&self, peer: PeerId) -> bool {
+        match (&self.admission.access, &self.endpoint) {
+            (Access::Public, _) => false,
+            (Access::Private(list), Some(endpoint)) => {
+                list.check_peer(&PeerId(*endpoint.id().as_bytes())).is_err() || self.refusals.contains_key(&peer)
+            }
+            _ => true,
+        }
+    }
+
     /// Keeps a credential. If there are too many, drops the oldest of those that admit nobody, or else the oldest.
     fn remember(&mut self, peer: PeerId, credential: Credential) {
         self.shown.insert(peer, (Instant::now(), credential));
@@ -250,11 +262,11 @@ impl Door {
         Ok(())
     }
 
-    /// Knocks before a dial for the protocol `name`, if this peer has a credential and its run is not public.
+    /// Knocks before a dial for the protocol `name`, if this peer has a credential that `peer` may need.
     pub async fn announce(&self, peer: PublicKey, name: &[u8]) {
         let needed = {
             let state = self.state();
-            let is_needed = !matches!(state.admission.access, Access::Public) && !is_open_to_all(name);
+            let is_needed = state.must_knock(PeerId(*peer.as_bytes())) && !is_open_to_all(name);
             let own = state.admission.own.clone().filter(|_| is_needed);
             own.zip(state.endpoint.clone()).map(|both| (state.run, both))
         };

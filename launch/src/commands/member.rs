@@ -332,7 +332,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     }
     let (mut plan, source) = args.plan.load()?;
     plan.add_stewards(&args.stewards)?;
-    plan.is_private = args.private;
+    plan.is_private |= args.private;
     let progress = Progress::new(false);
     if let Some((dir, config)) = existing(&plan, dir.as_deref())? {
         let me = dir.key()?.id();
@@ -651,7 +651,7 @@ fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, archive: Option
         if !options.alone
             && join::after_absence(&net, &store, &agreed, ticket.as_ref())
                 .await
-                .map_err(|error| admission::explain(&net, error.into()))?
+                .map_err(|error| admission::explain(&net, ticket.as_ref(), error.into()))?
                 .is_some()
         {
             Progress::new(false).line(&format!(
@@ -660,7 +660,7 @@ fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, archive: Option
             ));
         } else if let Some(ticket) = ticket {
             let followed = follow_ticket(&net, &store, &dir, &ticket).await;
-            followed.map_err(|error| admission::explain(&net, error))?;
+            followed.map_err(|error| admission::explain(&net, Some(&ticket), error))?;
         }
         run(Start {
             dir,
@@ -723,7 +723,7 @@ async fn join_first_time(
         });
     if let Err(error) = prepared {
         net.shutdown().await;
-        return Err(admission::explain(&net, error));
+        return Err(admission::explain(&net, Some(ticket), error));
     }
     run(Start {
         dir,

@@ -12,7 +12,7 @@ use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
 use coordinatorless::types::{PeerId, Round, RunId};
 use coordinatorless::wire::Keys;
-use observer::output::usage;
+use observer::output::{describe, usage};
 use observer::passes::read_pass;
 use observer::peer_dir::PeerDir;
 use tokio::sync::{mpsc, watch};
@@ -42,16 +42,20 @@ pub fn at_start(dir: &PeerDir, keys: &Keys, run: RunId, store: &Store, ticket: O
     Ok(Admission::new(access, guest, hosts.map(|peer| peer.id)))
 }
 
-/// Replaces an error of joining by its cause, if a member has refused this peer.
-pub fn explain(net: &Net, error: anyhow::Error) -> anyhow::Error {
-    let refusal = net.refusals().into_iter().map(|(_, refusal)| refusal).max();
-    refusal.map_or(error, error_of)
+/// Adds the cause to an error of joining, if a peer of the ticket that the user has just given has refused this peer.
+pub fn explain(net: &Net, ticket: Option<&Ticket>, error: anyhow::Error) -> anyhow::Error {
+    let is_host = |id: &PeerId| ticket.is_some_and(|ticket| ticket.peers.iter().any(|peer| peer.id == *id));
+    let of_hosts = net.refusals().into_iter().filter(|(id, _)| is_host(id));
+    match of_hosts.map(|(_, refusal)| refusal).max() {
+        Some(refusal) => error_of(refusal, format!("{refusal} (joining failed: {})", describe(&error))),
+        None => error,
+    }
 }
 
-fn error_of(refusal: Refusal) -> anyhow::Error {
+fn error_of(refusal: Refusal, message: String) -> anyhow::Error {
     match refusal {
-        Refusal::Removed => NodeError::Banned(refusal.to_string()).into(),
-        _ => usage(refusal),
+        Refusal::Removed => NodeError::Banned(message).into(),
+        _ => usage(message),
     }
 }
 
@@ -62,17 +66,21 @@ pub(super) async fn leave_if_refused(
     status: watch::Receiver<Option<NodeStatus>>,
     commands: mpsc::Sender<Command>,
 ) -> Option<anyhow::Error> {
-    let mut secs = 0;
+    let (mut secs, mut round) = (0, None);
     while tokio::time::timeout(Duration::from_secs(1), commands.closed())
         .await
         .is_err()
     {
         let chain = status.borrow().as_ref().map(|status| status.chain.clone());
-        let refusal = chain.and_then(|chain| verdict(&chain, &config, net.id(), net.refusals()));
+        let Some(chain) = chain else { continue };
+        // The weights may be out of date while records arrive. A peer that went on alone makes its own records.
+        let has_records =
+            round.replace(chain.agreed.round) != Some(chain.agreed.round) && chain.agreed.contested.is_none();
+        let refusal = verdict(&chain, &config, net.id(), net.refusals(), &net.connected()).filter(|_| !has_records);
         secs = refusal.map_or(0, |_| secs + 1);
         if let Some(refusal) = refusal.filter(|_| secs >= REFUSED_SECS) {
             let _ = commands.send(Command::Leave).await;
-            return Some(error_of(refusal));
+            return Some(error_of(refusal, refusal.to_string()));
         }
     }
     None
@@ -80,14 +88,26 @@ pub(super) async fn leave_if_refused(
 
 /// Returns the refusal of members with more than a third of the weight, of whom one is honest. A peer that went on
 /// alone also counts the weights from before that.
+///
+/// Returns `None` in a public run, and while a voter among the `connected` peers admits this peer: the weights may be
+/// out of date.
 fn verdict(
     chain: &ChainState,
     config: &RunConfig,
     me: PeerId,
     mut refusals: Vec<(PeerId, Refusal)>,
+    connected: &[PeerId],
 ) -> Option<Refusal> {
+    if refusals.is_empty() {
+        return None;
+    }
+    let own = chain.guest_list(config)?.check_peer(&me);
+    let admits = |id: &PeerId| connected.contains(id) && refusals.iter().all(|one| one.0 != *id);
+    if own != Err(Refusal::Removed) && chain.agreed.weights.iter().any(|(id, _)| admits(id)) {
+        return None;
+    }
     // If the chain has admitted this peer, a member that asks for a pass only lacks records.
-    if !refusals.is_empty() && !chain.needs_pass(config, &me) {
+    if own != Err(Refusal::NoPass) {
         refusals.retain(|(_, refusal)| *refusal == Refusal::Removed);
     }
     let earlier = chain.agreed.contested.as_ref().map(|contested| &contested.weights);

@@ -18,6 +18,7 @@ use datasets::provenance::MAX_PROVENANCE_BYTES;
 use datasets::vocabulary::{MAX_VOCABULARY_BYTES, vocabulary_path};
 use datasets::{Manifest, Vocabulary, install_list, install_manifest};
 use observer::carried::{self, Carried};
+use observer::commands::ledger::state_after;
 use observer::output::{Bytes, Progress, complain, usage};
 use observer::peer_dir::{PeerDir, PeerFile, write_whole};
 use tokio::sync::mpsc;
@@ -110,13 +111,22 @@ pub async fn visit(dir: &PeerDir, folder: &Path, run: RunId) -> Result<Net> {
         bind: local.bind.map(|bind| SocketAddr::new(bind.ip(), 0)),
         ..config(folder, run, rand::random(), &local, &known)?
     };
-    let admission = match dir.path().join("key").is_file().then(|| dir.key()) {
+    let admission = match (is_private(dir)? && dir.path().join("key").is_file()).then(|| dir.key()) {
         Some(Ok(member)) => Admission::of_visitor(run, &member, Keys::new(config.secret, Scheme::Ed25519).id()),
-        // A public run needs no key.
+        // A public run needs no credential, which would tell the others who is visiting.
         _ => Admission::default(),
     };
     // Incoming messages are ignored.
     Ok(listen(config, admission).await?.0)
+}
+
+/// Whether the run is private after the last record, or at its start if the records cannot be read.
+fn is_private(dir: &PeerDir) -> Result<bool> {
+    let config = dir.run_config()?;
+    Ok(match state_after(dir, None) {
+        Ok(state) => state.guest_list(&config).is_some(),
+        Err(_) => !config.steering().inviters.is_empty(),
+    })
 }
 
 fn config(dir: &Path, run: RunId, secret: [u8; 32], local: &PeerFile, known: &[PeerAddr]) -> Result<NetConfig> {

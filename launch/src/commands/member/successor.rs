@@ -59,7 +59,11 @@ pub(super) fn plan(
         return Ok((RunPlan::load_with(run, sets, Some(&inherited))?, None));
     }
     let source = Source::open(from, accepts_contested).context("--continue")?;
-    Ok((RunPlan::load_with(run, sets, Some(&source.inherited))?, Some(source)))
+    let mut plan = RunPlan::load_with(run, sets, Some(&source.inherited))?;
+    // A public successor would serve the private model and text to everybody.
+    let settings = source.legacy.settings.as_ref();
+    plan.is_private = settings.is_some_and(|old| !old.steering().inviters.is_empty());
+    Ok((plan, Some(source)))
 }
 
 /// Returns the first settings of the successor in `dir`, for comparing them with its run file.
@@ -253,10 +257,6 @@ impl Source {
 fn warn_of_losses(old: &RunConfig, new: &RunConfig, plan: &RunPlan) {
     let [before, now] = [old, new].map(RunConfig::steering);
     let losses = [
-        (
-            !before.inviters.is_empty() && now.inviters.is_empty(),
-            "was private, and this run shows its model and text to everybody with a ticket; --private prevents that",
-        ),
         (
             !before.stewards.is_empty() && now.stewards.is_empty(),
             "had stewards, and this run has none; --steward names them",
