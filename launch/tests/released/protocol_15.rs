@@ -11,7 +11,7 @@ use serde_json::Value;
 use trainer::config::*;
 
 use super::{assert_opens, assert_same_file, assert_says, expected, report, succeeds, unpack, words};
-use crate::common::{decided, ends_within, leave, refused, tiny_run, up, wait};
+use crate::common::{decided, ends_within, leave, refused, said, tiny_run, up, wait};
 
 #[test]
 fn points_model_key_text_and_proofs_open() {
@@ -63,7 +63,7 @@ fn a_successor_takes_over_once_the_last_model_is_saved() {
 
     // Alone, this member has less than half of the weight.
     let mut alone = up(home, "c", &words("join --rounds 74"));
-    assert_eq!(ends_within(&mut alone.0, 200), Some(0));
+    assert_eq!(ends_within(&mut alone.0, 200), Some(0), "{}", said(home, "c"));
     let contested = train("c").replace("after-c", "contested");
     refused(home, &words(&contested), 2, &["contested branch"]);
     succeeds(home, &format!("{contested} --accept-contested"));
