@@ -155,7 +155,11 @@ const NO_CIRCLES: &[(&str, &str)] = &[
 /// types. All other files are parts: each keeps its own state and does not use the types that combine them.
 const WHOLES: &[(&str, &[&str], &[&str])] = &[
     ("coordinatorless/src/node", &["Driver", "State"], &["driver.rs"]),
-    ("coordinatorless/src/protocol", &["State"], &["advance.rs"]),
+    (
+        "coordinatorless/src/protocol",
+        &["State"],
+        &["advance.rs", "queries.rs"],
+    ),
 ];
 
 /// Modules that a crate must not use. Audits get all data as bytes from their caller, so they need no network.

@@ -812,7 +812,9 @@ impl Driver {
         // If the peer's directory was deleted, its key is lost. Further work would be paid to that lost key.
         self.context.store.must_be_there()?;
         self.keep_connections();
-        self.naming.tick(&self.context, &self.state, self.now());
+        let alive = self.state.alive(self.now()).into_iter().collect();
+        let linked = self.state.tips().filter(|(id, _)| self.context.members.contains(id));
+        self.naming.tick(&self.context.net, self.state.chain(), &alive, linked);
         let me = self.state.chain().member(&self.context.keys.id());
         let is_banned = me.is_some_and(|me| me.status == MemberStatus::Banned);
         self.shutdown.check_ban(Instant::now(), is_banned)?;

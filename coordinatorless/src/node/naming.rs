@@ -12,12 +12,11 @@ use bytes::Bytes;
 use rand::seq::SliceRandom;
 use tokio::task::JoinHandle;
 
-use super::context::Context;
 use crate::chain::ChainState;
 use crate::chain::annex::{self, Kind};
 use crate::names::{Name, Names, SignedName};
-use crate::protocol::State;
-use crate::types::{Hash, Micros, PeerId, Round, RunId, Signature};
+use crate::net::Net;
+use crate::types::{Hash, PeerId, Round, RunId, Signature};
 use crate::wire::{Body, Keys, Scheme, Signed};
 
 const REPEAT_EVERY: Duration = Duration::from_secs(600);
@@ -99,10 +98,16 @@ impl Naming {
         self.is_unsaved = true;
     }
 
-    /// Sends and saves the names if that is due.
-    pub(super) fn tick(&mut self, context: &Context, state: &State, now: Micros) {
+    /// Sends and saves the names if that is due. `tips` are the last rounds of the members that this peer has links to.
+    pub(super) fn tick(
+        &mut self,
+        net: &Net,
+        chain: &ChainState,
+        alive: &BTreeSet<PeerId>,
+        tips: impl Iterator<Item = (PeerId, Round)>,
+    ) {
         self.save();
-        let (chain, me) = (state.chain(), context.keys.id());
+        let me = net.id();
         if !chain.is_active(&me) {
             (self.member_since, self.announced_at) = (None, None);
             return self.greeted.clear();
@@ -115,24 +120,18 @@ impl Naming {
         let since = *self
             .member_since
             .insert(self.member_since.map_or(round, |since| since.min(round)));
-        let alive: BTreeSet<PeerId> = state.alive(now).into_iter().collect();
         self.greeted.retain(|id| alive.contains(id));
-        for (id, tip) in state.tips() {
-            if tip >= since
-                && id != me
-                && alive.contains(&id)
-                && context.members.contains(&id)
-                && self.greeted.insert(id)
-            {
-                for frame in self.frames(chain.agreed.run, me, &alive) {
-                    context.net.send(id, frame);
+        for (id, tip) in tips {
+            if tip >= since && id != me && alive.contains(&id) && self.greeted.insert(id) {
+                for frame in self.frames(chain.agreed.run, me, alive) {
+                    net.send(id, frame);
                 }
             }
         }
         if !self.greeted.is_empty() && self.announced_at.is_none_or(|at| at.elapsed() >= REPEAT_EVERY) {
             self.announced_at = Some(Instant::now());
-            for frame in self.frames(chain.agreed.run, me, &alive) {
-                context.net.announce(frame);
+            for frame in self.frames(chain.agreed.run, me, alive) {
+                net.announce(frame);
             }
         }
     }

@@ -284,7 +284,9 @@ pub fn wait(home: &Path, name: &str, conditions: &[&str]) {
 
 /// Returns the events of one kind in a peer's log, oldest first. Skips a line that the peer has written only in part.
 pub fn events(home: &Path, name: &str, kind: &str) -> Vec<Value> {
-    let text = fs::read_to_string(home.join(name).join("events.jsonl")).unwrap_or_default();
+    // A full disk may cut a line in the middle of a character.
+    let bytes = fs::read(home.join(name).join("events.jsonl")).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
     let lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     lines.filter(|line| line["ev"] == kind).collect()
 }

@@ -58,8 +58,8 @@ fn proves_its_speed(precision: Precision, between: impl FnOnce()) -> u32 {
         seed,
         until: 0,
     };
-    // The first link is computed however long it takes.
-    let deadline = Instant::now() + Duration::from_secs(2);
+    // The first link is computed however long it takes, if a failed attempt on the GPU has left any time.
+    let deadline = Instant::now() + Duration::from_secs(5);
     let Some(TrainerEvent::SpeedAnswered(claim)) = prover.take(Task::Prove { order, deadline }) else {
         panic!("no claim")
     };
