@@ -62,10 +62,9 @@ fn the_rescue_demo_ruins_a_model_restores_it_adds_a_text_and_ends() {
             .find(|event| event["round"] == *round)
             .map(|event| event["model_root"].clone())
     };
-    assert_eq!(
-        root_after(&rollback["round"]).unwrap(),
-        root_after(&rollback["restore"]["round"]).unwrap()
-    );
+    let (round, root) = (&rollback["restore"]["round"], &rollback["restore"]["model_root"]);
+    assert_eq!(root_after(&rollback["round"]).as_ref(), Some(root));
+    assert!(*round == 0 || root_after(round).as_ref() == Some(root), "{rollback}");
     let audits = events(demo, "peer-1", "audit");
     assert!(audits.iter().all(|audit| audit["verdict"] == "match"), "{audits:?}");
     assert!(

@@ -111,7 +111,7 @@ pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
 
 impl Story<'_> {
     fn play(&mut self) -> Result<Report> {
-        // Every peer keeps the snapshot of this round for long.
+        // Peers keep the snapshots of the multiples of this round for longer than others.
         let good = 4 * self.swarm.config.storage.snapshot_rounds;
         let loss_before = self.until("the first rounds", |story| story.losses_after(good - 1).next())?;
 
@@ -131,19 +131,11 @@ impl Story<'_> {
             "training.optimizer.lr={}",
             trainer_of(&self.swarm.config)?.1.optimizer.lr / 2.0
         );
-        let restore = format!("--restore={good}");
-        let id = self.murmur(
-            1,
-            &[
-                "propose",
-                "--yes",
-                "--reason",
-                "the loss has exploded",
-                &restore,
-                "--set",
-                &set,
-            ],
-        )?;
+        let (back_to, id) = self.propose_rollback(raised, good, &set)?;
+        let loss_before = self
+            .losses_after(back_to.saturating_sub(1))
+            .next()
+            .unwrap_or(loss_before);
         (0..self.exits.len())
             .filter(|at| *at != 1)
             .try_for_each(|at| self.vote(at, &id))?;
@@ -253,6 +245,19 @@ impl Story<'_> {
             .as_str()
             .context("the command names no amendment")?
             .to_owned())
+    }
+
+    /// Proposes the last model up to round `raised` that a peer still holds, of the multiples of `spacing`. Returns its
+    /// round, and the amendment's id. If rounds are very fast, the peers have deleted a snapshot before it is proposed.
+    fn propose_rollback(&self, raised: u64, spacing: u64, set: &str) -> Result<(u64, String)> {
+        let mut round = raised - raised % spacing;
+        loop {
+            let (restore, reason) = (format!("--restore={round}"), "the loss has exploded");
+            match self.murmur(1, &["propose", "--yes", "--reason", reason, &restore, "--set", set]) {
+                Err(_) if round > 0 => round -= spacing,
+                proposed => return proposed.map(|id| (round, id)),
+            }
+        }
     }
 
     /// Lets a peer's user vote yes, unless the others' votes are enough.
