@@ -5,16 +5,22 @@
 //! Read [`ChainState`] first, then [`ChainState::apply`], which checks a record against every rule and returns the
 //! state after the record.
 
+pub mod amendments;
+pub mod annex;
 pub mod assignment;
 pub mod audits;
 pub mod beacon;
 pub mod branches;
+pub mod charter;
 pub mod ending;
 pub mod forks;
+pub mod guests;
 pub mod handover;
 pub mod ledger;
 pub mod members;
+pub mod notes;
 pub mod rules;
+pub mod sets;
 pub mod signatures;
 pub mod speed_tests;
 pub mod statements;
@@ -32,4 +38,4 @@ pub use rules::RuleViolation;
 pub use state::{Agreed, ChainState, Contested, TrainingTask};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

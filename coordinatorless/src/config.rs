@@ -10,6 +10,9 @@
 //! off has no key, and follows from the run's `protocol`.
 
 mod agreed;
+pub mod mix;
+mod predecessor;
+pub mod steering;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +21,7 @@ use crate::notice::printable;
 use crate::types::{Hash, MAX_STEPS, PeerId, RunId};
 
 pub use agreed::AgreedConfig;
+pub use predecessor::{PREDECESSOR, Predecessor};
 
 /// Version of the protocol that this program speaks to other peers, and gives to new runs. A release raises it by one
 /// at most.
@@ -34,7 +38,7 @@ pub const END_TOKENS: &str = "end_tokens";
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RunConfig {
-    /// The protocol with which the run was created, from [`OLDEST_PROTOCOL`] to [`PROTOCOL`].
+    /// The protocol with which the run was created, from [`OLDEST_PROTOCOL`] to [`PROTOCOL`]. An amendment may raise it.
     pub protocol: u16,
     /// Name of the run, for people; 1 to 64 characters.
     pub name: String,
@@ -388,6 +392,24 @@ impl RunConfig {
             .filter(|tokens| *tokens > 0 && self.protocol >= 16)
     }
 
+    /// The run's data sets and their weights. [`Self::validate`] refuses settings from which they cannot be read.
+    pub fn mix(&self) -> mix::Mix {
+        self.checked_mix().unwrap_or_else(|_| self.single_set())
+    }
+
+    fn single_set(&self) -> mix::Mix {
+        let main = mix::DataSet::new(self.data.manifest, self.data.sequences);
+        mix::Mix::single(main, self.data.batch_sequences)
+    }
+
+    fn checked_mix(&self) -> Result<mix::Mix, String> {
+        match self.training.get(mix::DATA) {
+            None => Ok(self.single_set()),
+            Some(_) if self.protocol < 16 => Err("a run of protocol 15 has one set".to_owned()),
+            Some(table) => self.single_set().with(table),
+        }
+    }
+
     /// Writes the configuration in canonical form: the text of `run.toml` for a new run.
     pub fn to_canonical_toml(&self) -> String {
         // This cannot fail, because TOML can express every field: strings, integers, finite floats (checked by
@@ -453,6 +475,7 @@ impl RunConfig {
                 "let `murmur new` write this setting",
             )?;
         }
+        self.check_steering()?;
         let mirrors = &self.data.mirrors;
         check(
             mirrors.len() <= 8 && mirrors.iter().all(|url| is_public_url(url)),
@@ -461,6 +484,9 @@ impl RunConfig {
             "at most 8 URLs with https and the name of a public host",
             "let each peer name other mirrors with --mirror",
         )?;
+        if let Err(why) = self.checked_mix() {
+            check(false, "data", "{ sets, stages }".to_owned(), &why, "correct them")?;
+        }
         let batch = self.data.batch_tokens();
         check(
             (1..1 << 32).contains(&batch),

@@ -4,7 +4,8 @@
 //! [`State`] consists of parts with private fields. A part reads the context (agreed state, keys, time) and some other
 //! parts, and puts its effects into one outbox. Parts never change each other: [`State`] passes the results of one part
 //! to the others. `advance.rs` continues this file: its functions append records and change to another branch (a
-//! separate continuation of the run after a split). No other code does that.
+//! separate continuation of the run after a split). No other code does that. `queries.rs` has the functions that
+//! only read.
 //!
 //! | file | what its part keeps |
 //! |---|---|
@@ -14,6 +15,7 @@
 //! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
 //! | `pool` | requests, verdicts and evidence for the next records |
+//! | `amendments` | open amendments and their ballots. `consent` is the rule for following stewards |
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
 //! | `audits` | audits that this peer must do |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
@@ -55,6 +57,8 @@
 //! | R30 | voters sign statements of the ledger, by which contracts pay members | [`crate::chain::statements`] |
 //! | R30 | signers that leave hand over first | [`crate::chain::handover`], `leaving` |
 //! | R31 | a run ends at `end_tokens`, after its last audits and a last statement | [`crate::chain::ending`], `idle` |
+//! | R32 | amendments change the settings | [`crate::chain::amendments`], [`crate::chain::charter`], `amendments` |
+//! | R33 | an amendment can restore an earlier model | [`crate::chain::amendments`], [`crate::node`] |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -78,8 +82,10 @@
 //!   keeps its full weight by splitting the work over several keys. Below the cap, splitting gains nothing.
 
 mod advance;
+mod amendments;
 mod audits;
 pub mod clock;
+mod consent;
 mod context;
 mod contributions;
 mod deadline;
@@ -90,6 +96,7 @@ mod other_branches;
 mod peers;
 mod pool;
 mod proposals;
+mod queries;
 mod regroup;
 mod speed_tests;
 mod sync;
@@ -100,12 +107,12 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::beacon::VrfKeys;
-use crate::chain::{ChainState, Draft, StateCache, signatures};
-use crate::config::RunConfig;
+use crate::chain::{ChainState, Draft, StateCache, annex, signatures, subject};
+use crate::config::{PROTOCOL, RunConfig};
 use crate::types::*;
-use crate::voters::Voters;
 use crate::wire::{Body, Keys, Signed};
 use advance::Timing;
+use amendments::Amendments;
 use audits::Audits;
 use context::{Context, Outbox, Topology};
 use contributions::{Contributions, Training};
@@ -119,6 +126,8 @@ use regroup::Regrouping;
 use speed_tests::{NewClaim, SpeedTests};
 use sync::ChainSync;
 
+pub use amendments::OpenAmendment;
+pub use consent::Consent;
 pub use peers::first_sequence;
 
 /// A peer sends a heartbeat this often, and repeats messages that may have been lost.
@@ -166,6 +175,7 @@ pub struct State {
     training: Training,
     proposals: Proposals,
     pool: Pool,
+    amendments: Amendments,
     leaving: Leaving,
     audits: Audits,
     speed_tests: SpeedTests,
@@ -198,6 +208,10 @@ impl State {
             voters: Arc::new(chain.voters()),
             topology: Topology::default(),
             assignment: chain.assignment(&setup.config),
+            timing: setup.config.timing.clone(),
+            steering: setup.config.steering(),
+            amended: Hash::default(),
+            newest_protocol: PROTOCOL,
             model: None,
             parent_view,
             round_began: 0,
@@ -210,6 +224,7 @@ impl State {
             config: setup.config,
             keys: setup.keys,
         };
+        ctx.follow_charter();
         let mut regrouping = Regrouping::default();
         if let Some(branch) = regrouping.recall(&ctx, log.statements, log.began) {
             ctx.voters = Arc::new(branch.voters());
@@ -222,6 +237,7 @@ impl State {
             training: Training::default(),
             proposals: Proposals::new(&ctx, log.agreement),
             pool: Pool::new(setup.join),
+            amendments: Amendments::default(),
             leaving: Leaving::default(),
             audits: Audits::default(),
             speed_tests: SpeedTests::default(),
@@ -232,6 +248,11 @@ impl State {
             out: Outbox::default(),
             ctx,
         }
+    }
+
+    /// Lets a simulated peer act as a later release.
+    pub(crate) fn know_protocol(&mut self, protocol: u16) {
+        self.ctx.newest_protocol = protocol;
     }
 
     /// Begins the round after the last decided record.
@@ -310,6 +331,22 @@ impl State {
         self.out.take()
     }
 
+    /// Takes an amendment or a ballot from this peer's user, and sends it to the others for as long as the amendment is
+    /// open. Does nothing if this peer has the message already, or if it is of no use now.
+    pub fn submit(&mut self, now: Micros, message: &Signed) -> Vec<Effect> {
+        self.ctx.now = now;
+        if message.body.slot().run == self.ctx.chain.agreed.run && message.verify(self.ctx.scheme).is_ok() {
+            self.amendments.on_message(&self.ctx, message, true, &mut self.out);
+        }
+        self.out.take()
+    }
+
+    /// Whether a message has the layout of a request to join, but another content.
+    pub(crate) fn is_annex(&self, body: &Body) -> bool {
+        let is_other = |join| annex::is_annex(join) && annex::kind(join) != Some(annex::Kind::Guest);
+        matches!(body, Body::Join(join) if is_other(join)) && self.ctx.config.has_amendments()
+    }
+
     /// Takes a message whose signature was verified.
     fn on_message(&mut self, from: PeerId, message: &Signed) {
         let (signer, slot) = (message.signer, message.body.slot());
@@ -322,6 +359,9 @@ impl State {
         if slot.view > MAX_VIEW {
             let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
             return self.out.reject(signer, message.body.name(), reason);
+        }
+        if self.is_annex(&message.body) {
+            return self.amendments.on_message(&self.ctx, message, false, &mut self.out);
         }
         // The signer of a statement may be no member any more.
         if let Some(signature) = signatures::in_message(&self.ctx.config, &message.body) {
@@ -351,6 +391,12 @@ impl State {
             Body::Speed(_) => self.on_speed_claim(message.clone()),
             Body::Regroup(statement) => self.on_regroup_statement(message, statement),
         }
+    }
+
+    /// Sets the pass with which this peer asks to join a private run.
+    pub fn with_pass(mut self, guest: Option<crate::pass::Guest>) -> Self {
+        self.pool.guest = guest;
+        self
     }
 
     /// Takes a message with this peer's own signature. Either others sent this peer's message back, or another process
@@ -508,6 +554,7 @@ impl State {
             self.proposals.repeat_votes(&self.ctx, &mut self.out);
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
         }
+        self.amendments.repeat(&self.ctx, &mut self.out);
         self.hand_over();
         self.vote_in_idle_round();
         self.propose();
@@ -689,9 +736,12 @@ impl State {
             0 => self.peers.members_to_evict(ctx),
             _ => Vec::new(),
         };
+        let mut changes = self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted));
+        changes.extend(self.amendments.enactment(ctx));
+        changes.sort_by_key(subject);
         let draft = Draft {
             parent_view: ctx.parent_view,
-            changes: self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted)),
+            changes,
             contributions,
             model_root,
             verdicts: self.pool.verdicts(ctx),
@@ -803,107 +853,5 @@ impl State {
     fn order_audits(&mut self) {
         self.send_due_verdicts();
         self.audits.start_new(&self.ctx, &mut self.out);
-    }
-
-    /// The state after the last decided record.
-    pub fn chain(&self) -> &Arc<ChainState> {
-        &self.ctx.chain
-    }
-
-    /// The root of the model after the last decided record. `None` until this peer has applied the record.
-    pub fn model_root(&self) -> Option<Hash> {
-        self.ctx.model
-    }
-
-    /// This peer's id.
-    pub fn id(&self) -> PeerId {
-        self.ctx.me()
-    }
-
-    /// The voters of the round in progress, with their weights.
-    pub fn voters(&self) -> &Voters {
-        &self.ctx.voters
-    }
-
-    /// The members that are alive, this peer included.
-    pub fn alive(&self, now: Micros) -> Vec<PeerId> {
-        self.peers.alive(&self.ctx, now)
-    }
-
-    pub(crate) fn is_alive(&self, now: Micros, id: &PeerId) -> bool {
-        self.peers.is_alive(&self.ctx, now, id)
-    }
-
-    /// The newest heartbeat of a member that is alive, with the member's signature.
-    pub fn newest_heartbeat(&self, now: Micros, id: &PeerId) -> Option<Signed> {
-        self.peers
-            .is_alive(&self.ctx, now, id)
-            .then(|| self.peers.signed_heartbeat(id))?
-    }
-
-    /// For each member, the last round that it has decided, according to its heartbeat.
-    pub fn tips(&self) -> impl Iterator<Item = (PeerId, Round)> {
-        let heartbeats = self.peers.heartbeats();
-        heartbeats.map(|(id, heartbeat)| (id, heartbeat.tip_round))
-    }
-
-    /// Whether a member reports that it has decided the round of `slot`, on the same branch. Only then can the member
-    /// answer auditors' requests about this round.
-    pub fn has_decided(&self, member: &PeerId, slot: &Slot) -> bool {
-        let heartbeat = self.peers.heartbeat(member);
-        heartbeat.is_some_and(|one| one.slot.branch == slot.branch && one.tip_round >= slot.round)
-    }
-
-    /// Shards of all contributions that the round in progress may count.
-    pub fn current_shards(&self) -> impl Iterator<Item = Hash> {
-        let recovered = self.regrouping.recovered_contributions();
-        let named = self.proposals.contributions().chain(recovered);
-        let named = named.flat_map(|one| one.commit.shards.iter().copied());
-        self.contributions.shards().chain(named)
-    }
-
-    /// Whether this peer has done all rounds that it was started for.
-    pub fn is_finished(&self) -> bool {
-        self.ctx.has_done_last_round()
-    }
-
-    /// Whether this peer has waited in vain for enough members to end its idle run (R31). It should stop.
-    pub fn is_stranded(&self, now: Micros) -> bool {
-        idle::is_stranded(&self.ctx, &self.peers, now)
-    }
-
-    /// Whether this peer is leaving, but should go on until the others can vote and sign statements without it (R30).
-    pub fn is_handing_over(&self) -> bool {
-        self.ctx.leaving && self.leaving.must_stay(&self.ctx, &self.peers, &self.pool.leavers())
-    }
-
-    /// Whether this peer is leaving without a hand-over, although the members that stay need its signature (R30).
-    pub(crate) fn deserts_signers(&self) -> bool {
-        let (ctx, leavers) = (&self.ctx, self.pool.leavers());
-        let stays = |id: &PeerId| ctx.is_member(id) && !leavers.contains(id);
-        leavers.contains(&ctx.me())
-            && !ctx.is_finished()
-            && ctx.chain.active().any(|id| stays(&id))
-            && ctx.chain.agreed.statements.is_signer(&ctx.me())
-            && !ctx.chain.would_accept(stays)
-    }
-
-    /// Whether another process uses this peer's key. If so, this process signs nothing any more and should stop.
-    pub fn is_key_in_use(&self) -> bool {
-        self.peers.is_key_in_use()
-    }
-
-    /// The number of entries in all collections that grow with messages from other peers. The simulator checks that it
-    /// stays bounded.
-    pub fn load(&self) -> usize {
-        self.peers.load()
-            + self.contributions.load()
-            + self.proposals.load()
-            + self.pool.load()
-            + self.leaving.load()
-            + self.audits.load()
-            + self.speed_tests.load()
-            + self.regrouping.load()
-            + self.sync.load()
     }
 }

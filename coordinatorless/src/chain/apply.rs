@@ -4,7 +4,7 @@
 use super::assignment;
 use super::ledger::REQUIRED_PROOFS;
 use super::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
-use super::{ChainState, RuleViolation, audits, beacon, signatures, speed_tests};
+use super::{ChainState, RuleViolation, audits, beacon, guests, signatures, speed_tests};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -106,6 +106,9 @@ impl ChainState {
         next.agreed.round = round;
         next.agreed.record = record.hash();
         next.agreed.seed = seed;
+        if let Some(amendment) = record.amendment() {
+            next.enact(config, amendment);
+        }
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
         // valid only on their own branch (R1), so this work cannot be audited here.
         if record.recovered.is_none() && !was_idle {
@@ -267,7 +270,8 @@ impl ChainState {
             match change {
                 Change::Join(join, id, _) => {
                     let account = self.ledger.open(*id);
-                    (account.address, account.signer) = (join.payout_address.clone(), join.signer);
+                    (account.address, account.signer) = (guests::payout_address(join), join.signer);
+                    self.take_seat(join, *id);
                     self.admit(*id, join.vrf_key, round.next(), config.verification.accumulator_zero);
                     notices.push(Notice::Joined(*id, round));
                 }
@@ -360,7 +364,7 @@ impl ChainState {
         self.agreed.members.insert(at, member);
     }
 
-    fn deactivate(&mut self, id: &PeerId) {
+    pub(super) fn deactivate(&mut self, id: &PeerId) {
         // A member that this record bans stays banned, even if the record has its leave request, too.
         if let Some(member) = self
             .member_mut(id)

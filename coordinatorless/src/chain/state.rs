@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::annex::Part;
 use super::assignment::{Assignment, quotas};
 use super::audits::{AuditableRound, Dispute};
 use super::ledger::Ledger;
@@ -37,7 +38,7 @@ pub struct Agreed {
     pub next_batch: BatchIndex,
     /// Batches to be assigned again, sorted.
     pub retry_queue: Vec<DataRange>,
-    /// Tokens of all contributions that records have counted so far.
+    /// Tokens of all contributions that records have counted so far, and those in a predecessor's model.
     pub tokens: u64,
     /// Members, sorted by id.
     pub members: Vec<Member>,
@@ -109,7 +110,7 @@ pub struct TrainingTask {
     pub parent: Hash,
     /// The batches, in the order to be trained.
     pub batches: Vec<DataRange>,
-    /// Tokens of all members counted before this round. The learning-rate schedule depends on them.
+    /// Tokens of all members in the model before this round. The learning-rate schedule depends on them.
     pub tokens_seen: u64,
     /// The seed: random bytes that follow from the record before this round.
     pub seed: [u8; 32],
@@ -164,7 +165,7 @@ impl ChainState {
             seed: blake3::derive_key("murmur/v1/genesis-seed", &run.0),
             next_batch: 0,
             retry_queue: Vec::new(),
-            tokens: 0,
+            tokens: config.inherited_tokens(),
             members,
             weights: Vec::new(),
             has_probation: false,
@@ -312,7 +313,10 @@ impl ChainState {
         let agreed = &self.agreed;
         let quotas = match self.is_idle(config) {
             true => self.active().map(|id| (id, 0)).collect(),
-            false => quotas(config, &agreed.members, agreed.round.next(), agreed.has_probation),
+            false => {
+                let config = self.quota_settings(config);
+                quotas(&config, &agreed.members, agreed.round.next(), agreed.has_probation)
+            }
         };
         Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
     }
@@ -325,7 +329,7 @@ impl ChainState {
             round: self.agreed.round.next(),
             parent: self.agreed.record,
             batches: self.assignment(config).of(member).to_vec(),
-            tokens_seen: self.agreed.tokens,
+            tokens_seen: self.model_tokens(),
             seed: self.agreed.seed,
             accumulator: self.member(member).map_or(zero, |member| member.accumulator),
             until,
@@ -349,8 +353,16 @@ impl ChainState {
         let last = self.idle_after(config).unwrap_or(agreed.round);
         let fresh = weights(config, &agreed.members, last.next(), agreed.has_probation);
         self.agreed.has_probation = fresh.has_probation;
-        if fresh.voters.is_empty() {
-            // No member has recent counted work: the last weights stay (R5), except those of members that left.
+        // After a pause, all votes would otherwise go to those who are first to deliver.
+        let settling = config.membership.weight_delay + config.membership.weight_window;
+        let is_recent = |resumed: Round| last.0 < resumed.0.saturating_add(settling);
+        let has_just_resumed = self.charter().resumed_in().is_some_and(is_recent) && !self.is_idle(config);
+        if has_just_resumed {
+            // A member that restarts meanwhile gets its weight back.
+            self.agreed.weights = self.ledger.annex(Part::Weights).unwrap_or_default();
+        }
+        if fresh.voters.is_empty() || has_just_resumed {
+            // There is too little recent work: the last weights stay (R5), except those of members that left.
             let mut active: Vec<PeerId> = self.active().collect();
             self.agreed.weights.retain(|(id, _)| active.contains(id));
             if self.agreed.weights.is_empty() {

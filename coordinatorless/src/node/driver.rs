@@ -18,12 +18,15 @@ use super::joiners::Joiners;
 use super::linger::Linger;
 use super::loans::Loans;
 use super::model_sync::{ModelSync, SyncOutcome};
+use super::naming::Naming;
 use super::openings::AccumulatorFile;
+use super::past::{answers, keeper};
 use super::refusals::Refusals;
 use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
 use super::shutdown::Shutdown;
 use super::speed_tests::{SpeedOutcome, SpeedTests};
+use super::steering::Steering;
 use super::storage::{NewSnapshot, SnapshotOutcome, Storage, own_files};
 use super::trainer::{TrainedRound, TrainerCommand, TrainerEvent, TrainerHandle};
 use crate::chain::ChainState;
@@ -132,6 +135,7 @@ struct Driver {
     /// The id of the last training task that the trainer was given, and the task's round.
     training: (u64, Round),
     joiners: Joiners,
+    naming: Naming,
     reader: Reader,
     /// Permits to ask strangers for records.
     asked_strangers: Arc<Semaphore>,
@@ -147,22 +151,29 @@ struct Driver {
 /// Runs a node until its user stops it, its last round is done, its run has ended or lacks the members to end, or an error
 /// ends it.
 pub fn run(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-    drive(node, None)
+    drive(node, None, Steering::default())
 }
 
 /// Does the same as [`run`], but gives the trainer each [`ModelSource`](super::ModelSource) without shards, which may
 /// be more than the memory holds. The trainer gets those of one record at a time from
 /// [`read_record`](super::read_record). They stay in the blob store for as long as the trainer has the record.
 pub fn run_streaming(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-    drive(node, Some(Loans::default()))
+    run_steered(node, Steering::default())
 }
 
-fn drive(node: Node, loans: Option<Loans>) -> BoxFuture<'static, Result<(), NodeError>> {
+/// Does the same as [`run_streaming`], and lets the caller take part in amendments. The trainer must take the settings
+/// of each round from [`Steering::charters`]. The node also stops if the run changes to a protocol that it does not know.
+pub fn run_steered(node: Node, steering: Steering) -> BoxFuture<'static, Result<(), NodeError>> {
+    drive(node, Some(Loans::default()), steering)
+}
+
+fn drive(node: Node, loans: Option<Loans>, steering: Steering) -> BoxFuture<'static, Result<(), NodeError>> {
     async move {
-        let mut driver = Driver::new(node, loans).await?;
+        let mut driver = Driver::new(node, loans, steering).await?;
         let result = driver.run().await;
         driver.trainer.stop.up_to(u64::MAX);
         driver.tasks.abort_all();
+        driver.naming.close().await;
         driver.context.net.shutdown().await;
         result
     }
@@ -180,7 +191,7 @@ fn next_sequence(store: &Store) -> Result<u64, NodeError> {
 }
 
 impl Driver {
-    async fn new(node: Node, loans: Option<Loans>) -> Result<Self, NodeError> {
+    async fn new(node: Node, loans: Option<Loans>, steering: Steering) -> Result<Self, NodeError> {
         let Node {
             config,
             store,
@@ -194,6 +205,7 @@ impl Driver {
         let keys = Keys::new(config.secret, Scheme::Ed25519);
         let agreed = agreed_config(&config.run, &store)?;
         let (chain, history) = read_chain(&agreed, &store)?;
+        steering.charters().note(&chain);
         let (branch, round) = (chain.agreed.branch, chain.agreed.round);
         // A member that has lost its write-ahead log observes for one round: it signs nothing (restart, R19). A new
         // peer, and every peer of a new run, has signed nothing yet and need not observe.
@@ -211,7 +223,8 @@ impl Driver {
             sequence: next_sequence(&store)?,
             last_round: config.last_round,
             cache: None,
-        });
+        })
+        .with_pass(net.guest());
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
@@ -220,6 +233,9 @@ impl Driver {
             true => lost.await,
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }
+        answers::serve(&net, &store, &config.run);
+        let keeper = keeper::run(net.clone(), store.clone(), config.run.clone(), agreed.id());
+        tasks.spawn(keeper.map(|()| TaskOutcome::Nothing));
         let decided = watch::Sender::new(round);
         let reader = Reader::new(&agreed);
         let mut driver = Self {
@@ -227,6 +243,7 @@ impl Driver {
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),
             fetcher: Fetcher::new(trainer.check.clone()),
             fork_search: ForkSearch::default(),
+            naming: steering.take_naming(),
             sync: ModelSync::new(),
             storage,
             context: Context {
@@ -236,6 +253,7 @@ impl Driver {
                 net,
                 members: Vec::new(),
                 loans,
+                steering,
             },
             state,
             trainer,
@@ -313,6 +331,8 @@ impl Driver {
             self.fire_timers()?;
             self.storage.follow(self.state.chain());
             if self.is_over() || self.is_past_the_end() {
+                // The owner learns from the last status why this node has stopped.
+                self.publish_status();
                 return Ok(());
             }
         }
@@ -350,6 +370,7 @@ impl Driver {
                 let window = history_window(&self.context.config.run);
                 self.context.store.put_keeping([&*decided], &state.to_bytes(), window)?;
                 self.storage.stored(&decided);
+                self.context.steering.charters().note(&state);
             }
             Effect::Broadcast(message) => self.context.net.broadcast(self.link_frame(&message)),
             Effect::Multicast { to, message } => {
@@ -583,7 +604,12 @@ impl Driver {
                 return Ok(());
             }
         };
-        if let Body::Join(join) = &message.body {
+        if self.naming.hear(self.state.chain(), &message) {
+            return Ok(());
+        }
+        if let Body::Join(join) = &message.body
+            && !self.state.is_annex(&message.body)
+        {
             self.hear_joiner(from, &message, join);
         }
         let message = Arc::new(message);
@@ -612,6 +638,8 @@ impl Driver {
     /// Keeps links to the members that the protocol named last, and to peers that want to join.
     fn keep_connections(&mut self) {
         self.joiners.forget_silent(Instant::now());
+        let guests = self.state.chain().guest_list(&self.context.config.run);
+        self.context.net.set_access(guests.into());
         let members: Vec<PeerId> = self.state.chain().active().collect();
         let (neighbors, joiners) = (&self.context.members, self.joiners.ids());
         self.context.net.set_peers(&members, neighbors, &joiners);
@@ -784,9 +812,22 @@ impl Driver {
         // If the peer's directory was deleted, its key is lost. Further work would be paid to that lost key.
         self.context.store.must_be_there()?;
         self.keep_connections();
+        let alive = self.state.alive(self.now()).into_iter().collect();
+        let linked = self.state.tips().filter(|(id, _)| self.context.members.contains(id));
+        self.naming.tick(&self.context.net, self.state.chain(), &alive, linked);
         let me = self.state.chain().member(&self.context.keys.id());
         let is_banned = me.is_some_and(|me| me.status == MemberStatus::Banned);
         self.shutdown.check_ban(Instant::now(), is_banned)?;
+        for message in self.context.steering.take_submitted() {
+            let effects = self.state.submit(self.now(), &message);
+            self.carry_out(effects)?;
+        }
+        self.publish_status();
+        Ok(())
+    }
+
+    fn publish_status(&self) {
+        self.context.steering.show(self.state.open_amendments());
         let status = NodeStatus {
             chain: self.state.chain().clone(),
             model: self.sync.model(),
@@ -804,6 +845,5 @@ impl Driver {
             );
         }
         self.status.send_replace(Some(status));
-        Ok(())
     }
 }

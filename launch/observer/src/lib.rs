@@ -8,10 +8,16 @@
 //! - [`arguments`]: command lines as people type and paste them.
 //! - [`ethereum`]: calls of contracts, through a node of their chain.
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
+//! - [`names`]: members' names in tables.
 //! - [`folders`]: the user's own folders.
 //! - [`peer_dir`]: a peer's directory and settings.
+//! - [`passes`]: its pass for a private run.
+//! - [`carried`]: the points that a successor run carries over.
+//! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
+//! - [`sets`]: the data sets of its run.
+//! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
 //! - [`commands`]: one file for each command, with its arguments.
@@ -19,16 +25,23 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+pub mod amendments;
 pub mod arguments;
+pub mod carried;
 pub mod commands;
 pub mod end;
 pub mod ethereum;
 pub mod events;
 pub mod folders;
 pub mod health;
+pub mod legacy;
+pub mod names;
 pub mod news;
+pub mod outbox;
 pub mod output;
+pub mod passes;
 pub mod peer_dir;
 pub mod plain;
 pub mod relay_limit;
+pub mod sets;
 pub mod typed;

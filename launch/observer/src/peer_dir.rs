@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{AgreedConfig, ConfigError, PROTOCOL, RunConfig};
+use coordinatorless::names::Name;
 use coordinatorless::notice::printable;
 use coordinatorless::released::protocol_8;
 use coordinatorless::store::Store;
@@ -51,6 +52,32 @@ pub const UNFINISHED: &str = "murmur-new-unfinished";
 
 /// The key of [`PeerDir::public_address`] in `peer.toml`.
 const PUBLIC_ADDRESS: &str = "public_address";
+
+/// The key of [`PeerDir::name`] in `peer.toml`.
+const NAME: &str = "name";
+
+/// The key of [`PeerDir::follows`] in `peer.toml`.
+const FOLLOW: &str = "follow";
+
+/// The keys whose votes a peer follows. `None`: the run's stewards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Follow(Option<Vec<PeerId>>);
+
+impl std::str::FromStr for Follow {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let ids = text.split(',').map(|id| PeerId::from_hex(id.trim()));
+        match text.trim() {
+            "stewards" => Ok(Self(None)),
+            "none" => Ok(Self(Some(Vec::new()))),
+            _ => match ids.collect::<Option<std::collections::BTreeSet<_>>>() {
+                Some(ids) => Ok(Self(Some(ids.into_iter().collect()))),
+                None => Err("expected stewards, none, or ids of 64 hexadecimal digits with commas between them"),
+            },
+        }
+    }
+}
 
 /// Default limit for the text that a peer has downloaded and keeps, in bytes.
 const DATA_CACHE: u64 = 10_000_000_000;
@@ -393,19 +420,14 @@ impl PeerDir {
     /// Says what this program can do with a run of protocol 8, and how to start a run that follows it.
     fn way_to_successor(&self, settings: &protocol_8::Settings) -> String {
         let dir = quoted(self.path());
-        let text = toml::Value::from(self.data().to_string_lossy().as_ref());
-        let (tokenizer, seq_len) = (
-            toml::Value::from(settings.data.tokenizer.as_str()),
-            settings.data.seq_len,
-        );
+        let name = toml::Value::from(settings.name.as_str());
         format!(
             "{dir} holds a run of protocol 8, in which this version of Murmur cannot train, audit rounds or pay. \
             Nothing is lost: `export`, `generate`, `eval`, `ledger` and `data` read it. \
-            To train on, start a successor run from its model and text. Write these lines to successor.toml:\n\n\
-            name = \"successor\"\ntext = [{text}]\ntokenizer = {tokenizer}\n\
-            [model]\nfrom = \"last-model\"\n[training]\nseq_len = {seq_len}\n\n\
+            To train on, start a successor run with its model, text, schedule and final points. Write this line to successor.toml:\n\n\
+            name = {name}\n\n\
             Then run:\n\n\
-            murmur export --dir {dir} last-model\nmurmur new successor.toml"
+            murmur new successor.toml --continue {dir}"
         )
     }
 
@@ -427,7 +449,7 @@ impl PeerDir {
         let (path, mut unknown) = (self.0.join("peer.toml"), Vec::new());
         let file = serde_ignored::deserialize(self.peer_table()?, |key| unknown.push(printable(&key.to_string())));
         let file = file.map_err(|error| usage(format!("{}: {}", path.display(), error.message())))?;
-        unknown.retain(|key| key != PUBLIC_ADDRESS);
+        unknown.retain(|key| key != PUBLIC_ADDRESS && key != FOLLOW && key != NAME);
         if !unknown.is_empty() {
             WARNED.call_once(|| {
                 tracing::warn!(
@@ -460,6 +482,51 @@ impl PeerDir {
         let mut stored = self.peer_table()?;
         stored.remove(PUBLIC_ADDRESS);
         stored.extend(address.map(|address| (PUBLIC_ADDRESS.to_owned(), address.to_string().into())));
+        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
+    }
+
+    /// Reads `name` in `peer.toml`, which others see beside this peer's id. It is empty if the peer has none.
+    ///
+    /// # Errors
+    /// The file or the name cannot be read (exit code 2).
+    pub fn name(&self) -> Result<Name> {
+        let found = self.peer_table()?.remove(NAME).map(toml::Value::try_into);
+        let path = self.0.join("peer.toml");
+        found
+            .unwrap_or_else(|| Ok(Name::default()))
+            .map_err(|error| usage(format!("{}: {NAME}: {}", path.display(), error.message())))
+    }
+
+    /// Writes `name` in `peer.toml`.
+    ///
+    /// # Errors
+    /// The file cannot be read (exit code 2), or the disk fails.
+    pub fn write_name(&self, name: &Name) -> Result<()> {
+        let mut stored = self.peer_table()?;
+        stored.insert(NAME.to_owned(), name.as_str().into());
+        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
+    }
+
+    /// Returns the keys whose votes this peer follows; `None` for the run's stewards.
+    ///
+    /// # Errors
+    /// `peer.toml` cannot be read (exit code 2).
+    pub fn follows(&self) -> Result<Option<Vec<PeerId>>> {
+        let found = self.peer_table()?.remove(FOLLOW).map(toml::Value::try_into).transpose();
+        let path = self.0.join("peer.toml");
+        found.map_err(|_| usage(format!("{}: expected {FOLLOW} = [\"ID\", …]", path.display())))
+    }
+
+    /// Writes or removes `follow` in `peer.toml`.
+    ///
+    /// # Errors
+    /// The file cannot be read (exit code 2), or the disk fails.
+    pub fn write_follows(&self, Follow(ids): &Follow) -> Result<()> {
+        let mut stored = self.peer_table()?;
+        stored.remove(FOLLOW);
+        if let Some(ids) = ids {
+            stored.insert(FOLLOW.to_owned(), toml::Value::try_from(ids)?);
+        }
         write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
     }
 

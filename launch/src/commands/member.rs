@@ -1,6 +1,7 @@
 //! `murmur new`, `join` and `train`: three ways to start a peer, which [`crate::peer`] then runs.
 
 mod create;
+mod successor;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -13,7 +14,8 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
-use coordinatorless::net::Net;
+use coordinatorless::names::Name;
+use coordinatorless::net::{Access, Net};
 use coordinatorless::node::join::{self, JoinError};
 use coordinatorless::store::{Store, StoreError};
 use coordinatorless::ticket::{Ticket, TicketError};
@@ -22,11 +24,14 @@ use coordinatorless::wire::Keys;
 use observer::end::RunEnded;
 use observer::health;
 use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
-use observer::peer_dir::{PeerDir, PeerFile, free_disk, is_in_use, write_whole};
+use observer::passes::keep_pass;
+use observer::peer_dir::{Follow, PeerDir, PeerFile, free_disk, is_in_use, write_whole};
 
+use self::create::create_from;
 pub use self::create::{create, create_telling};
+use self::successor::Source;
 use crate::device::{devices, threads};
-use crate::peer::{self, RunOptions, Start, capacity, network, place};
+use crate::peer::{self, RunOptions, Start, admission, capacity, network, place};
 use crate::peer_files::{delete_damaged, delete_unfinished};
 use crate::run_file::{RunPlan, run_text};
 
@@ -37,12 +42,18 @@ pub struct NewArgs {
     /// Print the run file and stop. Change a copy of it to train on your own text.
     #[arg(long)]
     show: bool,
+    /// Admit only guests with a ticket from `murmur invite`, and show others nothing of the run.
+    #[arg(long)]
+    private: bool,
     /// Show why cheating does not pay: how soon a cheat is caught, and what it loses.
     #[arg(long)]
     show_economics: bool,
     /// Create the run even if cheating pays, because you trust everybody who will join.
     #[arg(long)]
     unsafe_economics: bool,
+    /// Id of a steward, whose votes on amendments the members follow unless they object; self for this peer. Repeat it for several.
+    #[arg(long = "steward", value_name = "KEY")]
+    stewards: Vec<String>,
     /// Stop after this round, once the other peers have received this peer's work.
     #[arg(long, value_name = "N")]
     rounds: Option<u64>,
@@ -52,7 +63,7 @@ pub struct NewArgs {
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Ticket from `murmur new` or `murmur ticket`. A peer that has joined before needs none.
+    /// Ticket from `murmur new`, `murmur ticket` or `murmur invite`. A peer that has joined before needs none.
     ticket: Option<String>,
     /// Folder for this peer's files [default: a folder of the run in ~/.local/share/murmur/peers].
     #[arg(long, env = "MURMUR_DIR", value_name = "DIR")]
@@ -127,6 +138,26 @@ struct PlanArgs {
     /// ~/.local/share/murmur/peers].
     #[arg(long, env = "MURMUR_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
+    /// Succeed the run of the stopped peer in this directory: take over its model, settings, place in the schedule and final points.
+    #[arg(long = "continue", value_name = "DIR")]
+    predecessor: Option<PathBuf>,
+    /// Succeed that run even if members with at most half of its votes went on alone.
+    #[arg(long, requires = "predecessor")]
+    accept_contested: bool,
+}
+
+impl PlanArgs {
+    fn load(&self) -> Result<(RunPlan, Option<Source>)> {
+        match &self.predecessor {
+            Some(from) => successor::plan(
+                (&self.run, &self.sets),
+                from,
+                self.dir.as_deref(),
+                self.accept_contested,
+            ),
+            None => Ok((RunPlan::load(&self.run, &self.sets)?, None)),
+        }
+    }
 }
 
 /// Settings of a peer in a network. An option overrides its environment variable, which overrides `peer.toml`.
@@ -174,6 +205,9 @@ struct MachineOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network options, remembered as well")]
 struct NetworkOptions {
+    /// Name that all members see beside this peer's id: up to 32 characters; "" removes it.
+    #[arg(long, env = "MURMUR_NAME", value_name = "NAME")]
+    name: Option<Name>,
     /// Address and port to listen on [default: any free port, on all networks].
     #[arg(long, env = "MURMUR_BIND", value_name = "ADDR:PORT")]
     bind: Option<SocketAddr>,
@@ -188,6 +222,10 @@ struct NetworkOptions {
     /// read it: the URL of the relay, or with `--relay none` the IP address.
     #[arg(long, env = "MURMUR_DHT", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
     dht: Option<bool>,
+    /// Keep all records of the run, and fetch those that are missing. Otherwise a peer joins from a recent state, and keeps a
+    /// week of records [default: true for a run's founder, false for a peer that joins].
+    #[arg(long, env = "MURMUR_ARCHIVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
+    archive: Option<bool>,
     /// Send at most this many bytes per second, such as 5M.
     #[arg(long, env = "MURMUR_MAX_UPLOAD", value_name = "BYTES")]
     max_upload: Option<Bytes>,
@@ -197,6 +235,9 @@ struct NetworkOptions {
     /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…), on any chain, so name one whose key you hold, not a contract wallet or an exchange; by default they pay to one whose key `murmur payout key` prints.
     #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
     payout_address: Option<String>,
+    /// Vote for the amendments that more than half of these keys vote for, after a time to object: stewards (those of the run), none, or ids of members [default: stewards].
+    #[arg(long, env = "MURMUR_FOLLOW", value_name = "stewards|none|ID,ID")]
+    follow: Option<Follow>,
 }
 
 /// The value of `--public-address`.
@@ -237,8 +278,16 @@ impl PeerOptions {
         file
     }
 
-    /// Stores `--public-address`, which is no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    /// Stores `--name`, `--follow` and `--public-address`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
     fn remember_address(&self, dir: &PeerDir) -> Result<()> {
+        if let Some(name) = self.network.name.as_ref().filter(|_| !is_in_use(dir.path())) {
+            dir.create()?;
+            dir.write_name(name)?;
+        }
+        if let Some(follow) = self.network.follow.as_ref().filter(|_| !is_in_use(dir.path())) {
+            dir.create()?;
+            dir.write_follows(follow)?;
+        }
         match self.network.public_address {
             Some(PublicAddress(address)) if !is_in_use(dir.path()) => {
                 dir.create()?;
@@ -276,12 +325,14 @@ fn replace<T: Clone>(remembered: &mut Option<T>, given: &Option<T>) {
 
 /// Creates a run and trains in it. Continues if the directory has this run already, as after a restart of the machine.
 pub fn new(args: &NewArgs) -> Result<()> {
-    let PlanArgs { run, sets, dir } = &args.plan;
+    let PlanArgs { run, dir, .. } = &args.plan;
     if args.show {
         print!("{}", run_text(run)?);
         return Ok(());
     }
-    let plan = RunPlan::load(run, sets)?;
+    let (mut plan, source) = args.plan.load()?;
+    plan.add_stewards(&args.stewards)?;
+    plan.is_private |= args.private;
     let progress = Progress::new(false);
     if let Some((dir, config)) = existing(&plan, dir.as_deref())? {
         let me = dir.key()?.id();
@@ -301,7 +352,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
             dir.path().display()
         ));
         args.peer.remember_address(&dir)?;
-        return resume(dir, local, up_to(args.rounds));
+        return resume_as(dir, local, up_to(args.rounds), args.peer.network.archive);
     }
     let local = args.peer.over(PeerFile::default());
     check(&local)?;
@@ -312,7 +363,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     if args.show_economics {
         progress.line(&plan.economics().to_string());
     }
-    let (dir, config) = create(&plan, dir.as_deref(), &local)?;
+    let (dir, config) = create_from(&plan, source.as_ref(), dir.as_deref(), &local, progress)?;
     progress.head(&format!(
         "Created the run {} ({}). This peer's files are in {}.",
         config.name,
@@ -320,7 +371,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
         dir.path().display()
     ));
     args.peer.remember_address(&dir)?;
-    resume(dir, local, up_to(args.rounds))
+    resume_as(dir, local, up_to(args.rounds), args.peer.network.archive)
 }
 
 /// Returns the directory and the run's configuration if the directory holds a run from this plan, or `None` if it holds no run.
@@ -367,8 +418,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             )));
         }
         let mut local = args.peer.over(dir.peer_file()?);
-        if args.ticket.is_some() {
-            local.ticket.clone_from(&args.ticket);
+        if let Some(text) = &args.ticket {
+            local.ticket = Some(keep_pass(&dir, text)?);
         }
         check(&local)?;
         if args.new_key {
@@ -379,7 +430,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
         };
-        return resume(dir, local, options);
+        return resume_as(dir, local, options, args.peer.network.archive);
     }
     let Some(ticket) = ticket else {
         return Err(usage(format!(
@@ -389,10 +440,11 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         )));
     };
     let mut local = args.peer.over(dir.peer_file()?);
-    local.ticket.clone_from(&args.ticket);
     check(&local)?;
+    local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
     args.peer.remember_address(&dir)?;
-    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket))
+    let archive = args.peer.network.archive;
+    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, archive))
 }
 
 /// Gives a peer's directory a new key. The former key stays in the directory, because the points that it has earned
@@ -414,9 +466,9 @@ fn take_new_key(dir: &PeerDir) -> Result<()> {
 
 /// Trains alone.
 pub fn train(args: &TrainArgs) -> Result<()> {
-    let PlanArgs { run, sets, dir } = &args.plan;
+    let dir = &args.plan.dir;
     args.unused.warn();
-    let mut plan = RunPlan::load(run, sets)?;
+    let (mut plan, source) = args.plan.load()?;
     let existing = existing(&plan, dir.as_deref())?.map(|(dir, _)| dir);
     let remembered = existing.as_ref().map(PeerDir::peer_file).transpose()?;
     let mut local = args.machine.over(remembered.unwrap_or_default());
@@ -428,7 +480,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
         None => {
             plan.last_at_least(args.rounds.unwrap_or(0));
             Progress::new(false).line(&plan.size());
-            create(&plan, dir.as_deref(), &local)?.0
+            create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?.0
         }
     };
     Progress::new(false).head(&format!(
@@ -564,9 +616,17 @@ fn open_store(dir: &PeerDir) -> Result<Store> {
 /// # Errors
 /// Another process uses the directory (exit code 2), or the peer fails.
 pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> {
+    resume_as(dir, local, options, None)
+}
+
+/// Does the same as [`resume`]. `archive` is the value of `--archive`, which the store remembers.
+fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, archive: Option<bool>) -> Result<()> {
     let agreed = dir.agreed_config()?;
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
+    if let Some(archive) = archive {
+        store.set_prunes(!archive)?;
+    }
     // No other process can write to this directory now, because the open store locks it.
     delete_unfinished(&dir);
     delete_damaged(&dir)?;
@@ -586,9 +646,21 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
             let chain = ChainState::from_bytes(&state).context("the state after the last record cannot be read")?;
             network::must_have_own_key(&dir, &keys, chain, &reachable, ticket.as_ref()).await?;
         }
-        let (net, events) = network::start(&dir, &keys, run_id, &reachable, ticket.as_ref()).await?;
-        if let Some(ticket) = ticket.filter(|_| options.has_new_ticket) {
-            follow_ticket(&net, &store, &dir, &ticket).await?;
+        let (net, events) = network::start(&dir, &store, &keys, run_id, &reachable, ticket.as_ref()).await?;
+        let ticket = ticket.filter(|_| options.has_new_ticket);
+        if !options.alone
+            && join::after_absence(&net, &store, &agreed, ticket.as_ref())
+                .await
+                .map_err(|error| admission::explain(&net, ticket.as_ref(), error.into()))?
+                .is_some()
+        {
+            Progress::new(false).line(&format!(
+                "The members have deleted the records that this peer missed, so it goes on from their state after round {}. It keeps its key and its points.",
+                store.base()?
+            ));
+        } else if let Some(ticket) = ticket {
+            let followed = follow_ticket(&net, &store, &dir, &ticket).await;
+            followed.map_err(|error| admission::explain(&net, Some(&ticket), error))?;
         }
         run(Start {
             dir,
@@ -622,8 +694,18 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
 }
 
 /// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer.
-async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, ticket: &Ticket) -> Result<()> {
+async fn join_first_time(
+    dir: PeerDir,
+    local: PeerFile,
+    options: RunOptions,
+    ticket: &Ticket,
+    archive: Option<bool>,
+) -> Result<()> {
     let (store, keys) = open(&dir)?;
+    // Records that are here already stay, unless the user says otherwise.
+    if archive.is_some() || store.tip()?.is_none() {
+        store.set_prunes(archive != Some(true))?;
+    }
     let progress = Progress::new(false);
     progress.head(&format!(
         "Joining run {} as peer {}. This peer's files are in {}.",
@@ -631,7 +713,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
         keys.id().short(),
         dir.path().display()
     ));
-    let (net, events) = network::start(&dir, &keys, ticket.run, &local, Some(ticket)).await?;
+    let (net, events) = network::start(&dir, &store, &keys, ticket.run, &local, Some(ticket)).await?;
     let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
         .await
         .and_then(|config| {
@@ -641,7 +723,7 @@ async fn join_first_time(dir: PeerDir, local: PeerFile, options: RunOptions, tic
         });
     if let Err(error) = prepared {
         net.shutdown().await;
-        return Err(error);
+        return Err(admission::explain(&net, Some(ticket), error));
     }
     run(Start {
         dir,
@@ -684,14 +766,24 @@ async fn fetch_all(
     let reached = net.reached();
     peers.sort_by_key(|peer| !reached.contains(peer));
     let config = &agreed.settings;
+    // A former member of a private run may come without a pass.
+    if !config.steering().inviters.is_empty() {
+        net.set_access(Access::Closed);
+    }
     progress.line(&format!("The run is called {}.", config.name));
     capacity::must_fit_in_memory(config, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;
+    network::fetch_carried(net, dir, config, &peers).await?;
     network::fetch_start(net, dir, config, &peers, progress).await?;
     let round = fetch_chain(net, store, config, ticket, &peers).await?;
+    let base = store.base()?;
+    let state = match base {
+        Round(0) => String::new(),
+        _ => format!(", and the state before them, after round {base}"),
+    };
     progress.line(&format!(
-        "Fetched and verified the records of {}.",
-        count(round.0, "round")
+        "Fetched and verified the records of {}{state}.",
+        count(round.0 - base.0, "round")
     ));
     Ok(agreed)
 }

@@ -117,6 +117,7 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
         start,
         genesis.collect(),
     )?;
+    let config = data::prepare_sets(&plan, &prepared, config)?;
     let known = addresses(keys.iter().map(|keys| keys.id()))?;
     let kinds = args
         .cheat
@@ -258,6 +259,7 @@ impl Peer {
             "MURMUR_BIND",
             "MURMUR_RELAY",
             "MURMUR_DHT",
+            "MURMUR_ARCHIVE",
         ] {
             command.env_remove(variable);
         }

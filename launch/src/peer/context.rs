@@ -2,13 +2,16 @@
 //! and the computations that all peers do alike.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use coordinatorless::chain::audits::sketched_steps;
+use coordinatorless::config::mix::Mix;
 use coordinatorless::config::{AgreedConfig, RunConfig};
-use coordinatorless::node::{AccumulatorShape, ModelSource, RecordWithShards};
-use coordinatorless::types::{BatchIndex, DataRange, Hash, RunId};
+use coordinatorless::net::Net;
+use coordinatorless::node::{AccumulatorShape, Charters, ModelSource, RecordWithShards};
+use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, Round, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
@@ -21,7 +24,10 @@ use trainer::outer_step::{OuterStep, agreed_layout};
 use trainer::placement::Placement;
 use trainer::sketch::SKETCH_VALUES;
 
-use super::text::Text;
+use super::batches::Batches;
+use super::sets::Sets;
+use super::settings::Settings;
+use super::text::{Sources, Text};
 use crate::model_source;
 use crate::peer_files::{dataset, vocabulary};
 use crate::run_file::codec;
@@ -32,11 +38,11 @@ pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShar
 
 /// Everything that follows from the agreed configuration and the data that it names.
 pub struct RunContext {
-    /// The configuration itself.
+    /// The configuration in `run.toml`. [`Self::settings`] gives that of a round, with its amendments.
     pub config: RunConfig,
     /// The model's shape.
     pub model: ModelConfig,
-    /// The training settings.
+    /// The first training settings.
     pub training: TrainingConfig,
     /// The position of each tensor in the trained parameters. In a run with LoRA, these are the adapters.
     pub layout: Layout,
@@ -46,14 +52,16 @@ pub struct RunContext {
     /// The position of each tensor in the agreed state: first the model's tensors, then the outer momentum if the run
     /// has one.
     pub agreed: Layout,
-    /// The text as tokens.
+    /// The first data set.
     pub text: Text,
     /// The text's vocabulary, which is also the model's.
     pub vocabulary: Vocabulary,
     /// The file and the hash (model root) of the model that the run starts from, unless that model is random.
     pub start: Option<(PathBuf, Hash)>,
     run: RunId,
+    charters: Charters,
     order: Order,
+    sets: Arc<Sets>,
     threads: usize,
 }
 
@@ -77,7 +85,9 @@ impl RunContext {
         let start = start_root(&config)?.map(|root| (dir.start_model(), root));
         Ok(Self {
             run,
+            charters: Charters::default(),
             start,
+            sets: Sets::new(dir.data(), run, data.manifest().clone(), config.mix()),
             layout: Layout::trained(&model, &training),
             agreed: agreed_layout(&model, &training),
             codec: codec(&model, &training)?,
@@ -94,6 +104,19 @@ impl RunContext {
     /// Returns the run's id.
     pub fn run(&self) -> RunId {
         self.run
+    }
+
+    /// Returns the amendments from which [`Self::settings`] follow. A node keeps them up to date.
+    pub fn charters(&self) -> &Charters {
+        &self.charters
+    }
+
+    /// Returns the settings of a round.
+    ///
+    /// # Errors
+    /// See [`Settings::of`].
+    pub fn settings(&self, branch: Branch, round: Round) -> Result<Settings> {
+        Settings::of(&self.config, &self.charters.of(branch), round)
     }
 
     /// Returns how many numbers a peer keeps from round to round: its accumulator (what it has learned but not sent
@@ -113,28 +136,41 @@ impl RunContext {
         matches!(&self.codec, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF)
     }
 
-    /// Returns the sequences of one batch. Waits until `deadline` for blocks of the text that have to be fetched.
+    /// Connects all data sets to the network; see [`Text::connect`].
+    pub(crate) fn connect(&self, net: &Net, sources: Sources) -> Result<()> {
+        self.sets.connect(net, sources.clone());
+        self.text.connect(net, sources)
+    }
+
+    /// Returns the data sets besides the first one.
+    pub(crate) fn sets(&self) -> &Arc<Sets> {
+        &self.sets
+    }
+
+    /// Returns the batches under the mix of a round's settings.
+    pub(crate) fn batches<'a>(&'a self, mix: &'a Mix) -> Batches<'a> {
+        Batches {
+            mix,
+            first: (&self.text, &self.order),
+            sets: &self.sets,
+        }
+    }
+
+    /// Returns the sequences of one batch under the run's first settings. Waits until `deadline` for blocks of the text
+    /// that have to be fetched.
     ///
     /// # Errors
     /// A part of the text is not on this machine, and no peer delivers it in time.
     pub fn batch(&self, index: BatchIndex, deadline: Instant) -> Result<Vec<Vec<u32>>> {
-        let sequences = self.sequences(index);
-        sequences.map(|sequence| self.text.train(sequence, deadline)).collect()
+        self.batches(&self.config.mix()).tokens(index, deadline)
     }
 
     /// Starts to fetch the text of these batches in the background, before training needs it.
     pub fn fetch_ahead(&self, batches: impl IntoIterator<Item = BatchIndex>) {
-        let last = self.training.batch_sequences as u64 - 1;
-        // Sequences that are trained one after the other mostly lie in the same block of the text. So the first and the
-        // last sequence of a batch show which blocks it needs.
-        let ends = batches.into_iter().flat_map(|batch| {
-            let first = batch.wrapping_mul(last + 1);
-            [first, first.wrapping_add(last)]
-        });
-        self.text.fetch_ahead(ends.map(|position| self.order.at(position)));
+        self.batches(&self.config.mix()).fetch_ahead(batches);
     }
 
-    /// Returns the indices of a batch's sequences within the training data.
+    /// Returns the indices of a batch's sequences within the training data of a run with one set.
     pub fn sequences(&self, index: BatchIndex) -> impl Iterator<Item = u64> + '_ {
         let n = self.training.batch_sequences as u64;
         (0..n).map(move |i| self.order.at(index.wrapping_mul(n).wrapping_add(i)))
@@ -207,10 +243,17 @@ impl RunContext {
         if contributions.is_empty() {
             return Ok(());
         }
-        let (training, round) = (&self.training, record.slot.round.0);
-        let codec = self.codec.in_round(training, round);
-        OuterStep::new(training, round)
-            .and_then(|step| step.advance(agreed, &*codec, &contributions, training.rule, self.threads))
+        let settings = self.settings(record.slot.branch, record.slot.round)?;
+        OuterStep::new(&settings.training, settings.training_round)
+            .and_then(|step| {
+                step.advance(
+                    agreed,
+                    &settings.codec,
+                    &contributions,
+                    settings.training.rule,
+                    self.threads,
+                )
+            })
             .with_context(failure)
     }
 

@@ -3,10 +3,13 @@
 
 use std::path::PathBuf;
 
+use coordinatorless::chain::charter::Charter;
+use coordinatorless::types::Round;
 use observer::health::{Health, State};
 use observer::peer_dir::{PeerDir, write_whole};
+use observer::sets::SetStatus;
 use serde::{Deserialize, Serialize};
-use trainer::config::ScheduleShape;
+use trainer::config::{ScheduleConfig, ScheduleShape};
 
 use super::context::RunContext;
 
@@ -36,6 +39,9 @@ struct Losses {
     round: u64,
     held_out: f64,
     training: Option<f64>,
+    /// The first batch of the stage, whose weights give the mean over several data sets.
+    #[serde(default)]
+    stage: u64,
 }
 
 /// The losses that a peer has measured, and the run's figures by which it judges them.
@@ -45,8 +51,16 @@ pub struct Learning {
     guess: f64,
     /// Tokens in one pass over the training text.
     text_tokens: u64,
+    /// Tokens of the run's predecessors, which may have read other text.
+    inherited_tokens: u64,
+    /// The data sets, if the run has several.
+    sets: Vec<SetStatus>,
+    /// The first batch of the present stage.
+    stage: u64,
     /// Tokens after which the learning rate stays at its lowest. `None` if the rate never falls.
     schedule_tokens: Option<u64>,
+    /// Counted tokens that rollbacks have taken out of the model.
+    discarded_tokens: u64,
     /// The evaluation with the lowest held-out loss, and the last one.
     seen: Option<(Losses, Losses)>,
     /// Evaluations in a row that were well above the best.
@@ -55,14 +69,33 @@ pub struct Learning {
     file: Option<PathBuf>,
 }
 
+fn schedule_tokens(schedule: &ScheduleConfig) -> Option<u64> {
+    (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens)
+}
+
 impl Learning {
     pub fn open(context: &RunContext, dir: &PeerDir) -> Self {
         let (data, schedule) = (&context.config.data, &context.training.schedule);
         Self {
             guess: (context.model.vocab_size as f64).ln(),
             text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
-            schedule_tokens: (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens),
+            inherited_tokens: context.config.inherited_tokens(),
+            schedule_tokens: schedule_tokens(schedule),
             ..Self::remembering(dir.path().join("best-loss.json"))
+        }
+    }
+
+    /// Takes the present schedule. After a rollback, forgets the losses of the discarded models.
+    pub fn follow(&mut self, schedule: &ScheduleConfig, charter: &Charter) {
+        self.schedule_tokens = schedule_tokens(schedule);
+        self.discarded_tokens = charter.discarded_tokens(Round(u64::MAX));
+        let restored = charter.passed().iter().rfind(|one| one.restore.is_some());
+        if self
+            .seen
+            .zip(restored)
+            .is_some_and(|((_, last), restored)| last.round <= restored.round.0)
+        {
+            (self.seen, self.worse) = (None, 0);
         }
     }
 
@@ -77,12 +110,24 @@ impl Learning {
         }
     }
 
+    /// Takes note of how far the run has read its data sets.
+    pub fn has_read(&mut self, sets: &[SetStatus]) {
+        sets.clone_into(&mut self.sets);
+    }
+
+    /// Names the stage of the next evaluations. The losses of other stages belong to another mix of texts.
+    pub fn enter_stage(&mut self, stage: u64) {
+        self.stage = stage;
+        self.seen = self.seen.filter(|(best, _)| best.stage == stage);
+    }
+
     /// Takes note of an evaluation, and of the training loss at its time.
     pub fn evaluated(&mut self, round: u64, held_out: f64, training: Option<f64>) {
         let new = Losses {
             round,
             held_out,
             training,
+            stage: self.stage,
         };
         // After a switch of branch, rounds come again and the earlier losses belong to another model.
         let best = self
@@ -105,7 +150,11 @@ impl Learning {
     ///
     /// Only an exploded loss ends the state "healthy": with the other troubles, the run may be as its creator wants it.
     pub fn judge(&self, tokens: u64, health: &mut Health) -> Vec<Trouble> {
-        let troubles = [self.of_loss(), self.of_text(tokens), self.of_schedule(tokens)];
+        let troubles = [
+            self.of_loss(),
+            self.of_text(tokens),
+            self.of_schedule(tokens.saturating_sub(self.discarded_tokens)),
+        ];
         let mut found = Vec::new();
         for (trouble, text) in troubles.into_iter().flatten() {
             if trouble == Trouble::Exploded && health.state == State::Healthy {
@@ -125,7 +174,7 @@ impl Learning {
         let (best, last) = self.seen?;
         if last.held_out.is_nan() || last.held_out > EXPLODED * self.guess {
             let text = format!(
-                "The model's loss has exploded: it is {:.1} on held-out text, and guessing gives {:.1}. The run needs a new start with a lower learning rate.",
+                "The model's loss has exploded: it is {:.1} on held-out text, and guessing gives {:.1}. The run needs a lower learning rate and an earlier model: see `murmur propose --help`.",
                 last.held_out, self.guess
             );
             return Some((Trouble::Exploded, text));
@@ -148,11 +197,24 @@ impl Learning {
     }
 
     fn of_text(&self, tokens: u64) -> Option<(Trouble, String)> {
+        if !self.sets.is_empty() {
+            return self.of_sets();
+        }
         let passes = tokens
+            .saturating_sub(self.inherited_tokens)
             .checked_div(self.text_tokens)
             .filter(|passes| *passes > USEFUL_PASSES)?;
         let text = format!("The run has read its text {passes} times, and learns less each time. It needs more text.");
         Some((Trouble::TextRepeats, text))
+    }
+
+    fn of_sets(&self) -> Option<(Trouble, String)> {
+        let used = self.sets.iter().filter(|set| set.share > 0.0);
+        let (passes, name) = used.map(|set| (set.epochs as u64, &set.name)).max()?;
+        let text = format!(
+            "The run has read its text {name} {passes} times, and learns less each time. It needs more text, or a lower weight for this one."
+        );
+        (passes > USEFUL_PASSES).then_some((Trouble::TextRepeats, text))
     }
 
     fn of_schedule(&self, tokens: u64) -> Option<(Trouble, String)> {
@@ -231,6 +293,32 @@ mod tests {
         let mut learning = start();
         (2..5).for_each(|turn| learning.evaluated(5 * turn, 4.9, Some(0.4)));
         assert_eq!(learning.of_loss().map(|(trouble, _)| trouble), Some(Trouble::Overfits));
+    }
+
+    #[test]
+    fn several_texts_are_judged_by_their_own_epochs_and_within_one_stage() {
+        let set = |name: &str, share, epochs| {
+            let mut set = SetStatus::default();
+            (set.name, set.share, set.epochs) = (name.to_owned(), share, epochs);
+            set
+        };
+        let mut learning = Learning {
+            guess: 256_f64.ln(),
+            text_tokens: 1000,
+            ..Learning::default()
+        };
+        learning.has_read(&[set("main", 0.0, 9.0), set("code", 1.0, 4.9)]);
+        assert_eq!(learning.of_text(50_000), None, "the repeated text has left the mix");
+        learning.has_read(&[set("main", 0.9, 0.1), set("code", 0.1, 6.5)]);
+        assert!(learning.of_text(10).unwrap().1.contains("its text code 6 times"));
+
+        learning.evaluated(1, 2.0, None);
+        learning.enter_stage(80);
+        (2..6).for_each(|round| learning.evaluated(round, 3.0, None));
+        assert_eq!(learning.of_loss(), None, "a harder mix is no rise");
+        learning.enter_stage(80);
+        (6..9).for_each(|round| learning.evaluated(round, 3.5, None));
+        assert_eq!(learning.of_loss().map(|(trouble, _)| trouble), Some(Trouble::Rises));
     }
 
     #[test]

@@ -4,27 +4,33 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
 use coordinatorless::net::{Net, stored_addresses};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::notice::{Missed, Notice};
 use coordinatorless::ticket::{PeerAddr, Ticket};
-use coordinatorless::types::{PeerId, RunId, SignedVerdict};
+use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
+use observer::amendments::AmendmentEvent;
 use observer::events::{Event, EventLog, MemberStatus, OwnStatus, Stage, Status, StatusFile, now};
 use observer::health::{Facts, Health, Reason, State, disk_health, explain_missed};
 use observer::news::event_line;
 use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
+use observer::sets::SetEval;
 use tokio::sync::{mpsc, watch};
+use trainer::eval::HeldOut;
 
 mod ending;
 mod pace;
+mod sets;
 mod traffic;
 mod verdicts;
 
 pub(super) use self::ending::ASK_THE_OTHERS;
 use self::pace::{Pace, Signs};
+use self::sets::SetReport;
 use self::traffic::Traffic;
 use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
@@ -80,7 +86,10 @@ pub struct Reporter {
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
     reason: Option<Reason>,
+    /// The last amendment that `learning` and `run_pace` know.
+    amended: Hash,
     learning: Learning,
+    sets: SetReport,
     run_pace: Pace,
     verdicts: Verdicts,
     /// The model's troubles at the last check.
@@ -103,6 +112,7 @@ impl Reporter {
     ) -> Self {
         Self {
             run: context.run(),
+            val_loss: Status::read(dir.path()).and_then(|former| former.val_loss),
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
             has_relay: local.relay.as_deref() != Some("none"),
@@ -110,7 +120,9 @@ impl Reporter {
             has_decided: false,
             missed: 0,
             reason: None,
+            amended: Hash::default(),
             learning: Learning::open(&context, &dir),
+            sets: SetReport::open(&dir),
             run_pace: Pace::new(&context.config.timing, Instant::now()),
             verdicts: Verdicts::default(),
             troubles: Vec::new(),
@@ -128,7 +140,6 @@ impl Reporter {
             traffic: (0, 0),
             reported_traffic: (0, 0),
             loss: None,
-            val_loss: None,
             last_round_at: Instant::now(),
             pace: VecDeque::new(),
             busy: VecDeque::new(),
@@ -139,12 +150,12 @@ impl Reporter {
         }
     }
 
-    /// Reports until the node, which runs the protocol, stops. Returns the event log, so that the caller can write its
+    /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its
     /// last line.
     pub async fn run(
         mut self,
         mut notices: mpsc::Receiver<Notice>,
-        mut evals: mpsc::Receiver<Evaluation>,
+        (mut evals, mut amendments): (mpsc::Receiver<Evaluation>, mpsc::Receiver<AmendmentEvent>),
         mut status: watch::Receiver<Option<NodeStatus>>,
         stage: watch::Receiver<Option<Stage>>,
     ) -> EventLog {
@@ -158,18 +169,8 @@ impl Reporter {
                     }
                     None => break,
                 },
-                Some(Evaluation { round, found, sample }) = evals.recv() => {
-                    self.val_loss = Some(found.loss);
-                    self.learning.evaluated(round, found.loss, self.loss);
-                    self.write(Event::Eval {
-                        round,
-                        val_loss: found.loss,
-                        bits_per_byte: found.bits_per_byte,
-                    });
-                    if let Some((prompt, text)) = sample {
-                        self.write(Event::Sample { round, prompt, text });
-                    }
-                }
+                Some(evaluation) = evals.recv() => self.evaluated(evaluation),
+                Some(event) = amendments.recv() => self.amendment(&event),
                 Ok(()) = status.changed() => {
                     let node = status.borrow_and_update().clone();
                     if let Some(node) = node && written.elapsed() >= Duration::from_millis(400) {
@@ -188,12 +189,36 @@ impl Reporter {
                 }
             }
         }
+        while let Ok(evaluation) = evals.try_recv() {
+            self.evaluated(evaluation);
+        }
         let last = status.borrow().clone();
         if let Some(last) = last {
             self.status(&last, None).await;
         }
         self.progress.stage("");
         self.log
+    }
+
+    fn evaluated(
+        &mut self,
+        Evaluation {
+            round,
+            found,
+            sets,
+            sample,
+        }: Evaluation,
+    ) {
+        self.val_loss = Some(found.loss);
+        self.sets_evaluated(round, found.loss, &sets);
+        self.write(Event::Eval {
+            round,
+            val_loss: found.loss,
+            bits_per_byte: found.bits_per_byte,
+        });
+        if let Some((prompt, text)) = sample {
+            self.write(Event::Sample { round, prompt, text });
+        }
     }
 
     /// Logs an event and prints it. The printed line says "this peer" instead of this peer's id, which the user may not
@@ -208,6 +233,39 @@ impl Reporter {
     fn write(&mut self, event: Event) {
         if let Err(error) = self.log.write(event) {
             tracing::error!("{error:#}");
+        }
+    }
+
+    /// Logs the held-out loss of each data set, and judges the model by their mean.
+    fn sets_evaluated(&mut self, round: u64, of_main: f64, sets: &[(String, HeldOut)]) {
+        for (name, found) in sets {
+            let event = SetEval::new(round, name, found.loss, found.bits_per_byte);
+            if let Err(error) = self.log.write_other(&event) {
+                tracing::error!("{error:#}");
+            }
+        }
+        let losses = sets.iter().map(|(name, found)| (name.clone(), found.loss));
+        if let Some((stage, mean)) = self.sets.evaluated(losses.collect(), of_main) {
+            self.learning.enter_stage(stage);
+            self.learning.evaluated(round, mean, self.loss);
+        }
+    }
+
+    fn amendment(&mut self, event: &AmendmentEvent) {
+        self.progress.note(&event.in_words(self.dir.path(), now()));
+        if let Err(error) = self.log.write_other(event) {
+            tracing::error!("{error:#}");
+        }
+    }
+
+    /// Lets health follow the settings of the round after `chain`.
+    fn follow_amendments(&mut self, chain: &ChainState) {
+        let last = chain.charter().last_id();
+        if std::mem::replace(&mut self.amended, last) != last
+            && let Ok(settings) = self.context.settings(chain.agreed.branch, chain.agreed.round.next())
+        {
+            self.run_pace.plan(&settings.config.timing);
+            self.learning.follow(&settings.training.schedule, &chain.charter());
         }
     }
 
@@ -358,6 +416,9 @@ impl Reporter {
         let company = &self.company | &others(&mut node.chain.active());
         let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
         self.run_pace.observe(signs, moment);
+        if let Some(health) = ending::of_removed(node, &self.me) {
+            return self.tell_of_ending(health);
+        }
         if let Some(health) = ending::health(node, &self.context.config, self.run_pace.lacks_votes(moment)) {
             return self.tell_of_ending(disk_health(&self.dir).unwrap_or(health));
         }
@@ -438,9 +499,12 @@ impl Reporter {
 
     fn audit(&mut self, signed: &SignedVerdict) {
         let verdict = &signed.verdict;
+        let Ok(settings) = self.context.settings(verdict.slot.branch, verdict.slot.round) else {
+            return;
+        };
         let bounds = StepBounds {
-            training: &self.context.training,
-            trace_bound: self.context.config.verification.trace_bound,
+            training: &settings.training,
+            trace_bound: settings.config.verification.trace_bound,
         };
         let steps_agree = bounds.of_verdict(verdict);
         self.write(Event::Audit {
@@ -449,7 +513,7 @@ impl Reporter {
             member: verdict.member,
             verdict: verdict.finding.word().into(),
             rel_l2: verdict.distance_nanos as f64 / 1e9,
-            max_distance: self.context.config.verification.max_distance,
+            max_distance: settings.config.verification.max_distance,
             steps_agree,
         });
     }
@@ -471,8 +535,11 @@ impl Reporter {
         let (tokens_per_sec, points_per_sec) = self.paces();
         let addr = PeerAddr::from(&self.net.addr().await);
         let ticket = self.ticket(node, &addr);
+        self.sets.update(&self.dir, &self.context, &node.chain);
+        self.learning.has_read(self.sets.sets());
+        self.follow_amendments(&node.chain);
         let health = self.judge_health(node);
-        self.print_ticket_once(ticket.as_deref());
+        self.print_ticket_once(node, ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;
         let status = Status {
             run: self.run,
@@ -495,7 +562,7 @@ impl Reporter {
                 upload: node.traffic.0,
                 download: node.traffic.1,
                 disk: node.disk,
-                text: self.context.text.status(),
+                text: self.context.sets().status(self.context.text.status()),
             },
             ticket,
             pid: std::process::id(),
@@ -569,13 +636,15 @@ impl Reporter {
     }
 
     /// Prints the ticket once if this peer has created the run. `ticket` is `None` until others can reach this peer.
-    fn print_ticket_once(&mut self, ticket: Option<&str>) {
+    fn print_ticket_once(&mut self, node: &NodeStatus, ticket: Option<&str>) {
         let alone = self.context.config.genesis.len() == 1 && self.context.config.genesis[0].id == self.me;
         if let Some(ticket) = ticket.filter(|_| alone && !self.ticket_printed) {
-            self.progress
-                .line(&format!("Others can join with: murmur join {ticket}"));
+            let invite = match node.chain.guest_list(&self.context.config) {
+                Some(_) => "The run is private. To invite others: murmur invite".to_owned(),
+                None => format!("Others can join with: murmur join {ticket}\nFor a newer ticket: murmur ticket"),
+            };
             self.progress.line(&format!(
-                "For a newer ticket: murmur ticket --dir {0}\nTo watch the run in a browser: murmur web --dir {0}",
+                "{invite} --dir {0}\nTo watch the run in a browser: murmur web --dir {0}",
                 quoted(self.dir.path())
             ));
             self.ticket_printed = true;

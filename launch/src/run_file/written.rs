@@ -7,8 +7,9 @@ use observer::typed;
 use toml::{Table, Value};
 
 /// Settings that are texts, even if they look like numbers.
-const TEXTS: [&str; 8] = [
+const TEXTS: [&str; 9] = [
     "name",
+    "stewards",
     "text",
     "tokenizer",
     "column",
@@ -102,6 +103,14 @@ pub(super) fn value_of_set(key: &str, text: &str) -> Value {
     let is_text = TEXTS.contains(&key.rsplit('.').next().unwrap_or(key));
     let fits = |value: &Value| !is_text || value.is_str() || value.is_array() || value.is_table();
     value.filter(fits).unwrap_or_else(|| Value::String(text.to_owned()))
+}
+
+/// Returns the value of `--set key=text` with the type that its setting takes.
+pub(crate) fn typed_value(key: &str, text: &str) -> Value {
+    let (name, value) = (key.rsplit('.').next().unwrap_or(key), value_of_set(key, text));
+    let mut table = Table::from_iter([(name.to_owned(), value.clone())]);
+    make_plain(&mut table, text);
+    table.remove(name).unwrap_or(value)
 }
 
 fn flag(text: &str) -> Option<bool> {

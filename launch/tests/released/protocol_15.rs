@@ -11,7 +11,7 @@ use serde_json::Value;
 use trainer::config::*;
 
 use super::{assert_opens, assert_same_file, assert_says, expected, report, succeeds, unpack, words};
-use crate::common::{decided, leave, refused, tiny_run, up, wait};
+use crate::common::{decided, ends_within, leave, refused, said, tiny_run, up, wait};
 
 #[test]
 fn points_model_key_text_and_proofs_open() {
@@ -41,6 +41,44 @@ fn points_model_key_text_and_proofs_open() {
     assert_same_file(home, "merged/model.safetensors", "expected/merged/model.safetensors");
     succeeds(home, "train lora.toml --rounds 3 --dir lora --threads 1 --device cpu");
     assert_eq!(decided(home, "lora").last().unwrap()["round"], 3);
+}
+
+#[test]
+fn a_successor_takes_over_once_the_last_model_is_saved() {
+    let home = unpack("protocol-15");
+    let home = home.path();
+    let train =
+        |from: &str| format!("train run.toml --continue {from} --dir after-{from} --rounds 1 --threads 1 --device cpu");
+    let remedy = "join --dir c --rounds 73";
+    refused(home, &words(&train("c")), 2, &["the model of round 72", remedy]);
+    succeeds(
+        home,
+        &format!("{remedy} --relay none --bind 127.0.0.1:0 --threads 1 --device cpu"),
+    );
+    succeeds(home, &format!("{} --set rewards.vesting_rounds=1500", train("c")));
+    let next = crate::successor::assert_succeeds(home, "after-c", "a");
+    let predecessor = next.config.predecessor().unwrap();
+    assert_eq!((predecessor.tokens, predecessor.trained_rounds), (25_088, 73));
+    assert_eq!(next.training.late.map(|late| late.round), Some(240 - 73));
+
+    // Alone, this member has less than half of the weight.
+    let mut alone = up(home, "c", &words("join --rounds 74"));
+    assert_eq!(ends_within(&mut alone.0, 200), Some(0), "{}", said(home, "c"));
+    let contested = train("c").replace("after-c", "contested");
+    refused(home, &words(&contested), 2, &["contested branch"]);
+    succeeds(home, &format!("{contested} --accept-contested"));
+    let checked = report(home, "ledger verify --dir contested --predecessor c");
+    assert_eq!(checked["contested"], true);
+    let other = words("ledger verify --dir contested --predecessor a");
+    refused(home, &other, 2, &["behind, or on another branch"]);
+
+    // The successor of a run with LoRA trains new adapters for the merged model.
+    fs::write(home.join("empty.toml"), "").unwrap();
+    succeeds(home, &train("lora").replace("run.toml", "empty.toml"));
+    let merged = murmur::model_source::LoadedModel::of_path(&home.join("expected/merged"), "").unwrap();
+    let layout = trainer::model::Layout::new(&merged.config);
+    let start = trainer::checkpoint::load(&home.join("after-lora/start.safetensors"), &layout).unwrap();
+    assert!(start == merged.params);
 }
 
 #[test]

@@ -1,12 +1,13 @@
 //! `murmur ledger`: points and records, read from a peer's directory, whether the peer is running or not.
 
+mod base;
 mod history;
 mod protocol_8;
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
@@ -15,6 +16,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::{Account, Ledger, REQUIRED_PROOFS};
 use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use coordinatorless::config::{AgreedConfig, RunConfig};
+use coordinatorless::names::Names;
 use coordinatorless::notice::Notice;
 use coordinatorless::released::protocol_8::records::{Fault, verify as verify_protocol_8};
 use coordinatorless::store::{Store, StoreError};
@@ -24,7 +26,12 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+pub use self::base::too_early;
+use self::base::{base_state, way_to_all};
 use self::history::{Cause, History, Line, account_of};
+use crate::carried::Carried;
+use crate::legacy;
+use crate::names::NameColumn;
 use crate::output::{count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
 
@@ -45,12 +52,18 @@ pub struct LedgerArgs {
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
+    /// Check instead what this run has taken over from the run in this directory: points, model and place in the schedule.
+    #[arg(long, value_name = "DIR")]
+    predecessor: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct ShowArgs {
     #[command(flatten)]
-    common: LedgerArgs,
+    dir: DirArg,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
     /// Tell how this member came by its points. The first digits of its id suffice.
     #[arg(long, value_name = "ID")]
     member: Option<String>,
@@ -58,12 +71,23 @@ pub struct ShowArgs {
 
 pub fn run(command: &LedgerCommand) -> Result<()> {
     match command {
-        LedgerCommand::Show(ShowArgs { common, member }) => match member {
-            Some(digits) => show_member(&common.dir.find()?, digits, common.json),
-            None => show(&common.dir.find()?, common.json),
+        LedgerCommand::Show(ShowArgs { dir, json, member }) => match member {
+            Some(digits) => show_member(&dir.find()?, digits, *json),
+            None => show(&dir.find()?, *json),
         },
-        LedgerCommand::Verify(args) => verify_command(&args.dir.find()?, args.json),
+        LedgerCommand::Verify(args) => match &args.predecessor {
+            Some(earlier) => verify_predecessor(&args.dir.find()?, &PeerDir::new(earlier), args.json),
+            None => verify_command(&args.dir.find()?, args.json),
+        },
     }
+}
+
+fn verify_predecessor(dir: &PeerDir, earlier: &PeerDir, json: bool) -> Result<()> {
+    legacy::verify(dir, earlier, json, |round| {
+        verify(earlier).with_context(|| format!("in {}", earlier.path().display()))?;
+        let state = || state_after(earlier, Some(round));
+        earlier.protocol_8().is_none().then(state).transpose()
+    })
 }
 
 /// The result of a check that found no fault in a chain of records.
@@ -74,6 +98,8 @@ pub struct Verified {
     pub record: Hash,
     /// Hash of the balances after the last record.
     pub ledger_root: Hash,
+    /// The round after which the checked records begin.
+    base: Round,
     accounts: Vec<Account>,
 }
 
@@ -132,6 +158,7 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
             records: round.0,
             record,
             ledger_root: last.ledger_root,
+            base: Round(0),
             accounts: last.ledger.accounts,
         });
     }
@@ -142,19 +169,23 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
         expected: "the run of the records".into(),
         found: agreed.id().to_string(),
     })?;
+    let first = base_state(&records.store).map_err(|error| unreadable(Round(1), &error))?;
+    let first = first.unwrap_or(genesis);
+    let base = first.agreed.round;
     let state = replay(
         &agreed.settings,
         &records.store,
-        genesis,
+        first,
         Round(u64::MAX),
         |_, _, _, _| (),
     )?;
     stored_state(&records.store, &state)?;
     Ok(Verified {
-        records: state.agreed.round.0,
+        records: state.agreed.round.0 - base.0,
+        base,
         record: state.agreed.record,
         ledger_root: state.ledger.root(),
-        accounts: state.ledger.accounts,
+        accounts: state.ledger.members().cloned().collect(),
     })
 }
 
@@ -181,6 +212,16 @@ fn no_records(dir: &PeerDir) -> anyhow::Error {
 pub fn genesis(dir: &PeerDir, agreed: &AgreedConfig, store: &Store) -> Result<ChainState> {
     dir.must_be_unchanged(agreed, store)?;
     Ok(ChainState::genesis_of(agreed.id(), &agreed.settings))
+}
+
+/// Returns the state before the first record that a peer's directory has: the [`genesis`], unless the peer joined from
+/// a state or has pruned.
+///
+/// # Errors
+/// See [`genesis`]; or the store is damaged.
+pub fn first_state(dir: &PeerDir, agreed: &AgreedConfig, store: &Store) -> Result<ChainState> {
+    let genesis = genesis(dir, agreed, store)?;
+    Ok(base_state(store)?.unwrap_or(genesis))
 }
 
 /// Checks and applies the records after `state`, up to round `last` or the last record. Calls `each` for each record,
@@ -290,7 +331,7 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
     match result {
         Ok(verified) if json => print_json(&json!({
             "ok": true, "records": verified.records, "record": verified.record, "ledger_root": verified.ledger_root,
-            "first_bad": null, "secs": secs, "rules_checked": rules_checked,
+            "first_bad": null, "secs": secs, "rules_checked": rules_checked, "first_round": verified.base.next(),
         })),
         Ok(verified) => {
             let checked = match rules_checked {
@@ -303,6 +344,10 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
             );
             println!("record       {}", verified.record);
             println!("ledger root  {}", verified.ledger_root);
+            if verified.base > Round(0) {
+                let (base, way) = (verified.base, way_to_all(dir));
+                println!("The check began at the certified state after round {base}; {way}.");
+            }
             Ok(())
         }
         Err(error) => {
@@ -310,7 +355,8 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
                 return Err(error);
             };
             if json {
-                let records = bad.round.saturating_sub(1);
+                let base = Store::open_read_only(dir.path()).and_then(|store| store.base());
+                let records = bad.round.saturating_sub(base.unwrap_or(Round(0)).next().0);
                 print_json(&json!({
                     "ok": false, "records": records, "record": null, "ledger_root": null, "first_bad": bad, "secs": secs,
                     "rules_checked": rules_checked,
@@ -324,7 +370,7 @@ fn verify_command(dir: &PeerDir, json: bool) -> Result<()> {
 /// Returns the run's state after `round`, or after the last record if `round` is `None` or later.
 ///
 /// # Errors
-/// There are no records yet (exit code 2), or they are damaged.
+/// There are no records yet, or they begin after `round` (exit code 2); or they are damaged.
 pub fn state_after(dir: &PeerDir, round: Option<Round>) -> Result<ChainState> {
     let agreed = dir.agreed_config()?;
     let store = Store::open_read_only(dir.path()).map_err(usage)?;
@@ -333,6 +379,10 @@ pub fn state_after(dir: &PeerDir, round: Option<Round>) -> Result<ChainState> {
         genesis(dir, &agreed, &store)?,
         round.map_or(last, |round| round.min(last)),
     );
+    let base = store.base()?;
+    if round < base {
+        return Err(too_early(dir, round, base));
+    }
     // The store has the states after a few rounds. Starts from the latest of them up to `round`, so that few records
     // have to be replayed.
     let start = match store.state_at_or_below(round)? {
@@ -408,13 +458,23 @@ fn terms(vesting_rounds: u64, audit_permille: u32) -> String {
 pub fn balances_json(dir: &PeerDir) -> Result<Value> {
     let (round, ledger) = balances_after(dir, None)?;
     // `paid` is always 0: contracts count what they have paid, and the ledger does not.
-    let members = ledger.accounts.iter().map(|account| json!({
+    let members = ledger.members().map(|account| json!({
         "id": account.id, "address": account.address, "tokens": account.tokens, "provisional": points(account.provisional_points()),
         "vested": points(account.vested), "slashed": points(account.slashed), "unpaid": points(account.unpaid), "strikes": account.strikes,
         "audits": account.audits, "proofs": account.proofs, "paid": 0,
     }));
-    let members: Vec<Value> = members.collect();
-    Ok(json!({"round": round, "issued": points(ledger.issued), "members": members}))
+    let mut members: Vec<Value> = members.collect();
+    let names = Names::read(dir.path());
+    for member in &mut members {
+        if let Some(name) = member["id"].as_str().and_then(|id| names.get(&PeerId::from_hex(id)?)) {
+            member["name"] = json!(name);
+        }
+    }
+    let mut balances = json!({"round": round, "issued": points(ledger.issued), "members": members});
+    if let Some((predecessor, carried)) = Carried::of(dir) {
+        balances["predecessor"] = carried.to_json(&predecessor);
+    }
+    Ok(balances)
 }
 
 fn show(dir: &PeerDir, json: bool) -> Result<()> {
@@ -426,13 +486,16 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
         "Points after round {round}; {} were issued in total.",
         thousands(ledger.issued)
     );
+    let names = Names::read(dir.path());
+    let names = NameColumn::new(&names, ledger.accounts.iter().map(|account| account.id));
     println!(
-        "  member            tokens  provisional       vested      slashed       unpaid  strikes  audited  confirmed  address"
+        "  member{}            tokens  provisional       vested      slashed       unpaid  strikes  audited  confirmed  address",
+        names.blank()
     );
-    for account in &ledger.accounts {
+    for account in ledger.members() {
         let line = format!(
             "  {}  {:>12}  {:>11}  {:>11}  {:>11}  {:>11}  {:>7}  {:>7}  {:>9}  {}",
-            account.id.short(),
+            account.id.short() + &names.cell(&account.id),
             thousands(account.tokens),
             thousands(account.provisional_points()),
             thousands(account.vested),
@@ -450,29 +513,46 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
     println!("unpaid       for rounds that nobody could check");
     println!("strikes      failures that do not prove cheating, such as data not shown to an auditor");
     println!("audited      rounds of other members that this one has recomputed");
+    if let Some((predecessor, carried)) = Carried::of(dir) {
+        carried.print(&predecessor);
+    }
     Ok(())
 }
 
 /// Replays the records up to round `last`. Returns how a member came by its points, and the balances.
 fn history_of(dir: &PeerDir, id: PeerId, last: Round) -> Result<(History, Ledger)> {
     let (agreed, records) = (dir.agreed_config()?, open_records(dir.path())?);
-    let (genesis, config) = (genesis(dir, &agreed, &records.store)?, agreed.settings);
-    let mut history = History::new(id);
-    if genesis.is_active(&id) {
+    let (first, config) = (first_state(dir, &agreed, &records.store)?, agreed.settings);
+    let (mut history, base) = (History::new(id), first.agreed.round);
+    if let Some(account) = first.ledger.get(&id).filter(|_| base > Round(0)) {
+        let earlier = Cause::Event("the balance before this directory's first record".to_owned());
+        history.add(
+            base,
+            earlier,
+            0,
+            (account.provisional_points() + account.vested) as i128,
+        );
+        history.add(base, Cause::Vesting, 0, account.final_points() as i128);
+    } else if first.is_active(&id) {
         let first = Cause::Event("was one of the run's first members".to_owned());
         history.add(Round(1), first, 0, 0);
     }
     let add = |before: &ChainState, _: &Record, after: &ChainState, notices: &[Notice]| {
         history.add_record(&config, before, after, notices);
     };
-    let state = replay(&config, &records.store, genesis, last, add)?;
+    let state = replay(&config, &records.store, first, last, add)?;
     Ok((history, state.ledger))
 }
 
 /// Tells how a member came by its points. The lines add up to its balance.
 fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
-    let (round, ledger) = balances_after(dir, None)?;
-    let found = find_member(digits, &ledger.accounts, |account| account.id, "the run")?;
+    let (round, mut ledger) = balances_after(dir, None)?;
+    let carried = Carried::of(dir).unwrap_or_default().1;
+    for member in carried.members() {
+        ledger.open(member);
+    }
+    let members: Vec<_> = ledger.members().cloned().collect();
+    let found = find_member(digits, &members, |account| account.id, "the run")?;
     let id = found.id;
     let (history, ledger) = match dir.protocol_8() {
         Some(_) => (protocol_8::history_of(found, round), ledger),
@@ -484,9 +564,11 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
         let lines: Vec<Value> = history.lines.iter().map(Line::to_json).collect();
         return print_json(&json!({
             "round": round, "id": id, "address": account.address, "lines": lines, "points": points(balance), "final": points(vested),
+            "carried": carried.points_of(&id),
         }));
     }
-    println!("Points of member {} after round {round}:", id.short());
+    let name = NameColumn::new(&Names::read(dir.path()), [id]).cell(&id);
+    println!("Points of member {}{name} after round {round}:", id.short());
     for line in &history.lines {
         println!("  {}: {line}", line.rounds());
     }
@@ -502,6 +584,9 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
         count(balance, "point"),
         thousands(vested)
     );
+    if let points @ 1.. = carried.points_of(&id) {
+        println!("  carried over from earlier runs: {}", count(points, "final point"));
+    }
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use coordinatorless::evm::{Address, keccak, number};
 use self::journal::Journal;
 use self::once::{Offer, approval};
 use super::ledger::state_after;
-use super::payout::accepted::Accepted;
+use super::payout::accepted::{Accepted, ledger_at_statement};
 use super::payout::contract::cost;
 use super::payout::sending::{Call, Outcome, SendArgs, announce, report, with_advice};
 use crate::ethereum::{Argument, Chain, Node, Token, bytes, call, hex, list};
@@ -143,6 +143,11 @@ fn check(node: &Node, offer: &Offer, statement_cost: u128) -> Result<Token> {
 fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
     let ticket = match &args.ticket {
         Some(ticket) => ticket.clone(),
+        None if super::invite::guest_list(dir)?.is_some() => {
+            return Err(usage(
+                "the run is private, so nobody could join with a published ticket; add --ticket none",
+            ));
+        }
         None => Status::of(dir)?.fresh_ticket(dir)?.to_owned(),
     };
     let own = args.publish_address.then(|| dir.key()).transpose()?;
@@ -182,7 +187,7 @@ fn describe_offer(args: &OfferArgs, dir: &PeerDir) -> Result<(Offer, u128)> {
             let round = signed.statement.round;
             (
                 signed.statement.words(),
-                final_points(&state_after(dir, Some(round))?.ledger),
+                final_points(&ledger_at_statement(dir, round)?.1),
             )
         }
         (None, Some(0)) => (accepted.first_words(), Vec::new()),

@@ -1,17 +1,23 @@
-//! `murmur status`, `ticket` and `wait`: they read the status file that a peer writes, so they need no connection to it.
+//! `murmur status` and `wait`: they read the status file that a peer writes, so they need no connection to it.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use coordinatorless::names::{Name, Names};
+use coordinatorless::types::PeerId;
 use serde::Serialize;
 
+use crate::amendments::Amendments;
 use crate::end::RunEnded;
-use crate::events::{MemberStatus, Status};
+use crate::events::{MemberStatus, Status, now};
 use crate::health::{State, disk_health};
+use crate::names::NameColumn;
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::sets::{self, SetStatus};
 
 /// How often `murmur wait` reads the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -36,19 +42,61 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     }
     // Checks the disk here, because a peer may be unable to write its status to a full disk.
     status.health = disk_health(&dir).or(status.health);
-    let ended = RunEnded::read(dir.path());
+    let sets = sets::read(dir.path());
+    let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));
+    let names = Names::read(dir.path());
     if args.json {
         #[derive(Serialize)]
         struct Both {
             #[serde(flatten)]
             status: Status,
+            #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+            names: BTreeMap<PeerId, Name>,
             #[serde(skip_serializing_if = "Option::is_none")]
             ended: Option<RunEnded>,
+            #[serde(skip_serializing_if = "Vec::is_empty")]
+            sets: Vec<SetStatus>,
+            amendments: Amendments,
         }
-        return print_json(&Both { status, ended });
+        return print_json(&Both {
+            status,
+            names: names.all(),
+            ended,
+            sets,
+            amendments,
+        });
     }
     print_status(&status, live, ended.as_ref());
+    let names = NameColumn::new(&names, status.members.iter().map(|member| member.id));
+    status.members.iter().for_each(|member| print_member(member, &names));
+    sets.iter().for_each(|set| println!("set      {}", set.in_words()));
+    print_amendments(&amendments, &dir);
     Ok(())
+}
+
+/// The most amendments that `murmur status` lists of those that have passed.
+const PASSED_SHOWN: usize = 5;
+
+fn print_amendments(all: &Amendments, dir: &PeerDir) {
+    let ids = |ids: &[PeerId]| ids.iter().map(PeerId::short).collect::<Vec<_>>().join(", ");
+    if !all.stewards.is_empty() {
+        println!("stewards {}", ids(&all.stewards));
+    }
+    if !all.follows.is_empty() {
+        println!(
+            "follows  {}: this peer votes yes if most of them do, unless you object",
+            ids(&all.follows)
+        );
+    }
+    for passed in &all.passed[all.passed.len().saturating_sub(PASSED_SHOWN)..] {
+        let (id, words) = (passed.motion.id.short(), passed.motion.in_words());
+        println!("amended  {id} in round {}: {words}", passed.round);
+    }
+    for open in &all.open {
+        let (id, author) = (open.motion.id.short(), open.motion.author.short());
+        println!("open     {id} by {author}: {}", open.motion.in_words());
+        println!("         {}", open.standing(dir.path(), now()));
+    }
 }
 
 fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {
@@ -111,10 +159,9 @@ fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {
         }
     }
     println!("members");
-    status.members.iter().for_each(print_member);
 }
 
-fn print_member(member: &MemberStatus) {
+fn print_member(member: &MemberStatus, names: &NameColumn<'_>) {
     let last = member.last_round.map_or("never counted".to_owned(), |round| {
         format!("last counted in round {round}")
     });
@@ -123,18 +170,12 @@ fn print_member(member: &MemberStatus) {
         .map_or(String::new(), |gflops| format!("  at least {gflops:.1} GFLOP/s"));
     println!(
         "  {}  {:>5.1}% of the votes  {:>12} tokens  {:>10} points  {last}{speed}  {}",
-        member.id.short(),
+        member.id.short() + &names.cell(&member.id),
         100.0 * member.weight,
         thousands(member.tokens),
         thousands(member.points),
         member.state
     );
-}
-
-pub fn ticket(args: &DirArg) -> Result<()> {
-    let dir = args.find()?;
-    println!("{}", Status::of(&dir)?.fresh_ticket(&dir)?);
-    Ok(())
 }
 
 #[derive(Debug, Args)]

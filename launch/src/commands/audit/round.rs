@@ -57,8 +57,11 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let (agreed, round) = (dir.agreed_config()?, Round(round));
     let device = compute.prepare()?;
     let records = ledger::open_records(dir.path()).map_err(usage)?;
-    let genesis = ledger::genesis(dir, &agreed, &records.store)?;
-    let mut found = find(&agreed.settings, genesis, &records.store, round, member)?;
+    let first = ledger::first_state(dir, &agreed, &records.store)?;
+    if (Round(1)..=first.agreed.round).contains(&round) {
+        return Err(ledger::too_early(dir, round, first.agreed.round));
+    }
+    let mut found = find(&agreed.settings, first, &records.store, round, member)?;
     let data = RoundData::open(dir, &agreed, fetch.then(|| found.likely()))?;
     let source = data.model_after(&records.store, found.order.work.round.previous(), round)?;
     let commit = &found.order.contribution.commit;
@@ -69,6 +72,8 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         )
     })?;
     let context = RunContext::open(agreed, dir, threads(compute.threads)?)?;
+    context.charters().note(&found.last);
+    let settings = context.settings(found.order.work.branch, found.order.work.round)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
     let mut model = context.model_on(placements(&context.model, &context.training, &[device], None)?.remove(0))?;
@@ -81,10 +86,10 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     };
     let replayed = examined(&context, &mut model, &source, evidence, &mut NoiseMemory::default());
     let secs = began.elapsed().as_secs_f64();
-    let bound = context.config.verification.max_distance;
+    let bound = settings.config.verification.max_distance;
     let steps = StepBounds {
-        training: &context.training,
-        trace_bound: context.config.verification.trace_bound,
+        training: &settings.training,
+        trace_bound: settings.config.verification.trace_bound,
     };
     let traces = Traced::of(&found, &records.store, steps, replayed.as_ref().ok());
     let outcome = match replayed {
@@ -120,6 +125,8 @@ struct Found {
     leaf_seed: Option<[u8; 32]>,
     /// The run's current members.
     members: Vec<PeerId>,
+    /// The state after the last record.
+    last: ChainState,
 }
 
 impl Found {
@@ -139,8 +146,9 @@ impl Found {
 
 /// Checks all records, and collects what they say about the round: the member's work, and the auditors' verdicts on it,
 /// which later records contain.
-fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, member: &str) -> Result<Found> {
-    let (mut state, mut order, mut verdicts) = (genesis, None, Vec::new());
+fn find(config: &RunConfig, start: ChainState, store: &Store, round: Round, member: &str) -> Result<Found> {
+    let from = start.agreed.round.next();
+    let (mut state, mut order, mut verdicts) = (start, None, Vec::new());
     let mut seed = None;
     loop {
         let first = state.agreed.round.next();
@@ -172,7 +180,7 @@ fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, me
     let last = state.agreed.round;
     let order = order.ok_or_else(|| {
         usage(format!(
-            "--round {round}: this directory's records go from round 1 to {last}"
+            "--round {round}: this directory's records go from round {from} to {last}"
         ))
     })?;
     Ok(Found {
@@ -180,6 +188,7 @@ fn find(config: &RunConfig, genesis: ChainState, store: &Store, round: Round, me
         verdicts,
         leaf_seed: seed,
         members: state.active().collect(),
+        last: state,
     })
 }
 
@@ -194,7 +203,7 @@ fn ordered(config: &RunConfig, state: &ChainState, decided: &CertifiedRecord, me
     }
     if state.is_idle(config) {
         return Err(usage(format!(
-            "--round {}: training had ended before this round, so it has no work to audit; choose an earlier one",
+            "--round {}: the run was paused or its training had ended before this round, so it has no work to audit; choose an earlier one",
             record.slot.round
         )));
     }
