@@ -131,7 +131,7 @@ impl Amendments {
         }
     }
 
-    /// Returns the entry that passes an amendment in the next record. Of several, that with the smallest id.
+    /// Returns the entry that passes an amendment in the next record. The smallest id wins if several could pass.
     pub fn enactment(&self, ctx: &Context) -> Option<Change> {
         self.open.values().find_map(|open| {
             let yes = |id: &PeerId| open.ballots.get(id).filter(|(yes, _)| *yes);

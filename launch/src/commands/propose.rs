@@ -70,7 +70,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
             amendment.earliest, amendment.expires
         )));
     }
-    // Of two amendments of one author, peers keep the one that expires later.
+    // Peers keep one amendment for each author: the one that expires last.
     let open = Amendments::read(dir.path()).open;
     let replaced = open.iter().find(|open| open.motion.author == author);
     amendment.expires = amendment
