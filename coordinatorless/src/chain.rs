@@ -20,6 +20,7 @@ pub mod ledger;
 pub mod members;
 pub mod notes;
 pub mod rules;
+pub mod scale;
 pub mod sets;
 pub mod signatures;
 pub mod speed_tests;

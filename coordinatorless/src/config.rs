@@ -12,6 +12,7 @@
 mod agreed;
 pub mod mix;
 mod predecessor;
+pub mod scale;
 pub mod steering;
 
 use serde::{Deserialize, Serialize};
@@ -125,7 +126,7 @@ impl Default for TimingConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MembershipConfig {
-    /// Batches assigned per round, over all members; more than 0.
+    /// Batches assigned per round, over all members; more than 0. Members may add more ([`scale`]).
     pub round_batches: u64,
     /// Maximum number of batches assigned to one member per round; at most [`MAX_STEPS`].
     pub max_quota: u64,
@@ -476,6 +477,7 @@ impl RunConfig {
             )?;
         }
         self.check_steering()?;
+        self.check_scale()?;
         let mirrors = &self.data.mirrors;
         check(
             mirrors.len() <= 8 && mirrors.iter().all(|url| is_public_url(url)),

@@ -59,6 +59,7 @@
 //! | R31 | a run ends at `end_tokens`, after its last audits and a last statement | [`crate::chain::ending`], `idle` |
 //! | R32 | amendments change the settings | [`crate::chain::amendments`], [`crate::chain::charter`], `amendments` |
 //! | R33 | an amendment can restore an earlier model | [`crate::chain::amendments`], [`crate::node`] |
+//! | R34 | a run follows the number of its members | [`crate::chain::scale`] |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!

@@ -10,6 +10,7 @@ mod end;
 mod former;
 mod inherited;
 mod model;
+mod scale;
 mod sets;
 mod stewards;
 mod table;
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::audits::{SKETCHED_STEPS, is_sampled};
+use coordinatorless::config::scale::{SCALE, ScaleConfig};
 use coordinatorless::config::{
     DataConfig, END_TOKENS, GenesisMember, PREDECESSOR, PROTOCOL, Predecessor, RunConfig, VerificationConfig,
 };
@@ -78,6 +80,9 @@ pub struct RunPlan {
     pub is_private: bool,
     /// The table `[training]` as the run file has it.
     given: Table,
+    /// The table `[training.scale]` as the run file has it, and with all defaults.
+    given_scale: Table,
+    scale: ScaleConfig,
     /// The run file's `training.end_tokens`, if it has one. `Some(None)`: the run does not end.
     end: Option<Option<u64>>,
     /// The run that this one continues.
@@ -214,9 +219,10 @@ impl RunPlan {
         fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
         let further = PlannedSets::take(&mut table, text, folder)?;
+        let scale = scale::take(&mut table)?;
         let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
-        let plan = Self::from_file(file, given.unwrap_or_default(), folder, inherited)?;
+        let plan = Self::from_file(file, given.unwrap_or_default(), scale, folder, inherited)?;
         further.draft(plan.draft()?)?;
         Ok(Self {
             end,
@@ -234,7 +240,13 @@ impl RunPlan {
         keys.iter().try_for_each(|key| self.stewards.add(key, "--steward"))
     }
 
-    fn from_file(file: RunFile, given: Table, folder: &Path, inherited: Option<&Inherited>) -> Result<Self> {
+    fn from_file(
+        file: RunFile,
+        given: Table,
+        given_scale: Table,
+        folder: &Path,
+        inherited: Option<&Inherited>,
+    ) -> Result<Self> {
         let from = start_of(&file.model, folder)?;
         let tokenizer = match (inherited, &file.tokenizer, &from) {
             (Some(inherited), ..) => inherited.tokenizer.clone(),
@@ -258,6 +270,7 @@ impl RunPlan {
             return Err(usage(wrong));
         }
         let names_vesting = file.rewards.contains_key("vesting_rounds");
+        let names_round_batches = file.membership.contains_key("round_batches");
         let verdict_rounds = number(&file.verification, "verdict_rounds");
         let tables = [
             file.timing,
@@ -282,12 +295,15 @@ impl RunPlan {
             training: file.training,
             is_private: false,
             given,
+            given_scale,
+            scale: ScaleConfig::default(),
             end: None,
             predecessor: inherited.map(|inherited| inherited.predecessor),
             stewards: Stewards::default(),
             further: PlannedSets::default(),
             assumed: file.economics,
         };
+        plan.scale = plan.best_scale(names_round_batches)?;
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
         plan.training = plan.with_choices_of(&plan.best_training());
         plan.shared = shared(&plan.model, &plan.training, tables)?;
@@ -356,6 +372,9 @@ impl RunPlan {
         let sketched = steps_to_sketch(&self.training, &self.shared.verification);
         training.extend((sketched > 0).then(|| (SKETCHED_STEPS.to_owned(), integer(sketched))));
         training.extend(self.end_tokens().map(|end| (END_TOKENS.to_owned(), integer(end))));
+        if self.scale != ScaleConfig::default() {
+            training.insert(SCALE.to_owned(), Value::try_from(self.scale)?);
+        }
         if let Some(predecessor) = self.predecessor {
             training.insert(PREDECESSOR.to_owned(), Value::try_from(predecessor)?);
         }
@@ -414,8 +433,7 @@ impl RunPlan {
 
     /// Returns the most batches that a member gets in a round.
     fn largest_quota(&self) -> u64 {
-        let membership = &self.shared.membership;
-        membership.max_quota.min(membership.round_batches)
+        self.shared.membership.largest_quota(&self.scale)
     }
 
     /// Raises `vesting_rounds` until ids that mostly sleep gain nothing, unless wrong audits would then cost honest
@@ -465,6 +483,10 @@ impl RunPlan {
             ("choice of stewards", self.stewards.fit(&config.training, founder)),
             ("[data]", self.further.fits(config)),
             ("[training]", self.with_choices_of(&training) == training),
+            (
+                "[training.scale]",
+                self.with_given_scale(config.scale())? == config.scale(),
+            ),
             (
                 "training.end_tokens",
                 self.end.is_none_or(|end| end == config.end_tokens()),

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
 use coordinatorless::config::mix::DATA;
+use coordinatorless::config::scale::SCALE;
 use coordinatorless::config::steering::STEERING;
 use coordinatorless::config::{END_TOKENS, PREDECESSOR, RunConfig};
 use coordinatorless::released::fill_absent;
@@ -60,6 +61,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingCo
     let mut training = fill_absent("training", &config.training);
     training.remove(END_TOKENS);
     training.remove(STEERING);
+    training.remove(SCALE);
     training.remove(DATA);
     let sketched = training.remove(SKETCHED_STEPS);
     // An entry that cannot be read stays, and is refused as an unknown setting.

@@ -11,7 +11,7 @@
 //! 5. [`outer_step`]: moves the agreed model by that sum
 //!
 //! Others: [`checkpoint`] (model files), [`generate`] and [`eval`], [`memory`] (how much memory a round needs),
-//! [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`placement`] (models larger than a GPU),
+//! [`scale`] (settings for many members), [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`placement`] (models larger than a GPU),
 //! [`data_parallel`] and [`collective`] (several devices of one peer), [`exact_matmul`] (matrix
 //! products for tests of a peer's speed).
 
@@ -37,6 +37,7 @@ pub mod optimizer;
 pub mod outer_step;
 mod parallel;
 pub mod placement;
+pub mod scale;
 pub mod sketch;
 
 // Files and hashes have little-endian floats, and this crate uses the bytes in memory for them without conversion.

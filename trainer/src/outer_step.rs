@@ -91,6 +91,14 @@ impl OuterStep {
         })
     }
 
+    /// Returns this step with `factor` times its rate, within the bounds of a rate ([`crate::scale::outer_factor`]).
+    #[must_use]
+    pub fn times(self, factor: f64) -> Self {
+        let units = (f64::from(self.rate.0) * factor).round() as u32;
+        let rate = OuterRate(units.clamp(1, (OuterRate::MAX as u32) << RATE_BITS));
+        Self { rate, ..self }
+    }
+
     /// Moves the agreed state by the sum of a round's contributions, one block at a time. The result is the same for
     /// any number of threads. After an error the state is unchanged.
     pub fn advance<C: Codec, S: AsRef<[u8]> + Sync>(

@@ -122,6 +122,7 @@ impl ChainState {
         next.vest(config);
         assignment::normalise_speeds(&mut next.agreed.members);
         next.update_voters(config);
+        next.update_size(config);
         next.update_statements(config, record);
         next.approach_end(config, self);
         (next, notices)

@@ -13,10 +13,15 @@ use toml::Value;
 
 use super::ChainState;
 use super::annex::{self, Part};
+use super::scale::FIRST_SIZE;
 use crate::config::RunConfig;
+use crate::config::scale::ScaleConfig;
 use crate::config::steering::{keys, read_value};
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
+
+/// The number of past sizes that a charter keeps even if no peer needs them, so that users can audit old rounds.
+const KEPT_SIZES: usize = 64;
 
 /// An earlier model to which a run goes back (R33).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,10 +65,12 @@ pub struct Passed {
     pub idle_rounds: u64,
 }
 
-/// The amendments that have passed on a branch.
+/// The amendments that have passed on a branch, and the sizes that the run has had on it.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Charter {
     passed: Vec<Passed>,
+    /// Each size (R34) with its first round, oldest first.
+    sizes: Vec<(Round, u64)>,
 }
 
 impl Charter {
@@ -129,6 +136,34 @@ impl Charter {
         amended.unwrap_or(first.storage.max_contribution_bytes)
     }
 
+    /// Returns the table `[training.scale]` of `round`. This is faster than [`Self::settings`].
+    pub(super) fn scale(&self, first: &RunConfig, round: Round) -> ScaleConfig {
+        let mut all = self.in_force(round).iter().flat_map(|one| &one.set);
+        match all.any(|(key, _)| key.starts_with("training.scale.")) {
+            true => self.settings(first, round).scale(),
+            false => first.scale(),
+        }
+    }
+
+    /// The number of members for which the contributions to `round` are made ([`super::scale`]).
+    pub fn size(&self, round: Round) -> u64 {
+        let in_force = self.sizes.iter().rfind(|(from, _)| *from <= round);
+        in_force.map_or(FIRST_SIZE, |(_, size)| *size)
+    }
+
+    /// Returns this charter with another size from `round` on. It may forget the sizes of rounds before `needed`.
+    pub(super) fn resized(&self, round: Round, size: u64, needed: Round) -> Self {
+        let outdated = self
+            .sizes
+            .partition_point(|(from, _)| *from <= needed)
+            .saturating_sub(1);
+        let kept = &self.sizes[outdated.min(self.sizes.len().saturating_sub(KEPT_SIZES))..];
+        Self {
+            passed: self.passed.clone(),
+            sizes: [kept, &[(round, size)]].concat(),
+        }
+    }
+
     /// Returns the value that amendments have given to a setting before `round`. `Some(None)`: they have removed it.
     pub(super) fn amended(&self, key: &str, round: Round) -> Option<Option<Value>> {
         let mut all = self.in_force(round).iter().flat_map(|one| &one.set);
@@ -138,7 +173,10 @@ impl Charter {
 
     pub(super) fn with(&self, passed: Passed) -> Self {
         let passed = self.passed.iter().cloned().chain([passed]).collect();
-        Self { passed }
+        Self {
+            passed,
+            sizes: self.sizes.clone(),
+        }
     }
 }
 
@@ -215,6 +253,10 @@ impl ChainState {
         }
         if let Some(quota) = self.amended_integer(keys::MAX_QUOTA) {
             config.to_mut().membership.max_quota = quota;
+        }
+        let added = self.members_batches(first);
+        if added > config.membership.round_batches {
+            config.to_mut().membership.round_batches = added;
         }
         config
     }

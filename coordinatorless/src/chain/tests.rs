@@ -5,6 +5,7 @@ mod guests;
 mod handover;
 mod probation;
 mod replays;
+mod scale;
 mod sets;
 mod speeds;
 mod statements;

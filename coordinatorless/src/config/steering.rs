@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+use super::scale::SCALE;
 use super::{ConfigError, RunConfig};
 use crate::notice::printable;
 use crate::types::PeerId;
@@ -87,6 +88,9 @@ const FOLLOWED: &[&str] = &[
     "training.optimizer.ramp",
     "training.optimizer.weight_decay",
     "training.outer_lr",
+    "training.scale.line_mbit",
+    "training.scale.member_batches",
+    "training.scale.outer_noise",
     "training.schedule.decay_tokens",
     "training.schedule.min_ratio",
     "training.schedule.shape",
@@ -138,10 +142,9 @@ impl RunConfig {
     /// Returns a setting by its full key, such as `timing.train_secs`.
     pub fn value(&self, key: &str) -> Option<Value> {
         let mut all = Table::try_from(self).ok()?;
-        let steering = Value::try_from(self.steering()).ok()?;
-        all.get_mut("training")?
-            .as_table_mut()?
-            .insert(STEERING.to_owned(), steering);
+        let training = all.get_mut("training")?.as_table_mut()?;
+        training.insert(STEERING.to_owned(), Value::try_from(self.steering()).ok()?);
+        training.insert(SCALE.to_owned(), Value::try_from(self.scale()).ok()?);
         let mut names = key.split('.');
         let first = all.get(names.next()?)?;
         names.try_fold(first, |value, name| value.get(name)).cloned()

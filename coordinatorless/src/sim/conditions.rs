@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scenario::{Scenario, ScenarioError};
 use super::script::Script;
+use crate::config::scale::ScaleConfig;
 use crate::config::{OLDEST_PROTOCOL, is_continued};
 
 /// The conditions under which a scenario runs.
@@ -21,6 +22,9 @@ pub struct Conditions {
     pub lines: Option<Lines>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub steering: Option<Script>,
+    /// The run's table `[training.scale]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scale: Option<ScaleConfig>,
 }
 
 /// Each peer's line to the internet, which all its transfers and messages share.
@@ -45,6 +49,7 @@ impl Default for Conditions {
             end_tokens: None,
             lines: None,
             steering: None,
+            scale: None,
         }
     }
 }
@@ -68,7 +73,7 @@ impl Conditions {
     /// # Errors
     /// A key is unknown, or a value is out of bounds.
     pub fn take(file: &mut toml::Table) -> Result<Self, ScenarioError> {
-        let own = ["protocol", "end_tokens", "lines", "steering"]
+        let own = ["protocol", "end_tokens", "lines", "steering", "scale"]
             .into_iter()
             .filter_map(|key| file.remove_entry(key));
         let conditions: Self = own.collect::<toml::Table>().try_into()?;
@@ -89,6 +94,9 @@ impl Conditions {
             let expected =
                 "protocol = 16 or later, at most 16 stewards, no more votes of stewards, and no negative time";
             return refuse("steering", format!("{script:?}"), expected);
+        }
+        if let Some(scale) = conditions.scale.filter(|_| conditions.protocol < 16) {
+            return refuse("scale", format!("{scale:?}"), "protocol = 16 or later");
         }
         if let Some(lines) = &conditions.lines {
             let mut rates = [&lines.up_mbit, &lines.down_mbit].into_iter().chain(&lines.rates);

@@ -50,6 +50,7 @@ use crate::chain::audits::AuditTask;
 use crate::chain::speed_tests::Key;
 use crate::chain::trace_proof::{OpeningWindow, Traces};
 use crate::chain::{ChainState, StateCache};
+use crate::config::scale::SCALE;
 use crate::config::steering::STEERING;
 use crate::config::{END_TOKENS, RunConfig};
 use crate::protocol::State;
@@ -265,9 +266,12 @@ impl World {
             )
         });
         let end = conditions.end_tokens.map(|end| (END_TOKENS.to_owned(), end.into()));
+        let scale = conditions
+            .scale
+            .and_then(|scale| Some((SCALE.to_owned(), toml::Value::try_from(scale).ok()?)));
         let config = Arc::new(RunConfig {
             protocol: conditions.protocol,
-            training: end.into_iter().chain(steering).collect(),
+            training: end.into_iter().chain(steering).chain(scale).collect(),
             ..scenario.config()
         });
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();

@@ -20,7 +20,7 @@ use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::model::{Layout, Model, init_adapters, init_flat};
-use trainer::outer_step::{OuterStep, agreed_layout};
+use trainer::outer_step::agreed_layout;
 use trainer::placement::Placement;
 use trainer::sketch::SKETCH_VALUES;
 
@@ -244,7 +244,9 @@ impl RunContext {
             return Ok(());
         }
         let settings = self.settings(record.slot.branch, record.slot.round)?;
-        OuterStep::new(&settings.training, settings.training_round)
+        let tokens: Vec<u64> = contributions.iter().map(|one| one.tokens).collect();
+        settings
+            .outer_step(&tokens)
             .and_then(|step| {
                 step.advance(
                     agreed,

@@ -1,14 +1,21 @@
-//! The settings of one round: those of `run.toml`, with the amendments that have passed before the round.
+//! The settings of one round: those of `run.toml`, with the amendments that have passed before the round, and fitted to
+//! the number of members.
 
 use anyhow::Result;
 use coordinatorless::chain::charter::Charter;
+use coordinatorless::chain::scale::size_for;
 use coordinatorless::config::RunConfig;
 use coordinatorless::types::Round;
 use trainer::codec::AnyCodec;
 use trainer::config::TrainingConfig;
+use trainer::outer_step::{ApplyError, OuterStep};
+use trainer::scale::{codec_for, outer_factor};
 
 use crate::run_file::codec;
 use crate::trainer_config::trainer_of;
+
+/// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
+const EXCHANGE_SHARE: f64 = 0.2;
 
 /// Everything with which members train, encode, apply and audit one round.
 #[non_exhaustive]
@@ -19,6 +26,8 @@ pub struct Settings {
     pub codec: AnyCodec,
     /// The number of this round without those of pauses. The outer rate and the codec follow it.
     pub training_round: u64,
+    /// The codec that this round would have with few members.
+    planned: AnyCodec,
 }
 
 impl Settings {
@@ -27,15 +36,92 @@ impl Settings {
     /// # Errors
     /// This program cannot train with the amended settings.
     pub fn of(first: &RunConfig, charter: &Charter, round: Round) -> Result<Self> {
-        let (config, training_round) = (charter.settings(first, round), charter.training_round(round));
-        let (model, training) = trainer_of(&config)?;
+        let config = charter.settings(first, round);
+        Self::with_size(config, charter.training_round(round), charter.size(round))
+    }
+
+    /// Returns the settings that the first round would have if so many members did all that they may.
+    ///
+    /// # Errors
+    /// This program cannot train the run.
+    pub fn with_members(first: &RunConfig, members: u64) -> Result<Self> {
+        let (mut config, added) = (first.clone(), first.scale().member_batches.saturating_mul(members));
+        config.membership.round_batches = config.membership.round_batches.max(added);
+        Self::with_size(config, 1, size_for(members))
+    }
+
+    fn with_size(config: RunConfig, training_round: u64, size: u64) -> Result<Self> {
+        let (model, mut training) = trainer_of(&config)?;
+        let planned = codec(&model, &training)?
+            .in_round(&training, training_round)
+            .into_owned();
+        let line_bytes = config.scale().line_mbit * 125_000.0 * config.timing.train_secs * EXCHANGE_SHARE;
+        let codec = match line_bytes > 0.0 {
+            true => codec_for(&planned, size, line_bytes as u64),
+            false => planned.clone(),
+        };
+        if let AnyCodec::Sparse(smaller) = &codec
+            && codec != planned
+        {
+            let compression = &mut training.compression;
+            (compression.k, compression.k_last, compression.k_rounds) = (smaller.k(), None, 0);
+        }
         Ok(Self {
-            codec: codec(&model, &training)?
-                .in_round(&training, training_round)
-                .into_owned(),
             config,
             training,
+            codec,
             training_round,
+            planned,
         })
+    }
+
+    /// Returns the outer step for contributions of so many tokens each.
+    ///
+    /// # Errors
+    /// The outer rate is out of bounds.
+    pub fn outer_step(&self, tokens: &[u64]) -> Result<OuterStep, ApplyError> {
+        let factor = outer_factor(&self.planned, &self.codec, tokens, self.config.scale().outer_noise);
+        Ok(OuterStep::new(&self.training, self.training_round)?.times(factor))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::path::Path;
+
+    use trainer::codec::Codec;
+
+    use super::*;
+    use crate::run_file::RunPlan;
+
+    fn settings(file: &str, members: u64) -> Settings {
+        let config = RunPlan::parse(file, &[], Path::new(".")).unwrap().draft().unwrap();
+        Settings::with_members(&config, members).unwrap()
+    }
+
+    #[test]
+    fn a_billion_parameters_fit_a_home_line_with_64_members() {
+        let file = "model = \"1b\"\ntokenizer = \"gpt2\"\ntiming.train_secs = 600";
+        assert_eq!(settings(file, 4).training.compression.k, 256);
+        for members in [8, 16, 32] {
+            let traffic = settings(file, members).codec.max_total_bytes() * (members - 1);
+            assert!((280_000_000..=300_000_000).contains(&traffic), "{members}: {traffic}");
+        }
+        let many = settings(file, 64);
+        assert_eq!(
+            (many.training.compression.k, many.config.membership.round_batches),
+            (16, 960)
+        );
+    }
+
+    #[test]
+    fn the_outer_step_changes_with_the_members_only_if_the_run_file_leaves_it_open() {
+        let is_planned = |file: &str, members: usize| {
+            let settings = settings(file, members as u64);
+            settings.outer_step(&vec![1024; members]).unwrap() == OuterStep::new(&settings.training, 1).unwrap()
+        };
+        assert!(is_planned("", 4) && is_planned("training.outer_lr = 4.6", 64));
+        assert!(!is_planned("", 5));
     }
 }

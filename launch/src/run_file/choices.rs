@@ -53,7 +53,7 @@ impl RunPlan {
     /// Returns the number of rounds that train on this many tokens, if the members train all batches of each round.
     pub(super) fn rounds_for(&self, tokens: u64) -> u64 {
         let steps = tokens.div_ceil(self.training.tokens_per_step());
-        steps.div_ceil(self.shared.membership.round_batches)
+        steps.div_ceil(self.shared.membership.round_batches.max(self.scale.member_batches))
     }
 
     /// Describes the run's length, and its outer learning rate and `beta`, in one line.

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use coordinatorless::config::scale::SCALE;
 use coordinatorless::config::{END_TOKENS, Predecessor};
 use datasets::Vocabulary;
 use observer::output::usage;
@@ -82,7 +83,9 @@ impl Inherited {
             return Ok(());
         };
         let has_other_length = self.changes(training, "seq_len");
-        fill(training, self.training_for(training));
+        let mut inherited = self.training_for(training);
+        inherited.extend(get(&self.stored, "training.scale").map(|scale| (SCALE.to_owned(), scale.clone())));
+        fill(training, inherited);
         let seq_len = training.get("seq_len").and_then(Value::as_integer);
         let seq_len = seq_len.and_then(|length| length.try_into().ok()).unwrap_or(0);
         let model = continued(file.remove("model"), &self.model, &self.tokenizer, seq_len)?;

@@ -72,7 +72,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         )
     })?;
     let context = RunContext::open(agreed, dir, threads(compute.threads)?)?;
-    context.charters().note(&found.last);
+    context.charters().note(&found.before);
     let settings = context.settings(found.order.work.branch, found.order.work.round)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
@@ -125,8 +125,8 @@ struct Found {
     leaf_seed: Option<[u8; 32]>,
     /// The run's current members.
     members: Vec<PeerId>,
-    /// The state after the last record.
-    last: ChainState,
+    /// The state before the audited round.
+    before: ChainState,
 }
 
 impl Found {
@@ -149,7 +149,7 @@ impl Found {
 fn find(config: &RunConfig, start: ChainState, store: &Store, round: Round, member: &str) -> Result<Found> {
     let from = start.agreed.round.next();
     let (mut state, mut order, mut verdicts) = (start, None, Vec::new());
-    let mut seed = None;
+    let (mut seed, mut before) = (None, None);
     loop {
         let first = state.agreed.round.next();
         let records = store.records(first, RECORDS_AT_ONCE as u32, usize::MAX)?;
@@ -164,6 +164,7 @@ fn find(config: &RunConfig, start: ChainState, store: &Store, round: Round, memb
             let next = after.agreed.round;
             if next == round {
                 order = Some(ordered(config, &state, decided, member)?);
+                before = Some(state.clone());
             }
             if let Some(AuditTask { contribution, .. }) = &order {
                 let about =
@@ -178,7 +179,7 @@ fn find(config: &RunConfig, start: ChainState, store: &Store, round: Round, memb
         }
     }
     let last = state.agreed.round;
-    let order = order.ok_or_else(|| {
+    let (order, before) = order.zip(before).ok_or_else(|| {
         usage(format!(
             "--round {round}: this directory's records go from round {from} to {last}"
         ))
@@ -188,7 +189,7 @@ fn find(config: &RunConfig, start: ChainState, store: &Store, round: Round, memb
         verdicts,
         leaf_seed: seed,
         members: state.active().collect(),
-        last: state,
+        before,
     })
 }
 

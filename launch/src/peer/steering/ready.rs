@@ -173,7 +173,7 @@ fn must_not_pay_cheats(old: &RunConfig, new: &RunConfig) -> Result<()> {
         return Ok(());
     }
     let loopholes = |config: &RunConfig| {
-        let quota = config.membership.max_quota.min(config.membership.round_batches);
+        let quota = config.largest_quota();
         (economics.loopholes(quota, config.verification.max_distance), quota)
     };
     let ((known, old_quota), (found, new_quota)) = (loopholes(old), loopholes(new));

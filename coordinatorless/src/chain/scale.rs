@@ -1,0 +1,81 @@
+//! Lets a run follow the number of its members (R34). Each member adds batches to a round, and contributions are made
+//! for the run's *size*, so that more members can send smaller ones.
+//!
+//! The size is the number of members that have worked lately, rounded up to 4, 6, 8, 12, 16, 24 and so on. It rises at
+//! once, because a line that is too full stops the run. It falls only when half of the members are gone.
+
+use super::ChainState;
+use super::annex::Part;
+use super::members::{Member, MemberStatus};
+use crate::config::RunConfig;
+use crate::types::Round;
+
+/// The size with which every run begins.
+pub const FIRST_SIZE: u64 = 4;
+/// The number of past rounds whose work counts here.
+const RECENT_ROUNDS: u64 = 4;
+
+/// Returns the size of a run that has grown to this many working members.
+pub fn size_for(members: u64) -> u64 {
+    let power = members.clamp(FIRST_SIZE, 1 << 32).next_power_of_two();
+    match power / 4 * 3 {
+        between if between >= members.max(FIRST_SIZE) => between,
+        _ => power,
+    }
+}
+
+impl ChainState {
+    /// The active members with recent work, each with the tokens of its largest recent round.
+    fn working(&self) -> impl Iterator<Item = (&Member, u64)> {
+        let active = self.agreed.members.iter();
+        active
+            .filter(|one| one.status == MemberStatus::Active)
+            .filter_map(|member| {
+                let recent = member
+                    .work
+                    .iter()
+                    .filter(|(at, _)| at.0 + RECENT_ROUNDS > self.agreed.round.0);
+                Some((member, recent.map(|(_, tokens)| *tokens).max()?))
+            })
+    }
+
+    /// Returns the batches that the members add up to in the next round.
+    ///
+    /// A member adds a quarter more than it has lately delivered, up to `member_batches`. Members on probation get a
+    /// quarter of all batches, so they add at most a third to those of the others. Invented work thus cannot outgrow
+    /// real work, however large `member_batches` is.
+    pub(super) fn members_batches(&self, first: &RunConfig) -> u64 {
+        let most = self.charter().scale(first, self.agreed.round.next()).member_batches;
+        let (mut trusted, mut on_probation) = (0, 0);
+        for (member, tokens) in self.working() {
+            let delivered = tokens / first.data.batch_tokens();
+            match self.is_on_probation(&member.id) {
+                true => on_probation += most,
+                false => trusted += most.min(delivered.saturating_add(delivered / 4 + 1)),
+            }
+        }
+        trusted + on_probation.min(trusted / 3)
+    }
+
+    /// Sets the size for the next round.
+    pub(super) fn update_size(&mut self, first: &RunConfig) {
+        let (charter, next) = (self.charter(), self.agreed.round.next());
+        if charter.scale(first, next).line_mbit == 0.0 || self.is_idle(first) {
+            return;
+        }
+        let (members, size) = (self.working().count() as u64, charter.size(next));
+        if members > size || (members > 0 && size_for(2 * members) <= size && size > FIRST_SIZE) {
+            let charter = charter.resized(next, size_for(members), oldest_needed(first, next));
+            self.ledger.set_annex(Part::Charter, &charter);
+        }
+    }
+}
+
+/// The oldest round whose contributions a peer may still apply or audit, with a wide margin.
+fn oldest_needed(first: &RunConfig, now: Round) -> Round {
+    let kept = first
+        .storage
+        .snapshot_rounds
+        .saturating_add(first.verification.verdict_rounds);
+    Round(now.0.saturating_sub(kept.saturating_mul(8)))
+}
