@@ -7,19 +7,21 @@
 //! later rounds, and the tokens of attackers do not count.
 //!
 //! Reading order: [`plan`](mod@plan) (what is compared), [`algorithm`](mod@algorithm) (the algorithms),
-//! [`simulate`](mod@simulate) (one run), [`variant`] (experiments), [`attack`] (what attackers send),
+//! [`simulate`](mod@simulate) (one run), [`variant`] and [`many`] (experiments), [`attack`] (what attackers send),
 //! [`runner`] (all runs of a plan, which
-//! continues after an interruption), [`report`] (tables), [`capture`](mod@capture) (encoder inputs for `murmur-lab
+//! continues after an interruption), [`report`] and [`speedup`] (tables), [`capture`](mod@capture) (encoder inputs for `murmur-lab
 //! codec`).
 
 mod algorithm;
 mod attack;
 mod capture;
 mod dct;
+mod many;
 mod plan;
 mod report;
 mod runner;
 mod simulate;
+mod speedup;
 #[cfg(test)]
 mod tests;
 mod variant;
@@ -43,6 +45,7 @@ use report::{LINKS, Report};
 use runner::{Bench, Progress as News};
 pub use simulate::Data;
 use simulate::{Outcome, Repeats};
+use speedup::Speedup;
 
 /// Thousandths of the text that no run trains on.
 const HELD_OUT_PERMILLE: u32 = 20;
@@ -112,6 +115,10 @@ pub fn run(args: &AlgorithmsArgs) -> Result<()> {
             csv.split_once('\n').map_or("", |(_, rows)| rows)
         });
         plots(&args.dir, number + 1, series, &report)?;
+    }
+    if let Some(speedup) = Speedup::of(&bench.plan.series, &outcomes) {
+        written.push_str(&speedup.markdown());
+        write(&args.dir.join("speedup.svg"), speedup.svg().as_bytes())?;
     }
     write(&args.dir.join("report.md"), written.as_bytes())?;
     write(&args.dir.join("report.csv"), table.as_bytes())?;

@@ -99,12 +99,18 @@ enum Anchor {
 impl Plot {
     /// The plot as an SVG document.
     pub fn svg(&self) -> String {
+        self.svg_of(self.axis.upwards())
+    }
+
+    /// The plot as an SVG document, with another name for the vertical axis.
+    pub fn svg_of(&self, upwards: &str) -> String {
         let placed = self.placed();
         let scale = Scale::of(&placed, self.axis, self.edge());
         let mut canvas = Canvas::new();
         canvas.text(LEFT, 36.0, 20.0, INK, Anchor::Start, &self.title);
         canvas.text(LEFT, 58.0, 13.0, FAINT, Anchor::Start, &self.subtitle);
         self.axes(&mut canvas, &scale);
+        canvas.text(16.0, TOP - 14.0, 13.0, FAINT, Anchor::Start, upwards);
         self.marks(&mut canvas, &scale);
         for (i, series) in placed.iter().enumerate() {
             canvas.series(series, &scale, i);
@@ -156,7 +162,6 @@ impl Plot {
             Anchor::Middle,
             self.axis.name(),
         );
-        canvas.text(16.0, TOP - 14.0, 13.0, FAINT, Anchor::Start, self.axis.upwards());
     }
 
     fn marks(&self, canvas: &mut Canvas, scale: &Scale) {

@@ -24,8 +24,10 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::model::Layout;
 use trainer::optimizer::{Optimizer, clip_scale, learning_rate};
 use trainer::outer_step::{OuterStep, mean};
+use trainer::scale::outer_factor;
 
 use super::dct::Tiles;
+use super::many::{Many, compressed_again};
 use super::plan::Kind;
 
 /// An algorithm for training together.
@@ -59,12 +61,18 @@ pub trait Algorithm {
 }
 
 /// Creates the algorithm of an arm, which is one entry of the comparison: an algorithm with its settings.
-pub fn algorithm(kind: &Kind, model: &ModelConfig, training: &TrainingConfig) -> Result<Box<dyn Algorithm>> {
+pub fn algorithm(
+    kind: &Kind,
+    model: &ModelConfig,
+    training: &TrainingConfig,
+    many: Many,
+) -> Result<Box<dyn Algorithm>> {
     let codec = AnyCodec::new(model.param_count(), &training.compression)?;
     Ok(match kind {
         Kind::Sparse { .. } | Kind::Diloco { .. } => Box::new(Rounds {
             codec,
             training: training.clone(),
+            many,
         }),
         Kind::Demo { .. } => Box::new(Demo::new(codec, model, training)),
         Kind::Ddp { .. } => Box::new(Ddp::new(codec, model, training)),
@@ -76,6 +84,7 @@ pub fn algorithm(kind: &Kind, model: &ModelConfig, training: &TrainingConfig) ->
 struct Rounds {
     codec: AnyCodec,
     training: TrainingConfig,
+    many: Many,
 }
 
 impl Algorithm for Rounds {
@@ -84,7 +93,7 @@ impl Algorithm for Rounds {
     }
 
     fn codec_of(&self, round: u64) -> Cow<'_, AnyCodec> {
-        self.codec.in_round(&self.training, round)
+        Cow::Owned(self.many.codec(&self.codec.in_round(&self.training, round)))
     }
 
     fn extra_state(&self) -> usize {
@@ -96,7 +105,23 @@ impl Algorithm for Rounds {
     }
 
     fn advance(&self, agreed: &mut [f32], update: &Update, round: u64, _tokens: u64) -> Result<()> {
-        Ok(OuterStep::new(&self.training, round)?.apply(agreed, update)?)
+        let (planned, equal) = (
+            self.codec.in_round(&self.training, round),
+            vec![1; update.shares().len()],
+        );
+        let factor = outer_factor(&planned, &self.codec_of(round), &equal, self.many.outer_noise);
+        let Some(k) = self.many.sum_k else {
+            return Ok(OuterStep::new(&self.training, round)?
+                .times(factor)
+                .apply(agreed, update)?);
+        };
+        let rate = (factor * self.training.outer_lr_and_beta(round).0) as f32;
+        let steps = compressed_again(update, self.training.compression.chunk, k, round)?;
+        agreed
+            .iter_mut()
+            .zip(steps)
+            .for_each(|(param, step)| *param -= rate * step);
+        Ok(())
     }
 }
 

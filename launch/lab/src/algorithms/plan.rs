@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::num::NonZeroU8;
 
 use clap::ValueEnum;
+use coordinatorless::config::scale::SCALE;
 use datasets::Vocabulary;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
@@ -14,6 +15,7 @@ use trainer::config::{
 };
 
 use super::attack::Attack;
+use super::many::Many;
 use super::variant::Variant;
 
 /// The largest number of simulated workers.
@@ -296,15 +298,28 @@ impl Task {
         let mut training = self.setting.training(self.lr);
         self.kind.choose(&mut training, self.setting.rounds);
         training.rule = self.trouble.rule;
-        let wrong = |error: &dyn Display| ConfigError {
+        let mut all = Table::try_from(training).map_err(|error| self.wrong(&error))?;
+        lay_over(&mut all, &self.training);
+        all.remove(SCALE);
+        all.try_into().map_err(|error| self.wrong(&error))
+    }
+
+    /// Returns the settings for many workers.
+    ///
+    /// # Errors
+    /// See [`Self::training`].
+    pub fn many(&self) -> Result<Many, ConfigError> {
+        let given = self.training.get(SCALE).cloned().map(Value::try_into).transpose();
+        Ok(given.map_err(|error| self.wrong(&error))?.unwrap_or_default())
+    }
+
+    fn wrong(&self, error: &dyn Display) -> ConfigError {
+        ConfigError {
             field: "series.arms.training",
             found: self.training.to_string().trim().replace('\n', " "),
             bound: format!("settings of [training] ({})", error.to_string().trim()),
             fix: "see trainer/src/config.rs",
-        };
-        let mut all = Table::try_from(training).map_err(|error| wrong(&error))?;
-        lay_over(&mut all, &self.training);
-        all.try_into().map_err(|error| wrong(&error))
+        }
     }
 }
 
@@ -417,6 +432,7 @@ impl Plan {
             }
             for task in series.trials() {
                 task.training()?.validate_with(&model)?;
+                task.many()?;
             }
             for (name, _) in &series.troubles {
                 if !series.arms.iter().any(|arm| arm.name == *name) {

@@ -102,6 +102,10 @@ impl<'a> Repeats<'a> {
         self.0[0]
     }
 
+    pub fn all(&self) -> impl Iterator<Item = &'a Outcome> {
+        self.0.iter().copied()
+    }
+
     pub fn seeds(&self) -> usize {
         self.0.len()
     }
@@ -167,7 +171,7 @@ impl<'a> Run<'a> {
         let (setting, training) = (&task.setting, task.training()?);
         let config = setting.model()?;
         training.validate_with(&config)?;
-        let algorithm = algorithm(&task.kind, &config, &training)?;
+        let algorithm = algorithm(&task.kind, &config, &training, task.many()?)?;
         let mut agreed = init_flat(&config, setting.seed);
         agreed.resize(agreed.len() + algorithm.extra_state(), 0.0);
         let model = Model::new(&config, Device::Cpu)?;
