@@ -21,6 +21,7 @@ mod proofs;
 mod python;
 mod released;
 mod resume;
+mod scale;
 mod sets;
 mod slow_exchange;
 mod slow_links;

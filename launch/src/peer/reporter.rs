@@ -25,6 +25,7 @@ use trainer::eval::HeldOut;
 mod ending;
 mod pace;
 mod sets;
+mod sizing;
 mod traffic;
 mod verdicts;
 
@@ -88,6 +89,7 @@ pub struct Reporter {
     reason: Option<Reason>,
     /// The last amendment that `learning` and `run_pace` know.
     amended: Hash,
+    sizing: sizing::Sizing,
     learning: Learning,
     sets: SetReport,
     run_pace: Pace,
@@ -121,6 +123,7 @@ impl Reporter {
             missed: 0,
             reason: None,
             amended: Hash::default(),
+            sizing: Default::default(),
             learning: Learning::open(&context, &dir),
             sets: SetReport::open(&dir),
             run_pace: Pace::new(&context.config.timing, Instant::now()),
@@ -258,7 +261,7 @@ impl Reporter {
         }
     }
 
-    /// Lets health follow the settings of the round after `chain`.
+    /// Lets health follow the settings of the round after `chain`, and reports another k.
     fn follow_amendments(&mut self, chain: &ChainState) {
         let last = chain.charter().last_id();
         if std::mem::replace(&mut self.amended, last) != last
@@ -266,6 +269,9 @@ impl Reporter {
         {
             self.run_pace.plan(&settings.config.timing);
             self.learning.follow(&settings.training.schedule, &chain.charter());
+        }
+        if let Some(news) = self.sizing.follow(&self.context, chain) {
+            self.progress.note(&news);
         }
     }
 

@@ -166,6 +166,7 @@ fn faults_break_no_promise_when_the_deadline_moves() {
     let conditions = Conditions {
         end_tokens: None,
         steering: None,
+        scale: None,
         protocol: PROTOCOL,
         lines: Some(Lines {
             contribution_bytes: 1_500_000,
