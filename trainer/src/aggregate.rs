@@ -13,7 +13,8 @@
 //!    bits, all are shifted right by the same amount ([`weight_shift`]), but never below 1.
 //! 4. **Sum.** Each value becomes an integer, `floor(value * clip * weight)` in units of `2^-32`, and is added to the
 //!    sum of its parameter.
-//! 5. **Agreement.** Contributions that point against the rest are left out ([below](#agreement)).
+//! 5. **Agreement.** Contributions that point against the rest are left out, and those that are too much alike lose
+//!    weight ([below](#agreement)).
 //! 6. The [outer step](crate::outer_step) divides by the *total* weight. If it divided the sum of a parameter by the
 //!    number of members that sent a value for it, a value that only an attacker sends would count as if all sent it.
 //!
@@ -32,41 +33,75 @@
 //!
 //! # Agreement
 //!
-//! Norms are already clipped, so a liar can only choose the direction of its contribution. A liar that sends the
-//! opposite of the honest mean cancels the work of one honest member. Honest contributions, however, agree: each one
-//! has a positive inner product with the sum of the others. (For a small model of which each member sends 64 values per
-//! chunk, the cosine between the two is 0.16 to 0.28, although for nine tenths of a member's values no other member
-//! sends a value of the same parameter.) So:
-//!
-//! 1. Sum all contributions. The *agreement* of a contribution is its inner product with the rest of that sum. It is
-//!    exact in integers, except for the low bits of the sums.
-//! 2. If any agreement is negative, remove the contribution that opposes the sum most, from the sum and from the total
-//!    weight, and start again. One at a time, because a liar that sends the opposite of an honest member's values makes
-//!    that member look bad until the liar is gone.
-//! 3. If this would remove half of the weight or more, keep all. The same holds if fewer than three contributions have
-//!    values.
+//! Norms are already clipped, so a liar can only choose the direction of its contribution. Honest contributions agree
+//! slightly, and a [`Filter`] uses that. It needs at least three contributions with values. `aggregate/pairs.rs`
+//! describes the filter of present runs.
 //!
 //! Trimmed means, medians and votes per parameter do not fit sparse contributions: for nine tenths of the values, no
-//! other member sends one for the same parameter, and those would be lost. Liars that agree slightly with the rest (the
-//! attacks "a little is enough" and "mimic") stay, limited to the median norm.
+//! other of four members sends one for the same parameter, and those would be lost.
 //!
 //! # Cost
 //!
 //! A peer never holds the sums of all parameters. Each pass decodes all contributions, one block at a time. The outer
-//! step takes one pass. The agreement rule takes one, and another for each contribution that it removes. So if a fixed
-//! share of the members lies, the time grows with the square of their number.
+//! step takes one pass, and so does [`Filter::Pairs`]. [`Filter::Sum`] takes two, and two more for each contribution
+//! that it removes.
+
+mod cosines;
+mod pairs;
 
 use std::ops::Range;
 
 use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, Rotation, VALUE_BITS, weighted_median};
 use crate::config::AggregationRule;
 use crate::parallel::{run, split};
+use cosines::Cosines;
+use pairs::{LENGTH_BITS, Member};
 
 /// Number of bits for the magnitude of a sum. One of the 64 bits of an `i64` is the sign, and one is spare.
 const SUM_BITS: u32 = 62;
 
 /// Fewest bits of a weight. With fewer, the work of different members would look the same.
 const MIN_WEIGHT_BITS: u32 = 8;
+
+/// Fewest bits of a weight under [`Filter::Pairs`], which keeps fractions of weights. They allow 4,096 contributions.
+const MIN_PAIRS_WEIGHT_BITS: u32 = 14;
+
+/// How the contributions of a round are limited and filtered. It follows from a run's rule and protocol ([`Self::of`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Filter {
+    /// [`AggregationRule::Mean`].
+    Mean,
+    /// [`AggregationRule::MedianNorm`].
+    MedianNorm,
+    /// [`AggregationRule::Agreement`] up to protocol 15: compares each contribution with the sum of the others. Many
+    /// liars that act together defeat it.
+    Sum,
+    /// [`AggregationRule::Agreement`] from protocol 16 on: compares each contribution with each other one.
+    Pairs,
+}
+
+impl Filter {
+    /// Returns the filter with which a run of this protocol follows `rule`.
+    #[must_use]
+    pub fn of(rule: AggregationRule, protocol: u16) -> Self {
+        match rule {
+            AggregationRule::Agreement if protocol >= 16 => Self::Pairs,
+            rule => rule.into(),
+        }
+    }
+}
+
+impl From<AggregationRule> for Filter {
+    /// Returns the filter of protocol 15.
+    fn from(rule: AggregationRule) -> Self {
+        match rule {
+            AggregationRule::Mean => Self::Mean,
+            AggregationRule::MedianNorm => Self::MedianNorm,
+            AggregationRule::Agreement => Self::Sum,
+        }
+    }
+}
 
 #[derive(Debug)]
 pub struct Weighted<'a, S: AsRef<[u8]>> {
@@ -106,14 +141,14 @@ pub enum AggregateError {
 /// most `max_tokens` tokens each. After this shift, a sum of value times weight over all peers cannot overflow.
 ///
 /// # Errors
-/// There are more than 2^18 members.
-fn weight_shift(peers: usize, max_tokens: u64) -> Result<u32, AggregateError> {
+/// So many members leave fewer than `min_bits` bits for a weight.
+fn weight_shift(peers: usize, max_tokens: u64, min_bits: u32) -> Result<u32, AggregateError> {
     let peer_bits = peers.max(1).next_power_of_two().ilog2();
     let weight_bits = SUM_BITS.saturating_sub(VALUE_BITS + peer_bits);
-    if weight_bits < MIN_WEIGHT_BITS {
+    if weight_bits < min_bits {
         return Err(AggregateError::TooManyPeers {
             peers,
-            expected: MIN_WEIGHT_BITS,
+            expected: min_bits,
             found: weight_bits,
         });
     }
@@ -170,17 +205,27 @@ impl Update {
     }
 }
 
-/// Sums contributions on at most `threads` threads. The result is the same for any number of threads.
-///
-/// # Errors
-/// A contribution does not decode, or there are too many members.
+/// Sums contributions as a run of protocol 15 does. See [`aggregate_with`].
 pub fn aggregate<C: Codec, S: AsRef<[u8]> + Sync>(
     codec: &C,
     contributions: &[Weighted<'_, S>],
     rule: AggregationRule,
     threads: usize,
 ) -> Result<Update, AggregateError> {
-    let (round, shares) = Round::weigh(codec, contributions, rule, threads)?;
+    aggregate_with(codec, contributions, rule.into(), threads)
+}
+
+/// Sums contributions on at most `threads` threads. The result is the same for any number of threads.
+///
+/// # Errors
+/// A contribution does not decode, or there are too many members.
+pub fn aggregate_with<C: Codec, S: AsRef<[u8]> + Sync>(
+    codec: &C,
+    contributions: &[Weighted<'_, S>],
+    filter: Filter,
+    threads: usize,
+) -> Result<Update, AggregateError> {
+    let (round, shares) = Round::weigh(codec, contributions, filter, threads)?;
     let mut sums = vec![0; codec.params()];
     round.sum_into(&shares, round.by_block(&mut sums), |part, sums| {
         part.copy_from_slice(sums)
@@ -210,14 +255,14 @@ impl<'a, C: Codec> Round<'a, C> {
     pub(crate) fn weigh<S: AsRef<[u8]> + Sync>(
         codec: &'a C,
         contributions: &[Weighted<'a, S>],
-        rule: AggregationRule,
+        filter: Filter,
         threads: usize,
     ) -> Result<(Self, Vec<Share>), AggregateError> {
         let blocks = split_all(codec, contributions)?;
-        let weights = weights(contributions)?;
-        let caps = match rule {
-            AggregationRule::Mean => Caps::default(),
-            AggregationRule::MedianNorm | AggregationRule::Agreement => codec
+        let weights = weights(contributions, filter)?;
+        let caps = match filter {
+            Filter::Mean => Caps::default(),
+            Filter::MedianNorm | Filter::Sum | Filter::Pairs => codec
                 .caps(&blocks, &weights)
                 .map_err(|(contribution, source)| AggregateError::Decode { contribution, source })?,
         };
@@ -228,12 +273,13 @@ impl<'a, C: Codec> Round<'a, C> {
             threads,
         };
         let mut shares = round.shares(&weights)?;
-        if rule != AggregationRule::Mean {
+        if filter != Filter::Mean {
             clip_to_median(&mut shares);
         }
-        match rule == AggregationRule::Agreement && are_comparable(&shares) {
-            true => keep_agreeing(&round, &mut shares)?,
-            false => check_all(codec, contributions, threads)?,
+        match filter {
+            Filter::Sum if are_comparable(&shares) => keep_agreeing(&round, &mut shares)?,
+            Filter::Pairs if are_comparable(&shares) => compare_pairs(&round, &mut shares)?,
+            _ => check_all(codec, contributions, threads)?,
         }
         Ok((round, shares))
     }
@@ -363,9 +409,13 @@ fn split_all<'a, C: Codec, S: AsRef<[u8]>>(
 
 /// Returns the weight of each contribution: its tokens, shifted right by [`weight_shift`], but at least 1 if there are
 /// any.
-fn weights<S: AsRef<[u8]>>(contributions: &[Weighted<'_, S>]) -> Result<Vec<u64>, AggregateError> {
+fn weights<S: AsRef<[u8]>>(contributions: &[Weighted<'_, S>], filter: Filter) -> Result<Vec<u64>, AggregateError> {
+    let min_bits = match filter {
+        Filter::Pairs => MIN_PAIRS_WEIGHT_BITS,
+        _ => MIN_WEIGHT_BITS,
+    };
     let tokens = || contributions.iter().map(|weighted| weighted.tokens);
-    let shift = weight_shift(contributions.len(), tokens().max().unwrap_or(0))?;
+    let shift = weight_shift(contributions.len(), tokens().max().unwrap_or(0), min_bits)?;
     Ok(tokens().map(|tokens| (tokens >> shift).max(tokens.min(1))).collect())
 }
 
@@ -392,7 +442,27 @@ fn are_comparable(shares: &[Share]) -> bool {
     shares.iter().filter(|share| share.counts()).count() >= FEWEST
 }
 
-/// Sets the weight of contributions that point against the rest to zero.
+/// Applies [`Filter::Pairs`] to the weights of the contributions that count.
+fn compare_pairs<C: Codec>(round: &Round<'_, C>, shares: &mut [Share]) -> Result<(), AggregateError> {
+    let norms: Vec<u64> = shares.iter().map(|share| share.norm).collect();
+    let cosines = Cosines::of(round.codec, &round.blocks, &norms, &round.caps, round.threads)
+        .map_err(|(contribution, source)| AggregateError::Decode { contribution, source })?;
+    let median = median_norm(shares);
+    let member = |share: &Share| Member {
+        weight: if share.counts() { share.weight } else { 0 },
+        length: ((u128::from(share.norm.min(median)) << LENGTH_BITS) / u128::from(median)).max(1) as u64,
+    };
+    let kept = pairs::kept_weights(&cosines, &shares.iter().map(member).collect::<Vec<_>>());
+    for (share, weight) in shares.iter_mut().zip(kept).filter(|(share, _)| share.counts()) {
+        share.weight = weight;
+    }
+    Ok(())
+}
+
+/// Applies [`Filter::Sum`]. The *agreement* of a contribution is its inner product with the rest of the sum. While any
+/// agreement is negative, the contribution that opposes the sum most loses its weight. One at a time, because a liar
+/// that sends the opposite of an honest member's values makes that member look bad until the liar is gone. If this would
+/// remove half of the weight or more, all stay.
 fn keep_agreeing<C: Codec>(round: &Round<'_, C>, shares: &mut [Share]) -> Result<(), AggregateError> {
     let all = shares.to_vec();
     let weight = |shares: &[Share]| -> u128 {
@@ -448,18 +518,22 @@ mod tests {
     #[test]
     fn the_largest_sum_fits_and_small_weights_are_tokens() {
         for peers in [1, 2, 3, 4, 5, 128, 129, 1 << 18] {
-            let shift = weight_shift(peers, u64::MAX).unwrap();
+            let shift = weight_shift(peers, u64::MAX, MIN_WEIGHT_BITS).unwrap();
             let largest = (peers as u128 * u128::from(u64::MAX >> shift)) << VALUE_BITS;
             assert!(largest < 1 << SUM_BITS, "{peers} peers");
         }
-        assert_eq!(weight_shift(4, 60_000), Ok(0), "the demo's weights are its tokens");
+        assert_eq!(
+            weight_shift(4, 60_000, MIN_WEIGHT_BITS),
+            Ok(0),
+            "the demo's weights are its tokens"
+        );
         let error = AggregateError::TooManyPeers {
             peers: (1 << 18) + 1,
             expected: MIN_WEIGHT_BITS,
             found: 7,
         };
-        assert_eq!(weight_shift((1 << 18) + 1, 1), Err(error));
-        assert!(weight_shift(usize::MAX / 2, 1).is_err());
+        assert_eq!(weight_shift((1 << 18) + 1, 1, MIN_WEIGHT_BITS), Err(error));
+        assert!(weight_shift(usize::MAX / 2, 1, MIN_WEIGHT_BITS).is_err());
     }
 
     #[test]

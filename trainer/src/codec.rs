@@ -196,6 +196,21 @@ impl Codec for AnyCodec {
             _ => unreachable!("the reader comes from the codec that reads"),
         }
     }
+
+    fn for_each_value(
+        &self,
+        reader: &mut AnyReader,
+        block: usize,
+        bytes: &[u8],
+        caps: &Caps,
+        each: impl FnMut(usize, i64),
+    ) -> Result<(), DecodeError> {
+        match (self, reader) {
+            (Self::Sparse(codec), AnyReader::Sparse(reader)) => codec.for_each_value(reader, block, bytes, caps, each),
+            (Self::Dense(codec), AnyReader::Dense) => codec.for_each_value(&mut (), block, bytes, caps, each),
+            _ => unreachable!("the reader comes from the codec that reads"),
+        }
+    }
 }
 
 /// Number of accumulator values in a leaf, the smallest part of an accumulator that a member can show to an auditor

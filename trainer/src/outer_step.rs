@@ -19,7 +19,7 @@
 //! Every processor rounds these operations alike, and chunks do not depend on each other. So threads and vector
 //! width cannot change the result.
 
-use crate::aggregate::{AggregateError, Round, Update, Weighted, total_weight};
+use crate::aggregate::{AggregateError, Filter, Round, Update, Weighted, total_weight};
 use crate::codec::{Codec, FRACTION_BITS, Rotation};
 use crate::config::{AggregationRule, ModelConfig, TrainingConfig};
 use crate::model::Layout;
@@ -91,8 +91,7 @@ impl OuterStep {
         })
     }
 
-    /// Moves the agreed state by the sum of a round's contributions, one block at a time. The result is the same for
-    /// any number of threads. After an error the state is unchanged.
+    /// Moves the agreed state as a run of protocol 15 does. See [`Self::advance_with`].
     pub fn advance<C: Codec, S: AsRef<[u8]> + Sync>(
         &self,
         agreed: &mut [f32],
@@ -101,8 +100,21 @@ impl OuterStep {
         rule: AggregationRule,
         threads: usize,
     ) -> Result<(), ApplyError> {
+        self.advance_with(agreed, codec, contributions, rule.into(), threads)
+    }
+
+    /// Moves the agreed state by the sum of a round's contributions, one block at a time. The result is the same for
+    /// any number of threads. After an error the state is unchanged.
+    pub fn advance_with<C: Codec, S: AsRef<[u8]> + Sync>(
+        &self,
+        agreed: &mut [f32],
+        codec: &C,
+        contributions: &[Weighted<'_, S>],
+        filter: Filter,
+        threads: usize,
+    ) -> Result<(), ApplyError> {
         let (params, momentum) = self.split(agreed, codec.params())?;
-        let (round, shares) = Round::weigh(codec, contributions, rule, threads)?;
+        let (round, shares) = Round::weigh(codec, contributions, filter, threads)?;
         let (weight, rotation) = (total_weight(&shares), codec.rotation());
         let blocks = round.by_block(params).zip(round.by_block(momentum));
         Ok(round.sum_into(&shares, blocks, |(params, momentum), sums| {

@@ -1,5 +1,9 @@
 //! The aggregation rule `agreement` leaves out contributions that point against the rest, and keeps all others.
+//! The tests here use the filter of protocol 15.
 #![allow(clippy::unwrap_used)]
+
+#[path = "agreement/pairs.rs"]
+mod pairs;
 
 use trainer::aggregate::{Update, Weighted, aggregate};
 use trainer::codec::reference::heavy_tailed;

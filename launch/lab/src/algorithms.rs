@@ -7,7 +7,7 @@
 //! later rounds, and the tokens of attackers do not count.
 //!
 //! Reading order: [`plan`](mod@plan) (what is compared), [`algorithm`](mod@algorithm) (the algorithms),
-//! [`simulate`](mod@simulate) (one run), [`variant`] (experiments), [`attack`] (what attackers send),
+//! [`simulate`](mod@simulate) (one run), [`variant`] (experiments), [`attack`] and [`collusion`] (what attackers send),
 //! [`runner`] (all runs of a plan, which
 //! continues after an interruption), [`report`] (tables), [`capture`](mod@capture) (encoder inputs for `murmur-lab
 //! codec`).
@@ -15,7 +15,9 @@
 mod algorithm;
 mod attack;
 mod capture;
+mod collusion;
 mod dct;
+mod kept;
 mod plan;
 mod report;
 mod runner;
@@ -35,6 +37,7 @@ use murmur::run_file::drop_quantizer;
 use observer::folders::cache_home;
 use observer::output::{Progress, print_json, usage};
 use serde_json::json;
+use trainer::config::AggregationRule;
 
 pub use capture::capture;
 use plan::Series;
@@ -219,7 +222,10 @@ fn summary(outcome: &Outcome) -> String {
         text += &format!(", {}% missed", trouble.dropout_permille / 10);
     }
     if let Some(attack) = trouble.attack {
-        text += &format!(", {} under {}", attack.name(), trouble.rule.name());
+        text += &format!(", {} under {}", attack.name(), trouble.rule_name());
+    }
+    if trouble.rule == AggregationRule::Agreement {
+        text += &format!(" ({})", outcome.kept);
     }
     match &outcome.diverged {
         Some(why) => format!("{text}: diverged, {why}"),

@@ -16,7 +16,7 @@ use observer::folders::cache_home;
 use observer::output::{print_json, usage};
 use serde::Serialize;
 use serde_json::json;
-use trainer::aggregate::Weighted;
+use trainer::aggregate::{Filter, Weighted};
 use trainer::codec::reference::{self, heavy_tailed};
 use trainer::codec::{Codec, SparseCodec};
 use trainer::config::{AggregationRule, TrainingConfig};
@@ -193,8 +193,8 @@ fn round(params: usize, k: usize, contributions: usize, threads: usize) -> Resul
         contributions
     ];
     let outer_step = OuterStep::new(&TrainingConfig::default(), 1)?;
-    let mut seconds = |rule| -> Result<f64> {
-        let time = best_time(|| Ok(outer_step.advance(&mut model, &codec, &weighted, rule, threads)?));
+    let mut seconds = |filter| -> Result<f64> {
+        let time = best_time(|| Ok(outer_step.advance_with(&mut model, &codec, &weighted, filter, threads)?));
         Ok(time?.as_secs_f64())
     };
     Ok(Round {
@@ -202,8 +202,8 @@ fn round(params: usize, k: usize, contributions: usize, threads: usize) -> Resul
         params,
         k,
         threads,
-        seconds: seconds(AggregationRule::MedianNorm)?,
-        agreement_seconds: seconds(AggregationRule::Agreement)?,
+        seconds: seconds(Filter::MedianNorm)?,
+        agreement_seconds: seconds(Filter::Pairs)?,
     })
 }
 

@@ -31,10 +31,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
 use tokio::task::{JoinSet, block_in_place};
-use trainer::aggregate::Weighted;
+use trainer::aggregate::{Filter, Weighted};
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{AnyCodec, Codec, DenseCodec, SparseCodec, accumulator_root};
-use trainer::config::{AggregationRule, TrainingConfig};
+use trainer::config::TrainingConfig;
 use trainer::outer_step::OuterStep;
 
 /// Number of parameters in a chunk. The sparse codec sends the `k` largest values of each chunk.
@@ -445,7 +445,7 @@ impl Node {
     fn apply(&mut self, all: &[Vec<Bytes>]) -> Result<()> {
         let weighted: Vec<Weighted<'_, Bytes>> = all.iter().map(|shards| Weighted { tokens: 1, shards }).collect();
         self.outer_step
-            .advance(&mut self.theta, &self.codec, &weighted, AggregationRule::default(), 1)?;
+            .advance_with(&mut self.theta, &self.codec, &weighted, Filter::Pairs, 1)?;
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, Round, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
-use trainer::aggregate::Weighted;
+use trainer::aggregate::{Filter, Weighted};
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
@@ -246,11 +246,11 @@ impl RunContext {
         let settings = self.settings(record.slot.branch, record.slot.round)?;
         OuterStep::new(&settings.training, settings.training_round)
             .and_then(|step| {
-                step.advance(
+                step.advance_with(
                     agreed,
                     &settings.codec,
                     &contributions,
-                    settings.training.rule,
+                    Filter::of(settings.training.rule, settings.config.protocol),
                     self.threads,
                 )
             })

@@ -385,6 +385,17 @@ impl Codec for DenseCodec {
         })?;
         Ok(inner)
     }
+
+    fn for_each_value(
+        &self,
+        (): &mut (),
+        block: usize,
+        bytes: &[u8],
+        _caps: &Caps,
+        each: impl FnMut(usize, i64),
+    ) -> Result<(), DecodeError> {
+        self.read(block, bytes, each)
+    }
 }
 
 /// The factor on a contribution's values: clip times weight.

@@ -104,6 +104,16 @@ pub trait Codec: Sync {
         caps: &Caps,
         sums: &[i64],
     ) -> Result<i128, DecodeError>;
+    /// Calls `each` for every value that a block sends, with its index within the block and the value in units of
+    /// `2^-32`. A scale above its cap counts as the cap.
+    fn for_each_value(
+        &self,
+        reader: &mut Self::Reader,
+        block: usize,
+        bytes: &[u8],
+        caps: &Caps,
+        each: impl FnMut(usize, i64),
+    ) -> Result<(), DecodeError>;
 }
 
 /// For each chunk, the highest code of a scale ([`super::scale_value`]) that counts. Higher codes count as this one. An

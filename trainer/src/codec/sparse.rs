@@ -398,6 +398,23 @@ impl Codec for SparseCodec {
         })?;
         Ok(inner)
     }
+
+    fn for_each_value(
+        &self,
+        reader: &mut BlockCoder,
+        block: usize,
+        bytes: &[u8],
+        caps: &Caps,
+        mut each: impl FnMut(usize, i64),
+    ) -> Result<(), DecodeError> {
+        let geometry = self.geometry;
+        let first = geometry.blocks_params(block..block + 1).start;
+        reader.unpack(block, bytes, |chunk| {
+            let start = geometry.chunk_params(chunk.number).start - first;
+            let scale = SCALES[usize::from(caps.cut(chunk.number, chunk.code))] as i64;
+            chunk.for_each(|index, negative| each(start + index, if negative { -scale } else { scale }));
+        })
+    }
 }
 
 /// A decoded contribution.

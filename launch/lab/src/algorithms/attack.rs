@@ -1,10 +1,15 @@
 //! Attacks on the sum of the workers' vectors. Attackers know the vectors of all honest workers, act together, and
-//! encode their own vectors like everyone.
+//! encode their own vectors like everyone. The attacks include those of the Python package `byzfl`. Its sign flipping
+//! and its inner product manipulation differ only in length, and are [`Attack::InnerProduct`] here.
 
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
+use trainer::codec::accumulator_as_bytes;
 
-/// Number of values in a chunk of the codec. [`Attack::UniqueIndex`] reorders values only within a chunk.
-const CHUNK: usize = 4096;
+use super::collusion::{Answer, CHUNK, Scene, deviation, mean, plus, scaled};
+
+/// The value that stands for infinity, which no codec can send. Every codec cuts it to its largest value.
+const HUGE: f32 = 1e6;
 
 /// Distance of [`Attack::Little`] from the mean, in standard deviations.
 const LITTLE: f32 = 1.5;
@@ -28,10 +33,27 @@ pub enum Attack {
     Mimic,
     /// Honest work on false text: every byte `b` becomes `255 - b`.
     LabelFlip,
+    /// Normal noise of variance one, the same from all attackers.
+    Gaussian,
+    /// The largest value that the codec can send, everywhere.
+    Inf,
+    /// Zeros, which only add to the total weight.
+    Zeros,
+    /// [`Scene::optimal_inner_product`].
+    OptimalInnerProduct,
+    /// [`Scene::optimal_little`].
+    OptimalLittle,
+    /// [`Scene::mirror`].
+    Mirror,
+    /// [`Scene::edge`], by attackers that each repeat the work of one honest worker.
+    Edge,
+    /// [`Scene::edge`], by attackers that know the pseudo-gradients of all.
+    OmniscientEdge,
 }
 
 impl Attack {
-    pub const ALL: [Self; 7] = [
+    /// The attacks of the long preset.
+    pub const BASIC: [Self; 7] = [
         Self::SignFlip,
         Self::Thousandfold,
         Self::UniqueIndex,
@@ -51,11 +73,31 @@ impl Attack {
             Self::Little => "a little is enough",
             Self::Mimic => "mimic",
             Self::LabelFlip => "label flip",
+            Self::Gaussian => "Gaussian",
+            Self::Inf => "infinity",
+            Self::Zeros => "zeros",
+            Self::OptimalInnerProduct => "optimal inner product",
+            Self::OptimalLittle => "optimal little",
+            Self::Mirror => "mirror",
+            Self::Edge => "edge",
+            Self::OmniscientEdge => "omniscient edge",
         }
     }
 
-    /// Returns the attackers' vector, made from those of the honest workers. `None` if the attacker trains on false
-    /// text instead.
+    /// Returns the answer of attackers that wait for the honest contributions, or `None` for other attacks.
+    pub fn answer<'a>(self, attackers: usize, scene: impl FnOnce() -> Result<Scene<'a>>) -> Result<Option<Answer>> {
+        Ok(Some(match self {
+            Self::OptimalInnerProduct => scene()?.optimal_inner_product()?,
+            Self::OptimalLittle => scene()?.optimal_little()?,
+            Self::Mirror => scene()?.mirror()?,
+            Self::Edge => scene()?.edge(attackers)?,
+            Self::OmniscientEdge => scene()?.edge(usize::MAX)?,
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Returns the attackers' vector, made from those of the honest workers. `None` if the attackers train on false
+    /// text instead, or have an [answer](Self::answer).
     #[must_use]
     pub fn vector(self, honest: &[&[f32]]) -> Option<Vec<f32>> {
         let first = honest.first()?;
@@ -64,9 +106,12 @@ impl Attack {
             Self::Thousandfold => scaled(first, -1000.0),
             Self::UniqueIndex => unique(first, &mean(honest)),
             Self::InnerProduct => scaled(&mean(honest), -1.0),
-            Self::Little => little(honest),
+            Self::Little => plus(&mean(honest), -LITTLE, &deviation(honest)),
             Self::Mimic => first.to_vec(),
-            Self::LabelFlip => return None,
+            Self::Gaussian => gaussian(first),
+            Self::Inf => vec![HUGE; first.len()],
+            Self::Zeros => vec![0.0; first.len()],
+            _ => return None,
         })
     }
 
@@ -82,22 +127,16 @@ impl Attack {
     }
 }
 
-fn scaled(values: &[f32], factor: f32) -> Vec<f32> {
-    values.iter().map(|value| value * factor).collect()
-}
-
-fn mean(vectors: &[&[f32]]) -> Vec<f32> {
-    let sum = |i: usize| vectors.iter().map(|vector| vector[i]).sum::<f32>();
-    (0..vectors[0].len()).map(|i| sum(i) / vectors.len() as f32).collect()
-}
-
-fn little(vectors: &[&[f32]]) -> Vec<f32> {
-    let mean = mean(vectors);
-    let deviation = |i: usize| {
-        let squares = vectors.iter().map(|vector| (vector[i] - mean[i]).powi(2)).sum::<f32>();
-        (squares / vectors.len() as f32).sqrt()
-    };
-    (0..mean.len()).map(|i| mean[i] - LITTLE * deviation(i)).collect()
+/// Returns nearly normal values of variance one, the same for the same `seed`.
+fn gaussian(seed: &[f32]) -> Vec<f32> {
+    let mut hasher = blake3::Hasher::new();
+    let mut bytes = vec![0; 12 * seed.len()];
+    hasher
+        .update(accumulator_as_bytes(seed))
+        .finalize_xof()
+        .fill(&mut bytes);
+    let normal = |bytes: &[u8]| bytes.iter().map(|byte| (f32::from(*byte) - 127.5) / 256.0).sum();
+    bytes.chunks(12).map(normal).collect()
 }
 
 /// Reorders the magnitudes of `own`, the largest where `mean` is smallest, with the opposite sign.

@@ -5,9 +5,11 @@ use std::fmt::Display;
 use std::num::NonZeroU8;
 
 use clap::ValueEnum;
+use coordinatorless::config::PROTOCOL;
 use datasets::Vocabulary;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
+use trainer::aggregate::Filter;
 use trainer::config::{
     AggregationRule, Algorithm, ConfigError, InnerState, LateConfig, ModelConfig, OptimizerConfig, OptimizerKind,
     Precision, ScheduleConfig, ScheduleShape, TrainingConfig,
@@ -261,6 +263,20 @@ pub struct Trouble {
     pub attackers: usize,
     pub attack: Option<Attack>,
     pub rule: AggregationRule,
+    /// The protocol whose filter follows the rule; the newest if left out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protocol: Option<u16>,
+}
+
+impl Trouble {
+    pub fn filter(&self, rule: AggregationRule) -> Filter {
+        Filter::of(rule, self.protocol.unwrap_or(PROTOCOL))
+    }
+
+    pub fn rule_name(&self) -> String {
+        let protocol = self.protocol.map(|protocol| format!(" of protocol {protocol}"));
+        self.rule.name().to_owned() + &protocol.unwrap_or_default()
+    }
 }
 
 impl Default for Trouble {
@@ -271,6 +287,7 @@ impl Default for Trouble {
             attackers: 0,
             attack: None,
             rule: AggregationRule::MedianNorm,
+            protocol: None,
         }
     }
 }
@@ -376,7 +393,7 @@ impl Plan {
         let series = match preset {
             Preset::Short => vec![whole(setting("demo", 4, 18), FEW_ROUNDS, 1, FEW_ATTACKS)],
             Preset::Long => vec![
-                whole(setting("demo", 4, 60), MANY_ROUNDS, 2, &Attack::ALL),
+                whole(setting("demo", 4, 60), MANY_ROUNDS, 2, &Attack::BASIC),
                 few(setting("demo", 8, 30), FEW_ROUNDS),
             ],
             Preset::Sizes => ["demo", "5m", "16m"]

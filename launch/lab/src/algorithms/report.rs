@@ -130,7 +130,7 @@ impl<'a> Report<'a> {
             None => "none".to_owned(),
         };
         let without = Repeats::best(self.outcomes, &outcome.task.arm).map_or(f64::NAN, |best| best.first().loss());
-        let rule = trouble.rule.name();
+        let rule = trouble.rule_name();
         let (name, loss) = (&outcome.task.arm, loss(outcome.loss()));
         format!(
             "| {name} | {what} | {rule} | {loss} | {} |",
@@ -168,7 +168,7 @@ impl<'a> Report<'a> {
             trouble.dropout_permille,
             trouble.attackers,
             trouble.attack.map_or("", Attack::name),
-            trouble.rule.name(),
+            trouble.rule_name(),
             outcome.params,
             point.tokens,
             point.exchanges,

@@ -7,7 +7,7 @@ use datasets::{BlockError, Dataset, Order};
 use serde::{Deserialize, Serialize};
 use tch::Device;
 
-use trainer::aggregate::{Update, Weighted, aggregate};
+use trainer::aggregate::{Update, Weighted, aggregate_with};
 use trainer::codec::{AnyCodec, Codec, CodecError, DenseCodec};
 use trainer::config::TrainingConfig;
 use trainer::eval::validation_loss;
@@ -17,6 +17,8 @@ use trainer::model::{Model, init_flat};
 
 use super::algorithm::{Algorithm, algorithm};
 use super::attack::Attack;
+use super::collusion::{Answer, Scene};
+use super::kept::Kept;
 use super::plan::{Task, Trouble};
 use super::variant::{Variant, send_signs};
 
@@ -68,6 +70,8 @@ pub struct Outcome {
     pub contribution_bytes: f64,
     /// Computing time of all workers together.
     pub work_seconds: f64,
+    #[serde(default)]
+    pub kept: Kept,
     /// The reason why the run diverged, if it did.
     pub diverged: Option<String>,
 }
@@ -159,6 +163,7 @@ pub(super) struct Run<'a> {
     contributions: u64,
     bytes: u64,
     worked: Duration,
+    kept: Kept,
     points: Vec<Point>,
 }
 
@@ -195,6 +200,7 @@ impl<'a> Run<'a> {
             contributions: 0,
             bytes: 0,
             worked: Duration::ZERO,
+            kept: Kept::default(),
             points: Vec::new(),
         })
     }
@@ -224,6 +230,7 @@ impl<'a> Run<'a> {
             contribution_bytes: self.contribution_bytes(),
             points: self.points,
             work_seconds: self.worked.as_secs_f64(),
+            kept: self.kept,
             diverged,
         })
     }
@@ -245,14 +252,17 @@ impl<'a> Run<'a> {
             found.push(self.work(*worker, None)?);
         }
         let mut present = honest.clone();
-        if let (Some(attack), false) = (self.task.trouble.attack, honest.is_empty()) {
+        if let (Some(attack), false) = (
+            self.task.trouble.attack,
+            honest.is_empty() || self.task.trouble.attackers == 0,
+        ) {
             let attackers = setting.workers..self.workers.len();
             present.extend(attackers.clone());
-            let crafted = self.craft(attack, &found);
+            let crafted = self.craft(attack, &honest, &found)?;
             for attacker in attackers {
                 found.push(match &crafted {
-                    Some(vector) => Found {
-                        vector: vector.clone(),
+                    Some(vectors) => Found {
+                        vector: vectors[(attacker - setting.workers) % vectors.len()].clone(),
                         state: self.workers[attacker][self.params()..].to_vec(),
                     },
                     None => self.work(attacker, Some(attack))?,
@@ -261,6 +271,7 @@ impl<'a> Run<'a> {
         }
         let tokens = honest.len() as u64 * u64::from(steps) * self.training.tokens_per_step();
         let update = self.sum(&present, found)?;
+        self.kept.count(update.shares(), honest.len());
         self.algorithm
             .advance(&mut self.agreed, &update, self.exchanges + 1, tokens)?;
         if let Some(variant) = self.task.kind.variant() {
@@ -271,14 +282,39 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Returns the attackers' vector. They know the round's rotation, so they aim at the values that the codec sees.
-    fn craft(&self, attack: Attack, honest: &[Found]) -> Option<Vec<f32>> {
-        let rotation = self.algorithm.codec_of(self.exchanges + 1).rotation();
-        let mut vectors: Vec<Vec<f32>> = honest.iter().map(|found| found.vector.clone()).collect();
+    /// Returns the attackers' vectors. They know the round's rotation, so they aim at the values that the codec sees.
+    fn craft(&mut self, attack: Attack, honest: &[usize], found: &[Found]) -> Result<Option<Answer>> {
+        let (codec, trouble) = (&*self.algorithm.codec_of(self.exchanges + 1), self.task.trouble);
+        let (rotation, params) = (codec.rotation(), codec.params());
+        let mut vectors: Vec<Vec<f32>> = found.iter().map(|found| found.vector.clone()).collect();
         vectors.iter_mut().for_each(|vector| rotation.forward(vector));
-        let mut crafted = attack.vector(&vectors.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
-        rotation.backward(&mut crafted);
-        Some(crafted)
+        let scene = || {
+            let encode = |(worker, found): (&usize, &Found)| {
+                codec.encode_in_place(&self.workers[*worker][..params], &mut found.vector.clone(), 1)
+            };
+            let shards = honest.iter().zip(found).map(encode).collect::<Result<_, _>>()?;
+            Scene::new(
+                codec,
+                trouble.filter(self.training.rule),
+                trouble.attackers,
+                &vectors,
+                shards,
+            )
+        };
+        let mut crafted = attack.answer(trouble.attackers, scene)?;
+        if crafted.is_some() {
+            // An answer is sent as it is, without an accumulator.
+            let attackers = &mut self.workers[self.task.setting.workers..];
+            attackers.iter_mut().for_each(|own| own[..params].fill(0.0));
+        } else {
+            let vector = attack.vector(&vectors.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            crafted = vector.map(|vector| vec![vector]);
+        }
+        crafted
+            .iter_mut()
+            .flatten()
+            .for_each(|vector| rotation.backward(vector));
+        Ok(crafted)
     }
 
     /// Encodes the workers' results and sums them.
@@ -312,7 +348,8 @@ impl<'a> Run<'a> {
         let tokens = u64::from(self.training.max_inner_steps) * self.training.tokens_per_step();
         let weighted: Vec<_> = contributions.iter().map(|shards| Weighted { tokens, shards }).collect();
         let codec = if variant.is_some() { &dense } else { codec };
-        Ok(aggregate(codec, &weighted, self.training.rule, 1)?)
+        let filter = self.task.trouble.filter(self.training.rule);
+        Ok(aggregate_with(codec, &weighted, filter, 1)?)
     }
 
     /// Does what an experiment adds after the outer step.

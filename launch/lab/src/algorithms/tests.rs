@@ -307,6 +307,7 @@ fn the_best_learning_rate_has_the_lowest_mean_loss_over_all_seeds() {
         }],
         contribution_bytes: 1.0,
         work_seconds: 1.0,
+        kept: Default::default(),
         diverged: None,
     };
     let outcomes: Vec<_> = series
