@@ -15,7 +15,7 @@ use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, Round, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
-use trainer::aggregate::Weighted;
+use trainer::aggregate::{Filter, Weighted};
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
@@ -248,11 +248,11 @@ impl RunContext {
         settings
             .outer_step(&tokens)
             .and_then(|step| {
-                step.advance(
+                step.advance_with(
                     agreed,
                     &settings.codec,
                     &contributions,
-                    settings.training.rule,
+                    Filter::of(settings.training.rule, settings.config.protocol),
                     self.threads,
                 )
             })

@@ -7,9 +7,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use trainer::aggregate::{Weighted, aggregate};
+use trainer::aggregate::{Filter, Weighted, aggregate_with};
 use trainer::codec::{Codec, DenseCodec, SparseCodec};
-use trainer::config::AggregationRule;
 
 /// Settings of the sparse codecs: number of parameters in the model, number of parameters in a chunk, and k, the
 /// largest number of values sent of a chunk. They cover short chunks, k = chunk, one block (64 chunks) and several
@@ -68,7 +67,7 @@ fn hold(codec: &SparseCodec, shard: Vec<u8>) {
         tokens: u64::MAX,
         shards: &shards[..],
     };
-    let sum = aggregate(codec, &[contribution], AggregationRule::Agreement, 1);
+    let sum = aggregate_with(codec, &[contribution; 3], Filter::Pairs, 1);
     match codec.check(&shards) {
         Ok(()) => {
             let decoded = codec.decode(&shards).expect("what passes the check decodes");
