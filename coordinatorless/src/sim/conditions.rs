@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::scenario::{Scenario, ScenarioError};
 use super::script::Script;
 use crate::config::{OLDEST_PROTOCOL, is_continued};
+use crate::node::MAX_SHARD;
 
 /// The conditions under which a scenario runs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,6 +35,10 @@ pub struct Lines {
     pub rates: Vec<f64>,
     /// The size of a contribution.
     pub contribution_bytes: u64,
+    /// The number of shards that a commit lists, if not that of `contribution_bytes`. So records have the size of a large
+    /// model's without its long exchange.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listed_shards: Option<u64>,
     /// Seconds that a peer needs to apply one contribution to its model.
     pub apply_secs: f64,
 }
@@ -57,6 +62,7 @@ impl Default for Lines {
             down_mbit: 100.0,
             rates: Vec::new(),
             contribution_bytes: 51_000_000,
+            listed_shards: None,
             apply_secs: 0.45,
         }
     }
@@ -94,9 +100,10 @@ impl Conditions {
             let mut rates = [&lines.up_mbit, &lines.down_mbit].into_iter().chain(&lines.rates);
             if !(rates.all(|rate| (1e-3..=1e6).contains(rate))
                 && (1..=1 << 30).contains(&lines.contribution_bytes)
+                && (1..=2048).contains(&lines.shard_count())
                 && (0.0..=1e4).contains(&lines.apply_secs))
             {
-                let expected = "rates from 0.001 to 1e6, contributions of 1 byte to 1 GiB, and 0 to 10000 seconds";
+                let expected = "rates from 0.001 to 1e6, contributions of 1 byte to 1 GiB, 1 to 2048 shards, and 0 to 10000 seconds";
                 return refuse("lines", format!("{lines:?}"), expected);
             }
         }
@@ -118,6 +125,17 @@ impl Conditions {
 }
 
 impl Lines {
+    /// The number of shards in a commit.
+    pub(super) fn shard_count(&self) -> u64 {
+        let filled = self.contribution_bytes.div_ceil(MAX_SHARD);
+        self.listed_shards.unwrap_or(filled)
+    }
+
+    /// The run's `storage.max_contribution_bytes`.
+    pub(super) fn max_contribution_bytes(&self) -> u64 {
+        self.contribution_bytes.max(self.shard_count() * MAX_SHARD)
+    }
+
     /// Bytes a second that a peer can send, and receive.
     pub(super) fn of(&self, peer: usize) -> (f64, f64) {
         let per_mbit = self.rates.get(peer).unwrap_or(&1.0) * 125_000.0;

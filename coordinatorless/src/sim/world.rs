@@ -43,7 +43,7 @@ use self::liveness::Liveness;
 use self::users::Users;
 use self::work::TraceQuery;
 use super::check::{Checker, Invariant, Violation};
-use super::conditions::Conditions;
+use super::conditions::{Conditions, Lines};
 use super::scenario::Scenario;
 use crate::chain::TrainingTask;
 use crate::chain::audits::AuditTask;
@@ -52,6 +52,7 @@ use crate::chain::trace_proof::{OpeningWindow, Traces};
 use crate::chain::{ChainState, StateCache};
 use crate::config::steering::STEERING;
 use crate::config::{END_TOKENS, RunConfig};
+use crate::node::MAX_SHARD;
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
@@ -245,6 +246,9 @@ pub(super) struct World {
     /// The number of messages of each kind.
     pub kinds: BTreeMap<&'static str, u64>,
     pub bytes: u64,
+    /// For the slot of each proposal, the bytes of its copies that each peer has sent.
+    #[cfg(test)]
+    pub proposal_bytes: BTreeMap<Slot, BTreeMap<PeerId, u64>>,
 }
 
 impl World {
@@ -265,11 +269,17 @@ impl World {
             )
         });
         let end = conditions.end_tokens.map(|end| (END_TOKENS.to_owned(), end.into()));
-        let config = Arc::new(RunConfig {
+        let mut config = RunConfig {
             protocol: conditions.protocol,
             training: end.into_iter().chain(steering).collect(),
             ..scenario.config()
-        });
+        };
+        if conditions.protocol >= 16 {
+            // This setting limits the number of members that train in one round.
+            let lines = conditions.lines.as_ref();
+            config.storage.max_contribution_bytes = lines.map_or(MAX_SHARD, Lines::max_contribution_bytes);
+        }
+        let config = Arc::new(config);
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();
         let peers: Vec<Peer> = (0..scenario.peers)
             .map(|peer| {
@@ -314,6 +324,8 @@ impl World {
             messages: 0,
             kinds: BTreeMap::new(),
             bytes: 0,
+            #[cfg(test)]
+            proposal_bytes: BTreeMap::new(),
             scenario: scenario.clone(),
         };
         world.faults_left = world.scenario.faults.len();

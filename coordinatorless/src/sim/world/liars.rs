@@ -169,6 +169,14 @@ impl World {
         }
     }
 
+    /// Gives a liar another attack than its scenario names.
+    #[cfg(test)]
+    pub(in crate::sim) fn set_attack(&mut self, peer: usize, attack: Box<dyn Adversary>) {
+        if let Some(liar) = self.liars.by_peer.get_mut(&peer) {
+            liar.attack = attack;
+        }
+    }
+
     /// The records that a peer has stored.
     #[cfg(test)]
     pub(in crate::sim) fn records(&self, peer: usize) -> impl Iterator<Item = &CertifiedRecord> {

@@ -85,6 +85,11 @@ impl World {
         self.messages += 1;
         *self.kinds.entry(message.body.name()).or_default() += 1;
         self.bytes += frame.bytes;
+        #[cfg(test)]
+        if let crate::wire::Body::Proposal(proposal) = &message.body {
+            let senders = self.proposal_bytes.entry(proposal.slot).or_default();
+            *senders.entry(self.peers[at].keys.id()).or_default() += frame.bytes;
+        }
         if self.liars.has(at) {
             let frame = message.to_link(self.peers[at].keys.id(), self.genesis.agreed.run);
             return self.send_frame(at, to, &frame);

@@ -10,6 +10,7 @@ use crate::chain::trace_proof::{
 };
 use crate::protocol::event::{EncodedUpdate, Event};
 use crate::sim::adversary::audits;
+use crate::sim::conditions::Lines;
 use crate::types::*;
 
 /// Bytes of a simulated contribution, unless the lines name them.
@@ -55,15 +56,16 @@ impl World {
         seed.extend(peer.keys.id().0);
         seed.extend(task.round.0.to_le_bytes());
         seed.extend(task.branch.to_le_bytes());
-        let shard = Hash::of(&seed);
-        let blob = Hash::of(&shard.0);
+        let lines = self.traffic.as_ref().map(|traffic| &traffic.lines);
+        let shards = std::iter::successors(Some(Hash::of(&seed)), |last| Some(Hash::of(&last.0)));
+        let shards: Vec<Hash> = shards.take(lines.map_or(1, Lines::shard_count) as usize).collect();
+        let blob = Hash::of(&shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>());
         peer.disk.blobs.insert(blob);
         let trace = trace(&task, &peer.keys.id(), done);
         let trace_root = trace.root();
         peer.disk.traces.insert(&self.config, task.branch, task.round, trace);
-        let lines = self.traffic.as_ref().map(|traffic| &traffic.lines);
         let update = EncodedUpdate {
-            shards: vec![shard],
+            shards,
             len: lines.map_or(BLOB_BYTES, |lines| lines.contribution_bytes),
             tokens: done * self.config.data.batch_tokens(),
             loss_micros: 2_000_000,
