@@ -267,6 +267,32 @@ impl Agreement {
         running.tally.has_polka(record, &running.host.voters) || valid.is_some_and(|valid| valid.value.hash == *record)
     }
 
+    /// The view and the record's hash of each proposal that other voters have made in the round in progress.
+    pub(crate) fn received_proposals(&self) -> impl Iterator<Item = (View, Hash)> {
+        let all = self.running.iter().flat_map(|running| &running.host.proposals);
+        all.filter(|(_, one)| one.proposer != self.keys.id())
+            .map(|(key, _)| *key)
+    }
+
+    pub(crate) fn has_proposal(&self, view: View, record: Hash) -> bool {
+        let running = self.running.as_ref();
+        running.is_some_and(|running| running.host.proposals.contains_key(&(view, record)))
+    }
+
+    /// A proposal of the round in progress, with its proposer's signature.
+    pub(crate) fn proposal(&self, view: View, record: Hash) -> Option<Signed> {
+        let proposals = &self.running.as_ref()?.host.proposals;
+        proposals.get(&(view, record)).map(signed_proposal)
+    }
+
+    /// Whether this peer lacks a proposal of the round in progress, and the engine would take it.
+    pub(crate) fn wants_proposal(&self, view: View, record: Hash) -> bool {
+        let has_room = |running: &Running| running.host.proposed.get(&view).is_none_or(|seen| seen.len() < 2);
+        view <= self.view().saturating_add(LOOKAHEAD)
+            && self.running.as_ref().is_some_and(has_room)
+            && !self.has_proposal(view, record)
+    }
+
     /// Messages to send again, about once a second (A5): this peer's proposal and votes of the current view, and its
     /// votes of the view before.
     ///

@@ -17,6 +17,7 @@ pub mod forks;
 pub mod guests;
 pub mod handover;
 pub mod ledger;
+pub(crate) mod limits;
 pub mod members;
 pub mod notes;
 pub mod rules;
@@ -31,6 +32,7 @@ pub mod weights;
 mod apply;
 mod cache;
 mod state;
+mod turns;
 
 pub use apply::{Draft, subject};
 pub use cache::{NextState, StateCache};

@@ -374,6 +374,11 @@ impl RunConfig {
         self.protocol >= 16
     }
 
+    /// Whether the limits of a record follow the number of members, and voters pass large proposals on (R7, R10).
+    pub(crate) fn scales_records(&self) -> bool {
+        self.protocol >= 16
+    }
+
     /// Whether signers that leave hand over first (R30).
     pub fn hands_over(&self) -> bool {
         self.protocol >= 16

@@ -14,6 +14,7 @@
 //! | `deadline` | how long the round waits for contributions |
 //! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
+//! | `forwarding` | for `proposals`: who has a large proposal, and who asks for it |
 //! | `pool` | requests, verdicts and evidence for the next records |
 //! | `amendments` | open amendments and their ballots. `consent` is the rule for following stewards |
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
@@ -36,9 +37,11 @@
 //! | R5 | voting weight comes from counted work; it is delayed, capped, and fades | [`crate::chain::members`] |
 //! | R6 | ledger sums are `u128` | [`crate::chain::ledger`] |
 //! | R7 | quotas are filled from one stream, requeued batches first | [`crate::chain::assignment`] |
+//! | R7 | members take turns if a record has no room for all | `chain::limits`, `chain::turns` |
 //! | R8 | a member trains until its quota is done or time is up, then commits | `contributions` |
 //! | R9 | members fetch committed blobs at once and say what they hold | `contributions`, `peers`, `context` |
 //! | R10 | the proposer names the contributions that more than 2/3 of the weight hold | `contributions`, `deadline` |
+//! | R10 | voters pass large proposals on | `forwarding` |
 //! | R11 | a prevote says: I hold every blob, and the record follows the rules | `proposals` |
 //! | R12 | a record that omits an available contribution gets no vote in views 0 and 1 | `contributions` |
 //! | R13 | a decided record is applied; a contribution that it does not count has no effect | `advance` |
@@ -90,6 +93,7 @@ mod context;
 mod contributions;
 mod deadline;
 pub mod event;
+pub(crate) mod forwarding;
 mod idle;
 mod leaving;
 mod other_branches;
@@ -269,7 +273,7 @@ impl State {
         self.training.take_spent(now);
         if self.ctx.chain.fork.is_some() {
             let seen = self.proposals.recall_polka(&self.ctx);
-            self.regrouping.recover(seen);
+            self.regrouping.recover(&self.ctx, seen);
         }
         self.start_round(votes);
         if votes {
@@ -328,6 +332,7 @@ impl State {
             Event::UnknownRecords { from } => self.sync.on_unknown_records(&self.ctx, from, &mut self.out),
             Event::Leave => self.leave(),
         }
+        self.proposals.forward(&self.ctx, &self.peers, &mut self.out);
         self.out.take()
     }
 
@@ -361,6 +366,9 @@ impl State {
             return self.out.reject(signer, message.body.name(), reason);
         }
         if self.is_annex(&message.body) {
+            if let Some(wanted) = forwarding::requested(&message.body).filter(|_| from == signer) {
+                return self.proposals.on_request(&self.ctx, signer, wanted);
+            }
             return self.amendments.on_message(&self.ctx, message, false, &mut self.out);
         }
         // The signer of a statement may be no member any more.
@@ -468,6 +476,8 @@ impl State {
             return;
         }
         let outputs = self.proposals.on_message(&self.ctx, message);
+        // Other members should not wait until this peer has logged and checked a proposal.
+        self.proposals.forward(&self.ctx, &self.peers, &mut self.out);
         self.run_engine(outputs);
         if self.proposals.has_objections() {
             self.vote_on_ready_proposals();
@@ -662,7 +672,7 @@ impl State {
                 }
                 Output::Check { view, record, .. } => self.on_proposal(view, record),
                 Output::Persist(entry) => self.proposals.persist(entry, &mut self.out),
-                Output::Publish(message) => self.proposals.publish(&self.ctx, message, &mut self.out),
+                Output::Publish(message) => self.proposals.publish(&self.ctx, &self.peers, message, &mut self.out),
                 Output::SetTimer(timer, at) => self.out.push(Effect::SetTimer(Timer::Agreement(timer), at)),
                 Output::CancelTimer(timer) => self.out.push(Effect::CancelTimer(Timer::Agreement(timer))),
                 Output::Decided { record, certificate } => {
@@ -725,7 +735,7 @@ impl State {
 
     fn draft_record(&self, view: View, model_root: Hash) -> Record {
         let (ctx, round) = (&self.ctx, self.ctx.height().1);
-        let carried = self.regrouping.recovered_proposal();
+        let carried = self.regrouping.recovered_proposal(ctx);
         let contributions = match carried {
             Some(_) => self.regrouping.recovered_contributions().cloned().collect(),
             None => self.contributions.available(ctx, model_root),

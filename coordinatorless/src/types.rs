@@ -312,7 +312,7 @@ pub struct SortitionProof {
 pub struct Trace(pub Vec<[u8; 12]>);
 
 /// Maximum number of training steps of a member in a round. A verdict may contain two traces of this length, which take
-/// 24 KiB. So 16 such verdicts, the most in a record, fill less than half of the longest record.
+/// 24 KiB. So 16 such verdicts fill less than half of the longest record.
 pub const MAX_STEPS: u64 = 1024;
 
 /// Proof that an auditor replayed a round before it knew the member's trace: the auditor first sent a hash of its own
@@ -425,7 +425,7 @@ pub struct Record {
     /// The view (attempt to agree) in which the parent was decided. The proposers of earlier views failed, so they
     /// propose last for two rounds (R10).
     pub parent_view: View,
-    /// Changes of membership, sorted: at most 8.
+    /// Changes of membership, sorted: at most 8, or 64 in a large run.
     pub changes: Vec<Change>,
     /// Counted contributions, sorted by member.
     pub contributions: Vec<Contribution>,
@@ -439,7 +439,7 @@ pub struct Record {
     pub state_root: Hash,
     /// Hash of the ledger of points after the round before this one.
     pub ledger_root: Hash,
-    /// Auditors' verdicts, sorted: at most 64, of which at most 16 contain a [`ReplayProof`].
+    /// Auditors' verdicts, sorted: at most 64, of which at most 16 contain a [`ReplayProof`]; more in a large run.
     pub verdicts: Vec<SignedVerdict>,
     /// Proofs of double votes, at most 8, sorted by culprit (R22).
     pub evidence: Vec<Evidence>,
@@ -614,7 +614,8 @@ pub struct PolkaCertificate {
 pub struct RecoveredProposal {
     /// The proof that the proposal must be carried over: more than 2/3 of the weight prevoted it.
     pub polka: PolkaCertificate,
-    /// The proposed record's canonical bytes.
+    /// The proposed record's canonical bytes. From protocol 16 on, its contributions, requeued and dropped batches are left
+    /// out: they are those of the record that carries it.
     pub record: Vec<u8>,
 }
 

@@ -101,20 +101,23 @@ impl Voters {
 
     pub(crate) fn proposing(&self, round: Round, view: View) -> Option<&Voter> {
         let place = usize::try_from(view).ok()?.checked_rem(self.members.len())?;
+        self.proposers(round).nth(place)
+    }
+
+    /// All voters, in the order in which they propose.
+    pub(crate) fn proposers(&self, round: Round) -> impl Iterator<Item = &Voter> {
         let mut hasher = blake3::Hasher::new_derive_key("murmur/v1/proposer");
         let mut random = hasher.update(&self.seed).update(&round.0.to_le_bytes()).finalize_xof();
         let (mut late, mut first): (Vec<&Voter>, Vec<&Voter>) = self
             .members
             .iter()
             .partition(|voter| self.last.binary_search(&voter.id).is_ok());
-        let mut drawn = None;
-        for _ in 0..=place {
+        std::iter::from_fn(move || {
             let mut bytes = [0; 16];
             random.fill(&mut bytes);
             let pool = if first.is_empty() { &mut late } else { &mut first };
-            drawn = draw(pool, u128::from_le_bytes(bytes));
-        }
-        drawn
+            draw(pool, u128::from_le_bytes(bytes))
+        })
     }
 }
 

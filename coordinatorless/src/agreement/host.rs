@@ -167,6 +167,8 @@ pub(super) struct Host {
     /// Records proposed in each view, at most two, since the engine keeps no more. Each entry is the record's hash, and
     /// the earlier view in which more than 2/3 of the voting weight prevoted the record, according to the proposer.
     pub(super) proposed: BTreeMap<View, Vec<(Hash, Option<View>)>>,
+    /// The proposals in `proposed`, to be passed on to other members.
+    pub(super) proposals: BTreeMap<(View, Hash), bft::SignedProposal<Murmur>>,
     /// Messages that this peer has signed in this round. Kept to send them again, and to refuse to sign a different
     /// message for the same slot.
     pub(super) own: BTreeMap<(View, Part), Signed>,
@@ -192,6 +194,7 @@ impl Host {
             known: BTreeMap::new(),
             valid: BTreeSet::new(),
             proposed: BTreeMap::new(),
+            proposals: BTreeMap::new(),
             own: BTreeMap::new(),
             uncounted: Vec::new(),
             timers: BTreeSet::new(),
@@ -413,6 +416,8 @@ impl Host {
         self.note(value, *round, *proposer);
         let seen = self.proposed.entry(view_of(*round)).or_default();
         seen.push((value.hash, polka.as_u32()));
+        let key = (view_of(*round), value.hash);
+        self.proposals.entry(key).or_insert_with(|| proposal.clone());
         if *proposer == self.keys.id() {
             self.keep(&signed_proposal(proposal));
         } else if !self.valid.contains(&value.hash) {

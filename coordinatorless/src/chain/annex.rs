@@ -26,6 +26,8 @@ pub enum Kind {
     Guest = 4,
     /// A message with the name that a member has given itself.
     Name = 5,
+    /// A message that asks a voter for a proposal.
+    Request = 6,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -73,7 +75,14 @@ pub fn is_annex(join: &Join) -> bool {
 
 /// Returns the kind of an annex; `None` for a plain request to join, and for a kind of a later release.
 pub fn kind(join: &Join) -> Option<Kind> {
-    let all = [Kind::Amendment, Kind::Ballot, Kind::Enactment, Kind::Guest, Kind::Name];
+    let all = [
+        Kind::Amendment,
+        Kind::Ballot,
+        Kind::Enactment,
+        Kind::Guest,
+        Kind::Name,
+        Kind::Request,
+    ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }
 

@@ -4,7 +4,7 @@
 use super::assignment;
 use super::ledger::REQUIRED_PROOFS;
 use super::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
-use super::{ChainState, RuleViolation, audits, beacon, guests, signatures, speed_tests};
+use super::{ChainState, RuleViolation, audits, beacon, guests, limits, signatures, speed_tests};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -41,12 +41,13 @@ impl ChainState {
         recovered.map_or(self, |_| self.certified())
     }
 
-    /// Turns a draft into the next record: adds every value that follows from the chain.
+    /// Turns a draft into the next record: adds every value that follows from the chain. From protocol 16 on, it leaves
+    /// out what a record has no room for, but never a contribution.
     pub fn draft(&self, config: &RunConfig, draft: Draft) -> Record {
         let base = self.assignment_base(draft.recovered.as_ref());
         let assignment = base.assignment(config);
         let (requeued, dropped) = assignment.unfinished_batches(done_batches(config, &draft.contributions));
-        Record {
+        let mut record = Record {
             slot: self.next_slot(),
             parent: self.agreed.record,
             parent_view: draft.parent_view,
@@ -62,7 +63,11 @@ impl ChainState {
             speeds: draft.speeds,
             beacon: draft.beacon,
             recovered: draft.recovered,
+        };
+        if config.scales_records() {
+            limits::shorten(&mut record);
         }
+        record
     }
 
     /// Checks a record against every rule that follows from the chain, and returns the state after it, with notices for

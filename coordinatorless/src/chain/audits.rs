@@ -57,19 +57,14 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::limits::Limits;
+pub use super::limits::{MAX_REPLAYED, MAX_VERDICTS};
 use super::members::{Member, MemberStatus};
 use super::{ChainState, TrainingTask};
 use crate::config::{RunConfig, VerificationConfig};
 use crate::notice::Notice;
 use crate::types::*;
 use crate::voters::Voters;
-
-/// Maximum number of verdicts in a record. If a member does not answer, all voters in the dispute report at the same
-/// time, and the verdicts of a third of them must fit into a few records.
-pub const MAX_VERDICTS: usize = 64;
-/// Maximum number of verdicts with a replay proof in a record. They are larger than others, because each contains two
-/// traces.
-pub const MAX_REPLAYED: usize = 16;
 
 /// A member with this many strikes is treated like a proven cheat: it is banned and loses its unvested points.
 pub const MAX_STRIKES: u32 = 3;
@@ -328,9 +323,18 @@ impl ChainState {
         self.agreed.disputes.iter().find(about)
     }
 
-    /// Selects the verdicts that the next record has room for, and keeps their order. An accusation without a replay
-    /// costs the accuser nothing but makes all voters send requests, so only a few such disputes may be open at a time.
+    /// Selects the verdicts that the next record of a small run has room for, and keeps their order. An accusation
+    /// without a replay costs the accuser nothing but makes all voters send requests, so only a few such disputes may be open at a time.
     pub fn select_verdicts<'a>(&self, verdicts: impl IntoIterator<Item = &'a SignedVerdict>) -> Vec<&'a SignedVerdict> {
+        self.verdicts_within(Limits::LEAST, verdicts)
+    }
+
+    /// Does the same as [`Self::select_verdicts`], with these limits.
+    pub(crate) fn verdicts_within<'a>(
+        &self,
+        limits: Limits,
+        verdicts: impl IntoIterator<Item = &'a SignedVerdict>,
+    ) -> Vec<&'a SignedVerdict> {
         let unproven = self.agreed.disputes.iter().filter(|one| !one.required_replay());
         let (mut unproven, mut replayed, mut all) = (unproven.count(), 0, 0);
         let fits = |signed: &&SignedVerdict| {
@@ -338,8 +342,8 @@ impl ChainState {
             let has_proof = verdict.replay_proof.is_some();
             let accuses = verdict.draw == 0 && matches!(verdict.finding, Finding::NotOpened | Finding::TraceWithheld);
             let opens = accuses && !has_proof && self.dispute(verdict).is_none();
-            let has_room = all < MAX_VERDICTS
-                && (!has_proof || replayed < MAX_REPLAYED)
+            let has_room = all < limits.verdicts
+                && (!has_proof || replayed < limits.replayed)
                 && (!opens || unproven < MAX_UNPROVEN_DISPUTES);
             if has_room {
                 all += 1;

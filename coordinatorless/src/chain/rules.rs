@@ -4,19 +4,19 @@ use super::amendments::is_enactment;
 use super::apply::{done_batches, subject};
 use super::assignment::Assignment;
 use super::members::{self, Member, MemberStatus};
-use super::{ChainState, audits, beacon, guests, signatures, speed_tests, trace_proof};
+use super::{ChainState, audits, beacon, guests, limits, signatures, speed_tests, trace_proof};
 use crate::agreement::Agreement;
 use crate::config::{RunConfig, is_payout_address};
 use crate::types::*;
-use crate::wire::{Body, Canonical, MAX_RECORD, Scheme, Signed};
+use crate::wire::{Body, MAX_RECORD, Scheme, Signed};
 
-/// Maximum number of changes of membership in a record.
-pub const MAX_CHANGES: usize = 8;
+pub use super::limits::MAX_CHANGES;
+
 /// Maximum number of pieces of evidence (proofs of double votes) in a record.
 pub const MAX_EVIDENCE: usize = 8;
 /// Votes older than this many rounds are no evidence any more.
 pub const EVIDENCE_ROUNDS: u64 = 64;
-/// A new branch (a separate continuation of the run after a split) can recover a record from before the split only if
+/// In a run of protocol 15, a new branch can recover a record from before the split only if
 /// that record has at most this many bytes (R20). The branch's first record contains the old record and lists its
 /// contributions again, so it is about twice as long.
 pub const MAX_RECOVERED: usize = MAX_RECORD * 7 / 16;
@@ -90,6 +90,7 @@ impl ChainState {
             false if commit.len > self.charter().max_contribution_bytes(config, commit.slot.round) => {
                 Err("longer than the run allows")
             }
+            false if commit.shards.len() > self.max_shards(config) => Err("more shards than the run allows"),
             false => check_work(config, known, assignment.quota(member), commit),
         };
         if let Err(why) = checked {
@@ -250,8 +251,12 @@ impl ChainState {
         if let Some(root) = self.restored_root() {
             equal("model_root after a rollback", &root, &record.model_root)?;
         }
-        if signatures::membership_changes(config, record).count() > MAX_CHANGES
-            || self.select_verdicts(&record.verdicts).len() < record.verdicts.len()
+        if config.scales_records() && limits::room(record).is_none() {
+            return Err(RuleViolation::Shape("longer than a record may be"));
+        }
+        let most = self.limits(config);
+        if signatures::membership_changes(config, record).count() > most.changes
+            || self.verdicts_within(most, &record.verdicts).len() < record.verdicts.len()
             || record.evidence.len() > MAX_EVIDENCE
             || record.speeds.len() > speed_tests::MAX_TESTS
         {
@@ -325,11 +330,11 @@ impl ChainState {
         let Some(fork) = self.fork.as_deref() else {
             return Err(RuleViolation::Shape("recovers a record, but does not begin a branch"));
         };
-        if recovered.record.len() > MAX_RECOVERED {
+        if !config.scales_records() && recovered.record.len() > MAX_RECOVERED {
             return Err(RuleViolation::Shape("the recovered record is too long"));
         }
-        let old = Record::from_canonical(&recovered.record)
-            .map_err(|_| RuleViolation::Shape("the recovered record cannot be read"))?;
+        let old = limits::from_recovered(config, &recovered.record, record)
+            .ok_or(RuleViolation::Shape("the recovered record cannot be read"))?;
         equal("recovered record", &recovered.polka.record, &old.hash())?;
         Agreement::polka_valid(&fork.voters(), fork.next_slot(), &recovered.polka, scheme)
             .map_err(|_| RuleViolation::Shape("the recovered record has no valid polka"))?;
@@ -490,7 +495,7 @@ fn check_work(config: &RunConfig, known: &Member, quota: u64, commit: &Commit) -
         return Err("tokens are not a prefix of its batches");
     }
     let shards = commit.shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>();
-    if commit.shards.is_empty() || commit.shards.len() > 4096 || Hash::of(&shards) != commit.blob {
+    if commit.shards.is_empty() || Hash::of(&shards) != commit.blob {
         return Err("blob is not the hash sequence of its shards");
     }
     // A member that lost its accumulator (what it has learned but not sent yet) in a restart may continue with one

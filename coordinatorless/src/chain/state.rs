@@ -311,13 +311,16 @@ impl ChainState {
     /// The batches of every member in the next round (data assignment, R7).
     pub fn assignment(&self, config: &RunConfig) -> Assignment {
         let agreed = &self.agreed;
-        let quotas = match self.is_idle(config) {
+        let mut quotas = match self.is_idle(config) {
             true => self.active().map(|id| (id, 0)).collect(),
             false => {
-                let config = self.quota_settings(config);
-                quotas(&config, &agreed.members, agreed.round.next(), agreed.has_probation)
+                let (members, config) = (self.members_in_turn(config), self.quota_settings(config));
+                quotas(&config, &members, agreed.round.next(), agreed.has_probation)
             }
         };
+        if config.scales_records() {
+            super::limits::limit_ranges(&mut quotas, &agreed.retry_queue);
+        }
         Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
     }
 

@@ -3,6 +3,7 @@ mod accusations;
 mod conservation;
 mod guests;
 mod handover;
+mod limits;
 mod probation;
 mod replays;
 mod sets;

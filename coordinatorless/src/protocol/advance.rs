@@ -350,7 +350,7 @@ impl State {
         // The log is not emptied here. This peer must remember what it signed on the old branch until the new branch
         // has decided a record.
         self.out.push(Effect::Persist(wal::began(&proof)));
-        self.regrouping.start_branch(proof, seen);
+        self.regrouping.start_branch(&self.ctx, proof, seen);
         self.connect(&chain);
         self.ctx.chain = Arc::new(chain);
         self.ctx.parent_view = 0;

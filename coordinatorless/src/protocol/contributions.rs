@@ -406,7 +406,9 @@ impl Contributions {
     /// behind, and never get weight. New keys can abuse the rule, but they can take over such a run anyway.
     fn held_up(&self, ctx: &Context, peers: &Peers) -> Option<u64> {
         let working = &ctx.assignment.members;
-        if ctx.chain.agreed.has_probation || working.len() > FULL_MESH_LIMIT {
+        // If members take turns, those that train may have too little weight to make a round wait.
+        let take_turns = working.len() < ctx.topology.len();
+        if !take_turns && (ctx.chain.agreed.has_probation || working.len() > FULL_MESH_LIMIT) {
             return None;
         }
         let awaited = |id: &PeerId| {

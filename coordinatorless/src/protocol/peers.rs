@@ -30,8 +30,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::context::{Context, Outbox};
 use super::event::{Effect, Timer};
 use crate::chain::ledger::Account;
+use crate::chain::limits::MOST_CHANGES;
 use crate::chain::members::MAX_MEMBERS;
-use crate::chain::rules::MAX_CHANGES;
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
@@ -54,7 +54,7 @@ const IDLE_PERIODS: u64 = 16;
 const MAX_CONTACTED: usize = 32;
 /// The greatest length of a bitmap in bytes. It has one bit for each member. The last record before the run is full may
 /// admit several members at once.
-const MAX_BITMAP: usize = (MAX_MEMBERS + MAX_CHANGES).div_ceil(8);
+const MAX_BITMAP: usize = (MAX_MEMBERS + MOST_CHANGES).div_ceil(8);
 /// The smallest distance between the first heartbeat numbers of two starts of a peer: as many heartbeats as a process
 /// sends in three months. A first number is the time of the start in microseconds, so this distance is 17 seconds. If
 /// two processes start from copies of one disk, the later one has higher numbers, unless both start within 17 seconds
@@ -395,7 +395,10 @@ impl Peers {
         // The only voter stays even if it cannot train, since nobody else could decide a record.
         match voters.first().filter(|_| ctx.voters.len() > 1) {
             Some(voter) => vec![*voter],
-            None => others.into_iter().take(MAX_CHANGES / 2).collect(),
+            None => others
+                .into_iter()
+                .take(ctx.chain.limits(&ctx.config).changes / 2)
+                .collect(),
         }
     }
 

@@ -18,19 +18,23 @@ use std::collections::BTreeMap;
 use super::context::{Context, Outbox};
 use super::event::Effect;
 use crate::chain::members::MemberStatus;
-use crate::chain::rules::{MAX_CHANGES, MAX_EVIDENCE};
+use crate::chain::rules::MAX_EVIDENCE;
 use crate::chain::statements::signing_address;
-use crate::chain::{audits, guests, subject};
+use crate::chain::{audits, guests, limits, subject};
 use crate::pass::Guest;
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
-/// The number of kept requests from which on this peer refuses new requests to join. The same limit applies to verdicts and to pieces of evidence.
+/// The number of kept requests from which on this peer refuses new requests to join. The same limit applies to pieces of evidence.
+/// This peer keeps as many verdicts, or four records' worth.
 const MAX_WAITING: usize = 256;
 /// Maximum number of pieces of evidence that this peer sends again in a second.
 const REPEATED_EVIDENCE: usize = 4;
 /// Maximum number of own audit verdicts that this peer sends again in a second.
 const REPEATED_VERDICTS: usize = 4;
+/// With more voters than this, an auditor repeats its verdicts only to this many, the first proposers of the round. A
+/// verdict waits for a whole round, and its copies for 128 voters could fill a home line.
+const REMINDED_VOTERS: usize = 8;
 
 pub(super) struct Pool {
     /// The payout address with which this peer asks to join whenever it is not a member. `None`: it never asks to join.
@@ -150,7 +154,8 @@ impl Pool {
         if ctx.chain.must_be_withheld(&ctx.config.verification, &signed.verdict) {
             return;
         }
-        if self.verdicts.contains_key(&key) || self.verdicts.len() >= MAX_WAITING || !ctx.chain.awaits(&signed) {
+        let is_full = || self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts);
+        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits(&signed) {
             return;
         }
         match ctx.chain.check_verdict(&ctx.config, &signed, ctx.scheme) {
@@ -198,7 +203,13 @@ impl Pool {
                 body: Body::Verdict(signed.verdict.clone()),
                 signature: signed.signature,
             };
-            ctx.send(message, out);
+            if ctx.config.scales_records() && ctx.voters.len() > REMINDED_VOTERS {
+                let first = ctx.voters.proposers(ctx.height().1).take(REMINDED_VOTERS);
+                let to = first.map(|voter| voter.id).filter(|id| *id != ctx.me()).collect();
+                out.push(Effect::Multicast { to, message });
+            } else {
+                ctx.send(message, out);
+            }
         }
     }
 
@@ -219,7 +230,8 @@ impl Pool {
         let requested = self.requests.values().cloned();
         let mut changes: Vec<Change> = requested.chain(evicted.map(Change::Evict)).collect();
         ctx.chain.keep_seated(&ctx.config, &mut changes);
-        if changes.len() > MAX_CHANGES {
+        let most = ctx.chain.limits(&ctx.config).changes;
+        if changes.len() > most {
             let (secret, record) = (ctx.keys.secret(), ctx.chain.agreed.record.0);
             changes.sort_by_cached_key(|change| match change {
                 Change::Evict(_) => (0, Hash([0; 32])),
@@ -227,7 +239,7 @@ impl Pool {
                 Change::Join(_, id, _) if ctx.has_worked(id) => (2, Hash([0; 32])),
                 Change::Join(_, id, _) => (3, Hash::of(&[secret, record, id.0].concat())),
             });
-            changes.truncate(MAX_CHANGES);
+            changes.truncate(most);
         }
         changes.sort_by_key(subject);
         changes
@@ -236,11 +248,10 @@ impl Pool {
     /// Selects verdicts for the next record. Accusations and votes in disputes come first, because matches from
     /// ordinary audits can wait.
     pub fn verdicts(&self, ctx: &Context) -> Vec<SignedVerdict> {
-        let is_routine = |one: &&SignedVerdict| one.verdict.draw == 0 && one.verdict.finding == Finding::Match;
         let mut verdicts: Vec<&SignedVerdict> = self.verdicts.values().collect();
         // The sort is stable: within each kind, verdicts stay sorted by key.
-        verdicts.sort_by_key(is_routine);
-        let mut verdicts = ctx.chain.select_verdicts(verdicts);
+        verdicts.sort_by_key(|one| limits::is_routine(one));
+        let mut verdicts = ctx.chain.verdicts_within(ctx.chain.limits(&ctx.config), verdicts);
         verdicts.sort_by_key(|signed| audits::key(signed));
         verdicts.into_iter().cloned().collect()
     }

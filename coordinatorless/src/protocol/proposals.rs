@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::context::{Context, Outbox};
 use super::contributions::Contributions;
 use super::event::Effect;
+use super::forwarding::Forwarding;
 use super::peers::Peers;
 use super::speed_tests::SpeedTests;
 use super::{idle, wal};
@@ -21,8 +22,6 @@ const MAX_PENDING: usize = 8;
 /// If the round is not decided this long after this peer's first proposal or vote, this peer sends proposals and votes
 /// again.
 const REPEAT_AFTER: Micros = SECOND / 2;
-/// The most bytes a second for repeating a proposal: half of a line of 20 Mbit/s.
-const REPEATED_BYTES: u64 = 1_250_000;
 
 /// A proposal that follows the rules of the chain and waits until this peer can vote for it (R11).
 struct PendingProposal {
@@ -45,6 +44,7 @@ pub(super) struct Proposals {
     pending: Vec<PendingProposal>,
     /// When this peer first sent a proposal or vote in this round.
     voting_since: Option<Micros>,
+    forwarding: Forwarding,
 }
 
 impl Proposals {
@@ -56,6 +56,7 @@ impl Proposals {
             awaited_view: None,
             pending: Vec::new(),
             voting_since: None,
+            forwarding: Forwarding::default(),
         }
     }
 
@@ -65,6 +66,7 @@ impl Proposals {
     pub fn start_round(&mut self, ctx: &Context, votes: bool) -> Vec<Output> {
         (self.awaited_view, self.voting_since) = (None, None);
         self.pending.clear();
+        self.forwarding = Forwarding::default();
         if !votes {
             self.agreement.stop();
             return Vec::new();
@@ -88,7 +90,20 @@ impl Proposals {
     /// Takes a proposal or vote.
     #[must_use]
     pub fn on_message(&mut self, ctx: &Context, message: &Signed) -> Vec<Output> {
+        if let Body::Vote(vote) = &message.body {
+            self.forwarding.on_vote(ctx, message.signer, vote);
+        }
         self.agreement.message(ctx.now, message)
+    }
+
+    /// Takes a member's request for the proposal of this slot and record.
+    pub fn on_request(&mut self, ctx: &Context, member: PeerId, wanted: (Slot, Hash)) {
+        self.forwarding.on_request(ctx, &self.agreement, member, wanted);
+    }
+
+    /// Passes large proposals on, asks for missing ones, and answers such requests.
+    pub fn forward(&mut self, ctx: &Context, peers: &Peers, out: &mut Outbox) {
+        self.forwarding.proceed(ctx, peers, &self.agreement, out);
     }
 
     #[must_use]
@@ -120,9 +135,12 @@ impl Proposals {
     }
 
     /// Sends a message of the engine.
-    pub fn publish(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
+    pub fn publish(&mut self, ctx: &Context, peers: &Peers, message: Signed, out: &mut Outbox) {
         self.voting_since.get_or_insert(ctx.now);
-        ctx.send(message, out);
+        match self.forwarding.carries(ctx, &message) {
+            true => self.forwarding.pass_on(ctx, peers, &message, out),
+            false => ctx.send(message, out),
+        }
     }
 
     /// Notes that the engine waits for this peer to propose a record in this view.
@@ -241,21 +259,13 @@ impl Proposals {
 
     /// Sends proposals and votes again if voting takes long. This peer's own messages go to all voters, those of others
     /// only to a few. Each voter still gets them from several peers, and the number of messages grows with the number
-    /// of voters, not with its square.
+    /// of voters, not with its square. Large proposals are sent again only on request.
     pub fn repeat_votes(&self, ctx: &Context, out: &mut Outbox) {
         if self.voting_since.is_none_or(|since| since + REPEAT_AFTER >= ctx.now) {
             return;
         }
         let listeners = ctx.listeners();
-        let waited = self.voting_since.map_or(0, |since| (ctx.now - since) / SECOND);
-        // With 128 voters, a home line needs five seconds to send a proposal to all. Its copies must not pile up there.
-        let is_due = |message: &Signed| {
-            let pause = || {
-                1 + (message.to_link(ctx.me(), ctx.chain.agreed.run).len() * ctx.voters.len()) as u64 / REPEATED_BYTES
-            };
-            let is_large = ctx.config.adapts_deadline() && matches!(message.body, Body::Proposal(_));
-            !is_large || (waited + 1).is_multiple_of(pause())
-        };
+        let is_due = |message: &Signed| !self.forwarding.carries(ctx, message);
         for message in self.agreement.repeat().into_iter().filter(is_due) {
             if message.signer == ctx.me() || listeners.len() + 1 == ctx.voters.len() {
                 ctx.send(message, out);
@@ -269,7 +279,7 @@ impl Proposals {
     /// The size of the collections that grow with messages from other peers. The simulator checks that it stays
     /// bounded.
     pub fn load(&self) -> usize {
-        self.pending.len()
+        self.pending.len() + self.forwarding.load()
     }
 }
 

@@ -39,9 +39,9 @@ use super::peers::Peers;
 use super::proposals::Proposals;
 use super::{idle, wal};
 use crate::agreement::Agreement;
-use crate::chain::ChainState;
 use crate::chain::branches::{check_proof, is_same_statement};
 use crate::chain::rules::MAX_RECOVERED;
+use crate::chain::{ChainState, limits};
 use crate::config::QuorumLoss;
 use crate::types::*;
 use crate::wire::{Body, Canonical, Signed};
@@ -110,16 +110,21 @@ impl Regrouping {
 
     /// Starts a branch with the survivors' statements (`proof`). If a record had a polka before the regroup, the
     /// branch's first record must count the same contributions. `seen` is the latest polka that this peer saw itself.
-    pub fn start_branch(&mut self, proof: Vec<wal::Statement>, seen: Option<(PolkaCertificate, Arc<Record>)>) {
+    pub fn start_branch(
+        &mut self,
+        ctx: &Context,
+        proof: Vec<wal::Statement>,
+        seen: Option<(PolkaCertificate, Arc<Record>)>,
+    ) {
         self.acted = proof.first().map_or(0, |(_, statement, _)| statement.attempt);
         self.proof = proof;
-        self.recover(seen);
+        self.recover(ctx, seen);
     }
 
     /// Sets which old record the first record of this branch must recover (count the same contributions). `seen` is the
     /// latest polka that this peer saw before the regroup; the statements in `proof` may contain a later one.
-    pub fn recover(&mut self, seen: Option<(PolkaCertificate, Arc<Record>)>) {
-        self.recovered = seen.filter(is_recoverable);
+    pub fn recover(&mut self, ctx: &Context, seen: Option<(PolkaCertificate, Arc<Record>)>) {
+        self.recovered = seen.filter(|(_, record)| is_recoverable(ctx, record));
         self.named = named_view(&self.proof);
     }
 
@@ -130,7 +135,7 @@ impl Regrouping {
             Some(_) => self.recovered.clone(),
             None => proposals.polka(),
         };
-        seen.filter(is_recoverable)
+        seen.filter(|(_, record)| is_recoverable(ctx, record))
     }
 
     /// The contributions that the first record of this branch must count, if this peer knows them.
@@ -160,9 +165,9 @@ impl Regrouping {
     }
 
     /// The old record that this peer recovers when it proposes the branch's first record, with the polka.
-    pub fn recovered_proposal(&self) -> Option<RecoveredProposal> {
+    pub fn recovered_proposal(&self, ctx: &Context) -> Option<RecoveredProposal> {
         let (polka, record) = self.recovered.clone()?;
-        let record = Record::to_canonical(&record);
+        let record = limits::to_recovered(&ctx.config, &record);
         Some(RecoveredProposal { polka, record })
     }
 
@@ -341,8 +346,8 @@ impl Regrouping {
 }
 
 /// Whether a record is short enough to be recovered inside the first record of a branch.
-fn is_recoverable((_, record): &(PolkaCertificate, Arc<Record>)) -> bool {
-    Record::to_canonical(record).len() <= MAX_RECOVERED
+fn is_recoverable(ctx: &Context, record: &Record) -> bool {
+    ctx.config.scales_records() || record.to_canonical().len() <= MAX_RECOVERED
 }
 
 /// Statements of other members, by attempt and signer. If a member signs several for one attempt, the map keeps the

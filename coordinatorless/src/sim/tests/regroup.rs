@@ -213,6 +213,24 @@ fn a_new_branch_recovers_a_record_that_voters_were_locked_on() {
 }
 
 #[test]
+fn a_recovered_record_does_not_list_its_contributions_twice() {
+    let scenario = Scenario::default();
+    let config = crate::config::RunConfig {
+        protocol: crate::config::PROTOCOL,
+        ..scenario.config()
+    };
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    assert!(bench.until(60, |bench| all(bench, 2)));
+    bench.lost = |_, _, message| is_vote(message, VoteKind::Precommit);
+    bench.until(5, |_| false);
+    bench.groups = vec![[0, 1].into(), [2].into(), [3].into()];
+    assert!(bench.until(200, |bench| bench.round(0) >= Round(4)), "{}", bench.tell());
+    let record = first_on_branch(&bench);
+    let old: Record = crate::wire::Canonical::from_canonical(&record.recovered.unwrap().record).unwrap();
+    assert_eq!((record.contributions.len(), old.contributions.len()), (4, 0));
+}
+
+#[test]
 fn a_polka_that_one_survivor_saw_is_recovered_by_all() {
     for seed in 0..4u64 {
         let mut bench = bench(seed, 4);

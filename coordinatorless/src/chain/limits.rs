@@ -1,0 +1,175 @@
+//! What a record has room for, and how every record stays within [`MAX_RECORD`].
+//!
+//! | part | bound |
+//! |---|---|
+//! | commits | [`COMMIT_BYTES`]: only as many members train in a round as fit ([`super::turns`]) |
+//! | requeued and dropped batches | [`MAX_RANGES`]: a round assigns no more ranges |
+//! | changes, evidence, speed tests | their numbers ([`Limits`]) |
+//! | verdicts | their number, and the room that is left; the others wait for the next record |
+//! | a recovered record (R20) | [`RECOVERY_BYTES`], which every other record leaves free |
+//!
+//! So all valid commits of a round fit, and a proposer never has a reason to omit one (no censorship, R12). Runs of
+//! protocol 15 have only the fixed numbers.
+
+use super::ChainState;
+use super::members::MemberStatus;
+use crate::config::RunConfig;
+use crate::evm::EvmSignature;
+use crate::types::*;
+use crate::wire::{Canonical, MAX_RECORD};
+
+/// Number of changes of membership that every record has room for.
+pub const MAX_CHANGES: usize = 8;
+/// Number of changes of membership that a record of a large run has room for.
+pub(crate) const MOST_CHANGES: usize = 64;
+/// Maximum number of verdicts in a record of a small run. If a member does not answer, all voters in the dispute report at the same
+/// time, and the verdicts of a third of them must fit into a few records.
+pub const MAX_VERDICTS: usize = 64;
+/// Maximum number of verdicts with a replay proof in a record of a small run. They are larger than others, because each
+/// contains two traces.
+pub const MAX_REPLAYED: usize = 16;
+/// Bytes of a record for commits.
+const COMMIT_BYTES: usize = 768 << 10;
+/// Maximum number of ranges of batches that a round assigns. They take 51 KiB of a record if none is delivered.
+const MAX_RANGES: usize = 3072;
+/// Bytes that a record leaves free for the polka (12 KiB) and the fixed fields of a record that recovers it.
+const RECOVERY_BYTES: usize = 16 << 10;
+/// Bytes that a proposal adds to its record, at most.
+const PROPOSAL_BYTES: usize = 128;
+/// Every codec fills all shards but the last to at least this length, in its longest contribution.
+const FULL_SHARD: u64 = 3 << 20;
+/// Maximum number of shards in a commit of any run.
+const MAX_SHARDS: usize = 4096;
+
+/// The numbers of entries that the next record may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limits {
+    /// Joins, leaves and evictions together.
+    pub changes: usize,
+    pub verdicts: usize,
+    /// Verdicts with a replay proof.
+    pub replayed: usize,
+}
+
+impl Limits {
+    /// The limits of a small run, and of every run of protocol 15.
+    pub const LEAST: Self = Self {
+        changes: MAX_CHANGES,
+        verdicts: MAX_VERDICTS,
+        replayed: MAX_REPLAYED,
+    };
+}
+
+impl ChainState {
+    /// Returns the limits of the next record. It may have a replay proof for each member, and may double their number.
+    /// Members that missed their last round count against that, so keys that join and do nothing soon come in as slowly
+    /// as in a small run.
+    pub(crate) fn limits(&self, config: &RunConfig) -> Limits {
+        if !config.scales_records() {
+            return Limits::LEAST;
+        }
+        let members = self.agreed.members.iter();
+        let active = members.filter(|member| member.status == MemberStatus::Active);
+        let (all, absent) = (
+            active.clone().count(),
+            active.filter(|one| one.missed_rounds > 0).count(),
+        );
+        let replayed = all.max(MAX_REPLAYED);
+        Limits {
+            changes: all.saturating_sub(2 * absent).clamp(MAX_CHANGES, MOST_CHANGES),
+            verdicts: replayed + MAX_VERDICTS - MAX_REPLAYED,
+            replayed,
+        }
+    }
+
+    /// The most shards that a commit to the next round may list.
+    pub(super) fn max_shards(&self, config: &RunConfig) -> usize {
+        if !config.scales_records() {
+            return MAX_SHARDS;
+        }
+        let bytes = self.charter().max_contribution_bytes(config, self.agreed.round.next());
+        (bytes.div_ceil(FULL_SHARD) + 1).min(MAX_SHARDS as u64) as usize
+    }
+
+    /// The number of commits with [`Self::max_shards`] that fit into the next record; at least 5.
+    pub(super) fn max_commits(&self, config: &RunConfig) -> usize {
+        let fixed = size_of::<rkyv::Archived<Contribution>>() + size_of::<rkyv::Archived<EvmSignature>>();
+        COMMIT_BYTES / (fixed + self.max_shards(config) * size_of::<Hash>())
+    }
+}
+
+/// Lowers the last quotas, if all together would cover more than [`MAX_RANGES`] ranges of batches. Members that deliver a
+/// small part of their quotas cut `retry_queue` into ever more ranges. Each member keeps at least one.
+pub(super) fn limit_ranges(quotas: &mut [(PeerId, u64)], retry_queue: &[DataRange]) {
+    let mut spare = MAX_RANGES.saturating_sub(quotas.len());
+    let (mut lengths, mut rest) = (retry_queue.iter().map(|range| range.len), 0);
+    for (_, quota) in quotas {
+        let mut given = 0;
+        while given < *quota && (given == 0 || spare > 0) {
+            spare -= usize::from(given > 0);
+            if rest == 0 {
+                // The stream follows the queue, and has no end.
+                rest = lengths.next().unwrap_or(u64::MAX);
+            }
+            let taken = rest.min(*quota - given);
+            (given, rest) = (given + taken, rest - taken);
+        }
+        *quota = given;
+    }
+}
+
+/// The number of bytes that a record could still take; `None` if it is too long.
+pub(super) fn room(record: &Record) -> Option<usize> {
+    let reserved = match record.recovered {
+        Some(_) => PROPOSAL_BYTES,
+        None => RECOVERY_BYTES,
+    };
+    (MAX_RECORD - reserved).checked_sub(record.to_canonical().len())
+}
+
+/// Whether a verdict is the match of an ordinary audit. Such verdicts wait if accusations and votes in disputes need the
+/// room.
+pub(crate) fn is_routine(signed: &SignedVerdict) -> bool {
+    signed.verdict.draw == 0 && signed.verdict.finding == Finding::Match
+}
+
+/// Leaves out what can wait for a later record, until this one is short enough. Ordinary matches go first, the newest of
+/// them before the older.
+pub(super) fn shorten(record: &mut Record) {
+    if room(record).is_some() {
+        return;
+    }
+    let verdicts = std::mem::take(&mut record.verdicts);
+    if room(record).is_none() {
+        (record.changes, record.evidence, record.speeds) = Default::default();
+    }
+    let mut left = room(record).unwrap_or(0);
+    let mut places: Vec<usize> = (0..verdicts.len()).collect();
+    places.sort_by_key(|at| is_routine(&verdicts[*at]));
+    places.retain(|at| {
+        let rest = left.checked_sub(verdicts[*at].to_canonical().len());
+        rest.inspect(|rest| left = *rest).is_some()
+    });
+    places.sort_unstable();
+    record.verdicts = places.into_iter().map(|at| verdicts[at].clone()).collect();
+}
+
+/// Returns the bytes with which the first record of a branch carries the record `old` (R20). They leave out the lists
+/// that both records have in common.
+pub(crate) fn to_recovered(config: &RunConfig, old: &Record) -> Vec<u8> {
+    let mut old = old.clone();
+    if config.scales_records() {
+        (old.contributions, old.requeued, old.dropped) = Default::default();
+    }
+    old.to_canonical()
+}
+
+/// Reads the bytes of [`to_recovered`] that `record` carries.
+pub(super) fn from_recovered(config: &RunConfig, bytes: &[u8], record: &Record) -> Option<Record> {
+    let mut old = Record::from_canonical(bytes).ok()?;
+    if config.scales_records() {
+        old.contributions.clone_from(&record.contributions);
+        (old.requeued, old.dropped) = (record.requeued.clone(), record.dropped.clone());
+    }
+    (to_recovered(config, &old) == bytes).then_some(old)
+}

@@ -1,0 +1,264 @@
+//! Records of runs with many members and large models: what fits, and whose turn it is.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::chain::limits::{self, Limits};
+use crate::evm::EvmSignature;
+use crate::wire::{Canonical, MAX_RECORD};
+
+/// The longest contributions with 1B and 8B parameters.
+const BILLION: u64 = 54_000_000;
+const EIGHT_BILLION: u64 = 430_000_000;
+const UNSIGNED: Signature = Signature([0; 64]);
+
+fn id(number: usize) -> PeerId {
+    PeerId(Hash::of(&number.to_le_bytes()).0)
+}
+
+/// A run whose members have no keys, so that its records are applied without a check.
+fn crowd(members: usize, max_contribution_bytes: u64) -> Run {
+    let mut run = Run::new();
+    let first = run.config.genesis[0].clone();
+    let founder = |at| GenesisMember {
+        id: id(at),
+        ..first.clone()
+    };
+    run.config.genesis = (0..members).map(founder).collect();
+    run.config.genesis.sort();
+    run.config.storage.max_contribution_bytes = max_contribution_bytes;
+    run.config.membership.round_batches = 64 * members as u64;
+    run.config.verification.audit_permille = 100;
+    run.config.validate().unwrap();
+    run.chain = ChainState::genesis(&run.config);
+    run
+}
+
+impl Run {
+    /// A draft with the longest commits of the members in turn. `batches` gives what a member does of its quota.
+    fn longest(&self, batches: impl Fn(&PeerId, u64) -> u64) -> Draft {
+        let (small, assignment) = (Run::new(), self.chain.assignment(&self.config));
+        let commit = Commit {
+            shards: vec![Hash::default(); self.chain.max_shards(&self.config)],
+            statement_signature: Some(Box::new(EvmSignature([0; 65]))),
+            ..small.commit(0, 1)
+        };
+        let work = |(member, _): &(PeerId, _)| Contribution {
+            member: *member,
+            commit: Commit {
+                tokens: batches(member, assignment.quota(member)) * self.config.data.batch_tokens(),
+                ..commit.clone()
+            },
+            signature: UNSIGNED,
+        };
+        let mut contributions: Vec<Contribution> = assignment.members.iter().map(work).collect();
+        contributions.retain(|one| one.commit.tokens > 0);
+        contributions.sort_by_key(|one| one.member);
+        Draft {
+            parent_view: 0,
+            changes: Vec::new(),
+            contributions,
+            model_root: self.model_root,
+            verdicts: Vec::new(),
+            evidence: Vec::new(),
+            speeds: Vec::new(),
+            beacon: small.record_of(Vec::new(), Vec::new(), Vec::new()).beacon,
+            recovered: None,
+        }
+    }
+
+    fn go_on(&mut self, draft: Draft) -> Record {
+        let record = self.chain.draft(&self.config, draft);
+        self.chain = self.chain.advance(&self.config, &record).0;
+        record
+    }
+
+    /// Lets these peers join. Only `workers` deliver.
+    fn admit_all(&mut self, ids: impl Iterator<Item = PeerId>, workers: impl Fn(&PeerId) -> bool) -> Record {
+        let Change::Join(join, ..) = self.request(&self.keys[0]) else {
+            panic!("the key is a member");
+        };
+        let changes = ids.map(|id| Change::Join(join.clone(), id, UNSIGNED)).collect();
+        let draft = self.longest(|id, quota| quota * u64::from(workers(id)));
+        self.go_on(Draft { changes, ..draft })
+    }
+}
+
+/// Sorted matches with traces of this many steps.
+fn proofs(count: usize, steps: u64) -> Vec<SignedVerdict> {
+    let trace = Trace(vec![[0; 12]; steps as usize]);
+    let verdict = |at| SignedVerdict {
+        auditor: id(0),
+        verdict: Verdict {
+            slot: Slot::default(),
+            member: id(at),
+            draw: 0,
+            selection: None,
+            finding: Finding::Match,
+            distance_nanos: 0,
+            replay_proof: Some(ReplayProof {
+                salt: [0; 32],
+                trace: trace.clone(),
+                member_trace: trace.clone(),
+                member_signature: UNSIGNED,
+            }),
+        },
+        signature: UNSIGNED,
+    };
+    let mut all: Vec<SignedVerdict> = (0..count).map(verdict).collect();
+    all.sort_by_key(audits::key);
+    all
+}
+
+fn proposal_bytes(record: &Record) -> usize {
+    let proposal = Proposal {
+        slot: record.slot,
+        polka_view: Some(0),
+        record: record.clone(),
+    };
+    proposal.to_canonical().len()
+}
+
+#[test]
+fn the_fullest_record_of_any_model_can_be_proposed_and_recovered() {
+    for bytes in [1, BILLION, EIGHT_BILLION, 1 << 30, 1 << 34] {
+        let mut run = crowd(1000, bytes);
+        let single = |at: u64| DataRange {
+            start: 2 * at,
+            len: 1,
+            failed_attempts: 0,
+        };
+        run.chain.agreed.retry_queue = (0..64_000).map(single).collect();
+        let mut draft = run.longest(|_, _| 1);
+        draft.verdicts = proofs(100, MAX_STEPS);
+        draft.verdicts[99].verdict.finding = Finding::Mismatch;
+        let old = run.chain.draft(&run.config, draft.clone());
+        assert!(limits::room(&old).is_some_and(|room| room < 25_000), "{bytes}");
+        assert!(old.contributions == draft.contributions && old.contributions.len() >= 5);
+        assert!(old.verdicts.len() >= 7 && old.verdicts.is_sorted_by_key(audits::key));
+        assert!(old.verdicts.last() == draft.verdicts.last(), "an accusation stays");
+
+        let polka = PolkaCertificate {
+            view: 0,
+            record: old.hash(),
+            prevotes: vec![(id(0), UNSIGNED); weights::MAX_VOTERS],
+        };
+        let record = limits::to_recovered(&run.config, &old);
+        draft.recovered = Some(RecoveredProposal {
+            polka,
+            record: record.clone(),
+        });
+        draft.changes = vec![run.request(&run.keys[0]); 1000];
+        let new = run.chain.draft(&run.config, draft);
+        assert!(proposal_bytes(&new) <= MAX_RECORD, "{bytes}");
+        assert!(limits::from_recovered(&run.config, &record, &new) == Some(old.clone()));
+        assert!(limits::from_recovered(&run.config, &old.to_canonical(), &new).is_none());
+    }
+}
+
+#[test]
+fn voters_refuse_a_long_record_and_a_commit_with_too_many_shards() {
+    let mut run = Run::new();
+    let long = Record {
+        verdicts: proofs(42, MAX_STEPS),
+        ..run.record()
+    };
+    let refusal = run.apply(&long).unwrap_err();
+    assert_eq!(refusal, RuleViolation::Shape("longer than a record may be"));
+
+    run.config.storage.max_contribution_bytes = BILLION;
+    for (count, protocol, is_valid) in [(19, 16, true), (20, 16, false), (20, 15, true)] {
+        run.config.protocol = protocol;
+        let commit = Commit {
+            shards: vec![Hash::default(); count],
+            blob: Hash::of(&vec![0; 32 * count]),
+            ..run.commit(0, 1)
+        };
+        let record = run.record_of(vec![run.sign(0, commit)], Vec::new(), Vec::new());
+        assert_eq!(
+            run.apply(&record).is_ok(),
+            is_valid,
+            "{count} shards, protocol {protocol}"
+        );
+    }
+}
+
+#[test]
+fn a_record_of_a_thousand_members_has_room_for_a_fifth_more_audits_than_are_drawn() {
+    for (bytes, steps) in [(1_000_000, 128), (BILLION, 64)] {
+        let run = crowd(1000, bytes);
+        let verdicts = proofs(120, steps);
+        let selected = run.chain.verdicts_within(run.chain.limits(&run.config), &verdicts);
+        let draft = Draft {
+            verdicts: selected.into_iter().cloned().collect(),
+            ..run.longest(|_, quota| quota)
+        };
+        assert_eq!(run.chain.draft(&run.config, draft).verdicts.len(), 120, "{bytes}");
+    }
+}
+
+#[test]
+fn members_that_do_not_fit_take_turns_and_miss_nothing() {
+    let mut run = crowd(400, EIGHT_BILLION);
+    let mut turns: BTreeMap<PeerId, usize> = BTreeMap::new();
+    for _ in 0..10 {
+        let record = run.go_on(run.longest(|_, quota| quota));
+        assert_eq!((record.contributions.len(), record.requeued.len()), (162, 0));
+        for one in &record.contributions {
+            *turns.entry(one.member).or_default() += 1;
+        }
+    }
+    assert!(turns.len() == 400 && turns.values().all(|count| (4..=5).contains(count)));
+    assert!(run.chain.agreed.members.iter().all(|one| one.missed_rounds == 0));
+}
+
+#[test]
+fn idle_keys_take_an_eighth_of_the_turns_and_a_newcomer_among_them_gets_one() {
+    let mut run = crowd(24, 1 << 32);
+    let workers: BTreeSet<PeerId> = (0..25).map(id).collect();
+    run.admit_all((24..60).map(id), |_| true);
+    for _ in 0..60 {
+        let assigned = run.chain.assignment(&run.config).members;
+        let idle = assigned.iter().filter(|(id, _)| !workers.contains(id));
+        assert!(assigned.len() == 17 && idle.count() <= 3);
+        run.admit_all(std::iter::empty(), |id| workers.contains(id));
+    }
+    assert!(!run.chain.member(&id(24)).unwrap().work.is_empty());
+}
+
+#[test]
+fn a_contested_branch_becomes_final_although_its_former_voters_take_turns() {
+    let mut run = crowd(100, 1 << 32);
+    run.config.membership.finality_rounds = 4;
+    let mut weights: Vec<(PeerId, u64)> = (0..30).map(|at| (id(at), 1)).collect();
+    weights.sort();
+    run.chain.agreed.contested = Some(Contested {
+        from: Round(1),
+        since: Round(1),
+        weights,
+    });
+    for _ in 0..18 {
+        run.go_on(run.longest(|_, quota| quota));
+    }
+    assert_eq!(run.chain.agreed.contested, None);
+}
+
+#[test]
+fn a_run_may_double_in_a_round_unless_its_newcomers_do_nothing() {
+    let admitted = |protocol, do_work: bool| {
+        let mut run = crowd(20, 1);
+        run.config.protocol = protocol;
+        let founders: BTreeSet<PeerId> = run.chain.active().collect();
+        let round = |_| {
+            let (members, most) = (run.chain.active().count(), run.chain.limits(&run.config).changes);
+            let record = run.admit_all((members..members + most).map(id), |id| do_work || founders.contains(id));
+            record.changes.len()
+        };
+        (0..5).map(round).collect::<Vec<_>>()
+    };
+    assert_eq!(admitted(16, true), [20, 40, 64, 64, 64]);
+    assert_eq!(admitted(16, false), [20, 40, 40, 8, 8]);
+    assert_eq!(admitted(15, true), [8; 5]);
+    let run = Run::new();
+    assert_eq!(run.chain.limits(&run.config), Limits::LEAST);
+}
