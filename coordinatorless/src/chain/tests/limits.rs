@@ -1,7 +1,5 @@
 //! Records of runs with many members and large models: what fits, and whose turn it is.
 
-use std::collections::BTreeMap;
-
 use super::*;
 use crate::chain::limits::{self, Limits};
 use crate::evm::EvmSignature;
@@ -200,15 +198,14 @@ fn a_record_of_a_thousand_members_has_room_for_a_fifth_more_audits_than_are_draw
 #[test]
 fn members_that_do_not_fit_take_turns_and_miss_nothing() {
     let mut run = crowd(400, EIGHT_BILLION);
-    let mut turns: BTreeMap<PeerId, usize> = BTreeMap::new();
-    for _ in 0..10 {
-        let record = run.go_on(run.longest(|_, quota| quota));
+    let records: Vec<Record> = (0..10).map(|_| run.go_on(run.longest(|_, quota| quota))).collect();
+    for record in &records {
         assert_eq!((record.contributions.len(), record.requeued.len()), (162, 0));
-        for one in &record.contributions {
-            *turns.entry(one.member).or_default() += 1;
-        }
     }
-    assert!(turns.len() == 400 && turns.values().all(|count| (4..=5).contains(count)));
+    for three in records.windows(3) {
+        let counted = three.iter().flat_map(|record| &record.contributions);
+        assert_eq!(counted.map(|one| one.member).collect::<BTreeSet<_>>().len(), 400);
+    }
     assert!(run.chain.agreed.members.iter().all(|one| one.missed_rounds == 0));
 }
 
