@@ -14,6 +14,7 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::context::{Context, FULL_MESH_LIMIT, Outbox};
 use super::event::Effect;
@@ -34,6 +35,9 @@ const PATIENCE: Micros = SECOND;
 const REQUEST_PAUSE: Micros = SECOND / 3;
 /// The most bytes a second for answers: half of a line of 20 Mbit/s.
 const ANSWER_RATE: u64 = 1_250_000;
+
+/// The number of voters to which a voter sends the precommits of others, if the run has more than twice as many.
+const DRAWN_RECEIVERS: usize = 8;
 
 /// A proposal of the round in progress: its view, and its record's hash.
 type Wanted = (View, Hash);
@@ -75,6 +79,21 @@ pub(crate) fn requested(body: &Body) -> Option<(Slot, Hash)> {
         Body::Join(join) => annex::open(join, Kind::Request),
         _ => None,
     }
+}
+
+/// Returns the receivers of another voter's precommit; `None` if the message goes to all.
+///
+/// A voter that enters a view sends the precommits that ended the last one, and does so again while it waits. For all of 128
+/// voters that would take 2 MB. The receivers are drawn anew each time, so every voter is reached in the end.
+pub(super) fn drawn_receivers(ctx: &Context, message: &Signed) -> Option<Arc<[PeerId]>> {
+    let (me, voters) = (ctx.me(), ctx.voters.len());
+    let is_precommit = matches!(&message.body, Body::Vote(vote) if vote.kind == VoteKind::Precommit);
+    (ctx.config.scales_records() && is_precommit && message.signer != me && voters > 2 * DRAWN_RECEIVERS).then(|| {
+        let first = number(&[&me.0[..], &ctx.now.to_le_bytes()].concat()) % voters as u64;
+        let ring = ctx.voters.iter().chain(ctx.voters.iter()).skip(first as usize);
+        let others = ring.map(|(id, _)| id).filter(|id| *id != me);
+        others.take(DRAWN_RECEIVERS).collect()
+    })
 }
 
 impl Forwarding {
@@ -214,7 +233,14 @@ impl Forwarding {
 /// number, so the voter that a member asks first is one that serves it early. Liars gain little by using many keys.
 fn distance(ctx: &Context, other: &PeerId) -> u64 {
     let (me, seed) = (ctx.me(), ctx.chain.agreed.seed);
-    let drawn = Hash::of([seed, me.min(*other).0, me.max(*other).0].as_flattened());
-    let drawn = drawn.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    let drawn = number([seed, me.min(*other).0, me.max(*other).0].as_flattened());
     drawn.checked_div(ctx.voters.weight_of(other)).unwrap_or(u64::MAX)
+}
+
+/// Hashes bytes to a number.
+fn number(bytes: &[u8]) -> u64 {
+    Hash::of(bytes)
+        .0
+        .first_chunk()
+        .map_or(0, |head| u64::from_le_bytes(*head))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::context::{Context, Outbox};
 use super::contributions::Contributions;
 use super::event::Effect;
-use super::forwarding::Forwarding;
+use super::forwarding::{self, Forwarding};
 use super::peers::Peers;
 use super::speed_tests::SpeedTests;
 use super::{idle, wal};
@@ -137,9 +137,12 @@ impl Proposals {
     /// Sends a message of the engine.
     pub fn publish(&mut self, ctx: &Context, peers: &Peers, message: Signed, out: &mut Outbox) {
         self.voting_since.get_or_insert(ctx.now);
-        match self.forwarding.carries(ctx, &message) {
-            true => self.forwarding.pass_on(ctx, peers, &message, out),
-            false => ctx.send(message, out),
+        if self.forwarding.carries(ctx, &message) {
+            return self.forwarding.pass_on(ctx, peers, &message, out);
+        }
+        match forwarding::drawn_receivers(ctx, &message) {
+            Some(to) => out.push(Effect::Multicast { to, message }),
+            None => ctx.send(message, out),
         }
     }
 

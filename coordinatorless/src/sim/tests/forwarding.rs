@@ -147,6 +147,26 @@ fn each_member_gets_a_large_proposal_once_and_nobody_sends_more_than_four() {
     );
 }
 
+/// Runs one round whose first proposer has crashed.
+fn without_first_proposer(peers: usize, shards: u64) -> (World, Scenario) {
+    let (conditions, mut scenario) = crowd(peers, shards, 1);
+    scenario.timing.fetch_secs = 1.0;
+    scenario.faults = vec![fault(0.1, &proposers(&conditions, &scenario)[..1], FaultKind::Crash)];
+    let mut world = World::under(&conditions, &scenario);
+    world.run();
+    (world, scenario)
+}
+
+#[test]
+fn a_failed_view_does_not_make_every_voter_send_every_vote_to_all() {
+    let (world, scenario) = without_first_proposer(32, 50);
+    // The precommits that end a view would be 21 messages on each link.
+    let per_link = world.kinds["vote"] / (31 * 31);
+    assert!(per_link < 21, "{per_link}");
+    let cost = cost(world, &scenario);
+    assert!(cost.view == 1 && cost.most_copies < 9.0, "{cost:?}");
+}
+
 #[test]
 fn the_tree_goes_around_members_that_are_down() {
     let (conditions, mut scenario) = crowd(24, 100, 1);
@@ -245,11 +265,7 @@ fn a_hundred_and_twenty_eight_members_with_a_billion_parameters_agree_in_the_fir
 #[test]
 #[ignore = "nightly"]
 fn a_hundred_and_twenty_eight_members_agree_in_the_second_view_if_the_first_proposer_is_gone() {
-    let (conditions, mut scenario) = crowd(128, 13, 1);
-    scenario.timing.fetch_secs = 1.0;
-    scenario.limit_secs = 100.0;
-    let first = proposers(&conditions, &scenario)[0];
-    scenario.faults = vec![fault(0.1, &[first], FaultKind::Crash)];
-    let cost = cost(World::under(&conditions, &scenario), &scenario);
+    let (world, scenario) = without_first_proposer(128, 13);
+    let cost = cost(world, &scenario);
     assert_eq!((cost.view, cost.fewest_counted), (1, 127));
 }
