@@ -17,6 +17,7 @@ pub mod forks;
 pub mod guests;
 pub mod handover;
 pub mod ledger;
+pub(crate) mod limits;
 pub mod members;
 pub mod notes;
 pub mod rules;
@@ -35,6 +36,7 @@ mod state;
 
 pub use apply::{Draft, subject};
 pub use cache::{NextState, StateCache};
+pub use limits::max_members;
 pub use rules::RuleViolation;
 pub use state::{Agreed, ChainState, Contested, TrainingTask};
 

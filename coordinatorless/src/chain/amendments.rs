@@ -15,7 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind, Part};
 use super::charter::{Passed, Restore};
-use super::{ChainState, RuleViolation, sets};
+use super::{ChainState, RuleViolation, limits, sets};
 use crate::config::steering::{amendable_keys, keys, needs_vote_by_hand};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::fault_injection::{Bug, planted};
@@ -280,6 +280,14 @@ impl ChainState {
             ..amended.clone()
         };
         known.validate().map_err(|error| error.to_string())?;
+        let places = limits::max_commits(amended.storage.max_contribution_bytes);
+        if amendment.sets(keys::MAX_CONTRIBUTION)
+            && places < self.active().count().saturating_add(self.limits(first).changes)
+        {
+            return Err(format!(
+                "a record could count only {places} such long contributions, which is too few for this run's members"
+            ));
+        }
         let barred = amended.steering().barred;
         if self.agreed.weights.iter().all(|(id, _)| barred.contains(id)) {
             return Err("it would remove all voters".to_owned());

@@ -311,13 +311,18 @@ impl ChainState {
     /// The batches of every member in the next round (data assignment, R7).
     pub fn assignment(&self, config: &RunConfig) -> Assignment {
         let agreed = &self.agreed;
-        let quotas = match self.is_idle(config) {
+        let mut quotas = match self.is_idle(config) {
             true => self.active().map(|id| (id, 0)).collect(),
             false => {
                 let config = self.quota_settings(config);
                 quotas(&config, &agreed.members, agreed.round.next(), agreed.has_probation)
             }
         };
+        if config.scales_records() {
+            // Only founders, or former members that return in a regroup, can exceed this number.
+            quotas.truncate(self.max_commits(config));
+            super::limits::limit_ranges(&mut quotas, &agreed.retry_queue);
+        }
         Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
     }
 

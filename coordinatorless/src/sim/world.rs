@@ -43,7 +43,7 @@ use self::liveness::Liveness;
 use self::users::Users;
 use self::work::TraceQuery;
 use super::check::{Checker, Invariant, Violation};
-use super::conditions::Conditions;
+use super::conditions::{Conditions, Lines};
 use super::scenario::Scenario;
 use crate::chain::TrainingTask;
 use crate::chain::audits::AuditTask;
@@ -53,6 +53,7 @@ use crate::chain::{ChainState, StateCache};
 use crate::config::scale::SCALE;
 use crate::config::steering::STEERING;
 use crate::config::{END_TOKENS, RunConfig};
+use crate::node::MAX_SHARD;
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
@@ -246,6 +247,9 @@ pub(super) struct World {
     /// The number of messages of each kind.
     pub kinds: BTreeMap<&'static str, u64>,
     pub bytes: u64,
+    /// For the slot of each proposal, the bytes of its copies that each peer has sent.
+    #[cfg(test)]
+    pub proposal_bytes: BTreeMap<Slot, BTreeMap<PeerId, u64>>,
 }
 
 impl World {
@@ -269,11 +273,17 @@ impl World {
         let scale = conditions
             .scale
             .and_then(|scale| Some((SCALE.to_owned(), toml::Value::try_from(scale).ok()?)));
-        let config = Arc::new(RunConfig {
+        let mut config = RunConfig {
             protocol: conditions.protocol,
             training: end.into_iter().chain(steering).chain(scale).collect(),
             ..scenario.config()
-        });
+        };
+        if conditions.protocol >= 16 {
+            // This setting limits the number of members.
+            let lines = conditions.lines.as_ref();
+            config.storage.max_contribution_bytes = lines.map_or(MAX_SHARD, Lines::max_contribution_bytes);
+        }
+        let config = Arc::new(config);
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();
         let peers: Vec<Peer> = (0..scenario.peers)
             .map(|peer| {
@@ -318,6 +328,8 @@ impl World {
             messages: 0,
             kinds: BTreeMap::new(),
             bytes: 0,
+            #[cfg(test)]
+            proposal_bytes: BTreeMap::new(),
             scenario: scenario.clone(),
         };
         world.faults_left = world.scenario.faults.len();
