@@ -128,6 +128,7 @@ use sync::ChainSync;
 
 pub use amendments::OpenAmendment;
 pub use consent::Consent;
+pub use deadline::longest_round_secs;
 pub use peers::first_sequence;
 
 /// A peer sends a heartbeat this often, and repeats messages that may have been lost.

@@ -123,6 +123,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "peer_files",
             "model_source",
             "peer",
+            "forecast",
+            "commands::plan",
             "commands::data",
             "commands::member",
             "commands::questions",

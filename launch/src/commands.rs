@@ -7,6 +7,7 @@ mod doctor;
 pub mod eval;
 pub mod generate;
 pub mod member;
+mod plan;
 mod propose;
 mod questions;
 mod shell;
@@ -113,6 +114,13 @@ pub enum AnyCommand {
     Main(Command),
     #[command(flatten)]
     Steer(Steer),
+    /// Tells what a run would cost its members: traffic, time and disk, and the settings that would help.
+    ///
+    /// The figures are computed for equal members. The command creates nothing, and uses no network.
+    #[command(
+        after_help = "Example:\n  murmur plan run.toml --members 64 --line 100/20 --tokens-per-sec 3000\n  murmur plan small --members 4,16,64 --set model=135m --json"
+    )]
+    Plan(plan::PlanArgs),
 }
 
 impl AnyCommand {
@@ -122,6 +130,7 @@ impl AnyCommand {
             Self::Steer(Steer::Propose(args)) => propose::run(&args),
             Self::Steer(Steer::Vote(args)) => vote::run(&args),
             Self::Steer(Steer::Invite(args)) => observer::commands::invite::run(&args),
+            Self::Plan(args) => plan::run(&args),
         }
     }
 }

@@ -30,6 +30,18 @@ pub fn on_disk(path: &Path, wanted: fn(&str) -> bool, option: &str) -> Result<Pa
     download(address, wanted).map_err(|error| usage(format!("{option}: {}", describe(&error))))
 }
 
+/// Does the same as [`on_disk`] for an address, but only with files that were downloaded earlier.
+///
+/// # Errors
+/// No cache has the model (exit code 2).
+pub(crate) fn downloaded(address: &str, option: &str) -> Result<PathBuf> {
+    Model::downloaded(address, &cache()).ok_or_else(|| {
+        usage(format!(
+            "{option} = {address:?}: this model has not been downloaded, and this command uses no network. Put its config.json and tokenizer.json into a folder, and add --set {option}=FOLDER"
+        ))
+    })
+}
+
 fn cache() -> PathBuf {
     cache_home().join("hub")
 }

@@ -9,6 +9,7 @@
 //! - [`peer_files`]: a peer's text, model and blobs.
 //! - [`model_source`]: any model on disk, with its vocabulary.
 //! - [`peer`]: one running peer from start to end.
+//! - [`forecast`]: what a run will cost each member.
 //! - [`commands`]: one file for each command, with its arguments.
 //! - [`demo`]: several peers on one machine, one of which may cheat.
 
@@ -18,6 +19,7 @@
 pub mod commands;
 pub mod demo;
 pub mod device;
+mod forecast;
 pub mod hub;
 pub mod model_source;
 pub mod peer;

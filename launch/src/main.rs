@@ -11,7 +11,7 @@ use clap::Subcommand;
 use observer::output;
 
 /// The commands of `murmur-compute`, for `murmur --help`. `tests/cli.rs` compares the lists of both programs.
-const COMPUTING: [(&str, &str); 15] = [
+const COMPUTING: [(&str, &str); 16] = [
     (
         "demo",
         "Shows a whole run on this machine: peers train together, one is killed and restarted, one joins late",
@@ -53,6 +53,10 @@ const COMPUTING: [(&str, &str); 15] = [
     (
         "invite",
         "Prints a ticket with which guests can join a private run. The peer must be running",
+    ),
+    (
+        "plan",
+        "Tells what a run would cost its members: traffic, time and disk, and the settings that would help",
     ),
 ];
 /// Number of commands in [`COMPUTING`] that `murmur --help` lists first. Then come the commands that this program runs

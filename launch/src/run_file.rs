@@ -13,6 +13,7 @@ mod model;
 mod sets;
 mod stewards;
 mod table;
+mod variants;
 mod written;
 
 use std::path::{Path, PathBuf};
@@ -44,6 +45,7 @@ use self::model::{model_of, start_of, vocabulary_of_model};
 pub use self::sets::{PlannedSet, PlannedSets};
 use self::stewards::Stewards;
 use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
+pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_value;
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, planned_trainer_of, stored_tables};
 
@@ -321,7 +323,8 @@ impl RunPlan {
         }
     }
 
-    /// Returns the configuration with stand-ins for the values that are known only when the text is prepared.
+    /// Returns the configuration with stand-ins for the values that are known only when the text is prepared, and for
+    /// `verification.accumulator_zero`, which takes seconds to compute for a large model.
     ///
     /// # Errors
     /// See [`Self::agree`].
@@ -334,7 +337,7 @@ impl RunPlan {
             payout_address: String::new(),
         };
         let start = (self.from.is_some() || self.predecessor.is_some()).then(Hash::default);
-        self.agree(Hash::default(), 1, start, vec![stand_in])
+        self.configure(Hash::default(), 1, start, vec![stand_in])
     }
 
     /// Returns the checked configuration that all peers will share. `manifest` is the hash of the data's manifest,
@@ -344,6 +347,22 @@ impl RunPlan {
     /// # Errors
     /// A value out of bounds (exit code 2).
     pub fn agree(
+        &self,
+        manifest: Hash,
+        sequences: u64,
+        start: Option<Hash>,
+        genesis: Vec<GenesisMember>,
+    ) -> Result<RunConfig> {
+        let mut config = self.configure(manifest, sequences, start, genesis)?;
+        let (model, training) = (&self.model, &self.training);
+        let sketches = steps_to_sketch(training, &config.verification) as usize * SKETCH_VALUES;
+        let kept = Layout::trained(model, training).total + training.carried(model) + sketches;
+        config.verification.accumulator_zero = Hash(accumulator_zero_root(kept));
+        Ok(config)
+    }
+
+    /// Does the same as [`Self::agree`], but leaves out `verification.accumulator_zero`.
+    fn configure(
         &self,
         manifest: Hash,
         sequences: u64,
@@ -550,9 +569,6 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     let table = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
     let mut shared: Shared = table.try_into().map_err(|error| usage(plain(&error)))?;
     must_be_auditable(training, shared.verification.audit_permille)?;
-    let sketches = steps_to_sketch(training, &shared.verification) as usize * SKETCH_VALUES;
-    let kept = Layout::trained(model, training).total + training.carried(model) + sketches;
-    shared.verification.accumulator_zero = Hash(accumulator_zero_root(kept));
     // An audit of a sample cannot end in fewer than four rounds.
     if samples && shared.verification.audit_permille > 0 && matches!(shared.verification.verdict_rounds, 2 | 3) {
         shared.verification.verdict_rounds = 4;

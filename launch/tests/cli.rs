@@ -62,6 +62,7 @@ fn every_command_has_help_with_an_example() {
         "service",
         "completions",
         "man",
+        "plan",
     ] {
         assert!(
             help.contains(&format!("\n  {name} ")),

@@ -16,6 +16,7 @@ mod large_model;
 mod models;
 mod out_of_reach;
 mod place;
+mod plan;
 mod private;
 mod proofs;
 mod python;

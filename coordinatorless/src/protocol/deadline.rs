@@ -21,6 +21,15 @@ const SLOWEST_LINE: u64 = 500_000;
 /// The least time by which the deadline stays ahead of an exchange.
 const AHEAD: Micros = SECOND / 10;
 
+/// Returns the seconds to which a slow exchange of so many `bytes` can move the deadline.
+pub fn longest_round_secs(timing: &TimingConfig, bytes: u64) -> f64 {
+    let deadline = Deadline {
+        bytes,
+        ..Deadline::new(timing, 0)
+    };
+    deadline.latest() as f64 / SECOND as f64
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Deadline {
     began: Micros,

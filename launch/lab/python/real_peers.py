@@ -3,10 +3,12 @@
 they notice a killed peer, whether their memory stays constant, and whether one machine gains by joining as many peers.
 
     launch/lab/python/real_peers.py crash --peers 16      # time to agree, then one SIGKILL
+    launch/lab/python/real_peers.py crowd --peers 64      # a tenth is killed; the others must go on with one model
     launch/lab/python/real_peers.py soak --rounds 2000    # four peers, one of them killed and started again every minute
     launch/lab/python/real_peers.py sybils --names 10     # one core as one peer, then as ten, beside an honest core
 
-Needs a release build (target/release/murmur), or the program that MURMUR_BINARY names. Prints JSON.
+Needs a release build (target/release/murmur), or the program that MURMUR_BINARY names. Prints JSON. `--keep DIR`
+keeps the peers' folders and logs.
 """
 
 import argparse
@@ -20,6 +22,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[3]
 MURMUR = os.environ.get("MURMUR_BINARY", ROOT / "launch" / "murmur")
@@ -72,12 +75,15 @@ class Peer:
         except (OSError, ValueError):
             return {}
 
-    def rounds(self):
+    def events(self, kind: str) -> list[dict[str, Any]]:
         try:
             lines = (self.dir / "events.jsonl").read_text().splitlines()
         except OSError:
             return []
-        return [json.loads(line) for line in lines if '"round_decided"' in line and line.endswith("}")]
+        return [json.loads(line) for line in lines if f'"ev":"{kind}"' in line and line.endswith("}")]
+
+    def rounds(self):
+        return self.events("round_decided")
 
     def memory(self):
         """Returns the resident memory in bytes, without mapped files such as libtorch and the record store."""
@@ -98,21 +104,21 @@ def until(what, seconds, holds, pause=0.1):
     return value
 
 
-def start(home, count, core=lambda number: None, **shape):
+def start(home, count, core=lambda number: None, wait=until, **shape):
     """Starts `count` peers, and waits until all are members. `core` maps a peer's number to its CPU core, or to None
-    for any core.
+    for any core. `wait` replaces `until`.
     """
     rng = random.Random(7)
     words = ["peer", "round", "record", "weight", "ledger", "shard", "model", "gradient"]
     (home / "text.txt").write_text("\n".join(" ".join(rng.choices(words, k=12)) for _ in range(4000)))
     (home / "run.toml").write_text(RUN.format(**(TINY | shape)))
     peers = [Peer(home, "p0", "new", "run.toml", core=core(0))]
-    until("the founder's first round", 60, lambda: len(peers[0].rounds()) >= 1)
+    wait("the founder's first round", 60, lambda: len(peers[0].rounds()) >= 1)
     ticket = subprocess.run([MURMUR, "ticket", "--dir", "p0"], cwd=home, capture_output=True, text=True, check=True)
     for i in range(1, count):
         peers.append(Peer(home, f"p{i}", "join", ticket.stdout.strip(), core=core(i)))
     full = lambda: all(len(peer.status().get("members", [])) == count for peer in peers)
-    until(f"{count} members", 300, full, 0.5)
+    wait(f"{count} members", 300, full, 0.5)
     return peers
 
 
@@ -151,6 +157,86 @@ def crash(home, count):
         "counted_median": statistics.median(len(line["contributors"]) for line in rounds),
         "crash_noticed_by_all_secs": max(noticed.values()),
         "rounds_after_the_crash_secs": [round(span, 2) for span in spans_after],
+    }
+
+
+def available_gib() -> float:
+    fields = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
+    return int(fields["MemAvailable"].split()[0]) / 2**20
+
+
+def problems_of(survivors: list[Peer], ids: set[str], last: range) -> list[str]:
+    """Checks that the survivors have one chain of models, that nobody is banned, and that all count in `last`."""
+    problems = []
+    logs = [{line["round"]: line for line in peer.rounds()} for peer in survivors]
+    for number in last:
+        lines = [log[number] for log in logs if number in log]
+        if len(lines) < len(logs):
+            problems.append(f"{len(logs) - len(lines)} survivors have not logged round {number}")
+        if len(models := {(line["branch"], line["record"], line["model_root"]) for line in lines}) != 1:
+            problems.append(f"round {number} has {len(models)} different branches, records or models")
+        if missing := {one for line in lines for one in ids - set(line["contributors"])}:
+            problems.append(f"{len(missing)} survivors do not count in round {number}")
+    if banned := {line["member"] for peer in survivors for line in peer.events("slashed")}:
+        problems.append(f"honest members are banned: {sorted(banned)}")
+    return problems
+
+
+def crowd(home: Path, count: int, limit_secs: float, spare_gib: float) -> dict[str, Any]:
+    """Lets `count` peers train one step a round, and kills a tenth of them, the founder among them."""
+    begun, victims = time.time(), []
+
+    def wait(what: str, _seconds: float, holds: Any, _pause: float = 0.0) -> Any:
+        def guarded() -> Any:
+            if available_gib() < spare_gib:
+                sys.exit(f"less than {spare_gib} GiB of memory are left; take fewer --peers")
+            if ended := [peer.name for peer in Peer.all if peer not in victims and peer.process.poll() is not None]:
+                sys.exit(f"peers have ended by themselves: {ended}; --keep DIR keeps their logs")
+            return holds()
+
+        print(f"{time.time() - begun:4.0f} s: waiting for {what}", file=sys.stderr)
+        return until(what, round(begun + limit_secs - time.time()), guarded, 1.0)
+
+    def after_rounds(peers: list[Peer], more: int) -> range:
+        first = max(peer.status()["round"] for peer in peers) + 1
+        wait(f"{more} rounds", 0, lambda: all(peer.status()["round"] >= first + more - 1 for peer in peers))
+        return range(first, first + more)
+
+    peers = start(home, count, wait=wait, steps=1, batches=count, train=10.0, collect=15.0, regroup=60.0)
+    joined = time.time() - begun
+    steady = after_rounds(peers, 4)[1:]
+    own = [[line for line in peer.rounds() if line["round"] in steady] for peer in peers]
+    uploads = [statistics.mean(line["bytes_sent"] for line in lines) for lines in own if lines]
+    lines = [line for lines in own for line in lines]
+    memory = [peer.memory() / 1e6 for peer in peers]
+
+    victims += [peers[0], *random.Random(7).sample(peers[1:], -(-count // 10) - 1)]
+    survivors = [peer for peer in peers if peer not in victims]
+    ids = {peer.status()["me"]["id"] for peer in survivors}
+    killed = time.time()
+    for victim in victims:
+        victim.kill()
+        time.sleep(1.0)
+    wait("the evictions", 0, lambda: all({one["id"] for one in peer.status()["members"]} == ids for peer in survivors))
+    evicted = time.time() - killed
+    last = after_rounds(survivors, 4)[1:]
+    # A peer logs a round when it has applied it, which may be after its status names the round.
+    wait("the models", 0, lambda: all(any(line["round"] >= last[-1] for line in peer.rounds()) for peer in survivors))
+    return {
+        "peers": count,
+        "killed": len(victims),
+        "all_joined_secs": round(joined, 1),
+        "round_secs_median": round(statistics.median(line["round_secs"] for line in lines), 2),
+        "agree_secs_median": round(statistics.median(line["agree_secs"] for line in lines), 2),
+        "agree_secs_worst": round(max(line["agree_secs"] for line in lines), 2),
+        "memory_mb_median": round(statistics.median(memory)),
+        "memory_mb_largest": round(max(memory)),
+        "upload_bytes_mean": round(statistics.mean(uploads)),
+        "largest_upload_by_mean": round(max(uploads) / statistics.mean(uploads), 2),
+        "all_evicted_secs": round(evicted, 1),
+        "last_round": last[-1],
+        "branch": survivors[0].status()["branch"],
+        "problems": problems_of(survivors, ids, last),
     }
 
 
@@ -211,20 +297,31 @@ def sybils(home, names):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="a folder to create for the peers")
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("crash").add_argument("--peers", type=int, default=16)
+    many = commands.add_parser("crowd")
+    many.add_argument("--peers", type=int, default=64, choices=range(4, 129), metavar="4..128")
+    many.add_argument("--limit-secs", type=float, default=300, help="fail after this time")
+    many.add_argument("--spare-gib", type=float, default=6, help="fail if less memory is left")
     commands.add_parser("soak").add_argument("--rounds", type=int, default=2000)
     commands.add_parser("sybils").add_argument("--names", type=int, default=10)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as home:
+        if args.keep:
+            home = args.keep
+            home.mkdir()
         try:
             runs = {
                 "crash": lambda: crash(Path(home), args.peers),
+                "crowd": lambda: crowd(Path(home), args.peers, args.limit_secs, args.spare_gib),
                 "soak": lambda: soak(Path(home), args.rounds),
                 "sybils": lambda: sybils(Path(home), args.names),
             }
             report = runs[args.command]()
             print(json.dumps(report, indent=1))
+            if args.command == "crowd" and report["problems"]:
+                sys.exit(1)
         finally:
             # Stops all peers, even after an error.
             for peer in Peer.all:

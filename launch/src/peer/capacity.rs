@@ -57,6 +57,13 @@ pub fn kept_accumulators(config: &RunConfig) -> usize {
 /// keeps for its user are not included.
 fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
+    let contribution = codec(&model, &training)?.max_total_bytes();
+    disk_with(config, data, contribution.saturating_mul(config.genesis.len() as u64))
+}
+
+/// Does the same as [`disk_for`], if all contributions of a round have `round_bytes` together.
+pub(crate) fn disk_with(config: &RunConfig, data: u64, round_bytes: u64) -> Result<u64> {
+    let (model, training) = trainer_of(config)?;
     let agreed = agreed_layout(&model, &training).total as u64;
     let kept = (Layout::trained(&model, &training).total + training.carried(&model)) as u64;
     let start = start_root(config)?.map_or(0, |_| model.param_count() as u64);
@@ -69,10 +76,7 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
             .saturating_add((2 * rounds + 2 * config.storage.snapshot_rounds) * SAMPLE_BYTES),
         false => kept.saturating_mul(4).saturating_mul(rounds),
     };
-    let contribution = codec(&model, &training)?.max_total_bytes();
-    let contributions = contribution
-        .saturating_mul(config.genesis.len() as u64)
-        .saturating_mul(config.storage.snapshot_rounds.saturating_mul(2));
+    let contributions = round_bytes.saturating_mul(config.storage.snapshot_rounds.saturating_mul(2));
     let parts = [data, models, accumulators, contributions];
     Ok(parts.into_iter().fold(0, u64::saturating_add))
 }

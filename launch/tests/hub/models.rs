@@ -55,10 +55,14 @@ fn only_the_weights_of_a_supported_model_are_downloaded_and_they_open_without_th
     let home = tempfile::tempdir().unwrap();
     let hub = server();
     let eval = |model| hub.murmur(home.path(), &["eval", "--device", "cpu", "--model", model, "- a text"]);
+    let plan = || hub.murmur(home.path(), &["plan", "small", "--set", "model={from='hf://a/b'}"]);
+    fails(plan(), 2, &["has not been downloaded", "--set model.from=FOLDER"]);
+    assert_eq!(hub.asked(""), 0);
     let online = succeeds(eval("hf://a/b"));
     assert_eq!((hub.asked("shard.safetensors"), hub.asked("consolidated")), (1, 0));
 
     let (asked, mut offline) = (hub.asked(""), eval("hf://a/b"));
+    succeeds(plan());
     offline.env("HF_HUB_OFFLINE", "1");
     assert_eq!((succeeds(offline), hub.asked("")), (online.clone(), asked));
     hub.state().faults.push(("/tree/", "503 Service Unavailable", "", ""));

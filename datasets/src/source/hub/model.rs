@@ -50,6 +50,13 @@ impl Model {
         }
     }
 
+    /// Returns the local path of a model of which a cache has files. Does not ask the Hub.
+    pub fn downloaded(address: &str, cache: &Path) -> Option<PathBuf> {
+        let repository = Repository::parse(address).or_else(|| Repository::of_page(address))?;
+        let model = Self::cached(address, &repository, cache)?;
+        Some(model.root.join(&repository.path).components().collect())
+    }
+
     fn listed(address: &str, mut repository: Repository, cache: &Path, is_patient: bool) -> Result<Self, Refusal> {
         let mut http = Http::new()?;
         if !is_patient {

@@ -1,0 +1,277 @@
+//! Computes what a run costs each member, before the run exists: bytes, time and disk. All members are equal here, and
+//! none fails.
+//!
+//! ```text
+//! a round = training + encoding + exchange + agreement + outer step
+//! ```
+//!
+//! Each member receives the contributions of all others, and sends as much on average. So the slower direction of its
+//! line sets the time of the exchange.
+
+pub mod advice;
+mod line;
+#[cfg(test)]
+mod tests;
+
+use anyhow::Result;
+use coordinatorless::chain::audits::OPENED_LEAVES;
+use coordinatorless::chain::members::MAX_MEMBERS;
+use coordinatorless::chain::weights::MAX_VOTERS;
+use coordinatorless::config::RunConfig;
+use coordinatorless::protocol::longest_round_secs;
+use observer::output::count;
+use serde::Serialize;
+use trainer::codec::reference::heavy_tailed;
+use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec};
+use trainer::config::ScheduleShape;
+
+pub use self::line::Line;
+use crate::peer::capacity::disk_with;
+use crate::peer::settings::Settings;
+use crate::run_file::{RunPlan, samples_accumulators};
+
+/// Seconds that one core needs to encode a parameter (`launch/lab/results/trainer-speed.md`).
+const ENCODE_SECS: f64 = 4.0 / 0.72e9;
+/// Seconds that one core needs to check, judge and add a value of a sparse contribution. These are four passes; two
+/// were measured, at k = 64 (the same page).
+const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 9e9;
+/// The same for a value of a dense contribution; an estimate.
+const DENSE_VALUE_SECS: f64 = 4e-9;
+/// Seconds from the last contribution to the decision, with 50 ms between peers (`launch/lab/results/simulator.md`).
+const AGREE_SECS: f64 = 0.5;
+/// Bytes of a heartbeat without its three sets of members.
+const HEARTBEAT_BYTES: f64 = 162.0;
+/// Bytes that a voter receives about each other member in a round: its commit, its votes, and its part of the record.
+const MESSAGE_BYTES: f64 = 1200.0;
+
+/// The computer and the line of each member.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Machine {
+    pub line: Line,
+    pub tokens_per_sec: f64,
+    /// CPU cores, which encode and add contributions.
+    pub cores: u32,
+}
+
+/// The setting that ends a member's training in a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Limit {
+    TrainSecs,
+    MaxInnerSteps,
+    RoundBatches,
+}
+
+/// The figures for one member. Steps, bytes and seconds are those of one round.
+#[derive(Clone, Debug, Serialize)]
+pub struct Forecast {
+    pub members: usize,
+    pub steps: u64,
+    pub steps_limited_by: Limit,
+    /// Values that the sparse codec sends of each chunk.
+    pub k: Option<usize>,
+    pub contribution_bytes: u64,
+    /// Contributions, messages, and the accumulators for audits. Text is not included.
+    pub down_bytes: u64,
+    pub up_bytes: u64,
+    pub train_secs: f64,
+    /// Includes the agreement.
+    pub exchange_secs: f64,
+    /// Time to encode the own contribution, and for the outer step.
+    pub compute_secs: f64,
+    pub round_secs: f64,
+    /// `train_secs / round_secs`.
+    pub training_share: f64,
+    /// Whether the round's deadline waits until the contributions have arrived. If not, the run makes no progress.
+    pub meets_deadline: bool,
+    /// Tokens of all members in a round.
+    pub round_tokens: u64,
+    /// Rounds until the run or its schedule ends; `None` if neither does.
+    pub rounds: Option<u64>,
+    /// The time for these rounds, and for their audits.
+    pub days: Option<f64>,
+    /// Text is not included.
+    pub disk_bytes: u64,
+}
+
+/// The settings of a round that follow the number of members.
+struct Scaled {
+    batches: u64,
+    codec: AnyCodec,
+}
+
+impl Scaled {
+    fn of(config: &RunConfig, members: usize) -> Result<Self> {
+        let settings = Settings::of(
+            config,
+            &Default::default(),
+            coordinatorless::types::Round(members.min(1) as u64),
+        )?;
+        Ok(Self {
+            batches: settings.config.membership.round_batches,
+            codec: settings.codec,
+        })
+    }
+}
+
+impl Forecast {
+    /// # Errors
+    /// The run's settings are not valid (exit code 2).
+    pub fn of(plan: &RunPlan, members: usize, machine: &Machine) -> Result<Self> {
+        let config = plan.draft()?;
+        let Scaled { batches, codec } = Scaled::of(&config, members)?;
+        let step_secs = plan.training.tokens_per_step() as f64 / machine.tokens_per_sec;
+        let (steps, steps_limited_by) = steps(&config, batches, members, step_secs);
+        let train_secs = steps as f64 * step_secs;
+
+        let contribution_bytes = contribution_bytes(&codec)?;
+        let exchange = Exchange::of(members, contribution_bytes);
+        let exchange_secs = exchange.secs(machine.line);
+        let (encode_secs, outer_secs) = core_secs(&codec, members);
+        let compute_secs = (encode_secs + outer_secs) / f64::from(machine.cores);
+        let round_secs = train_secs + exchange_secs + compute_secs;
+
+        let audits = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
+        let bytes = exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audit_bytes(plan, &codec)?;
+        let round_tokens = steps * members as u64 * plan.training.tokens_per_step();
+        let rounds = planned_tokens(plan, &config).map(|tokens| tokens.div_ceil(round_tokens));
+        let all_bytes = contribution_bytes.saturating_mul(members as u64);
+        Ok(Self {
+            members,
+            steps,
+            steps_limited_by,
+            k: sparse_k(&codec),
+            contribution_bytes,
+            down_bytes: bytes as u64,
+            up_bytes: bytes as u64,
+            train_secs,
+            exchange_secs,
+            compute_secs,
+            round_secs,
+            training_share: train_secs / round_secs,
+            meets_deadline: members == 1 || round_secs <= longest_round_secs(&config.timing, all_bytes),
+            round_tokens,
+            rounds,
+            days: rounds.map(|rounds| rounds as f64 * (round_secs + audits * train_secs) / 86_400.0),
+            disk_bytes: disk_with(&config, 0, all_bytes)?,
+        })
+    }
+}
+
+/// Returns the tokens after which the run ends, or else those after which its learning rate stops falling.
+pub fn planned_tokens(plan: &RunPlan, config: &RunConfig) -> Option<u64> {
+    let schedule = &plan.training.schedule;
+    let scheduled = (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens);
+    config.end_tokens().or(scheduled)
+}
+
+/// Returns a member's steps in a round of `batches`. A member finishes the step that it has begun.
+fn steps(config: &RunConfig, batches: u64, members: usize, step_secs: f64) -> (u64, Limit) {
+    let share = (batches + members as u64 / 2) / members as u64;
+    let in_time = (config.timing.train_secs / step_secs).ceil() as u64;
+    let limits = [
+        (in_time, Limit::TrainSecs),
+        (config.membership.max_quota, Limit::MaxInnerSteps),
+        (share, Limit::RoundBatches),
+    ];
+    let (steps, limit) = limits.into_iter().min_by_key(|(steps, _)| *steps).unwrap_or(limits[0]);
+    (steps.max(1), limit)
+}
+
+fn sparse_k(codec: &AnyCodec) -> Option<usize> {
+    match codec {
+        AnyCodec::Sparse(codec) => Some(codec.k()),
+        AnyCodec::Dense(_) => None,
+    }
+}
+
+/// Returns the usual length of a contribution. That of a sparse one follows from one block of random values.
+fn contribution_bytes(codec: &AnyCodec) -> Result<u64> {
+    let AnyCodec::Sparse(sparse) = codec else {
+        return Ok(codec.max_total_bytes());
+    };
+    let params = codec.blocks_params(0..1).len();
+    let values = &mut heavy_tailed(params, 0);
+    let shards = sparse
+        .for_part(params)?
+        .encode_in_place(&vec![0.0; params], values, 1)?;
+    let bytes: usize = shards.iter().map(Vec::len).sum();
+    Ok((bytes as f64 * codec.params() as f64 / params as f64) as u64)
+}
+
+/// Returns the seconds that one core needs to encode a contribution, and for the outer step.
+fn core_secs(codec: &AnyCodec, members: usize) -> (f64, f64) {
+    let per_param = match codec {
+        AnyCodec::Sparse(codec) => SPARSE_VALUE_SECS * codec.k() as f64 / codec.chunk() as f64,
+        AnyCodec::Dense(_) => DENSE_VALUE_SECS,
+    };
+    let params = codec.params() as f64;
+    (params * ENCODE_SECS, params * per_param * members as f64)
+}
+
+/// Returns the bytes that an auditor fetches: the accumulators before and after the round, or samples of them.
+fn audit_bytes(plan: &RunPlan, codec: &AnyCodec) -> Result<f64> {
+    let values = match codec {
+        AnyCodec::Dense(_) => 0,
+        _ if samples_accumulators(&plan.model, &plan.training)? => OPENED_LEAVES * ACCUMULATOR_LEAF,
+        _ => codec.params(),
+    };
+    Ok(2.0 * 4.0 * values as f64)
+}
+
+/// The traffic of a voter in each direction.
+struct Exchange {
+    /// Contributions and messages of one round.
+    bytes: f64,
+    /// Heartbeats.
+    bytes_per_sec: f64,
+}
+
+impl Exchange {
+    fn of(members: usize, contribution_bytes: u64) -> Self {
+        let heartbeat = HEARTBEAT_BYTES + 3.0 * members.div_ceil(8) as f64;
+        Self {
+            bytes: (members - 1) as f64 * (contribution_bytes as f64 + MESSAGE_BYTES),
+            bytes_per_sec: (members.min(MAX_VOTERS) - 1) as f64 * heartbeat,
+        }
+    }
+
+    /// The time until the round is decided. It is finite even if heartbeats fill the line.
+    fn secs(&self, line: Line) -> f64 {
+        let rate = line.slower_bytes_per_sec();
+        match self.bytes > 0.0 {
+            true => self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + AGREE_SECS,
+            false => 0.0,
+        }
+    }
+}
+
+/// Returns the most members whose exchange takes at most `secs` on this line.
+fn members_that_fit(config: &RunConfig, line: Line, secs: f64) -> Result<usize> {
+    let (mut fit, mut too_many) = (1, MAX_MEMBERS + 1);
+    while too_many - fit > 1 {
+        let members = fit.midpoint(too_many);
+        let bytes = contribution_bytes(&Scaled::of(config, members)?.codec)?;
+        match Exchange::of(members, bytes).secs(line) <= secs + AGREE_SECS {
+            true => fit = members,
+            false => too_many = members,
+        }
+    }
+    Ok(fit)
+}
+
+/// Says in one line how many members fit a home line.
+///
+/// # Errors
+/// See [`Forecast::of`].
+pub fn fit_in_words(plan: &RunPlan) -> Result<String> {
+    let config = plan.draft()?;
+    let members = match members_that_fit(&config, Line::HOME, config.timing.train_secs / 4.0)? {
+        1 => "even 2 members cannot".to_owned(),
+        members => format!("up to {} can", count(members as u64, "member")),
+    };
+    Ok(format!(
+        "With {} Mbit/s upward, {members} exchange their updates in a quarter of train_secs. `murmur plan` tells more.",
+        Line::HOME.up_mbit
+    ))
+}

@@ -1,0 +1,134 @@
+use std::path::Path;
+
+use super::advice::{Advice, Adviser};
+use super::*;
+use crate::run_file::Variants;
+
+const LARGE: &str = "model = '1b'\n[training]\nseq_len = 1024\nschedule.total_tokens = 20e9\n";
+
+fn load(text: &str, sets: &[&str]) -> (Variants, RunPlan) {
+    let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
+    Variants::parse(text.to_owned(), &sets, Path::new(".")).unwrap()
+}
+
+fn machine(line: &str, tokens_per_sec: f64) -> Machine {
+    Machine {
+        line: line.parse().unwrap(),
+        tokens_per_sec,
+        cores: 8,
+    }
+}
+
+fn advised(text: &str, sets: &[&str], members: usize, machine: Machine) -> (Forecast, String, Vec<Advice>) {
+    let (variants, plan) = load(text, sets);
+    let base = Forecast::of(&plan, members, &machine).unwrap();
+    let adviser = Adviser::new(&variants, &plan, &machine, &base).unwrap();
+    (base.clone(), adviser.warnings().join("\n"), adviser.advice())
+}
+
+#[test]
+fn the_estimate_has_the_length_of_a_whole_contribution_with_every_codec() {
+    for set in [
+        "k=16",
+        "k=64",
+        "k=256",
+        "chunk=1024",
+        "algorithm=dense",
+        "algorithm=int8",
+    ] {
+        let (_, plan) = load("", &[&format!("training.compression.{set}")]);
+        let codec = Scaled::of(&plan.draft().unwrap(), 1).unwrap().codec;
+        let (zeros, values) = (vec![0.0; codec.params()], heavy_tailed(codec.params(), 7));
+        let shards = codec.encode_with(&zeros, &values, 1).unwrap().shards;
+        let (real, planned) = (shards.concat().len() as f64, contribution_bytes(&codec).unwrap() as f64);
+        assert!((planned / real - 1.0).abs() < 0.01, "{set}: {planned}, {real}");
+    }
+}
+
+#[test]
+fn steps_end_at_the_first_of_three_limits() {
+    let (_, plan) = load("training.max_inner_steps = 40\nmembership.round_batches = 120", &[]);
+    let steps = |members, speed| {
+        let forecast = Forecast::of(&plan, members, &machine("20", speed)).unwrap();
+        (forecast.steps, forecast.steps_limited_by)
+    };
+    assert_eq!(steps(2, 1024.0), (40, Limit::MaxInnerSteps));
+    assert_eq!(steps(4, 1024.0), (30, Limit::RoundBatches));
+    assert_eq!(steps(4, 256.0), (15, Limit::TrainSecs));
+    assert_eq!(steps(4, 1.0), (1, Limit::TrainSecs));
+}
+
+#[test]
+fn days_are_the_tokens_by_the_speed_of_all_plus_waiting_and_audits() {
+    let (forecast, ..) = advised(LARGE, &[], 4, machine("100/20", 3000.0));
+    let training = 20e9 / (4.0 * 3000.0) / 86_400.0;
+    let expected = training * (1.0 / forecast.training_share + 0.1);
+    assert!((forecast.days.unwrap() / expected - 1.0).abs() < 1e-3, "{forecast:?}");
+    let endless = advised("training.schedule.shape = 'constant'", &[], 4, machine("20", 3000.0));
+    assert_eq!((endless.0.rounds, endless.0.days), (None, None));
+}
+
+#[test]
+fn warnings_name_what_would_spoil_a_run() {
+    let warned = |text, sets, line, speed| advised(text, sets, 8, machine(line, speed)).1;
+    assert_eq!(warned(LARGE, &[], "100/20", 3000.0), "");
+    assert!(warned(LARGE, &[], "100/1", 3000.0).contains("no work would count"));
+    assert!(warned(LARGE, &[], "100/20", 30.0).contains("One step takes 274 s"));
+    assert!(warned(LARGE, &["rewards.vesting_rounds=32"], "100/20", 3000.0).contains("refuses"));
+    let (_, warning, advice) = advised("", &[], 8, machine("20", 3000.0));
+    assert!(warning.contains("fewer than 100 rounds"), "{warning}");
+    assert_eq!(advice[0].forecast.rounds, Some(100));
+}
+
+#[test]
+fn longer_rounds_reach_their_aim_whatever_the_run_file_has_fixed() {
+    for sets in [
+        &[][..],
+        &["timing.collect_secs=75", "membership.max_quota=10"],
+        &["training.precision=bf16"],
+        &["rewards.vesting_rounds=300"],
+        &["training.micro_batch=2"],
+    ] {
+        let (base, _, advice) = advised(LARGE, sets, 64, machine("100/20", 3000.0));
+        let Advice { settings, forecast, .. } = &advice[0];
+        assert!(
+            base.training_share < 0.5 && forecast.training_share > 0.8,
+            "{sets:?}: {advice:?}"
+        );
+        let changes: Vec<String> = settings.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let (variants, plan) = load(LARGE, sets);
+        let verdict = |plan: &RunPlan| plan.check_economics(false).unwrap();
+        assert_eq!(verdict(&variants.with(&changes).unwrap()), verdict(&plan), "{sets:?}");
+    }
+}
+
+#[test]
+fn advice_leaves_a_run_enough_rounds_and_a_good_run_alone() {
+    let (.., advice) = advised(
+        LARGE,
+        &["training.schedule.total_tokens=2e9"],
+        64,
+        machine("20", 3000.0),
+    );
+    assert!(advice[0].settings.contains_key("timing.train_secs"), "{advice:?}");
+    assert!((100..110).contains(&advice[0].forecast.rounds.unwrap()), "{advice:?}");
+    let (.., advice) = advised(LARGE, &[], 2, machine("1G", 3000.0));
+    assert!(advice.is_empty(), "{advice:?}");
+}
+
+#[test]
+fn one_member_more_than_fit_takes_too_long() {
+    let (_, plan) = load("model = '135m'", &[]);
+    let fit = members_that_fit(&plan.draft().unwrap(), Line::HOME, 15.0).unwrap();
+    let secs = |members| {
+        Forecast::of(&plan, members, &machine("100/20", 1e4))
+            .unwrap()
+            .exchange_secs
+    };
+    assert!(fit > 1 && secs(fit) <= 15.5 && secs(fit + 1) > 15.5, "{fit}");
+    assert!(
+        fit_in_words(&load(LARGE, &[]).1)
+            .unwrap()
+            .contains("even 2 members cannot")
+    );
+}
