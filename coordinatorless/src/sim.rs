@@ -22,6 +22,7 @@ pub use fault::{Chaos, Fault, FaultKind};
 pub use scenario::{Link, Scenario, ScenarioError};
 pub use script::{Planned, Script};
 pub use shrink::{shrink, shrink_under};
+pub use world::LineUsage;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -95,12 +96,43 @@ pub fn run_and_save(scenario: &Scenario) -> (Report, Arc<RunConfig>, Vec<Arc<Cer
 
 /// Like [`run_and_save`], under these conditions.
 pub fn run_under(conditions: &Conditions, scenario: &Scenario) -> (Report, Arc<RunConfig>, Vec<Arc<CertifiedRecord>>) {
-    let began = std::time::Instant::now();
     let mut world = world::World::under(conditions, scenario);
+    let report = play(&mut world, scenario);
+    let (config, records) = world.saved();
+    (report, config, records)
+}
+
+/// The results of [`measure`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Measured {
+    pub report: Report,
+    /// `None` if the conditions have no lines.
+    pub lines: Option<LineUsage>,
+    pub config: Arc<RunConfig>,
+    /// The records that the first peer had stored at the end.
+    pub records: Vec<Arc<CertifiedRecord>>,
+}
+
+/// Like [`run_under`]. Also measures the share of the time spent training, and the uploads.
+pub fn measure(conditions: &Conditions, scenario: &Scenario) -> Measured {
+    let mut world = world::World::under(conditions, scenario);
+    let report = play(&mut world, scenario);
+    let (config, records) = world.saved();
+    Measured {
+        report,
+        lines: world.line_usage(),
+        config,
+        records,
+    }
+}
+
+fn play(world: &mut world::World, scenario: &Scenario) -> Report {
+    let began = std::time::Instant::now();
     world.run();
     let (digest, violations) = world.finish();
     let per = (scenario.peers as f64 * scenario.rounds as f64).max(1.0);
-    let report = Report {
+    Report {
         ok: violations.is_empty(),
         scenario: scenario.name.clone(),
         seed: scenario.seed,
@@ -134,9 +166,7 @@ pub fn run_under(conditions: &Conditions, scenario: &Scenario) -> (Report, Arc<R
             .map(|(kind, count)| (*kind, *count as f64 / per))
             .collect(),
         peak_mem_bytes: peak_memory(),
-    };
-    let (config, records) = world.saved();
-    (report, config, records)
+    }
 }
 
 /// The result of running one scenario with many seeds.

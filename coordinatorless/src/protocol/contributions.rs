@@ -379,7 +379,7 @@ impl Contributions {
     ///
     /// Without a living quorum nothing becomes available, so nothing is on its way, and a regroup (R20) is not delayed.
     pub fn on_the_way(&self, ctx: &Context, peers: &Peers) -> Option<u64> {
-        if ctx.is_idle() {
+        if self.commits.is_empty() || ctx.is_idle() {
             return None;
         }
         let (mut weight, mut bytes) = (0, 0_u64);

@@ -8,6 +8,7 @@
 //! | `links` | delivers messages |
 //! | `lines` | shares each peer's line among its messages and transfers |
 //! | `transfers` | transfers blobs, and computes the simulated models |
+//! | `usage` | measures training time and uploads |
 //! | `work` | training and audits |
 //! | `speed_tests` | speed tests |
 //! | `faults` | faults of peers and links |
@@ -26,6 +27,7 @@ mod liveness;
 mod processes;
 mod speed_tests;
 mod transfers;
+mod usage;
 mod users;
 mod work;
 
@@ -40,6 +42,8 @@ use self::faults::ActiveFaults;
 use self::liars::AllLiars;
 use self::lines::Traffic;
 use self::liveness::Liveness;
+pub use self::usage::LineUsage;
+use self::usage::Stopwatch;
 use self::users::Users;
 use self::work::TraceQuery;
 use super::check::{Checker, Invariant, Violation};
@@ -217,6 +221,7 @@ pub(super) struct World {
     partition: Vec<usize>,
     /// Only with shared lines.
     traffic: Option<Traffic>,
+    stopwatch: Stopwatch,
     checker: Checker,
     digest: blake3::Hasher,
     /// The digest over every message sent.
@@ -297,6 +302,7 @@ impl World {
             traffic: conditions.lines.clone().map(Traffic::new),
             index,
             peers,
+            stopwatch: Stopwatch::default(),
             checker: Checker::default(),
             liars: AllLiars::new(scenario),
             users: Users::new(script, stewards),
@@ -354,16 +360,21 @@ impl World {
 
     /// Simulates until no fault is left and every running peer has reached the last round, or until the time is up.
     pub fn run(&mut self) {
+        self.run_until(Self::is_done);
+    }
+
+    fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) {
         let limit = (self.scenario.limit_secs * 1e6) as Micros;
-        while let Some(Reverse((at, _, key))) = self.queue.pop() {
+        while let Some(&Reverse((at, _, key))) = self.queue.peek() {
+            self.now = at;
+            if at > limit || is_done(self) || self.checker.violations.len() >= MAX_VIOLATIONS {
+                break;
+            }
+            self.queue.pop();
             let Some(item) = self.items.get_mut(key).and_then(Option::take) else {
                 continue;
             };
             self.free_items.push(key);
-            self.now = at;
-            if at > limit || self.is_done() || self.checker.violations.len() >= MAX_VIOLATIONS {
-                break;
-            }
             self.step(item);
         }
     }

@@ -9,7 +9,7 @@ use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use coordinatorless::config::RunConfig;
-use coordinatorless::sim::{Conditions, Report, Scenario, Seeds, run_seeds_under, run_under, shrink_under};
+use coordinatorless::sim::{Conditions, LineUsage, Report, Scenario, Seeds, measure, run_seeds_under, shrink_under};
 use coordinatorless::store::Store;
 use coordinatorless::types::CertifiedRecord;
 use coordinatorless::wire::Scheme;
@@ -45,6 +45,15 @@ pub struct SimArgs {
     json: bool,
 }
 
+/// The object that `--json` prints.
+#[derive(serde::Serialize)]
+struct Printed<'a> {
+    #[serde(flatten)]
+    report: &'a Report,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lines: Option<LineUsage>,
+}
+
 /// Simulates a scenario with one seed, which determines all random choices, or with many until one fails.
 ///
 /// # Errors
@@ -63,7 +72,7 @@ pub fn run(args: &SimArgs) -> Result<()> {
     scenario.rounds = args.rounds.unwrap_or(scenario.rounds);
     scenario.real_signatures |= args.save.is_some();
     scenario.check().map_err(usage)?;
-    let report = if args.seeds > 1 {
+    let (report, lines) = if args.seeds > 1 {
         let began = Instant::now();
         let Seeds { passed, beyond, failed } = run_seeds_under(&conditions, &scenario, args.seeds);
         eprintln!(
@@ -74,23 +83,23 @@ pub fn run(args: &SimArgs) -> Result<()> {
             began.elapsed().as_secs_f64()
         );
         match failed {
-            Some(report) => report,
+            Some(report) => (report, None),
             None if args.json => {
                 return print_json(&serde_json::json!({"ok": true, "scenario": scenario.name, "seeds": passed}));
             }
             None => return Ok(()),
         }
     } else {
-        let (report, config, records) = run_under(&conditions, &scenario);
+        let measured = measure(&conditions, &scenario);
         if let Some(folder) = &args.save {
-            save(folder, &config, &records)?;
+            save(folder, &measured.config, &measured.records)?;
         }
-        report
+        (measured.report, measured.lines)
     };
     if args.json {
-        print_json(&report)?;
+        print_json(&Printed { report: &report, lines })?;
     } else {
-        show(&report)?;
+        show(&report, lines.as_ref())?;
     }
     if report.ok {
         return Ok(());
@@ -134,7 +143,7 @@ fn save(folder: &Path, config: &RunConfig, records: &[Arc<CertifiedRecord>]) -> 
     Ok(())
 }
 
-fn show(report: &Report) -> Result<()> {
+fn show(report: &Report, lines: Option<&LineUsage>) -> Result<()> {
     println!(
         "{}: {} peers, {} rounds, seed {}",
         report.scenario, report.peers, report.rounds, report.seed
@@ -148,6 +157,19 @@ fn show(report: &Report) -> Result<()> {
         "messages   {:.0} per peer and round, {:.0} bytes",
         report.msgs_per_peer_round, report.bytes_per_peer_round
     );
+    if let Some(lines) = lines {
+        println!(
+            "training   {:.1}% of the time, in rounds of {:.1} s; {:.1}% of the contributions counted",
+            100.0 * lines.training_share,
+            lines.round_secs,
+            100.0 * lines.counted_share
+        );
+        println!(
+            "upload     {:.1} MB per peer and round; the largest is {:.2} times the mean",
+            lines.mean_upload_bytes / 1e6,
+            lines.max_upload_ratio
+        );
+    }
     println!("promises   {:>9} checks  broken", "");
     for one in &report.invariants {
         println!("  {:>16}  {:>6}  {}", one.checks, one.violations, one.name);

@@ -51,6 +51,23 @@ fn all_members_count_from_the_first_round_however_long_the_exchange_takes() {
 }
 
 #[test]
+fn training_time_and_uploads_are_measured() {
+    let (conditions, scenario) = home();
+    let usage = measure(&conditions, &scenario).lines.unwrap();
+    let round_secs = 60.0 + 7.0 * 51.0 * 8.0 / 20.0 + 8.0 * 0.45;
+    for (found, expected) in [
+        (usage.round_secs, round_secs),
+        (usage.training_share, 60.0 / round_secs),
+        (usage.counted_share, 1.0),
+        (usage.mean_upload_bytes, 7.0 * 51e6),
+        (usage.max_upload_ratio, 1.0),
+    ] {
+        assert!((found / expected - 1.0).abs() < 0.05, "{usage:?}");
+    }
+    assert_eq!(measure(&Conditions::default(), &Scenario::default()).lines, None);
+}
+
+#[test]
 fn a_round_waits_for_a_line_that_is_a_little_slower_but_not_for_any() {
     for (rate, expected) in [(0.75, 8), (0.2, 7)] {
         let (conditions, scenario) = with_lines(|lines| lines.rates = vec![1.0, rate]);

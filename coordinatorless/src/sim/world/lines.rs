@@ -21,6 +21,8 @@ struct Uplink {
     free_at: Micros,
     /// Bytes of messages since the transfers last moved on.
     message_bytes: f64,
+    /// All bytes that have left: messages and transfers.
+    sent: f64,
 }
 
 pub(super) struct Traffic {
@@ -49,7 +51,13 @@ impl Traffic {
         let uplink = self.uplinks.entry(from).or_default();
         uplink.free_at = uplink.free_at.max(now) + micros(bytes as f64 / self.lines.of(from).0);
         uplink.message_bytes += bytes as f64;
+        uplink.sent += bytes as f64;
         uplink.free_at - now
+    }
+
+    /// The bytes that each peer has sent.
+    pub fn uploads(&self) -> impl Iterator<Item = f64> {
+        self.uplinks.values().map(|uplink| uplink.sent)
     }
 
     pub fn start(&mut self, flow: Flow) {
@@ -65,9 +73,12 @@ impl Traffic {
             *receiving.entry(flow.to).or_default() += 1.0;
         }
         for flow in &mut self.flows {
-            let messages = self.uplinks.get(&flow.from).map_or(0.0, |uplink| uplink.message_bytes);
-            let up = (self.lines.of(flow.from).0 * secs - messages).max(0.0) / sending[&flow.from];
-            flow.bytes_left -= up.min(self.lines.of(flow.to).1 * secs / receiving[&flow.to]);
+            let uplink = self.uplinks.entry(flow.from).or_default();
+            let up = (self.lines.of(flow.from).0 * secs - uplink.message_bytes).max(0.0) / sending[&flow.from];
+            let down = self.lines.of(flow.to).1 * secs / receiving[&flow.to];
+            let moved = up.min(down).min(flow.bytes_left);
+            flow.bytes_left -= moved;
+            uplink.sent += moved;
         }
         self.uplinks.values_mut().for_each(|uplink| uplink.message_bytes = 0.0);
         let has_ended = |flow: &mut Flow| flow.bytes_left <= 0.0 || is_broken(flow);

@@ -134,6 +134,7 @@ impl World {
             });
             let each = self.traffic.as_ref().map_or(0.0, |traffic| traffic.lines.apply_secs);
             let took = micros(each * decided.record.work().count() as f64);
+            self.note_applied(at, round, self.now + 1000 + took);
             self.push(self.now + 1000 + took, Item::Event { peer: at, life, event });
         }
     }

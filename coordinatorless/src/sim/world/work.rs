@@ -18,10 +18,14 @@ const BLOB_BYTES: u64 = 50_000;
 const ENCODING: Micros = 1000;
 
 impl World {
+    fn batch_time(&self, at: usize) -> Micros {
+        let speed = self.scenario.speeds.get(at).copied().unwrap_or(1.0);
+        (self.scenario.batch_secs / speed * 1e6) as Micros
+    }
+
     pub(super) fn train(&mut self, at: usize, task: TrainingTask) {
         let quota: u64 = task.batches.iter().map(|range| range.len).sum();
-        let speed = self.scenario.speeds.get(at).copied().unwrap_or(1.0);
-        let batch = (self.scenario.batch_secs / speed * 1e6) as Micros;
+        let batch = self.batch_time(at);
         let time = self.global(at, task.until).saturating_sub(self.now);
         let done = quota.min(time / batch.max(1));
         let life = self.peers[at].life;
@@ -43,6 +47,7 @@ impl World {
             return; // the peer crashed, or its training was stopped
         }
         let (branch, round) = (task.branch, task.round);
+        self.note_trained(round, done * self.batch_time(at));
         let update = (done > 0 && !self.diverges(at, round)).then(|| self.encode(at, task, done));
         self.event(at, life, Event::Trained { branch, round, update });
     }
