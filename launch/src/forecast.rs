@@ -102,11 +102,7 @@ struct Scaled {
 
 impl Scaled {
     fn of(config: &RunConfig, members: usize) -> Result<Self> {
-        let settings = Settings::of(
-            config,
-            &Default::default(),
-            coordinatorless::types::Round(members.min(1) as u64),
-        )?;
+        let settings = Settings::with_members(config, members as u64)?;
         Ok(Self {
             batches: settings.config.membership.round_batches,
             codec: settings.codec,
@@ -238,7 +234,7 @@ impl Exchange {
 
     /// The time until the round is decided. It is finite even if heartbeats fill the line.
     fn secs(&self, line: Line) -> f64 {
-        let rate = line.slower_bytes_per_sec();
+        let rate = line.slower_mbit() * 125_000.0;
         match self.bytes > 0.0 {
             true => self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + AGREE_SECS,
             false => 0.0,
@@ -266,12 +262,16 @@ fn members_that_fit(config: &RunConfig, line: Line, secs: f64) -> Result<usize> 
 /// See [`Forecast::of`].
 pub fn fit_in_words(plan: &RunPlan) -> Result<String> {
     let config = plan.draft()?;
-    let members = match members_that_fit(&config, Line::HOME, config.timing.train_secs / 4.0)? {
+    let fit = members_that_fit(&config, Line::HOME, config.timing.train_secs / 4.0)?;
+    let members = match fit {
         1 => "even 2 members cannot".to_owned(),
-        members => format!("up to {} can", count(members as u64, "member")),
+        _ => format!("up to {} can", count(fit as u64, "member")),
     };
+    let [few, many] = [Scaled::of(&config, 1)?, Scaled::of(&config, fit)?].map(|round| sparse_k(&round.codec));
+    let smaller = many.filter(|_| many != few).map(|k| format!(", with k = {k}"));
     Ok(format!(
-        "With {} Mbit/s upward, {members} exchange their updates in a quarter of train_secs. `murmur plan` tells more.",
-        Line::HOME.up_mbit
+        "With {} Mbit/s upward, {members} exchange their updates in a quarter of train_secs{}. `murmur plan` tells more.",
+        Line::HOME.up_mbit,
+        smaller.unwrap_or_default()
     ))
 }

@@ -33,7 +33,7 @@ pub struct PlanArgs {
     /// Each member's line in Mbit/s, down and up. One number holds for both. Units are possible: 1G/100M (bits), 12MB/s.
     #[arg(long, value_name = "DOWN/UP", default_value = "100/20")]
     line: Line,
-    /// Tokens that one member trains in a second, as `murmur train` shows [default: a guess from the model's size].
+    /// Tokens that one member trains in a second, as `murmur status` shows after `murmur train` [default: a guess from the model's size].
     #[arg(long, value_name = "TOKENS")]
     tokens_per_sec: Option<f64>,
     /// Each member's CPU cores, which encode and add up the updates.
@@ -190,7 +190,7 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 15] {
         ("steps in a round", thousands(of.steps), false),
         ("  limited by", limit.to_owned(), false),
         ("size of an update", Bytes(of.contribution_bytes).to_string(), false),
-        ("  k", or_none(of.k.map(|k| k.to_string())), false),
+        ("  k", or_none(of.k.map(|k| k.to_string())), true),
         ("download in a round", Bytes(of.down_bytes).to_string(), false),
         ("upload in a round", Bytes(of.up_bytes).to_string(), true),
         ("length of a round", time(of.round_secs), false),
@@ -223,7 +223,8 @@ fn table(forecasts: &[Forecast]) -> Vec<String> {
 fn as_toml(advice: &Advice, base: &Forecast) -> Vec<String> {
     let mut lines = vec![format!("\n# {}.", advice.what)];
     for ((name, before, is_shown), (_, after, _)) in rows(base).into_iter().zip(rows(&advice.forecast)) {
-        lines.extend((is_shown && before != after).then(|| format!("#   {name}: {after} instead of {before}")));
+        lines
+            .extend((is_shown && before != after).then(|| format!("#   {}: {after} instead of {before}", name.trim())));
     }
     let mut tables = BTreeMap::<&str, Vec<String>>::new();
     for (key, value) in &advice.settings {

@@ -8,10 +8,11 @@ use coordinatorless::config::RunConfig;
 use observer::output::{count, thousands};
 use serde::Serialize;
 
-use super::{Forecast, Machine, planned_tokens};
+use super::{Forecast, Limit, Machine, planned_tokens};
 use crate::run_file::{RunPlan, Variants};
 
-/// Runs with fewer rounds learn clearly less from the same tokens (`launch/lab/results/learning.md`).
+/// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
+/// of 1.64 where 60 reach 1.56.
 const FEW_ROUNDS: u64 = 100;
 /// A run gets advice on its time if members train for less than this share of it.
 const GOOD_SHARE: f64 = 0.8;
@@ -75,7 +76,7 @@ impl<'a> Adviser<'a> {
         }
         if let Some(rounds) = base.rounds.filter(|rounds| *rounds < FEW_ROUNDS) {
             all.push(format!(
-                "With {members}, the run has only {} of {} tokens. With fewer than {FEW_ROUNDS} rounds, a model learns clearly less from the same text. Plan more tokens, or fewer steps in a round.",
+                "With {members}, the run has only {} of {} tokens. With fewer than {FEW_ROUNDS} rounds, a model learns less from the same text. Plan more tokens, or fewer steps in a round.",
                 count(rounds, "round"),
                 thousands(base.round_tokens)
             ));
@@ -90,7 +91,7 @@ impl<'a> Adviser<'a> {
         let all = [
             self.more_tokens(),
             self.longer_rounds(),
-            self.smaller_updates(),
+            self.other_line().or_else(|| self.smaller_updates()),
             self.less_disk(),
         ];
         all.into_iter().flatten().collect()
@@ -158,20 +159,42 @@ impl<'a> Adviser<'a> {
                 timing.collect_secs.ceil() as u64,
             );
         }
-        changes.insert("membership.round_batches", steps * self.base.members as u64);
-        if factor == 1 {
-            return self.tried("Longer rounds", changes);
-        }
-        let sequences = training.batch_sequences as u64;
-        changes.insert("training.batch_sequences", sequences * factor);
+        // Longer rounds would otherwise bring larger updates than this line can carry.
         changes.extend(
-            training
-                .micro_batch
-                .is_none()
-                .then_some(("training.micro_batch", sequences)),
+            self.line_change()
+                .filter(|(_, mbit)| (*mbit as f64) < self.config.scale().line_mbit),
         );
-        let what = "Longer rounds with larger batches, from which a model may learn less for each token";
-        self.tried(what, changes)
+        let mut what = "Longer rounds";
+        if factor > 1 {
+            let sequences = training.batch_sequences as u64;
+            changes.insert("training.batch_sequences", sequences * factor);
+            changes.extend(
+                training
+                    .micro_batch
+                    .is_none()
+                    .then_some(("training.micro_batch", sequences)),
+            );
+            what = "Longer rounds with larger batches, from which a model may learn less for each token";
+        }
+        let mut advice = self.tried(what, changes)?;
+        if advice.forecast.steps_limited_by == Limit::RoundBatches && advice.forecast.steps < steps {
+            advice.settings.insert("training.scale.member_batches", steps);
+            return self.tried(what, advice.settings);
+        }
+        Some(advice)
+    }
+
+    /// Returns the setting that fits k to the members' line, if the run fits k to a line at all.
+    fn line_change(&self) -> Option<(&'static str, u64)> {
+        let mbit = (self.machine.line.slower_mbit() as u64).max(1);
+        (self.config.scale().line_mbit > 0.0).then_some(("training.scale.line_mbit", mbit))
+    }
+
+    fn other_line(&self) -> Option<Advice> {
+        let what = "Updates that suit this line: a model learns more in each round from a larger k";
+        let advice = self.tried(what, Changes::from([self.line_change()?]))?;
+        let learns_more = advice.forecast.k? > self.base.k? / 4 * 5;
+        (learns_more || self.is_faster(&advice)).then_some(advice)
     }
 
     fn smaller_updates(&self) -> Option<Advice> {
@@ -193,7 +216,7 @@ impl<'a> Adviser<'a> {
         (advice.forecast.disk_bytes < self.base.disk_bytes / 4 * 3).then_some(advice)
     }
 
-    /// Returns whether a change gives a run that works, and trains at least a tenth more tokens a second.
+    /// Returns whether a change gives a run that works, and raises the share of training by a tenth.
     fn is_faster(&self, advice: &Advice) -> bool {
         let (base, changed) = (self.base, &advice.forecast);
         changed.meets_deadline && (!base.meets_deadline || changed.training_share >= 1.1 * base.training_share)

@@ -18,8 +18,8 @@ impl Line {
         up_mbit: 20.0,
     };
 
-    pub fn slower_bytes_per_sec(self) -> f64 {
-        self.down_mbit.min(self.up_mbit) * 125_000.0
+    pub fn slower_mbit(self) -> f64 {
+        self.down_mbit.min(self.up_mbit)
     }
 }
 

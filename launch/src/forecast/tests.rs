@@ -1,4 +1,7 @@
+use std::cmp::Ordering::{Greater, Less};
 use std::path::Path;
+
+use coordinatorless::sim::{self, Conditions, Lines, Scenario};
 
 use super::advice::{Advice, Adviser};
 use super::*;
@@ -72,7 +75,7 @@ fn days_are_the_tokens_by_the_speed_of_all_plus_waiting_and_audits() {
 fn warnings_name_what_would_spoil_a_run() {
     let warned = |text, sets, line, speed| advised(text, sets, 8, machine(line, speed)).1;
     assert_eq!(warned(LARGE, &[], "100/20", 3000.0), "");
-    assert!(warned(LARGE, &[], "100/1", 3000.0).contains("no work would count"));
+    assert!(warned(LARGE, &[], "100/0.5", 3000.0).contains("no work would count"));
     assert!(warned(LARGE, &[], "100/20", 30.0).contains("One step takes 274 s"));
     assert!(warned(LARGE, &["rewards.vesting_rounds=32"], "100/20", 3000.0).contains("refuses"));
     let (_, warning, advice) = advised("", &[], 8, machine("20", 3000.0));
@@ -87,7 +90,7 @@ fn longer_rounds_reach_their_aim_whatever_the_run_file_has_fixed() {
         &["timing.collect_secs=75", "membership.max_quota=10"],
         &["training.precision=bf16"],
         &["rewards.vesting_rounds=300"],
-        &["training.micro_batch=2"],
+        &["training.micro_batch=2", "membership.round_batches=60"],
     ] {
         let (base, _, advice) = advised(LARGE, sets, 64, machine("100/20", 3000.0));
         let Advice { settings, forecast, .. } = &advice[0];
@@ -114,6 +117,69 @@ fn advice_leaves_a_run_enough_rounds_and_a_good_run_alone() {
     assert!((100..110).contains(&advice[0].forecast.rounds.unwrap()), "{advice:?}");
     let (.., advice) = advised(LARGE, &[], 2, machine("1G", 3000.0));
     assert!(advice.is_empty(), "{advice:?}");
+}
+
+#[test]
+fn k_is_advised_to_follow_a_slower_or_faster_line() {
+    let k_for = |line| {
+        let (base, _, advice) = advised(LARGE, &["timing.train_secs=600"], 16, machine(line, 200.0));
+        let mut advice = advice.into_iter();
+        let advice = advice.find(|one| one.settings.keys().eq(&["training.scale.line_mbit"]));
+        advice.map(|advice| advice.forecast.k.cmp(&base.k))
+    };
+    assert_eq!(["5", "20", "100"].map(k_for), [Some(Less), None, Some(Greater)]);
+}
+
+/// Plays two rounds of a run in the simulator, which gets the size of a contribution and the times of computing.
+fn simulated(plan: &RunPlan, forecast: &Forecast, machine: &Machine) -> sim::LineUsage {
+    let (config, members) = (plan.draft().unwrap(), forecast.members);
+    let round = Scaled::of(&config, members).unwrap();
+    let (mut lines, mut conditions) = (Lines::default(), Conditions::default());
+    (lines.down_mbit, lines.up_mbit) = (machine.line.down_mbit, machine.line.up_mbit);
+    lines.contribution_bytes = forecast.contribution_bytes;
+    lines.apply_secs = core_secs(&round.codec, 1).1 / f64::from(machine.cores);
+    (conditions.protocol, conditions.lines) = (config.protocol, Some(lines));
+    let mut scenario = Scenario {
+        peers: members,
+        rounds: 2,
+        batch_secs: plan.training.tokens_per_step() as f64 / machine.tokens_per_sec,
+        timing: config.timing,
+        membership: config.membership,
+        verification: config.verification,
+        ..Scenario::default()
+    };
+    scenario.membership.round_batches = round.batches;
+    let measured = sim::measure(&conditions, &scenario);
+    assert!(measured.report.ok, "{:?}", measured.report.violations);
+    measured.lines.unwrap()
+}
+
+#[test]
+fn the_simulator_confirms_bytes_and_the_share_of_training_within_a_fifth() {
+    for (model, members, line, speed, set) in [
+        ("1b", 4, "100/20", 300.0, "timing.train_secs=60"),
+        ("1b", 8, "50/500", 3000.0, "training.compression.k=256"),
+        ("1b", 16, "1000/100", 1024.0, "membership.round_batches=160"),
+        ("135m", 16, "100/20", 1024.0, "training.max_inner_steps=10"),
+        ("135m", 32, "100/20", 1000.0, "timing.train_secs=10"),
+        ("demo", 8, "16/1", 4000.0, "timing.train_secs=60"),
+    ] {
+        // The simulator's audits move no bytes.
+        let (_, plan) = load("verification.audit_permille = 0", &[&format!("model={model}"), set]);
+        let machine = machine(line, speed);
+        let forecast = Forecast::of(&plan, members, &machine).unwrap();
+        let usage = simulated(&plan, &forecast, &machine);
+        let ratios = [
+            usage.mean_upload_bytes / forecast.up_bytes as f64,
+            usage.training_share / forecast.training_share,
+            usage.counted_share,
+        ];
+        println!("{model}, {members} members, {line}: simulated by planned {ratios:.2?}");
+        assert!(
+            ratios.iter().all(|ratio| (0.8..=1.2).contains(ratio)),
+            "{forecast:?}, {usage:?}"
+        );
+    }
 }
 
 #[test]
