@@ -90,6 +90,10 @@ class Peer:
         fields = dict(line.split(":", 1) for line in Path(f"/proc/{self.process.pid}/status").read_text().splitlines())
         return int(fields["RssAnon"].split()[0]) * 1024
 
+    def cpu_secs(self) -> float:
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
     def kill(self):
         self.process.send_signal(signal.SIGKILL)
         self.process.wait()
@@ -202,9 +206,11 @@ def crowd(home: Path, count: int, limit_secs: float, spare_gib: float) -> dict[s
         wait(f"{more} rounds", 0, lambda: all(peer.status()["round"] >= first + more - 1 for peer in peers))
         return range(first, first + more)
 
-    peers = start(home, count, wait=wait, steps=1, batches=count, train=10.0, collect=15.0, regroup=60.0)
-    joined = time.time() - begun
+    # Rounds under 10 s have no speed tests, which peers on shared cores would miss.
+    peers = start(home, count, wait=wait, steps=1, batches=count, train=9.0, collect=20.0, regroup=60.0)
+    joined, cpu = time.time() - begun, sum(peer.cpu_secs() for peer in peers)
     steady = after_rounds(peers, 4)[1:]
+    cores = (sum(peer.cpu_secs() for peer in peers) - cpu) / (time.time() - begun - joined)
     own = [[line for line in peer.rounds() if line["round"] in steady] for peer in peers]
     uploads = [statistics.mean(line["bytes_sent"] for line in lines) for lines in own if lines]
     lines = [line for lines in own for line in lines]
@@ -229,6 +235,7 @@ def crowd(home: Path, count: int, limit_secs: float, spare_gib: float) -> dict[s
         "round_secs_median": round(statistics.median(line["round_secs"] for line in lines), 2),
         "agree_secs_median": round(statistics.median(line["agree_secs"] for line in lines), 2),
         "agree_secs_worst": round(max(line["agree_secs"] for line in lines), 2),
+        "cores_used": round(cores, 2),
         "memory_mb_median": round(statistics.median(memory)),
         "memory_mb_largest": round(max(memory)),
         "upload_bytes_mean": round(statistics.mean(uploads)),
@@ -307,6 +314,7 @@ def main():
     commands.add_parser("soak").add_argument("--rounds", type=int, default=2000)
     commands.add_parser("sybils").add_argument("--names", type=int, default=10)
     args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
     with tempfile.TemporaryDirectory() as home:
         if args.keep:
             home = args.keep
