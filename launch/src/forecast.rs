@@ -60,6 +60,7 @@ pub enum Limit {
     TrainSecs,
     MaxInnerSteps,
     RoundBatches,
+    MemberBatches,
 }
 
 /// The figures for one member. Steps, bytes and seconds are those of one round.
@@ -165,10 +166,14 @@ pub fn planned_tokens(plan: &RunPlan, config: &RunConfig) -> Option<u64> {
 fn steps(config: &RunConfig, batches: u64, members: usize, step_secs: f64) -> (u64, Limit) {
     let share = (batches + members as u64 / 2) / members as u64;
     let in_time = (config.timing.train_secs / step_secs).ceil() as u64;
+    let source = match batches > config.membership.round_batches {
+        true => Limit::MemberBatches,
+        false => Limit::RoundBatches,
+    };
     let limits = [
         (in_time, Limit::TrainSecs),
         (config.membership.max_quota, Limit::MaxInnerSteps),
-        (share, Limit::RoundBatches),
+        (share, source),
     ];
     let (steps, limit) = limits.into_iter().min_by_key(|(steps, _)| *steps).unwrap_or(limits[0]);
     (steps.max(1), limit)

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::common::{json, murmur, refused, stderr, tiny_run};
 
 fn printed(home: &Path, line: &str) -> String {
-    let output = murmur(home, &line.split(' ').collect::<Vec<_>>());
+    let output = murmur(home, &line.split_whitespace().collect::<Vec<_>>());
     assert!(output.status.success(), "{line}: {}", stderr(&output));
     String::from_utf8(output.stdout).unwrap()
 }
@@ -26,7 +26,7 @@ fn the_planned_update_is_as_long_as_a_trained_one() {
     tiny_run(home);
     let said = printed(
         home,
-        "new run.toml --dir peer --rounds 1 --relay none --bind 127.0.0.1:0",
+        "new run.toml --set timing.train_secs=600 --dir peer --rounds 1 --relay none --bind 127.0.0.1:0",
     );
     assert!(said.contains("With 20 Mbit/s upward, up to "), "{said}");
     let store = Store::open_read_only(&home.join("peer")).unwrap();

@@ -33,7 +33,7 @@ pub struct PlanArgs {
     /// Each member's line in Mbit/s, down and up. One number holds for both. Units are possible: 1G/100M (bits), 12MB/s.
     #[arg(long, value_name = "DOWN/UP", default_value = "100/20")]
     line: Line,
-    /// Tokens that one member trains in a second, as `murmur status` shows after `murmur train` [default: a guess from the model's size].
+    /// Tokens that one member trains in a second; `murmur train` prints the tokens and seconds of each round [default: a guess from the model's size].
     #[arg(long, value_name = "TOKENS")]
     tokens_per_sec: Option<f64>,
     /// Each member's CPU cores, which encode and add up the updates.
@@ -179,6 +179,7 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 15] {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
         Limit::RoundBatches => "round_batches",
+        Limit::MemberBatches => "member_batches",
     };
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let end = of.days.map(|days| match of.meets_deadline {

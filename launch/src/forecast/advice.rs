@@ -20,8 +20,9 @@ const GOOD_SHARE: f64 = 0.8;
 const TRAINING_PER_REST: f64 = 6.0;
 /// Audits of longer rounds need wider bounds, so advice goes on with larger batches.
 const MOST_STEPS: u64 = 60;
-/// Below this k, a run hardly gains by further members.
+/// The smallest k that `[training.scale]` chooses, too.
 const LEAST_K: u64 = 16;
+const SMALLER: &str = "Smaller updates, from which a model learns less in each round";
 
 /// Values by their dotted names in the run file.
 type Changes = BTreeMap<&'static str, u64>;
@@ -164,7 +165,7 @@ impl<'a> Adviser<'a> {
             self.line_change()
                 .filter(|(_, mbit)| (*mbit as f64) < self.config.scale().line_mbit),
         );
-        let mut what = "Longer rounds";
+        let what = "Longer and fewer rounds, from which a model may learn less for each token";
         if factor > 1 {
             let sequences = training.batch_sequences as u64;
             changes.insert("training.batch_sequences", sequences * factor);
@@ -174,10 +175,13 @@ impl<'a> Adviser<'a> {
                     .is_none()
                     .then_some(("training.micro_batch", sequences)),
             );
-            what = "Longer rounds with larger batches, from which a model may learn less for each token";
         }
         let mut advice = self.tried(what, changes)?;
-        if advice.forecast.steps_limited_by == Limit::RoundBatches && advice.forecast.steps < steps {
+        let lacks_batches = matches!(
+            advice.forecast.steps_limited_by,
+            Limit::RoundBatches | Limit::MemberBatches
+        );
+        if lacks_batches && advice.forecast.steps < steps {
             advice.settings.insert("training.scale.member_batches", steps);
             return self.tried(what, advice.settings);
         }
@@ -191,8 +195,12 @@ impl<'a> Adviser<'a> {
     }
 
     fn other_line(&self) -> Option<Advice> {
-        let what = "Updates that suit this line: a model learns more in each round from a larger k";
-        let advice = self.tried(what, Changes::from([self.line_change()?]))?;
+        let (key, mbit) = self.line_change()?;
+        let what = match mbit as f64 > self.config.scale().line_mbit {
+            true => "Larger updates, which this line can carry, and from which a model learns more in each round",
+            false => SMALLER,
+        };
+        let advice = self.tried(what, Changes::from([(key, mbit)]))?;
         let learns_more = advice.forecast.k? > self.base.k? / 4 * 5;
         (learns_more || self.is_faster(&advice)).then_some(advice)
     }
@@ -203,7 +211,7 @@ impl<'a> Adviser<'a> {
             return None;
         }
         let changes = Changes::from([("training.compression.k", (k / 4).max(LEAST_K))]);
-        let advice = self.tried("Smaller updates, from which a model learns less in each round", changes)?;
+        let advice = self.tried(SMALLER, changes)?;
         self.is_faster(&advice).then_some(advice)
     }
 

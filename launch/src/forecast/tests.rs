@@ -49,14 +49,18 @@ fn the_estimate_has_the_length_of_a_whole_contribution_with_every_codec() {
 }
 
 #[test]
-fn steps_end_at_the_first_of_three_limits() {
-    let (_, plan) = load("training.max_inner_steps = 40\nmembership.round_batches = 120", &[]);
+fn steps_end_at_the_first_of_their_limits() {
+    let (_, plan) = load(
+        "training.max_inner_steps = 40\nmembership.round_batches = 120",
+        &["training.scale.member_batches=10"],
+    );
     let steps = |members, speed| {
         let forecast = Forecast::of(&plan, members, &machine("20", speed)).unwrap();
         (forecast.steps, forecast.steps_limited_by)
     };
     assert_eq!(steps(2, 1024.0), (40, Limit::MaxInnerSteps));
     assert_eq!(steps(4, 1024.0), (30, Limit::RoundBatches));
+    assert_eq!(steps(64, 1024.0), (10, Limit::MemberBatches));
     assert_eq!(steps(4, 256.0), (15, Limit::TrainSecs));
     assert_eq!(steps(4, 1.0), (1, Limit::TrainSecs));
 }
@@ -161,7 +165,7 @@ fn the_simulator_confirms_bytes_and_the_share_of_training_within_a_fifth() {
         ("1b", 8, "50/500", 3000.0, "training.compression.k=256"),
         ("1b", 16, "1000/100", 1024.0, "membership.round_batches=160"),
         ("135m", 16, "100/20", 1024.0, "training.max_inner_steps=10"),
-        ("135m", 32, "100/20", 1000.0, "timing.train_secs=10"),
+        ("135m", 24, "100/20", 1000.0, "timing.train_secs=10"),
         ("demo", 8, "16/1", 4000.0, "timing.train_secs=60"),
     ] {
         // The simulator's audits move no bytes.
