@@ -47,13 +47,15 @@ regroup_secs = {regroup}
 [timing]
 train_secs = {train}
 collect_secs = {collect}
-fetch_secs = 2.0
-view_timeout_secs = 1.0
+fetch_secs = {fetch}
+view_timeout_secs = {view}
 [storage]
 snapshot_rounds = 8
+{more}
 """
 # The model's shape in measurements that do not depend on it.
 TINY = {"dim": 32, "ffn": 64, "seq": 32}
+USUAL = {"fetch": 2.0, "view": 1.0, "more": ""}
 
 
 class Peer:
@@ -115,7 +117,7 @@ def start(home, count, core=lambda number: None, wait=until, **shape):
     rng = random.Random(7)
     words = ["peer", "round", "record", "weight", "ledger", "shard", "model", "gradient"]
     (home / "text.txt").write_text("\n".join(" ".join(rng.choices(words, k=12)) for _ in range(4000)))
-    (home / "run.toml").write_text(RUN.format(**(TINY | shape)))
+    (home / "run.toml").write_text(RUN.format(**(TINY | USUAL | shape)))
     peers = [Peer(home, "p0", "new", "run.toml", core=core(0))]
     wait("the founder's first round", 60, lambda: len(peers[0].rounds()) >= 1)
     ticket = subprocess.run([MURMUR, "ticket", "--dir", "p0"], cwd=home, capture_output=True, text=True, check=True)
@@ -206,8 +208,9 @@ def crowd(home: Path, count: int, limit_secs: float, spare_gib: float) -> dict[s
         wait(f"{more} rounds", 0, lambda: all(peer.status()["round"] >= first + more - 1 for peer in peers))
         return range(first, first + more)
 
-    # Rounds under 10 s have no speed tests, which peers on shared cores would miss.
-    peers = start(home, count, wait=wait, steps=1, batches=count, train=9.0, collect=20.0, regroup=60.0)
+    # All peers share this machine's cores, so the deadlines grow with their number, and nobody's speed is tested.
+    timing = {"train": count, "collect": 1.5 * count, "fetch": count / 4, "view": count / 4, "regroup": 8 * count}
+    peers = start(home, count, wait=wait, steps=1, batches=count, more="[verification]\nspeed_test_secs = 0", **timing)
     joined, cpu = time.time() - begun, sum(peer.cpu_secs() for peer in peers)
     steady = after_rounds(peers, 4)[1:]
     cores = (sum(peer.cpu_secs() for peer in peers) - cpu) / (time.time() - begun - joined)
@@ -309,7 +312,7 @@ def main():
     commands.add_parser("crash").add_argument("--peers", type=int, default=16)
     many = commands.add_parser("crowd")
     many.add_argument("--peers", type=int, default=64, choices=range(4, 129), metavar="4..128")
-    many.add_argument("--limit-secs", type=float, default=300, help="fail after this time")
+    many.add_argument("--limit-secs", type=float, default=1800, help="fail after this time")
     many.add_argument("--spare-gib", type=float, default=6, help="fail if less memory is left")
     commands.add_parser("soak").add_argument("--rounds", type=int, default=2000)
     commands.add_parser("sybils").add_argument("--names", type=int, default=10)
