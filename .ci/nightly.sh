@@ -45,6 +45,9 @@ nightly() {
   for scenario in storm storm_of_liars partition dispute diverged pause stolen_key end upgrade; do
     once "steering-$scenario" sim "coordinatorless/scenarios/steering/$scenario.toml" --seeds 1000
   done
+  for scenario in home_lines shrinking; do
+    once "$scenario" sim "coordinatorless/scenarios/lines/$scenario.toml" --seeds 1000
+  done
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
   once rounds rounds

@@ -374,6 +374,11 @@ impl RunConfig {
         self.protocol >= 16
     }
 
+    /// Whether members pass the shards of contributions on (R9). Otherwise the authors send nearly all copies.
+    pub(crate) fn spreads_blobs(&self) -> bool {
+        self.protocol >= 16
+    }
+
     /// Whether signers that leave hand over first (R30).
     pub fn hands_over(&self) -> bool {
         self.protocol >= 16

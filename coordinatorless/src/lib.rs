@@ -6,7 +6,8 @@
 //! share), [`wire`] (signed messages), [`chain`] (the agreed state, and the rules for records), [`protocol`] (one peer,
 //! as a state machine without I/O), [`agreement`] (the BFT engine), [`economics`] (whether cheating pays), [`sim`] (the
 //! protocol under simulated faults). Then [`store`], [`net`] and [`node`] connect the state machine to disk and
-//! network. [`released`] reads what earlier releases stored, and [`names`] has the members' names.
+//! network. [`released`] reads what earlier releases stored, and [`names`] has the members' names. `spread` chooses who
+//! fetches contributions from whom, for both [`sim`] and [`node`].
 
 // Items whose names explain them need no comment.
 #![allow(missing_docs)]
@@ -25,6 +26,7 @@ pub mod pass;
 pub mod protocol;
 pub mod released;
 pub mod sim;
+pub(crate) mod spread;
 pub mod store;
 pub mod ticket;
 pub mod types;

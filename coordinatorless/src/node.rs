@@ -12,7 +12,8 @@
 //! - `audits`: requests between auditors and audited members. `retry`: when a member's silence counts as a refusal.
 //! - `openings`: the parts of this peer's large accumulators that auditors may ask for.
 //! - `speed_tests`: the data with which members prove their results in speed tests.
-//! - `fetch`: contributions fetched from others. `providers`: which peers to ask first.
+//! - `fetch`: contributions fetched from others. `providers`: which peers to ask first. `spreading`: shards that
+//!   neighbours pass on.
 //! - `model_sync`: keeps the trainer's model up to date with the decided records. `snapshots`: the list of snapshots.
 //! - `steering`: amendments and ballots of this peer's user. `old_snapshots`: the models kept for a rollback.
 //! - `forks`: after a split of the run, the search for the last record that both branches (continuations) share.
@@ -49,13 +50,14 @@ mod serve;
 mod shutdown;
 mod snapshots;
 mod speed_tests;
+mod spreading;
 mod steering;
 mod storage;
 mod trainer;
 
 pub use context::{NodeConfig, NodeError};
 pub use driver::{Command, Node, NodeStatus, run, run_steered, run_streaming};
-pub use fetch::{MAX_SHARD, transfer_timeout};
+pub use fetch::transfer_timeout;
 pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, model_source, read_record};
 pub use naming::Naming;
 pub use old_snapshots::{max_old_snapshots, old_snapshots};
@@ -64,3 +66,5 @@ pub use snapshots::snapshots;
 pub use steering::{Charters, Steering};
 pub use storage::ACCUMULATOR_BRANCHES;
 pub use trainer::*;
+
+pub use crate::spread::MAX_SHARD;

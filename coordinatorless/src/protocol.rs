@@ -38,6 +38,7 @@
 //! | R7 | quotas are filled from one stream, requeued batches first | [`crate::chain::assignment`] |
 //! | R8 | a member trains until its quota is done or time is up, then commits | `contributions` |
 //! | R9 | members fetch committed blobs at once and say what they hold | `contributions`, `peers`, `context` |
+//! | R9 | members pass the shards of blobs on | `crate::spread` |
 //! | R10 | the proposer names the contributions that more than 2/3 of the weight hold | `contributions`, `deadline` |
 //! | R11 | a prevote says: I hold every blob, and the record follows the rules | `proposals` |
 //! | R12 | a record that omits an available contribution gets no vote in views 0 and 1 | `contributions` |
@@ -645,6 +646,7 @@ impl State {
             return self.out.warn(warning);
         }
         self.contributions.add(&self.ctx, contribution);
+        self.ctx.pass_commit_on(&message, &mut self.out);
         self.ctx.send(message, &mut self.out);
         if self.ctx.is_idle() {
             self.peers.schedule_heartbeat(&self.ctx, &mut self.out);

@@ -44,6 +44,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "economics",
             "store",
             "released",
+            "spread",
             "protocol",
             "net",
             "node",

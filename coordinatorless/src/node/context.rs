@@ -9,6 +9,7 @@ use rand::seq::SliceRandom;
 
 use super::loans::Loans;
 use super::providers::connected_first;
+use super::spreading::Spreading;
 use super::steering::Steering;
 use super::trainer::{AccumulatorShape, TrainerCommand, leaf_count};
 use crate::chain::audits::is_sampled;
@@ -98,6 +99,7 @@ pub(super) struct Context {
     /// Set if the trainer reads the contributions of a model's source from the blob store.
     pub loans: Option<Loans>,
     pub steering: Steering,
+    pub spreading: Spreading,
 }
 
 impl Context {

@@ -26,6 +26,7 @@ use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
 use super::shutdown::Shutdown;
 use super::speed_tests::{SpeedOutcome, SpeedTests};
+use super::spreading::Spreading;
 use super::steering::Steering;
 use super::storage::{NewSnapshot, SnapshotOutcome, Storage, own_files};
 use super::trainer::{TrainedRound, TrainerCommand, TrainerEvent, TrainerHandle};
@@ -37,6 +38,7 @@ use crate::notice::Notice;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Effect, Event, Timer};
 use crate::protocol::{Setup, State, first_sequence, history_window};
+use crate::spread::Spread;
 use crate::store::Store;
 use crate::types::*;
 use crate::wire::{Body, Keys, Scheme, Signed, WireError};
@@ -250,6 +252,7 @@ impl Driver {
                 config,
                 keys,
                 store,
+                spreading: Spreading::new(net.clone()),
                 net,
                 members: Vec::new(),
                 loans,
@@ -371,6 +374,10 @@ impl Driver {
                 self.context.store.put_keeping([&*decided], &state.to_bytes(), window)?;
                 self.storage.stored(&decided);
                 self.context.steering.charters().note(&state);
+                self.context.spreading.call(|spread, now| {
+                    spread.follow(&self.context.config.run, &state);
+                    spread.on_decided(now, &decided.record);
+                });
             }
             Effect::Broadcast(message) => self.context.net.broadcast(self.link_frame(&message)),
             Effect::Multicast { to, message } => {
@@ -391,8 +398,12 @@ impl Driver {
             }
             Effect::StopTraining(round) if self.training.1 <= round => self.trainer.stop.up_to(self.training.0),
             Effect::StopTraining(_) => {}
-            Effect::Fetch { commit, providers, .. } => {
-                let next = self.fetcher.fetch(&self.context, commit, providers);
+            Effect::Fetch {
+                member,
+                commit,
+                providers,
+            } => {
+                let next = self.fetcher.fetch(&self.context, member, commit, providers);
                 self.follow(next, TaskOutcome::Fetch)?;
             }
             Effect::Apply(decided) => {
@@ -428,6 +439,8 @@ impl Driver {
             }
             Effect::Members(members) => {
                 self.context.members = members;
+                let (config, chain) = (&self.context.config.run, self.state.chain());
+                self.context.spreading.call(|spread, _| spread.follow(config, chain));
                 self.keep_connections();
             }
             Effect::Notice(notice) => self.notice(notice),
@@ -491,6 +504,9 @@ impl Driver {
             if self.timers.get(&timer).is_some_and(|at| *at <= now) {
                 self.timers.remove(&timer);
                 self.handle(Event::Timer(timer))?;
+                if timer == Timer::Tick {
+                    self.context.spreading.call(Spread::tick);
+                }
             }
         }
         Ok(())
@@ -592,6 +608,9 @@ impl Driver {
     }
 
     fn on_frame(&mut self, from: PeerId, bytes: Bytes) -> Result<(), NodeError> {
+        if self.context.spreading.hear(from, &bytes) {
+            return Ok(());
+        }
         let run = self.state.chain().agreed.run;
         let message = match Signed::from_link(&bytes, from, run, Scheme::Ed25519) {
             Ok(message) => message,
@@ -721,6 +740,12 @@ impl Driver {
             path: trained.accumulator,
         };
         let (context, hashes) = (&self.context, &trained.update.shards);
+        // Nobody wants these shards before the commit names them, and by then they are stored.
+        for (hash, shard) in hashes.iter().zip(&trained.shards) {
+            context
+                .spreading
+                .call(|spread, _| spread.hold(round, hash, shard.len() as u64));
+        }
         let contribution = self
             .storage
             .keep_contribution(context, trained.shards, hashes, accumulator);

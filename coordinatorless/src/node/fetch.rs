@@ -16,10 +16,9 @@ use super::providers::{connected_first, for_attempt};
 use super::trainer::{Check, RecordWithShards};
 use crate::net::Net;
 use crate::protocol::event::Event;
+use crate::spread::MAX_SHARD;
 use crate::types::*;
 
-/// Maximum length in bytes of a shard, which is a part of a contribution (commit, R4).
-pub const MAX_SHARD: u64 = 4 << 20;
 /// How long a fetch continues with its first providers before it includes new ones. Each later wait is twice as long,
 /// since a new beginning wastes the bytes that are on their way.
 const FIRST_PROVIDERS: Duration = Duration::from_secs(3);
@@ -64,6 +63,7 @@ impl Fetcher {
     pub fn fetch(
         &mut self,
         context: &Context,
+        author: PeerId,
         commit: Commit,
         mut providers: Vec<PeerId>,
     ) -> Option<Next<(Hash, FetchOutcome)>> {
@@ -72,6 +72,11 @@ impl Fetcher {
         providers.shuffle(&mut rand::rng());
         let providers = connected_first(&context.net, providers);
         if let Some((_, known)) = self.running.get(&commit.blob) {
+            context.spreading.call(|spread, now| {
+                if spread.awaits(&commit.blob) {
+                    spread.want(now, author, &commit, &providers);
+                }
+            });
             if providers.iter().any(|id| !known.borrow().contains(id)) {
                 let mut all = providers;
                 all.extend(known.borrow().iter());
@@ -79,6 +84,7 @@ impl Fetcher {
             }
             return None;
         }
+        let (spreading, holders) = (context.spreading.clone(), providers.clone());
         let (known, providers) = watch::channel(providers);
         self.running.insert(commit.blob, (commit.slot.round, known));
         let checks = self.checks.clone();
@@ -86,6 +92,7 @@ impl Fetcher {
         let charter = context.steering.charters().of(commit.slot.branch);
         let limit = charter.max_contribution_bytes(&context.config.run, commit.slot.round);
         Some(Next::spawn(async move {
+            spreading.gather(author, &commit, &holders).await;
             if !download_while_wanted(&net, &commit.shards, providers, limit).await {
                 return (blob, FetchOutcome::Missing);
             }

@@ -110,7 +110,9 @@ impl ModelSync {
         }
         self.busy = true;
         let (net, epoch, others) = (context.net.clone(), self.epoch, context.others());
+        let spreading = context.spreading.clone();
         Some(Next::spawn(async move {
+            spreading.gather_record(&decided).await;
             SyncOutcome::Record(epoch, fetch_record(&net, decided, &others).await)
         }))
     }

@@ -61,8 +61,10 @@ impl State {
         if !self.ctx.config.adapts_deadline() {
             return;
         }
-        let bytes = self.contributions.on_the_way(&self.ctx, &self.peers);
-        self.ctx.deadline.on_exchange(self.ctx.now, bytes);
+        if self.ctx.deadline.needs_look(self.ctx.now) {
+            let bytes = self.contributions.on_the_way(&self.ctx, &self.peers);
+            self.ctx.deadline.on_exchange(self.ctx.now, bytes);
+        }
         if self.ctx.model.is_none() {
             self.ctx.deadline.on_applying(self.ctx.now);
         }

@@ -7,6 +7,7 @@
 //!
 //! Up to [`FULL_MESH_LIMIT`] members, every message goes to every member. Above:
 //! - commits, votes, requests and verdicts go to the voters (at most 128, R5), who alone decide;
+//! - members pass each commit on to their clients without a vote ([`Neighbours`]), which then fetch it too;
 //! - a voter's heartbeat ([`Heartbeat`]) goes to the voters and to the members that it watches;
 //! - a heartbeat of any other member goes to its [`WATCHERS`]: voters drawn by a hash of run, member and voter. These
 //!   report in their own heartbeats whether they hear the member. For a member that it watches, a voter ignores the
@@ -27,6 +28,7 @@ use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
 use crate::config::steering::SteeringConfig;
 use crate::config::{RunConfig, TimingConfig};
 use crate::notice::Notice;
+use crate::spread::Neighbours;
 use crate::types::*;
 use crate::voters::Voters;
 use crate::wire::{Body, Keys, Scheme, Signed};
@@ -189,6 +191,15 @@ impl Context {
         }
     }
 
+    /// In a large run, sends a new commit to this peer's clients without a vote. Its author sends it only to the voters.
+    pub fn pass_commit_on(&self, message: &Signed, out: &mut Outbox) {
+        let mesh = self.topology.partial.as_ref();
+        if let Some(mesh) = mesh.filter(|_| self.config.spreads_blobs() && !self.is_idle()) {
+            let (to, message) = (mesh.clients.clone(), message.clone());
+            out.push(Effect::Multicast { to, message });
+        }
+    }
+
     /// Whether this peer is one of the `count` voters that repeat a member's messages: those that follow the member in
     /// the order of ids.
     pub fn relays_for(&self, member: &PeerId, count: usize) -> bool {
@@ -261,6 +272,8 @@ struct PartialMesh {
     voters: Arc<[PeerId]>,
     /// The receivers of this peer's heartbeats.
     listeners: Arc<[PeerId]>,
+    /// The members without a vote to which this peer offers shards.
+    clients: Arc<[PeerId]>,
     /// For each member, the voters that watch it. A member's list is empty if the member is a voter, since all voters
     /// hear each other, or if this peer itself watches the member. There are no lists if this peer is not a voter.
     watchers: Vec<Vec<PeerId>>,
@@ -271,7 +284,7 @@ impl Topology {
     pub fn new(chain: &ChainState, voters: &Voters, me: &PeerId) -> Self {
         let members: Vec<PeerId> = chain.active().collect();
         let is_large = members.len() > FULL_MESH_LIMIT;
-        let partial = is_large.then(|| PartialMesh::new(&chain.agreed.run, &members, voters, me));
+        let partial = is_large.then(|| PartialMesh::new(chain, &members, voters, me));
         Self {
             members,
             since: chain.next_slot(),
@@ -343,7 +356,9 @@ impl Topology {
 }
 
 impl PartialMesh {
-    fn new(run: &RunId, members: &[PeerId], voters: &Voters, me: &PeerId) -> Self {
+    fn new(chain: &ChainState, members: &[PeerId], voters: &Voters, me: &PeerId) -> Self {
+        let run = &chain.agreed.run;
+        let clients = Neighbours::draw(&chain.agreed.seed, members.iter().copied(), me).clients;
         let everyone: Vec<PeerId> = voters.iter().map(|(id, _)| id).collect();
         let is_voter = voters.weight_of(me) > 0;
         let watched = |id: &PeerId| match voters.weight_of(id) {
@@ -368,6 +383,7 @@ impl PartialMesh {
             is_voter,
             voters: others,
             listeners,
+            clients: clients.into_iter().filter(|id| voters.weight_of(id) == 0).collect(),
             watchers,
         }
     }

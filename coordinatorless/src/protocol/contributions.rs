@@ -224,6 +224,7 @@ impl Contributions {
             return out.reject(signer, "commit", violation.to_string());
         }
         self.add(ctx, contribution);
+        ctx.pass_commit_on(message, out);
         self.fetch(ctx, peers, signer, out);
     }
 
@@ -502,7 +503,7 @@ impl Contributions {
         };
         let repeated: Vec<usize> = self.held_members.iter().copied().filter(repeats).collect();
         for (id, heartbeat) in peers.current(ctx).filter(|(id, _)| *id != me) {
-            // In a large run, members without a vote need no commits: they fetch the decided record.
+            // In a large run, members without a vote get commits from their neighbours, or with the decided record.
             if ctx.voters.weight_of(&id) == 0 && ctx.voters.len() >= FULL_MESH_LIMIT {
                 continue;
             }

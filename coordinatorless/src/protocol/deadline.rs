@@ -53,6 +53,13 @@ impl Deadline {
         self.applied = now;
     }
 
+    /// Whether the exchange is worth another look. A look goes through all voters, and each heartbeat asks for one. In
+    /// a long exchange, the deadline is far ahead, so the pause between two looks grows up to a quarter of a second.
+    pub fn needs_look(&self, now: Micros) -> bool {
+        let pause = (self.busy / 32).min(SECOND / 4);
+        self.busy < 2 * SECOND || self.busy_at.is_none_or(|at| now >= at + pause)
+    }
+
     /// Notes how the exchange stands. `bytes` are those on their way, if that is much of the round's work.
     pub fn on_exchange(&mut self, now: Micros, bytes: Option<u64>) {
         let before = std::mem::replace(&mut self.busy_at, bytes.map(|_| now));

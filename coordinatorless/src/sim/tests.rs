@@ -12,6 +12,7 @@ mod regroup;
 mod reunion;
 mod scenarios;
 mod speeds;
+mod spreading;
 mod steering;
 
 fn fault(at_secs: f64, peers: &[usize], kind: FaultKind) -> Fault {

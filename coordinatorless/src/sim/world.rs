@@ -8,6 +8,7 @@
 //! | `links` | delivers messages |
 //! | `lines` | shares each peer's line among its messages and transfers |
 //! | `transfers` | transfers blobs, and computes the simulated models |
+//! | `spreading` | passes shards from neighbour to neighbour |
 //! | `usage` | measures training time and uploads |
 //! | `work` | training and audits |
 //! | `speed_tests` | speed tests |
@@ -26,6 +27,7 @@ mod links;
 mod liveness;
 mod processes;
 mod speed_tests;
+mod spreading;
 mod transfers;
 mod usage;
 mod users;
@@ -59,6 +61,7 @@ use crate::config::{END_TOKENS, RunConfig};
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
+use crate::spread::{Note, Spread};
 use crate::types::*;
 use crate::wire::{Keys, Signed};
 
@@ -75,6 +78,8 @@ struct Disk {
     states: BTreeMap<Round, Arc<ChainState>>,
     models: BTreeMap<Round, Hash>,
     blobs: BTreeSet<Hash>,
+    /// Shards that came one by one.
+    shards: BTreeSet<Hash>,
     /// The peer's own traces (loss and gradient norm of each training step), and the auditors that got them.
     traces: Traces,
     /// The number of the first heartbeat after the last start. Later heartbeats have higher numbers.
@@ -97,6 +102,8 @@ struct Peer {
     /// Decided records that the peer has not applied to its model yet, oldest first.
     applying: Vec<Arc<CertifiedRecord>>,
     fetching: BTreeSet<Hash>,
+    /// Only with shared lines, and while the process runs.
+    spread: Option<Spread>,
     /// The peer's last speed test: `life` during the test, and the round of the record that requested the test.
     last_speed_test: Option<(u32, Round)>,
     /// Speed tests whose openings (the data that proves the result) the peer can serve to others (`openings`) or is
@@ -121,6 +128,7 @@ impl Peer {
             training: None,
             applying: Vec::new(),
             fetching: BTreeSet::new(),
+            spread: None,
             last_speed_test: None,
             openings: BTreeSet::new(),
             checking: BTreeSet::new(),
@@ -156,6 +164,19 @@ enum Item {
         life: u32,
         blob: Hash,
         from: usize,
+    },
+    Note {
+        to: usize,
+        life: u32,
+        from: PeerId,
+        note: Note,
+    },
+    Pulled {
+        peer: usize,
+        life: u32,
+        shard: Hash,
+        from: PeerId,
+        has_arrived: bool,
     },
     AskRecords {
         peer: usize,
@@ -245,6 +266,8 @@ pub(super) struct World {
     /// The training task behind each blob. Simulated audits compare the task with the work that the auditor would
     /// repeat.
     worked: BTreeMap<Hash, TrainingTask>,
+    /// The blob and the length of each shard.
+    shards: BTreeMap<Hash, (Hash, u64)>,
     pub liveness: Liveness,
     pub messages: u64,
     /// The number of messages of each kind.
@@ -316,6 +339,7 @@ impl World {
             faults_left: 0,
             without_power: 0,
             worked: BTreeMap::new(),
+            shards: BTreeMap::new(),
             liveness: Liveness::default(),
             messages: 0,
             kinds: BTreeMap::new(),
@@ -524,9 +548,24 @@ impl World {
                 }
                 self.peers[peer].timers.remove(&timer);
                 self.event(peer, life, Event::Timer(timer));
+                if timer == Timer::Tick {
+                    self.spread(peer, Spread::tick);
+                }
             }
             Item::TrainingDone { peer, life, task, done } => self.training_done(peer, life, *task, done),
             Item::Fetched { peer, life, blob, from } => self.fetched(peer, life, blob, from),
+            Item::Note { to, life, from, note } if self.peers[to].life == life => {
+                self.spread(to, |spread, now| spread.on_note(now, from, &note));
+            }
+            Item::Pulled {
+                peer,
+                life,
+                shard,
+                from,
+                has_arrived,
+            } if self.peers[peer].life == life => {
+                self.pulled(peer, shard, from, has_arrived);
+            }
             Item::AskRecords { peer, asker, from } => self.answer_records(peer, asker, from),
             Item::Event { peer, life, event } => self.event(peer, life, *event),
             Item::RequestOpening {
@@ -549,7 +588,7 @@ impl World {
                     false => self.crash(peer),
                 }
             }
-            Item::Exit { .. } => {}
+            Item::Exit { .. } | Item::Note { .. } | Item::Pulled { .. } => {}
         }
     }
 

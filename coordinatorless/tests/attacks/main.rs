@@ -8,6 +8,7 @@
 //! | `gossip.rs` | announcements and the address book |
 //! | `uploads.rs` | bandwidth |
 //! | `idle.rs` | the pace of rounds |
+//! | `slow_author.rs` | the pace of rounds, by a slow line |
 //! | `flood.rs` | everything at once |
 #![allow(clippy::unwrap_used)]
 
@@ -18,6 +19,7 @@ mod idle;
 mod later_releases;
 mod net;
 mod requests;
+mod slow_author;
 mod stranger;
 mod swarm;
 mod uploads;

@@ -73,6 +73,16 @@ pub fn run_of(founders: u8) -> RunConfig {
     }
 }
 
+/// A peer's work and line.
+#[derive(Clone, Copy)]
+pub struct Load {
+    /// The number of shards in a contribution. With 0, the peer does not train.
+    pub shards: u8,
+    /// The length of a shard, in units of 40 bytes.
+    pub repeats: usize,
+    pub max_upload: Option<u64>,
+}
+
 /// One honest peer at work.
 pub struct Peer {
     pub id: PeerId,
@@ -99,6 +109,15 @@ impl Peer {
     }
 
     pub async fn start_in(dir: TempDir, config: &RunConfig, seed: u8, known: Vec<EndpointAddr>, trains: bool) -> Self {
+        let load = Load {
+            shards: trains.into(),
+            repeats: 1,
+            max_upload: None,
+        };
+        Self::start_with(dir, config, seed, known, load).await
+    }
+
+    pub async fn start_with(dir: TempDir, config: &RunConfig, seed: u8, known: Vec<EndpointAddr>, load: Load) -> Self {
         let secret = honest(seed).secret();
         let net = NetConfig {
             secret,
@@ -107,7 +126,7 @@ impl Peer {
             relay: Relay::None,
             dht: None,
             dir: dir.path().to_owned(),
-            max_upload: None,
+            max_upload: load.max_upload,
             max_download: None,
             known,
         };
@@ -120,7 +139,7 @@ impl Peer {
         let snapshots = dir.path().join("snapshots");
         std::fs::create_dir_all(&snapshots).unwrap();
         let folder = snapshots.clone();
-        std::thread::spawn(move || train(&folder, PeerId(honest(seed).id().0), trains, tasks, done));
+        std::thread::spawn(move || train(&folder, PeerId(honest(seed).id().0), load, tasks, done));
         let node = Node {
             config: NodeConfig {
                 run: Arc::new(config.clone()),
@@ -245,7 +264,7 @@ pub async fn until(what: &str, holds: impl Fn() -> bool) {
 fn train(
     snapshots: &Path,
     me: PeerId,
-    trains: bool,
+    load: Load,
     commands: std::sync::mpsc::Receiver<TrainerCommand>,
     done: mpsc::Sender<TrainerEvent>,
 ) {
@@ -267,13 +286,16 @@ fn train(
                 let slot = record.decided.record.slot;
                 applied(epoch, slot.branch, slot.round, snapshot.then_some(snapshots))
             }
-            TrainerCommand::Train { task, .. } if trains => {
-                let shard = Bytes::from([&me.0[..], &task.round.0.to_le_bytes()].concat());
+            TrainerCommand::Train { task, .. } if load.shards > 0 => {
+                let unit = |at: u8| [&me.0[..], &(task.round.0 + (u64::from(at) << 32)).to_le_bytes()].concat();
+                let shards: Vec<Bytes> = (0..load.shards)
+                    .map(|at| unit(at).repeat(load.repeats).into())
+                    .collect();
                 let batches: u64 = task.batches.iter().map(|range| range.len).sum();
                 let trace = Trace::default();
                 let update = EncodedUpdate {
-                    shards: vec![Hash::of(&shard)],
-                    len: shard.len() as u64,
+                    shards: shards.iter().map(|shard| Hash::of(shard)).collect(),
+                    len: shards.iter().map(|shard| shard.len() as u64).sum(),
                     tokens: batches * 1024,
                     loss_micros: 1,
                     trace_root: trace.root(),
@@ -282,7 +304,7 @@ fn train(
                 };
                 let trained = TrainedRound {
                     update,
-                    shards: vec![shard],
+                    shards,
                     accumulator: accumulator.clone(),
                     trace,
                 };

@@ -46,7 +46,7 @@ fn all_members_count_from_the_first_round_however_long_the_exchange_takes() {
         assert_eq!(counted(&records), [8; 4], "{up_mbit}");
         assert!(records.iter().all(|record| record.parent_view == 0), "{up_mbit}");
         let needed = 60.0 + 7.0 * 51.0 * 8.0 / up_mbit + 8.0 * 0.45;
-        assert!((secs / needed - 1.0).abs() < 0.05, "{up_mbit}: {secs} s, {needed} s");
+        assert!((secs / needed - 1.0).abs() < 0.07, "{up_mbit}: {secs} s, {needed} s");
     }
 }
 
@@ -62,14 +62,14 @@ fn training_time_and_uploads_are_measured() {
         (usage.mean_upload_bytes, 7.0 * 51e6),
         (usage.max_upload_ratio, 1.0),
     ] {
-        assert!((found / expected - 1.0).abs() < 0.05, "{usage:?}");
+        assert!((found / expected - 1.0).abs() < 0.07, "{usage:?}");
     }
     assert_eq!(measure(&Conditions::default(), &Scenario::default()).lines, None);
 }
 
 #[test]
-fn a_round_waits_for_a_line_that_is_a_little_slower_but_not_for_any() {
-    for (rate, expected) in [(0.75, 8), (0.2, 7)] {
+fn a_round_waits_for_a_line_that_can_send_one_copy_but_not_for_any() {
+    for (rate, expected) in [(0.2, 8), (0.05, 7)] {
         let (conditions, scenario) = with_lines(|lines| lines.rates = vec![1.0, rate]);
         let (records, _) = records(&conditions, &Scenario { rounds: 1, ..scenario });
         assert_eq!(counted(&records)[0], expected, "{rate}");

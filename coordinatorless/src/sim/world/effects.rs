@@ -53,6 +53,11 @@ impl World {
                 ]
                 .concat();
                 self.digest.update(&line);
+                let config = self.config.clone();
+                self.spread(at, |spread, now| {
+                    spread.follow(&config, &state);
+                    spread.on_decided(now, &decided.record);
+                });
                 let disk = &mut self.peers[at].disk;
                 disk.records.insert(round, decided);
                 disk.states.insert(round, state);
@@ -105,7 +110,15 @@ impl World {
             Effect::StopTraining(round) => {
                 self.peers[at].training.take_if(|task| task.round <= round);
             }
-            Effect::Fetch { commit, providers, .. } => self.fetch(at, &commit, &providers),
+            Effect::Fetch {
+                member,
+                commit,
+                providers,
+            } => {
+                if !self.gather(at, member, &commit, &providers) {
+                    self.fetch(at, &commit, &providers);
+                }
+            }
             Effect::Apply(decided) => {
                 self.peers[at].applying.push(decided);
                 self.apply(at);
@@ -127,7 +140,12 @@ impl World {
                 }
             }
             Effect::FindFork { from, records } => self.find_fork(at, from, records),
-            Effect::Members(_) => {}
+            Effect::Members(_) => {
+                let (config, state) = (self.config.clone(), self.peers[at].state.as_ref());
+                if let Some(chain) = state.map(|state| state.chain().clone()) {
+                    self.spread(at, |spread, _| spread.follow(&config, &chain));
+                }
+            }
             Effect::Notice(notice) => self.notice(at, notice),
         }
     }

@@ -116,10 +116,11 @@ impl World {
     /// If the peer that this item concerns is paused, returns the end of the pause.
     pub(super) fn paused(&self, item: &Item) -> Option<Micros> {
         let peer = match item {
-            Item::Deliver { to, .. } => *to,
+            Item::Deliver { to, .. } | Item::Note { to, .. } => *to,
             Item::Timer { peer, .. }
             | Item::TrainingDone { peer, .. }
             | Item::Fetched { peer, .. }
+            | Item::Pulled { peer, .. }
             | Item::AskRecords { peer, .. }
             | Item::RequestOpening { peer, .. }
             | Item::RequestTrace { peer, .. }

@@ -3,15 +3,22 @@
 use std::collections::BTreeMap;
 
 use crate::sim::conditions::Lines;
+use crate::spread::MAX_SHARD;
 use crate::types::*;
 
-/// A blob on its way from peer `from` to peer `to`.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Cargo {
+    Blob(Hash),
+    Shard(Hash),
+}
+
+/// Bytes on their way from peer `from` to peer `to`.
 pub(super) struct Flow {
     pub from: usize,
     pub to: usize,
     /// The receiver's `life` when it asked.
     pub life: u32,
-    pub blob: Hash,
+    pub cargo: Cargo,
     pub bytes_left: f64,
 }
 
@@ -40,10 +47,11 @@ impl Traffic {
         }
     }
 
-    /// The time between two calls of [`Traffic::flow`]: a twentieth of a transfer that has a line for itself.
+    /// The time between two calls of [`Traffic::flow`]: a twentieth of a shard's transfer that has a line for itself.
     pub fn interval(&self) -> Micros {
-        let secs = self.lines.contribution_bytes as f64 / (self.lines.up_mbit * 125_000.0);
-        micros((secs / 20.0).clamp(0.01, 1.0))
+        let bytes = self.lines.contribution_bytes;
+        let secs = (bytes / bytes.div_ceil(MAX_SHARD).max(1)) as f64 / (self.lines.up_mbit * 125_000.0);
+        micros((secs / 20.0).clamp(0.005, 1.0))
     }
 
     /// Sends a message, and returns the time until it has left.
@@ -62,6 +70,13 @@ impl Traffic {
 
     pub fn start(&mut self, flow: Flow) {
         self.flows.push(flow);
+    }
+
+    /// Ends the transfer of a shard to peer `to`, and returns the bytes that were left.
+    pub fn cancel(&mut self, to: usize, shard: Hash) -> Option<f64> {
+        let is_it = |flow: &Flow| flow.to == to && flow.cargo == Cargo::Shard(shard);
+        let at = self.flows.iter().position(is_it)?;
+        Some(self.flows.remove(at).bytes_left)
     }
 
     /// Moves all transfers on by one interval. Returns those that are complete or `is_broken`.

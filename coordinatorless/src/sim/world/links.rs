@@ -79,12 +79,16 @@ impl World {
         self.messages_digest.update(peers.as_flattened()).update(&message.0);
     }
 
+    pub(super) fn count_message(&mut self, kind: &'static str, bytes: u64) {
+        self.messages += 1;
+        *self.kinds.entry(kind).or_default() += 1;
+        self.bytes += bytes;
+    }
+
     pub(super) fn send(&mut self, at: usize, to: usize, message: Arc<Signed>, frame: Frame) {
         let to = self.receiving_process(to);
         self.hash_message(at, to, &frame.hash);
-        self.messages += 1;
-        *self.kinds.entry(message.body.name()).or_default() += 1;
-        self.bytes += frame.bytes;
+        self.count_message(message.body.name(), frame.bytes);
         if self.liars.has(at) {
             let frame = message.to_link(self.peers[at].keys.id(), self.genesis.agreed.run);
             return self.send_frame(at, to, &frame);

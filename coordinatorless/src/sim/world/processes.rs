@@ -64,6 +64,7 @@ impl World {
             .collect();
         let (branch, round) = (chain.agreed.branch, chain.agreed.round);
         let life = peer.life;
+        self.start_spreading(at);
         self.carry_out(at, effects);
         let model_root = self.model(at, round);
         self.event(
@@ -83,6 +84,7 @@ impl World {
             self.liveness.crashed(peer, self.now);
         }
         self.peers[peer].life += 1;
+        self.peers[peer].spread = None;
     }
 
     pub(super) fn restart(&mut self, peer: usize, wal: bool) {

@@ -1,6 +1,6 @@
 //! Simulated transfers of blobs, and the models that follow from decided records.
 
-use super::lines::Flow;
+use super::lines::{Cargo, Flow};
 use super::{Item, World};
 use crate::fault_injection::{Bug, planted};
 use crate::node::max_records_after_snapshot;
@@ -29,7 +29,7 @@ impl World {
                 from,
                 to: at,
                 life,
-                blob: commit.blob,
+                cargo: Cargo::Blob(commit.blob),
                 bytes_left: commit.len as f64,
             });
         }
@@ -57,10 +57,18 @@ impl World {
             peers[flow.to].life != flow.life || peers[flow.from].state.is_none() || sides[flow.from] != sides[flow.to]
         });
         for flow in ended {
+            let blob = match flow.cargo {
+                Cargo::Blob(blob) => blob,
+                Cargo::Shard(shard) => {
+                    let from = self.peers[flow.from].keys.id();
+                    self.end_pull(flow.to, flow.life, shard, from, flow.bytes_left <= 0.0);
+                    continue;
+                }
+            };
             let fetched = Item::Fetched {
                 peer: flow.to,
                 life: flow.life,
-                blob: flow.blob,
+                blob,
                 from: if flow.bytes_left > 0.0 { usize::MAX } else { flow.from },
             };
             self.push(self.now + micros(self.scenario.link.latency_ms / 500.0), fetched);
@@ -112,7 +120,11 @@ impl World {
                 .map(|one| (one.member, one.commit.clone()))
                 .collect();
             if !missing.is_empty() {
+                let voters: Vec<PeerId> = decided.certificate.votes.iter().map(|(id, _)| *id).collect();
                 for (author, commit) in &missing {
+                    if self.gather(at, *author, commit, &voters) {
+                        continue;
+                    }
                     let others = self.peers.iter().map(|peer| peer.keys.id());
                     let holders: Vec<PeerId> = match self.holds(author, &commit.blob, at) {
                         true => vec![*author],

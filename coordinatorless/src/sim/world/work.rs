@@ -55,21 +55,24 @@ impl World {
     /// Makes the simulated contribution of one peer to a round. It has no data: its hashes follow from the peer and the
     /// task.
     fn encode(&mut self, at: usize, task: TrainingTask, done: u64) -> EncodedUpdate {
-        let peer = &mut self.peers[at];
         let mut seed = task.parent.0.to_vec();
-        seed.extend(peer.keys.id().0);
+        seed.extend(self.peers[at].keys.id().0);
         seed.extend(task.round.0.to_le_bytes());
         seed.extend(task.branch.to_le_bytes());
-        let shard = Hash::of(&seed);
-        let blob = Hash::of(&shard.0);
+        let len = self
+            .traffic
+            .as_ref()
+            .map_or(BLOB_BYTES, |traffic| traffic.lines.contribution_bytes);
+        let (shards, blob) = self.cut(Hash::of(&seed), len);
+        let peer = &mut self.peers[at];
         peer.disk.blobs.insert(blob);
         let trace = trace(&task, &peer.keys.id(), done);
         let trace_root = trace.root();
         peer.disk.traces.insert(&self.config, task.branch, task.round, trace);
-        let lines = self.traffic.as_ref().map(|traffic| &traffic.lines);
+        self.hold(at, task.round, &shards);
         let update = EncodedUpdate {
-            shards: vec![shard],
-            len: lines.map_or(BLOB_BYTES, |lines| lines.contribution_bytes),
+            shards,
+            len,
             tokens: done * self.config.data.batch_tokens(),
             loss_micros: 2_000_000,
             trace_root,

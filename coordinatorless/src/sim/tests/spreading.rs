@@ -1,0 +1,97 @@
+//! Members pass contributions on, so that every line carries its share.
+
+use super::*;
+
+fn read(text: &str) -> (Conditions, Scenario) {
+    let mut file: toml::Table = text.parse().unwrap();
+    let conditions = Conditions::take(&mut file).unwrap();
+    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
+}
+
+fn home_lines() -> (Conditions, Scenario) {
+    read(include_str!("../../../scenarios/lines/home_lines.toml"))
+}
+
+#[track_caller]
+fn usage(conditions: &Conditions, scenario: &Scenario) -> LineUsage {
+    let measured = measure(conditions, scenario);
+    assert!(measured.report.ok, "{:#?}", measured.report.violations);
+    measured.lines.unwrap()
+}
+
+/// The seconds of a round in which all lines are full all the time, and no byte is sent twice.
+fn ideal_secs(conditions: &Conditions, scenario: &Scenario) -> f64 {
+    let (lines, peers) = (conditions.lines.as_ref().unwrap(), scenario.peers);
+    let bytes = (peers * (peers - 1)) as f64 * lines.contribution_bytes as f64;
+    let rate: f64 = (0..peers).map(|peer| lines.of(peer).0).sum();
+    scenario.timing.train_secs + bytes / rate + peers as f64 * lines.apply_secs
+}
+
+#[test]
+fn slow_lines_hold_nobody_up_and_nobody_uploads_much_more_than_the_mean() {
+    let (conditions, scenario) = home_lines();
+    for seed in 1..=3 {
+        let usage = usage(
+            &conditions,
+            &Scenario {
+                seed,
+                ..scenario.clone()
+            },
+        );
+        assert_eq!(usage.counted_share, 1.0);
+        assert!(usage.max_upload_ratio <= 1.5, "{usage:?}");
+        assert!(usage.mean_upload_bytes < 1.05 * 19.0 * 5.2e6, "{usage:?}");
+        assert!(
+            usage.round_secs < 1.25 * ideal_secs(&conditions, &scenario),
+            "{usage:?}"
+        );
+    }
+}
+
+#[test]
+fn a_run_shrinks_to_five_members_and_grows_again() {
+    let (conditions, scenario) = read(include_str!("../../../scenarios/lines/shrinking.toml"));
+    let (report, _, records) = run_under(&conditions, &scenario);
+    assert!(report.ok, "{:#?}", report.violations);
+    let counted: Vec<usize> = records.iter().map(|one| one.record.contributions.len()).collect();
+    let mut rest = counted.iter();
+    assert!(
+        [16, 5, 16].iter().all(|size| rest.any(|one| one == size)),
+        "{counted:?}"
+    );
+}
+
+#[test]
+fn neighbours_that_offer_and_never_serve_cost_little() {
+    let (mut conditions, mut scenario) = home_lines();
+    conditions.lines.as_mut().unwrap().rates.clear();
+    let ideal = ideal_secs(&conditions, &scenario);
+    scenario.liars = vec![Liars {
+        kind: LiarKind::Withholder,
+        peers: (15..20).collect(),
+    }];
+    let usage = usage(&conditions, &scenario);
+    assert_eq!(usage.counted_share, 0.75);
+    // A round waits half as long again for the liars' own contributions.
+    assert!(usage.round_secs < 1.7 * ideal, "{usage:?}, {ideal} s");
+}
+
+#[test]
+#[ignore = "nightly"]
+fn members_without_a_vote_fetch_before_the_decision_and_upload_their_share() {
+    let (mut conditions, mut scenario) = home_lines();
+    let lines = conditions.lines.as_mut().unwrap();
+    (lines.rates, lines.contribution_bytes, lines.apply_secs) = (Vec::new(), 1_000_000, 0.0);
+    (lines.up_mbit, lines.down_mbit) = (200.0, 1000.0);
+    (scenario.peers, scenario.rounds, scenario.timing.train_secs) = (200, 1, 1.0);
+    scenario.link.latency_ms = 5.0;
+    scenario.link.jitter_ms = 2.0;
+    let usage = usage(&conditions, &scenario);
+    assert_eq!(usage.counted_share, 1.0);
+    // If only the 128 voters served, the ratio would be 1.56, and the exchange would take as much longer.
+    assert!(usage.max_upload_ratio < 1.25, "{usage:?}");
+    assert!(
+        usage.round_secs < 1.35 * ideal_secs(&conditions, &scenario),
+        "{usage:?}"
+    );
+}
