@@ -40,6 +40,7 @@
 //! | R7 | a run admits as many members as a record can count | `chain::limits` |
 //! | R8 | a member trains until its quota is done or time is up, then commits | `contributions` |
 //! | R9 | members fetch committed blobs at once and say what they hold | `contributions`, `peers`, `context` |
+//! | R9 | members pass the shards of blobs on | `crate::spread` |
 //! | R10 | the proposer names the contributions that more than 2/3 of the weight hold | `contributions`, `deadline` |
 //! | R10 | voters pass large proposals on | `forwarding` |
 //! | R11 | a prevote says: I hold every blob, and the record follows the rules | `proposals` |
@@ -657,6 +658,7 @@ impl State {
             return self.out.warn(warning);
         }
         self.contributions.add(&self.ctx, contribution);
+        self.ctx.pass_commit_on(&message, &mut self.out);
         self.ctx.send(message, &mut self.out);
         if self.ctx.is_idle() {
             self.peers.schedule_heartbeat(&self.ctx, &mut self.out);

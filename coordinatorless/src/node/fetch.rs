@@ -16,10 +16,9 @@ use super::providers::{connected_first, for_attempt};
 use super::trainer::{Check, RecordWithShards};
 use crate::net::Net;
 use crate::protocol::event::Event;
+use crate::spread::MAX_SHARD;
 use crate::types::*;
 
-/// Maximum length in bytes of a shard, which is a part of a contribution (commit, R4).
-pub const MAX_SHARD: u64 = 4 << 20;
 /// How long a fetch continues with its first providers before it includes new ones. Each later wait is twice as long,
 /// since a new beginning wastes the bytes that are on their way.
 const FIRST_PROVIDERS: Duration = Duration::from_secs(3);
@@ -64,14 +63,21 @@ impl Fetcher {
     pub fn fetch(
         &mut self,
         context: &Context,
+        author: PeerId,
         commit: Commit,
         mut providers: Vec<PeerId>,
-    ) -> Option<Next<(Hash, FetchOutcome)>> {
+    ) -> Option<Next<(Hash, Round, FetchOutcome)>> {
         providers.retain(|id| *id != context.keys.id());
         // In random order: no peer can choose an id that always comes first.
         providers.shuffle(&mut rand::rng());
         let providers = connected_first(&context.net, providers);
-        if let Some((_, known)) = self.running.get(&commit.blob) {
+        let round = commit.slot.round;
+        if let Some((_, known)) = self.running.get(&commit.blob).filter(|(of, _)| *of == round) {
+            context.spreading.call(|spread, now| {
+                if spread.awaits(&commit.blob) {
+                    spread.want(now, author, &commit, &providers);
+                }
+            });
             if providers.iter().any(|id| !known.borrow().contains(id)) {
                 let mut all = providers;
                 all.extend(known.borrow().iter());
@@ -79,18 +85,20 @@ impl Fetcher {
             }
             return None;
         }
+        let (spreading, holders) = (context.spreading.clone(), providers.clone());
         let (known, providers) = watch::channel(providers);
-        self.running.insert(commit.blob, (commit.slot.round, known));
+        self.running.insert(commit.blob, (round, known));
         let checks = self.checks.clone();
         let (net, check, blob) = (context.net.clone(), self.check.clone(), commit.blob);
         let charter = context.steering.charters().of(commit.slot.branch);
         let limit = charter.max_contribution_bytes(&context.config.run, commit.slot.round);
         Some(Next::spawn(async move {
+            spreading.gather(author, &commit, &holders).await;
             if !download_while_wanted(&net, &commit.shards, providers, limit).await {
-                return (blob, FetchOutcome::Missing);
+                return (blob, round, FetchOutcome::Missing);
             }
             let _permit = checks.acquire().await;
-            (blob, load_and_check(net, commit, check, limit).await)
+            (blob, round, load_and_check(net, commit, check, limit).await)
         }))
     }
 
@@ -101,8 +109,9 @@ impl Fetcher {
     }
 
     /// Handles the result of the task for `blob`. Returns an event for the protocol, unless no provider had the
-    /// contribution.
-    pub fn finish(&mut self, blob: Hash, outcome: FetchOutcome) -> Option<Event> {
+    /// contribution, or its round is over: the next round may have another codec, with which the blob does not decode.
+    pub fn finish(&mut self, blob: Hash, round: Round, outcome: FetchOutcome) -> Option<Event> {
+        self.running.get(&blob).filter(|(of, _)| *of == round)?;
         self.running.remove(&blob);
         match outcome {
             FetchOutcome::Held => Some(Event::BlobHeld { blob }),

@@ -6,7 +6,7 @@ use super::scenario::{Scenario, ScenarioError};
 use super::script::Script;
 use crate::config::scale::ScaleConfig;
 use crate::config::{OLDEST_PROTOCOL, is_continued};
-use crate::node::MAX_SHARD;
+use crate::spread::MAX_SHARD;
 
 /// The conditions under which a scenario runs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

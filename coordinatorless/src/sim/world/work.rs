@@ -10,7 +10,6 @@ use crate::chain::trace_proof::{
 };
 use crate::protocol::event::{EncodedUpdate, Event};
 use crate::sim::adversary::audits;
-use crate::sim::conditions::Lines;
 use crate::types::*;
 
 /// Bytes of a simulated contribution, unless the lines name them.
@@ -56,22 +55,24 @@ impl World {
     /// Makes the simulated contribution of one peer to a round. It has no data: its hashes follow from the peer and the
     /// task.
     fn encode(&mut self, at: usize, task: TrainingTask, done: u64) -> EncodedUpdate {
-        let peer = &mut self.peers[at];
         let mut seed = task.parent.0.to_vec();
-        seed.extend(peer.keys.id().0);
+        seed.extend(self.peers[at].keys.id().0);
         seed.extend(task.round.0.to_le_bytes());
         seed.extend(task.branch.to_le_bytes());
-        let lines = self.traffic.as_ref().map(|traffic| &traffic.lines);
-        let shards = std::iter::successors(Some(Hash::of(&seed)), |last| Some(Hash::of(&last.0)));
-        let shards: Vec<Hash> = shards.take(lines.map_or(1, Lines::shard_count) as usize).collect();
-        let blob = Hash::of(&shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>());
+        let len = self
+            .traffic
+            .as_ref()
+            .map_or(BLOB_BYTES, |traffic| traffic.lines.contribution_bytes);
+        let (shards, blob) = self.cut(Hash::of(&seed), len);
+        let peer = &mut self.peers[at];
         peer.disk.blobs.insert(blob);
         let trace = trace(&task, &peer.keys.id(), done);
         let trace_root = trace.root();
         peer.disk.traces.insert(&self.config, task.branch, task.round, trace);
+        self.hold(at, task.round, &shards);
         let update = EncodedUpdate {
             shards,
-            len: lines.map_or(BLOB_BYTES, |lines| lines.contribution_bytes),
+            len,
             tokens: done * self.config.data.batch_tokens(),
             loss_micros: 2_000_000,
             trace_root,
