@@ -1,38 +1,30 @@
 //! `murmur new`, `join` and `train`: three ways to start a peer, which [`crate::peer`] then runs.
 
 mod create;
+mod start;
 mod successor;
 
-use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use clap::Args;
-use coordinatorless::chain::ChainState;
 use coordinatorless::chain::trace_proof::Traces;
-use coordinatorless::config::{AgreedConfig, RunConfig, is_payout_address};
+use coordinatorless::config::{AgreedConfig, is_payout_address};
 use coordinatorless::evm::Address;
 use coordinatorless::names::Name;
-use coordinatorless::net::{Access, Net};
-use coordinatorless::node::join::{self, JoinError};
-use coordinatorless::store::{Store, StoreError};
 use coordinatorless::ticket::{Ticket, TicketError};
-use coordinatorless::types::{PeerId, Round};
-use coordinatorless::wire::Keys;
-use observer::end::RunEnded;
-use observer::health;
-use observer::output::{Bytes, Progress, count, quoted, thousands, usage};
+use observer::output::{Bytes, Progress, quoted, usage};
 use observer::passes::keep_pass;
-use observer::peer_dir::{Follow, PeerDir, PeerFile, free_disk, is_in_use, write_whole};
+use observer::peer_dir::{Follow, PeerDir, PeerFile, is_in_use};
 
 use self::create::create_from;
 pub use self::create::{create, create_telling};
+pub use self::start::resume;
+use self::start::{in_runtime, join_first_time, open_store, restore_run_file, resume_as};
 use self::successor::Source;
 use crate::device::{devices, threads};
-use crate::peer::{self, RunOptions, Start, admission, capacity, network, place};
-use crate::peer_files::{delete_damaged, delete_unfinished};
+use crate::peer::{RunOptions, network, place};
 use crate::run_file::{RunPlan, run_text};
 
 #[derive(Debug, Args)]
@@ -509,72 +501,6 @@ fn check(local: &PeerFile) -> Result<()> {
     Ok(())
 }
 
-/// Restores a lost `run.toml` from the copy in the peer's database.
-fn restore_run_file(dir: &PeerDir) -> Result<()> {
-    if dir.run_file().exists() || !dir.path().join("records.redb").is_file() {
-        return Ok(());
-    }
-    // Records of another layout stay untouched: a peer would take them for damaged ones, and replace them.
-    if let Ok(store) = Store::open_read_only(dir.path())
-        && let (Ok(None), Ok(Some((_, state)))) = (store.run_file(), store.state_at_or_below(Round(u64::MAX)))
-        && ChainState::from_bytes(&state).is_err()
-    {
-        return Err(usage(format!(
-            "{} is missing, and the records beside it are those of another release, which kept no copy. Copy the file from another member or a backup; or choose another --dir",
-            dir.run_file().display()
-        )));
-    }
-    if let Some(copy) = open_store(dir)?.run_file()? {
-        tracing::warn!(
-            "{} was lost; this peer restores it from its records",
-            dir.run_file().display()
-        );
-        write_whole(&dir.run_file(), &copy)?;
-    }
-    Ok(())
-}
-
-/// If a peer fails while its disk has fewer free bytes than this, the full disk counts as the cause.
-const NO_DISK: u64 = 64 << 10;
-
-/// Runs a peer, then tells the user how to continue and how to try the model.
-async fn run(start: Start) -> Result<()> {
-    start.store.keep_run_file(&std::fs::read(start.dir.run_file())?)?;
-    place::warn_if_temporary(&start.dir);
-    let dir = quoted(start.dir.path());
-    let again = if start.options.alone { "train RUN" } else { "join" };
-    let again = format!("murmur {again} --dir {dir}");
-    let folder = start.dir.path().to_owned();
-    peer::run(start)
-        .await
-        .map_err(|error| match is_disk_full(&error, &folder) {
-            true => error.context(format!(
-                "the disk of {dir} is full; free some space, then continue with {again}"
-            )),
-            false => error,
-        })?;
-    let progress = Progress::new(false);
-    let end = RunEnded::read(&folder);
-    match end {
-        // A script must not export an earlier model as the run's result.
-        Some(end) if end.model_root.is_none() => anyhow::bail!("{}", end.in_words()),
-        Some(end) => progress.line(&end.in_words()),
-        None => progress.line(&format!("Stopped. To continue: {again}")),
-    }
-    progress.line(&format!(
-        "To try the model: murmur generate --dir {dir} \"Once upon a time\""
-    ));
-    Ok(())
-}
-
-/// Returns whether a peer ended because the disk of its folder is full.
-fn is_disk_full(error: &anyhow::Error, folder: &Path) -> bool {
-    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
-    let is_named = causes.any(|cause| matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
-    // The blob store does not report a full disk: its task ends, and later requests get no answer. So this checks the free space, too.
-    is_named || free_disk(folder).is_ok_and(|free| free < NO_DISK)
-}
-
 fn read_ticket(text: &str) -> Result<Ticket> {
     text.parse().map_err(|error| match error {
         TicketError::Version { .. } | TicketError::Protocol { .. } => usage(error),
@@ -582,235 +508,4 @@ fn read_ticket(text: &str) -> Result<Ticket> {
             "{error}; a ticket begins with murmur2: ask a member of the run for the output of `murmur ticket`"
         )),
     })
-}
-
-/// Opens a peer's directory and locks it.
-fn open(dir: &PeerDir) -> Result<(Store, Keys)> {
-    dir.create()?;
-    let store = open_store(dir)?;
-    create::remove_unfinished(dir)?;
-    Ok((store, dir.key()?))
-}
-
-/// Opens the store, which locks the directory.
-fn open_store(dir: &PeerDir) -> Result<Store> {
-    match Store::open(dir.path()) {
-        Ok(store) => Ok(store),
-        Err(error @ StoreError::InUse { .. }) => Err(usage(format!(
-            "{error}; stop that process first, or choose another --dir"
-        ))),
-        Err(StoreError::Damaged { .. }) => {
-            let aside = Store::set_aside(dir.path())?;
-            tracing::warn!(
-                "the records were damaged; this peer fetches them again from the others and keeps the old file as {}",
-                aside.display()
-            );
-            Ok(Store::open(dir.path())?)
-        }
-        Err(error) => Err(error).with_context(|| format!("cannot open the records in {}", dir.path().display())),
-    }
-}
-
-/// Runs a peer whose directory already contains the run's configuration and data.
-///
-/// # Errors
-/// Another process uses the directory (exit code 2), or the peer fails.
-pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> {
-    resume_as(dir, local, options, None)
-}
-
-/// Does the same as [`resume`]. `archive` is the value of `--archive`, which the store remembers.
-fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, archive: Option<bool>) -> Result<()> {
-    let agreed = dir.agreed_config()?;
-    let (store, keys) = open(&dir)?;
-    dir.must_be_unchanged(&agreed, &store)?;
-    if let Some(archive) = archive {
-        store.set_prunes(!archive)?;
-    }
-    // No other process can write to this directory now, because the open store locks it.
-    delete_unfinished(&dir);
-    delete_damaged(&dir)?;
-    dir.write_peer_file(&local)?;
-    in_runtime(async move {
-        let run_id = agreed.id();
-        let ticket = local.ticket.as_deref().and_then(|ticket| ticket.parse().ok());
-        let mut reachable = local.clone();
-        if options.alone {
-            (reachable.bind, reachable.relay) = (Some(([127, 0, 0, 1], 0).into()), Some("none".to_owned()));
-            reachable.dht = None;
-        }
-        // A peer without records has signed nothing yet, so its key cannot be in use elsewhere.
-        if !options.alone
-            && let Some((_, state)) = store.state_at_or_below(Round(u64::MAX))?
-        {
-            let chain = ChainState::from_bytes(&state).context("the state after the last record cannot be read")?;
-            network::must_have_own_key(&dir, &keys, chain, &reachable, ticket.as_ref()).await?;
-        }
-        let (net, events) = network::start(&dir, &store, &keys, run_id, &reachable, ticket.as_ref()).await?;
-        let ticket = ticket.filter(|_| options.has_new_ticket);
-        if !options.alone
-            && join::after_absence(&net, &store, &agreed, ticket.as_ref())
-                .await
-                .map_err(|error| admission::explain(&net, ticket.as_ref(), error.into()))?
-                .is_some()
-        {
-            Progress::new(false).line(&format!(
-                "The members have deleted the records that this peer missed, so it goes on from their state after round {}. It keeps its key and its points.",
-                store.base()?
-            ));
-        } else if let Some(ticket) = ticket {
-            let followed = follow_ticket(&net, &store, &dir, &ticket).await;
-            followed.map_err(|error| admission::explain(&net, Some(&ticket), error))?;
-        }
-        run(Start {
-            dir,
-            store,
-            keys,
-            local,
-            net,
-            events,
-            options,
-        })
-        .await
-    })
-}
-
-/// Moves this peer to the branch that a new ticket names, if its records are from another one. (A branch is a separate
-/// continuation of the run after a split.) The user asked for this with the ticket, so the peer moves even if the run's
-/// rules would keep it on its own branch.
-async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket) -> Result<()> {
-    if !join::is_other_branch(store, ticket)? {
-        return Ok(());
-    }
-    let peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
-    // Asks the ticket's peers first, so that this peer gives up its records only if somebody answers.
-    let config = join::run_config(net, ticket, &peers).await?;
-    let round = fetch_chain(net, store, &config, ticket, &peers).await?;
-    Progress::new(false).line(&format!(
-        "The ticket is from another branch than the records in {}, so this peer has changed to that branch, in round {round}.",
-        dir.path().display()
-    ));
-    Ok(())
-}
-
-/// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer.
-async fn join_first_time(
-    dir: PeerDir,
-    local: PeerFile,
-    options: RunOptions,
-    ticket: &Ticket,
-    archive: Option<bool>,
-) -> Result<()> {
-    let (store, keys) = open(&dir)?;
-    // Records that are here already stay, unless the user says otherwise.
-    if archive.is_some() || store.tip()?.is_none() {
-        store.set_prunes(archive != Some(true))?;
-    }
-    let progress = Progress::new(false);
-    progress.head(&format!(
-        "Joining run {} as peer {}. This peer's files are in {}.",
-        ticket.run.short(),
-        keys.id().short(),
-        dir.path().display()
-    ));
-    let (net, events) = network::start(&dir, &store, &keys, ticket.run, &local, Some(ticket)).await?;
-    let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
-        .await
-        .and_then(|config| {
-            // `run.toml` marks the directory as joined. Without it, the next start tries again.
-            write_whole(&dir.run_file(), config.text().as_bytes())?;
-            dir.write_peer_file(&local)
-        });
-    if let Err(error) = prepared {
-        net.shutdown().await;
-        return Err(admission::explain(&net, Some(ticket), error));
-    }
-    run(Start {
-        dir,
-        store,
-        keys,
-        local,
-        net,
-        events,
-        options,
-    })
-    .await
-}
-
-/// Converts an error of joining into a message. If no peer of the ticket answers, the message says why, in the words of [`health`].
-fn explain_join(error: JoinError, has_relay: bool) -> anyhow::Error {
-    match error {
-        JoinError::NobodyAnswers { tried, failures, .. } if !failures.is_empty() => anyhow!(
-            "cannot connect to the ticket's {}. {} A new ticket (murmur ticket) may name others.",
-            count(tried as u64, "peer"),
-            health::explain(&failures, has_relay)
-        ),
-        error => error.into(),
-    }
-}
-
-async fn fetch_all(
-    net: &Net,
-    dir: &PeerDir,
-    store: &Store,
-    ticket: &Ticket,
-    local: &PeerFile,
-    progress: &Progress,
-) -> Result<AgreedConfig> {
-    let has_relay = local.relay.as_deref() != Some("none");
-    let mut peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
-    let agreed = join::agreed_config(net, ticket, &peers)
-        .await
-        .map_err(|error| explain_join(error, has_relay))?;
-    // The peer that has answered comes first, since the others may be gone.
-    let reached = net.reached();
-    peers.sort_by_key(|peer| !reached.contains(peer));
-    let config = &agreed.settings;
-    // A former member of a private run may come without a pass.
-    if !config.steering().inviters.is_empty() {
-        net.set_access(Access::Closed);
-    }
-    progress.line(&format!("The run is called {}.", config.name));
-    capacity::must_fit_in_memory(config, local)?;
-    network::fetch_data(net, dir, config, local, &peers).await?;
-    network::fetch_carried(net, dir, config, &peers).await?;
-    network::fetch_start(net, dir, config, &peers, progress).await?;
-    let round = fetch_chain(net, store, config, ticket, &peers).await?;
-    let base = store.base()?;
-    let state = match base {
-        Round(0) => String::new(),
-        _ => format!(", and the state before them, after round {base}"),
-    };
-    progress.line(&format!(
-        "Fetched and verified the records of {}{state}.",
-        count(round.0 - base.0, "round")
-    ));
-    Ok(agreed)
-}
-
-/// Time between two lines about the progress of fetching the records.
-const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-
-/// Fetches and checks the records, and tells the user how far that is.
-async fn fetch_chain(net: &Net, store: &Store, config: &RunConfig, ticket: &Ticket, peers: &[PeerId]) -> Result<Round> {
-    let mut told = Instant::now();
-    let mut tell = |done: Round, all: Round| {
-        if told.elapsed() >= PROGRESS_EVERY && done < all {
-            told = Instant::now();
-            let (done, all) = (thousands(done.0), count(all.0, "round"));
-            Progress::new(false).line(&format!("Verified {done} of {all}."));
-        }
-    };
-    Ok(join::chain_with_progress(net, store, config, ticket, peers, &mut tell).await?)
-}
-
-fn in_runtime(work: impl Future<Output = Result<()>>) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()?;
-    let outcome = runtime.block_on(work);
-    // Ends without waiting for all threads, because one may still wait for a training step.
-    runtime.shutdown_background();
-    outcome
 }
