@@ -13,6 +13,7 @@ mod hardships;
 mod hub;
 mod internet;
 mod large_model;
+mod meet;
 mod models;
 mod out_of_reach;
 mod place;

@@ -1,6 +1,7 @@
 //! `murmur new`, `join` and `train`: three ways to start a peer, which [`crate::peer`] then runs.
 
 mod create;
+mod meet;
 mod start;
 mod successor;
 
@@ -14,12 +15,14 @@ use coordinatorless::config::{AgreedConfig, is_payout_address};
 use coordinatorless::evm::Address;
 use coordinatorless::names::Name;
 use coordinatorless::ticket::{Ticket, TicketError};
-use observer::output::{Bytes, Progress, quoted, usage};
+use coordinatorless::types::RunId;
+use observer::output::{Bytes, Progress, describe, quoted, usage};
 use observer::passes::keep_pass;
 use observer::peer_dir::{Follow, PeerDir, PeerFile, is_in_use};
 
 use self::create::create_from;
 pub use self::create::{create, create_telling};
+use self::meet::Meeting;
 pub use self::start::resume;
 use self::start::{in_runtime, join_first_time, open_store, restore_run_file, resume_as};
 use self::successor::Source;
@@ -46,6 +49,9 @@ pub struct NewArgs {
     /// Id of a steward, whose votes on amendments the members follow unless they object; self for this peer. Repeat it for several.
     #[arg(long = "steward", value_name = "KEY")]
     stewards: Vec<String>,
+    /// Find the other copies of this command through a folder that they share, as the tasks of a cluster do. One of them creates the run. Each takes a peer's directory in FOLDER/peers, unless --dir names one.
+    #[arg(long, value_name = "FOLDER")]
+    meet: Option<PathBuf>,
     /// Stop after this round, once the other peers have received this peer's work.
     #[arg(long, value_name = "N")]
     rounds: Option<u64>,
@@ -63,6 +69,9 @@ pub struct JoinArgs {
     /// Take a new key, and join as a new member with the data and the model that are here. For a copy of another peer's directory.
     #[arg(long)]
     new_key: bool,
+    /// Find the other copies of this command through a folder that they share, as the tasks of a cluster do. They need no ticket if the folder has the run. Each takes a peer's directory in FOLDER/peers, unless --dir names one.
+    #[arg(long, value_name = "FOLDER", conflicts_with = "new_key")]
+    meet: Option<PathBuf>,
     /// Stop after this round, once the other peers have received this peer's work.
     #[arg(long, value_name = "N")]
     rounds: Option<u64>,
@@ -139,14 +148,10 @@ struct PlanArgs {
 }
 
 impl PlanArgs {
-    fn load(&self) -> Result<(RunPlan, Option<Source>)> {
+    /// `dir` is the directory that may hold the run already.
+    fn load(&self, dir: Option<&Path>) -> Result<(RunPlan, Option<Source>)> {
         match &self.predecessor {
-            Some(from) => successor::plan(
-                (&self.run, &self.sets),
-                from,
-                self.dir.as_deref(),
-                self.accept_contested,
-            ),
+            Some(from) => successor::plan((&self.run, &self.sets), from, dir, self.accept_contested),
             None => Ok((RunPlan::load(&self.run, &self.sets)?, None)),
         }
     }
@@ -322,9 +327,13 @@ pub fn new(args: &NewArgs) -> Result<()> {
         print!("{}", run_text(run)?);
         return Ok(());
     }
-    let (mut plan, source) = args.plan.load()?;
+    let shared = args.meet.as_deref().and_then(meet::run_in);
+    let (mut plan, source) = args.plan.load(shared.as_ref().map(PeerDir::path).or(dir.as_deref()))?;
     plan.add_stewards(&args.stewards)?;
     plan.is_private |= args.private;
+    if let Some(folder) = &args.meet {
+        return new_in_folder(args, folder, &plan, source.as_ref());
+    }
     let progress = Progress::new(false);
     if let Some((dir, config)) = existing(&plan, dir.as_deref())? {
         let me = dir.key()?.id();
@@ -344,8 +353,15 @@ pub fn new(args: &NewArgs) -> Result<()> {
             dir.path().display()
         ));
         args.peer.remember_address(&dir)?;
-        return resume_as(dir, local, up_to(args.rounds), args.peer.network.archive);
+        return resume_as(dir, local, up_to(args.rounds), args.peer.network.archive, None);
     }
+    let (dir, local) = found(args, &plan, source.as_ref(), dir.as_deref())?;
+    resume_as(dir, local, up_to(args.rounds), args.peer.network.archive, None)
+}
+
+/// Creates the run. Returns the founder's directory and settings.
+fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&Path>) -> Result<(PeerDir, PeerFile)> {
+    let progress = Progress::new(false);
     let local = args.peer.over(PeerFile::default());
     check(&local)?;
     let verdict = plan.check_economics(args.unsafe_economics)?;
@@ -355,7 +371,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     if args.show_economics {
         progress.line(&plan.economics().to_string());
     }
-    let (dir, config) = create_from(&plan, source.as_ref(), dir.as_deref(), &local, progress)?;
+    let (dir, config) = create_from(plan, source, dir, &local, progress)?;
     progress.head(&format!(
         "Created the run {} ({}). This peer's files are in {}.",
         config.name,
@@ -363,7 +379,51 @@ pub fn new(args: &NewArgs) -> Result<()> {
         dir.path().display()
     ));
     args.peer.remember_address(&dir)?;
-    resume_as(dir, local, up_to(args.rounds), args.peer.network.archive)
+    Ok((dir, local))
+}
+
+/// `murmur new --meet`: creates the folder's run, or takes part in it.
+fn new_in_folder(args: &NewArgs, folder: &Path, plan: &RunPlan, source: Option<&Source>) -> Result<()> {
+    let meeting = enter(folder, args.plan.dir.as_deref(), args.rounds, &args.peer)?;
+    let agreed = match meeting.await_run_or_found()? {
+        Some(agreed) => agreed,
+        None => found(args, plan, source, Some(meeting.dir().path()))?
+            .0
+            .agreed_config()?,
+    };
+    plan.must_fit(&agreed.settings).map_err(|error| {
+        let how = describe(&error).replace("--dir", "--meet");
+        usage(format!("{} already holds another run: {how}", folder.display()))
+    })?;
+    take_part(&meeting, agreed.id(), None, &args.peer)
+}
+
+fn enter(folder: &Path, dir: Option<&Path>, rounds: Option<u64>, peer: &PeerOptions) -> Result<Meeting> {
+    check(&peer.over(PeerFile::default()))?;
+    let meeting = Meeting::enter(folder, dir, rounds)?;
+    restore_run_file(meeting.dir())?;
+    Ok(meeting)
+}
+
+/// Runs the peer of a task, which joins first if it is new. The user's `ticket` is as old as the task's command, so a
+/// member takes only addresses from it, and does not change to its branch.
+fn take_part(meeting: &Meeting, run: RunId, ticket: Option<&str>, peer: &PeerOptions) -> Result<()> {
+    let (dir, options, archive) = (meeting.dir().clone(), up_to(meeting.last_round), peer.network.archive);
+    let mut local = peer.over(dir.peer_file()?);
+    check(&local)?;
+    peer.remember_address(&dir)?;
+    let given = ticket.map(read_ticket).transpose()?;
+    let is_new = !dir.run_file().is_file();
+    let contacts = is_new
+        .then(|| meeting.prepare_to_join(run, given.as_ref()))
+        .transpose()?;
+    if let Some(text) = ticket {
+        local.ticket = Some(keep_pass(&dir, text)?);
+    }
+    match contacts {
+        Some(contacts) => in_runtime(join_first_time(dir, local, options, &contacts, archive, Some(meeting))),
+        None => resume_as(dir, local, options, archive, Some(meeting)),
+    }
 }
 
 /// Returns the directory and the run's configuration if the directory holds a run from this plan, or `None` if it holds no run.
@@ -389,6 +449,11 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         PeerDir::new(dir).must_be_continued()?;
     }
     let ticket = args.ticket.as_deref().map(read_ticket).transpose()?;
+    if let Some(folder) = &args.meet {
+        let meeting = enter(folder, args.dir.as_deref(), args.rounds, &args.peer)?;
+        let run = meeting.run_to_join(ticket.as_ref())?;
+        return take_part(&meeting, run, args.ticket.as_deref(), &args.peer);
+    }
     let dir = match (&args.dir, &ticket) {
         (Some(dir), _) => PeerDir::new(dir),
         (None, Some(ticket)) => PeerDir::default_for(ticket.run)?,
@@ -422,7 +487,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
         };
-        return resume_as(dir, local, options, args.peer.network.archive);
+        return resume_as(dir, local, options, args.peer.network.archive, None);
     }
     let Some(ticket) = ticket else {
         return Err(usage(format!(
@@ -436,7 +501,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
     args.peer.remember_address(&dir)?;
     let archive = args.peer.network.archive;
-    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, archive))
+    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, archive, None))
 }
 
 /// Gives a peer's directory a new key. The former key stays in the directory, because the points that it has earned
@@ -460,7 +525,7 @@ fn take_new_key(dir: &PeerDir) -> Result<()> {
 pub fn train(args: &TrainArgs) -> Result<()> {
     let dir = &args.plan.dir;
     args.unused.warn();
-    let (mut plan, source) = args.plan.load()?;
+    let (mut plan, source) = args.plan.load(dir.as_deref())?;
     let existing = existing(&plan, dir.as_deref())?.map(|(dir, _)| dir);
     let remembered = existing.as_ref().map(PeerDir::peer_file).transpose()?;
     let mut local = args.machine.over(remembered.unwrap_or_default());

@@ -105,7 +105,7 @@ pub(super) fn create_from(
 }
 
 /// Refuses a directory with files, unless a killed `murmur new` left them.
-fn must_be_free(dir: &PeerDir) -> Result<()> {
+pub(super) fn must_be_free(dir: &PeerDir) -> Result<()> {
     let path = dir.path();
     if path.join(UNFINISHED).is_dir() {
         return Ok(());

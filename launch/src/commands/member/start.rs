@@ -19,6 +19,7 @@ use observer::output::{Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
 
 use super::create;
+use super::meet::Meeting;
 use crate::peer::{self, RunOptions, Start, admission, capacity, network, place};
 use crate::peer_files::{delete_damaged, delete_unfinished};
 
@@ -51,21 +52,23 @@ pub(super) fn restore_run_file(dir: &PeerDir) -> Result<()> {
 const NO_DISK: u64 = 64 << 10;
 
 /// Runs a peer, then tells the user how to continue and how to try the model.
-async fn run(start: Start) -> Result<()> {
+async fn run(start: Start, meeting: Option<&Meeting>) -> Result<()> {
     start.store.keep_run_file(&std::fs::read(start.dir.run_file())?)?;
     place::warn_if_temporary(&start.dir);
     let dir = quoted(start.dir.path());
     let again = if start.options.alone { "train RUN" } else { "join" };
     let again = format!("murmur {again} --dir {dir}");
     let folder = start.dir.path().to_owned();
-    peer::run(start)
-        .await
-        .map_err(|error| match is_disk_full(&error, &folder) {
-            true => error.context(format!(
-                "the disk of {dir} is full; free some space, then continue with {again}"
-            )),
-            false => error,
-        })?;
+    let outcome = match meeting {
+        Some(meeting) => meeting.run(start).await,
+        None => peer::run(start).await,
+    };
+    outcome.map_err(|error| match is_disk_full(&error, &folder) {
+        true => error.context(format!(
+            "the disk of {dir} is full; free some space, then continue with {again}"
+        )),
+        false => error,
+    })?;
     let progress = Progress::new(false);
     let end = RunEnded::read(&folder);
     match end {
@@ -120,11 +123,17 @@ pub(super) fn open_store(dir: &PeerDir) -> Result<Store> {
 /// # Errors
 /// Another process uses the directory (exit code 2), or the peer fails.
 pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> {
-    resume_as(dir, local, options, None)
+    resume_as(dir, local, options, None, None)
 }
 
 /// Does the same as [`resume`]. `archive` is the value of `--archive`, which the store remembers.
-pub(super) fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, archive: Option<bool>) -> Result<()> {
+pub(super) fn resume_as(
+    dir: PeerDir,
+    local: PeerFile,
+    options: RunOptions,
+    archive: Option<bool>,
+    meeting: Option<&Meeting>,
+) -> Result<()> {
     let agreed = dir.agreed_config()?;
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
@@ -138,6 +147,10 @@ pub(super) fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, arch
     in_runtime(async move {
         let run_id = agreed.id();
         let ticket = local.ticket.as_deref().and_then(|ticket| ticket.parse().ok());
+        let ticket = match meeting {
+            Some(meeting) => meeting.contacts(run_id, ticket.as_ref())?,
+            None => ticket,
+        };
         let mut reachable = local.clone();
         if options.alone {
             (reachable.bind, reachable.relay) = (Some(([127, 0, 0, 1], 0).into()), Some("none".to_owned()));
@@ -152,6 +165,9 @@ pub(super) fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, arch
         }
         let (net, events) = network::start(&dir, &store, &keys, run_id, &reachable, ticket.as_ref()).await?;
         let ticket = ticket.filter(|_| options.has_new_ticket);
+        if let Some(meeting) = meeting {
+            follow_newest(meeting, &net, &store, &agreed).await?;
+        }
         if !options.alone
             && join::after_absence(&net, &store, &agreed, ticket.as_ref())
                 .await
@@ -166,17 +182,43 @@ pub(super) fn resume_as(dir: PeerDir, local: PeerFile, options: RunOptions, arch
             let followed = follow_ticket(&net, &store, &dir, &ticket).await;
             followed.map_err(|error| admission::explain(&net, Some(&ticket), error))?;
         }
-        run(Start {
-            dir,
-            store,
-            keys,
-            local,
-            net,
-            events,
-            options,
-        })
+        run(
+            Start {
+                dir,
+                store,
+                keys,
+                local,
+                net,
+                events,
+                options,
+            },
+            meeting,
+        )
         .await
     })
+}
+
+/// Waits until the newest records of a shared folder can be had. If the other tasks have regrouped meanwhile, fetches their
+/// branch before the node runs: several peers that return at once could outvote that branch, and its rounds would be lost.
+async fn follow_newest(meeting: &Meeting, net: &Net, store: &Store, agreed: &AgreedConfig) -> Result<()> {
+    let (branch, round) = store.tip()?.map_or((0, Round(0)), |(branch, round, _)| (branch, round));
+    let newest = meeting.await_newest(net, agreed.id(), Some(round)).await?;
+    let Some(ticket) = newest.filter(|ticket| ticket.checkpoint.0 != branch && ticket.checkpoint.1 > round) else {
+        return Ok(());
+    };
+    let peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
+    match fetch_chain(net, store, &agreed.settings, &ticket, &peers).await {
+        Ok(round) => {
+            let line = format!("The other tasks have regrouped. This peer follows their branch, in round {round}.");
+            Progress::new(false).line(&line);
+            Ok(())
+        }
+        Err(error) => {
+            meeting.start_again_if_gone(net, &ticket).await;
+            net.shutdown().await;
+            Err(admission::explain(net, Some(&ticket), error))
+        }
+    }
 }
 
 /// Moves this peer to the branch that a new ticket names, if its records are from another one. (A branch is a separate
@@ -197,13 +239,15 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
     Ok(())
 }
 
-/// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer.
+/// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer. With
+/// `meeting`, `ticket` has its contacts, and the peer joins with the ticket of a task that answers, or else with the user's.
 pub(super) async fn join_first_time(
     dir: PeerDir,
     local: PeerFile,
     options: RunOptions,
     ticket: &Ticket,
     archive: Option<bool>,
+    meeting: Option<&Meeting>,
 ) -> Result<()> {
     let (store, keys) = open(&dir)?;
     // Records that are here already stay, unless the user says otherwise.
@@ -218,6 +262,14 @@ pub(super) async fn join_first_time(
         dir.path().display()
     ));
     let (net, events) = network::start(&dir, &store, &keys, ticket.run, &local, Some(ticket)).await?;
+    let chosen = match meeting {
+        Some(meeting) => {
+            let given = || local.ticket.as_deref()?.parse().ok();
+            meeting.await_newest(&net, ticket.run, None).await?.or_else(given)
+        }
+        None => None,
+    };
+    let ticket = chosen.as_ref().unwrap_or(ticket);
     let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
         .await
         .and_then(|config| {
@@ -226,18 +278,24 @@ pub(super) async fn join_first_time(
             dir.write_peer_file(&local)
         });
     if let Err(error) = prepared {
+        if let Some(meeting) = meeting {
+            meeting.start_again_if_gone(&net, ticket).await;
+        }
         net.shutdown().await;
         return Err(admission::explain(&net, Some(ticket), error));
     }
-    run(Start {
-        dir,
-        store,
-        keys,
-        local,
-        net,
-        events,
-        options,
-    })
+    run(
+        Start {
+            dir,
+            store,
+            keys,
+            local,
+            net,
+            events,
+            options,
+        },
+        meeting,
+    )
     .await
 }
 

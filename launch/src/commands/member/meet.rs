@@ -1,0 +1,334 @@
+//! `--meet FOLDER`: copies of one command (tasks) find each other through a folder that they share. A cluster's engine may
+//! stop any of them at any time, and start it again on any machine.
+//!
+//! 1. A task locks a slot, which is its peer's directory (`slots`), unless `--dir` names one.
+//! 2. The first task creates the run, and shares its settings and text (`folder`). If it is killed meanwhile, the next
+//!    holder of its slot continues.
+//! 3. Each running peer keeps a ticket in the folder (`tickets`, `keeper`). New peers join with one, and members find
+//!    each other's new addresses there.
+//! 4. A peer does not start while a ticket names a later round than its own records, and no peer with that round answers.
+//!    So it does not train on from old records. The peer with the newest records waits for nobody.
+//! 5. A task that waits changes to a better slot as soon as one is free (`process`).
+
+mod folder;
+mod keeper;
+mod others;
+mod process;
+mod slots;
+mod tickets;
+
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::Result;
+use coordinatorless::config::AgreedConfig;
+use coordinatorless::net::Net;
+use coordinatorless::ticket::Ticket;
+use coordinatorless::types::{Hash, Round, RunId};
+use observer::end::RunEnded;
+use observer::output::{Progress, exit, usage};
+use observer::peer_dir::{PeerDir, UNFINISHED, write_whole};
+
+use self::folder::{Folder, link_files};
+use self::keeper::Keeper;
+use self::slots::{Holds, Slot};
+use self::tickets::Left;
+use super::create::must_be_free;
+use crate::peer::{self, Start, place};
+
+/// Time between two looks for the run, while another task creates it.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The file in a `--dir` with the name under which it may become the founder. Its path would not do: it may be the same on
+/// all machines.
+const SLOT_NAME: &str = "slot";
+/// The beginning of the founder's name, if the run was created elsewhere. The run's id follows.
+const ELSEWHERE: &str = "run-";
+
+/// Returns the directory with the settings of the run in a shared folder, if it has one.
+pub fn run_in(folder: &Path) -> Option<PeerDir> {
+    Some(Folder::new(folder).run()).filter(|run| run.run_file().is_file())
+}
+
+/// One task's part in a shared folder.
+pub struct Meeting {
+    folder: Folder,
+    dir: PeerDir,
+    /// `None` if `--dir` names the directory.
+    slot: Option<Slot>,
+    /// The value of `--rounds`.
+    pub last_round: Option<u64>,
+}
+
+impl Meeting {
+    /// Takes a slot, unless `dir` names one.
+    ///
+    /// # Errors
+    /// The folder or the directory cannot be used (exit code 2).
+    pub fn enter(path: &Path, dir: Option<&Path>, last_round: Option<u64>) -> Result<Self> {
+        process::listen()?;
+        let folder = Folder::new(path);
+        folder.create()?;
+        let (dir, slot) = match dir {
+            Some(dir) => (PeerDir::new(dir), None),
+            None => Slot::take(&folder).map(|slot| (slot.dir(&folder), Some(slot)))?,
+        };
+        if let Some(slot) = &slot {
+            // The Python package reads the slot from this line.
+            say(&format!("This task has slot {} of {}.", slot.number, path.display()));
+        }
+        place::must_be_usable(&dir)?;
+        Ok(Self {
+            folder,
+            dir,
+            slot,
+            last_round,
+        })
+    }
+
+    pub fn dir(&self) -> &PeerDir {
+        &self.dir
+    }
+
+    /// Waits until the folder has a run, and returns its settings. Returns `None` if this task has to create the run.
+    ///
+    /// # Errors
+    /// The directory holds another run than the folder (exit code 2).
+    pub fn await_run_or_found(&self) -> Result<Option<AgreedConfig>> {
+        if let Some(own) = self.own_run()? {
+            self.must_be_for(own.id())?;
+            return Ok(Some(own));
+        }
+        if let Some(agreed) = self.folder.agreed()? {
+            return Ok(Some(agreed));
+        }
+        let name = self.name_to_found()?;
+        self.folder.claim(&name)?;
+        match self.folder.founder() == Some(name) {
+            true => Ok(None),
+            false => self.await_run().map(Some),
+        }
+    }
+
+    /// Returns the id of the run that `murmur join` takes part in: that of the ticket, the directory or the folder.
+    ///
+    /// # Errors
+    /// These are different runs, or none of them has a run (exit code 2).
+    pub fn run_to_join(&self, ticket: Option<&Ticket>) -> Result<RunId> {
+        let (own, given) = (self.own_run()?.map(|own| own.id()), ticket.map(|ticket| ticket.run));
+        if let Some((own, given)) = own.zip(given).filter(|(own, given)| own != given) {
+            return Err(self.other_run(&own.short(), given));
+        }
+        if let Some(run) = own.or(given) {
+            return self.must_be_for(run).map(|()| run);
+        }
+        let is_abandoned = self.folder.founder().is_none_or(|founder| self.name() == Some(founder));
+        if is_abandoned && self.folder.agreed()?.is_none() {
+            return Err(usage(format!(
+                "{} holds no run yet; create one there with `murmur new RUN --meet`, or give the ticket of a run",
+                self.folder.path().display()
+            )));
+        }
+        Ok(self.await_run()?.id())
+    }
+
+    fn own_run(&self) -> Result<Option<AgreedConfig>> {
+        let has_run = self.dir.run_file().is_file();
+        has_run.then(|| self.dir.agreed_config()).transpose()
+    }
+
+    /// Checks that the folder belongs to `run`. An unused folder does from here on.
+    fn must_be_for(&self, run: RunId) -> Result<()> {
+        let name = format!("{ELSEWHERE}{run}");
+        if self.folder.agreed()?.is_none() {
+            self.folder.claim(&name)?;
+            let founder = self.folder.founder().unwrap_or_default();
+            let is_own = self.name().as_ref() == Some(&founder);
+            if founder == name || (is_own && self.dir.run_file().is_file()) {
+                return Ok(());
+            }
+            if is_own || founder.starts_with(ELSEWHERE) {
+                return Err(self.other_run("that another command has begun", run));
+            }
+        }
+        match self.await_run()?.id() {
+            found if found == run => Ok(()),
+            found => Err(self.other_run(&found.short(), run)),
+        }
+    }
+
+    fn other_run(&self, found: &str, wanted: RunId) -> anyhow::Error {
+        usage(format!(
+            "{} belongs to the run {found}, but this task's ticket or directory to the run {}; give each run its own folder for --meet",
+            self.folder.path().display(),
+            wanted.short()
+        ))
+    }
+
+    /// Returns the name by which the link `founder` would name this task's directory.
+    fn name(&self) -> Option<String> {
+        match &self.slot {
+            Some(slot) => Some(slots::name(slot.number)),
+            None => fs::read_to_string(self.dir.path().join(SLOT_NAME)).ok(),
+        }
+    }
+
+    /// Does the same as [`Self::name`], and gives a `--dir` its name first.
+    fn name_to_found(&self) -> Result<String> {
+        let name = self.name();
+        if self.slot.is_none() {
+            if name.is_none() || self.dir.path().join("key").exists() {
+                must_be_free(&self.dir)?;
+            }
+            // This folder tells `murmur new` that the directory is free, although it has a file.
+            PeerDir::new(self.dir.path().join(UNFINISHED)).create()?;
+        }
+        if let Some(name) = name {
+            return Ok(name);
+        }
+        let name = format!("dir-{}", Hash(rand::random()));
+        write_whole(&self.dir.path().join(SLOT_NAME), name.as_bytes())?;
+        Ok(name)
+    }
+
+    fn await_run(&self) -> Result<AgreedConfig> {
+        let what = format!(
+            "the task that creates the run. If its directory is lost, delete {} and start the tasks again",
+            self.folder.founder_path().display()
+        );
+        self.wait_for(&what, || self.folder.agreed())
+    }
+
+    /// Waits until `find` finds something in the folder. Meanwhile this task takes the slot of one that has stopped.
+    fn wait_for<T>(&self, what: &str, find: impl Fn() -> Result<Option<T>>) -> Result<T> {
+        let mut has_said = false;
+        loop {
+            if let Some(found) = find()? {
+                return Ok(found);
+            }
+            if !std::mem::replace(&mut has_said, true) {
+                say(&format!("Waiting for {what}."));
+            }
+            self.take_better_slot(Holds::Nothing);
+            std::thread::sleep(LOOK_EVERY);
+        }
+    }
+
+    fn take_better_slot(&self, own: Holds) {
+        if self.slot.is_some() && Slot::has_better(&self.folder, own) {
+            process::start_again("A slot that is further on has become free");
+        }
+    }
+
+    /// Returns the peers that a starting peer may ask: those of the folder, and those of the user's ticket.
+    pub fn contacts(&self, run: RunId, given: Option<&Ticket>) -> Result<Option<Ticket>> {
+        let left = self.folder.tickets().of_others(run, self.dir.key()?.id());
+        let all = left.into_iter().map(|left| left.ticket).chain(given.cloned());
+        Ok(all.reduce(|mut all, one| {
+            all.peers.extend(one.peers);
+            all
+        }))
+    }
+
+    /// Prepares the directory of a new peer: waits for the first ticket, links the text, and takes the folder's pass.
+    /// Returns the [`Self::contacts`].
+    pub fn prepare_to_join(&self, run: RunId, given: Option<&Ticket>) -> Result<Ticket> {
+        self.dir.create()?;
+        let contacts = self.wait_for("the first ticket", || self.contacts(run, given))?;
+        link_files(&self.folder.run(), &self.dir)?;
+        self.folder.admit(&self.dir, &contacts)?;
+        Ok(contacts)
+    }
+
+    /// Waits until this peer may start: no ticket names a later round than `last`, its last record's, or a peer with the
+    /// newest records answers. Returns the ticket of that peer, if it is one of the folder. `last` is `None` for a new peer.
+    ///
+    /// Ends the process if it would wait for tasks that have finished.
+    pub async fn await_newest(&self, net: &Net, run: RunId, last: Option<Round>) -> Result<Option<Ticket>> {
+        let last = self.folder.tickets().correct(net.id(), last)?;
+        let mut has_said = false;
+        loop {
+            let tickets = self.folder.tickets().of_others(run, net.id());
+            others::learn(net, &tickets);
+            let Some(newest) = tickets.first().filter(|left| Some(left.round()) > last) else {
+                return Ok(None);
+            };
+            self.take_better_slot(last.map_or(Holds::Nothing, Holds::Records));
+            let holder = others::holder(net, &self.folder.tickets(), &tickets, newest.round()).await;
+            // Joining fails with the reason for which the members of a private run refuse a new peer.
+            let refuser = net.refusals().first().map(|(id, _)| *id).filter(|_| last.is_none());
+            if let Some(peer) = holder.or(refuser) {
+                return Ok(self.folder.tickets().of(peer).map(|left| left.ticket));
+            }
+            self.exit_if_done(net, newest).await;
+            if !std::mem::replace(&mut has_said, true) {
+                say(&format!(
+                    "Waiting for the peer {}, which has records up to round {} and does not answer. If they are lost, delete {}.",
+                    newest.owner.short(),
+                    newest.round(),
+                    self.folder.tickets().path(newest.owner).display()
+                ));
+            }
+            tokio::time::sleep(others::pause(tickets.len())).await;
+        }
+    }
+
+    async fn exit_if_done(&self, net: &Net, newest: &Left) {
+        if self.is_last(Some(newest.round())) || RunEnded::read(self.folder.run().path()).is_some() {
+            say(&format!(
+                "The other tasks have finished, in round {}. The peer {} has the model.",
+                newest.round(),
+                newest.owner.short()
+            ));
+            net.shutdown().await;
+            exit(0);
+        }
+    }
+
+    fn is_last(&self, round: Option<Round>) -> bool {
+        round.zip(self.last_round).is_some_and(|(round, last)| round.0 >= last)
+    }
+
+    /// Starts this task again if the peer that it fetched from has stopped, since another one may take its place.
+    pub async fn start_again_if_gone(&self, net: &Net, ticket: &Ticket) {
+        let host = ticket.peers.first().and_then(|peer| self.folder.tickets().of(peer.id));
+        if let Some(host) = host.filter(|_| net.refusals().is_empty())
+            && !others::has_round(net, host.owner, Round(0)).await
+        {
+            process::start_again(&format!("The peer {} has stopped", host.owner.short()));
+        }
+    }
+
+    /// Does the same as [`peer::run`], and keeps the peer's ticket in the folder. Ends the process with exit code 143 if
+    /// the task was stopped before its work was done: engines take 0 for "done".
+    pub async fn run(&self, mut start: Start) -> Result<()> {
+        self.folder.share(&start.dir, &start.keys)?;
+        let (folder, keeper) = (self.folder.clone(), Arc::new(OnceLock::new()));
+        let started = keeper.clone();
+        start.options.change = Some(Box::new(move |mut node| {
+            started.get_or_init(|| Keeper::start(folder, &mut node));
+            Ok(node)
+        }));
+        let outcome = peer::run(start).await;
+        let model = match Arc::into_inner(keeper).and_then(OnceLock::into_inner) {
+            Some(keeper) => keeper.await?,
+            None => None,
+        };
+        outcome?;
+        match RunEnded::read(self.dir.path()) {
+            // Several peers write at once, and the file of any of them will do.
+            Some(end) if !end.contested => drop(end.write(self.folder.run().path())),
+            None if process::is_preempted() && !self.is_last(model) => {
+                say("Stopped before the end. The same command continues.");
+                exit(process::PREEMPTED);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn say(text: &str) {
+    Progress::new(false).line(text);
+}
