@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -48,8 +49,23 @@ class Run:
     """A peer of a run. Used as `with … as run`, it leaves the run at the end of the block; else it goes on until `stop`."""
 
     def __init__(self, dir: AnyPath, process: subprocess.Popen[bytes] | None = None) -> None:
-        self.dir = Path(dir)
+        self._dir = Path(dir)
         self._process = process
+
+    @property
+    def dir(self) -> Path:
+        """The peer's directory. With `meet`, it is the slot that the task has at present."""
+        return self._present_dir()
+
+    @dir.setter
+    def dir(self, dir: AnyPath) -> None:
+        self._dir = Path(dir)
+
+    def _present_dir(self) -> Path:
+        return self._dir
+
+    def _output(self) -> str:
+        return _log(self.dir).read_text(errors="replace")
 
     def __enter__(self) -> Run:
         return self
@@ -82,8 +98,7 @@ class Run:
 
     def events(self, follow: bool = True) -> Iterator[Event]:
         """Yields all events so far. With `follow`, then waits for new events and yields them until the peer stops."""
-        path = self.dir / "events.jsonl"
-        while not path.exists():
+        while not (path := self.dir / "events.jsonl").exists():
             if not follow:
                 return
             self._must_run()
@@ -91,6 +106,8 @@ class Run:
         inode, offset, last, has_stopped = 0, 0, b"", False
         while True:
             is_over = not follow or (self._process is not None and not self.is_running())
+            if (present := self.dir / "events.jsonl").exists():
+                path = present
             with path.open("rb") as file:
                 # The peer replaces a long log by its newer half, which repeats lines that were read before.
                 is_same = os.fstat(file.fileno()).st_ino == inode
@@ -118,7 +135,8 @@ class Run:
 
         Raises `Failed` if the time is over or the peer ends first."""
         conditions = [word for condition in until for word in ("--until", condition)]
-        args = [binary(), "wait", "--dir", str(self.dir), "--timeout", str(timeout), *conditions]
+        dir, deadline = self.dir, time.monotonic() + timeout
+        args = [binary(), "wait", "--dir", str(dir), "--timeout", str(timeout), *conditions]
         with subprocess.Popen(args, stderr=subprocess.PIPE, text=True) as waiting:
             try:
                 while True:
@@ -128,6 +146,9 @@ class Run:
                         break
                     except subprocess.TimeoutExpired:
                         pass
+                    if self.dir != dir:
+                        waiting.kill()
+                        return self.wait(*until, timeout=max(deadline - time.monotonic(), 1))
                     if has_ended:
                         self._must_run()
             finally:
@@ -170,6 +191,13 @@ class Run:
                 # The peer's command line may contain the ticket of a private run.
                 raise subprocess.TimeoutExpired("murmur", timeout) from None
 
+    def finish(self) -> None:
+        """Waits until this object's process ends: after `rounds`, or at the end of the run.
+
+        Raises `Failed` if the peer fails, or with code 143 if a task with `meet` was stopped early."""
+        if self._process is not None and self._process.wait():
+            self._must_run()
+
     def eval(self, **options: Any) -> dict[str, Any]:
         """Measures the last saved model on held-out text, and returns what `murmur eval --json` prints."""
         return cast("dict[str, Any]", json.loads(_call("eval", "--json", "--dir", str(self.dir), *_words(options))))
@@ -189,7 +217,34 @@ class Run:
 
     def _must_run(self) -> None:
         if self._process is not None and not self.is_running():
-            raise Failed(self._process.returncode, _log(self.dir).read_text(errors="replace"))
+            raise Failed(self._process.returncode, self._output())
+
+
+class _Task(Run):
+    """A peer that was started with `meet`. Its output names its slot, unless it was given a directory."""
+
+    def __init__(self, dir: Path | None, folder: Path, log: Path, process: subprocess.Popen[bytes]) -> None:
+        super().__init__(dir or folder, process)
+        self._has_slot, self._folder, self._log, self._read = dir is None, folder, log, 0
+
+    def _present_dir(self) -> Path:
+        while self._has_slot:
+            is_running = self.is_running()
+            with self._log.open("rb") as log:
+                log.seek(self._read)
+                text = log.read()
+            self._read += text.rfind(b"\n") + 1
+            for slot in re.findall(rb"^This task has slot (\d+) of ", text, re.MULTILINE):
+                self._dir = self._folder / "peers" / slot.decode()
+            if self._dir != self._folder:
+                break
+            if not is_running:
+                self._must_run()
+            time.sleep(0.1)
+        return self._dir
+
+    def _output(self) -> str:
+        return self._log.read_text(errors="replace")
 
 
 def _log(dir: Path) -> Path:
@@ -197,7 +252,28 @@ def _log(dir: Path) -> Path:
     return dir.with_name(f"{dir.name}.log")
 
 
+def _start_task(args: list[str], dir: AnyPath | None, folder: Path) -> Run:
+    """Starts a peer that ends with this process. Otherwise it would keep its slot and its GPU when an engine kills the task."""
+    logs = folder / "logs"
+    try:
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        logs.mkdir(0o700, exist_ok=True)
+        log, name = tempfile.mkstemp(".log", f"{os.uname().nodename}-", logs)
+    except OSError as error:
+        raise Failed(2, f"meet={folder}: {error}; name a folder that all tasks can write to") from None
+    env = {**os.environ, "MURMUR_ENDS_WITH_STDIN": "1"}
+    env.pop("MURMUR_DIR", None)
+    args += _words({"dir": dir})
+    with os.fdopen(log, "ab") as out:
+        process = subprocess.Popen(args, stdin=subprocess.PIPE, stdout=out, stderr=out, env=env, start_new_session=True)
+    return _Task(None if dir is None else Path(dir), folder, Path(name), process)
+
+
 def _start(command: str, what: str | None, dir: AnyPath | None, options: Mapping[str, Any]) -> Run:
+    if options.get("meet") is not None:
+        folder = Path(options["meet"]).expanduser()
+        words = _words({**options, "meet": folder})
+        return _start_task([binary(), command, *([what] if what else []), *words], dir, folder)
     place = Path(dir) if dir is not None else Path(tempfile.mkdtemp(prefix="murmur-", dir=Path.home())) / "peer"
     place.parent.mkdir(parents=True, exist_ok=True)
     args = [binary(), command, *([what] if what else []), "--dir", str(place), *_words(options)]
@@ -211,7 +287,10 @@ def new(run: AnyPath, dir: AnyPath | None = None, **options: Any) -> Run:
 
     `run` is a run file, or the name of a built-in one, such as "small". Options are those of the command, with underscores:
     `set={"timing.train_secs": 10}`, `rounds=20`, `threads=4`. Without `dir`, the peer's files go into a new folder in the
-    home directory."""
+    home directory.
+
+    With `meet=FOLDER`, copies of this call find each other through a shared folder, which also gets their files and logs.
+    Such a peer ends with the Python process."""
     return _start("new", str(run), dir, options)
 
 
