@@ -57,7 +57,10 @@ async fn run(start: Start, meeting: Option<&Meeting>) -> Result<()> {
     place::warn_if_temporary(&start.dir);
     let dir = quoted(start.dir.path());
     let again = if start.options.alone { "train RUN" } else { "join" };
-    let again = format!("murmur {again} --dir {dir}");
+    let again = match meeting {
+        Some(_) => "the same command".to_owned(),
+        None => format!("murmur {again} --dir {dir}"),
+    };
     let folder = start.dir.path().to_owned();
     let outcome = match meeting {
         Some(meeting) => meeting.run(start).await,
