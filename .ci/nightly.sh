@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# shellcheck disable=SC2154 # root, binary and lab are launch/murmur's
+# shellcheck disable=SC2154 # root, cache, binary and lab are launch/murmur's
 # What takes too long for the gate, behind `launch/murmur nightly [DIR]`: long swarms, storms of many seeds, and the benches whose numbers the
 # READMEs give. Everything that is printed goes to DIR as well, one file a step. Sourced by launch/murmur, which has built murmur-lab.
 
@@ -34,6 +34,8 @@ nightly() {
   step "contracts: an ended run is paid in full" "$root/launch/contracts/ended.sh" "$binary"
   step "contracts: pay with the released ones" "$root/launch/contracts/pay.sh" "$binary" --released
   step "contracts: work with the released ones" "$root/launch/contracts/work.sh" "$binary" --released
+  step "cluster: Slurm" "$root/launch/clusters/trials/slurm.sh" "$binary" "$cache/clusters"
+  step "cluster: Ray" "$root/launch/clusters/trials/ray.sh" "$binary" "$cache/clusters"
 
   for scenario in smoke churn partition regroup byzantine restart clocks; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100

@@ -1,0 +1,47 @@
+# One peer for each pod of a Job. This file is checked against the schema of Kubernetes, and has not run.
+#
+# It needs the image of launch/Dockerfile, which trains on the CPU, and a claim `murmur` with the access mode ReadWriteMany
+# and file locks. The volume holds run.toml and the text.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: murmur
+spec:
+  parallelism: 16
+  completions: 16
+  completionMode: Indexed
+  backoffLimitPerIndex: 6
+  # A replacement starts when the old pod has ended, and so finds its slot free.
+  podReplacementPolicy: Failed
+  podFailurePolicy:
+    rules:
+      # Preemption is no failure.
+      - action: Ignore
+        onPodConditions:
+          - type: DisruptionTarget
+            status: "True"
+      - action: Ignore
+        onExitCodes: { operator: In, values: [143] }
+      # Another start is of no use after wrong input (2) or a ban (3).
+      - action: FailIndex
+        onExitCodes: { operator: In, values: [2, 3] }
+  template:
+    spec:
+      restartPolicy: Never
+      # A peer may need 45 seconds to hand over its votes.
+      terminationGracePeriodSeconds: 90
+      securityContext:
+        runAsUser: 1000
+      containers:
+        - name: murmur
+          image: murmur
+          # The image sets MURMUR_DIR, which would count as --dir. Without it, a pod takes a slot in the folder.
+          command: [env, -u, MURMUR_DIR, murmur]
+          args: [new, /shared/run.toml, --meet, /shared/run1, --relay, none, --threads, "8"]
+          resources:
+            requests: { cpu: "8", memory: 16Gi }
+          volumeMounts:
+            - { name: shared, mountPath: /shared }
+      volumes:
+        - name: shared
+          persistentVolumeClaim: { claimName: murmur }
