@@ -190,7 +190,7 @@ impl Dataset {
         (sequence / self.manifest.block_sequences) as u32
     }
 
-    fn sequence(&self, part: Part, i: u64) -> Result<Vec<u32>, BlockError> {
+    pub(crate) fn sequence(&self, part: Part, i: u64) -> Result<Vec<u32>, BlockError> {
         let all = self.manifest.sequences(part);
         assert!(i < all, "sequence {i} of {all}");
         let first = match part {

@@ -7,7 +7,7 @@
 //! 2. [`source`](mod@source): reads documents from files, folders and data sets on the Hugging Face Hub, and refuses
 //!    files without text. [`chat`] writes conversations as text.
 //! 3. [`prepare`](mod@prepare): turns documents into a data set, with a held-out part that training never sees.
-//!    [`estimate`](fn@estimate) predicts its size.
+//!    [`estimate`](fn@estimate) predicts its size. With [`prepare_in_pieces`], several machines share the work.
 //! 4. [`manifest`]: the description of a data set. Its hash, the *root*, goes into a run's configuration. A data set
 //!    consists of *blocks* of 1 MiB with shuffled sequences, and every block has its hash. [`provenance`] lists the
 //!    files from which a data set was made, so that anyone can check them.
@@ -65,7 +65,9 @@ pub use dataset::{
 pub use estimate::estimate;
 pub use manifest::{Manifest, ManifestError, NO_LOSS, Part};
 pub use order::Order;
-pub use prepare::{FromTokens, PrepareError, PrepareOptions, prepare, unfinished_path};
+pub use prepare::{
+    FromTokens, PIECE_BYTES, PrepareError, PrepareOptions, pieces_path, prepare, prepare_in_pieces, unfinished_path,
+};
 pub use progress::Report;
 pub use provenance::{Provenance, provenance_path};
 pub use rules::Rules;

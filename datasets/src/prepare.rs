@@ -10,6 +10,7 @@
 //!
 //! A preparation that was killed continues where it was; see [`progress`].
 
+mod pieces;
 mod streams;
 mod tokens;
 
@@ -21,6 +22,7 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
+pub use self::pieces::{PIECE_BYTES, pieces_path, prepare_in_pieces};
 use self::streams::{Parts, Streams};
 pub use self::tokens::FromTokens;
 use crate::dataset::{Dataset, Verified, list_path, manifest_path, write_whole};
@@ -179,12 +181,26 @@ impl PrepareOptions {
 /// with the same arguments continues from there, unless the program, or the size or the time of a source file, has
 /// changed.
 pub fn prepare(sources: &[PathBuf], out: &Path, options: &PrepareOptions) -> Result<(Manifest, Report), PrepareError> {
+    prepare_found(sources, found_in(sources, options)?, out, options)
+}
+
+/// Checks the options, and lists the files.
+fn found_in(sources: &[PathBuf], options: &PrepareOptions) -> Result<Found, PrepareError> {
     options.check()?;
     if sources.is_empty() {
         return Err(PrepareError::NoSources);
     }
     let found = source::list(sources)?;
     options.tokenizer.end_of_document()?;
+    Ok(found)
+}
+
+fn prepare_found(
+    sources: &[PathBuf],
+    found: Found,
+    out: &Path,
+    options: &PrepareOptions,
+) -> Result<(Manifest, Report), PrepareError> {
     let aside = unfinished_path(out);
     let lock = Lock::take(&aside, out)?;
     let made = write_dataset(sources, found, &aside, options)

@@ -3,6 +3,8 @@
 //! contains the hash of the manifest. So anyone who has one of the files, or can download it, can check that the run
 //! trains on it: [`check`] reads the file again, and compares its tokens with those at their places in the data set.
 
+mod pieces;
+
 use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io;
@@ -11,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::pieces::{Piece, Pieces};
 use crate::layout::Layout;
 use crate::manifest::{Manifest, Part};
 use crate::order::Permutation;
@@ -114,15 +117,18 @@ impl From<Stored<'_>> for Provenance {
 }
 
 impl Provenance {
-    pub(crate) fn to_bytes(&self, rules: Rules) -> Vec<u8> {
-        let stored = Stored {
+    fn stored(&self, rules: Rules) -> Stored<'_> {
+        Stored {
             rules: rules.number(),
             reading: Cow::Borrowed(&self.reading),
             held_out_permille: self.held_out_permille,
             files: Cow::Borrowed(&self.files),
-        };
+        }
+    }
+
+    pub(crate) fn to_bytes(&self, rules: Rules) -> Vec<u8> {
         // Cannot fail: all fields are numbers and strings.
-        serde_json::to_vec(&stored).unwrap_or_else(|e| unreachable!("a list of sources serializes: {e}"))
+        serde_json::to_vec(&self.stored(rules)).unwrap_or_else(|e| unreachable!("a list of sources serializes: {e}"))
     }
 
     /// Returns the rules by which the data set of `manifest` was made. The manifest's hash of this list covers them.
@@ -133,29 +139,42 @@ impl Provenance {
         }
     }
 
-    /// Reads the list of sources of a data folder.
+    /// Reads the list of sources of a data folder that was prepared as a whole. [`Pieces::open`] reads any.
     pub fn open(dir: &Path, manifest: &Manifest) -> Result<Self, ProvenanceError> {
-        let path = provenance_path(dir);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(source) => return Err(ProvenanceError::Io { path, source }),
-        };
-        if *blake3::hash(&bytes).as_bytes() != manifest.sources {
-            return Err(ProvenanceError::WrongHash { path });
+        let (bytes, path) = (read_checked(dir, manifest)?, provenance_path(dir));
+        Self::read(&bytes, manifest).map_err(|reason| ProvenanceError::Malformed { path, reason })
+    }
+
+    fn read(bytes: &[u8], manifest: &Manifest) -> Result<Self, String> {
+        if bytes.starts_with(pieces::BEGINNING) {
+            return Err("it lists several pieces, which `Pieces::open` reads".to_owned());
         }
-        let malformed = |reason: String| ProvenanceError::Malformed {
-            path: path.clone(),
-            reason,
-        };
-        let stored: Stored<'_> = serde_json::from_slice(&bytes).map_err(|error| malformed(error.to_string()))?;
-        if stored.rules > Rules::CURRENT.number() {
-            return Err(malformed("a later version of Murmur made it: update Murmur".to_owned()));
+        let stored: Stored<'_> = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        stored.checked(manifest)
+    }
+}
+
+/// Reads `sources.json`, and checks its hash.
+fn read_checked(dir: &Path, manifest: &Manifest) -> Result<Vec<u8>, ProvenanceError> {
+    let path = provenance_path(dir);
+    match fs::read(&path) {
+        Ok(bytes) if *blake3::hash(&bytes).as_bytes() == manifest.sources => Ok(bytes),
+        Ok(_) => Err(ProvenanceError::WrongHash { path }),
+        Err(source) => Err(ProvenanceError::Io { path, source }),
+    }
+}
+
+impl Stored<'_> {
+    /// Checks that the files give the sequences of `manifest`.
+    fn checked(self, manifest: &Manifest) -> Result<Provenance, String> {
+        if self.rules > Rules::CURRENT.number() {
+            return Err("a later version of Murmur made it: update Murmur".to_owned());
         }
         // The last target of packed conversations belongs to no file.
-        let last_target = u64::from(stored.rules.is_none() || !manifest.masked);
-        let list = Self::from(stored);
+        let last_target = u64::from(self.rules.is_none() || !manifest.masked);
+        let list = Provenance::from(self);
         if list.files.iter().any(|file| file.name.contains(char::is_control)) {
-            return Err(malformed("a name has control characters".to_owned()));
+            return Err("a name has control characters".to_owned());
         }
         // The tokens of all files fill the sequences of a part, except for a short rest at the end.
         for (part, name) in [(Part::Train, "training"), (Part::HeldOut, "held-out")] {
@@ -166,9 +185,9 @@ impl Provenance {
                 tokens.saturating_sub(last_target) / manifest.seq_len as u64,
             );
             if found != expected {
-                return Err(malformed(format!(
+                return Err(format!(
                     "its files give {expected} {name} sequences, and the data set has {found}"
-                )));
+                ));
             }
         }
         Ok(list)

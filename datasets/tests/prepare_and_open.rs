@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod conversations;
+mod pieces;
 
 use std::collections::HashMap;
 use std::fs;

@@ -14,7 +14,7 @@ use super::check;
 const BEGIN: u32 = 256;
 const END: u32 = 257;
 /// Writes `<role>text</s>` for each message.
-const PLAIN: &str = "{% for m in messages %}<{{ m.role }}>{{ m.content }}</s>{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}";
+pub const PLAIN: &str = "{% for m in messages %}<{{ m.role }}>{{ m.content }}</s>{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}";
 /// Also writes tools and calls. Like the templates of reasoning models, it gives the last answer a block for thoughts,
 /// and opens one when it asks for an answer.
 const TOOLS: &str = "{% for t in tools or [] %}{{ t|tojson }}{% endfor %}{% for m in messages %}<{{ m.role }}>\
@@ -23,7 +23,7 @@ const TOOLS: &str = "{% for t in tools or [] %}{{ t|tojson }}{% endfor %}{% for 
 {% if add_generation_prompt %}<assistant><think>{% endif %}";
 
 /// Returns the bytes, with `<s>` before each text and `</s>` after it. `change` edits `tokenizer.json`.
-fn vocabulary_with(template: &str, change: impl FnOnce(&mut Value)) -> Vocabulary {
+pub fn vocabulary_with(template: &str, change: impl FnOnce(&mut Value)) -> Vocabulary {
     let mut tokenizer: Value = serde_json::from_str(&Vocabulary::bytes().files()["tokenizer.json"]).unwrap();
     let special = |id, content| json!({"id": id, "content": content, "single_word": false, "lstrip": false, "rstrip": false, "normalized": false, "special": true});
     tokenizer["added_tokens"] = json!([special(BEGIN, "<s>"), special(END, "</s>")]);

@@ -1,0 +1,350 @@
+//! Prepares a large text in pieces, so that several processes (tasks) on any machines can share the work. They need only
+//! the same arguments and a shared folder with file locks. The files alone decide the pieces, so the root does not depend
+//! on the number of tasks.
+//!
+//! 1. Each piece becomes a data set of its own.
+//! 2. Each file of the whole data set is written from the sequences of all pieces; see [`Pieces`].
+//! 3. One task writes the manifest.
+//!
+//! A task locks one job of a step after the other, and waits for those of others, so it takes over from a task that is
+//! killed. Copies of a document are found only within a piece. Until the last step, the disk holds the tokens twice.
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::{PrepareError, PrepareOptions, SHOWN, found_in, prepare_found, write_dataset};
+use crate::dataset::{Dataset, list_path, manifest_path};
+use crate::manifest::{MAX_BLOCKS, Manifest, Part, VERSION, file_name, token_bytes};
+use crate::progress::Report;
+use crate::provenance::{MAX_PROVENANCE_BYTES, Piece, Pieces, Provenance, provenance_path};
+use crate::rules::Rules;
+use crate::shuffle::FileError;
+use crate::source::{Found, Place, SourceFile};
+use crate::vocabulary::vocabulary_path;
+
+/// The usual size of the source files of one piece. A core tokenizes that in minutes, and 4 TiB have 256 pieces.
+pub const PIECE_BYTES: u64 = 16 << 30;
+
+/// Time between two looks at the jobs of other tasks.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// Returns the folder in which the tasks that prepare `out` keep their work. A few small files stay in it, from which a late
+/// task learns that the work is done.
+pub fn pieces_path(out: &Path) -> PathBuf {
+    let name = out.file_name().unwrap_or_default().to_string_lossy();
+    out.with_file_name(format!(".{name}.pieces"))
+}
+
+/// Does the same as [`prepare`](super::prepare), in pieces of about `piece_bytes` of source files. Any number of processes
+/// may make the same call at the same time. A text of one piece gets the root that `prepare` gives it, from one process.
+pub fn prepare_in_pieces(
+    sources: &[PathBuf],
+    out: &Path,
+    options: &PrepareOptions,
+    piece_bytes: u64,
+) -> Result<(Manifest, Report), PrepareError> {
+    let found = found_in(sources, options)?;
+    let count = count_pieces(&found.files, piece_bytes);
+    if count == 1 {
+        return prepare_found(sources, found, out, options);
+    }
+    let work = Work {
+        dir: pieces_path(out).join(key(&found.files, options, count)),
+        sources,
+        found,
+        count,
+        out,
+        options,
+    };
+    if let Some(done) = work.in_turn(|| work.begin())? {
+        return Ok(done);
+    }
+    // The task that finishes removes the pieces, which a slow task may still try to read.
+    work.run()
+        .or_else(|error| work.in_turn(|| Ok(work.result()))?.ok_or(error))
+}
+
+/// Returns the number of pieces. Piece `i` of `n` has every `n`-th file from file `i` on. There are fewer if one would get
+/// less than a quarter of `piece_bytes`, and only one if a size is unknown.
+fn count_pieces(files: &[SourceFile], piece_bytes: u64) -> usize {
+    let Some(sizes) = files.iter().map(|file| file.bytes).collect::<Option<Vec<u64>>>() else {
+        return 1;
+    };
+    let bytes_of =
+        |piece, count| (sizes.iter().skip(piece).step_by(count)).fold(0, |sum, size| size.saturating_add(sum));
+    let most = bytes_of(0, 1).div_ceil(piece_bytes.max(1)).min(sizes.len() as u64) as usize;
+    let is_even = |count: &usize| (0..*count).all(|piece| bytes_of(piece, *count) >= piece_bytes / 4);
+    (2..=most).rev().find(is_even).unwrap_or(1)
+}
+
+/// Names the work by all that its result depends on, and by nothing that differs between machines.
+fn key(files: &[SourceFile], options: &PrepareOptions, count: usize) -> String {
+    let mut hasher = blake3::Hasher::new();
+    let program = (env!("CARGO_PKG_VERSION"), VERSION, Rules::CURRENT);
+    hasher.update(format!("{program:?} {options:?} {count}").as_bytes());
+    for file in files {
+        let changed = match &file.place {
+            Place::Here(path) => fs::metadata(path).and_then(|found| found.modified()).ok(),
+            Place::There(_) => None,
+        };
+        hasher.update(format!("{:?} {:?} {changed:?}", file.name, file.bytes).as_bytes());
+    }
+    hasher.finalize().to_hex()[..16].to_owned()
+}
+
+/// The work on one data set. In `dir`, the job `NAME` has the lock `NAME.lock`, and its result in `NAME.done`.
+struct Work<'a> {
+    dir: PathBuf,
+    sources: &'a [PathBuf],
+    found: Found,
+    count: usize,
+    out: &'a Path,
+    options: &'a PrepareOptions,
+}
+
+impl Work<'_> {
+    /// The folder that becomes `out`.
+    fn data(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    fn piece(&self, piece: usize) -> PathBuf {
+        self.dir.join("pieces").join(piece.to_string())
+    }
+
+    fn done(&self, job: &str) -> PathBuf {
+        self.dir.join(format!("{job}.done"))
+    }
+
+    /// Runs `step` while no other task begins or finishes.
+    fn in_turn<T>(&self, step: impl FnOnce() -> Result<T, PrepareError>) -> Result<T, PrepareError> {
+        let folder = pieces_path(self.out);
+        let path = folder.join("lock");
+        let lock = fs::create_dir_all(folder).and_then(|()| lock_file(&path));
+        let _lock = at(&path, lock.and_then(|lock| lock.lock().map(|()| lock)))?;
+        step()
+    }
+
+    /// Returns the result if `out` has it, and removes the pieces then.
+    fn result(&self) -> Option<(Manifest, Report)> {
+        let (manifest, report): (Manifest, Report) = serde_json::from_slice(&fs::read(self.done("all")).ok()?).ok()?;
+        Dataset::open(self.out, &manifest.root()).ok()?;
+        // Pieces that stay only take room.
+        let _ = fs::remove_dir_all(self.dir.join("pieces"));
+        Some((manifest, report))
+    }
+
+    /// Returns the result if the work is done. Otherwise makes room for it.
+    fn begin(&self) -> Result<Option<(Manifest, Report)>, PrepareError> {
+        if let Some(done) = self.result() {
+            return Ok(Some(done));
+        }
+        if self.out.exists() && !fs::read_dir(self.out).is_ok_and(|mut entries| entries.next().is_none()) {
+            let path = self.out.to_owned();
+            return Err(PrepareError::OutputInUse { path });
+        }
+        // The data set was finished, and somebody has removed it.
+        if self.done("all").exists() && !self.data().exists() {
+            at(&self.dir, fs::remove_dir_all(&self.dir))?;
+        }
+        at(&self.dir, fs::create_dir_all(self.data()))?;
+        Ok(None)
+    }
+
+    fn run(&self) -> Result<(Manifest, Report), PrepareError> {
+        let names: Vec<String> = (0..self.count).map(|piece| format!("piece-{piece}")).collect();
+        let results = self.share(&names, |piece| self.prepare_piece(piece))?;
+        let (mut pieces, mut report) = (Vec::new(), Report::default());
+        report.skipped = self.found.skipped.clone();
+        for (piece, result) in results.iter().enumerate() {
+            let dir = self.piece(piece);
+            let (manifest, own): (Manifest, Report) = read(&dir, serde_json::from_slice(result))?;
+            let list = read(&dir, Provenance::open(&dir, &manifest))?;
+            pieces.push(Piece { manifest, list });
+            (report.used, report.skipped) = (report.used.and(own.used), report.skipped.and(own.skipped));
+            report.refused.extend(own.refused);
+        }
+        report.refused.truncate(SHOWN);
+        let pieces = Pieces(pieces);
+        let sources = pieces.to_bytes();
+        let mut manifest = self.describe(&pieces, &sources)?;
+        let files_of =
+            |part| (0..manifest.blocks_of(part).div_ceil(manifest.file_blocks)).map(move |file| (part, file));
+        let files: Vec<(Part, u64)> = files_of(Part::Train).chain(files_of(Part::HeldOut)).collect();
+        let names: Vec<String> = files.iter().map(|(part, file)| file_name(*part, *file)).collect();
+        let hashes = self.share(&names, |job| self.write_file(&manifest, &pieces, files[job]))?;
+        let hashes = hashes.concat();
+        manifest.blocks = *blake3::hash(&hashes).as_bytes();
+        self.in_turn(|| match self.result() {
+            Some(done) => Ok(done),
+            None => self.finish((manifest, report), &sources, &hashes),
+        })
+    }
+
+    /// Does those of the jobs with these `names` that no other task does, and returns the results of all.
+    fn share(
+        &self,
+        names: &[String],
+        job: impl Fn(usize) -> Result<Vec<u8>, PrepareError>,
+    ) -> Result<Vec<Vec<u8>>, PrepareError> {
+        let mut open: Vec<usize> = (0..names.len()).collect();
+        while !open.is_empty() {
+            let mut busy = Vec::new();
+            for number in open {
+                let done = self.done(&names[number]);
+                let path = done.with_extension("lock");
+                let lock = at(&path, lock_file(&path))?;
+                match lock.try_lock() {
+                    Ok(()) if done.exists() => {}
+                    Ok(()) => at(&done, write_whole(&done, &job(number)?))?,
+                    Err(TryLockError::WouldBlock) => busy.push(number),
+                    Err(TryLockError::Error(error)) => return Err(FileError::new(&path, error).into()),
+                }
+            }
+            if !busy.is_empty() {
+                std::thread::sleep(LOOK_EVERY);
+            }
+            open = busy;
+        }
+        let results = names.iter().map(|name| self.done(name));
+        results.map(|done| at(&done, fs::read(&done))).collect()
+    }
+
+    fn prepare_piece(&self, piece: usize) -> Result<Vec<u8>, PrepareError> {
+        tracing::info!("preparing piece {} of {}", piece + 1, self.count);
+        let (dir, files) = (self.piece(piece), self.found.files.iter());
+        let found = Found {
+            files: files.skip(piece).step_by(self.count).cloned().collect(),
+            ..Found::default()
+        };
+        at(&dir, fs::create_dir_all(&dir))?;
+        let result = write_dataset(self.sources, found, &dir, self.options)?;
+        read(&dir, serde_json::to_vec(&result))
+    }
+
+    /// Returns the manifest of the whole data set, without the hash of its blocks.
+    fn describe(&self, pieces: &Pieces, sources: &[u8]) -> Result<Manifest, PrepareError> {
+        let each = || pieces.all().iter().map(|piece| &piece.manifest);
+        let masked = each().any(|piece| piece.masked);
+        let mut manifest = Manifest {
+            masked,
+            token_bytes: token_bytes(self.options.tokenizer.size(), masked),
+            documents: each().map(|piece| piece.documents).sum(),
+            text_bytes: each().map(|piece| piece.text_bytes).sum(),
+            train_sequences: each().map(|piece| piece.train_sequences).sum(),
+            held_out_sequences: each().map(|piece| piece.held_out_sequences).sum(),
+            sources: *blake3::hash(sources).as_bytes(),
+            ..pieces.all()[0].manifest.clone()
+        };
+        manifest.block_sequences = (self.options.block_bytes / manifest.sequence_bytes()).max(1);
+        match (manifest.block_count(), sources.len()) {
+            (found, _) if found > MAX_BLOCKS => Err(PrepareError::TooLong {
+                found,
+                limit: MAX_BLOCKS,
+            }),
+            // Peers would refuse to fetch such a list.
+            (_, found) if found > MAX_PROVENANCE_BYTES => Err(PrepareError::Option {
+                option: "the size of the list of source files and of their copied documents",
+                found: found as u64,
+                low: 1,
+                high: MAX_PROVENANCE_BYTES as u64,
+            }),
+            _ => Ok(manifest),
+        }
+    }
+
+    /// Writes one file of the whole data set, which it collects in memory. Returns the hashes of its blocks.
+    fn write_file(
+        &self,
+        whole: &Manifest,
+        pieces: &Pieces,
+        (part, file): (Part, u64),
+    ) -> Result<Vec<u8>, PrepareError> {
+        let (per_file, len) = (
+            whole.file_blocks * whole.block_sequences,
+            whole.sequence_bytes() as usize,
+        );
+        let places = file * per_file..whole.sequences(part).min((file + 1) * per_file);
+        let mut bytes = vec![0; (places.end - places.start) as usize * len];
+        for (number, piece) in pieces.all().iter().enumerate() {
+            let dir = self.piece(number);
+            let data = read(&dir, Dataset::open(&dir, &piece.manifest.root()))?;
+            let place = |sequence| pieces.place(number, part, sequence);
+            let first_from = |start| first(piece.manifest.sequences(part), |sequence| place(sequence) >= start);
+            for sequence in first_from(places.start)..first_from(places.end) {
+                let tokens = read(&dir, data.sequence(part, sequence))?;
+                let room = &mut bytes[(place(sequence) - places.start) as usize * len..][..len];
+                for (room, token) in room.chunks_exact_mut(whole.token_bytes).zip(tokens) {
+                    room.copy_from_slice(&token.to_le_bytes()[..whole.token_bytes]);
+                }
+            }
+        }
+        let path = self.data().join(file_name(part, file));
+        at(&path, write_whole(&path, &bytes))?;
+        let blocks = bytes.chunks(whole.block_sequences as usize * len);
+        Ok(blocks.flat_map(|block| *blake3::hash(block).as_bytes()).collect())
+    }
+
+    fn finish(
+        &self,
+        result: (Manifest, Report),
+        sources: &[u8],
+        hashes: &[u8],
+    ) -> Result<(Manifest, Report), PrepareError> {
+        let data = self.data();
+        let write = |path: PathBuf, bytes: &[u8]| at(&path, write_whole(&path, bytes));
+        if let Some(bytes) = self.options.tokenizer.to_bytes() {
+            write(vocabulary_path(&data), &bytes)?;
+        }
+        write(provenance_path(&data), sources)?;
+        write(list_path(&data), hashes)?;
+        write(manifest_path(&data), &result.0.to_bytes())?;
+        write(self.done("all"), &read(&data, serde_json::to_vec(&result))?)?;
+        at(self.out, fs::rename(&data, self.out))?;
+        Ok(self.result().unwrap_or(result))
+    }
+}
+
+/// Returns the first number below `end` for which `holds` is true, or `end`. It must be true for all later numbers.
+fn first(end: u64, holds: impl Fn(u64) -> bool) -> u64 {
+    let mut left = 0..end;
+    while !left.is_empty() {
+        let middle = left.start.midpoint(left.end);
+        left = if holds(middle) {
+            left.start..middle
+        } else {
+            middle + 1..left.end
+        };
+    }
+    left.start
+}
+
+/// Writes a file that appears complete or not at all. The temporary name is fixed, so the task that takes over a job
+/// replaces what a killed one has left.
+fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let aside = path.with_extension("new");
+    let mut file = File::create(&aside)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(aside, path)
+}
+
+fn lock_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(false).open(path)
+}
+
+fn at<T>(path: &Path, result: io::Result<T>) -> Result<T, PrepareError> {
+    Ok(result.map_err(|error| FileError::new(path, error))?)
+}
+
+/// Names the folder of damaged work in an error.
+fn read<T>(dir: &Path, result: Result<T, impl std::fmt::Display>) -> Result<T, PrepareError> {
+    let damaged = |error| {
+        io::Error::other(format!(
+            "{error}; remove the folder that ends in .pieces, and start again"
+        ))
+    };
+    at(dir, result.map_err(damaged))
+}
