@@ -16,6 +16,7 @@ mod large_model;
 mod meet;
 mod models;
 mod out_of_reach;
+mod pieces;
 mod place;
 mod private;
 mod proofs;

@@ -28,6 +28,8 @@ use crate::run_file::{RunPlan, vocabulary};
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
     /// Turns text into the tokens that a run trains on. A run file can name the folder as its text.
+    ///
+    /// Files of more than 16 GiB in all (MURMUR_PIECE_BYTES) are prepared in pieces. Copies of the command on several machines then share the work.
     #[command(after_help = "Example:\n  murmur data prepare ./texts --out ./data --tokenizer gpt2 --seq-len 512")]
     Prepare {
         /// Files and folders with text, conversations or tables, also compressed, or hf://datasets/ORG/NAME,
@@ -117,7 +119,10 @@ pub fn run(command: DataCommand) -> Result<()> {
             json,
         } => {
             let tokenizer = vocabulary(&tokenizer, Path::new(""), "--tokenizer")?;
-            must_be_new(&out, "--out")?;
+            // Another task may have finished this data set.
+            if !datasets::pieces_path(&out).exists() {
+                must_be_new(&out, "--out")?;
+            }
             let options = PrepareOptions {
                 tokenizer,
                 seq_len,
@@ -129,7 +134,8 @@ pub fn run(command: DataCommand) -> Result<()> {
                 skips_bad: skip_bad,
                 ..PrepareOptions::default()
             };
-            let (manifest, report) = datasets::prepare(&sources, &out, &options).map_err(usage)?;
+            let (manifest, report) =
+                datasets::prepare_in_pieces(&sources, &out, &options, piece_bytes()?).map_err(usage)?;
             print_manifest(&out, &manifest, Some(&report), json)
         }
         DataCommand::Inspect { dir, json } => {
@@ -162,6 +168,18 @@ pub fn run(command: DataCommand) -> Result<()> {
         }
         DataCommand::Verify { dir, json } => verify(&folder(&dir), json),
     }
+}
+
+/// Reads `MURMUR_PIECE_BYTES`.
+fn piece_bytes() -> Result<u64> {
+    let Some(text) = std::env::var_os("MURMUR_PIECE_BYTES") else {
+        return Ok(datasets::PIECE_BYTES);
+    };
+    let text = text.to_string_lossy();
+    let bytes = text.parse::<Bytes>().ok().filter(|bytes| bytes.0 > 0);
+    Ok(bytes
+        .ok_or_else(|| usage(format!("MURMUR_PIECE_BYTES={text}: expected a size, such as 4G")))?
+        .0)
 }
 
 fn batches(dir: &Path, range: Range<u64>, tokens: bool, json: bool) -> Result<()> {

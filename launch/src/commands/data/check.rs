@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
-use datasets::provenance::{self, SourceEntry};
+use datasets::provenance::{self, Pieces, SourceEntry};
 use datasets::source::{self, Place, hub};
-use datasets::{BlockError, Dataset, Manifest, Part, Provenance, Vocabulary};
+use datasets::{BlockError, Dataset, Manifest, Part, Vocabulary};
 use observer::output::{Bytes, count, print_json, thousands, usage};
 use rand::seq::SliceRandom;
 use serde_json::json;
@@ -42,23 +42,32 @@ pub struct CheckArgs {
 /// # Errors
 /// A file cannot be found (exit code 2), or the data set was not made from it.
 pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
-    let list = Provenance::open(dir, manifest)?;
-    let vocabulary = Vocabulary::of_dataset(dir, &manifest.tokenizer)?.by_rules(list.rules(manifest))?;
+    let pieces = Pieces::open(dir, manifest)?;
+    // A data set has at least one piece, and all follow the same rules.
+    let first = &pieces.all()[0];
+    let vocabulary = Vocabulary::of_dataset(dir, &manifest.tokenizer)?.by_rules(first.list.rules(&first.manifest))?;
     let data = Dataset::open(dir, &manifest.root())?;
-    let mut drawn: Vec<usize> = (0..list.files.len()).collect();
+    let each = pieces.all().iter().enumerate();
+    let each = each.flat_map(|(number, piece)| (0..piece.list.files.len()).map(move |index| (number, index)));
+    let mut drawn: Vec<(usize, usize)> = each.collect();
+    let files = drawn.len();
     if !args.all {
         drawn.shuffle(&mut rand::rng());
         drawn.truncate(args.files.max(1));
         drawn.sort_unstable();
     }
     let missing = Missing::new(&args.mirrors)?;
-    let mut read = |part, sequence| missing.read(&data, part, sequence).map_err(|error| error.to_string());
     let mut checked = Vec::new();
-    for index in drawn {
+    for (number, index) in drawn {
+        let (manifest, list) = (&pieces.all()[number].manifest, &pieces.all()[number].list);
+        let mut read = |part, sequence| {
+            let place = pieces.place(number, part, sequence);
+            missing.read(&data, part, place).map_err(|error| error.to_string())
+        };
         let entry = &list.files[index];
         let original = Original::find(entry, &args.sources, dir)?;
         let path = &original.path;
-        let compared = provenance::check_by_rules(manifest, &list, index, path, &vocabulary, args.sequences, &mut read);
+        let compared = provenance::check_by_rules(manifest, list, index, path, &vocabulary, args.sequences, &mut read);
         let compared = compared.map_err(anyhow::Error::from)?;
         if !args.json {
             println!(
@@ -72,12 +81,12 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
         checked.push(json!({"name": entry.name, "hash": entry.hash, "sequences": compared}));
     }
     if args.json {
-        return print_json(&json!({"ok": true, "files": list.files.len(), "checked": checked}));
+        return print_json(&json!({"ok": true, "files": files, "checked": checked}));
     }
     println!(
         "{} of {} checked: the data set was made from what it names.",
         checked.len(),
-        count(list.files.len() as u64, "file")
+        count(files as u64, "file")
     );
     Ok(())
 }
