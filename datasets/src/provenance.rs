@@ -25,6 +25,9 @@ use crate::vocabulary::{Vocabulary, VocabularyError};
 /// The largest size of `sources.json` in bytes.
 pub const MAX_PROVENANCE_BYTES: usize = 64 << 20;
 
+/// The first bytes of `sources.json` in a data set of several pieces.
+const PIECES: &[u8] = br#"{"pieces":"#;
+
 /// Amount of text that is tokenized at once, in bytes.
 const BATCH: usize = 4 << 20;
 
@@ -146,7 +149,7 @@ impl Provenance {
     }
 
     fn read(bytes: &[u8], manifest: &Manifest) -> Result<Self, String> {
-        if bytes.starts_with(pieces::BEGINNING) {
+        if bytes.starts_with(PIECES) {
             return Err("it lists several pieces, which `Pieces::open` reads".to_owned());
         }
         let stored: Stored<'_> = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;

@@ -6,12 +6,9 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Provenance, ProvenanceError, Stored, provenance_path, read_checked};
+use super::{PIECES, Provenance, ProvenanceError, Stored, provenance_path, read_checked};
 use crate::manifest::{Manifest, Part};
 use crate::rules::Rules;
-
-/// The first bytes of `sources.json` in a data set of several pieces.
-pub(super) const BEGINNING: &[u8] = br#"{"pieces":"#;
 
 /// A piece of a data set. [`check`](super::check) takes it as a data set, whose sequences [`Pieces::place`] finds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +32,7 @@ impl Pieces {
     /// Reads the sources of a data folder.
     pub fn open(dir: &Path, manifest: &Manifest) -> Result<Self, ProvenanceError> {
         let bytes = read_checked(dir, manifest)?;
-        let pieces = match bytes.starts_with(BEGINNING) {
+        let pieces = match bytes.starts_with(PIECES) {
             true => Self::read(&bytes, manifest),
             false => Provenance::read(&bytes, manifest).map(|list| {
                 let manifest = manifest.clone();
