@@ -3,7 +3,7 @@
 use super::lines::{Cargo, Flow};
 use super::{Item, World};
 use crate::net::FRAME_HEADER;
-use crate::spread::{Action, MAX_SHARD, Note, Outcome, Spread};
+use crate::spread::{Action, Note, Outcome, Spread};
 use crate::types::*;
 
 impl World {
