@@ -367,7 +367,7 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
     let verdict = plan.check_economics(args.unsafe_economics)?;
     progress.line(&plan.size());
     progress.line(&plan.length());
-    progress.line(&crate::forecast::fit_in_words(&plan)?);
+    progress.line(&crate::forecast::fit_in_words(plan)?);
     progress.line(&verdict);
     if args.show_economics {
         progress.line(&plan.economics().to_string());
