@@ -303,6 +303,19 @@ fn write_dataset(
     dir: &Path,
     options: &PrepareOptions,
 ) -> Result<(Manifest, Report), PrepareError> {
+    match write_if_text(found, dir, options)? {
+        (Written::Data(manifest), report) => Ok((manifest, report)),
+        (Written::NoText { advice }, report) => Err(no_text(sources, &report, advice)),
+    }
+}
+
+enum Written {
+    Data(Manifest),
+    NoText { advice: Option<String> },
+}
+
+/// Does the same as [`write_dataset`], but files without any text are no error.
+fn write_if_text(found: Found, dir: &Path, options: &PrepareOptions) -> Result<(Written, Report), PrepareError> {
     let (vocabulary, seq_len) = (&options.tokenizer, options.seq_len);
     let begun = Progress::resume(dir, key(&found.files, options), vocabulary.size())?;
     let layout = Layout::new(
@@ -339,7 +352,8 @@ fn write_dataset(
         ..read.report
     };
     if read.documents == 0 {
-        return Err(no_text(sources, &report, read.warnings.too_long(seq_len)));
+        let advice = read.warnings.too_long(seq_len);
+        return Ok((Written::NoText { advice }, report));
     }
     let parts = streams.parts;
     let all = parts.train.tokens() + parts.held_out.tokens();
@@ -352,10 +366,8 @@ fn write_dataset(
         files: entries,
     };
     let text = (read.documents, read.text_bytes);
-    Ok((
-        write_files(dir, options, (&provenance, Rules::CURRENT), text, parts)?,
-        report,
-    ))
+    let manifest = write_files(dir, options, (&provenance, Rules::CURRENT), text, parts)?;
+    Ok((Written::Data(manifest), report))
 }
 
 /// Writes the files of a data set to `dir`. `documents` and `text_bytes` give the size of its text.

@@ -18,13 +18,17 @@ class Preempted(Exception):
     """The peer was stopped before its work was done."""
 
 
-def train(run: str, folder: str, rounds: int | None, cpus: int, gpus: int) -> str:
-    """Runs one peer to its end, and returns its directory."""
+def train(run: str, folder: str, rounds: int | None, cpus: int, gpus: int) -> tuple[int, str]:
+    """Runs one peer to its end, and returns its last round and its directory."""
     device = "cuda:all" if gpus else "cpu"
     try:
         with murmur.new(run, meet=folder, rounds=rounds, threads=cpus, device=device, relay="none") as peer:
             peer.finish()
-            return str(peer.dir)
+            try:
+                return peer.status()["round"], str(peer.dir)
+            except murmur.Failed:
+                # A task that came after the end has no records.
+                return -1, str(peer.dir)
     except murmur.Failed as error:
         # A negative code is a signal, such as that of a node without memory.
         kind = Preempted if error.code == PREEMPTED or error.code < 0 else RuntimeError
@@ -43,7 +47,7 @@ def main() -> None:
     ray.init(address="auto")
     task = ray.remote(num_cpus=args.cpus, num_gpus=args.gpus, max_retries=-1, retry_exceptions=[Preempted])(train)
     tasks = [task.remote(args.run, args.folder, args.rounds, args.cpus, args.gpus) for _ in range(args.tasks)]
-    print("The model is in:", *ray.get(tasks))
+    print("The model is in:", max(ray.get(tasks))[1])
 
 
 if __name__ == "__main__":

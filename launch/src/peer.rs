@@ -365,7 +365,7 @@ impl Signals {
 }
 
 /// Returns whether this process continues when its terminal is closed, as after a start with `nohup`.
-fn ignores_hangup() -> bool {
+pub(crate) fn ignores_hangup() -> bool {
     // SAFETY: `sigaction` consists of numbers and a null pointer, so all of its bytes may be zero.
     let mut present: libc::sigaction = unsafe { std::mem::zeroed() };
     // SAFETY: with a null pointer for the new action, the call only writes the present action into `present`.

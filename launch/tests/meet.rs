@@ -64,11 +64,11 @@ fn status(home: &Path, slot: &str) -> Status {
     Status::read(&home.join(slot)).unwrap()
 }
 
-/// Returns the round that the ticket of a slot names.
+/// Returns the round that the ticket of a slot names, or 0 if it has none.
 fn ticket_round(home: &Path, slot: &str) -> u64 {
     let id = PeerDir::new(home.join(slot)).key().unwrap().id();
-    let text = fs::read_to_string(home.join(format!("f/tickets/{id}"))).unwrap();
-    text.parse::<Ticket>().unwrap().checkpoint.1.0
+    let text = fs::read_to_string(home.join(format!("f/tickets/{id}")));
+    text.map_or(0, |text| text.parse::<Ticket>().unwrap().checkpoint.1.0)
 }
 
 /// Waits until the peers in these slots have the same model after a round later than `after`, on `branch`.
@@ -146,7 +146,12 @@ fn tasks_create_one_private_run_and_stay_on_its_branch_when_all_move() {
     let tasks = [5, 6, 7].map(|host| (host, task(home, host, command)));
     agree(home, &SLOTS, logged.into_iter().fold(killed, u64::max) + 2, 0);
     assert!(!home.join("f/peers/3").exists());
-    tasks.iter().for_each(|(_, task)| signal(task, Signal::TERM));
+    // Tasks inherit `nohup` from this test, and ignore SIGHUP then.
+    let hangup = Command::new("sh").args(["-c", "kill -HUP $$"]).status().unwrap();
+    let first = if hangup.success() { Signal::TERM } else { Signal::HUP };
+    for ((_, task), kind) in tasks.iter().zip([first, Signal::TERM, Signal::TERM]) {
+        signal(task, kind);
+    }
     for (host, mut task) in tasks {
         ends_with(home, host, &mut task, 143);
     }
@@ -202,6 +207,7 @@ fn a_founder_that_returns_with_all_votes_keeps_the_rounds_of_those_who_regrouped
     says(home, 1, "Created the run");
     let _other = task(home, 2, &[&command("b")]);
     wait(home, "b", &["members>=2"]);
+    until(home, "the other task's model", 150, || ticket_round(home, "b") > 0);
     // Both tickets must name the same round, or the other task would wait for the founder's records.
     signal(&founder, Signal::STOP);
     fs::remove_file(home.join(format!("f/tickets/{}", status(home, "a").me.id))).unwrap();

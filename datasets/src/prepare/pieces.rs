@@ -14,7 +14,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{PrepareError, PrepareOptions, SHOWN, found_in, prepare_found, write_dataset};
+use super::{
+    Lock, PrepareError, PrepareOptions, SHOWN, Written, found_in, no_text, prepare_found, unfinished_path,
+    write_if_text,
+};
 use crate::dataset::{Dataset, list_path, manifest_path};
 use crate::manifest::{MAX_BLOCKS, Manifest, Part, VERSION, file_name, token_bytes};
 use crate::progress::Report;
@@ -29,6 +32,9 @@ pub const PIECE_BYTES: u64 = 16 << 30;
 
 /// Time between two looks at the jobs of other tasks.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// The file in the folder of a work on which each of its tasks holds a shared lock.
+const IN_USE: &str = "tasks.lock";
 
 /// Returns the folder in which the tasks that prepare `out` keep their work. A few small files stay in it, from which a late
 /// task learns that the work is done.
@@ -48,7 +54,22 @@ pub fn prepare_in_pieces(
     let found = found_in(sources, options)?;
     let count = count_pieces(&found.files, piece_bytes);
     if count == 1 {
-        return prepare_found(sources, found, out, options);
+        let made = prepare_found(sources, found, out, options)?;
+        if let Ok(turn) = lock_file(&pieces_path(out).join("lock")) {
+            // Without locks, the work is only named.
+            let _ = turn.lock();
+            remove_abandoned(out, None);
+        }
+        return Ok(made);
+    }
+    let path = pieces_path(out).join("lock");
+    let turn = fs::create_dir_all(pieces_path(out)).and_then(|()| lock_file(&path));
+    let has_locks = !matches!(at(&path, turn)?.try_lock(), Err(TryLockError::Error(_)));
+    if !has_locks {
+        tracing::warn!(
+            "{} cannot be locked, so only one process may prepare this text",
+            path.display()
+        );
     }
     let work = Work {
         dir: pieces_path(out).join(key(&found.files, options, count)),
@@ -57,10 +78,12 @@ pub fn prepare_in_pieces(
         count,
         out,
         options,
+        has_locks,
     };
-    if let Some(done) = work.in_turn(|| work.begin())? {
-        return Ok(done);
-    }
+    let _in_use = match work.in_turn(|| work.begin())? {
+        Begun::Done(done) => return Ok(*done),
+        Begun::Open(in_use) => in_use,
+    };
     // The task that finishes removes the pieces, which a slow task may still try to read.
     work.run()
         .or_else(|error| work.in_turn(|| Ok(work.result()))?.ok_or(error))
@@ -94,6 +117,44 @@ fn key(files: &[SourceFile], options: &PrepareOptions, count: usize) -> String {
     hasher.finalize().to_hex()[..16].to_owned()
 }
 
+/// Removes all work on `out` but `own`, unless a task uses it. The caller has the turn.
+fn remove_abandoned(out: &Path, own: Option<&Path>) {
+    let entries = fs::read_dir(pieces_path(out)).into_iter().flatten().flatten();
+    let dirs: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    for dir in dirs.iter().filter(|dir| dir.is_dir() && Some(dir.as_path()) != own) {
+        let is_free = lock_file(&dir.join(IN_USE)).and_then(|lock| Ok(lock.try_lock()?));
+        say_removed(dir, is_free.and_then(|()| discard(dir)));
+    }
+}
+
+fn say_removed(dir: &Path, removed: io::Result<()>) {
+    let what = format!(
+        "{} holds work for other files, options or another program",
+        dir.display()
+    );
+    match removed {
+        Ok(()) => tracing::warn!("{what}, and is removed"),
+        Err(error) => tracing::warn!("{what}, and stays ({error}); remove it once no process uses it"),
+    }
+}
+
+/// Removes the folder of a work. It is renamed first, so that a kill leaves no part of it under its name.
+fn discard(dir: &Path) -> io::Result<()> {
+    let old = dir.with_extension("old");
+    if dir != old {
+        // Renaming reports a folder that stays.
+        let _ = fs::remove_dir_all(&old);
+        fs::rename(dir, &old)?;
+    }
+    fs::remove_dir_all(old)
+}
+
+enum Begun {
+    Done(Box<(Manifest, Report)>),
+    /// Has the lock on [`IN_USE`].
+    Open(File),
+}
+
 /// The work on one data set. In `dir`, the job `NAME` has the lock `NAME.lock`, and its result in `NAME.done`.
 struct Work<'a> {
     dir: PathBuf,
@@ -102,6 +163,8 @@ struct Work<'a> {
     count: usize,
     out: &'a Path,
     options: &'a PrepareOptions,
+    /// Some network file systems have no locks. One process works there all the same.
+    has_locks: bool,
 }
 
 impl Work<'_> {
@@ -120,11 +183,16 @@ impl Work<'_> {
 
     /// Runs `step` while no other task begins or finishes.
     fn in_turn<T>(&self, step: impl FnOnce() -> Result<T, PrepareError>) -> Result<T, PrepareError> {
-        let folder = pieces_path(self.out);
-        let path = folder.join("lock");
-        let lock = fs::create_dir_all(folder).and_then(|()| lock_file(&path));
-        let _lock = at(&path, lock.and_then(|lock| lock.lock().map(|()| lock)))?;
+        let _lock = self.hold(&pieces_path(self.out).join("lock"), File::lock)?;
         step()
+    }
+
+    fn hold(&self, path: &Path, lock: fn(&File) -> io::Result<()>) -> Result<File, PrepareError> {
+        let file = at(path, lock_file(path))?;
+        if self.has_locks {
+            at(path, lock(&file))?;
+        }
+        Ok(file)
     }
 
     /// Returns the result if `out` has it, and removes the pieces then.
@@ -137,36 +205,48 @@ impl Work<'_> {
     }
 
     /// Returns the result if the work is done. Otherwise makes room for it.
-    fn begin(&self) -> Result<Option<(Manifest, Report)>, PrepareError> {
+    fn begin(&self) -> Result<Begun, PrepareError> {
         if let Some(done) = self.result() {
-            return Ok(Some(done));
+            return Ok(Begun::Done(Box::new(done)));
         }
         if self.out.exists() && !fs::read_dir(self.out).is_ok_and(|mut entries| entries.next().is_none()) {
             let path = self.out.to_owned();
             return Err(PrepareError::OutputInUse { path });
         }
+        remove_abandoned(self.out, Some(&self.dir));
+        let whole = unfinished_path(self.out);
+        if whole.exists() {
+            let lock = Lock::take(&whole, self.out).map_err(io::Error::other);
+            say_removed(&whole, lock.and_then(|_lock| fs::remove_dir_all(&whole)));
+        }
         // The data set was finished, and somebody has removed it.
         if self.done("all").exists() && !self.data().exists() {
-            at(&self.dir, fs::remove_dir_all(&self.dir))?;
+            at(&self.dir, discard(&self.dir))?;
         }
         at(&self.dir, fs::create_dir_all(self.data()))?;
-        Ok(None)
+        self.hold(&self.dir.join(IN_USE), File::lock_shared).map(Begun::Open)
     }
 
     fn run(&self) -> Result<(Manifest, Report), PrepareError> {
         let names: Vec<String> = (0..self.count).map(|piece| format!("piece-{piece}")).collect();
         let results = self.share(&names, |piece| self.prepare_piece(piece))?;
-        let (mut pieces, mut report) = (Vec::new(), Report::default());
+        let (mut pieces, mut dirs, mut report) = (Vec::new(), Vec::new(), Report::default());
         report.skipped = self.found.skipped.clone();
         for (piece, result) in results.iter().enumerate() {
             let dir = self.piece(piece);
-            let (manifest, own): (Manifest, Report) = read(&dir, serde_json::from_slice(result))?;
-            let list = read(&dir, Provenance::open(&dir, &manifest))?;
-            pieces.push(Piece { manifest, list });
+            let (manifest, own): (Option<Manifest>, Report) = read(&dir, serde_json::from_slice(result))?;
+            if let Some(manifest) = manifest {
+                let list = read(&dir, Provenance::open(&dir, &manifest))?;
+                pieces.push(Piece { manifest, list });
+                dirs.push(dir);
+            }
             (report.used, report.skipped) = (report.used.and(own.used), report.skipped.and(own.skipped));
             report.refused.extend(own.refused);
         }
         report.refused.truncate(SHOWN);
+        if pieces.is_empty() {
+            return Err(no_text(self.sources, &report, None));
+        }
         let pieces = Pieces(pieces);
         let sources = pieces.to_bytes();
         let mut manifest = self.describe(&pieces, &sources)?;
@@ -174,7 +254,7 @@ impl Work<'_> {
             |part| (0..manifest.blocks_of(part).div_ceil(manifest.file_blocks)).map(move |file| (part, file));
         let files: Vec<(Part, u64)> = files_of(Part::Train).chain(files_of(Part::HeldOut)).collect();
         let names: Vec<String> = files.iter().map(|(part, file)| file_name(*part, *file)).collect();
-        let hashes = self.share(&names, |job| self.write_file(&manifest, &pieces, files[job]))?;
+        let hashes = self.share(&names, |job| self.write_file(&manifest, &pieces, &dirs, files[job]))?;
         let hashes = hashes.concat();
         manifest.blocks = *blake3::hash(&hashes).as_bytes();
         self.in_turn(|| match self.result() {
@@ -196,7 +276,7 @@ impl Work<'_> {
                 let done = self.done(&names[number]);
                 let path = done.with_extension("lock");
                 let lock = at(&path, lock_file(&path))?;
-                match lock.try_lock() {
+                match if self.has_locks { lock.try_lock() } else { Ok(()) } {
                     Ok(()) if done.exists() => {}
                     Ok(()) => at(&done, write_whole(&done, &job(number)?))?,
                     Err(TryLockError::WouldBlock) => busy.push(number),
@@ -212,6 +292,7 @@ impl Work<'_> {
         results.map(|done| at(&done, fs::read(&done))).collect()
     }
 
+    /// Returns the manifest and the report as JSON. A piece without text has no manifest.
     fn prepare_piece(&self, piece: usize) -> Result<Vec<u8>, PrepareError> {
         tracing::info!("preparing piece {} of {}", piece + 1, self.count);
         let (dir, files) = (self.piece(piece), self.found.files.iter());
@@ -220,7 +301,20 @@ impl Work<'_> {
             ..Found::default()
         };
         at(&dir, fs::create_dir_all(&dir))?;
-        let result = write_dataset(self.sources, found, &dir, self.options)?;
+        let result = match write_if_text(found, &dir, self.options) {
+            Ok((Written::Data(manifest), report)) => (Some(manifest), report),
+            Ok((Written::NoText { advice }, report)) => {
+                advice.inspect(|advice| tracing::warn!("{advice}"));
+                (None, report)
+            }
+            Err(error @ PrepareError::TooShort { .. }) if self.options.skips_bad => {
+                let mut report = Report::default();
+                report.skipped.add("pieces with too little text");
+                report.refused.push(format!("piece {}: {error}", piece + 1));
+                (None, report)
+            }
+            Err(error) => return Err(error),
+        };
         read(&dir, serde_json::to_vec(&result))
     }
 
@@ -239,17 +333,16 @@ impl Work<'_> {
             ..pieces.all()[0].manifest.clone()
         };
         manifest.block_sequences = (self.options.block_bytes / manifest.sequence_bytes()).max(1);
-        match (manifest.block_count(), sources.len()) {
-            (found, _) if found > MAX_BLOCKS => Err(PrepareError::TooLong {
+        if sources.len() > MAX_PROVENANCE_BYTES {
+            tracing::warn!(
+                "sources.json has {} bytes, and peers fetch at most {MAX_PROVENANCE_BYTES}. Give them a copy of the data set, or prepare fewer files with fewer copied documents",
+                sources.len()
+            );
+        }
+        match manifest.block_count() {
+            found if found > MAX_BLOCKS => Err(PrepareError::TooLong {
                 found,
                 limit: MAX_BLOCKS,
-            }),
-            // Peers would refuse to fetch such a list.
-            (_, found) if found > MAX_PROVENANCE_BYTES => Err(PrepareError::Option {
-                option: "the size of the list of source files and of their copied documents",
-                found: found as u64,
-                low: 1,
-                high: MAX_PROVENANCE_BYTES as u64,
             }),
             _ => Ok(manifest),
         }
@@ -260,6 +353,7 @@ impl Work<'_> {
         &self,
         whole: &Manifest,
         pieces: &Pieces,
+        dirs: &[PathBuf],
         (part, file): (Part, u64),
     ) -> Result<Vec<u8>, PrepareError> {
         let (per_file, len) = (
@@ -268,13 +362,12 @@ impl Work<'_> {
         );
         let places = file * per_file..whole.sequences(part).min((file + 1) * per_file);
         let mut bytes = vec![0; (places.end - places.start) as usize * len];
-        for (number, piece) in pieces.all().iter().enumerate() {
-            let dir = self.piece(number);
-            let data = read(&dir, Dataset::open(&dir, &piece.manifest.root()))?;
+        for (number, (piece, dir)) in pieces.all().iter().zip(dirs).enumerate() {
+            let data = read(dir, Dataset::open(dir, &piece.manifest.root()))?;
             let place = |sequence| pieces.place(number, part, sequence);
             let first_from = |start| first(piece.manifest.sequences(part), |sequence| place(sequence) >= start);
             for sequence in first_from(places.start)..first_from(places.end) {
-                let tokens = read(&dir, data.sequence(part, sequence))?;
+                let tokens = read(dir, data.sequence(part, sequence))?;
                 let room = &mut bytes[(place(sequence) - places.start) as usize * len..][..len];
                 for (room, token) in room.chunks_exact_mut(whole.token_bytes).zip(tokens) {
                     room.copy_from_slice(&token.to_le_bytes()[..whole.token_bytes]);
@@ -332,7 +425,12 @@ fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn lock_file(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create(true).truncate(false).open(path)
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
 }
 
 fn at<T>(path: &Path, result: io::Result<T>) -> Result<T, PrepareError> {

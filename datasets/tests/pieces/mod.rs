@@ -129,3 +129,38 @@ fn pieces_with_and_without_conversations_make_one_data_set() {
     );
     assert!(manifest.masked && check_all(home, &out, &manifest, 0).unwrap() + 12 >= manifest.train_sequences);
 }
+
+#[test]
+fn a_piece_without_text_is_left_out_and_abandoned_work_is_removed() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, sources) = (home.path(), corpus(home.path()));
+    // These are the files of the second piece.
+    for file in ["1.txt", "4.txt"] {
+        fs::write(sources[0].join(file), [0; 2000]).unwrap();
+    }
+    let out = home.join("data");
+    prepare_in_pieces(&sources, &out, &options(), PIECE).unwrap_err();
+    let works = || {
+        let paths = fs::read_dir(pieces_path(&out))
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        Vec::from_iter(paths.filter(|path| path.is_dir()))
+    };
+    let abandoned = works().pop().unwrap();
+    let (used, whole) = (pieces_path(&out).join("used"), home.join(".data.unfinished"));
+    fs::create_dir(&used).unwrap();
+    fs::create_dir(&whole).unwrap();
+    let task = fs::File::create(used.join("tasks.lock")).unwrap();
+    task.lock_shared().unwrap();
+
+    let options = datasets::PrepareOptions {
+        skips_bad: true,
+        ..options()
+    };
+    let (manifest, report) = prepare_in_pieces(&sources, &out, &options, PIECE).unwrap();
+    assert_eq!(report.refused.len(), 2);
+    assert_eq!(Pieces::open(&out, &manifest).unwrap().all().len(), 2);
+    assert!(check_all(home, &out, &manifest, 0).unwrap() > 0);
+    assert!(used.exists() && !abandoned.exists() && !whole.exists());
+    assert_eq!(works().len(), 2);
+}

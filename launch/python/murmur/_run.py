@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import json
 import os
 import re
@@ -252,6 +254,16 @@ def _log(dir: Path) -> Path:
     return dir.with_name(f"{dir.name}.log")
 
 
+def _remove_old_logs(logs: Path, keep: int = 1000) -> None:
+    """Removes all but the newest logs. A running task has a lock on its log, which stays."""
+    # Other tasks remove logs at the same time. What stays is removed at a later start.
+    with contextlib.suppress(OSError):
+        for path in sorted(logs.glob("*.log"), key=os.path.getmtime)[:-keep]:
+            with contextlib.suppress(OSError), path.open("r+b") as log:
+                fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                path.unlink()
+
+
 def _start_task(args: list[str], dir: AnyPath | None, folder: Path) -> Run:
     """Starts a peer that ends with this process. Otherwise it would keep its slot and its GPU when an engine kills the task."""
     logs = folder / "logs"
@@ -264,7 +276,10 @@ def _start_task(args: list[str], dir: AnyPath | None, folder: Path) -> Run:
     env = {**os.environ, "MURMUR_ENDS_WITH_STDIN": "1"}
     env.pop("MURMUR_DIR", None)
     args += _words({"dir": dir})
+    _remove_old_logs(logs)
     with os.fdopen(log, "ab") as out:
+        with contextlib.suppress(OSError):
+            fcntl.flock(out, fcntl.LOCK_EX | fcntl.LOCK_NB)
         process = subprocess.Popen(args, stdin=subprocess.PIPE, stdout=out, stderr=out, env=env, start_new_session=True)
     return _Task(None if dir is None else Path(dir), folder, Path(name), process)
 

@@ -20,7 +20,7 @@ mod tickets;
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use coordinatorless::config::AgreedConfig;
@@ -40,6 +40,10 @@ use crate::peer::{self, Start, place};
 
 /// Time between two looks for the run, while another task creates it.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// A peer whose ticket names the last round counts as finished once it has left this many requests unanswered, and its
+/// ticket has named the same round for [`SILENCE`].
+const UNANSWERED: u32 = 3;
+const SILENCE: Duration = Duration::from_secs(30);
 /// The file in a `--dir` with the name under which it may become the founder. Its path would not do: it may be the same on
 /// all machines.
 const SLOT_NAME: &str = "slot";
@@ -210,7 +214,9 @@ impl Meeting {
             if !std::mem::replace(&mut has_said, true) {
                 say(&format!("Waiting for {what}."));
             }
-            self.take_better_slot(Holds::Nothing);
+            if let Some(slot) = &self.slot {
+                self.take_better_slot(slot.holds(&self.folder));
+            }
             std::thread::sleep(LOOK_EVERY);
         }
     }
@@ -248,6 +254,7 @@ impl Meeting {
     pub async fn await_newest(&self, net: &Net, run: RunId, last: Option<Round>) -> Result<Option<Ticket>> {
         let last = self.folder.tickets().correct(net.id(), last)?;
         let mut has_said = false;
+        let (mut awaited, mut since, mut unanswered) = (None, Instant::now(), 0);
         loop {
             let tickets = self.folder.tickets().of_others(run, net.id());
             others::learn(net, &tickets);
@@ -261,7 +268,13 @@ impl Meeting {
             if let Some(peer) = holder.or(refuser) {
                 return Ok(self.folder.tickets().of(peer).map(|left| left.ticket));
             }
-            self.exit_if_done(net, newest).await;
+            if awaited.replace(newest.round()) != Some(newest.round()) {
+                (since, unanswered) = (Instant::now(), 0);
+            }
+            unanswered += 1;
+            if unanswered >= UNANSWERED && since.elapsed() >= SILENCE {
+                self.exit_if_done(net, newest).await;
+            }
             if !std::mem::replace(&mut has_said, true) {
                 say(&format!(
                     "Waiting for the peer {}, which has records up to round {} and does not answer. If they are lost, delete {}.",

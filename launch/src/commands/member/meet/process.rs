@@ -9,19 +9,25 @@ use observer::output::{Progress, complain, exit};
 use observer::peer_dir::ENDS_WITH_STDIN;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::peer::ignores_hangup;
+
 /// Exit code of a task that was stopped before its work was done. Shells report the same for a process that SIGTERM ended.
 pub const PREEMPTED: u8 = 128 + 15;
 
 static IS_PREEMPTED: AtomicBool = AtomicBool::new(false);
 static PEER_RUNS: AtomicBool = AtomicBool::new(false);
 
-/// Listens for SIGTERM, and for the end of a parent that asks for it. Both end the process at once, until [`peer_runs`].
+/// Listens for SIGTERM, SIGHUP, and the end of a parent that asks for it. They end the process at once, until [`peer_runs`].
 /// The first process of a container would ignore SIGTERM without a listener.
 pub fn listen() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let terminate = runtime.block_on(async { signal(SignalKind::terminate()) });
-    let mut terminate = terminate.context("cannot listen for SIGTERM")?;
-    std::thread::spawn(move || runtime.block_on(terminate.recv()).map(|()| preempt()));
+    let hangup = (!ignores_hangup()).then(SignalKind::hangup);
+    for kind in hangup.into_iter().chain([SignalKind::terminate()]) {
+        let listener = runtime.block_on(async { signal(kind) });
+        let mut listener = listener.with_context(|| format!("cannot listen for {kind:?}"))?;
+        runtime.spawn(async move { listener.recv().await.map(|()| preempt()) });
+    }
+    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
     if std::env::var_os(ENDS_WITH_STDIN).is_some() {
         std::thread::spawn(|| {
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());

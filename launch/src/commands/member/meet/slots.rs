@@ -1,15 +1,15 @@
 //! Slots: the peers' directories in a shared folder. A task needs no rank. It locks the free slot with the newest records,
-//! or else a new one, and is that slot's peer until it ends.
+//! or else a new one, and is that slot's peer until it ends. It passes over a slot with damaged files.
 
 use std::cmp::Reverse;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use coordinatorless::chain::members::MAX_MEMBERS;
 use coordinatorless::types::Round;
-use observer::output::usage;
+use observer::output::{describe, usage};
 use observer::peer_dir::{PeerDir, is_in_use};
 
 use super::folder::Folder;
@@ -41,7 +41,15 @@ impl Slot {
         let shown = folder.path().display();
         let mut numbers: Vec<usize> = ranked(folder).into_iter().map(|(_, number)| number).collect();
         numbers.extend(numbers.len()..MAX_MEMBERS);
-        match first_free(folder, &numbers, Some) {
+        let keep = |slot: Self| match slot.must_be_whole(folder) {
+            Ok(()) => Some(slot),
+            Err(error) => {
+                let (name, why) = (name(slot.number), describe(&error));
+                tracing::warn!("tasks pass over the slot {name} of {shown} until it is repaired: {why}");
+                None
+            }
+        };
+        match first_free(folder, &numbers, keep) {
             Ok(Some(slot)) => Ok(slot),
             Ok(None) => Err(usage(format!(
                 "--meet {shown}: all {MAX_MEMBERS} slots are in use, and a run has no more members; start fewer tasks"
@@ -56,11 +64,40 @@ impl Slot {
         dir(folder, self.number)
     }
 
+    /// Checks the files without which the slot's peer fails at every start, whatever its command is.
+    fn must_be_whole(&self, folder: &Folder) -> Result<()> {
+        let dir = self.dir(folder);
+        if dir.path().join("key").exists() {
+            dir.key()?;
+        }
+        if dir.path().join("peer.toml").exists() {
+            dir.peer_file()?;
+        }
+        if dir.run_file().is_file()
+            && let Ok(Some(run)) = folder.agreed()
+        {
+            let (own, shared) = (dir.run_file(), folder.run().run_file());
+            ensure!(
+                dir.agreed_config()?.id() == run.id(),
+                "{} differs from {}",
+                own.display(),
+                shared.display()
+            );
+        }
+        Ok(())
+    }
+
+    pub fn holds(&self, folder: &Folder) -> Holds {
+        let own = ranked(folder).into_iter().find(|(_, number)| *number == self.number);
+        own.map_or(Holds::Nothing, |(holds, _)| holds)
+    }
+
     /// Returns whether a free slot holds more than `own`.
     pub fn has_better(folder: &Folder, own: Holds) -> bool {
         let better = ranked(folder).into_iter().filter(|(holds, _)| *holds > own);
         let numbers: Vec<usize> = better.map(|(_, number)| number).collect();
-        !numbers.is_empty() && matches!(first_free(folder, &numbers, |_| Some(())), Ok(Some(())))
+        let keep = |slot: Self| slot.must_be_whole(folder).ok();
+        !numbers.is_empty() && matches!(first_free(folder, &numbers, keep), Ok(Some(())))
     }
 }
 
@@ -97,9 +134,9 @@ fn ranked(folder: &Folder) -> Vec<(Holds, usize)> {
     slots
 }
 
-/// Locks the first free slot of `numbers`, and gives it to `keep`. Tasks do this in turn: otherwise a task that only looks
+/// Locks the first free slot of `numbers` that `keep` accepts. Tasks do this in turn: otherwise a task that only looks
 /// at a slot could make another task pass it over.
-fn first_free<T>(folder: &Folder, numbers: &[usize], keep: fn(Slot) -> Option<T>) -> io::Result<Option<T>> {
+fn first_free<T>(folder: &Folder, numbers: &[usize], keep: impl Fn(Slot) -> Option<T>) -> io::Result<Option<T>> {
     let turn = lock_file(&folder.peers().join("lock"))?;
     turn.lock()?;
     for &number in numbers {
@@ -107,7 +144,11 @@ fn first_free<T>(folder: &Folder, numbers: &[usize], keep: fn(Slot) -> Option<T>
         let lock = lock_file(&dir.path().with_extension("lock"))?;
         match lock.try_lock() {
             // Somebody may have started the slot's peer without `--meet`.
-            Ok(()) if !is_in_use(dir.path()) => return Ok(keep(Slot { number, _lock: lock })),
+            Ok(()) if !is_in_use(dir.path()) => {
+                if let Some(kept) = keep(Slot { number, _lock: lock }) {
+                    return Ok(Some(kept));
+                }
+            }
             Ok(()) | Err(TryLockError::WouldBlock) => {}
             Err(TryLockError::Error(error)) => return Err(error),
         }
@@ -144,5 +185,15 @@ mod tests {
         let slots = [(); 6].map(|()| Slot::take(&folder).unwrap());
         assert_eq!(slots.each_ref().map(|slot| slot.number), [4, 2, 3, 1, 0, 5]);
         assert!(!Slot::has_better(&folder, Holds::Nothing));
+        assert_eq!(slots[0].holds(&folder), Holds::Records(Round(204)));
+
+        drop(slots);
+        let settings = dir(&folder, 4).path().join("peer.toml");
+        fs::write(&settings, "[").unwrap();
+        fs::write(dir(&folder, 2).path().join("key"), "damaged").unwrap();
+        assert!(!Slot::has_better(&folder, Holds::Peer));
+        assert_eq!(Slot::take(&folder).unwrap().number, 3);
+        fs::remove_file(settings).unwrap();
+        assert_eq!(Slot::take(&folder).unwrap().number, 4);
     }
 }
