@@ -14,7 +14,7 @@ use crate::types::*;
 const LEAST_OFFERS: usize = 2;
 /// Further offers may be open up to these bytes, plus those that clients have received within [`RECENT`].
 const LEAST_BYTES: u64 = 256 << 10;
-const RECENT: Micros = 2 * SECOND;
+const RECENT: Micros = 4 * SECOND;
 
 /// A shard that this peer holds.
 struct Stock {

@@ -195,7 +195,7 @@ fn an_author_offers_each_shard_once_before_any_twice() {
     commit.shards.iter().for_each(|shard| spread.hold(Round(0), shard, LEN));
     (1..=8).for_each(|client| spread.on_note(0, id(client), &note(Kind::Want, &commit.shards)));
     let mut offers = Vec::new();
-    for now in (0..4).map(|step| step * 4 * SECOND) {
+    for now in (0..4).map(|step| step * 8 * SECOND) {
         let new = told(&mut spread, now, Kind::Offer);
         assert_eq!(new.len(), 2);
         new.iter()
