@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use coordinatorless::chain::max_members;
 use coordinatorless::config::RunConfig;
 use observer::output::{count, thousands};
 use serde::Serialize;
@@ -22,6 +23,8 @@ const TRAINING_PER_REST: f64 = 6.0;
 const MOST_STEPS: u64 = 60;
 /// The smallest k that `[training.scale]` chooses, too.
 const LEAST_K: u64 = 16;
+/// k gets a warning if it falls by this factor. With 16, 64 members learned as fast as four (`launch/lab/results/learning.md`).
+const MUCH_SMALLER: usize = 12;
 const SMALLER: &str = "Smaller updates, from which a model learns less in each round";
 
 /// Values by their dotted names in the run file.
@@ -80,6 +83,19 @@ impl<'a> Adviser<'a> {
                 "With {members}, the run has only {} of {} tokens. With fewer than {FEW_ROUNDS} rounds, a model learns less from the same text. Plan more tokens, or fewer steps in a round.",
                 count(rounds, "round"),
                 thousands(base.round_tokens)
+            ));
+        }
+        let places = max_members(self.config.storage.max_contribution_bytes);
+        if base.members > places {
+            all.push(format!(
+                "A record of this model counts only {}, so the run admits no more. Lower training.compression.k to make room.",
+                count(places as u64, "member")
+            ));
+        }
+        let planned_k = self.plan.training.compression.k;
+        if let Some(k) = base.k.filter(|k| k * MUCH_SMALLER <= planned_k) {
+            all.push(format!(
+                "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster."
             ));
         }
         if self.plan.training.compression.k_last.is_some() {

@@ -79,6 +79,11 @@ fn days_are_the_tokens_by_the_speed_of_all_plus_waiting_and_audits() {
 fn warnings_name_what_would_spoil_a_run() {
     let warned = |text, sets, line, speed| advised(text, sets, 8, machine(line, speed)).1;
     assert_eq!(warned(LARGE, &[], "100/20", 3000.0), "");
+    let crowded = advised(LARGE, &[], 1000, machine("100/20", 3000.0)).1;
+    assert!(
+        crowded.contains("admits no more") && crowded.contains("from 256 to 16"),
+        "{crowded}"
+    );
     assert!(warned(LARGE, &[], "100/0.5", 3000.0).contains("no work would count"));
     assert!(warned(LARGE, &[], "100/20", 30.0).contains("One step takes 274 s"));
     assert!(warned(LARGE, &["rewards.vesting_rounds=32"], "100/20", 3000.0).contains("refuses"));
