@@ -437,7 +437,9 @@ impl State {
         let Some(heartbeat) = self.peers.check_heartbeat(&self.ctx, from, message, &mut self.out) else {
             return;
         };
-        if self.ctx.has_worked(&signer) || self.ctx.is_outside() {
+        // A branch that begins before the first record knows no other founder. Runs of protocol 15 keep their messages.
+        let is_founder = || self.ctx.config.protocol >= 16 && self.ctx.is_founder(&signer);
+        if self.ctx.has_worked(&signer) || self.ctx.is_outside() || is_founder() {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
         }
         let has_left = self.ctx.chain.has_left(&signer) && self.ctx.chain.agreed.statements.is_signer(&signer);

@@ -226,8 +226,7 @@ impl State {
             Located::Older(records) => {
                 // A search in the store takes long, so strangers cannot ask for one. A founder may have left this branch
                 // before any of its work was counted.
-                let is_founder = self.ctx.config.genesis.iter().any(|founder| founder.id == from);
-                if is_founder || self.ctx.has_worked(&from) || self.ctx.is_outside() {
+                if self.ctx.is_founder(&from) || self.ctx.has_worked(&from) || self.ctx.is_outside() {
                     self.out.push(Effect::FindFork { from, records });
                 }
                 return;

@@ -135,6 +135,11 @@ impl Context {
         }
     }
 
+    /// Whether a peer is one of the run's first members. A branch forgets those whose work it has never counted.
+    pub fn is_founder(&self, id: &PeerId) -> bool {
+        self.config.genesis.iter().any(|founder| founder.id == *id)
+    }
+
     /// Whether the round in progress has no training (R31).
     pub fn is_idle(&self) -> bool {
         self.chain.is_idle(&self.config)
