@@ -46,7 +46,7 @@ pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 pub use self::sets::{PlannedSet, PlannedSets};
 use self::stewards::Stewards;
-use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end};
+use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end, take_scale};
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_value;
 use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, planned_trainer_of, stored_tables};
@@ -221,7 +221,7 @@ impl RunPlan {
         fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
         let further = PlannedSets::take(&mut table, text, folder)?;
-        let scale = scale::take(&mut table)?;
+        let scale = take_scale(&mut table)?;
         let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
         let plan = Self::from_file(file, given.unwrap_or_default(), scale, folder, inherited)?;

@@ -18,10 +18,10 @@ pub(super) struct Spreading(Arc<Shared>);
 struct Shared {
     net: Net,
     began: Instant,
-    state: Mutex<State>,
+    state: Mutex<Progress>,
 }
 
-struct State {
+struct Progress {
     spread: Spread,
     /// The provider and the task of each running pull.
     pulls: HashMap<Hash, (PeerId, AbortOnDropHandle<()>)>,
@@ -31,7 +31,7 @@ struct State {
 
 impl Spreading {
     pub fn new(net: Net) -> Self {
-        let state = Mutex::new(State {
+        let state = Mutex::new(Progress {
             spread: Spread::new(net.id(), rand::random()),
             pulls: HashMap::new(),
             waits: HashMap::new(),
@@ -83,7 +83,7 @@ impl Spreading {
         futures::future::join_all(each).await;
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut State, Micros) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut Progress, Micros) -> T) -> T {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = u64::try_from(self.0.began.elapsed().as_micros()).unwrap_or(u64::MAX);
         let result = change(&mut state, now);

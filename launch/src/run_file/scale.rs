@@ -1,9 +1,8 @@
 //! Chooses the table `[training.scale]` of a new run. A setting follows the number of members unless the run file fixes it.
 
 use anyhow::Result;
-use coordinatorless::config::scale::{SCALE, ScaleConfig};
-use observer::output::usage;
-use toml::{Table, Value};
+use coordinatorless::config::scale::ScaleConfig;
+use toml::Table;
 
 use super::RunPlan;
 
@@ -11,19 +10,6 @@ use super::RunPlan;
 const HOME_LINE: f64 = 20.0;
 /// See `launch/lab/results/learning.md`.
 const OUTER_NOISE: f64 = 0.6;
-
-/// Removes the table from a run file. It is empty if the file has none.
-///
-/// # Errors
-/// A key is unknown, or a value is out of bounds (exit code 2).
-pub(super) fn take(file: &mut Table) -> Result<Table> {
-    let training = file.get_mut("training").and_then(Value::as_table_mut);
-    let Some(given) = training.and_then(|training| training.remove(SCALE)) else {
-        return Ok(Table::new());
-    };
-    ScaleConfig::read(&given).map_err(usage)?;
-    Ok(given.try_into()?)
-}
 
 impl RunPlan {
     /// Returns the settings of the run file, and those that suit this run for the rest.

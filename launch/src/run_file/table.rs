@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coordinatorless::config::END_TOKENS;
+use coordinatorless::config::scale::{SCALE, ScaleConfig};
 use observer::output::usage;
 use toml::{Table, Value};
 
@@ -46,6 +47,19 @@ pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()
     }
     at.insert(last.to_owned(), value);
     Ok(())
+}
+
+/// Removes `[training.scale]` from a run file. It is empty if the file has none.
+///
+/// # Errors
+/// A key is unknown, or a value is out of bounds (exit code 2).
+pub(super) fn take_scale(file: &mut Table) -> Result<Table> {
+    let training = file.get_mut("training").and_then(Value::as_table_mut);
+    let Some(given) = training.and_then(|training| training.remove(SCALE)) else {
+        return Ok(Table::new());
+    };
+    ScaleConfig::read(&given).map_err(usage)?;
+    Ok(given.try_into()?)
 }
 
 /// The value of `training.end_tokens` in the file of a run that does not end.
