@@ -254,10 +254,6 @@ impl ChainState {
         if let Some(quota) = self.amended_integer(keys::MAX_QUOTA) {
             config.to_mut().membership.max_quota = quota;
         }
-        let added = self.members_batches(first);
-        if added > config.membership.round_batches {
-            config.to_mut().membership.round_batches = added;
-        }
         config
     }
 

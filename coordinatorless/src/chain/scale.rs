@@ -6,9 +6,10 @@
 
 use super::ChainState;
 use super::annex::Part;
+use super::assignment::quotas;
 use super::members::{Member, MemberStatus};
 use crate::config::RunConfig;
-use crate::types::Round;
+use crate::types::{PeerId, Round};
 
 /// The size with which every run begins.
 pub const FIRST_SIZE: u64 = 4;
@@ -39,22 +40,38 @@ impl ChainState {
             })
     }
 
-    /// Returns the batches that the members add up to in the next round.
+    /// Returns the batches that each working member adds to the next round, sorted by id: a quarter more than it has lately
+    /// delivered, up to `member_batches`. Members on probation are left out.
+    fn added_batches(&self, first: &RunConfig, most: u64) -> Vec<(PeerId, u64)> {
+        let trusted = self.working().filter(|(one, _)| !self.is_on_probation(&one.id));
+        let added = |delivered: u64| most.min(delivered.saturating_add(delivered / 4 + 1));
+        let batch = first.data.batch_tokens();
+        trusted.map(|(one, tokens)| (one.id, added(tokens / batch))).collect()
+    }
+
+    /// Returns the quotas of the next round (R7), in the order of assignment.
     ///
-    /// A member adds a quarter more than it has lately delivered, up to `member_batches`. Members on probation get a
-    /// quarter of all batches, so they add at most a third to those of the others. Invented work thus cannot outgrow
-    /// real work, however large `member_batches` is.
-    pub(super) fn members_batches(&self, first: &RunConfig) -> u64 {
-        let most = self.charter().scale(first, self.agreed.round.next()).member_batches;
-        let (mut trusted, mut on_probation) = (0, 0);
-        for (member, tokens) in self.working() {
-            let delivered = tokens / first.data.batch_tokens();
-            match self.is_on_probation(&member.id) {
-                true => on_probation += most,
-                false => trusted += most.min(delivered.saturating_add(delivered / 4 + 1)),
-            }
+    /// Members on probation get a quarter of all batches, so they add at most a third to those of the others. Invented work
+    /// thus cannot outgrow real work, however large `member_batches` is. Every other member gets at least the batches that
+    /// it adds: its relative speed cannot recover from missed rounds while all members finish their quotas.
+    pub(super) fn scaled_quotas(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
+        let (mut config, next) = (self.quota_settings(first), self.agreed.round.next());
+        let most = self.charter().scale(first, next).member_batches;
+        let added = self.added_batches(first, most.min(config.membership.max_quota));
+        let trusted: u64 = added.iter().map(|(_, batches)| batches).sum();
+        let on_probation = (self.working().count() - added.len()) as u64;
+        let all = trusted + (on_probation * most).min(trusted / 3);
+        if all > config.membership.round_batches {
+            config.to_mut().membership.round_batches = all;
         }
-        trusted + on_probation.min(trusted / 3)
+        let mut quotas = quotas(&config, &self.agreed.members, next, self.agreed.has_probation);
+        for (id, quota) in &mut quotas {
+            let own = added
+                .binary_search_by_key(id, |(id, _)| *id)
+                .map_or(0, |at| added[at].1);
+            *quota = own.max(*quota);
+        }
+        quotas
     }
 
     /// Sets the size for the next round.

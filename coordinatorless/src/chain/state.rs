@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::Part;
-use super::assignment::{Assignment, quotas};
+use super::assignment::Assignment;
 use super::audits::{AuditableRound, Dispute};
 use super::ledger::Ledger;
 use super::members::{MEAN_SPEED, Member, MemberStatus};
@@ -313,10 +313,7 @@ impl ChainState {
         let agreed = &self.agreed;
         let mut quotas = match self.is_idle(config) {
             true => self.active().map(|id| (id, 0)).collect(),
-            false => {
-                let config = self.quota_settings(config);
-                quotas(&config, &agreed.members, agreed.round.next(), agreed.has_probation)
-            }
+            false => self.scaled_quotas(config),
         };
         if config.scales_records() {
             // Only founders, or former members that return in a regroup, can exceed this number.

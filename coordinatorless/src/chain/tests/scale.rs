@@ -48,6 +48,14 @@ fn each_member_adds_batches_to_a_round() {
 }
 
 #[test]
+fn members_that_missed_their_first_rounds_soon_get_their_batches() {
+    let mut run = run_of(5, "member_batches = 15");
+    (0..10).for_each(|_| play(&mut run, 1, 100));
+    (0..8).for_each(|_| play(&mut run, 5, 100));
+    assert_eq!(quotas(&run)[1..], [15; 4]);
+}
+
+#[test]
 fn members_on_probation_never_get_half_of_what_the_others_deliver() {
     let mut run = run_of(12, "member_batches = 100");
     (0..8).for_each(|_| play(&mut run, 12, 20));
