@@ -170,13 +170,11 @@ fn a_task_with_old_records_does_not_train_alone() {
     says(home, 1, "slot 0");
     let sleeper = task(home, 2, &[&NEW]);
     wait(home, SLOTS[1], &["members>=2"]);
+    until(home, "the sleeper's model", 150, || ticket_round(home, SLOTS[1]) > 0);
     signal(&sleeper, Signal::STOP);
-    until(home, "the eviction", 150, || {
-        !events(home, SLOTS[0], "member_evicted").is_empty()
-    });
-    // The sleeper's socket may hold the records up to here.
-    let evicted = status(home, SLOTS[0]).round;
-    wait(home, SLOTS[0], &[&format!("round>={}", evicted + 10)]);
+    // The sleeper's socket may hold the records up to its eviction, which takes a few rounds.
+    let stopped = decided(home, SLOTS[0]).pop().unwrap()["round"].as_u64().unwrap();
+    wait(home, SLOTS[0], &[&format!("round>={}", stopped + 100)]);
     preempt(home, 1, founder);
     let newest = ticket_round(home, SLOTS[0]);
 
