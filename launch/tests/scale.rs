@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::common::{decided, events, leave, murmur, run_file, said, until, up, wait, wait_for_rounds};
+use crate::common::{decided, events, murmur, run_file, said, until, up, wait, wait_for_rounds};
 
 #[test]
 fn more_members_train_more_and_send_less_with_equal_models() {
@@ -43,8 +43,7 @@ fn more_members_train_more_and_send_less_with_equal_models() {
         .into_iter()
         .find(|round| round["round"] == last["round"]);
     assert_eq!(same.unwrap()["model_root"], last["model_root"]);
-    for (name, peer) in peers.into_iter().rev() {
-        leave(home, name, peer);
+    for (name, _peer) in peers {
         let audits = events(home, name, "audit");
         assert!(audits.iter().all(|audit| audit["verdict"] != "mismatch"), "{audits:?}");
     }
