@@ -316,7 +316,7 @@ impl ChainState {
             false => self.scaled_quotas(config),
         };
         if config.scales_records() {
-            // Only founders, or former members that return in a regroup, can exceed this number.
+            // Only a run that a library has given more founders can exceed this number.
             quotas.truncate(self.max_commits(config));
             super::limits::limit_ranges(&mut quotas, &agreed.retry_queue);
         }
