@@ -1,4 +1,4 @@
-//! What a record has room for, and how every record stays within [`MAX_RECORD`].
+//! The limits of a record, which keep it within [`MAX_RECORD`].
 //!
 //! | part | bound |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! What [`Spread`](super::Spread) asks its driver to do.
+//! The actions that [`Spread`](super::Spread) asks of its driver.
 
 use std::collections::BTreeMap;
 

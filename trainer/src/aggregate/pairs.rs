@@ -13,7 +13,7 @@
 //!    most. So if its support among the honest is not negative, liars with up to a third of the weight cannot remove it,
 //!    whatever they send. If opponents have half of the weight or more, all stay.
 //! 2. **Crowds lose weight.** Along a contribution's direction, the sum may reach one and a half times the
-//!    contribution's own part, plus what all would add with twice the typical cosine. Where it reaches further,
+//!    contribution's own part, plus what all would add with twice the typical cosine. If the sum reaches further,
 //!    the contribution's weight falls until it fits, but never to zero. So copies count as a few members,
 //!    however many there are. An honest member that liars copy loses weight too, but only while the sum has more of its
 //!    direction than it would have without them.

@@ -1,4 +1,4 @@
-//! What the filter kept of the honest workers and of the attackers during a run.
+//! The weight that the filter left to honest workers and to attackers during a run.
 
 use std::fmt;
 

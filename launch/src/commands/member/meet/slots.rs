@@ -14,7 +14,7 @@ use observer::peer_dir::{PeerDir, is_in_use};
 
 use super::folder::Folder;
 
-/// What a slot holds. Tasks prefer the later variants.
+/// The content of a slot. Tasks prefer the later variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holds {
     Nothing,
