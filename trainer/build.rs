@@ -5,10 +5,13 @@ use std::path::PathBuf;
 fn main() {
     println!("cargo:rerun-if-env-changed=LIBTORCH");
     println!("cargo:rerun-if-changed=build.rs");
-    println!("cargo:rerun-if-changed=src/cpu/libtorch.cpp");
+    let sources = ["src/cpu/libtorch.cpp", "src/graph/call.cpp"];
+    for source in sources {
+        println!("cargo:rerun-if-changed={source}");
+    }
     let libtorch: Option<PathBuf> = std::env::var_os("LIBTORCH").map(Into::into);
     let mut build = cc::Build::new();
-    build.cpp(true).std("c++17").file("src/cpu/libtorch.cpp");
+    build.cpp(true).std("c++17").files(sources);
     if let Some(libtorch) = &libtorch {
         // The compiler shows no warnings about system headers.
         build.flag("-isystem").flag(libtorch.join("include"));

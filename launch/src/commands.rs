@@ -6,6 +6,7 @@ pub mod data;
 mod doctor;
 pub mod eval;
 pub mod generate;
+mod graph;
 pub mod member;
 mod plan;
 mod propose;
@@ -121,6 +122,9 @@ pub enum AnyCommand {
         after_help = "Example:\n  murmur plan run.toml --members 64 --line 100/20 --tokens-per-sec 3000\n  murmur plan small --members 4,16,64 --set model=135m --json"
     )]
     Plan(plan::PlanArgs),
+    /// The steps of `murmur.capture` in Python.
+    #[command(subcommand, hide = true)]
+    Graph(graph::GraphCommand),
 }
 
 impl AnyCommand {
@@ -131,6 +135,7 @@ impl AnyCommand {
             Self::Steer(Steer::Vote(args)) => vote::run(&args),
             Self::Steer(Steer::Invite(args)) => observer::commands::invite::run(&args),
             Self::Plan(args) => plan::run(&args),
+            Self::Graph(command) => graph::run(command),
         }
     }
 }

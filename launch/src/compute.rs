@@ -4,6 +4,7 @@ use murmur::commands::AnyCommand;
 use observer::output;
 
 fn main() -> ! {
+    trainer::sandbox::serve_if_asked();
     observer::commands::lab::hand_over(&std::env::args_os().skip(1).collect::<Vec<_>>());
     let (command, log) = observer::commands::parse(std::env::args_os());
     let code = output::run(&log, || AnyCommand::run(command));

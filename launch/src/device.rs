@@ -26,21 +26,21 @@ pub const GPU_RESERVE: u64 = 1 << 30;
 /// # Errors
 /// There is too little memory.
 pub fn model_for_inference(config: &ModelConfig, device: Device) -> Result<Model> {
-    Ok(match holds_for_inference(config, device) {
+    Ok(match holds_for_inference(config.param_count(), device) {
         true => Model::new(config, device)?,
         false => Model::new(config, Placement::streamed(&[device]))?,
     })
 }
 
-fn holds_for_inference(config: &ModelConfig, device: Device) -> bool {
+fn holds_for_inference(params: usize, device: Device) -> bool {
     release_gpu_cache();
-    gpu_info(device).is_none_or(|gpu| gpu.free >= 5 * config.param_count() as u64 + GPU_RESERVE)
+    gpu_info(device).is_none_or(|gpu| gpu.free >= 5 * params as u64 + GPU_RESERVE)
 }
 
 /// Returns the device for generating text. A streamed model crosses the bus once for every token, which is slower than
 /// a CPU reads it. So `auto` takes the CPU if the model does not fit on `device`.
-pub(crate) fn device_for_generating(config: &ModelConfig, device: Device, name: &str) -> Device {
-    if name != "auto" || holds_for_inference(config, device) {
+pub(crate) fn device_for_generating(params: usize, device: Device, name: &str) -> Device {
+    if name != "auto" || holds_for_inference(params, device) {
         return device;
     }
     warn_of_cpu("the GPU has too little free memory for this model");

@@ -28,7 +28,7 @@ use trainer::config::ScheduleShape;
 pub use self::line::Line;
 use crate::peer::capacity::disk_with;
 use crate::peer::settings::Settings;
-use crate::run_file::{RunPlan, samples_accumulators};
+use crate::run_file::{RunPlan, has_sampled_audits};
 
 /// Seconds that one core needs to encode a parameter (`launch/lab/results/trainer-speed.md`).
 const ENCODE_SECS: f64 = 4.0 / 0.72e9;
@@ -214,7 +214,7 @@ fn core_secs(codec: &AnyCodec, members: usize) -> (f64, f64) {
 fn audit_bytes(plan: &RunPlan, codec: &AnyCodec) -> Result<f64> {
     let values = match codec {
         AnyCodec::Dense(_) => 0,
-        _ if samples_accumulators(&plan.model, &plan.training)? => OPENED_LEAVES * ACCUMULATOR_LEAF,
+        _ if has_sampled_audits(&plan.architecture(), &plan.training)? => OPENED_LEAVES * ACCUMULATOR_LEAF,
         _ => codec.params(),
     };
     Ok(2.0 * 4.0 * values as f64)

@@ -4,6 +4,7 @@
 //! Each module may import only the modules listed before it (checked by `gradient-verify/tests/import_rules.rs`):
 //!
 //! - [`device`]: `--device` and `--threads`.
+//! - [`captured`]: the graph of a captured model, and its sandbox.
 //! - [`hub`]: downloads models and vocabularies from the Hugging Face Hub.
 //! - [`run_file`]: RUN.toml becomes the configuration that all peers share; `trainer_config` reads the trainer's part of it.
 //! - [`peer_files`]: a peer's text, model and blobs.
@@ -16,6 +17,7 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+mod captured;
 pub mod commands;
 pub mod demo;
 pub mod device;

@@ -6,16 +6,17 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use coordinatorless::released::protocol_8;
 use coordinatorless::types::Hash;
 use gradient_verify::proof::{Identity, shape_of};
 use observer::output::usage;
-use observer::peer_dir::{DirArg, PeerDir};
+use observer::peer_dir::{DirArg, PeerDir, write_whole};
 use tch::Device;
+use trainer::architecture::Architecture;
 use trainer::checkpoint::gguf::Gguf;
-use trainer::checkpoint::{self, Dtype, ImportError, import_folder, import_gguf, model_root};
+use trainer::checkpoint::{self, Dtype, ImportError, import_folder, import_gguf, is_captured, model_root};
 use trainer::config::ModelConfig;
 use trainer::model::{Layout, Model, merge_adapters};
 use trainer::outer_step::agreed_layout;
@@ -26,6 +27,13 @@ use crate::peer_files::{ModelVersion, load_model, vocabulary, with_stored_outer_
 use crate::run_file::RunPlan;
 use crate::trainer_config::{model_of, start_root, trainer_of};
 use crate::vocabulary::Vocabulary;
+
+mod any;
+
+pub(crate) use any::AnyModel;
+
+/// The public functions of [`LoadedModel`] and proofs know only the built-in families.
+const IS_CAPTURED: &str = "this is a captured model, and proofs work only with the built-in families";
 
 /// Options that select a model: a peer's, or one from elsewhere.
 #[derive(Debug, Args)]
@@ -103,7 +111,9 @@ impl LoadedModel {
             return Self::of_protocol_8(dir, &settings);
         }
         let run = dir.run_config()?;
-        let (config, training) = trainer_of(&run)?;
+        let (Architecture::Decoder(config), training) = trainer_of(&run)? else {
+            return Err(usage(IS_CAPTURED));
+        };
         let layout = agreed_layout(&config, &training);
         let (mut params, version) = load_model(dir, &layout)?;
         if let (Some(lora), Some(root)) = (training.lora, start_root(&run)?) {
@@ -142,6 +152,9 @@ impl LoadedModel {
     /// # Errors
     /// `path` is neither a Hugging Face folder nor a GGUF file, or Murmur does not support the model (exit code 2).
     pub fn of_path(path: &Path, option: &str) -> Result<Self> {
+        if is_captured(path) {
+            return Err(usage(format!("{option}: {IS_CAPTURED}")));
+        }
         let refused = |error: ImportError| usage(format!("{option}: {error}"));
         let read = if path.is_dir() {
             import_folder(path).map_err(refused)?
@@ -178,12 +191,21 @@ pub fn install_start_model(plan: &RunPlan, dir: &PeerDir) -> Result<Option<Hash>
     let Some(path) = &plan.from else {
         return Ok(None);
     };
-    let loaded = LoadedModel::of_path(path, "model.from")?;
+    let loaded = AnyModel::of_path(path, "model.from")?.loaded;
     must_read_alike(plan, path, &loaded.vocabulary)?;
-    let layout = Layout::new(&plan.model);
-    checkpoint::save(&dir.start_model(), &layout, &loaded.params)?;
     crate::hub::note_origin(path, dir)?;
-    Ok(Some(Hash(model_root(&layout, &loaded.params))))
+    save_start_model(plan, dir, &loaded.params).map(Some)
+}
+
+/// Writes the parameters that a run starts from, and the graph of a captured model. Returns the model root.
+pub(crate) fn save_start_model(plan: &RunPlan, dir: &PeerDir, params: &[f32]) -> Result<Hash> {
+    let layout = plan.architecture().layout();
+    ensure!(params.len() == layout.total, "the model has just changed; try again");
+    checkpoint::save(&dir.start_model(), &layout, params)?;
+    if let Some(graph) = plan.graph() {
+        write_whole(&dir.start_graph(), graph.bytes())?;
+    }
+    Ok(Hash(model_root(&layout, params)))
 }
 
 /// Checks that the model was trained with the run's tokenizer. A model without a tokenizer passes.

@@ -324,6 +324,7 @@ fn shared_files(dir: &PeerDir, context: &RunContext) -> Vec<PathBuf> {
         .chain(lists)
         .chain(vocabulary)
         .chain(start)
+        .chain(context.graph().map(|_| dir.start_graph()))
         .chain(observer::carried::Carried::of(dir).map(|_| observer::carried::Carried::path(dir)))
         .collect()
 }

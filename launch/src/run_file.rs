@@ -5,6 +5,7 @@
 //! checked here, before anything is written.
 
 mod bounds;
+mod captured;
 mod choices;
 mod end;
 mod former;
@@ -18,6 +19,7 @@ mod variants;
 mod written;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::audits::{SKETCHED_STEPS, is_sampled};
@@ -31,11 +33,10 @@ use datasets::{PrepareOptions, Reading, Vocabulary};
 use observer::output::{Bytes, thousands, usage};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
+use trainer::architecture::Architecture;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
 use trainer::config::{ModelConfig, TrainingConfig};
-use trainer::memory::MemoryEstimate;
-use trainer::model::Layout;
-use trainer::outer_step::agreed_layout;
+use trainer::graph::Graph;
 use trainer::sketch::SKETCH_VALUES;
 
 pub use self::bounds::StepBounds;
@@ -74,7 +75,9 @@ pub struct RunPlan {
     pub held_out_permille: u32,
     /// How documents are taken from the files.
     pub reading: Reading,
+    /// The decoder's shape, or only a stand-in if the model is captured. [`Self::architecture`] is true of both.
     pub model: ModelConfig,
+    graph: Option<Arc<Graph>>,
     /// Model to start from; without one, the first parameters are random.
     pub from: Option<PathBuf>,
     pub training: TrainingConfig,
@@ -243,24 +246,39 @@ impl RunPlan {
     }
 
     fn from_file(
-        file: RunFile,
+        mut file: RunFile,
         given: Table,
         given_scale: Table,
         folder: &Path,
         inherited: Option<&Inherited>,
     ) -> Result<Self> {
         let from = start_of(&file.model, folder)?;
-        let tokenizer = match (inherited, &file.tokenizer, &from) {
-            (Some(inherited), ..) => inherited.tokenizer.clone(),
-            (None, Some(name), _) => vocabulary(name, folder, "tokenizer")?,
-            (None, None, Some(from)) => vocabulary_of_model(from)?,
-            (None, None, None) => Vocabulary::bytes(),
+        let graph = match inherited {
+            Some(inherited) => inherited.graph.clone(),
+            None => captured::graph_in(from.as_deref(), &file.model)?,
         };
-        let tokenizer = model::within_model(tokenizer, from.as_deref());
+        let outline = graph.as_deref().map(Graph::outline);
+        let tokenizer = match (inherited, &file.tokenizer, &from, outline) {
+            (Some(inherited), ..) => inherited.tokenizer.clone(),
+            (None, Some(name), ..) => vocabulary(name, folder, "tokenizer")?,
+            (None, None, Some(from), Some(outline)) if !from.join("tokenizer.json").exists() => {
+                captured::default_vocabulary(outline)?
+            }
+            (None, None, Some(from), _) => vocabulary_of_model(from)?,
+            (None, None, None, _) => Vocabulary::bytes(),
+        };
+        let tokenizer = model::within_model(tokenizer, from.as_deref(), outline);
         let tokenizer = model::as_prepared(tokenizer, &file.text, folder, from.as_deref());
-        let model = model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?;
+        let model = match outline {
+            Some(outline) => {
+                captured::fit_batches(&mut file.training, &given, outline);
+                captured::shape_of(outline, &tokenizer)?
+            }
+            None => model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?,
+        };
+        let architecture = architecture(&model, graph.as_deref());
         model::warn_of_forced_tokenizer(&model, &tokenizer);
-        file.training.validate_with(&model).map_err(usage)?;
+        architecture.validate(&file.training).map_err(usage)?;
         must_have_base(&file.training, from.is_some() || inherited.is_some())?;
         if !(1..=500).contains(&file.held_out_permille) {
             let found = file.held_out_permille;
@@ -282,7 +300,7 @@ impl RunPlan {
             file.storage,
         ];
         let mut plan = Self {
-            shared: shared(&model, &file.training, tables.clone())?,
+            shared: shared(&architecture, &file.training, tables.clone())?,
             name: file.name,
             text: text_of(file.text, folder)?,
             tokenizer,
@@ -293,6 +311,7 @@ impl RunPlan {
                 separator: file.separator.map_or(Reading::default().separator, Into::into),
             },
             model,
+            graph,
             from,
             training: file.training,
             is_private: false,
@@ -308,7 +327,7 @@ impl RunPlan {
         plan.scale = plan.best_scale(names_round_batches)?;
         // The choices depend on the size of a round, and the bounds of audits depend on the choices.
         plan.training = plan.with_choices_of(&plan.best_training());
-        plan.shared = shared(&plan.model, &plan.training, tables)?;
+        plan.shared = shared(&architecture, &plan.training, tables)?;
         if !names_vesting {
             plan.vest_late_enough();
         }
@@ -321,6 +340,15 @@ impl RunPlan {
         // Checks that every setting is within its bounds.
         plan.draft()?;
         Ok(plan)
+    }
+
+    pub fn architecture(&self) -> Architecture {
+        architecture(&self.model, self.graph.as_deref())
+    }
+
+    /// Returns the graph of a captured model.
+    pub fn graph(&self) -> Option<&Arc<Graph>> {
+        self.graph.as_ref()
     }
 
     /// Returns the data sets besides the first one, and the stages.
@@ -370,9 +398,9 @@ impl RunPlan {
         genesis: Vec<GenesisMember>,
     ) -> Result<RunConfig> {
         let mut config = self.configure(manifest, sequences, start, genesis)?;
-        let (model, training) = (&self.model, &self.training);
+        let (model, training) = (self.architecture(), &self.training);
         let sketches = steps_to_sketch(training, &config.verification) as usize * SKETCH_VALUES;
-        let kept = Layout::trained(model, training).total + training.carried(model) + sketches;
+        let kept = model.trained_layout(training).total + model.carried(training) + sketches;
         config.verification.accumulator_zero = Hash(accumulator_zero_root(kept));
         Ok(config)
     }
@@ -386,7 +414,7 @@ impl RunPlan {
         mut genesis: Vec<GenesisMember>,
     ) -> Result<RunConfig> {
         genesis.sort();
-        let tables = stored_tables(&self.model, &self.training);
+        let tables = stored_tables(&self.architecture(), &self.training);
         let (mut model, mut training) = tables.context("the settings cannot be written as TOML")?;
         let sketched = steps_to_sketch(&self.training, &self.shared.verification);
         training.extend((sketched > 0).then(|| (SKETCHED_STEPS.to_owned(), integer(sketched))));
@@ -435,13 +463,18 @@ impl RunPlan {
 impl RunPlan {
     /// Describes the size of the model and the cost of training it in one line.
     pub fn size(&self) -> String {
-        let params = self.model.param_count() as u64;
-        let flops = self.model.flops_per_token_at(self.training.seq_len) as f64;
+        let model = self.architecture();
+        let groups = model
+            .outline()
+            .map(|outline| format!(" {}", crate::captured::describe(outline)));
+        let params = model.param_count() as u64;
+        let flops = model.flops_per_token_at(self.training.seq_len) as f64;
         format!(
-            "The model has {} parameters. Training needs about {} of memory on a CPU, and {:.1} million operations per token.",
+            "The model has {} parameters. Training needs about {} of memory on a CPU, and {:.1} million operations per token.{}",
             thousands(params),
-            Bytes(memory_on_cpu(&self.model, &self.training)),
-            flops / 1e6
+            Bytes(memory_of(&model, &self.training)),
+            flops / 1e6,
+            groups.unwrap_or_default()
         )
     }
 
@@ -496,9 +529,14 @@ impl RunPlan {
     pub fn must_fit(&self, config: &RunConfig) -> Result<()> {
         let (model, training) = planned_trainer_of(config)?;
         let founder = config.genesis.first().map(|founder| founder.id);
+        // Another version may estimate the costs of the same graph differently.
+        let is_same_model = match (&self.graph, model.outline()) {
+            (Some(own), Some(stored)) => own.outline().hash == stored.hash,
+            _ => self.architecture() == model,
+        };
         let same = [
             ("name", self.name == config.name),
-            ("[model]", self.model == model),
+            ("[model]", is_same_model),
             ("choice of stewards", self.stewards.fit(&config.training, founder)),
             ("[data]", self.further.fits(config)),
             ("[training]", self.with_choices_of(&training) == training),
@@ -530,13 +568,18 @@ impl RunPlan {
 /// # Errors
 /// See [`codec`].
 pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
-    let has_leaves = matches!(codec(model, training)?, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF);
-    let params = Layout::trained(model, training).total;
+    has_sampled_audits(&model.into(), training)
+}
+
+/// Does the same as [`samples_accumulators`] for any model.
+pub(crate) fn has_sampled_audits(model: &Architecture, training: &TrainingConfig) -> Result<bool> {
+    let has_leaves = matches!(codec_of(model, training)?, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF);
+    let params = model.trained_layout(training).total;
     Ok(has_leaves && is_sampled(params.div_ceil(ACCUMULATOR_LEAF) as u64))
 }
 
 /// Reads the tables that become part of the shared configuration, with defaults that follow from other settings.
-fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) -> Result<Shared> {
+fn shared(model: &Architecture, training: &TrainingConfig, tables: [Table; 5]) -> Result<Shared> {
     let [mut timing, mut membership, mut verification, mut rewards, mut storage] = tables;
     let train_secs = number(&timing, "train_secs").unwrap_or(60.0);
     timing.entry("collect_secs").or_insert(Value::Float(1.25 * train_secs));
@@ -557,7 +600,7 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
         .entry("statement_rounds")
         .or_insert(Value::Integer((3600.0 / collect_secs.max(1.0)).ceil().max(1.0) as i64));
     let steps = number(&membership, "max_quota").unwrap_or(f64::MAX);
-    let (bound, trace_bound) = audit_bounds(training, steps);
+    let (bound, trace_bound) = audit_bounds(&model.as_audited(training), steps);
     verification.entry("max_distance").or_insert(Value::Float(bound));
     verification.entry("trace_bound").or_insert(Value::Float(trace_bound));
     // Rounds under 10 s have no speed tests: sending the messages would take a large part of such a short test.
@@ -569,7 +612,7 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     verification.entry("speed_test_secs").or_insert(Value::Float(asks));
     // Murmur sets this hash itself, once it knows whether the run has audits.
     verification.remove("accumulator_zero");
-    let samples = samples_accumulators(model, training)?;
+    let samples = has_sampled_audits(model, training)?;
     // In rounds that are noisy, an audit may take several replays.
     let is_noisy = trace_bound > 0.1 && steps > 15.0;
     if is_noisy && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 1000.0) {
@@ -579,7 +622,7 @@ fn shared(model: &ModelConfig, training: &TrainingConfig, tables: [Table; 5]) ->
     if samples && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 10.0) {
         verification.entry("verdict_rounds").or_insert(Value::Integer(10));
     }
-    let longest = codec(model, training)?.max_total_bytes();
+    let longest = codec_of(model, training)?.max_total_bytes();
     storage.entry("max_contribution_bytes").or_insert(integer(longest));
     let tables = [
         ("timing", timing),
@@ -618,7 +661,15 @@ fn steps_to_sketch(training: &TrainingConfig, verification: &VerificationConfig)
 /// # Errors
 /// The codec refuses the settings (exit code 2).
 pub fn codec(model: &ModelConfig, training: &TrainingConfig) -> Result<AnyCodec> {
-    AnyCodec::new(Layout::trained(model, training).total, &training.compression).map_err(|error| {
+    codec_of(&model.into(), training)
+}
+
+/// Does the same as [`codec`] for any model.
+///
+/// # Errors
+/// See [`codec`].
+pub fn codec_of(model: &Architecture, training: &TrainingConfig) -> Result<AnyCodec> {
+    AnyCodec::new(model.trained_layout(training).total, &training.compression).map_err(|error| {
         usage(format!(
             "[training.compression]: {error}; leave it out for the defaults"
         ))
@@ -627,11 +678,20 @@ pub fn codec(model: &ModelConfig, training: &TrainingConfig) -> Result<AnyCodec>
 
 /// Returns the bytes of memory that a peer needs if it trains on a CPU: the agreed state and one local round.
 pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
-    let agreed = 4 * agreed_layout(model, training).total as u64;
-    let round = MemoryEstimate::of_training(model, training);
+    memory_of(&model.into(), training)
+}
+
+/// Does the same as [`memory_on_cpu`] for any model.
+pub(crate) fn memory_of(model: &Architecture, training: &TrainingConfig) -> u64 {
+    let agreed = 4 * model.agreed_layout(training).total as u64;
+    let round = model.memory(training);
     // With LoRA, the peer needs most at its start, while it copies the frozen parameters into the model.
     let start = round.parameters + 4 * model.param_count() as u64;
     round.total().saturating_add(agreed).max(start)
+}
+
+fn architecture(shape: &ModelConfig, graph: Option<&Graph>) -> Architecture {
+    graph.map_or_else(|| shape.into(), |graph| Architecture::Graph(graph.outline().clone()))
 }
 
 fn integer(value: u64) -> Value {
@@ -814,7 +874,7 @@ mod tests {
             .unwrap();
         let bytes = config.to_canonical_toml();
         let again = RunConfig::from_agreed(bytes.as_bytes(), Some(config.id())).unwrap();
-        assert_eq!(trainer_of(&again).unwrap(), (plan.model, plan.training));
+        assert_eq!(trainer_of(&again).unwrap(), (plan.architecture(), plan.training));
         assert_eq!(start_root(&again).unwrap(), Some(Hash::of(b"start")));
     }
 }

@@ -10,16 +10,20 @@ use coordinatorless::released::fill_absent;
 use coordinatorless::types::{Hash, MAX_STEPS};
 use observer::output::usage;
 use toml::{Table, Value};
+use trainer::architecture::Architecture;
 use trainer::config::{InnerState, LateConfig, ModelConfig, TrainingConfig};
 
 /// Key in a run's `[model]` table for the hash of the model that the run starts from (its model root).
 pub const START_KEY: &str = "start";
 
+/// Key in a run's `[model]` table for the outline of a captured model, which takes the place of a decoder's shape.
+const GRAPH_KEY: &str = "graph";
+
 /// Returns the trainer's part of a run's configuration. The settings of a successor go on where its predecessor stopped.
 ///
 /// # Errors
 /// This version cannot train the run (exit code 2). Another peer may have written the configuration.
-pub fn trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
+pub fn trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingConfig)> {
     let (model, training) = planned_trainer_of(config)?;
     let rounds = config.predecessor().map_or(0, |predecessor| predecessor.trained_rounds);
     Ok((model, after_rounds(&training, rounds)))
@@ -56,8 +60,8 @@ pub fn after_rounds(training: &TrainingConfig, rounds: u64) -> TrainingConfig {
 ///
 /// # Errors
 /// See [`trainer_of`].
-pub fn planned_trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingConfig)> {
-    let model = model_of(&config.model)?;
+pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingConfig)> {
+    let model = architecture_of(&config.model)?;
     let mut training = fill_absent("training", &config.training);
     training.remove(END_TOKENS);
     training.remove(STEERING);
@@ -74,7 +78,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingCo
             "[training] of the run: {SKETCHED_STEPS} is {found}, expected 1 to {MAX_STEPS} and optimizer.state = \"reset\"; this run cannot be joined"
         )));
     }
-    training.validate_with(&model).map_err(usage)?;
+    model.validate(&training).map_err(usage)?;
     let (seq, batch) = (config.data.seq_len as usize, config.data.batch_sequences as usize);
     if (training.seq_len, training.batch_sequences) != (seq, batch) {
         return Err(usage(format!(
@@ -85,6 +89,22 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(ModelConfig, TrainingCo
     must_be_auditable(&training, config.verification.audit_permille)?;
     must_have_base(&training, config.model.contains_key(START_KEY))?;
     Ok((model, training))
+}
+
+fn architecture_of(stored: &Table) -> Result<Architecture> {
+    // With other keys, the table is refused as a decoder's.
+    match stored
+        .get(GRAPH_KEY)
+        .filter(|_| stored.len() == 2 && stored.contains_key(START_KEY))
+    {
+        Some(outline) => Ok(Architecture::Graph(
+            outline
+                .clone()
+                .try_into()
+                .map_err(|error| unknown("model.graph", &error))?,
+        )),
+        None => model_of(stored).map(Architecture::Decoder),
+    }
 }
 
 /// Reads the table `[model]` of a stored `run.toml`.
@@ -109,9 +129,15 @@ fn unknown(table: &str, error: &toml::de::Error) -> anyhow::Error {
 ///
 /// # Errors
 /// A number is too large for TOML.
-pub fn stored_tables(model: &ModelConfig, training: &TrainingConfig) -> Result<(Table, Table), toml::ser::Error> {
-    let (mut shape, mut all) = (Table::try_from(model)?, Table::try_from(training)?);
-    shape.insert("family".to_owned(), Value::try_from(model.family)?);
+pub fn stored_tables(model: &Architecture, training: &TrainingConfig) -> Result<(Table, Table), toml::ser::Error> {
+    let (mut shape, mut all) = (Table::new(), Table::try_from(training)?);
+    if let Architecture::Decoder(model) = model {
+        shape = Table::try_from(model)?;
+        shape.insert("family".to_owned(), Value::try_from(model.family)?);
+    }
+    if let Some(outline) = model.outline() {
+        shape.insert(GRAPH_KEY.to_owned(), Value::try_from(outline)?);
+    }
     macro_rules! name {
         ($($key:ident),*; $($table:ident.$inner:ident),*) => {
             $(all.insert(stringify!($key).to_owned(), Value::try_from(training.$key)?);)*

@@ -27,12 +27,14 @@ use crate::model::{Entry, Layout};
 
 pub mod gguf;
 mod gguf_vocabulary;
+mod graph;
 mod hf_config;
 mod import;
 mod safetensors;
 mod tensors;
 
 pub use gguf_vocabulary::gguf_vocabulary;
+pub use graph::{CapturedError, Written, export_graph, import_graph, import_parameters, is_captured, write_tensors};
 pub use hf_config::{HfConfigError, hf_config, read_hf_config};
 pub use import::{Imported, import, import_folder, import_gguf, model_config};
 pub use safetensors::{ExportError, export_hf, export_hf_as, export_peft};

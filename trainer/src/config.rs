@@ -7,17 +7,19 @@
 
 use serde::{Deserialize, Serialize};
 
+mod family;
 mod late;
 mod model;
 mod presets;
 mod ramp;
 mod tuning;
 
+pub use family::Family;
 pub use late::LateConfig;
-pub use model::{ConfigError, Family, ModelConfig, RopeScaling};
+pub use model::{ConfigError, ModelConfig, RopeScaling};
 pub use ramp::RampConfig;
 
-use model::require;
+pub(crate) use model::require;
 
 /// The optimizer of the inner steps: the ordinary training steps that a peer takes within a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

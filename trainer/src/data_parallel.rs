@@ -23,7 +23,7 @@ use crate::collective::{Collective, CollectiveError, Threads};
 use crate::config::TrainingConfig;
 use crate::gradient::{Gradients, targets_of};
 use crate::local_round::{
-    LocalError, LocalRound, RoundInputs, SketchedStep, Stepper, reusing_round, set_threads, take_steps,
+    LocalError, LocalRound, RoundInputs, SketchedStep, Stepper, must_suit, reusing_round, set_threads, take_steps,
 };
 use crate::model::{Model, ModelError};
 use crate::sketch::{Sketch, StepSums};
@@ -95,13 +95,13 @@ impl Replicas {
         if let [model] = &mut self.models[..] {
             let buffers = self.buffers.take().filter(|(settings, _)| settings == training);
             let (round, buffers) = reusing_round(model, training, inputs, None, buffers.map(|(_, buffers)| buffers))?;
-            self.buffers = Some((training.clone(), buffers));
+            self.buffers = buffers.map(|buffers| (training.clone(), buffers));
             return Ok(round);
         }
         let ranks = self.models.len();
         let share = rank_share(training, ranks)?;
         if let Some(model) = self.models.first() {
-            training.validate_with(model.config())?;
+            must_suit(model, training)?;
         }
         let (params, state, tokens_seen) = (inputs.params, inputs.state, inputs.tokens_seen);
         let threads = self.threads;

@@ -57,6 +57,11 @@ pub fn instruction_sets() -> Vec<&'static str> {
     sets
 }
 
+/// Loads libtorch's CUDA part, if there is one. Does not start the driver.
+pub(crate) fn load_cuda() {
+    LazyLock::force(&REFUSAL);
+}
+
 /// Returns the number of CUDA devices that libtorch can use.
 pub fn gpus() -> usize {
     match &*REFUSAL {

@@ -46,24 +46,37 @@ pub enum EvalError {
 
 /// Returns the mean cross-entropy of `sequences` under the parameters `params`, in nats per predicted token. All
 /// sequences have the same length. The first token of each sequence is not predicted, and neither are tokens with the
-/// bit [`NO_LOSS`]. The loss is not finite if the parameters are not.
+/// bit [`NO_LOSS`]. The loss is not finite if the parameters are not. A graph returns its own loss, with any terms
+/// that its author has added.
 pub fn validation_loss(model: &mut Model, params: &[f32], sequences: &[Vec<u32>]) -> Result<f64, EvalError> {
     check(model, sequences, !NO_LOSS)?;
     model.load_flat(params)?;
+    let targets = predicted(sequences).count().max(1) as f64;
+    if let Some(outline) = model.outline() {
+        let each = sequences
+            .chunks(outline.micro_batch)
+            .map(|batch| model.summed_graph_loss(batch));
+        return Ok(each.sum::<Result<f64, _>>().map_err(ModelError::from)? / targets);
+    }
     let columns = sequences[0].len();
     let rows = BATCH_TOKENS.min(BATCH_LOGITS / model.config().vocab_size).max(1);
     let (mut sum, _guard) = (0.0, tch::no_grad_guard());
     for batch in sequences.chunks((rows / columns).max(1)) {
         let (inputs, targets) = inputs_and_targets(&token_tensor(batch, columns, model.device()));
-        let (hidden, head) = model.final_hidden(&inputs, Kind::Float);
+        let (hidden, head) = model.final_hidden(&inputs, Precision::Fp32)?;
         // Even a single sequence may have more logits than the device can hold.
         for (hidden, targets) in hidden.split(rows as i64, 0).iter().zip(targets.split(rows as i64, 0)) {
-            let loss =
-                scores(hidden, &head).cross_entropy_loss(&targets, None::<&Tensor>, tch::Reduction::Sum, -1, 0.0);
+            let loss = scores(hidden, head.as_ref()).cross_entropy_loss(
+                &targets,
+                None::<&Tensor>,
+                tch::Reduction::Sum,
+                -1,
+                0.0,
+            );
             sum += loss.double_value(&[]);
         }
     }
-    Ok(sum / predicted(sequences).count().max(1) as f64)
+    Ok(sum / targets)
 }
 
 /// Returns the tokens that the model is asked to predict.
@@ -109,16 +122,17 @@ pub fn log_likelihoods(model: &Model, sequences: &[Vec<u32>], precision: Precisi
     let of_batch = |batch: &[Vec<u32>]| {
         let tokens = token_tensor(batch, columns, model.device()); // [batch, columns]
         let (rows, seq) = (batch.len() as i64, columns as i64 - 1);
-        let (x, head) = model.final_hidden(&tokens.narrow(1, 0, seq), precision.kind());
-        let logits = scores(&x, &head).view([rows, seq, -1]); // [batch, seq, vocab]
+        let (x, head) = model.final_hidden(&tokens.narrow(1, 0, seq), precision)?;
+        let logits = scores(&x, head.as_ref()).view([rows, seq, -1]); // [batch, seq, vocab]
         let targets = tokens.narrow(1, 1, seq).unsqueeze(2); // [batch, seq, 1]
         let chosen = logits.log_softmax(-1, Kind::Float).gather(2, &targets, false);
         let sums = chosen.sum_dim_intlist([1_i64, 2].as_slice(), false, Kind::Double);
         let each = |row| sums.double_value(&[row]);
-        (0..rows).map(each).collect::<Vec<f64>>()
+        Ok((0..rows).map(each).collect::<Vec<f64>>())
     };
     let batches = sequences.chunks((BATCH_TOKENS / columns).max(1));
-    Ok(tch::no_grad(|| batches.flat_map(of_batch).collect()))
+    let each: Result<Vec<_>, EvalError> = tch::no_grad(|| batches.map(of_batch).collect());
+    Ok(each?.concat())
 }
 
 /// The model's predictions for one text.
@@ -140,12 +154,12 @@ pub fn read(model: &mut Model, params: &[f32], tokens: &[u32]) -> Result<Reading
     model.load_flat(params)?;
     let (mut loss, mut next) = (0.0, Vec::new());
     for window in windows(tokens, context) {
-        let (sum, scores) = read_window(model, window);
+        let (sum, scores) = read_window(model, window)?;
         (loss, next) = (loss + sum, scores);
     }
     if tokens.len() > context {
         // The last window may be short. The next token is predicted from as much text as the model can read.
-        next = read_window(model, end).1;
+        next = read_window(model, end)?.1;
     }
     Ok(Reading {
         loss: (tokens.len() > 1).then(|| loss / (tokens.len() - 1) as f64),
@@ -162,21 +176,21 @@ pub fn windows(tokens: &[u32], context: usize) -> impl Iterator<Item = &[u32]> {
 
 /// Returns the summed cross-entropy, in nats, of all tokens but the first. Also returns the logits of the token that
 /// would follow the last one.
-fn read_window(model: &Model, tokens: &[u32]) -> (f64, Vec<f32>) {
+fn read_window(model: &Model, tokens: &[u32]) -> Result<(f64, Vec<f32>), ModelError> {
     let input = token_tensor(&[tokens.to_vec()], tokens.len(), model.device()); // [1, tokens]
     tch::no_grad(|| {
-        let (x, head) = model.final_hidden(&input, Kind::Float); // [tokens, dim], [vocab, dim]
+        let (x, head) = model.final_hidden(&input, Precision::Fp32)?; // [tokens, dim], [vocab, dim]
         let last = tokens.len() - 1;
         let mut loss = 0.0;
         for start in (0..last).step_by(SCORES_AT_ONCE) {
             let count = SCORES_AT_ONCE.min(last - start) as i64;
-            let logits = scores(&x.narrow(0, start as i64, count), &head); // [count, vocab]
+            let logits = scores(&x.narrow(0, start as i64, count), head.as_ref()); // [count, vocab]
             let targets = input.view([-1]).narrow(0, start as i64 + 1, count); // [count]
             let sum = logits.cross_entropy_loss(&targets, None::<&Tensor>, Reduction::Sum, -100, 0.0);
             loss += sum.double_value(&[]);
         }
-        let next = scores(&x.narrow(0, last as i64, 1), &head); // [1, vocab]
-        (loss, host_vec(&next))
+        let next = scores(&x.narrow(0, last as i64, 1), head.as_ref()); // [1, vocab]
+        Ok((loss, host_vec(&next)))
     })
 }
 
@@ -326,14 +340,13 @@ fn log_likelihood(
     let input = token_tensor(std::slice::from_ref(&tokens[..read].to_vec()), read, model.device()); // [1, read]
     let targets: Vec<i64> = choice.iter().map(|&token| i64::from(token)).collect();
     let targets = Tensor::from_slice(&targets).to_device(model.device()).unsqueeze(1); // [choice, 1]
-    let sum = tch::no_grad(|| {
-        let (x, head) = model.final_hidden(&input, precision.kind()); // [read, dim], [vocab, dim]
-        let places = x.narrow(0, (read - choice.len()) as i64, choice.len() as i64);
-        scores(&places, &head)
-            .log_softmax(-1, Kind::Float)
-            .gather(1, &targets, false)
-            .sum(Kind::Double)
-    });
+    let _guard = tch::no_grad_guard();
+    let (x, head) = model.final_hidden(&input, precision)?; // [read, dim], [vocab, dim]
+    let places = x.narrow(0, (read - choice.len()) as i64, choice.len() as i64);
+    let chosen = scores(&places, head.as_ref())
+        .log_softmax(-1, Kind::Float)
+        .gather(1, &targets, false);
+    let sum = chosen.sum(Kind::Double);
     Ok(sum.double_value(&[]))
 }
 

@@ -89,7 +89,7 @@ pub fn generate(
 /// Continues `prompt` like [`generate`], in any precision. Also passes the hidden states after the last norm,
 /// `[positions, dim]`, to `on_hidden`: first of the whole prompt, then of each new token except the last, which the
 /// model never reads. Once the text is longer than `max_seq_len`, `on_hidden` gets the states of the last `max_seq_len`
-/// tokens each time.
+/// tokens each time. A graph shows no hidden states.
 pub fn generate_watched(
     model: &mut Model,
     params: &[f32],
@@ -105,7 +105,7 @@ pub fn generate_watched(
     let (mut tokens, mut cache) = (prompt.to_vec(), KvCache::default());
     for _ in 0..options.max_tokens {
         let uniform = draws.next_uniform();
-        let mut scores = next_scores(model, &tokens, &mut cache, precision, on_hidden);
+        let mut scores = next_scores(model, &tokens, &mut cache, precision, on_hidden)?;
         apply_repetition_penalty(&mut scores, &tokens, options.repetition_penalty);
         let token = draw(&scores, options, uniform)?;
         tokens.push(token);
@@ -210,8 +210,13 @@ fn next_scores(
     cache: &mut KvCache,
     precision: Precision,
     on_hidden: &mut dyn FnMut(&[f32]),
-) -> Vec<f32> {
+) -> Result<Vec<f32>, ModelError> {
     let first = tokens.len().saturating_sub(model.config().max_seq_len);
+    if model.outline().is_some() {
+        let mut scores = host_vec(&model.graph_logits(&tokens[first..], tokens.len() - first - 1, precision)?);
+        exclude(&mut scores, model.excluded());
+        return Ok(scores);
+    }
     if first > 0 {
         *cache = KvCache::default();
     }
@@ -222,7 +227,7 @@ fn next_scores(
     on_hidden(&host_vec(&hidden.contiguous()));
     let mut scores = host_vec(&scores);
     exclude(&mut scores, model.excluded());
-    scores
+    Ok(scores)
 }
 
 /// Draws a token. `scores` holds the logits of all tokens; `uniform` is the random number in `[0, 1)` that decides.
@@ -266,8 +271,8 @@ fn draw(scores: &[f32], options: &GenerateOptions, uniform: f64) -> Result<u32, 
 pub struct Prefill {
     /// Hidden states after the last norm, `[tokens, dim]`.
     hidden: Tensor,
-    /// The output head, `[vocab, dim]`.
-    head: Tensor,
+    /// The output head, `[vocab, dim]`. A graph has none, and `hidden` holds its logits.
+    head: Option<Tensor>,
     /// Tokens that the model never writes.
     excluded: Vec<u32>,
 }
@@ -278,7 +283,7 @@ pub fn prefill(model: &Model, tokens: &[u32], precision: Precision, copies: usiz
     check_text(model, tokens)?;
     let batch = vec![tokens.to_vec(); copies.max(1)];
     let input = token_tensor(&batch, tokens.len(), model.device()); // [copies, tokens]
-    let (hidden, head) = tch::no_grad(|| model.final_hidden(&input, precision.kind()));
+    let (hidden, head) = tch::no_grad(|| model.final_hidden(&input, precision))?;
     Ok(Prefill {
         hidden: hidden.narrow(0, 0, tokens.len() as i64),
         head,
@@ -295,8 +300,8 @@ impl Prefill {
     /// Returns the logits of the next token after each of `positions`, `vocab` floats each.
     pub fn scores(&self, positions: Range<usize>) -> Vec<Vec<f32>> {
         let x = self.hidden.narrow(0, positions.start as i64, positions.len() as i64); // [positions, dim]
-        let scores = tch::no_grad(|| scores(&x, &self.head)).contiguous(); // [positions, vocab]
-        let vocab = self.head.size()[0] as usize;
+        let scores = tch::no_grad(|| scores(&x, self.head.as_ref())).contiguous(); // [positions, vocab]
+        let vocab = scores.size()[1] as usize;
         let mut rows: Vec<Vec<f32>> = host_vec(&scores).chunks(vocab).map(<[f32]>::to_vec).collect();
         rows.iter_mut().for_each(|row| exclude(row, &self.excluded));
         rows

@@ -18,6 +18,7 @@ use crate::sketch::{InputSums, StepSums};
 mod autograd;
 mod blockwise;
 mod cpu;
+mod graph;
 mod ring;
 
 pub(crate) use autograd::{BYTES_ON_GPU as LOGITS_ON_GPU, BYTES_ON_HOST as LOGITS_ON_HOST};
@@ -27,6 +28,7 @@ pub(crate) use cpu::{CpuBackward, Head};
 use autograd::Autograd;
 use blockwise::Blockwise;
 use cpu::Batch;
+use graph::OfGraph;
 
 /// Computes gradients of batches of one shape.
 pub struct Gradients {
@@ -39,6 +41,7 @@ enum Path {
     Cpu(Box<CpuPath>),
     Autograd(Autograd),
     Blockwise(Blockwise),
+    Graph(Box<OfGraph>),
 }
 
 /// The backward pass written by hand, the gradient of all parameters, and buffers for the tokens.
@@ -68,7 +71,7 @@ impl<N: Number> Pass for CpuBackward<N> {
 
 /// Returns whether this model uses the hand-written backward pass.
 pub(crate) fn has_cpu_backward(model: &Model) -> bool {
-    !needs_blocks(model) && CpuBackward::<f32>::supports(model)
+    model.outline().is_none() && !needs_blocks(model) && CpuBackward::<f32>::supports(model)
 }
 
 /// Returns whether this model can only be trained one block at a time.
@@ -82,6 +85,13 @@ impl Gradients {
     /// # Errors
     /// There is too little memory.
     pub fn new(model: &Model, training: &TrainingConfig) -> Result<Self, TchError> {
+        if let Some(outline) = model.outline() {
+            let (micro, path) = (
+                outline.micro_batch,
+                Path::Graph(Box::new(OfGraph::new(model, training)?)),
+            );
+            return Ok(Self { micro, path });
+        }
         let training = &model.placement().limit(training);
         let share = training.batch_sequences.div_ceil(model.placement().devices().len());
         let micro = training.sequences_at_once().min(share);
@@ -126,6 +136,7 @@ impl Gradients {
             Path::Cpu(own) => Ok((own.compute(model, batch, self.micro, targets)?, own.flat.tensor())),
             Path::Blockwise(blocks) => blocks.compute(model, &pieces(batch, self.micro, model.device()), targets),
             Path::Autograd(autograd) => autograd.compute(model, &pieces(batch, self.micro, model.device()), targets),
+            Path::Graph(graph) => graph.compute(model, batch, targets),
         }
     }
 
@@ -135,6 +146,7 @@ impl Gradients {
             Path::Cpu(own) => &own.sums,
             Path::Blockwise(blocks) => &blocks.sums,
             Path::Autograd(autograd) => &autograd.sums,
+            Path::Graph(graph) => return Ok(graph.sums.clone()),
         };
         inputs.with_weights(self.last(), model.layout())
     }
@@ -145,6 +157,7 @@ impl Gradients {
             Path::Cpu(own) => own.flat.tensor(),
             Path::Blockwise(blocks) => &blocks.gradient,
             Path::Autograd(autograd) => &autograd.gradient,
+            Path::Graph(graph) => &graph.gradient,
         }
     }
 }

@@ -10,6 +10,8 @@
 //! 4. [`aggregate`]: sums the contributions of all members in integers
 //! 5. [`outer_step`]: moves the agreed model by that sum
 //!
+//! A model is a built-in decoder or a captured [`graph`], which runs in a [`sandbox`]. [`architecture`] answers for both.
+//!
 //! Others: [`checkpoint`] (model files), [`generate`] and [`eval`], [`memory`] (how much memory a round needs),
 //! [`scale`] (settings for many members), [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`placement`] (models larger than a GPU),
 //! [`data_parallel`] and [`collective`] (several devices of one peer), [`exact_matmul`] (matrix
@@ -19,6 +21,7 @@
 #![allow(missing_docs)]
 
 pub mod aggregate;
+pub mod architecture;
 pub mod checkpoint;
 pub mod codec;
 pub mod collective;
@@ -30,6 +33,7 @@ pub mod eval;
 pub mod exact_matmul;
 pub mod generate;
 pub mod gradient;
+pub mod graph;
 pub mod local_round;
 pub mod memory;
 pub mod model;
@@ -37,6 +41,7 @@ pub mod optimizer;
 pub mod outer_step;
 mod parallel;
 pub mod placement;
+pub mod sandbox;
 pub mod scale;
 pub mod sketch;
 

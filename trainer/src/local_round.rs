@@ -36,6 +36,8 @@ use crate::model::{Model, ModelError};
 use crate::optimizer::{Optimizer, clip_scale, learning_rate};
 use crate::sketch::{Jitter, PARTS, PartSums, Sketch, StepSums};
 
+mod sandboxed;
+
 /// The inputs of a round.
 pub struct RoundInputs<'a> {
     /// The agreed parameters, in the order of [`Layout`](crate::model::Layout).
@@ -158,9 +160,14 @@ pub fn round_in_parts(
     training: &TrainingConfig,
     inputs: RoundInputs<'_>,
 ) -> Result<Vec<PartSums>, LocalError> {
-    training.validate_with(model.config())?;
+    must_suit(model, training)?;
     let divisor = |of: usize, most: usize| (1..=most).rfind(|by| of.is_multiple_of(*by)).unwrap_or(1);
-    let size = training.batch_sequences / divisor(training.batch_sequences, PARTS);
+    // A graph takes only whole micro-batches.
+    let unit = model.outline().map_or(1, |outline| outline.micro_batch);
+    let size = training.batch_sequences / divisor(training.batch_sequences / unit, PARTS);
+    if model.is_sandboxed() {
+        return Ok(sandboxed::lead(model, training, inputs, None, Some(size))?.parts);
+    }
     let training = &TrainingConfig {
         micro_batch: Some(divisor(size, model.placement().limit(training).sequences_at_once())),
         ..training.clone()
@@ -183,21 +190,30 @@ pub(crate) fn reusing_round(
     inputs: RoundInputs<'_>,
     jitter: Option<Jitter>,
     buffers: Option<Gradients>,
-) -> Result<((LocalRound, Vec<Sketch>), Gradients), LocalError> {
-    training.validate_with(model.config())?;
+) -> Result<(Sketched, Option<Gradients>), LocalError> {
+    must_suit(model, training)?;
     let params = inputs.params;
+    if model.is_sandboxed() {
+        let led = sandboxed::lead(model, training, inputs, jitter, None)?;
+        return Ok((led.log.round(training, params, model, led.state)?, None));
+    }
     let mut stepper = Stepper::begin(model, training, inputs.state, params, inputs.tokens_seen, buffers)?;
     let log = take_steps(training.max_inner_steps, inputs, &mut |batch| {
-        let numbers = stepper.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
-        let sketch = stepper.sums(model)?.sketch();
-        if let Some(jitter) = jitter {
-            let gradient = stepper.gradients.last();
-            jitter.add(gradient, model.layout(), training.precision, stepper.done)?;
-        }
-        Ok((numbers, sketch))
+        stepper.sketched_step(model, batch, jitter)
     })?;
     let (state, buffers) = stepper.finish(model)?;
-    Ok((log.round(training, params, model, state)?, buffers))
+    Ok((log.round(training, params, model, state)?, Some(buffers)))
+}
+
+/// A round, and the sketch of each of its steps.
+type Sketched = (LocalRound, Vec<Sketch>);
+
+/// Checks the settings, and that the model takes their batches.
+pub(crate) fn must_suit(model: &Model, training: &TrainingConfig) -> Result<(), ConfigError> {
+    match model.outline() {
+        Some(outline) => outline.must_suit(training),
+        None => training.validate_with(model.config()),
+    }
 }
 
 /// Losses, norms, trace and sketches of a round's steps.
@@ -383,14 +399,29 @@ impl Stepper {
         let (loss, gradient) = self.gradients.compute_share(model, batch, targets)?;
         let loss = between(loss, gradient)?;
         let norm = norm_of(gradient);
-        for (what, value) in [("loss", loss), ("gradient norm", norm)] {
-            if !value.is_finite() {
-                return Err(LocalError::NonFinite { step, what, value });
-            }
-        }
+        must_be_finite(step, loss, norm)?;
         self.pending_clip = Some(clip_scale(norm, self.training.grad_clip));
         self.done += 1;
         Ok((loss as f32, norm))
+    }
+
+    /// Starts a step, and returns its numbers and its sketch. Then adds an auditor's `jitter` to the gradient.
+    pub(crate) fn sketched_step(
+        &mut self,
+        model: &mut Model,
+        batch: &[Vec<u32>],
+        jitter: Option<Jitter>,
+    ) -> SketchedStep {
+        let numbers = self.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
+        let sketch = self.sums(model)?.sketch();
+        if let Some(jitter) = jitter {
+            let precision = self.training.precision;
+            let precision = model
+                .outline()
+                .map_or(precision, |outline| outline.audited_precision(precision));
+            jitter.add(self.gradients.last(), model.layout(), precision, self.done)?;
+        }
+        Ok((numbers, sketch))
     }
 
     /// Returns the sums for the sketch of the step that was started last.
@@ -399,7 +430,12 @@ impl Stepper {
     }
 
     /// Returns the sums of the next step for each `size` sequences of its batch, without taking that step.
-    fn sums_by_part(&mut self, model: &mut Model, batch: &[Vec<u32>], size: usize) -> Result<PartSums, LocalError> {
+    pub(crate) fn sums_by_part(
+        &mut self,
+        model: &mut Model,
+        batch: &[Vec<u32>],
+        size: usize,
+    ) -> Result<PartSums, LocalError> {
         self.check(batch, model)?;
         self.update(model, false)?;
         let mut parts = Vec::new();
@@ -423,27 +459,36 @@ impl Stepper {
     }
 
     fn check(&self, batch: &[Vec<u32>], model: &Model) -> Result<(), LocalError> {
-        let (rows, columns) = (self.training.batch_sequences, self.training.seq_len + 1);
-        let told = |rows: usize, columns: usize| format!("{rows} sequences of {columns} tokens");
-        let odd = batch.iter().find(|sequence| sequence.len() != columns);
-        if batch.len() != rows || odd.is_some() {
-            let found = told(batch.len(), odd.map_or(columns, Vec::len));
-            return Err(LocalError::Shape {
-                step: self.done,
-                expected: told(rows, columns),
-                found,
-            });
-        }
-        let vocab_size = model.config().vocab_size;
-        let mut ids = batch.iter().flatten().map(|token| token & !NO_LOSS);
-        if let Some(found) = ids.find(|id| *id as usize >= vocab_size) {
-            return Err(LocalError::Token {
-                step: self.done,
-                found,
-                vocab_size,
-            });
-        }
-        Ok(())
+        check_batch(batch, &self.training, model.config().vocab_size, self.done)
+    }
+}
+
+fn check_batch(batch: &[Vec<u32>], training: &TrainingConfig, vocab_size: usize, step: u32) -> Result<(), LocalError> {
+    let (rows, columns) = (training.batch_sequences, training.seq_len + 1);
+    let told = |rows: usize, columns: usize| format!("{rows} sequences of {columns} tokens");
+    let odd = batch.iter().find(|sequence| sequence.len() != columns);
+    if batch.len() != rows || odd.is_some() {
+        let (expected, found) = (told(rows, columns), told(batch.len(), odd.map_or(columns, Vec::len)));
+        return Err(LocalError::Shape { step, expected, found });
+    }
+    let mut ids = batch.iter().flatten().map(|token| token & !NO_LOSS);
+    match ids.find(|id| *id as usize >= vocab_size) {
+        Some(found) => Err(LocalError::Token {
+            step,
+            found,
+            vocab_size,
+        }),
+        None => Ok(()),
+    }
+}
+
+fn must_be_finite(step: u32, loss: f64, norm: f64) -> Result<(), LocalError> {
+    match [("loss", loss), ("gradient norm", norm)]
+        .into_iter()
+        .find(|(_, value)| !value.is_finite())
+    {
+        Some((what, value)) => Err(LocalError::NonFinite { step, what, value }),
+        None => Ok(()),
     }
 }
 

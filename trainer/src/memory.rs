@@ -7,7 +7,7 @@
 //!
 //! [`on_gpu`] is the estimate for a GPU.
 
-use crate::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
+use crate::config::{ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use crate::cpu::{Bf16, has_onednn};
 use crate::gradient::{CpuBackward, Head, LOGITS_ON_GPU, LOGITS_ON_HOST, streamed_together};
 use crate::model::Layout;
@@ -46,10 +46,10 @@ impl MemoryEstimate {
     pub fn of_training(model: &ModelConfig, training: &TrainingConfig) -> Self {
         let layout = Layout::trained(model, training);
         let (batch, seq, again) = (training.sequences_at_once(), training.seq_len, training.recompute);
-        let activations = match (model.family, training.precision) {
+        let activations = match (model.family.facts().has_cpu_backward, training.precision) {
             _ if training.lora.is_some() => by_autograd(model, batch * seq, true),
-            (Family::Llama, Precision::Fp32 | Precision::Tf32) => CpuBackward::<f32>::bytes(model, batch, seq, again),
-            (Family::Llama, Precision::Bf16) => {
+            (true, Precision::Fp32 | Precision::Tf32) => CpuBackward::<f32>::bytes(model, batch, seq, again),
+            (true, Precision::Bf16) => {
                 CpuBackward::<Bf16>::bytes(model, batch, seq, again) + widened_product(model, batch * seq)
             }
             _ => by_autograd(model, batch * seq, again),
@@ -134,7 +134,7 @@ fn by_autograd(model: &ModelConfig, rows: usize, recompute: bool) -> u128 {
 /// queries, keys and values before and after rotation, and attention's output; and the feed-forward layer before and
 /// after its activation.
 fn kept_by_block(model: &ModelConfig) -> u128 {
-    let feed_forward = if model.family.has_gate() { 4 } else { 2 } * model.ffn;
+    let feed_forward = if model.family.facts().has_gate { 4 } else { 2 } * model.ffn;
     (6 * model.dim + 3 * (model.q_dim() + model.kv_dim()) + feed_forward) as u128
 }
 
@@ -184,7 +184,7 @@ pub fn forget_peak() {
 }
 
 /// Reads the value after `name` from a Linux table such as `/proc/meminfo`, and converts it from KiB to bytes.
-fn kib_of(path: &str, name: &str) -> Option<u64> {
+pub(crate) fn kib_of(path: &str, name: &str) -> Option<u64> {
     let table = std::fs::read_to_string(path).ok()?;
     let line = table.lines().find_map(|line| line.strip_prefix(name))?;
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)

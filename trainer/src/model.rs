@@ -3,6 +3,8 @@
 //! [`Model`] is a Llama decoder (RMSNorm, RoPE, grouped-query attention, SwiGLU), also with the biases of Qwen2 or the
 //! norms of Qwen3. Or it is GPT-2 (LayerNorm, learned positions, GELU, biases everywhere).
 //!
+//! A model may instead be a captured graph (`model/graph.rs`), which uses none of this forward pass.
+//!
 //! All parameters are views into one flat tensor, in the order of [`Layout`], which is split once per forward pass. The
 //! gradient is therefore one flat tensor as well, and clipping, optimizer steps, hashes and the pseudo-gradient are
 //! passes over flat memory. In a model with adapters (`lora.rs`), the flat tensor holds only the adapters.
@@ -25,11 +27,13 @@ use crate::cpu::{host_slice, host_slice_mut, host_vec, upload, widened};
 use crate::device::is_before_ampere;
 use crate::placement::Placement;
 
+mod graph;
 mod layout;
 mod lora;
 #[cfg(test)]
 mod reference;
 
+use graph::Engine;
 pub use layout::{Entry, Layout, init_flat};
 pub(crate) use lora::adapted_matrices;
 pub use lora::{init_adapters, merge_adapters};
@@ -47,7 +51,7 @@ pub enum ModelError {
     Torch(#[from] tch::TchError),
 }
 
-/// A decoder. Callers must first check shapes and tokens, as `local_round`, `eval` and `generate` do.
+/// A decoder or a graph. Callers must first check shapes and tokens, as `local_round`, `eval` and `generate` do.
 /// After that, its operations panic only if libtorch runs out of memory.
 pub struct Model {
     config: ModelConfig,
@@ -63,6 +67,8 @@ pub struct Model {
     excluded: Vec<u32>,
     /// The frozen model, if the parameters are adapters.
     base: Option<Base>,
+    /// Runs the graph. `None` for a decoder.
+    engine: Option<Engine>,
 }
 
 struct Base {
@@ -137,6 +143,7 @@ impl Model {
             placement,
             excluded: Vec::new(),
             base,
+            engine: None,
         })
     }
 
@@ -155,6 +162,7 @@ impl Model {
         self.base.is_some()
     }
 
+    /// Returns the decoder's shape, or a graph's [stand-in](crate::graph::Outline::stand_in).
     pub fn config(&self) -> &ModelConfig {
         &self.config
     }
@@ -181,7 +189,7 @@ impl Model {
                 found: params.len(),
             });
         }
-        if let Some(own) = host_slice_mut(&mut self.flat) {
+        if let Some(own) = host_slice_mut(self.flat_mut()) {
             own.copy_from_slice(params);
             return Ok(());
         }
@@ -211,6 +219,7 @@ impl Model {
 
     /// Returns the tensor of all parameters, which the optimizer changes in place.
     pub(crate) fn flat_mut(&mut self) -> &mut Tensor {
+        self.touch();
         &mut self.flat
     }
 
@@ -231,7 +240,7 @@ impl Model {
             }
             work(local)
         };
-        match host_slice_mut(&mut self.flat) {
+        match host_slice_mut(self.flat_mut()) {
             Some(local) => subtracted(local),
             None => subtracted(&mut self.read_flat()),
         }
@@ -250,8 +259,9 @@ impl Model {
     /// Returns the logits of the next token at every position, `[batch, seq, vocab]`. `tokens` is `[batch, seq]`, i64,
     /// below `vocab_size`; `seq` is at most `max_seq_len`.
     pub fn logits(&self, tokens: &Tensor) -> Tensor {
-        let (x, head) = self.hidden(&self.pieces(), tokens, None, Kind::Float); // [rows, dim], [vocab, dim]
-        x.matmul(&head.tr()).view([tokens.size()[0], tokens.size()[1], -1]) // [batch, seq, vocab]
+        let read = self.final_hidden(tokens, Precision::Fp32);
+        let (x, head) = read.unwrap_or_else(|error| panic!("{error:?}")); // [rows, dim], [vocab, dim]
+        scores(&x, head.as_ref()).view([tokens.size()[0], tokens.size()[1], -1]) // [batch, seq, vocab]
     }
 
     /// Reads `tokens` `[1, seq]`. Returns the logits of the next token, `[vocab]`, and the last hidden states,
@@ -270,11 +280,23 @@ impl Model {
         (scores, x)
     }
 
-    /// Returns the last hidden states, `[rows, dim]`, and the output head, `[vocab, dim]`, both in `kind`.
-    /// [`scores`] multiplies them.
-    pub(crate) fn final_hidden(&self, tokens: &Tensor, kind: Kind) -> (Tensor, Tensor) {
-        let (x, head) = self.hidden(&self.pieces(), tokens, None, kind);
-        (x, head.to_kind(kind))
+    /// Returns the last hidden states, `[rows, dim]`, and the output head, `[vocab, dim]`, both in `precision`.
+    /// [`scores`] multiplies them. A graph returns its logits, and no head.
+    pub(crate) fn final_hidden(
+        &self,
+        tokens: &Tensor,
+        precision: Precision,
+    ) -> Result<(Tensor, Option<Tensor>), ModelError> {
+        if self.engine.is_none() {
+            let (x, head) = self.hidden(&self.pieces(), tokens, None, precision.kind());
+            return Ok((x, Some(head.to_kind(precision.kind()))));
+        }
+        let mut logits = Vec::new();
+        for sequence in Vec::<Vec<i64>>::try_from(tokens.f_to_device(Device::Cpu)?)? {
+            let ids: Vec<u32> = sequence.into_iter().map(|id| id as u32).collect();
+            logits.push(self.graph_logits(&ids, 0, precision)?);
+        }
+        Ok((Tensor::f_cat(&logits, 0)?, None))
     }
 
     /// Splits the flat parameters into the pieces that the forward pass uses. One split is cheap for autograd: it
@@ -351,7 +373,7 @@ impl Model {
         let mut up = || parts.linear(&normed, &vectors.up_bias, kind);
         // Computes `silu(gate) * up`, or GELU for GPT-2. Gate and up are separate products. A joint product would
         // make the backward pass copy the gradients of both halves into one tensor.
-        let inner = match c.family.has_gate() {
+        let inner = match c.family.facts().has_gate {
             true => up().silu() * up(),
             false => up().gelu("tanh"),
         }; // [rows, ffn]
@@ -533,8 +555,11 @@ pub(crate) fn inputs_and_targets(tokens: &Tensor) -> (Tensor, Tensor) {
 
 /// Returns the logits `hidden head^T`, `[rows, vocab]`, in the precision of `hidden` `[rows, dim]` and `head`
 /// `[vocab, dim]`.
-pub(crate) fn scores(hidden: &Tensor, head: &Tensor) -> Tensor {
-    widened(hidden).matmul(&widened(head).tr()).to_kind(hidden.kind())
+pub(crate) fn scores(hidden: &Tensor, head: Option<&Tensor>) -> Tensor {
+    match head {
+        Some(head) => widened(hidden).matmul(&widened(head).tr()).to_kind(hidden.kind()),
+        None => hidden.shallow_clone(),
+    }
 }
 
 /// Computes `x W^T`, plus the bias if there is one, in the working precision `kind`.
@@ -597,7 +622,7 @@ impl Stage {
     pub(crate) fn matrices(self, config: &ModelConfig) -> usize {
         match self {
             Self::Embedding => 0,
-            Self::Block(_) => 4 + usize::from(config.family.has_gate()),
+            Self::Block(_) => 4 + usize::from(config.family.facts().has_gate),
             Self::Head => 1,
         }
     }
@@ -608,7 +633,7 @@ impl Stage {
         let head = usize::from(!config.tied_embeddings);
         let first_vector = head + 1 + usize::from(!family.has_rope());
         let first_matrix = all - layers * Self::Block(0).matrices(config);
-        let last_norm = first_matrix - 1 - usize::from(family.has_biases_everywhere());
+        let last_norm = first_matrix - 1 - usize::from(family.facts().has_biases_everywhere);
         match self {
             Self::Embedding => (0..1).chain(head + 1..first_vector).collect(),
             Self::Block(block) => {
@@ -668,18 +693,18 @@ impl Pieces<'_> {
     fn norm(&mut self, family: Family) -> Norm {
         Norm {
             weight: self.vector(),
-            bias: family.has_biases_everywhere().then(|| self.vector()),
+            bias: family.facts().has_biases_everywhere.then(|| self.vector()),
         }
     }
 
     /// Returns the vectors of one block, in the order of the layout's `block_vectors`.
     fn vectors(&mut self, family: Family) -> Vectors {
-        let everywhere = family.has_biases_everywhere();
+        let everywhere = family.facts().has_biases_everywhere;
         Vectors {
             attention_norm: self.norm(family),
             mlp_norm: self.norm(family),
-            qk_norm: family.has_qk_norm().then(|| [self.vector(), self.vector()]),
-            qkv_bias: family.has_qkv_bias().then(|| self.vector()),
+            qk_norm: family.facts().has_qk_norm.then(|| [self.vector(), self.vector()]),
+            qkv_bias: family.facts().has_qkv_bias.then(|| self.vector()),
             o_bias: everywhere.then(|| self.vector()),
             up_bias: everywhere.then(|| self.vector()),
             down_bias: everywhere.then(|| self.vector()),

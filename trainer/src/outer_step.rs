@@ -171,7 +171,11 @@ impl OuterStep {
 /// Returns the layout of the agreed state: the trained tensors, then the outer momentum if the run has one.
 #[must_use]
 pub fn agreed_layout(model: &ModelConfig, training: &TrainingConfig) -> Layout {
-    let layout = Layout::trained(model, training);
+    with_momentum(Layout::trained(model, training), training)
+}
+
+/// Appends the outer momentum to the layout of the trained tensors, if the run has one.
+pub(crate) fn with_momentum(layout: Layout, training: &TrainingConfig) -> Layout {
     let params = layout.total;
     match training.outer_momentum {
         0.0 => layout,

@@ -84,6 +84,11 @@ impl Placement {
         self.is_streamed
     }
 
+    /// Returns the device that computes, or the first of them.
+    pub fn device(&self) -> Device {
+        self.devices[0]
+    }
+
     pub(crate) fn devices(&self) -> &[Device] {
         &self.devices
     }

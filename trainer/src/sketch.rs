@@ -28,7 +28,7 @@ pub const SUMS_PER_TOKEN: usize = 8;
 /// Signs in each value. Every pattern of its 30 lowest bits is a finite `f32`, as accumulators require.
 const SIGNS_PER_VALUE: usize = 30;
 const HALF: usize = SKETCH_VALUES / 2;
-const SIGNS: usize = HALF * SIGNS_PER_VALUE;
+pub(crate) const SIGNS: usize = HALF * SIGNS_PER_VALUE;
 /// A batch is compared in up to this many parts.
 pub(crate) const PARTS: usize = 8;
 

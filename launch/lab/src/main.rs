@@ -7,6 +7,7 @@ mod calibrate;
 mod codec_speed;
 mod exchange;
 mod flops;
+mod graph_speed;
 mod losses;
 mod peak;
 mod points;
@@ -50,6 +51,9 @@ enum Command {
         after_help = "Examples:\n  murmur-lab trainer --dim 256 --layers 6 --threads 2 --json\n  murmur-lab trainer --standard"
     )]
     Trainer(trainer_speed::TrainerArgs),
+    /// Seconds of each training step of a captured model, as JSON. `launch/lab/python/own_models.py` compares them with PyTorch's.
+    #[command(after_help = "Example:\n  murmur-lab graph ./captured --threads 2")]
+    Graph(graph_speed::GraphArgs),
     /// Size of contributions, and the speed to encode, decode and sum them.
     #[command(after_help = "Example:\n  murmur-lab codec --params 16000000 --k 64 --json")]
     Codec(codec_speed::CodecArgs),
@@ -114,11 +118,13 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    trainer::sandbox::serve_if_asked();
     let matches = observer::arguments::read(Cli::command(), std::env::args_os());
     let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = cli.unwrap_or_else(|error| error.exit());
     let code = output::run(&cli.log, || match cli.command {
         Command::Trainer(args) => trainer_speed::run(&args),
+        Command::Graph(args) => graph_speed::run(&args),
         Command::Codec(args) => codec_speed::run(&args),
         Command::Size(args) => size::run(&args),
         Command::Soak(args) => soak::run(&args),

@@ -5,6 +5,7 @@
 //! ([`gradient_verify::noise`]). The auditor is one CPU thread. All members of a round share its replay and its probes.
 
 mod cheats;
+mod models;
 mod round;
 mod trial;
 
@@ -21,6 +22,7 @@ use murmur::run_file::RunPlan;
 use observer::output::{Progress, print_json, usage};
 use observer::peer_dir::PeerFile;
 use serde::Serialize;
+use trainer::checkpoint::is_captured;
 use trainer::device::gpus;
 use trainer::local_round::set_threads;
 
@@ -30,7 +32,7 @@ use self::trial::{Case, Members, Trial};
 #[derive(Debug, Args)]
 pub struct VerdictsArgs {
     /// Runs with honest members, each as MODEL,PRECISION,STEPS,ROUNDS,MEMBERS. TF32 needs a GPU. Without any run named,
-    /// the runs of the published table.
+    /// the runs of the published table. MODEL is a preset, or a folder that `murmur.capture` has written with seq_len=128.
     #[arg(value_name = "RUN", value_parser = |text: &str| Run::parse(text, Members::Honest))]
     runs: Vec<Run>,
     /// A run with cheats, as MODEL,PRECISION,STEPS,ROUNDS,PERCENT. They save this percentage of the operations.
@@ -90,7 +92,10 @@ impl Run {
             text = text.replace("warmup_tokens =", "warmup_tokens = 0 #");
         }
         let sets = [
-            format!("model={}", self.model),
+            match is_captured(self.model.as_ref()) {
+                true => format!("model={{ from = {} }}", toml::Value::from(self.model.as_str())),
+                false => format!("model={}", self.model),
+            },
             format!("training.precision={}", self.precision),
             format!("training.max_inner_steps={}", self.steps),
             format!("membership.round_batches={}", self.steps),

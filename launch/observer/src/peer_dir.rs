@@ -250,6 +250,11 @@ impl PeerDir {
         self.0.join("start.safetensors")
     }
 
+    /// Returns the file with the graph of a captured model. It does not exist in a run with a built-in model.
+    pub fn start_graph(&self) -> PathBuf {
+        self.0.join("start.graph")
+    }
+
     /// Returns the file with the output of a peer of the demo.
     pub fn log_file(&self) -> PathBuf {
         self.0.join("peer.log")

@@ -16,7 +16,7 @@ also follow a peer that somebody else started: `murmur.open(directory)`. `murmur
 """
 
 from . import data
-from ._run import Failed, Run, join, new, open, train
+from ._run import Failed, Run, capture, join, new, open, train
 from .events import Event
 
-__all__ = ["Event", "Failed", "Run", "data", "join", "new", "open", "train"]
+__all__ = ["Event", "Failed", "Run", "capture", "data", "join", "new", "open", "train"]

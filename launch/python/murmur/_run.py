@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import fcntl
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Union, cast
 
@@ -217,6 +219,13 @@ class Run:
             model = self.export(Path(folder) / "model")
             return AutoModelForCausalLM.from_pretrained(model, **options), AutoTokenizer.from_pretrained(model)
 
+    def load_into(self, model: Any) -> None:
+        """Copies the last saved weights into a module like the one that `model=` has named."""
+        from ._capture import load_into
+
+        with tempfile.TemporaryDirectory() as folder:
+            load_into(model, self.export(Path(folder) / "model"))
+
     def _must_run(self) -> None:
         if self._process is not None and not self.is_running():
             raise Failed(self._process.returncode, self._output())
@@ -284,13 +293,66 @@ def _start_task(args: list[str], dir: AnyPath | None, folder: Path) -> Run:
     return _Task(None if dir is None else Path(dir), folder, Path(name), process)
 
 
+def capture(
+    model: Any,
+    folder: AnyPath,
+    *,
+    seq_len: int,
+    micro_batch: int = 1,
+    loss: Callable[..., Any] | None = None,
+    logits: Callable[..., Any] | None = None,
+    groups: Mapping[str, str] | None = None,
+    tokenizer: Any = None,
+) -> dict[str, Any]:
+    """Writes a PyTorch module as plain data into the new `folder`, which a run file can name as `model.from`.
+
+    The model then takes exactly `micro_batch` sequences of `seq_len` tokens at once. `logits(model, inputs)` returns
+    [sequences, seq_len, tokens]; by default it calls the model. `loss(model, inputs, targets, noise)` returns a mean; by
+    default the cross-entropy of the next token. A target of -100 has no loss, and `noise` is uniform in [0, 1). `groups`
+    moves parameters to another group of the optimizer, such as `{"*.router.weight": "vector"}`. `tokenizer` is one of
+    transformers, and is saved with the model.
+
+    Returns `parameters`, `flops_per_token`, `has_choices`, the names in the `groups`, and the relative `distance` between
+    Murmur's gradient and PyTorch's. Raises `Failed` with a line of your code if Murmur cannot train the module."""
+    from . import _capture
+
+    return _capture.capture(model, folder, (micro_batch, seq_len), loss, logits, groups or {}, tokenizer)
+
+
+def _with_model(run: str | None, folder: Callable[[], Path], options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Captures the option `model`, if there is one, and returns the options that name its folder instead."""
+    rest = dict(options)
+    own = {name: value for name in ("model", "loss", "logits", "groups") if (value := rest.pop(name, None)) is not None}
+    if not own:
+        return rest
+    if "model" not in own or run is None:
+        raise Failed(2, f"{', '.join(own)}: give these options to `new` or `train`, together with a module as `model`")
+    sets = list(_words({"set": rest.get("set")}))
+    shape, place = json.loads(_call("graph", "shape", *sets, "--", run)), folder().absolute()
+    if (place / "graph.json").is_file():
+        shutil.rmtree(place)
+    capture(folder=place, **shape, **own)
+    named = f"model={{ from = {json.dumps(str(place), ensure_ascii=False)} }}"
+    return rest | {"set": [*(one.removeprefix("--set=") for one in sets), named]}
+
+
+def _temporary_folder() -> Path:
+    """Returns a folder that lasts as long as this process."""
+    folder = tempfile.mkdtemp(prefix="murmur-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    return Path(folder, "model")
+
+
 def _start(command: str, what: str | None, dir: AnyPath | None, options: Mapping[str, Any]) -> Run:
+    run_file = None if command == "join" else what
     if options.get("meet") is not None:
+        options = _with_model(run_file, _temporary_folder, options)
         folder = Path(options["meet"]).expanduser()
         words = _words({**options, "meet": folder})
         return _start_task([binary(), command, *([what] if what else []), *words], dir, folder)
     place = Path(dir) if dir is not None else Path(tempfile.mkdtemp(prefix="murmur-", dir=Path.home())) / "peer"
     place.parent.mkdir(parents=True, exist_ok=True)
+    options = _with_model(run_file, lambda: place.with_name(f"{place.name}.model"), options)
     args = [binary(), command, *([what] if what else []), "--dir", str(place), *_words(options)]
     with _log(place).open("ab") as log:
         # The peer gets a session of its own. Otherwise Ctrl-C would reach it twice: from the terminal and from `stop`.
@@ -303,6 +365,9 @@ def new(run: AnyPath, dir: AnyPath | None = None, **options: Any) -> Run:
     `run` is a run file, or the name of a built-in one, such as "small". Options are those of the command, with underscores:
     `set={"timing.train_secs": 10}`, `rounds=20`, `threads=4`. Without `dir`, the peer's files go into a new folder in the
     home directory.
+
+    With `model=MODULE`, the run trains this PyTorch module from its present weights, instead of the run file's model. `loss`,
+    `logits` and `groups` are those of `capture`, which writes its folder beside `dir`.
 
     With `meet=FOLDER`, copies of this call find each other through a shared folder, which also gets their files and logs.
     Such a peer ends with the Python process."""

@@ -20,7 +20,7 @@ use super::audit::proof::{self, Written, without_marks};
 use super::generate::{Speaker, tokens_of};
 use super::questions;
 use crate::device::{ComputeArgs, model_for_inference};
-use crate::model_source::{LoadedModel, ModelArgs};
+use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
 use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
 
@@ -207,12 +207,12 @@ fn held_out_dir(args: &EvalArgs) -> Result<PeerDir> {
 
 /// Measures the loss on the text that the arguments name, and shows what the model expects next.
 fn on_text(args: &EvalArgs, device: Device) -> Result<()> {
-    let loaded = LoadedModel::open(&args.source)?;
-    let tokens = args.tokens(&loaded.vocabulary)?;
+    let any = AnyModel::open(&args.source)?;
+    let tokens = args.tokens(&any.loaded.vocabulary)?;
     if tokens.is_empty() {
         return Err(usage("eval: the text is empty; give at least one token"));
     }
-    let context = loaded.config.max_seq_len;
+    let context = any.loaded.config.max_seq_len;
     let is_long = tokens.len() > context;
     if args.logits && is_long {
         let found = tokens.len();
@@ -220,8 +220,8 @@ fn on_text(args: &EvalArgs, device: Device) -> Result<()> {
             "--logits: the text has {found} tokens, but the model reads {context} at once; shorten the text, or leave out --logits"
         )));
     }
-    let loaded = loaded.for_tokens(tokens.len());
-    let mut model = model_for_inference(&loaded.config, device)?;
+    let any = any.for_tokens(tokens.len());
+    let (mut model, loaded) = (any.on(device)?, any.loaded);
     let reading = read(&mut model, &loaded.params, &tokens).map_err(usage)?;
     let next: Vec<Next> = likeliest(&reading.next, args.top)
         .into_iter()
@@ -311,16 +311,16 @@ fn likeliest(scores: &[f32], count: usize) -> Vec<(u32, f32, f64)> {
 
 /// Answers every question of `file`.
 fn answer_questions(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
-    let loaded = LoadedModel::open(&args.source)?;
-    let items = questions::read(file, &loaded.vocabulary)?;
+    let any = AnyModel::open_for(&args.source, args.prove.is_some())?;
+    let items = questions::read(file, &any.loaded.vocabulary)?;
     if let Some(proof) = &args.prove {
-        return prove_answers(args, device, file, proof, loaded, items);
+        return prove_answers(args, device, file, proof, any.loaded, items);
     }
     let longest = |item: &MultipleChoice| {
         item.question.len() + item.choices.iter().map(|(choice, _)| choice.len()).max().unwrap_or(0)
     };
-    let loaded = loaded.for_tokens(items.iter().map(longest).max().unwrap_or(0));
-    let mut model = model_for_inference(&loaded.config, device)?;
+    let any = any.for_tokens(items.iter().map(longest).max().unwrap_or(0));
+    let (mut model, loaded) = (any.on(device)?, any.loaded);
     model.load_flat(&loaded.params)?;
     let (mut right, mut right_a_byte, mut chance) = (0, 0, 0.0);
     for (number, item) in items.iter().enumerate() {

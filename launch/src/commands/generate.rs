@@ -16,15 +16,14 @@ use observer::peer_dir::{PeerDir, write_whole};
 use observer::plain;
 use serde_json::json;
 use tch::Device;
-use trainer::checkpoint::{Dtype, export_hf_as, export_peft};
+use trainer::checkpoint::{Dtype, export_peft};
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::GenerateOptions;
-use trainer::model::{Layout, Model};
-use trainer::outer_step::agreed_layout;
+use trainer::model::Model;
 
 use super::audit::proof;
 use crate::device::{ComputeArgs, device_for_generating};
-use crate::model_source::{LoadedModel, ModelArgs};
+use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
 use crate::peer_files::{ModelVersion, load_model};
 use crate::trainer_config::trainer_of;
 use crate::vocabulary::Vocabulary;
@@ -73,15 +72,16 @@ pub struct GenerateArgs {
 /// Prints the prompt and the model's continuation, token by token.
 pub fn generate(args: &GenerateArgs) -> Result<()> {
     let device = args.compute.prepare()?;
-    let loaded = LoadedModel::open(&args.source)?;
+    let any = AnyModel::open_for(&args.source, args.prove.is_some())?;
+    let loaded = &any.loaded;
     let identity = args.prove.is_some().then(|| loaded.identity());
     let tokens = match &args.prompt {
         Some(question) if args.chat => loaded.vocabulary.encode_question(question)?,
         prompt => tokens_of(&loaded.vocabulary, prompt.as_deref(), &args.ids)?,
     };
-    let loaded = loaded.for_tokens(tokens.len().saturating_add(args.max_tokens));
-    let device = device_for_generating(&loaded.config, device, &args.compute.device);
-    let mut speaker = Speaker::new(loaded, device)?;
+    let any = any.for_tokens(tokens.len().saturating_add(args.max_tokens));
+    let device = device_for_generating(any.loaded.params.len(), device, &args.compute.device);
+    let mut speaker = Speaker::of(any, device)?;
     let options = GenerateOptions {
         max_tokens: args.max_tokens,
         temperature: args.temperature,
@@ -150,23 +150,24 @@ pub fn export(args: &ExportArgs) -> Result<()> {
     if args.adapters {
         return export_adapters(&args.source.dir.find()?, &args.out);
     }
-    let loaded = LoadedModel::open(&args.source)?;
-    let layout = Layout::new(&loaded.config);
-    let files = loaded.vocabulary.files();
+    let any = AnyModel::open(&args.source)?;
+    let loaded = &any.loaded;
     let dtype = match args.precision.as_deref() {
         None => loaded.dtype,
         Some("bf16") => Dtype::Bf16,
         Some(_) => Dtype::F32,
     };
-    export_hf_as(dtype, &args.out, &loaded.config, &layout, &loaded.params, &files)?;
-    name_end_tokens(&args.out)?;
+    any.export(dtype, &args.out)?;
+    if any.graph().is_none() {
+        name_end_tokens(&args.out)?;
+    }
     let which = match loaded.version {
         Some(version) => format!("The model of round {}", version.round),
         None => "The model".to_owned(),
     };
     println!(
         "{which} ({} parameters) is in {}.",
-        thousands(layout.total as u64),
+        thousands(loaded.params.len() as u64),
         args.out.display()
     );
     if let Vocabulary::None(why) = &loaded.vocabulary {
@@ -196,9 +197,9 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
             "--adapters: this run trains the whole model, so it has none; leave the option out",
         ));
     };
-    let (agreed, ModelVersion { round, .. }) = load_model(dir, &agreed_layout(&config, &training))?;
-    let params = Layout::trained(&config, &training).total;
-    export_peft(out, &config, lora, &agreed[..params])?;
+    let (agreed, ModelVersion { round, .. }) = load_model(dir, &config.agreed_layout(&training))?;
+    let params = config.trained_layout(&training).total;
+    export_peft(out, &config.shape(), lora, &agreed[..params])?;
     crate::hub::name_base_model(dir, out)?;
     println!(
         "The adapters of round {round} ({} parameters) are in {}.",
@@ -270,14 +271,19 @@ impl Speaker {
     /// # Errors
     /// The peer has no model yet (exit code 2), or the file is damaged.
     pub fn open(dir: &PeerDir, device: Device) -> Result<Self> {
-        Self::new(LoadedModel::of_dir(dir)?, device)
+        Self::of(AnyModel::of_dir(dir)?, device)
     }
 
     /// # Errors
     /// The device has too little memory.
     pub fn new(loaded: LoadedModel, device: Device) -> Result<Self> {
+        Self::of(loaded.into(), device)
+    }
+
+    fn of(any: AnyModel, device: Device) -> Result<Self> {
+        let (model, loaded) = (any.writer(device)?, any.loaded);
         Ok(Self {
-            model: loaded.writer(device)?,
+            model,
             vocabulary: loaded.vocabulary,
             params: loaded.params,
             version: loaded.version,

@@ -108,7 +108,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
     let largest = forecasts.last().ok_or_else(|| usage("--members: name a number"))?;
     let (adviser, config) = (Adviser::new(&variants, &plan, &machine, largest)?, plan.draft()?);
     Ok(Report {
-        parameters: plan.model.param_count(),
+        parameters: plan.architecture().param_count(),
         tokens: planned_tokens(&plan, &config),
         ends: config.end_tokens().is_some(),
         machine,
@@ -121,11 +121,11 @@ fn report(args: &PlanArgs) -> Result<Report> {
 
 /// Returns the tokens a second of a usual computer for this model, and the computer in words.
 fn guess_speed(plan: &RunPlan) -> (f64, String) {
-    let (flops, computer) = match plan.model.param_count() < GPU_PARAMS {
+    let (flops, computer) = match plan.architecture().param_count() < GPU_PARAMS {
         true => (CPU_FLOPS, "a home computer without a GPU"),
         false => (GPU_FLOPS, "a GPU for games"),
     };
-    let speed = flops / plan.model.flops_per_token_at(plan.training.seq_len) as f64;
+    let speed = flops / plan.architecture().flops_per_token_at(plan.training.seq_len) as f64;
     let words = format!("{computer}, with {} trillion operations a second", flops / 1e12);
     (speed.round().max(1.0), words)
 }

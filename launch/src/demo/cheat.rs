@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 
 use self::falsify::{Change, Falsifier, doubled};
 use crate::peer::context::batch_indices;
-use crate::run_file::codec;
+use crate::run_file::codec_of;
 use crate::trainer_config::trainer_of;
 
 /// How a peer cheats. The help lists the main kinds, and `launch/README.md` lists the others.
@@ -225,7 +225,7 @@ struct Cheater {
 impl Cheater {
     fn new(cheat: Cheat, me: PeerId, run: Arc<RunConfig>) -> Result<Self> {
         let (model, training) = trainer_of(&run)?;
-        let codec = codec(&model, &training)?;
+        let codec = codec_of(&model, &training)?;
         Ok(Self {
             cheat,
             me,

@@ -262,7 +262,7 @@ fn next(tasks: &Receiver<Task>, waiting: &mut Waiting<Task>) -> Option<Task> {
 /// Measures the loss on the first set's held-out text. Also returns the number of sequences that it asks for.
 fn evaluate(context: &RunContext, model: &mut Model, params: &[f32]) -> Result<(HeldOut, u64)> {
     // The number does not depend on this machine's memory, so that all members measure the same text.
-    let count = match takes_turns(&context.model, &context.training, None) {
+    let count = match takes_turns(context.architecture(), &context.training, None) {
         true => (EVALUATED_IN_TURN / context.training.seq_len as u64).clamp(1, EVALUATED),
         false => EVALUATED,
     };

@@ -15,17 +15,15 @@ use datasets::Manifest;
 use observer::output::{Bytes, usage};
 use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, free_disk};
 use tch::Device;
+use trainer::architecture::Architecture;
 use trainer::codec::Codec;
-use trainer::config::{ModelConfig, TrainingConfig};
-use trainer::memory::MemoryEstimate;
-use trainer::model::Layout;
-use trainer::outer_step::agreed_layout;
+use trainer::config::TrainingConfig;
 use trainer::placement::Placement;
 
 use super::ladder::{Ladder, Room};
 use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
-use crate::run_file::{codec, memory_on_cpu, samples_accumulators};
+use crate::run_file::{codec_of, has_sampled_audits, memory_of};
 use crate::trainer_config::{start_root, trainer_of};
 
 /// Number of models on disk: the last two snapshots, the next one while it is written, and the current model.
@@ -57,20 +55,20 @@ pub fn kept_accumulators(config: &RunConfig) -> usize {
 /// keeps for its user are not included.
 fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
-    let contribution = codec(&model, &training)?.max_total_bytes();
+    let contribution = codec_of(&model, &training)?.max_total_bytes();
     disk_with(config, data, contribution.saturating_mul(config.genesis.len() as u64))
 }
 
 /// Does the same as [`disk_for`], if all contributions of a round have `round_bytes` together.
 pub(crate) fn disk_with(config: &RunConfig, data: u64, round_bytes: u64) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
-    let agreed = agreed_layout(&model, &training).total as u64;
-    let kept = (Layout::trained(&model, &training).total + training.carried(&model)) as u64;
+    let agreed = model.agreed_layout(&training).total as u64;
+    let kept = (model.trained_layout(&training).total + model.carried(&training)) as u64;
     let start = start_root(config)?.map_or(0, |_| model.param_count() as u64);
     let old = max_old_snapshots(4 * agreed) * u64::from(config.has_amendments());
-    let models = 4 * (agreed * (MODELS + old) + start);
+    let models = 4 * (agreed * (MODELS + old) + start) + model.outline().map_or(0, |outline| outline.bytes);
     let rounds = kept_accumulators(config) as u64;
-    let accumulators = match samples_accumulators(&model, &training)? {
+    let accumulators = match has_sampled_audits(&model, &training)? {
         true => kept
             .saturating_mul(4 * WHOLE_ACCUMULATORS)
             .saturating_add((2 * rounds + 2 * config.storage.snapshot_rounds) * SAMPLE_BYTES),
@@ -87,7 +85,7 @@ pub(crate) fn disk_with(config: &RunConfig, data: u64, round_bytes: u64) -> Resu
 /// # Errors
 /// A GPU is too small even for one block at a time (exit code 2).
 pub fn placements(
-    model: &ModelConfig,
+    model: &Architecture,
     training: &TrainingConfig,
     devices: &[Device],
     stream_blocks: Option<bool>,
@@ -105,9 +103,9 @@ fn memory_for(config: &RunConfig, devices: &[Device], stream_blocks: Option<bool
 
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
 /// trains less, or not at all, in the round of an audit.
-pub fn takes_turns(model: &ModelConfig, training: &TrainingConfig, free: Option<Free>) -> bool {
-    let audit = MemoryEstimate::of_training(model, training).total();
-    audit > AUDIT_BESIDE_TRAINING || free.is_some_and(|free| free.bytes < memory_on_cpu(model, training) + audit)
+pub fn takes_turns(model: &Architecture, training: &TrainingConfig, free: Option<Free>) -> bool {
+    let audit = model.memory(training).total();
+    audit > AUDIT_BESIDE_TRAINING || free.is_some_and(|free| free.bytes < memory_of(model, training) + audit)
 }
 
 /// Checks memory and disk for a run with `data` bytes of text.
@@ -164,9 +162,9 @@ pub fn must_have_room(bytes: u64, dir: &PeerDir) -> Result<()> {
 
 /// Names settings with which the same model trains within `free` bytes, if there are any.
 fn smaller_settings(config: &RunConfig, free: u64) -> Option<String> {
-    let (model, mut training) = trainer_of(config).ok()?;
+    let (model, mut training) = trainer_of(config).ok().filter(|(model, _)| model.outline().is_none())?;
     (training.micro_batch, training.recompute) = (Some(1), true);
-    let needed = Bytes(memory_on_cpu(&model, &training));
+    let needed = Bytes(memory_of(&model, &training));
     (needed.0 <= free)
         .then(|| format!("A run with micro_batch = 1 and recompute = true in [training] needs only {needed}"))
 }
@@ -203,6 +201,7 @@ pub fn must_fit_on_disk(config: &RunConfig, data: u64, dir: &PeerDir, limit: Opt
         "data",
         "samples",
         "snapshots",
+        "start.graph",
         "start.safetensors",
         UNFINISHED,
     ];
@@ -236,6 +235,8 @@ fn bytes_in(path: &Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use trainer::config::ModelConfig;
+
     use super::*;
     use crate::run_file::RunPlan;
     use observer::output::exit_code;
@@ -310,7 +311,11 @@ mod tests {
                 bytes,
                 is_limited: false,
             });
-            takes_turns(&ModelConfig::preset(preset).unwrap(), &TrainingConfig::default(), free)
+            takes_turns(
+                &Architecture::Decoder(ModelConfig::preset(preset).unwrap()),
+                &TrainingConfig::default(),
+                free,
+            )
         };
         assert!(!turns("demo", 1 << 30) && !turns("16m", 1 << 32));
         assert!(turns("16m", 700 << 20) && turns("135m", 1 << 40));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use observer::peer_dir::{PeerDir, PeerFile};
 use serde::{Deserialize, Serialize};
-use trainer::checkpoint::{export_hf, export_peft};
+use trainer::checkpoint::{Dtype, export_graph, export_hf, export_peft};
 use trainer::eval::HeldOut;
 
 use super::context::RunContext;
@@ -127,9 +127,10 @@ impl CheckpointStore {
         let write = || -> Result<()> {
             clear(&aside)?;
             let context = &self.context;
-            match context.training.lora {
-                Some(lora) => export_peft(&aside, &context.model, lora, params)?,
-                None => export_hf(
+            match (context.graph(), context.training.lora) {
+                (Some(graph), _) => export_graph(Dtype::F32, &aside, graph, params, context.vocabulary.files())?,
+                (None, Some(lora)) => export_peft(&aside, &context.model, lora, params)?,
+                (None, None) => export_hf(
                     &aside,
                     &context.model,
                     &context.layout,

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coordinatorless::chain::audits::sketched_steps;
@@ -16,11 +16,12 @@ use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
 use trainer::aggregate::{Filter, Weighted};
+use trainer::architecture::Architecture;
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::graph::Graph;
 use trainer::model::{Layout, Model, init_adapters, init_flat};
-use trainer::outer_step::agreed_layout;
 use trainer::placement::Placement;
 use trainer::sketch::SKETCH_VALUES;
 
@@ -28,9 +29,10 @@ use super::batches::Batches;
 use super::sets::Sets;
 use super::settings::Settings;
 use super::text::{Sources, Text};
+use crate::captured::{read_graph, sandboxed};
 use crate::model_source;
 use crate::peer_files::{dataset, vocabulary};
-use crate::run_file::codec;
+use crate::run_file::codec_of;
 use crate::trainer_config::{start_root, trainer_of};
 
 /// Takes a record of a [`ModelSource`], and returns it with its shards.
@@ -40,7 +42,7 @@ pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShar
 pub struct RunContext {
     /// The configuration in `run.toml`. [`Self::settings`] gives that of a round, with its amendments.
     pub config: RunConfig,
-    /// The model's shape.
+    /// The decoder's shape, or only a stand-in if the model is captured. [`Self::architecture`] is true of both.
     pub model: ModelConfig,
     /// The first training settings.
     pub training: TrainingConfig,
@@ -58,6 +60,8 @@ pub struct RunContext {
     pub vocabulary: Vocabulary,
     /// The file and the hash (model root) of the model that the run starts from, unless that model is random.
     pub start: Option<(PathBuf, Hash)>,
+    architecture: Architecture,
+    graph: Option<Arc<Graph>>,
     run: RunId,
     charters: Charters,
     order: Order,
@@ -88,17 +92,28 @@ impl RunContext {
             charters: Charters::default(),
             start,
             sets: Sets::new(dir.data(), run, data.manifest().clone(), config.mix()),
-            layout: Layout::trained(&model, &training),
-            agreed: agreed_layout(&model, &training),
-            codec: codec(&model, &training)?,
+            layout: model.trained_layout(&training),
+            agreed: model.agreed_layout(&training),
+            codec: codec_of(&model, &training)?,
             config,
-            model,
+            model: model.shape(),
+            graph: model.outline().map(|outline| read_graph(dir, outline)).transpose()?,
+            architecture: model,
             training,
             text: Text::new(data),
             vocabulary,
             order,
             threads,
         })
+    }
+
+    pub fn architecture(&self) -> &Architecture {
+        &self.architecture
+    }
+
+    /// Returns the graph of a captured model.
+    pub fn graph(&self) -> Option<&Arc<Graph>> {
+        self.graph.as_ref()
     }
 
     /// Returns the run's id.
@@ -122,7 +137,9 @@ impl RunContext {
     /// Returns how many numbers a peer keeps from round to round: its accumulator (what it has learned but not sent
     /// yet), the optimizer's state if the run carries it over, and the sketches of its last round.
     pub fn local_state_len(&self) -> usize {
-        self.layout.total + self.training.carried(&self.model) + sketched_steps(&self.config) as usize * SKETCH_VALUES
+        self.layout.total
+            + self.architecture.carried(&self.training)
+            + sketched_steps(&self.config) as usize * SKETCH_VALUES
     }
 
     /// Returns the shape of the accumulators that auditors ask for.
@@ -196,7 +213,7 @@ impl RunContext {
 
     fn start_parameters(&self) -> Result<Vec<f32>> {
         match &self.start {
-            Some((path, root)) => model_source::load_start_model(path, &Layout::new(&self.model), *root),
+            Some((path, root)) => model_source::load_start_model(path, &self.architecture.layout(), *root),
             None => Ok(init_flat(&self.model, self.training.init_seed)),
         }
     }
@@ -206,6 +223,18 @@ impl RunContext {
     /// # Errors
     /// The device has too little memory, or the run trains adapters and the file of its start model is damaged.
     pub fn model_on(&self, placement: impl Into<Placement>) -> Result<Model> {
+        if let Some(graph) = &self.graph {
+            // A step that outlasts so many rounds is of no use, whatever its graph declares.
+            let patience =
+                Duration::try_from_secs_f64(600.0 + 10.0 * self.config.timing.collect_secs).unwrap_or(Duration::MAX);
+            return sandboxed(
+                graph,
+                self.training.batch_sequences,
+                placement.into().device(),
+                self.threads,
+                patience,
+            );
+        }
         Ok(match self.training.lora {
             Some(lora) => Model::with_adapters(
                 &self.model,

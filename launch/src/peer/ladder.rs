@@ -9,6 +9,7 @@ use std::fmt;
 use anyhow::Result;
 use observer::output::{Bytes, count, usage};
 use tch::Device;
+use trainer::architecture::Architecture;
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::device::{gpu_info, gpu_memory};
 use trainer::memory::{MemoryEstimate, on_gpu, streamed_on_device};
@@ -18,7 +19,7 @@ use trainer::placement::Placement;
 
 use super::memory;
 use crate::device::GPU_RESERVE;
-use crate::run_file::memory_on_cpu;
+use crate::run_file::{memory_of, memory_on_cpu};
 
 /// The most jobs for which a peer stays on a lower rung although a higher one seems to fit.
 const LONGEST_PAUSE: u32 = 64;
@@ -99,13 +100,16 @@ impl Ladder {
     /// # Errors
     /// A GPU is too small for every rung (exit code 2).
     pub fn new(
-        model: &ModelConfig,
+        model: &Architecture,
         training: &TrainingConfig,
         devices: &[Device],
         stream_blocks: Option<bool>,
     ) -> Result<Self> {
         let smallest = devices.iter().filter_map(|device| gpu_memory(*device)).min();
-        let rungs = rungs(model, training, devices, stream_blocks);
+        let rungs = match model {
+            Architecture::Decoder(model) => rungs(model, training, devices, stream_blocks),
+            _ => vec![only_rung(model, training, devices[0])],
+        };
         Self::within(rungs, smallest.unwrap_or(u64::MAX))
     }
 
@@ -184,6 +188,23 @@ impl Ladder {
         let mut held = (start..self.rungs.len()).filter(|at| is_held(&self.rungs[*at]));
         let fitting = held.clone().find(|at| self.rungs[*at].with_reserve() <= room.gpu);
         fitting.or(held.next_back())
+    }
+}
+
+/// Returns the one way to train a graph, whose shapes are fixed and which has no blocks.
+fn only_rung(model: &Architecture, training: &TrainingConfig, device: Device) -> Rung {
+    let placement = Placement::from(device);
+    // The agreed state, the parameters on their way to the GPU or back, and the old and the new carried state.
+    let numbers = model.agreed_layout(training).total + model.param_count() + 4 * model.carried(training);
+    Rung {
+        on_gpu: u64::from(device.is_cuda()) * model.on_gpu(training, &placement),
+        on_host: match device {
+            Device::Cpu => memory_of(model, training),
+            _ => 4 * numbers as u64 + model.beside_device(),
+        },
+        placements: vec![placement],
+        micro_batch: model.outline().map_or(1, |outline| outline.micro_batch),
+        recompute: false,
     }
 }
 
@@ -307,7 +328,7 @@ mod tests {
             let rungs = ladder("135m", 80 * GB, Some(choice)).unwrap().rungs;
             assert!(rungs.len() > 1 && rungs.iter().all(|rung| rung.is_streamed() == choice));
         }
-        let (model, training) = (ModelConfig::demo(), TrainingConfig::default());
+        let (model, training) = (Architecture::Decoder(ModelConfig::demo()), TrainingConfig::default());
         let on_cpu = Ladder::new(&model, &training, &[Device::Cpu], None).unwrap();
         assert_eq!(on_cpu.rungs.len(), 1);
         assert_eq!(way(&on_cpu), (training.batch_sequences, false, false));

@@ -23,10 +23,11 @@ use observer::output::{Bytes, Progress, complain, usage};
 use observer::peer_dir::{PeerDir, PeerFile, write_whole};
 use tokio::sync::mpsc;
 use trainer::checkpoint;
-use trainer::model::Layout;
+use trainer::graph::Graph;
 
 use super::download::{Meter, download};
 use super::{admission, capacity};
+use crate::captured::read_graph;
 use crate::model_source;
 use crate::trainer_config::{start_root, trainer_of};
 
@@ -197,6 +198,37 @@ pub async fn fetch_data(
     Ok(())
 }
 
+/// Downloads and checks the graph of a captured model, unless it is here or the run has a built-in model.
+///
+/// # Errors
+/// No peer provides it, or the disk fails. Or the graph is refused (exit code 2).
+pub async fn fetch_graph(
+    net: &Net,
+    dir: &PeerDir,
+    config: &RunConfig,
+    providers: &[PeerId],
+    progress: &Progress,
+) -> Result<()> {
+    let (model, _) = trainer_of(config)?;
+    let Some(outline) = model.outline().filter(|outline| read_graph(dir, outline).is_err()) else {
+        return Ok(());
+    };
+    let refused = |why: &dyn std::fmt::Display| {
+        usage(format!(
+            "the run's own model is refused, so this run cannot be joined: {why}"
+        ))
+    };
+    let hash = Hash::from_hex(&outline.hash).ok_or_else(|| refused(&"its hash is malformed"))?;
+    progress.line(&format!(
+        "The run has its own model ({}). It is a list of tensor operations without code, and runs in a sandbox.",
+        Bytes(outline.bytes)
+    ));
+    let mut meter = Meter::new(net.held(hash).await, outline.bytes);
+    let bytes = download(net, hash, outline.bytes, providers, |held| meter.show(held, progress)).await?;
+    let graph = Graph::from_bytes(bytes.into()).and_then(|graph| graph.of_run(outline));
+    write_whole(&dir.start_graph(), graph.map_err(|error| refused(&error))?.bytes())
+}
+
 /// Downloads the model that the run starts from, unless it is here or the run starts from random parameters.
 ///
 /// # Errors
@@ -211,7 +243,7 @@ pub async fn fetch_start(
     let Some(root) = start_root(config)? else {
         return Ok(());
     };
-    let (layout, path) = (Layout::new(&trainer_of(config)?.0), dir.start_model());
+    let (layout, path) = (trainer_of(config)?.0.layout(), dir.start_model());
     if model_source::load_start_model(&path, &layout, root).is_ok() {
         return Ok(());
     }

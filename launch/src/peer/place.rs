@@ -14,11 +14,12 @@ use rustix::process::geteuid;
 /// Files that a peer changes in place.
 const CHANGED: [&str; 4] = ["events.jsonl", "lock", "port", "records.redb"];
 /// Files that a peer only reads, or replaces by new ones.
-const READ: [&str; 6] = [
+const READ: [&str; 7] = [
     "key",
     "met.json",
     "peer.toml",
     "run.toml",
+    "start.graph",
     "start.safetensors",
     "status.json",
 ];

@@ -9,7 +9,6 @@ use tch::Device;
 use trainer::collective::CollectiveError;
 use trainer::data_parallel::Replicas;
 use trainer::device::{gpu_info, release_gpu_cache};
-use trainer::memory::MemoryEstimate;
 
 use super::context::RunContext;
 use super::ladder::{Ladder, Room};
@@ -36,7 +35,7 @@ impl Placed {
         stream_blocks: Option<bool>,
         threads: usize,
     ) -> Result<Self> {
-        let mut ladder = Ladder::new(&context.model, &context.training, devices, stream_blocks)?;
+        let mut ladder = Ladder::new(context.architecture(), &context.training, devices, stream_blocks)?;
         ladder.settle(Room::now(devices));
         Ok(Self {
             context: context.clone(),
@@ -144,7 +143,7 @@ impl Placed {
         if let Some(replicas) = self.replicas.as_mut().filter(|_| !self.ladder.rung().is_streamed()) {
             // Without the buffers of the last round, only the parameters stay on the GPU.
             replicas.lend();
-            held = MemoryEstimate::of_training(&self.context.model, &self.context.training).parameters;
+            held = self.context.architecture().memory(&self.context.training).parameters;
         }
         let mut room = self.room();
         room.gpu = room.gpu.saturating_add(held);

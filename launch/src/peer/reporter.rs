@@ -509,7 +509,7 @@ impl Reporter {
             return;
         };
         let bounds = StepBounds {
-            training: &settings.training,
+            training: &self.context.architecture().as_audited(&settings.training),
             trace_bound: settings.config.verification.trace_bound,
         };
         let steps_agree = bounds.of_verdict(verdict);

@@ -11,7 +11,7 @@ use trainer::config::TrainingConfig;
 use trainer::outer_step::{ApplyError, OuterStep};
 use trainer::scale::{codec_for, outer_factor};
 
-use crate::run_file::codec;
+use crate::run_file::codec_of;
 use crate::trainer_config::trainer_of;
 
 /// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
@@ -52,7 +52,7 @@ impl Settings {
 
     fn with_size(config: RunConfig, training_round: u64, size: u64) -> Result<Self> {
         let (model, mut training) = trainer_of(&config)?;
-        let planned = codec(&model, &training)?
+        let planned = codec_of(&model, &training)?
             .in_round(&training, training_round)
             .into_owned();
         let line_bytes = config.scale().line_mbit * 125_000.0 * config.timing.train_secs * EXCHANGE_SHARE;

@@ -82,11 +82,17 @@ impl Threads {
         stop: Stop,
         channels: Channels,
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
-        let devices = devices(local.device.as_deref())?;
+        let mut devices = devices(local.device.as_deref())?;
+        if context.graph().is_some() && (devices.len() > 1 || local.stream_blocks == Some(true)) {
+            tracing::warn!(
+                "a captured model trains whole and on one device, so this peer uses only the first. Start one peer for each GPU"
+            );
+            devices.truncate(1);
+        }
         let threads = threads(local.threads)?;
         let mut trained = Placed::new(context, &devices, local.stream_blocks, threads)?;
         Progress::new(false).line(&trained.describe());
-        let takes_turns = capacity::takes_turns(&context.model, &context.training, memory::free());
+        let takes_turns = capacity::takes_turns(context.architecture(), &context.training, memory::free());
         // The auditor's own model is on the first device.
         let audited = match takes_turns || !trained.fits_twice() {
             true => None,

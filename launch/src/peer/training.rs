@@ -31,6 +31,7 @@ use tch::{Device, TchError};
 use trainer::codec::{Codec, accumulator_as_bytes, accumulator_from_bytes, accumulator_zero_root};
 use trainer::collective::CollectiveError;
 use trainer::data_parallel::Replicas;
+use trainer::graph::FAILURE as GRAPH_FAILURE;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, set_threads};
 use trainer::sketch::Sketch;
 
@@ -43,7 +44,7 @@ use crate::device::fault::{Fault, catch, peer_stops};
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
 const POLL: Duration = Duration::from_millis(20);
-/// A peer stops after so many rounds in a row in which its GPU failed in an unknown way.
+/// A peer stops after so many rounds in a row in which its GPU or the run's graph failed in an unknown way.
 const MOST_FAILURES: u32 = 5;
 
 /// Everything that the thread needs from the start.
@@ -114,6 +115,8 @@ struct Trainer {
     fault: Option<String>,
     /// Number of rounds in a row in which the GPU failed in an unknown way.
     failures: u32,
+    /// The errors of the last rounds, if the run's graph failed in each of them.
+    graph_failures: Vec<String>,
     /// How long this thread took to encode the last result. With a large model, that may be longer than the other
     /// members wait.
     encoding: Duration,
@@ -161,6 +164,7 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         diverged: DivergedRounds::default(),
         fault: None,
         failures: 0,
+        graph_failures: Vec::new(),
         encoding: Duration::ZERO,
         last_start: None,
         setup,
@@ -177,6 +181,11 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         }
         if let Some(reason) = trainer.fault.as_deref().or(trainer.prover.fault()) {
             return Err(peer_stops(reason));
+        }
+        if let Some(error) = trainer.graph_failures.get(MOST_FAILURES as usize - 1) {
+            return Err(anyhow!(
+                "this peer stops, because {MOST_FAILURES} rounds in a row failed in the run's own model ({error}). Tell the run's founder"
+            ));
         }
         match trainer.diverged.reason_to_stop() {
             Some(reason) if !trainer.setup.can_roll_back => return Err(anyhow!(reason)),
@@ -238,14 +247,16 @@ impl Trainer {
         trained.map(Some)
     }
 
-    /// Decides after a round whether the GPU can still be used.
+    /// Decides after a round whether the GPU and the run's graph can still be used.
     fn judge(&mut self, error: Option<&anyhow::Error>) {
         let Some(error) = error else {
             self.failures = 0;
+            self.graph_failures.clear();
             return;
         };
         match Fault::of(error) {
             Some(Fault::Broken(reason)) => self.fault = Some(reason),
+            None if describe(error).contains(GRAPH_FAILURE) => self.graph_failures.push(describe(error)),
             None if self.setup.device.is_cuda() && error.chain().any(is_of_devices) => self.failures += 1,
             Some(Fault::Full) | None => {}
         }
@@ -291,7 +302,7 @@ impl Trainer {
         let (context, task, deadline) = (self.setup.context.clone(), &job.task, job.deadline);
         let settings = context.settings(task.branch, task.round)?;
         replicas.load_flat(context.parameters(&job.agreed()?))?;
-        let state = match context.training.carried(&context.model) {
+        let state = match context.architecture().carried(&context.training) {
             0 => Vec::new(),
             _ => {
                 self.accumulators

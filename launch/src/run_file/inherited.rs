@@ -2,6 +2,7 @@
 //! rounds, unless it names others.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use coordinatorless::config::scale::SCALE;
@@ -10,6 +11,7 @@ use datasets::Vocabulary;
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::graph::Graph;
 
 use super::model::{continued, vocabulary};
 use super::table::default;
@@ -51,7 +53,9 @@ const DEPENDENT: [(&[&str], &[&str]); 6] = [
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Inherited {
     pub predecessor: Predecessor,
+    /// The decoder's shape, or the stand-in of `graph`.
     pub model: ModelConfig,
+    pub graph: Option<Arc<Graph>>,
     pub tokenizer: Vocabulary,
     /// The table `[training]` in force, with rounds and tokens counted from the start of the first run.
     pub training: Table,
@@ -88,8 +92,14 @@ impl Inherited {
         fill(training, inherited);
         let seq_len = training.get("seq_len").and_then(Value::as_integer);
         let seq_len = seq_len.and_then(|length| length.try_into().ok()).unwrap_or(0);
-        let model = continued(file.remove("model"), &self.model, &self.tokenizer, seq_len)?;
-        file.insert("model".to_owned(), Value::try_from(model)?);
+        if self.graph.is_none() {
+            let model = continued(file.remove("model"), &self.model, &self.tokenizer, seq_len)?;
+            file.insert("model".to_owned(), Value::try_from(model)?);
+        } else if file.contains_key("model") {
+            return Err(usage(
+                "model: with --continue, the run keeps its predecessor's captured model; leave the model out",
+            ));
+        }
         if !file.contains_key("text") {
             file.insert("text".to_owned(), vec![self.same_text(has_other_length)?].into());
             file.entry("mirrors").or_insert_with(|| self.mirrors.clone().into());

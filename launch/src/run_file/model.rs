@@ -9,7 +9,8 @@ use datasets::vocabulary::{ADDED_TOKENS, vocabulary_path};
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::checkpoint;
-use trainer::config::{Family, ModelConfig};
+use trainer::config::ModelConfig;
+use trainer::graph::Outline;
 
 use super::table::path_in;
 use crate::hub::{is_model_file, is_vocabulary_file, on_disk};
@@ -55,8 +56,12 @@ pub(super) fn vocabulary_of_model(path: &Path) -> Result<Vocabulary> {
 
 /// Leaves out added tokens that only the files beside `tokenizer.json` name, if the model in `from` has no rows for them.
 /// Many folders name a token for padding that their model lacks.
-pub(super) fn within_model(tokenizer: Vocabulary, from: Option<&Path>) -> Vocabulary {
-    match from.and_then(|path| checkpoint::model_config(path).ok()) {
+pub(super) fn within_model(tokenizer: Vocabulary, from: Option<&Path>, outline: Option<&Outline>) -> Vocabulary {
+    match from.and_then(|path| {
+        outline
+            .map(Outline::stand_in)
+            .or_else(|| checkpoint::model_config(path).ok())
+    }) {
         Some(model) if tokenizer.size() > model.vocab_size => below(&tokenizer, model.vocab_size).unwrap_or(tokenizer),
         _ => tokenizer,
     }
@@ -155,7 +160,7 @@ pub(super) fn warn_of_forced_tokenizer(model: &ModelConfig, tokenizer: &Vocabula
     // Only Qwen's rule for words takes digits one by one in this place.
     let is_qwen = |json: &String| json.contains(r"\\p{L}+|\\p{N}| ?");
     let is_other = !tokenizer.files().get("tokenizer.json").is_some_and(is_qwen) && tokenizer.name() != "bytes";
-    if model.family == Family::Qwen2 && is_other {
+    if model.family.forces_qwen_tokenizer() && is_other {
         tracing::warn!(
             "the family qwen2 with this tokenizer: transformers' AutoTokenizer will split texts for the exported model by Qwen's rules, not as in training. Choose the family llama or qwen3, or Qwen's tokenizer"
         );
@@ -248,6 +253,8 @@ fn laid_over(base: &ModelConfig, given: Table) -> Result<ModelConfig> {
 
 #[cfg(test)]
 mod tests {
+    use trainer::config::Family;
+
     use super::super::tests::parse;
     use super::*;
 

@@ -413,20 +413,13 @@ pub(crate) const ROPE_FACTORS: &str = "rope_freqs.weight";
 /// not support, also returns the method's name; see [`super::Imported::limit`].
 pub(crate) fn model_config(gguf: &Gguf) -> Result<(ModelConfig, Option<&'static str>), ImportError> {
     let name = gguf.text("general.architecture").unwrap_or("absent");
-    let family = match name {
-        "llama" => Family::Llama,
-        "qwen2" => Family::Qwen2,
-        "qwen3" => Family::Qwen3,
-        "gpt2" => Family::Gpt2,
-        _ => {
-            return Err(unexpected(
-                &gguf.path,
-                "general.architecture",
-                name,
-                "llama, qwen2, qwen3 or gpt2",
-            ));
-        }
+    let names = Family::ALL.map(|family| family.facts().gguf_name);
+    let Some(at) = names.iter().position(|known| *known == name) else {
+        let [others @ .., last] = names;
+        let expected = format!("{} or {last}", others.join(", "));
+        return Err(unexpected(&gguf.path, "general.architecture", name, expected));
     };
+    let family = Family::ALL[at];
     let keys = Keys { gguf, name };
     keys.check_equal("expert_count", 0)?;
     let (max_seq_len, limit) = keys.context()?;
@@ -545,9 +538,9 @@ impl Keys<'_> {
     }
 
     fn norm_eps(&self, family: Family) -> Result<f64, ImportError> {
-        let key = match family {
-            Family::Gpt2 => "attention.layer_norm_epsilon",
-            _ => "attention.layer_norm_rms_epsilon",
+        let key = match family.facts().has_biases_everywhere {
+            true => "attention.layer_norm_epsilon",
+            false => "attention.layer_norm_rms_epsilon",
         };
         let eps = self.number(key)?;
         eps.ok_or_else(|| self.unexpected(self.get(key).0, None, "a number"))

@@ -29,14 +29,17 @@ pub enum HfConfigError {
     Bound(#[from] ConfigError),
 }
 
-/// Supported architectures: name, `model_type` and family. Exports use the first entry of a family.
-const ARCHITECTURES: [(&str, &str, Family); 5] = [
-    ("LlamaForCausalLM", "llama", Family::Llama),
-    ("MistralForCausalLM", "mistral", Family::Llama),
-    ("Qwen2ForCausalLM", "qwen2", Family::Qwen2),
-    ("Qwen3ForCausalLM", "qwen3", Family::Qwen3),
-    ("GPT2LMHeadModel", "gpt2", Family::Gpt2),
-];
+/// Returns the supported architectures: name, `model_type` and family.
+fn architectures() -> impl Iterator<Item = (&'static str, &'static str, Family)> {
+    let of = |family: Family| {
+        family
+            .facts()
+            .classes
+            .iter()
+            .map(move |(name, model_type)| (*name, *model_type, family))
+    };
+    Family::ALL.into_iter().flat_map(of)
+}
 
 /// Returns the defaults of `transformers` for keys that may be missing. They are the same in versions 4 and 5.
 fn defaults(model_type: &str) -> Map<String, Value> {
@@ -80,9 +83,9 @@ pub(crate) fn read_with_limit(text: &str) -> Result<(ModelConfig, Option<&'stati
     keys.must_be("is_encoder_decoder", &[json!(false)])?;
     keys.must_be("is_causal", &[json!(true)])?;
     keys.must_be("add_cross_attention", &[json!(false)])?;
-    let (config, limit) = match family {
-        Family::Gpt2 => (gpt2(keys)?, None),
-        _ => llama(keys, model_type, family)?,
+    let (config, limit) = match family.facts().has_gpt2_files {
+        true => (gpt2(keys, family)?, None),
+        false => llama(keys, model_type, family)?,
     };
     config.validate()?;
     Ok((config, limit))
@@ -90,7 +93,7 @@ pub(crate) fn read_with_limit(text: &str) -> Result<(ModelConfig, Option<&'stati
 
 /// Returns `model_type` and family. The keys `architectures` and `model_type` must agree.
 fn architecture(keys: Keys<'_>) -> Result<(&'static str, Family), HfConfigError> {
-    let known = || ARCHITECTURES.map(|(name, _, _)| name).join(", ");
+    let known = || architectures().map(|(name, _, _)| name).collect::<Vec<_>>().join(", ");
     let (key, found) = match keys.get("architectures") {
         Some(names) => ("architectures", names.get(0).unwrap_or(names)),
         None => ("model_type", keys.get("model_type").unwrap_or(&Value::Null)),
@@ -103,10 +106,15 @@ fn architecture(keys: Keys<'_>) -> Result<(&'static str, Family), HfConfigError>
             _ => found == model_type,
         }
     };
-    let (_, model_type, family) = ARCHITECTURES
-        .into_iter()
+    let (_, model_type, family) = architectures()
         .find(|(name, model_type, _)| is_found(name, model_type))
-        .ok_or_else(|| refuse(key, format!("one of {}", known()), found))?;
+        .ok_or_else(|| {
+            refuse(
+                key,
+                format!("one of {}. Python's murmur.capture takes other models", known()),
+                found,
+            )
+        })?;
     keys.must_be("model_type", &[json!(model_type)])?;
     Ok((model_type, family))
 }
@@ -126,7 +134,7 @@ fn llama(
         Some(_) => keys.size("num_key_value_heads")?,
     };
     let head_dim = match keys.get("head_dim") {
-        None if family != Family::Qwen3 => None,
+        None if !family.facts().needs_head_dim => None,
         _ => Some(keys.size("head_dim")?).filter(|width| width.checked_mul(heads) != Some(dim)),
     };
     let (max_seq_len, limit) = context(keys, model_type)?;
@@ -148,13 +156,13 @@ fn llama(
     Ok((config, limit))
 }
 
-fn gpt2(keys: Keys<'_>) -> Result<ModelConfig, HfConfigError> {
+fn gpt2(keys: Keys<'_>, family: Family) -> Result<ModelConfig, HfConfigError> {
     keys.must_be("activation_function", &[json!("gelu_new"), json!("gelu_pytorch_tanh")])?;
     keys.must_be("scale_attn_weights", &[json!(true)])?;
     keys.must_be("scale_attn_by_inverse_layer_idx", &[json!(false)])?;
     let (dim, heads) = (keys.size("n_embd")?, keys.size("n_head")?);
     Ok(ModelConfig {
-        family: Family::Gpt2,
+        family,
         vocab_size: keys.size("vocab_size")?,
         dim,
         layers: keys.size("n_layer")?,
@@ -354,13 +362,11 @@ fn refuse(key: &'static str, expected: impl Into<String>, found: &Value) -> HfCo
 /// Returns the `config.json` of a model. It describes the rotary embedding twice, for versions 4 and 5 of
 /// `transformers`.
 pub fn hf_config(config: &ModelConfig) -> Value {
-    let named = ARCHITECTURES.iter().find(|(_, _, family)| *family == config.family);
-    let Some((architecture, model_type, _)) = named else {
-        unreachable!("every family has an architecture")
-    };
-    let mut keys = match config.family {
-        Family::Gpt2 => gpt2_keys(config),
-        _ => llama_keys(config),
+    let facts = config.family.facts();
+    let (architecture, model_type) = facts.classes[0];
+    let mut keys = match facts.has_gpt2_files {
+        true => gpt2_keys(config),
+        false => llama_keys(config),
     };
     let common = json!({
         "architectures": [architecture],

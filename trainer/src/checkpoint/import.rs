@@ -12,7 +12,7 @@ use super::gguf::{self, Gguf};
 use super::hf_config::read_with_limit;
 use super::tensors::{Archive, ImportError, Part, gguf_parts, hf_parts, read_error, unexpected};
 use super::{Dtype, safetensors};
-use crate::config::{Family, ModelConfig};
+use crate::config::ModelConfig;
 use crate::model::Layout;
 
 /// Longest `config.json` that is read, in bytes. Usual files have about a thousand.
@@ -56,10 +56,7 @@ pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
     let mut parts = hf_parts(&config, &layout);
     // The names of tensors lack the prefix if the model was saved without its head, as by the class `LlamaModel` and in
     // OpenAI's files of GPT-2.
-    let prefix = match config.family {
-        Family::Gpt2 => "transformer.",
-        _ => "model.",
-    };
+    let prefix = config.family.facts().prefix;
     let short = |name: &str| name.strip_prefix(prefix).unwrap_or(name).to_owned();
     if archive.tensors.contains_key(&short(&parts[0].name)) {
         parts.iter_mut().for_each(|part| part.name = short(&part.name));

@@ -25,7 +25,7 @@ use super::tensors::{
     Archive, Change, Encoding, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
 };
 use super::{CheckpointError, Dtype, file_error, header, hf_config, write_atomically};
-use crate::config::{Family, LoraConfig, ModelConfig};
+use crate::config::{LoraConfig, ModelConfig};
 use crate::model::{Entry, Layout, adapted_matrices};
 
 /// Longest header that is read, in bytes, as in the reference implementation.
@@ -324,7 +324,7 @@ pub fn export_peft(folder: &Path, config: &ModelConfig, lora: LoraConfig, adapte
         "r": lora.rank,
         "lora_alpha": lora.alpha,
         "target_modules": targets,
-        "fan_in_fan_out": config.family == Family::Gpt2,
+        "fan_in_fan_out": config.family.facts().has_gpt2_files,
     });
     write_json(folder, "adapter_config.json", &about)?;
     let head = header(&layout.entries, r#"{"format":"pt"}"#, Dtype::F32);

@@ -28,7 +28,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::{CheckpointError, Dtype, HfConfigError, check_finite};
-use crate::config::{Family, ModelConfig};
+use crate::config::ModelConfig;
 use crate::model::Layout;
 
 /// How a tensor's order in the file differs from its order in the layout.
@@ -54,7 +54,7 @@ pub(crate) struct Part {
 }
 
 pub(crate) fn hf_parts(config: &ModelConfig, layout: &Layout) -> Vec<Part> {
-    if config.family != Family::Gpt2 {
+    if !config.family.facts().has_gpt2_files {
         return parts(layout, str::to_owned);
     }
     let mut parts = parts(layout, gpt2_name);
@@ -69,9 +69,9 @@ pub(crate) fn hf_parts(config: &ModelConfig, layout: &Layout) -> Vec<Part> {
 }
 
 pub(crate) fn gguf_parts(config: &ModelConfig, layout: &Layout) -> Vec<Part> {
-    let joined = config.family == Family::Gpt2;
+    let joined = config.family.facts().has_gpt2_files;
     let mut parts = parts(layout, |name| gguf_name(name, joined));
-    if config.family == Family::Llama {
+    if config.family.facts().pairs_rows_in_gguf {
         for part in &mut parts {
             let heads = match part.name.as_str() {
                 name if name.ends_with(".attn_q.weight") => config.heads,
@@ -496,6 +496,7 @@ fn half(bytes: &[u8]) -> f32 {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::config::Family;
 
     fn gpt2() -> ModelConfig {
         ModelConfig {

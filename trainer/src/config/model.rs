@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::family::Family;
+
 /// A setting is out of bounds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {found}, but must be {bound}; {fix}")]
@@ -16,7 +18,7 @@ pub struct ConfigError {
 }
 
 /// Returns an error for the user unless `allowed`.
-pub(super) fn require(
+pub(crate) fn require(
     allowed: bool,
     field: &'static str,
     value: impl ToString,
@@ -36,57 +38,6 @@ pub(super) fn require(
 
 /// The largest number of parameters of a model: far above what fits into memory, far below overflow.
 const MAX_PARAMS: usize = 1 << 38;
-
-/// The design of the decoder. Llama, Qwen2 and Qwen3 differ only in biases and norms. `model.rs` implements all
-/// families.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Family {
-    /// RMSNorm, RoPE, grouped-query attention, SwiGLU, no biases (arXiv 2302.13971, 2407.21783). Mistral has the same
-    /// design, apart from its sliding attention window.
-    #[default]
-    Llama,
-    /// Llama with biases on queries, keys and values (arXiv 2407.10671).
-    Qwen2,
-    /// Llama with an RMSNorm on every head's query and key before the rotation (arXiv 2505.09388).
-    Qwen3,
-    /// LayerNorm with biases, learned positions, GELU in its tanh form, biases everywhere (Radford and others 2019).
-    Gpt2,
-}
-
-impl Family {
-    /// Returns whether this is the default family, which the run's configuration omits. So the hashes of configurations
-    /// from before other families existed stay the same.
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Returns whether queries and keys are rotated by position (RoPE). Otherwise learned positions are added to the
-    /// embedding.
-    pub fn has_rope(self) -> bool {
-        self != Self::Gpt2
-    }
-
-    pub(crate) fn has_qkv_bias(self) -> bool {
-        matches!(self, Self::Qwen2 | Self::Gpt2)
-    }
-
-    /// Returns whether each head's query and key are normalised.
-    pub(crate) fn has_qk_norm(self) -> bool {
-        self == Self::Qwen3
-    }
-
-    /// Returns whether the feed-forward layer is gated (SwiGLU, three matrices). Otherwise it has two matrices with
-    /// GELU between them.
-    pub(crate) fn has_gate(self) -> bool {
-        self != Self::Gpt2
-    }
-
-    /// Returns whether every norm and every matrix of the blocks has a bias.
-    pub(crate) fn has_biases_everywhere(self) -> bool {
-        self == Self::Gpt2
-    }
-}
 
 /// How to stretch RoPE's wavelengths, so that the model reads longer texts than in its first training. The names are
 /// those of `rope_scaling` in Hugging Face's `config.json`.
@@ -194,20 +145,20 @@ impl ModelConfig {
     }
 
     pub(crate) fn layer_matrix_params(&self) -> usize {
-        let feed_forward = if self.family.has_gate() { 3 } else { 2 };
+        let feed_forward = if self.family.facts().has_gate { 3 } else { 2 };
         self.dim * (2 * self.q_dim() + 2 * self.kv_dim()) + feed_forward * self.dim * self.ffn
     }
 
     pub(crate) fn layer_vector_params(&self) -> usize {
         let family = self.family;
         let mut params = 2 * self.dim;
-        if family.has_qk_norm() {
+        if family.facts().has_qk_norm {
             params += 2 * self.head_dim();
         }
-        if family.has_qkv_bias() {
+        if family.facts().has_qkv_bias {
             params += self.q_dim() + 2 * self.kv_dim();
         }
-        if family.has_biases_everywhere() {
+        if family.facts().has_biases_everywhere {
             // The biases of both norms, of attention's output, and of the two matrices of the feed-forward layer.
             params += 2 * self.dim + self.dim + self.ffn + self.dim;
         }
@@ -218,7 +169,11 @@ impl ModelConfig {
     pub fn param_count(&self) -> usize {
         let tables = if self.tied_embeddings { 1 } else { 2 } * self.vocab_size;
         let positions = if self.family.has_rope() { 0 } else { self.max_seq_len };
-        let last_norm = if self.family.has_biases_everywhere() { 2 } else { 1 };
+        let last_norm = if self.family.facts().has_biases_everywhere {
+            2
+        } else {
+            1
+        };
         (tables + positions + last_norm) * self.dim
             + self.layers * (self.layer_vector_params() + self.layer_matrix_params())
     }

@@ -4,7 +4,8 @@
 //! From `gpt2` on the presets are published models with their own vocabularies. A run takes its vocabulary from its
 //! tokenizer, whatever the preset.
 
-use super::model::{Family, ModelConfig, RopeScaling};
+use super::family::Family;
+use super::model::{ModelConfig, RopeScaling};
 
 /// Name, description and constructor.
 type Preset = (&'static str, &'static str, fn() -> ModelConfig);

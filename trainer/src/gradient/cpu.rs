@@ -173,7 +173,8 @@ impl<N: Number> CpuBackward<N> {
     /// Returns whether this pass supports the model: it must be on a CPU, and have the parameters of a Llama decoder
     /// and no others.
     pub(crate) fn supports(model: &Model) -> bool {
-        model.device() == Device::Cpu && find_weights(model.config(), model.layout()).is_some()
+        let has_pass = model.device() == Device::Cpu && model.config().family.facts().has_cpu_backward;
+        has_pass && find_weights(model.config(), model.layout()).is_some()
     }
 
     /// Allocates the buffers for batches of `batch` sequences of `seq` tokens, for a model that [`Self::supports`]

@@ -103,8 +103,8 @@ impl Step<'_> {
             (true, _, false) => 4 * (rotated.max(qkv - kv) + 3 * q),
             _ => width * (qkv + rotated + q),
         };
-        let head_norms = u128::from(model.family.has_qk_norm()) * 4 * (q + kv);
-        let feed_forward = if model.family.has_gate() { 4 } else { 2 } * width * ffn;
+        let head_norms = u128::from(model.family.facts().has_qk_norm) * 4 * (q + kv);
+        let feed_forward = if model.family.facts().has_gate { 4 } else { 2 } * width * ffn;
         self.rows * (2 * (4 + width) * dim + attention + head_norms + feed_forward)
     }
 

@@ -49,7 +49,7 @@ pub struct Layout {
     pub norms: Range<usize>,
     /// The matrices of all blocks.
     pub matrices: Range<usize>,
-    /// Number of elements in the matrices of one block.
+    /// Number of elements in the matrices of one block. A graph has no blocks, and 0 here.
     pub block_len: usize,
 }
 
@@ -75,7 +75,7 @@ impl Layout {
             }
         }
         layout.push("model.norm.weight".to_owned(), &[dim]);
-        if config.family.has_biases_everywhere() {
+        if config.family.facts().has_biases_everywhere {
             layout.push("model.norm.bias".to_owned(), &[dim]);
         }
         layout.norms = layout.embeddings.end..layout.total;
@@ -124,7 +124,7 @@ pub(crate) fn block_matrices(config: &ModelConfig) -> Vec<(&'static str, [usize;
         ("self_attn.v_proj", [kv, dim]),
         ("self_attn.o_proj", [dim, q]),
     ];
-    if config.family.has_gate() {
+    if config.family.facts().has_gate {
         matrices.push(("mlp.gate_proj", [ffn, dim]));
     }
     matrices.extend([("mlp.up_proj", [ffn, dim]), ("mlp.down_proj", [dim, ffn])]);
@@ -137,20 +137,20 @@ pub(crate) fn block_vectors(config: &ModelConfig) -> Vec<(&'static str, usize)> 
     let mut vectors = Vec::new();
     for norm in NORMS {
         vectors.push((norm[0], dim));
-        if family.has_biases_everywhere() {
+        if family.facts().has_biases_everywhere {
             vectors.push((norm[1], dim));
         }
     }
-    if family.has_qk_norm() {
+    if family.facts().has_qk_norm {
         vectors.push(("self_attn.q_norm.weight", config.head_dim()));
         vectors.push(("self_attn.k_norm.weight", config.head_dim()));
     }
-    if family.has_qkv_bias() {
+    if family.facts().has_qkv_bias {
         vectors.push(("self_attn.q_proj.bias", config.q_dim()));
         vectors.push(("self_attn.k_proj.bias", config.kv_dim()));
         vectors.push(("self_attn.v_proj.bias", config.kv_dim()));
     }
-    if family.has_biases_everywhere() {
+    if family.facts().has_biases_everywhere {
         vectors.push(("self_attn.o_proj.bias", dim));
         vectors.push(("mlp.up_proj.bias", config.ffn));
         vectors.push(("mlp.down_proj.bias", dim));
@@ -249,7 +249,7 @@ mod tests {
                     family,
                     tied_embeddings,
                     kv_heads: if family.has_rope() { 2 } else { 4 },
-                    head_dim: family.has_qk_norm().then_some(48),
+                    head_dim: family.facts().has_qk_norm.then_some(48),
                     ..ModelConfig::demo()
                 };
                 let layout = Layout::new(&config);

@@ -5,20 +5,20 @@
 //! model is the *base*. Tensors have the names and shapes that Hugging Face's library PEFT gives them.
 
 use super::layout::{Layout, block_matrices, fill};
-use crate::config::{Family, LoraConfig, ModelConfig, TrainingConfig};
+use crate::config::{LoraConfig, ModelConfig, TrainingConfig};
 
 /// Returns the adapted matrices of one block: Hugging Face's name, `[rows, columns]`. In this order they cover the
 /// block's matrices without a gap.
 pub(crate) fn adapted_matrices(config: &ModelConfig) -> Vec<(&'static str, [usize; 2])> {
     let (dim, ffn) = (config.dim, config.ffn);
-    match config.family {
-        Family::Gpt2 => vec![
+    match config.family.facts().has_gpt2_files {
+        true => vec![
             ("attn.c_attn", [3 * dim, dim]),
             ("attn.c_proj", [dim, dim]),
             ("mlp.c_fc", [ffn, dim]),
             ("mlp.c_proj", [dim, ffn]),
         ],
-        Family::Llama | Family::Qwen2 | Family::Qwen3 => block_matrices(config),
+        false => block_matrices(config),
     }
 }
 
@@ -31,11 +31,7 @@ impl Layout {
     }
 
     pub(crate) fn of_adapters(config: &ModelConfig, lora: LoraConfig) -> Self {
-        let blocks = if config.family == Family::Gpt2 {
-            "transformer.h"
-        } else {
-            "model.layers"
-        };
+        let blocks = config.family.facts().blocks;
         let mut layout = Self::default();
         for layer in 0..config.layers {
             for (name, [rows, columns]) in adapted_matrices(config) {

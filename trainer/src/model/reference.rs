@@ -63,7 +63,7 @@ impl Weights<'_> {
 
     /// Prepares one head's query or key at `position`: normalises and rotates it if the model's family does so.
     fn positioned(&self, name: &str, x: &[f64], position: usize) -> Vec<f64> {
-        let x = if self.config.family.has_qk_norm() {
+        let x = if self.config.family.facts().has_qk_norm {
             self.norm(name, x)
         } else {
             x.to_vec()
@@ -138,7 +138,7 @@ fn attention(weights: &Weights<'_>, block: &str, h: &Rows) -> Rows {
 
 fn feed_forward(weights: &Weights<'_>, block: &str, h: &Rows) -> Rows {
     let up = weights.linear(&format!("{block}.mlp.up_proj"), h);
-    let inner: Rows = if weights.config.family.has_gate() {
+    let inner: Rows = if weights.config.family.facts().has_gate {
         let gate = weights.linear(&format!("{block}.mlp.gate_proj"), h);
         let row = |(g, u): (&Vec<f64>, &Vec<f64>)| g.iter().zip(u).map(|(&g, u)| silu(g) * u).collect();
         gate.iter().zip(&up).map(row).collect()

@@ -153,24 +153,41 @@ fn most_elements(placement: &Placement) -> i64 {
     }
 }
 
+/// Returns all matrices as stacks. In a layout without blocks, each tensor is a stack of the matrices in its last two axes.
+fn stacks(layout: &Layout) -> impl Iterator<Item = Stack> {
+    let start = layout.matrices.start;
+    let first = start
+        ..start
+            + Some(layout.block_len)
+                .filter(|len| *len > 0)
+                .unwrap_or(layout.matrices.len());
+    let entries = layout.entries.iter().filter(move |entry| first.contains(&entry.offset));
+    entries.map(move |entry| {
+        let size = |from_end: usize| entry.shape.iter().rev().nth(from_end).map_or(1, |size| *size);
+        let (rows, columns) = (size(1), size(0));
+        let (len, stride) = match layout.block_len {
+            0 => (entry.len, rows * columns),
+            block_len => (layout.matrices.len(), block_len),
+        };
+        Stack {
+            offset: (entry.offset - start) as i64,
+            shape: [len / stride, rows, columns].map(|size| size as i64),
+            block_len: stride as i64,
+        }
+    })
+}
+
 /// Divides the blocks' matrices into batches. A batch has at most `most` elements, or a single matrix.
 fn batches(layout: &Layout, most: i64) -> Vec<Batch> {
-    let first_block = layout.matrices.start..layout.matrices.start + layout.block_len;
-    let block_len = layout.block_len as i64;
-    let blocks = layout.matrices.len() as i64 / block_len;
     let mut batches: Vec<Batch> = Vec::new();
-    for entry in layout
-        .entries
-        .iter()
-        .filter(|entry| first_block.contains(&entry.offset))
-    {
-        let (rows, columns) = (entry.shape[0] as i64, entry.shape[1] as i64);
+    for whole in stacks(layout) {
+        let ([blocks, rows, columns], block_len) = (whole.shape, whole.block_len);
         let (short, long) = (rows.min(columns), rows.max(columns));
         let room = (most / (short * long)).max(1);
         for block in (0..blocks).step_by(room as usize) {
             let count = room.min(blocks - block);
             let stack = Stack {
-                offset: (entry.offset - first_block.start) as i64 + block * block_len,
+                offset: whole.offset + block * block_len,
                 shape: [count, rows, columns],
                 block_len,
             };

@@ -12,10 +12,10 @@ use datasets::NO_LOSS;
 use murmur::run_file::RunPlan;
 use tch::{Device, Tensor};
 use trainer::gradient::Gradients;
-use trainer::model::Model;
 use trainer::optimizer::{Optimizer, clip_scale, learning_rate};
 use trainer::sketch::{SUMS_PER_TOKEN, StepSums};
 
+use super::models::model_on;
 use super::round::{Batch, Trained};
 
 /// A way to save operations, and the percentage that it saves.
@@ -100,7 +100,7 @@ impl Saving {
 
     /// Trains a round from `start`. The trace stays empty, because it plays no part in a mismatch.
     pub fn train(self, run: &RunPlan, start: &[f32], tokens_seen: u64, batches: &[Batch]) -> Result<Trained> {
-        let (training, mut model) = (&run.training, Model::new(&run.model, Device::Cpu)?);
+        let (training, mut model) = (&run.training, model_on(run, Device::Cpu)?);
         let mut gradients = Gradients::new(&model, training)?;
         let mut optimizer = Optimizer::new(
             &training.optimizer,

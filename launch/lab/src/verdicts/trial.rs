@@ -10,7 +10,7 @@ use gradient_verify::noise::{Gap, NoiseMemory, Outcome, weigh};
 use gradient_verify::omissions::Sketches;
 use gradient_verify::verdict::distance;
 use murmur::peer::context::RunContext;
-use murmur::run_file::{RunPlan, codec};
+use murmur::run_file::{RunPlan, codec_of};
 use serde::Serialize;
 use tch::Device;
 use trainer::aggregate::Weighted;
@@ -18,11 +18,12 @@ use trainer::codec::{AnyCodec, Codec};
 use trainer::config::{Precision, TrainingConfig};
 use trainer::device::gpus;
 use trainer::local_round::{LocalError, RoundInputs, round_in_parts, sketched_round};
-use trainer::model::{Model, init_flat};
+use trainer::model::Model;
 use trainer::outer_step::OuterStep;
 use trainer::sketch::{Jitter, PartSums, Sketch};
 
 use super::cheats::Saving;
+use super::models::{first_parameters, model_on, other_machines};
 use super::round::{Batch, Trained};
 
 /// The members whose rounds are judged.
@@ -88,7 +89,7 @@ struct Replays {
 
 impl<'a> Trial<'a> {
     pub fn new(text: &'a RunContext, plan: &'a RunPlan, name: String, seed: u32, has_sketches: bool) -> Result<Self> {
-        let params = init_flat(&plan.model, plan.training.init_seed);
+        let params = first_parameters(plan)?;
         Ok(Self {
             text,
             plan,
@@ -96,7 +97,7 @@ impl<'a> Trial<'a> {
             seed,
             has_sketches,
             bounds: plan.draft()?.verification,
-            codec: codec(&plan.model, &plan.training)?,
+            codec: codec_of(&plan.architecture(), &plan.training)?,
             round: 0,
             accumulator: vec![0.0; params.len()],
             params,
@@ -135,6 +136,13 @@ impl<'a> Trial<'a> {
     /// pieces. A CPU computes TF32 as fp32, so there all members have GPUs.
     fn honest(&self, replays: &Replays, most: u32) -> Result<Vec<(String, Trained)>> {
         let (gpu, training) = (Device::Cuda(0), &self.plan.training);
+        if self.plan.graph().is_some() {
+            let train = |(name, model)| Ok((name, self.train_model(model, training, &replays.batches, None)?));
+            return other_machines(self.plan, most as usize)?
+                .into_iter()
+                .map(train)
+                .collect();
+        }
         let other = if training.precision == Precision::Tf32 {
             gpu
         } else {
@@ -198,7 +206,7 @@ impl<'a> Trial<'a> {
         })?;
         if weighed.needs_parts(&claim, false) {
             if replays.parts.is_empty() {
-                let mut model = Model::new(&self.plan.model, Device::Cpu)?;
+                let mut model = model_on(self.plan, Device::Cpu)?;
                 replays.parts =
                     self.with_inputs(&replays.batches, |inputs| round_in_parts(&mut model, training, inputs))?;
             }
@@ -276,7 +284,16 @@ impl<'a> Trial<'a> {
         batches: &[Batch],
         jitter: Option<Jitter>,
     ) -> Result<Trained> {
-        let mut model = Model::new(&self.plan.model, on)?;
+        self.train_model(model_on(self.plan, on)?, training, batches, jitter)
+    }
+
+    fn train_model(
+        &self,
+        mut model: Model,
+        training: &TrainingConfig,
+        batches: &[Batch],
+        jitter: Option<Jitter>,
+    ) -> Result<Trained> {
         let (round, sketches) =
             self.with_inputs(batches, |inputs| sketched_round(&mut model, training, inputs, jitter))?;
         Ok(Trained {

@@ -76,7 +76,8 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let settings = context.settings(found.order.work.branch, found.order.work.round)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
-    let mut model = context.model_on(placements(&context.model, &context.training, &[device], None)?.remove(0))?;
+    let mut model =
+        context.model_on(placements(context.architecture(), &context.training, &[device], None)?.remove(0))?;
     let began = Instant::now();
     let evidence = Evidence {
         order: &found.order,
@@ -88,7 +89,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let secs = began.elapsed().as_secs_f64();
     let bound = settings.config.verification.max_distance;
     let steps = StepBounds {
-        training: &settings.training,
+        training: &context.architecture().as_audited(&settings.training),
         trace_bound: settings.config.verification.trace_bound,
     };
     let traces = Traced::of(&found, &records.store, steps, replayed.as_ref().ok());

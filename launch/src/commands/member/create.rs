@@ -21,10 +21,11 @@ use crate::peer::{capacity, place};
 use crate::run_file::{RunPlan, Text};
 
 /// Files and folders of a new peer, besides `run.toml`.
-const PARTS: [&str; 6] = [
+const PARTS: [&str; 7] = [
     "data",
     "key",
     "peer.toml",
+    "start.graph",
     "start.safetensors",
     crate::hub::ORIGIN,
     carried::FILE,

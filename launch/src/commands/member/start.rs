@@ -338,6 +338,7 @@ async fn fetch_all(
     progress.line(&format!("The run is called {}.", config.name));
     capacity::must_fit_in_memory(config, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;
+    network::fetch_graph(net, dir, config, &peers, progress).await?;
     network::fetch_carried(net, dir, config, &peers).await?;
     network::fetch_start(net, dir, config, &peers, progress).await?;
     let round = fetch_chain(net, store, config, ticket, &peers).await?;

@@ -16,11 +16,10 @@ use observer::legacy::Legacy;
 use observer::output::{Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, is_in_use, write_whole};
 use toml::{Table, Value};
-use trainer::checkpoint::{self, model_root};
-use trainer::model::Layout;
 use trainer::optimizer::learning_rate;
 
-use crate::model_source::LoadedModel;
+use crate::captured::read_graph;
+use crate::model_source::{AnyModel, save_start_model};
 use crate::peer_files::{ModelVersion, dataset, saved_version};
 use crate::run_file::{Inherited, RunPlan, Text};
 use crate::trainer_config::{model_of, planned_trainer_of, stored_tables};
@@ -92,7 +91,8 @@ fn inherit(dir: &PeerDir, settings: &RunConfig, predecessor: Predecessor) -> Res
     Ok(Inherited {
         predecessor,
         training: stored_tables(&model, &training)?.1,
-        model,
+        model: model.shape(),
+        graph: model.outline().map(|outline| read_graph(dir, outline)).transpose()?,
         tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
         end_tokens: settings.end_tokens(),
         stored: Table::try_from(settings)?,
@@ -115,6 +115,7 @@ fn inherit_protocol_8(dir: &PeerDir, settings: &protocol_8::Settings, predecesso
     Ok(Inherited {
         predecessor,
         model: model_of(&settings.model)?,
+        graph: None,
         tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
         training,
         end_tokens: None,
@@ -182,7 +183,7 @@ impl Source {
         ));
         let changes = self
             .inherited
-            .differences(&stored_tables(&plan.model, &plan.training)?.1);
+            .differences(&stored_tables(&plan.architecture(), &plan.training)?.1);
         if !changes.is_empty() {
             progress.line(&format!("It changes {}.", changes.join(", ")));
         }
@@ -227,7 +228,7 @@ impl Source {
     /// # Errors
     /// The model is damaged or has changed, or the disk fails.
     pub fn install(&self, plan: &RunPlan, dir: &PeerDir) -> Result<Hash> {
-        let loaded = LoadedModel::of_dir(&self.dir)?;
+        let loaded = AnyModel::of_dir(&self.dir)?.loaded;
         if loaded.version != Some(self.version) {
             return Err(usage(format!(
                 "--continue: the model in {} has just changed; stop its peer, and try again",
@@ -247,9 +248,7 @@ impl Source {
         if key.is_file() {
             fs::copy(&key, dir.path().join("key")).with_context(|| format!("cannot copy {}", key.display()))?;
         }
-        let layout = Layout::new(&plan.model);
-        checkpoint::save(&dir.start_model(), &layout, &loaded.params)?;
-        Ok(Hash(model_root(&layout, &loaded.params)))
+        save_start_model(plan, dir, &loaded.params)
     }
 }
 

@@ -12,7 +12,7 @@ use observer::output::usage;
 use toml::Value;
 use trainer::codec::Codec;
 
-use crate::run_file::{codec, typed_value};
+use crate::run_file::{codec_of, typed_value};
 use crate::trainer_config::trainer_of;
 
 const TOTAL_TOKENS: &str = "training.schedule.total_tokens";
@@ -116,7 +116,7 @@ fn add_consequences(all: &mut Set, present: &RunConfig) {
     let longest = || {
         let set: Vec<_> = all.clone().into_iter().collect();
         let (model, training) = trainer_of(&present.with(&set).ok()?).ok()?;
-        Some(codec(&model, &training).ok()?.max_total_bytes())
+        Some(codec_of(&model, &training).ok()?.max_total_bytes())
     };
     if let Some(longest) = longest().filter(|longest| *longest > present.storage.max_contribution_bytes) {
         all.entry(keys::MAX_CONTRIBUTION.to_owned())

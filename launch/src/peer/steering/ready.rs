@@ -19,7 +19,7 @@ use observer::peer_dir::PeerDir;
 use trainer::codec::Codec;
 
 use crate::peer::capacity::{must_fit_more, must_have_room};
-use crate::run_file::{audit_bounds, codec};
+use crate::run_file::{audit_bounds, codec_of};
 use crate::trainer_config::trainer_of;
 
 /// With a larger bound on distances, audits would come near to passing other data, which is 0.94 away.
@@ -139,7 +139,7 @@ fn must_train(config: &RunConfig) -> Result<u64> {
         )));
     }
     let (longest, allowed) = (
-        codec(&model, &training)?.max_total_bytes(),
+        codec_of(&model, &training)?.max_total_bytes(),
         config.storage.max_contribution_bytes,
     );
     if longest > allowed {
@@ -152,8 +152,13 @@ fn must_train(config: &RunConfig) -> Result<u64> {
 
 /// Refuses rounds that are noisier than the bounds of audits allow. Audits would confirm no honest member then.
 fn must_stay_auditable(old: &RunConfig, new: &RunConfig) -> Result<()> {
-    let needed =
-        |config: &RunConfig| anyhow::Ok(audit_bounds(&trainer_of(config)?.1, config.membership.max_quota as f64));
+    let needed = |config: &RunConfig| {
+        let (model, training) = trainer_of(config)?;
+        anyhow::Ok(audit_bounds(
+            &model.as_audited(&training),
+            config.membership.max_quota as f64,
+        ))
+    };
     let ((old_distance, old_trace), (distance, trace), given) = (needed(old)?, needed(new)?, &new.verification);
     if given.audit_permille > 0
         && (distance > old_distance.max(given.max_distance) || trace > old_trace.max(given.trace_bound))

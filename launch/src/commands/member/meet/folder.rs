@@ -157,7 +157,13 @@ impl Folder {
 pub fn link_files(from: &PeerDir, to: &PeerDir) -> Result<()> {
     let _ = fs::hard_link(from.start_model(), to.start_model());
     link_folder(&from.data(), &to.data()).with_context(|| format!("cannot write to {}", to.data().display()))?;
-    // The run file of a successor run cannot be read without the vocabulary.
+    // The run file of a successor run cannot be read without the vocabulary and the graph.
+    if fs::hard_link(from.start_graph(), to.start_graph()).is_err()
+        && from.start_graph().exists()
+        && !to.start_graph().exists()
+    {
+        write_whole(&to.start_graph(), &fs::read(from.start_graph())?)?;
+    }
     let [from, to] = [from, to].map(|dir| datasets::vocabulary::vocabulary_path(&dir.data()));
     match fs::read(from) {
         Ok(vocabulary) if !to.exists() => write_whole(&to, &vocabulary),

@@ -1,0 +1,121 @@
+//! `murmur graph`: the steps of capturing a model for which the Python package needs this program.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use clap::Subcommand;
+use datasets::NO_LOSS;
+use observer::output::{describe, print_json, usage};
+use serde_json::json;
+use tch::Device;
+use trainer::checkpoint::{Written, write_tensors};
+use trainer::config::TrainingConfig;
+use trainer::generate::prefill;
+use trainer::gradient::Gradients;
+use trainer::graph::{Batch, Outline};
+
+use crate::device::fault::catch;
+use crate::model_source::AnyModel;
+use crate::run_file::RunPlan;
+
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum GraphCommand {
+    /// Prints the shape of a run's micro-batches as JSON, whatever its model is.
+    Shape {
+        run: PathBuf,
+        #[arg(long = "set", value_name = "KEY=VALUE")]
+        sets: Vec<String>,
+    },
+    /// Checks the folder of a captured model, and computes one micro-batch of random tokens in the sandbox.
+    Try {
+        folder: PathBuf,
+        /// The safetensors file for the batch, its loss and gradient, and the last logits of its first sequence.
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
+}
+
+pub fn run(command: GraphCommand) -> Result<()> {
+    match command {
+        GraphCommand::Shape { run, mut sets } => {
+            sets.push("model=demo".to_owned());
+            let training = RunPlan::load(&run, &sets)?.training;
+            let micro_batch = training.micro_batch.unwrap_or(training.batch_sequences);
+            print_json(&json!({"micro_batch": micro_batch, "seq_len": training.seq_len}))
+        }
+        GraphCommand::Try { folder, out } => catch(|| try_out(&folder, &out)).map_err(|error| usage(describe(&error))),
+    }
+}
+
+fn try_out(folder: &Path, out: &Path) -> Result<()> {
+    let any = AnyModel::of_path(folder, "the captured model")?;
+    let graph = any
+        .graph()
+        .ok_or_else(|| usage(format!("{} has no graph.json", folder.display())))?;
+    let (outline, mut model) = (graph.outline(), any.on(Device::Cpu)?);
+    model.load_flat(&any.loaded.params)?;
+    let training = TrainingConfig {
+        seq_len: outline.seq_len,
+        batch_sequences: outline.micro_batch,
+        ..TrainingConfig::default()
+    };
+    let sequences = random_sequences(outline);
+    let mut gradients = Gradients::new(&model, &training)?;
+    let (loss, gradient) = gradients.compute(&model, &sequences)?;
+    let (loss, gradient) = ([loss as f32], Vec::<f32>::try_from(gradient)?);
+    let batch = Batch::new(&sequences, outline.micro_batch, outline.seq_len);
+    let first: Vec<u32> = batch.inputs[..outline.seq_len]
+        .iter()
+        .map(|token| *token as u32)
+        .collect();
+    let logits = prefill(&model, &first, training.precision, 1)?
+        .scores(first.len() - 1..first.len())
+        .concat();
+
+    let (shape, vocab) = (
+        [outline.micro_batch as i64, outline.seq_len as i64],
+        [logits.len() as i64],
+    );
+    let names: Vec<String> = graph
+        .parameters()
+        .iter()
+        .map(|one| format!("gradient.{}", one.name))
+        .collect();
+    let mut tensors = vec![
+        Written::new("inputs", &shape, "I64", &batch.inputs),
+        Written::new("targets", &shape, "I64", &batch.targets),
+        Written::new("noise", &shape, "F32", &batch.noise),
+        Written::new("loss", &[], "F32", &loss),
+        Written::new("logits", &vocab, "F32", &logits),
+    ];
+    for ((name, one), entry) in names.iter().zip(graph.parameters()).zip(&model.layout().entries) {
+        tensors.push(Written::new(
+            name,
+            &one.shape,
+            "F32",
+            &gradient[entry.offset..][..entry.len],
+        ));
+    }
+    write_tensors(out, &tensors)?;
+    print_json(&json!({
+        "parameters": outline.param_count(), "flops_per_token": outline.flops_per_token, "has_choices": outline.has_choices,
+    }))
+}
+
+/// Returns sequences that begin with the last token of the vocabulary. Like a conversation, each has a token without a loss.
+fn random_sequences(outline: &Outline) -> Vec<Vec<u32>> {
+    let (vocab, mut random) = (outline.vocab_size as u32, blake3::Hasher::new().finalize_xof());
+    let mut token = |position: usize| {
+        let mut bytes = [0; 4];
+        random.fill(&mut bytes);
+        match position {
+            0 => vocab - 1,
+            1 => (u32::from_le_bytes(bytes) % vocab) | NO_LOSS,
+            _ => u32::from_le_bytes(bytes) % vocab,
+        }
+    };
+    (0..outline.micro_batch)
+        .map(|_| (0..=outline.seq_len).map(&mut token).collect())
+        .collect()
+}

@@ -1,0 +1,70 @@
+//! A run file whose `model.from` is the folder of a captured model.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Result;
+use datasets::Vocabulary;
+use observer::output::usage;
+use toml::{Table, Value};
+use trainer::checkpoint::{import_graph, is_captured};
+use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::graph::{Graph, Outline};
+
+/// A model with more tokens than this was not meant for bytes.
+const MOST_TOKENS_FOR_BYTES: usize = 512;
+
+/// Reads the graph in `from`, if that is a captured model. `model` is the run file's value.
+///
+/// # Errors
+/// The graph is refused, or the run file tries to change it (exit code 2).
+pub(super) fn graph_in(from: Option<&Path>, model: &Value) -> Result<Option<Arc<Graph>>> {
+    let Some(folder) = from.filter(|folder| is_captured(folder)) else {
+        return Ok(None);
+    };
+    if let Some(key) = model
+        .as_table()
+        .into_iter()
+        .flat_map(Table::keys)
+        .find(|key| *key != "from")
+    {
+        return Err(usage(format!(
+            "model.{key}: the shape of a captured model is fixed; leave this key out, or capture the model again"
+        )));
+    }
+    let graph = import_graph(folder).map_err(|error| usage(format!("model.from: {error}")))?;
+    Ok(Some(Arc::new(graph)))
+}
+
+/// Gives the batches the graph's shape, unless the table `[training]` of the run file names theirs.
+pub(super) fn fit_batches(training: &mut TrainingConfig, given: &Table, outline: &Outline) {
+    if !given.contains_key("seq_len") {
+        training.seq_len = outline.seq_len;
+    }
+    if !given.contains_key("batch_sequences") {
+        training.batch_sequences = training.batch_sequences.next_multiple_of(outline.micro_batch);
+    }
+}
+
+/// Returns the vocabulary of a run that names none, for a captured model whose folder has none.
+pub(super) fn default_vocabulary(outline: &Outline) -> Result<Vocabulary> {
+    match outline.vocab_size {
+        ..=MOST_TOKENS_FOR_BYTES => Ok(Vocabulary::bytes()),
+        tokens => Err(usage(format!(
+            "tokenizer is missing, and the captured model has {tokens} tokens; name the one that it is made for, such as tokenizer = \"gpt2\" or \"hf://ORG/NAME\""
+        ))),
+    }
+}
+
+/// Checks that the graph has a row for each token, and returns its stand-in.
+pub(super) fn shape_of(outline: &Outline, tokenizer: &Vocabulary) -> Result<ModelConfig> {
+    match outline.vocab_size >= tokenizer.size() {
+        true => Ok(outline.stand_in()),
+        false => Err(usage(format!(
+            "tokenizer = \"{}\": it has {} tokens, and the captured model has {}; give the model more, or name another tokenizer",
+            tokenizer.name(),
+            tokenizer.size(),
+            outline.vocab_size
+        ))),
+    }
+}

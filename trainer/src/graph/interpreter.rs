@@ -1,0 +1,289 @@
+//! Runs the programs of a graph on libtorch, in this process.
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ops::Range;
+use std::sync::Arc;
+
+use tch::{Device, Kind, TchError, Tensor};
+
+use super::format::elements;
+use super::operations::{Class, EXPERTS};
+use super::program::{Argument, Node, Program, WRITES};
+use super::{Batch, Graph};
+use crate::cpu::has_onednn;
+
+/// An argument for `call.cpp`. `kind` counts the variants of [`Argument`].
+#[repr(C)]
+struct Passed {
+    name: *const u8,
+    name_len: usize,
+    kind: i32,
+    integer: i64,
+    real: f64,
+    items: *const c_void,
+    count: usize,
+}
+
+unsafe extern "C" {
+    fn murmur_call(
+        name: *const u8,
+        name_len: usize,
+        passed: *const Passed,
+        passed_len: usize,
+        gpu: c_int,
+        autocast: bool,
+        results: *mut *mut c_void,
+        count: usize,
+    ) -> *const c_char;
+}
+
+/// A graph with its constants on a device.
+pub(crate) struct Interpreter {
+    graph: Arc<Graph>,
+    constants: Vec<Tensor>,
+    device: Device,
+}
+
+impl Interpreter {
+    pub(crate) fn new(graph: Arc<Graph>, device: Device) -> Result<Self, TchError> {
+        let mut constants = Vec::new();
+        for (one, bytes) in graph.constants() {
+            let kind = one.kind().unwrap_or(Kind::Uint8);
+            constants.push(Tensor::f_from_data_size(bytes, &one.shape, kind)?.f_to_device(device)?);
+        }
+        Ok(Self {
+            graph,
+            constants,
+            device,
+        })
+    }
+
+    pub(crate) fn graph(&self) -> &Arc<Graph> {
+        &self.graph
+    }
+
+    /// Returns the width of the vectors that [`Self::loss`] returns.
+    pub(crate) fn embedded_width(&self) -> usize {
+        let (loss, outline) = (&self.graph.loss, self.graph.outline());
+        loss.embedded.map_or(0, |value| elements(&loss.shapes[value])) / (outline.micro_batch * outline.seq_len)
+    }
+
+    /// Returns each parameter's part of a flat tensor.
+    pub(crate) fn views(&self, flat: &Tensor) -> Result<Vec<Tensor>, TchError> {
+        let parameters = self.graph.parameters();
+        let lengths: Vec<i64> = parameters.iter().map(|one| elements(&one.shape) as i64).collect();
+        let pieces = flat.f_split_with_sizes(lengths, 0)?.into_iter().zip(parameters);
+        pieces
+            .map(|(piece, one)| piece.f_view(&one.shape[..])?.f_detach())
+            .collect()
+    }
+
+    /// Returns the mean loss, and the vectors that stand for the tokens. `kind` is the working precision.
+    pub(crate) fn loss(&self, parameters: &[Tensor], batch: &Batch, kind: Kind) -> Result<(Tensor, Tensor), TchError> {
+        let shape = [self.graph.outline().micro_batch as i64, -1];
+        let inputs = [
+            Tensor::f_from_slice(&batch.inputs)?.f_view(shape)?,
+            Tensor::f_from_slice(&batch.targets)?.f_view(shape)?,
+            Tensor::f_from_slice(&batch.noise)?.f_view(shape)?,
+        ];
+        self.run(&self.graph.loss, parameters, &inputs, kind)
+    }
+
+    /// Returns the logits after each of up to `seq_len` tokens, `[tokens, vocab]`. Zeros fill the rest of the sequence.
+    pub(crate) fn logits(&self, parameters: &[Tensor], tokens: &[u32], kind: Kind) -> Result<Tensor, TchError> {
+        let mut filled: Vec<i64> = tokens.iter().map(|token| i64::from(*token)).collect();
+        filled.resize(self.graph.outline().seq_len, 0);
+        let inputs = [Tensor::f_from_slice(&filled)?.f_view([1, -1])?];
+        let (logits, _) = self.run(&self.graph.logits, parameters, &inputs, kind)?;
+        logits.f_select(0, 0)?.f_narrow(0, 0, tokens.len() as i64)
+    }
+
+    fn run(
+        &self,
+        program: &Program,
+        parameters: &[Tensor],
+        inputs: &[Tensor],
+        kind: Kind,
+    ) -> Result<(Tensor, Tensor), TchError> {
+        let stored = || parameters.iter().chain(&self.constants);
+        let mut values: Vec<Option<Tensor>> = stored().map(|one| Some(one.shallow_clone())).collect();
+        for input in inputs {
+            values.push(Some(input.f_to_device(self.device)?));
+        }
+        values.resize_with(program.shapes.len(), || None);
+        let mut embedded = Tensor::new();
+        for (at, node) in program.nodes.iter().enumerate() {
+            let failed = |why: String| TchError::Torch(format!("{}: {why}", program.place(at)));
+            // The checker misses a write through a cast or a product that returns its argument.
+            if let Some(written) = node.written().and_then(|value| values[value].as_ref())
+                && written.numel() > 0
+                && stored().any(|one| addresses(one).contains(&(written.data_ptr() as usize)))
+            {
+                return Err(failed(WRITES.to_owned()));
+            }
+            let _guard = node.no_grad.then(tch::no_grad_guard);
+            let results = self.compute(node, &values, kind == Kind::BFloat16 && !node.fp32);
+            let results = results.map_err(|error| failed(format!("{} fails: {}", node.op.name, text_of(error))))?;
+            for (value, mut result) in node.results.clone().zip(results) {
+                let (found, declared) = (result.defined().then(|| result.size()), &program.shapes[value]);
+                if found.as_ref() != Some(declared) {
+                    return Err(failed(format!(
+                        "a result has the shape {found:?}, and the graph declares {declared:?}"
+                    )));
+                }
+                if program.embedded == Some(value) {
+                    // Frozen embeddings have no gradient of their own. Later nodes get a copy, which they may change.
+                    embedded = match result.requires_grad() {
+                        true => result,
+                        false => result.f_detach()?.f_set_requires_grad(true)?,
+                    };
+                    result = embedded.f_mul_scalar(1)?;
+                }
+                values[value] = Some(result);
+            }
+            node.last_uses.iter().for_each(|value| values[*value] = None);
+        }
+        Ok((values[program.output].take().unwrap_or_default(), embedded))
+    }
+
+    fn compute(&self, node: &Node, values: &[Option<Tensor>], is_bf16: bool) -> Result<Vec<Tensor>, TchError> {
+        let operands = node.operands().filter_map(|value| values[value].as_ref());
+        // Without fast products in bf16, a CPU multiplies the rounded factors in fp32.
+        let is_widened = is_bf16 && self.device == Device::Cpu && !has_onednn();
+        let is_own = node.op.name == EXPERTS;
+        if !(is_own || (is_widened && node.op.class == Class::Product)) {
+            return call(node, &operands.collect::<Vec<_>>(), self.device, is_bf16);
+        }
+        let round = |tensor: &Tensor| match is_bf16 && tensor.is_floating_point() {
+            true => tensor.f_to_kind(Kind::BFloat16),
+            false => Ok(tensor.shallow_clone()),
+        };
+        let factor = |tensor: &Tensor| match is_widened && tensor.is_floating_point() {
+            true => round(tensor)?.f_to_kind(Kind::Float),
+            false => round(tensor),
+        };
+        let factors = operands.map(factor).collect::<Result<Vec<_>, _>>()?;
+        let results = match is_own {
+            true => vec![experts(&factors).and_then(|result| only_result(node, result))?],
+            false => call(node, &factors.iter().collect::<Vec<_>>(), self.device, false)?,
+        };
+        results.iter().map(round).collect()
+    }
+}
+
+fn only_result(node: &Node, result: Tensor) -> Result<Tensor, TchError> {
+    let refusal = || TchError::Torch("it has one result".to_owned());
+    (node.results.len() == 1).then_some(result).ok_or_else(refusal)
+}
+
+/// Returns the memory of a contiguous tensor.
+fn addresses(tensor: &Tensor) -> Range<usize> {
+    let start = tensor.data_ptr() as usize;
+    start..start + tensor.numel() * tensor.kind().elt_size_in_bytes()
+}
+
+fn text_of(error: TchError) -> String {
+    match error {
+        TchError::Torch(text) => text,
+        other => other.to_string(),
+    }
+}
+
+/// See [`EXPERTS`]. The operands are `[rows, inputs]`, `[experts, inputs, outputs]` and `[experts]`.
+fn experts(operands: &[Tensor]) -> Result<Tensor, TchError> {
+    let refusal = || TchError::Torch("expected rows, a matrix for each expert, and ascending ends".to_owned());
+    let [input, weight, ends] = operands else {
+        return Err(refusal());
+    };
+    let ((rows, _), (count, _, outputs)) = (input.size2()?, weight.size3()?);
+    if ends.size() != [count] {
+        return Err(refusal());
+    }
+    let ends = Vec::<i64>::try_from(ends.f_to_device(Device::Cpu)?.f_to_kind(Kind::Int64)?)?;
+    let bounds = [&[0], &ends[..], &[rows]].concat();
+    if !bounds.is_sorted() {
+        return Err(refusal());
+    }
+    let sizes: Vec<i64> = bounds.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    let products = input
+        .f_split_with_sizes(&sizes, 0)?
+        .into_iter()
+        .zip(weight.f_unbind(0)?);
+    let mut parts = products
+        .map(|(rows, weight)| rows.f_mm(&weight))
+        .collect::<Result<Vec<_>, _>>()?;
+    parts.push(Tensor::f_zeros(
+        [sizes[ends.len()], outputs],
+        (input.kind(), input.device()),
+    )?);
+    Tensor::f_cat(&parts, 0)
+}
+
+/// Calls a node's operation. `operands` are the tensors of [`Node::operands`].
+fn call(node: &Node, operands: &[&Tensor], device: Device, autocast: bool) -> Result<Vec<Tensor>, TchError> {
+    assert_eq!(
+        operands.len(),
+        node.operands().count(),
+        "a value was freed before its last use"
+    );
+    let mut operands = operands.iter().map(|tensor| tensor.as_ptr().cast::<c_void>());
+    let mut next = || operands.next().unwrap_or_default();
+    let mut lists: Vec<Vec<*const c_void>> = Vec::new();
+    let mut pass = |name: &str, arg: &Argument| {
+        let nothing = std::ptr::null();
+        let (kind, integer, real, items, count) = match arg {
+            Argument::Value(_) => (0, 0, 0.0, next(), 1),
+            Argument::Values(values) => {
+                lists.push(values.iter().map(|value| value.map_or(nothing, |_| next())).collect());
+                (1, 0, 0.0, lists[lists.len() - 1].as_ptr().cast(), values.len())
+            }
+            Argument::Int(int) => (2, *int, 0.0, nothing, 0),
+            Argument::Ints(ints) => (3, 0, 0.0, ints.as_ptr().cast(), ints.len()),
+            Argument::Float(float) => (4, 0, *float, nothing, 0),
+            Argument::Bool(flag) => (5, i64::from(*flag), 0.0, nothing, 0),
+            Argument::Text(text) => (6, 0, 0.0, text.as_ptr().cast(), text.len()),
+        };
+        let (name, name_len) = (name.as_ptr(), name.len());
+        Passed {
+            name,
+            name_len,
+            kind,
+            integer,
+            real,
+            items,
+            count,
+        }
+    };
+    let passed: Vec<Passed> = node.args.iter().map(|(formal, arg)| pass(formal.name, arg)).collect();
+    let (name, mut results) = (node.op.name, vec![std::ptr::null_mut(); node.results.len()]);
+    let gpu = if let Device::Cuda(index) = device {
+        index as c_int
+    } else {
+        -1
+    };
+    // SAFETY: every pointer is valid for its count until this function returns, and a `tch::Tensor` holds a pointer to an
+    // `at::Tensor`. The function writes at most `results.len()` pointers, and throws nothing.
+    let message = unsafe {
+        let (out, count) = (results.as_mut_ptr(), results.len());
+        murmur_call(
+            name.as_ptr(),
+            name.len(),
+            passed.as_ptr(),
+            passed.len(),
+            gpu,
+            autocast,
+            out,
+            count,
+        )
+    };
+    if !message.is_null() {
+        // SAFETY: the text ends in a zero, and lasts until this thread's next call.
+        let message = unsafe { CStr::from_ptr(message) }.to_string_lossy();
+        return Err(TchError::Torch(message.lines().next().unwrap_or_default().to_owned()));
+    }
+    // SAFETY: each pointer is an `at::Tensor` from `new` that nothing else owns, and `tch` frees it with `delete`.
+    Ok(results
+        .into_iter()
+        .map(|one| unsafe { Tensor::from_ptr(one.cast()) })
+        .collect())
+}

@@ -1,0 +1,330 @@
+//! Takes from a process all that a graph does not need. The kernel never gives any of it back.
+//!
+//! | guard | on a CPU | on a GPU |
+//! |---|---|---|
+//! | seccomp | only calls for memory, threads, time and the open socket | also opening files, and the driver's `ioctl` |
+//! | Landlock | a second guard, if the kernel has it | required: reads libraries and facts of the machine, writes only to the GPU |
+//! | memory | a limit on private pages; shared ones are refused | the same limit; the card limits its own memory |
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::UdpSocket;
+use std::path::{Path, PathBuf};
+
+use landlock::{
+    ABI, Access, AccessFs, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetStatus, Scope, path_beneath_rules,
+};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+};
+
+use super::Outcome;
+
+/// Facts of the machine that libtorch and NVIDIA's driver read, and the system's libraries.
+const READABLE: [&str; 17] = [
+    "/dev/urandom",
+    "/etc/ld.so.cache",
+    "/lib",
+    "/lib64",
+    "/proc/cpuinfo",
+    "/proc/devices",
+    "/proc/driver",
+    "/proc/meminfo",
+    "/proc/modules",
+    "/proc/self",
+    "/proc/sys/vm",
+    "/sys/bus/pci",
+    "/sys/devices",
+    "/sys/kernel/mm",
+    "/sys/module",
+    "/usr/lib",
+    "/usr/lib64",
+];
+
+const COMPUTING: &[libc::c_long] = &[
+    libc::SYS_brk,
+    libc::SYS_clock_gettime,
+    libc::SYS_clock_nanosleep,
+    libc::SYS_close,
+    libc::SYS_exit,
+    libc::SYS_exit_group,
+    libc::SYS_futex,
+    libc::SYS_getcpu,
+    libc::SYS_getpid,
+    libc::SYS_getrandom,
+    libc::SYS_gettid,
+    libc::SYS_gettimeofday,
+    libc::SYS_madvise,
+    libc::SYS_mprotect,
+    libc::SYS_mremap,
+    libc::SYS_munmap,
+    libc::SYS_nanosleep,
+    libc::SYS_read,
+    libc::SYS_restart_syscall,
+    libc::SYS_rseq,
+    libc::SYS_rt_sigaction,
+    libc::SYS_rt_sigprocmask,
+    libc::SYS_rt_sigreturn,
+    libc::SYS_sched_getaffinity,
+    libc::SYS_sched_yield,
+    libc::SYS_set_robust_list,
+    libc::SYS_sigaltstack,
+    libc::SYS_sysinfo,
+    libc::SYS_write,
+    libc::SYS_writev,
+    // oneDNN asks for the matrix units of Intel's processors.
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_arch_prctl,
+];
+
+/// The driver opens its devices again and again, and CUDA loads libraries when they are first used.
+const DRIVING: &[libc::c_long] = &[
+    libc::SYS_eventfd2,
+    libc::SYS_faccessat,
+    libc::SYS_fcntl,
+    libc::SYS_fstat,
+    libc::SYS_get_mempolicy,
+    libc::SYS_getdents64,
+    libc::SYS_geteuid,
+    libc::SYS_getuid,
+    libc::SYS_ioctl,
+    libc::SYS_lseek,
+    libc::SYS_mmap,
+    libc::SYS_newfstatat,
+    libc::SYS_openat,
+    libc::SYS_pipe2,
+    libc::SYS_ppoll,
+    libc::SYS_pread64,
+    libc::SYS_readlinkat,
+    libc::SYS_statx,
+    libc::SYS_uname,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_access,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_poll,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_readlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_stat,
+];
+
+/// Closes the files that the peer has inherited, from a shell for example.
+pub(super) fn close_inherited_files() {
+    let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let open: Vec<i32> = entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
+    for fd in open.into_iter().filter(|fd| *fd > 2) {
+        // SAFETY: no object of this program owns a file at the start of `main`. The listing's own file is closed already.
+        unsafe { libc::close(fd) };
+    }
+}
+
+/// Limits the process, and takes files and the network if `is_confined`. `warm_up` may still read facts of the machine.
+pub(super) fn confine(
+    memory: u64,
+    has_gpu: bool,
+    is_confined: bool,
+    warm_up: impl FnOnce() -> Outcome<()>,
+) -> Outcome<()> {
+    limit(memory)?;
+    if !is_confined {
+        return warm_up();
+    }
+    // Landlock holds only for this thread and later ones, so it comes before the driver starts its threads.
+    if !restrict_files(has_gpu)? && has_gpu {
+        return Err("this system has no Landlock, without which a graph on a GPU could read your files; use --device cpu, or Linux 5.13 or later with Landlock".into());
+    }
+    warm_up()?;
+    restrict_calls(has_gpu).map_err(|error| format!("this system cannot confine its process ({error})"))?;
+    match fs::read_dir("/").is_ok() || UdpSocket::bind("127.0.0.1:0").is_ok() {
+        true => Err("this system does not keep its process from files and the network".into()),
+        false => Ok(()),
+    }
+}
+
+fn limit(memory: u64) -> io::Result<()> {
+    // If the machine runs out of memory, the kernel ends this process first. Some containers refuse the wish.
+    let _ = fs::write("/proc/self/oom_score_adj", "1000");
+    let data = crate::memory::kib_of("/proc/self/status", "VmData:").unwrap_or(0);
+    for (resource, most) in [(libc::RLIMIT_DATA, data.saturating_add(memory)), (libc::RLIMIT_CORE, 0)] {
+        let mut limit = libc::rlimit {
+            rlim_cur: 0,
+            rlim_max: 0,
+        };
+        // SAFETY: both calls use only the given struct.
+        let has_failed = unsafe {
+            libc::getrlimit(resource, &raw mut limit);
+            limit.rlim_max = limit.rlim_max.min(most);
+            limit.rlim_cur = limit.rlim_max;
+            libc::setrlimit(resource, &raw const limit) != 0
+        };
+        if has_failed {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    // SAFETY: these calls take plain numbers. The first ends this process with its parent. The second gives it the priority of
+    // a peer's computing threads, unless it has a lower one already.
+    unsafe {
+        libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+        libc::setpriority(libc::PRIO_PROCESS, 0, libc::getpriority(libc::PRIO_PROCESS, 0).max(5));
+    }
+    Ok(())
+}
+
+/// Returns whether the kernel enforces the rules.
+fn restrict_files(has_gpu: bool) -> Outcome<bool> {
+    let (abi, read) = (ABI::V6, AccessFs::ReadFile | AccessFs::ReadDir);
+    let devices = fs::read_dir("/dev").into_iter().flatten().flatten();
+    // WSL2 shows the GPU as `dxg`.
+    let is_gpu = |name: &str| has_gpu && (name.starts_with("nvidia") || name == "dxg");
+    let gpus = devices.filter(|entry| entry.file_name().to_str().is_some_and(is_gpu));
+    let status = Ruleset::default()
+        .handle_access(AccessFs::from_all(abi))?
+        .scope(Scope::from_all(abi))?
+        .create()?
+        .add_rules(path_beneath_rules(READABLE, read))?
+        .add_rules(path_beneath_rules(libraries(), AccessFs::ReadFile))?
+        .add_rules(path_beneath_rules(
+            gpus.map(|entry| entry.path()),
+            read | AccessFs::WriteFile | AccessFs::IoctlDev,
+        ))?
+        .restrict_self()?;
+    Ok(status.ruleset != RulesetStatus::NotEnforced)
+}
+
+/// Returns the libraries beside those that are loaded, and those in `LD_LIBRARY_PATH`. Their folders may hold a user's files too.
+fn libraries() -> Vec<PathBuf> {
+    let is_library = |path: &Path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.ends_with(".so") || name.contains(".so.")
+    };
+    let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let loaded = maps
+        .lines()
+        .filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
+    let mut folders: Vec<PathBuf> = loaded
+        .filter(|path| is_library(path))
+        .filter_map(Path::parent)
+        .map(Into::into)
+        .collect();
+    folders.extend(std::env::split_paths(
+        &std::env::var_os("LD_LIBRARY_PATH").unwrap_or_default(),
+    ));
+    folders.retain(|folder| !READABLE.iter().any(|readable| folder.starts_with(readable)));
+    folders.sort();
+    folders.dedup();
+    let files = folders.into_iter().flat_map(fs::read_dir).flatten().flatten();
+    files
+        .map(|entry| entry.path())
+        .filter(|path| is_library(path) && path.is_file())
+        .collect()
+}
+
+fn restrict_calls(has_gpu: bool) -> Outcome<()> {
+    let only = |index, op, value: i32| -> Outcome<Vec<SeccompRule>> {
+        let condition = SeccompCondition::new(index, SeccompCmpArgLen::Dword, op, value as u64)?;
+        Ok(vec![SeccompRule::new(vec![condition])?])
+    };
+    let masked = |flags: i32| SeccompCmpOp::MaskedEq(flags as u64);
+    let mut rules = BTreeMap::from([
+        // Threads, and no processes.
+        (
+            libc::SYS_clone,
+            only(0, masked(libc::CLONE_THREAD), libc::CLONE_THREAD)?,
+        ),
+        // `abort` sends a signal to its own process.
+        (libc::SYS_tgkill, only(0, SeccompCmpOp::Eq, std::process::id() as i32)?),
+        // The limit on memory counts neither shared pages nor stacks that grow.
+        (
+            libc::SYS_mmap,
+            only(3, masked(libc::MAP_SHARED | libc::MAP_GROWSDOWN), 0)?,
+        ),
+    ]);
+    let allowed = COMPUTING.iter().chain(if has_gpu { DRIVING } else { &[] });
+    rules.extend(allowed.map(|call| (*call, Vec::new())));
+    // With this error, the C library starts threads by `clone` instead of `clone3`, whose flags a filter cannot see.
+    let refusal = SeccompAction::Errno(libc::ENOSYS as u32);
+    let filter = SeccompFilter::new(rules, refusal, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
+    Ok(seccompiler::apply_filter_all_threads(&BpfProgram::try_from(filter)?)?)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+    use std::process::Command;
+
+    use super::*;
+
+    const NAME: &str =
+        "sandbox::confine::tests::a_confined_process_reaches_no_file_socket_or_process_and_little_memory";
+    /// Makes this test the process that is confined: whether it is, whether it has a GPU, a folder and a port.
+    const ROLE: &str = "MURMUR_TEST_CONFINED";
+
+    /// Prints what a process can do in the test's own folder and with its own listener.
+    fn try_everything(role: &str) {
+        let [is_confined, has_gpu, port, folder] = role.splitn(4, ' ').collect::<Vec<_>>()[..] else {
+            panic!("{role}");
+        };
+        let (folder, parent) = (Path::new(folder), std::os::unix::process::parent_id());
+        confine(256 << 20, has_gpu == "true", is_confined == "true", || Ok(())).unwrap();
+        let attempts = [
+            ("read", fs::read(folder.join("key")).is_ok()),
+            ("write", fs::write(folder.join("new"), "").is_ok()),
+            ("delete", fs::remove_file(folder.join("old")).is_ok()),
+            ("connect", TcpStream::connect(format!("127.0.0.1:{port}")).is_ok()),
+            ("spawn", Command::new("true").status().is_ok()),
+            ("spy", fs::read(format!("/proc/{parent}/environ")).is_ok()),
+            // SAFETY: signal 0 only asks whether a signal could be sent.
+            ("signal", unsafe { libc::kill(parent as i32, 0) } == 0),
+            ("thread", std::thread::spawn(|| ()).join().is_ok()),
+            (
+                "some",
+                Vec::<u8>::new().try_reserve(64 << 20).map(std::hint::black_box).is_ok(),
+            ),
+            (
+                "much",
+                std::hint::black_box(Vec::<u8>::new()).try_reserve(1 << 30).is_ok(),
+            ),
+        ];
+        let possible: Vec<&str> = attempts.iter().filter(|one| one.1).map(|one| one.0).collect();
+        println!("possible: {}.", possible.join(" "));
+    }
+
+    #[test]
+    fn a_confined_process_reaches_no_file_socket_or_process_and_little_memory() {
+        if let Ok(role) = std::env::var(ROLE) {
+            return try_everything(&role);
+        }
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let said = |is_confined: bool, has_gpu: bool| {
+            let folder = tempfile::tempdir().unwrap();
+            for name in ["key", "old"] {
+                fs::write(folder.path().join(name), "secret").unwrap();
+            }
+            let role = format!("{is_confined} {has_gpu} {port} {}", folder.path().display());
+            let mut child = Command::new(std::env::current_exe().unwrap());
+            let output = child
+                .args(["--exact", NAME, "--nocapture"])
+                .env(ROLE, role)
+                .output()
+                .unwrap();
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+        };
+        let free = said(false, false);
+        assert!(
+            free.contains("possible: read write delete connect spawn spy signal thread some."),
+            "{free}"
+        );
+        let on_cpu = said(true, false);
+        assert!(on_cpu.contains("possible: thread some."), "{on_cpu}");
+        let on_gpu = said(true, true);
+        assert!(
+            on_gpu.contains("possible: thread some.") || on_gpu.contains("has no Landlock"),
+            "{on_gpu}"
+        );
+    }
+}
