@@ -119,6 +119,13 @@ check_wheel() {
   try_wheel
 }
 
+check_own_model() {
+  reaches_pypi || cannot_run "pip cannot reach its package index"
+  # shellcheck source=../launch/python/wheel.sh
+  source "$root/launch/python/wheel.sh"
+  MURMUR_BINARY="$binary" with_torch "$root/launch/python/tests/test_own_model.py"
+}
+
 # left_to_nightly NAME: names a step that only the nightly run has.
 left_to_nightly() { if is_wanted "$1"; then skip "$1" "$NIGHTLY"; fi; }
 
@@ -169,6 +176,7 @@ gate() {
   step "lint: Rust's documentation (rustdoc)" check_with_rustdoc
   numeric_tests "numeric tests of what all peers must compute alike" "$SAME_BITS"
   left_to_nightly "numeric tests of all of trainer and gradient-verify, with older instructions"
+  step "own model: a module written by hand is captured, and trains on three peers" check_own_model
   step "wheel: the Python package trains in a new environment" check_wheel
   summary
 }

@@ -26,13 +26,25 @@ wheel() {
   ls -t "$out"/murmur_train-*.whl | head -n1
 }
 
+# Puts uv on the PATH, and installs it the first time.
+use_uv() {
+  local tools="$cache/${UV_PACKAGE/==/-}"
+  [[ -x "$tools/bin/uv" ]] || python3 -m pip install --quiet --target "$tools" "$UV_PACKAGE" || return 1
+  export PATH="$tools/bin:$PATH" UV_CACHE_DIR="${UV_CACHE_DIR:-$cache/uv}"
+}
+
+# with_torch SCRIPT [ARGS]: runs a script in a Python that has PyTorch and nothing else. Downloads 2.6 GB once.
+with_torch() (
+  use_uv || exit 1
+  PYTHONPYCACHEPREFIX="$cache/pycache" uv run --quiet --no-project --python "$(command -v python3)" --with "torch==$TORCH_VERSION" python "$@"
+)
+
 # try_wheel [--transformers]: builds the wheel, and uses it as its users do; see try_wheel.py. Run by the gate.
 try_wheel() (
   place=$(mktemp -d)
   trap 'rm -rf "$place"' EXIT
-  tools="$cache/${UV_PACKAGE/==/-}"
-  [[ -x "$tools/bin/uv" ]] || python3 -m pip install --quiet --target "$tools" "$UV_PACKAGE" || exit 1
+  use_uv || exit 1
   (wheel "$place") &>"$place/build.log" || { cat "$place/build.log" && exit 1; }
   CARGO_TARGET_DIR=$(target_folder) && export CARGO_TARGET_DIR && cd "$place" &&
-    PATH="$tools/bin:$PATH" UV_CACHE_DIR="${UV_CACHE_DIR:-$cache/uv}" python3 "$root/launch/python/try_wheel.py" "$@"
+    python3 "$root/launch/python/try_wheel.py" "$@"
 )

@@ -9,6 +9,7 @@ mod demo;
 mod doctor;
 mod end;
 mod gpu;
+mod graph;
 mod hardships;
 mod hub;
 mod internet;

@@ -20,7 +20,7 @@ mod interpreter;
 mod operations;
 mod program;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 pub(crate) mod wire;
 mod worker;
 

@@ -28,6 +28,8 @@ pub use test_target as fuzz_target;
 mod contribution;
 #[path = "../fuzz/fuzz_targets/flops.rs"]
 mod flops;
+#[path = "../fuzz/fuzz_targets/graph.rs"]
+mod graph;
 #[path = "../fuzz/fuzz_targets/model_file.rs"]
 mod model_file;
 #[path = "../fuzz/fuzz_targets/proof.rs"]

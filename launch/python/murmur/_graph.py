@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 import math
 import operator
 import sys
@@ -29,7 +31,7 @@ RENAMED = {
 # Each peer chooses these arguments for its own device.
 LOCAL = {"device", "layout", "pin_memory", "non_blocking", "cudnn_enable", "sparse", "sparse_grad", "implicit"}
 # Operations through which a weight may pass on its way to a product.
-VIEWS = {"transpose.int", "t", "numpy_T", "mT", "to.dtype", "type_as", "contiguous"}
+VIEWS = {"transpose.int", "t", "numpy_T", "mT", "to.dtype", "type_as", "contiguous", "select.int", "unbind.int"}
 
 BRANCHES = (
     "the code depends on the values of a tensor, as `if x > 0`, `x.item()` and `x[mask]` do. A graph has fixed steps and "
@@ -122,7 +124,9 @@ class Program:
         prefix: str,
     ) -> None:
         try:
-            exported = torch.export.export(_Call(model, function), inputs, strict=False)
+            # After an error, PyTorch prints all of the graph that it has.
+            with torch.fx.traceback.preserve_node_meta(), contextlib.redirect_stderr(io.StringIO()):
+                exported = torch.export.export(_Call(model, function), inputs, strict=False)
         except torch.fx.experimental.symbolic_shapes.GuardOnDataDependentSymNode as error:
             raise Refused(own_line(reversed(list(traceback.walk_tb(error.__traceback__)))), BRANCHES) from None
         self.inputs = [Value("v", list(one.shape), varies=True) for one in inputs]
@@ -227,7 +231,7 @@ class Program:
             for key, one in node.args.items():
                 name = (one.name if one.kind == "p" else source.get(one)) if isinstance(one, Value) else None
                 if name and node.op in VIEWS and key == "self":
-                    source[node.out[0]] = name
+                    source |= dict.fromkeys(node.out, name)
                 elif name:
                     yield name, node, key
 

@@ -1,0 +1,240 @@
+"""Captures modules, and trains one on real peers. Needs torch; MURMUR_BINARY names the program."""
+
+import contextlib
+import inspect
+import json
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+PACKAGE = Path(__file__).resolve().parents[1]
+sys.path[:0] = [str(PACKAGE), str(PACKAGE / "examples")]
+os.environ |= {"MURMUR_RELAY": "none", "MURMUR_BIND": "127.0.0.1:0", "MURMUR_THREADS": "1", "MURMUR_DEVICE": "cpu"}
+from own_model import MyModel, my_loss  # noqa: E402
+
+import murmur  # noqa: E402
+
+PROGRAM = os.environ["MURMUR_BINARY"]
+ON_GPU = PACKAGE.parents[1] / "trainer/tests/simulated_gpu/run.sh"
+# A round lasts until all members have finished.
+RUN = """
+text = ["text.txt"]
+[training]
+seq_len = 32
+batch_sequences = 4
+micro_batch = 2
+max_inner_steps = 4
+optimizer.lr = 0.008
+schedule = { warmup_tokens = 1000, shape = "constant" }
+[verification]
+speed_test_secs = 0
+[timing]
+train_secs = 900
+fetch_secs = 60
+view_timeout_secs = 10
+omission_secs = 10
+[membership]
+regroup_secs = 300
+"""
+
+
+class Around(nn.Module):
+    """An embedding and a head, with `middle(self, x)` between them."""
+
+    def __init__(self, middle):
+        super().__init__()
+        self.table, self.inner, self.head = nn.Embedding(256, 16), nn.Linear(16, 16), nn.Linear(16, 256)
+        self.experts = nn.Parameter(torch.randn(4, 16, 16) / 4)
+        self.register_buffer("bias", torch.zeros(16))
+        self.middle = middle
+
+    def forward(self, inputs):
+        return self.head(self.middle(self, self.inner(self.table(inputs))))
+
+
+class Straight(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.relu()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient
+
+
+def replaces_buffer(self, x):
+    self.bias = x.mean((0, 1)).detach()
+    return x + self.bias
+
+
+def without_gradient(self, x):
+    with torch.no_grad():
+        size = x.square().mean(-1, keepdim=True)
+    with torch.autocast("cpu", enabled=False):
+        return self.inner(x.float()) * size
+
+
+def routed(self, x):
+    weights, chosen = x[..., :4].softmax(-1).topk(2)
+    each = torch.stack([x @ expert for expert in self.experts], -2)
+    return (each.take_along_dim(chosen[..., None], -2) * weights[..., None]).sum(-2)
+
+
+class InFolder(unittest.TestCase):
+    def setUp(self):
+        self.stack = contextlib.ExitStack()
+        self.addCleanup(self.stack.close)
+        self.home = Path(self.stack.enter_context(tempfile.TemporaryDirectory()))
+        torch.manual_seed(1)
+        torch.set_num_threads(1)
+
+
+class Capture(InFolder):
+    def capture(self, model, **options):
+        return murmur.capture(model, tempfile.mkdtemp(dir=self.home), seq_len=8, micro_batch=2, **options)
+
+    def refusal(self, model, **options):
+        with self.assertRaises(murmur.Failed) as caught:
+            murmur.capture(model, self.home / "refused", seq_len=8, **options)
+        self.assertEqual((caught.exception.code, list(self.home.iterdir())), (2, []))
+        return str(caught.exception)
+
+    def test_a_refusal_names_the_line_and_what_to_write(self):
+        cases = [
+            (lambda self, x: x if x.sum() > 0 else -x, "torch.where"),
+            (lambda self, x: x + x[x > 0].sum(), "multiply by the mask"),
+            (lambda self, x: x * x.max().item(), "torch.where"),
+            (lambda self, x: F.dropout(x, 0.1), "Set the rate to 0"),
+            (lambda self, x: x + torch.randn_like(x), "`noise`"),
+            (lambda self, x: x + self.bias.add_(1), "Make it a parameter"),
+            (lambda self, x: x + self.bias[:1].add_(1), "Compute a new tensor"),
+            (lambda self, x: x + torch.special.bessel_j0(x), "does not know the operation special_bessel_j0"),
+            (lambda self, x: x.as_strided(x.shape, (0, 0, 1)), "does not know the operation as_strided"),
+        ]
+        for middle, words in cases:
+            with self.subTest(words):
+                line = f"{__file__}:{middle.__code__.co_firstlineno}: "
+                self.assertRegex(self.refusal(Around(middle)), f"^{line}.*{words}")
+
+    def test_what_no_graph_shows_is_refused_too(self):
+        hidden = Around(lambda self, x: Straight.apply(x))
+        nn.init.zeros_(hidden.head.weight)
+        line = inspect.getsourcelines(Straight.backward)[1]
+        self.assertRegex(self.refusal(hidden), f"^{__file__}:{line}: .*`detach`")
+        self.assertFalse(hidden.head.weight.any())
+        self.assertIn("changes bias", self.refusal(Around(replaces_buffer)))
+        self.assertIn("other results", self.refusal(Around(lambda self, x: x * random.random())))
+
+    def test_wrong_arguments_are_refused(self):
+        plain = Around(lambda self, x: x)
+        self.assertIn("torch.nn.Module", self.refusal("gpt2"))
+        self.assertIn("model.float()", self.refusal(Around(plain.middle).bfloat16()))
+        self.assertIn("Return its mean", self.refusal(plain, loss=lambda model, inputs, *_: model(inputs)))
+        self.assertIn("groups has 'absent'", self.refusal(plain, groups={"absent": "vector"}))
+        self.assertIn("two axes", self.refusal(plain, groups={"inner.bias": "matrix"}))
+
+    def test_regions_frozen_weights_and_experts_have_the_gradient_of_pytorch(self):
+        frozen = Around(lambda self, x: x + (x.relu() - x).detach() + torch.tensor([1.0] * 16))
+        frozen.table.requires_grad_(False)
+        for model in [Around(without_gradient), frozen, Around(routed)]:
+            report = self.capture(model)
+            self.assertLess(report["distance"], 1e-5)
+            self.assertEqual(report["has_choices"], model.middle is routed)
+        groups = {"embedding": ["table.weight", "head.weight"], "vector": ["inner.bias", "head.bias"]}
+        self.assertEqual(report["groups"], groups | {"matrix": ["experts", "inner.weight"]})
+
+
+class Train(InFolder):
+    def setUp(self):
+        super().setUp()
+        words = random.Random(1).choices("to be or not that is the question whether nobler in mind".split(), k=40_000)
+        self.text = " ".join(words)
+        (self.home / "text.txt").write_text(self.text)
+        (self.home / "run.toml").write_text(RUN)
+
+    def loss(self, model):
+        tokens = torch.tensor(list(self.text[:330].encode())).view(10, 33)
+        return F.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten()).item()
+
+    def start(self, name, words, before=(), env=None):
+        with open(self.home / f"{name}.log", "ab") as log:
+            command = [*before, PROGRAM, *words, "--dir", self.home / name]
+            process = subprocess.Popen(command, stdout=log, stderr=log, env=env)
+        self.stack.callback(process.wait)
+        self.stack.callback(process.kill)
+        return process
+
+    def until(self, what, holds):
+        deadline = time.monotonic() + 400
+        while not holds():
+            logs = [f"{log.name}: {log.read_text()[-1500:]}" for log in self.home.glob("*.log")]
+            self.assertLess(time.monotonic(), deadline, "\n".join([what, *logs]))
+            time.sleep(0.5)
+
+    def events(self, name, kind):
+        return [event for event in murmur.open(self.home / name).events(follow=False) if event["ev"] == kind]
+
+    def id(self, name):
+        self.until(f"{name} starts", lambda: self.events(name, "started"))
+        return self.events(name, "started")[0]["peer"]
+
+    def test_the_example_trains_on_three_peers_and_a_cheat_is_caught(self):
+        model = MyModel()
+        first_loss = self.loss(model)
+        # Each contribution has one auditor on average, which costs members more than such a run pays.
+        audits = {"set": {"verification.audit_permille": 1000}, "unsafe_economics": True}
+        run = murmur.new(self.home / "run.toml", self.home / "founder", model=model, loss=my_loss, **audits)
+        self.stack.enter_context(run)
+        self.start("gpu", ["join", run.ticket(), "--device", "cuda"], before=[ON_GPU])
+        bare = {name: value for name, value in os.environ.items() if name.startswith("MURMUR_")}
+        self.start("bare", ["join", run.ticket()], env=bare | {"PATH": "", "HOME": str(self.home)})
+        honest = [self.id(name) for name in ["founder", "gpu", "bare"]]
+
+        def are_audited():
+            pairs = {(audit["auditor"], audit["member"]) for audit in self.events("founder", "audit")}
+            return all(set(honest) <= set(side) for side in zip(*pairs, strict=True)) and pairs
+
+        self.until("each peer audits, and is audited", are_audited)
+        self.assertIn("trains on cuda:0", (self.home / "gpu.log").read_text())
+
+        # `murmur peer` cheats in a directory that has joined the run.
+        joining = self.start("cheat", ["join", run.ticket()])
+        cheat = self.id("cheat")
+        joining.kill()
+        joining.wait()
+        self.start("cheat", ["peer", "--cheat", "skip"])
+        self.until("the cheat is banned", lambda: self.events("founder", "slashed"))
+        self.assertEqual({event["member"] for event in self.events("founder", "slashed")}, {cheat})
+        audits = [audit for audit in self.events("founder", "audit") if audit["member"] != cheat]
+        self.assertEqual({audit["verdict"] for audit in audits}, {"match"})
+
+        roots = [{one["round"]: one["model_root"] for one in self.events(name, "round_decided")} for name in ["founder", "gpu", "bare"]]
+        common = set.intersection(*map(set, roots))
+        self.assertEqual(len({json.dumps([own[round] for round in sorted(common)]) for own in roots}), 1)
+        run.stop()
+        with self.assertRaisesRegex(murmur.Failed, "has the shape"):
+            run.load_into(MyModel(dim=32))
+        run.load_into(model)
+        self.assertLess(self.loss(model), first_loss / 2)
+        own = json.loads(subprocess.check_output([PROGRAM, "eval", "--json", "--dir", run.dir, self.text[:32]]))
+        tokens = torch.tensor(own["ids"])
+        self.assertAlmostEqual(own["loss"], F.cross_entropy(model(tokens[None])[0, :-1], tokens[1:]).item(), places=4)
+        print(f"{len(common)} common rounds, {len(audits)} audits match, loss {first_loss:.2f} to {self.loss(model):.2f}")
+
+    def test_the_example_runs_as_a_script(self):
+        words = [sys.executable, PACKAGE / "examples/own_model.py", self.home / "run.toml", self.home / "peer", "3"]
+        said = subprocess.check_output(words, text=True, env=os.environ | {"PYTHONPATH": str(PACKAGE)})
+        self.assertRegex(said, r"^murmur join murmur2\w+\nloss: [0-4]\.\d\d\n$")
+
+
+if __name__ == "__main__":
+    unittest.main()
