@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use observer::output::thousands;
 use observer::peer_dir::PeerDir;
 use tch::Device;
-use trainer::graph::{Graph, Outline, Sandbox};
+use trainer::graph::{FAILURE, Graph, Outline, Sandbox};
 use trainer::model::Model;
 
 /// With the value `off`, the process that runs a graph may use files and the network.
@@ -55,6 +55,11 @@ pub fn sandboxed(
 pub fn for_inference(graph: &Arc<Graph>, device: Device) -> Result<Model> {
     let threads = usize::try_from(tch::get_num_threads()).unwrap_or(1);
     sandboxed(graph, 1, device, threads, Duration::MAX)
+}
+
+/// Returns the sandbox's own words in the text of an error, if the run's graph has failed.
+pub fn failure_in(error: &str) -> Option<String> {
+    error.find(FAILURE).map(|at| error[at..].to_owned())
 }
 
 /// Tells the founder how the optimizer treats the parameters.

@@ -160,6 +160,7 @@ class Train(InFolder):
         self.text = " ".join(words)
         (self.home / "text.txt").write_text(self.text)
         (self.home / "run.toml").write_text(RUN)
+        self.peers = {}
 
     def loss(self, model):
         tokens = torch.tensor(list(self.text[:330].encode())).view(10, 33)
@@ -171,13 +172,15 @@ class Train(InFolder):
             process = subprocess.Popen(command, stdout=log, stderr=log, env=env)
         self.stack.callback(process.wait)
         self.stack.callback(process.kill)
+        self.peers[name] = process
         return process
 
     def until(self, what, holds):
         deadline = time.monotonic() + 400
         while not holds():
             logs = [f"{log.name}: {log.read_text()[-1500:]}" for log in self.home.glob("*.log")]
-            self.assertLess(time.monotonic(), deadline, "\n".join([what, *logs]))
+            has_ended = any(name != "cheat" and peer.poll() is not None for name, peer in self.peers.items())
+            self.assertFalse(has_ended or time.monotonic() > deadline, "\n".join([what, *logs]))
             time.sleep(0.5)
 
     def events(self, name, kind):

@@ -31,7 +31,6 @@ use tch::{Device, TchError};
 use trainer::codec::{Codec, accumulator_as_bytes, accumulator_from_bytes, accumulator_zero_root};
 use trainer::collective::CollectiveError;
 use trainer::data_parallel::Replicas;
-use trainer::graph::FAILURE as GRAPH_FAILURE;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, set_threads};
 use trainer::sketch::Sketch;
 
@@ -40,6 +39,7 @@ use super::context::{RunContext, batch_indices};
 use super::placed::Placed;
 use super::speed_test::{self, Prover};
 use super::turns::Turns;
+use crate::captured::failure_in;
 use crate::device::fault::{Fault, catch, peer_stops};
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
@@ -223,7 +223,9 @@ impl Trainer {
         self.setup.stop.wants(job.id).then(|| TrainerEvent::Trained {
             branch: job.task.branch,
             round: job.task.round,
-            result: result.map_err(|error| describe(&error)),
+            result: result
+                .map_err(|error| describe(&error))
+                .map_err(|error| failure_in(&error).unwrap_or(error)),
         })
     }
 
@@ -254,9 +256,10 @@ impl Trainer {
             self.graph_failures.clear();
             return;
         };
+        let of_graph = failure_in(&describe(error));
         match Fault::of(error) {
             Some(Fault::Broken(reason)) => self.fault = Some(reason),
-            None if describe(error).contains(GRAPH_FAILURE) => self.graph_failures.push(describe(error)),
+            None if of_graph.is_some() => self.graph_failures.extend(of_graph),
             None if self.setup.device.is_cuda() && error.chain().any(is_of_devices) => self.failures += 1,
             Some(Fault::Full) | None => {}
         }

@@ -54,16 +54,22 @@ inline bool multiply_on_tensor_cores(const c10::OperatorHandle& op, Stack& stack
   return true;
 }
 
+inline Tensor weighted(const Tensor& x, const c10::IValue& weight) {
+  return weight.isTensor() && weight.toTensor().defined() ? x.mul(weight.toTensor()).to(x.dtype()) : x;
+}
+
 // libtorch has this pair of kernels for CUDA only. Without them, autograd would keep more than on a GPU.
 inline Stack rms_norm(const Stack& given) {
-  const Tensor x = given[0].toTensor(), weight = given[2].toTensor();
-  const Tensor inverse = x.square().mean(-1, true).add_(given[3].toDouble()).rsqrt_();
-  return {x.mul(inverse).mul_(weight).contiguous(), inverse};
+  TORCH_CHECK(given[1].toIntList().size() == 1, "simulated GPU: rms_norm takes only the last axis");
+  const Tensor x = given[0].toTensor();
+  const double eps = given[3].isNone() ? std::numeric_limits<float>::epsilon() : given[3].toDouble();
+  const Tensor inverse = x.square().mean(-1, true).add_(eps).rsqrt_();
+  return {weighted(x.mul(inverse), given[2]).contiguous(), inverse};
 }
 
 inline Stack rms_norm_backward(const Stack& given) {
   const Tensor dy = given[0].toTensor(), inverse = given[3].toTensor(), normed = given[1].toTensor().mul(inverse);
-  const Tensor dnormed = dy.mul(given[4].toTensor());
+  const Tensor dnormed = weighted(dy, given[4]);
   const Tensor dx = dnormed.sub(normed.mul(dnormed.mul(normed).mean(-1, true))).mul_(inverse);
   return {dx.contiguous(), dy.mul(normed).reshape({-1, dy.size(-1)}).sum(0)};
 }

@@ -125,7 +125,9 @@ inline void register_kernels(torch::Library& library) {
   for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
     const auto op = dispatcher.findSchema(name);
     if (!op || name.getNamespace() != "aten" || op->hasKernelForDispatchKey(DispatchKey::CUDA)) continue;
-    if (!op->hasKernelForDispatchKey(DispatchKey::CPU) && !is_among(name.name, {"_fused_rms_norm", "_fused_rms_norm_backward"})) continue;
+    // On CUDA, these operators lead to kernels that the CPU lacks.
+    const bool is_replaced = is_among(name.name, {"_fused_rms_norm", "_fused_rms_norm_backward", "convolution", "convolution_backward"});
+    if (!op->hasKernelForDispatchKey(DispatchKey::CPU) && !is_replaced) continue;
     const auto& returns = op->schema().returns();
     const bool is_view = !returns.empty() && returns[0].alias_info() && !returns[0].alias_info()->isWrite();
     library.impl(c10::toString(name).c_str(), is_view ? torch::CppFunction::makeFromBoxedFunction<run_view>()
