@@ -682,7 +682,7 @@ pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
 }
 
 /// Does the same as [`memory_on_cpu`] for any model.
-pub(crate) fn memory_of(model: &Architecture, training: &TrainingConfig) -> u64 {
+pub fn memory_of(model: &Architecture, training: &TrainingConfig) -> u64 {
     let agreed = 4 * model.agreed_layout(training).total as u64;
     let round = model.memory(training);
     // With LoRA, the peer needs most at its start, while it copies the frozen parameters into the model.

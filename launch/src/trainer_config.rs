@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn a_new_run_leaves_out_no_key_that_has_a_meaning_when_absent() {
-        let (model, training) = stored_tables(&ModelConfig::demo(), &TrainingConfig::default()).unwrap();
+        let (model, training) = stored_tables(&(&ModelConfig::demo()).into(), &TrainingConfig::default()).unwrap();
         assert_eq!(fill_absent("model", &model), model);
         assert_eq!(fill_absent("training", &training), training);
         assert_eq!(training.try_into(), Ok(TrainingConfig::default()));

@@ -192,7 +192,9 @@ fn a_sandbox_that_has_failed_starts_again() {
 #[test]
 fn a_peer_stops_if_the_graph_fails_again_and_again() {
     let home = tempfile::tempdir().unwrap();
-    run_with(home.path(), &graph(json!([["ones", {"size": [1_i64 << 40]}, [1]]])));
+    // libtorch repeats the mode in its message.
+    let args = json!({"self": {"p": 0}, "pad": [1, 1], "mode": "CUDA error: CUDA out of memory"});
+    run_with(home.path(), &graph(json!([["pad", args, [1]]])));
     let output = murmur(
         home.path(),
         &["train", "run.toml", "--dir", "a", "--set", "timing.train_secs=1"],

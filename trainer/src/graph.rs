@@ -28,7 +28,7 @@ pub use batch::Batch;
 pub use format::{Constant, Group, MAX_JSON, Parameter};
 pub(crate) use interpreter::Interpreter;
 pub(crate) use worker::{ARGUMENT, Worker};
-pub use worker::{FAILURE, Sandbox};
+pub use worker::{FAILURE, FAILURE_ON_GPU, Sandbox};
 
 use cost::Cost;
 use format::{File, elements};

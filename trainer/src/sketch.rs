@@ -28,7 +28,7 @@ pub const SUMS_PER_TOKEN: usize = 8;
 /// Signs in each value. Every pattern of its 30 lowest bits is a finite `f32`, as accumulators require.
 const SIGNS_PER_VALUE: usize = 30;
 const HALF: usize = SKETCH_VALUES / 2;
-pub(crate) const SIGNS: usize = HALF * SIGNS_PER_VALUE;
+const SIGNS: usize = HALF * SIGNS_PER_VALUE;
 /// A batch is compared in up to this many parts.
 pub(crate) const PARTS: usize = 8;
 
@@ -140,17 +140,23 @@ impl InputSums {
 
     /// Returns the sums of the step that has this flat gradient.
     pub(crate) fn with_weights(&self, gradient: &Tensor, layout: &Layout) -> Result<StepSums, TchError> {
-        // With an odd length, the signs fall on each row of a matrix differently. Equal signs for all rows would let a
-        // member compute the sums without the gradient.
-        let len = ((layout.matrices.len() / SIGNS).max(1) - 1) | 1;
+        let (count, len) = weight_sums(layout);
         let signs = Tensor::f_from_slice(&signs("weights", 0, len))?.f_to_device(gradient.device())?;
         let rows = matrices_in_rows(gradient, layout, len)?;
-        let rows = rows.f_narrow(0, 0, rows.size()[0].min(SIGNS as i64))?;
+        let rows = rows.f_narrow(0, 0, count as i64)?;
         Ok(StepSums {
             inputs: self.pieces.iter().flat_map(host_vec).collect(),
             weights: host_vec(&rows.f_mv(&signs)?),
         })
     }
+}
+
+/// Returns the number of [`StepSums::weights`], and of the terms in each.
+pub(crate) fn weight_sums(layout: &Layout) -> (usize, usize) {
+    // With an odd length, the signs fall on each row of a matrix differently. Equal signs for all rows would let a
+    // member compute the sums without the gradient.
+    let len = ((layout.matrices.len() / SIGNS).max(1) - 1) | 1;
+    ((layout.matrices.len() / len).min(SIGNS), len)
 }
 
 /// Noise that an auditor adds to each gradient of a round, to learn how far rounding can move that round.

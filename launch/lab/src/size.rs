@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use murmur::demo::swarm::{self, SwarmArgs};
 use murmur::peer::context::RunContext;
-use murmur::run_file::memory_on_cpu;
+use murmur::run_file::memory_of;
 use observer::events::{self, Event, Line};
 use observer::output::{Bytes, Progress, print_json, thousands};
 use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir};
@@ -199,11 +199,11 @@ fn measure(case: Case, args: &SizeArgs) -> Result<Row> {
     };
     Ok(Row {
         case,
-        params: context.model.param_count(),
+        params: context.architecture().param_count(),
         rounds,
         audits,
         peak_bytes,
-        forecast_bytes: memory_on_cpu(&context.model, &context.training),
+        forecast_bytes: memory_of(context.architecture(), &context.training),
         disk_bytes,
         beyond_training_secs: median(0),
         beyond_training_cpu_secs: median(1),

@@ -30,6 +30,8 @@ WEIGHTS = {
     "mm": ["self", "mat2"],
     "bmm": ["self", "mat2"],
     "addmm": ["mat1", "mat2"],
+    "baddbmm": ["batch1", "batch2"],
+    "einsum": ["tensors"],
     "experts": ["weight"],
 }
 # A gradient may differ by this share of its own length, plus a hundredth of this share of the whole gradient's length.
@@ -169,9 +171,9 @@ class _Module:
         try:
             report: dict[str, Any] = json.loads(_call("graph", "try", "--out", str(results), "--", str(folder)))
         except Failed as error:
-            if place := re.search(r"\b(loss|logits), node (\d+): (.*)", str(error)):
-                raise Refused(self.programs[place[1]].nodes[int(place[2])].line, place[3]) from None
-            raise
+            raise Refused(None, self._with_line(str(error))) from None
+        if report["bf16_failure"]:
+            report["bf16_failure"] = self._with_line(report["bf16_failure"])
         found = _tensors.read(results)
         with torch.enable_grad(), _unchanged(self.model):
             loss = self.loss(self.model, found["inputs"], found["targets"], found["noise"])
@@ -192,6 +194,12 @@ class _Module:
             if not error <= TOLERANCE * (_length([expected[name]]) + whole / 100):
                 raise self._differs(name, own_backward)
         return report | {"distance": sum(error**2 for error in errors.values()) ** 0.5 / whole}
+
+    def _with_line(self, message: str) -> str:
+        """Replaces the place of a node in Murmur's message by its line."""
+        if not (place := re.search(r"\b(loss|logits), node (\d+): (.*)", message)):
+            return message
+        return f"{self.programs[place[1]].nodes[int(place[2])].line or place[1]}: {place[3]}"
 
     def _differs(self, name: str, own_backward: str | None) -> Refused:
         uses = (node.line for used, node, _ in self.programs["loss"].uses() if used == name)

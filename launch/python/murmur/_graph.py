@@ -109,7 +109,11 @@ class Node:
 
     def operands(self) -> Iterator[Value]:
         for arg in self.args.values():
-            yield from (one for one in (arg if isinstance(arg, (list, tuple)) else [arg]) if isinstance(one, Value))
+            yield from _values_in(arg)
+
+
+def _values_in(arg: Any) -> list[Value]:
+    return [one for one in (arg if isinstance(arg, (list, tuple)) else [arg]) if isinstance(one, Value)]
 
 
 class Program:
@@ -228,12 +232,13 @@ class Program:
         """Yields the name of a parameter, a node that uses it, and the name of the argument. Looks through `VIEWS`."""
         source: dict[Value, str] = {}
         for node in self.nodes:
-            for key, one in node.args.items():
-                name = (one.name if one.kind == "p" else source.get(one)) if isinstance(one, Value) else None
-                if name and node.op in VIEWS and key == "self":
-                    source |= dict.fromkeys(node.out, name)
-                elif name:
-                    yield name, node, key
+            for key, arg in node.args.items():
+                for one in _values_in(arg):
+                    name = one.name if one.kind == "p" else source.get(one)
+                    if name and node.op in VIEWS and key == "self":
+                        source |= dict.fromkeys(node.out, name)
+                    elif name:
+                        yield name, node, key
 
     def embedded(self) -> Value:
         """Returns the first vectors that stand for the tokens. Audits compare the gradient there."""

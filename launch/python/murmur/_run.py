@@ -313,7 +313,9 @@ def capture(
     transformers, and is saved with the model.
 
     Returns `parameters`, `flops_per_token`, `has_choices`, the names in the `groups`, and the relative `distance` between
-    Murmur's gradient and PyTorch's. Raises `Failed` with a line of your code if Murmur cannot train the module."""
+    Murmur's gradient and PyTorch's. `bf16_failure` is None, or says why the model cannot train in bf16.
+
+    Raises `Failed` with a line of your code if Murmur cannot train the module."""
     from . import _capture
 
     return _capture.capture(model, folder, (micro_batch, seq_len), loss, logits, groups or {}, tokenizer)
@@ -331,7 +333,9 @@ def _with_model(run: str | None, folder: Callable[[], Path], options: Mapping[st
     shape, place = json.loads(_call("graph", "shape", *sets, "--", run)), folder().absolute()
     if (place / "graph.json").is_file():
         shutil.rmtree(place)
-    capture(folder=place, **shape, **own)
+    precision = shape.pop("precision")
+    if (failure := capture(folder=place, **shape, **own)["bf16_failure"]) and precision == "bf16":
+        raise Failed(2, f'{failure}. This happens only in bf16: call `.float()` on its tensors, or set precision = "fp32"')
     named = f"model={{ from = {json.dumps(str(place), ensure_ascii=False)} }}"
     return rest | {"set": [*(one.removeprefix("--set=") for one in sets), named]}
 

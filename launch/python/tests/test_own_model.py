@@ -83,9 +83,15 @@ def without_gradient(self, x):
         return self.inner(x.float()) * size
 
 
+def takes_types(self, x):
+    scores = x @ x.mT
+    scores = scores.masked_fill(torch.ones_like(scores).triu(1).bool(), torch.finfo(scores.dtype).min)
+    return torch.zeros(x.shape, dtype=x.dtype).scatter(-1, torch.arange(16).expand_as(x), scores.softmax(-1) @ x)
+
+
 def routed(self, x):
     weights, chosen = x[..., :4].softmax(-1).topk(2)
-    each = torch.stack([x @ expert for expert in self.experts], -2)
+    each = torch.einsum("btd,edf->btef", x, self.experts)
     return (each.take_along_dim(chosen[..., None], -2) * weights[..., None]).sum(-2)
 
 
@@ -145,9 +151,10 @@ class Capture(InFolder):
     def test_regions_frozen_weights_and_experts_have_the_gradient_of_pytorch(self):
         frozen = Around(lambda self, x: x + (x.relu() - x).detach() + torch.tensor([1.0] * 16))
         frozen.table.requires_grad_(False)
-        for model in [Around(without_gradient), frozen, Around(routed)]:
+        for model in [Around(without_gradient), frozen, Around(takes_types), Around(routed)]:
             report = self.capture(model)
             self.assertLess(report["distance"], 1e-5)
+            self.assertIsNone(report["bf16_failure"])
             self.assertEqual(report["has_choices"], model.middle is routed)
         groups = {"embedding": ["table.weight", "head.weight"], "vector": ["inner.bias", "head.bias"]}
         self.assertEqual(report["groups"], groups | {"matrix": ["experts", "inner.weight"]})

@@ -9,7 +9,7 @@ use observer::output::{describe, print_json, usage};
 use serde_json::json;
 use tch::Device;
 use trainer::checkpoint::{Written, write_tensors};
-use trainer::config::TrainingConfig;
+use trainer::config::{Precision, TrainingConfig};
 use trainer::generate::prefill;
 use trainer::gradient::Gradients;
 use trainer::graph::{Batch, Outline};
@@ -27,7 +27,7 @@ pub enum GraphCommand {
         #[arg(long = "set", value_name = "KEY=VALUE")]
         sets: Vec<String>,
     },
-    /// Checks the folder of a captured model, and computes one micro-batch of random tokens in the sandbox.
+    /// Checks the folder of a captured model, and computes one micro-batch of random tokens in the sandbox, also in bf16.
     Try {
         folder: PathBuf,
         /// The safetensors file for the batch, its loss and gradient, and the last logits of its first sequence.
@@ -42,7 +42,9 @@ pub fn run(command: GraphCommand) -> Result<()> {
             sets.push("model=demo".to_owned());
             let training = RunPlan::load(&run, &sets)?.training;
             let micro_batch = training.micro_batch.unwrap_or(training.batch_sequences);
-            print_json(&json!({"micro_batch": micro_batch, "seq_len": training.seq_len}))
+            print_json(
+                &json!({"micro_batch": micro_batch, "seq_len": training.seq_len, "precision": training.precision}),
+            )
         }
         GraphCommand::Try { folder, out } => catch(|| try_out(&folder, &out)).map_err(|error| usage(describe(&error))),
     }
@@ -98,8 +100,14 @@ fn try_out(folder: &Path, out: &Path) -> Result<()> {
         ));
     }
     write_tensors(out, &tensors)?;
+    let in_bf16 = TrainingConfig {
+        precision: Precision::Bf16,
+        ..training
+    };
+    let bf16_failure = Gradients::new(&model, &in_bf16)?.compute(&model, &sequences).err();
     print_json(&json!({
         "parameters": outline.param_count(), "flops_per_token": outline.flops_per_token, "has_choices": outline.has_choices,
+        "bf16_failure": bf16_failure.map(|error| error.to_string()),
     }))
 }
 

@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use anyhow::Result;
 use gradient_verify::speed::AnswerError;
 use tch::TchError;
+use trainer::graph::{FAILURE, FAILURE_ON_GPU};
 
 /// cuBLAS reports this if it gets no memory of its own, and also if it is installed wrongly.
 pub const NO_CUBLAS: &str = "CUBLAS_STATUS_NOT_INITIALIZED";
@@ -53,7 +54,12 @@ impl Fault {
 
     /// Returns the fault that a message of libtorch reports, if any.
     pub fn in_message(message: &str) -> Option<Self> {
-        if FULL.iter().any(|words| message.contains(words)) {
+        let is_full = FULL.iter().any(|words| message.contains(words));
+        // A graph can make libtorch say anything. Its next process starts afresh, so the GPU is not broken for this one.
+        if let Some(at) = message.find(FAILURE) {
+            return (is_full && message[at..].starts_with(FAILURE_ON_GPU)).then_some(Self::Full);
+        }
+        if is_full {
             return Some(Self::Full);
         }
         let error = message.split_once("CUDA error: ")?.1.lines().next()?;

@@ -7,10 +7,10 @@ use tch::{Kind, TchError, Tensor};
 use crate::config::{Precision, TrainingConfig};
 use crate::cpu::host_slice_mut;
 use crate::device::allow_tf32;
-use crate::graph::wire::{Request, receive, receive_into};
+use crate::graph::wire::{Request, receive_exactly, receive_into};
 use crate::graph::{Batch, Interpreter};
 use crate::model::Model;
-use crate::sketch::{InputSums, SIGNS, SUMS_PER_TOKEN, StepSums};
+use crate::sketch::{InputSums, SUMS_PER_TOKEN, StepSums, weight_sums};
 
 pub(crate) struct OfGraph {
     training: TrainingConfig,
@@ -85,9 +85,9 @@ impl OfGraph {
     /// Fetches one gradient from the model's sandbox. Whole rounds do not come here: they run inside the sandbox.
     fn ask(&mut self, model: &Model, batch: &[Vec<u32>], targets: f64) -> Result<f64, TchError> {
         let (training, tokens, mut loss) = (Box::new(self.training.clone()), batch.concat(), [0.0]);
-        let filled = model
-            .outline()
-            .map_or(0, |outline| outline.micro_batch * outline.seq_len);
+        let rows = model.outline().map_or(0, |outline| {
+            batch.len().next_multiple_of(outline.micro_batch) * outline.seq_len
+        });
         let gradient = host_slice_mut(&mut self.gradient).unwrap_or_default();
         self.sums = model
             .worker()?
@@ -95,8 +95,8 @@ impl OfGraph {
                 receive_into(link, &mut loss)?;
                 receive_into(link, gradient)?;
                 Ok(StepSums {
-                    inputs: receive(link, (tokens.len() + filled) * SUMS_PER_TOKEN)?,
-                    weights: receive(link, SIGNS)?,
+                    inputs: receive_exactly(link, rows * SUMS_PER_TOKEN)?,
+                    weights: receive_exactly(link, weight_sums(model.layout()).0)?,
                 })
             })?;
         Ok(loss[0])

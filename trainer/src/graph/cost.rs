@@ -1,9 +1,9 @@
 //! Counts a program's operations and memory from its declared shapes. The sums are floats, so that they cannot overflow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::GraphError;
-use super::format::{Group, Parameter, elements};
+use super::format::{DTYPES, Group, Parameter, elements};
 use super::operations::{Class, EXPERTS};
 use super::program::{Argument, Node, Program};
 
@@ -48,8 +48,8 @@ impl Cost {
             let is_learned = operands().any(|one| one.is_learned);
             let is_cut = node.no_grad || node.op.name == "detach";
             let gradients = operands().filter(|one| one.has_gradient && !is_cut).count();
+            let source = node.operands().next().filter(|_| node.op.class == Class::Cast);
             for value in node.results.clone() {
-                let source = node.operands().next().filter(|_| node.op.class == Class::Cast);
                 roots[value] = roots[source.unwrap_or(program.roots[value])];
                 memory[roots[value]].is_learned |= is_learned;
                 memory[roots[value]].has_gradient |= gradients > 0;
@@ -59,7 +59,7 @@ impl Cost {
             }
             touched += node.operands().chain(node.results.clone()).map(size).sum::<f64>();
             largest = node.results.clone().map(size).fold(largest, f64::max);
-            has_choices |= is_learned && node.op.class == Class::Choice;
+            has_choices |= is_learned && (node.op.class == Class::Choice || rounds_to_integers(node));
             if node.op.class == Class::Product {
                 flops += forward_flops(node, program) * (1 + gradients.min(2)) as f64;
             }
@@ -96,6 +96,11 @@ impl Cost {
     }
 }
 
+fn rounds_to_integers(node: &Node) -> bool {
+    let is_integer = |code: i64| DTYPES.iter().any(|one| one.2 == code && !one.0.contains("float"));
+    node.op.class == Class::Cast && matches!(node.arg("dtype"), Some(Argument::Int(code)) if is_integer(*code))
+}
+
 /// Returns the operations of a product. Shapes that do not fit give any number, and the interpreter refuses them.
 fn forward_flops(node: &Node, program: &Program) -> f64 {
     let shape = |name: &str| match node.arg(name) {
@@ -114,13 +119,13 @@ fn forward_flops(node: &Node, program: &Program) -> f64 {
             let is_causal = matches!(node.arg("is_causal"), Some(Argument::Bool(true)));
             (elements(shape("query")) as f64 + results) * from_end("key", 1) * if is_causal { 1.0 } else { 2.0 }
         }
-        "einsum" => einsum_flops(node, program, results),
+        "einsum" => einsum_flops(node, program),
         _ => 2.0 * results * from_end("self", 0),
     }
 }
 
-/// Counts a multiplication and an addition for each element of the result and each value of the summed indices.
-fn einsum_flops(node: &Node, program: &Program, results: f64) -> f64 {
+/// Counts the products of an `einsum`, which libtorch computes in pairs from the left. A dot stands for all axes of `...`.
+fn einsum_flops(node: &Node, program: &Program) -> f64 {
     let Some(Argument::Text(equation)) = node.arg("equation") else {
         return 0.0;
     };
@@ -128,23 +133,34 @@ fn einsum_flops(node: &Node, program: &Program, results: f64) -> f64 {
     let (inputs, output) = equation
         .split_once("->")
         .map_or((&equation[..], None), |(a, b)| (a, Some(b)));
-    let mut sizes = BTreeMap::new();
-    for (letters, value) in inputs.split(',').zip(node.operands()) {
+    let (operands, mut sizes): (Vec<&str>, _) = (inputs.split(',').collect(), BTreeMap::new());
+    for (letters, value) in operands.iter().zip(node.operands()) {
         let (shape, (before, after)) = (
             &program.shapes[value],
             letters.split_once("...").unwrap_or((letters, "")),
         );
-        for (letter, size) in before
+        let middle = shape.get(before.len()..shape.len().saturating_sub(after.len()));
+        let ends = before
             .chars()
             .zip(shape)
-            .chain(after.chars().rev().zip(shape.iter().rev()))
-        {
+            .chain(after.chars().rev().zip(shape.iter().rev()));
+        for (letter, size) in ends.chain([('.', &middle.map_or(1, |middle| elements(middle) as i64))]) {
             let known = sizes.entry(letter).or_insert(1);
             *known = *size.max(known);
         }
     }
-    // Without `->`, the repeated indices are summed.
-    let is_summed = |letter: char| output.map_or(inputs.matches(letter).count() > 1, |output| !output.contains(letter));
-    let summed = sizes.into_iter().filter(|(letter, _)| is_summed(*letter));
-    summed.fold(2.0 * results, |flops, (_, size)| (flops * size as f64).min(1e30))
+    // Without `->`, the result has the indices that occur once.
+    let is_output = |letter: char| {
+        output.map_or(letter == '.' || inputs.matches(letter).count() == 1, |all| {
+            all.contains(letter)
+        })
+    };
+    let (mut held, mut flops): (BTreeSet<char>, _) = (operands[0].chars().collect(), 0.0);
+    for (at, letters) in operands.iter().enumerate().skip(1) {
+        held.extend(letters.chars());
+        let each = held.iter().filter_map(|letter| sizes.get(letter));
+        flops += each.fold(2.0, |flops: f64, size| (flops * *size as f64).min(1e30));
+        held.retain(|letter| is_output(*letter) || operands[at + 1..].iter().any(|later| later.contains(*letter)));
+    }
+    flops
 }

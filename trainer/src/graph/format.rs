@@ -17,7 +17,7 @@ use super::GraphError;
 /// Most bytes of JSON. A dense model of 80 blocks takes about 2 MB.
 pub const MAX_JSON: usize = 32 << 20;
 const FORMAT: u32 = 1;
-const MAX_AXES: usize = 16;
+pub(super) const MAX_AXES: usize = 16;
 const MAX_ELEMENTS: i64 = 1 << 40;
 const MAX_NAME: usize = 256;
 const MAX_CONFIG: usize = 1 << 20;

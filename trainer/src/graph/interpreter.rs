@@ -12,6 +12,10 @@ use super::program::{Argument, Node, Program, WRITES};
 use super::{Batch, Graph};
 use crate::cpu::has_onednn;
 
+const BF16_MAX: f64 = f32::from_bits(0x7f7f_0000) as f64;
+/// Operations that write their last tensor into their first one, and refuse two types.
+const MIXING: [&str; 4] = ["scatter", "index_add", "index_copy", "index_put"];
+
 /// An argument for `call.cpp`. `kind` counts the variants of [`Argument`].
 #[repr(C)]
 struct Passed {
@@ -151,6 +155,16 @@ impl Interpreter {
         // Without fast products in bf16, a CPU multiplies the rounded factors in fp32.
         let is_widened = is_bf16 && self.device == Device::Cpu && !has_onednn();
         let is_own = node.op.name == EXPERTS;
+        // The code of a module may take a type from a tensor, which was fp32 when it was captured.
+        if is_bf16 && MIXING.iter().any(|start| node.op.name.starts_with(start)) {
+            let mut operands: Vec<Tensor> = operands.map(Tensor::shallow_clone).collect();
+            if let [target, .., source] = &mut operands[..]
+                && source.is_floating_point()
+            {
+                *source = source.f_to_kind(target.f_kind()?)?;
+            }
+            return call(node, &operands.iter().collect::<Vec<_>>(), self.device, true);
+        }
         if !(is_own || (is_widened && node.op.class == Class::Product)) {
             return call(node, &operands.collect::<Vec<_>>(), self.device, is_bf16);
         }
@@ -239,6 +253,10 @@ fn call(node: &Node, operands: &[&Tensor], device: Device, autocast: bool) -> Re
             }
             Argument::Int(int) => (2, *int, 0.0, nothing, 0),
             Argument::Ints(ints) => (3, 0, 0.0, ints.as_ptr().cast(), ints.len()),
+            // `finfo(x.dtype).min` in a mask was that of fp32 when the module was captured.
+            Argument::Float(float) if autocast && float.is_finite() => {
+                (4, 0, float.clamp(-BF16_MAX, BF16_MAX), nothing, 0)
+            }
             Argument::Float(float) => (4, 0, *float, nothing, 0),
             Argument::Bool(flag) => (5, i64::from(*flag), 0.0, nothing, 0),
             Argument::Text(text) => (6, 0, 0.0, text.as_ptr().cast(), text.len()),

@@ -6,10 +6,11 @@
 use std::ops::Range;
 
 use super::GraphError;
-use super::format::{DTYPES, File, Given, Item, Line, Listing, Tagged, check_shape, elements, shown};
+use super::format::{DTYPES, File, Given, Item, Line, Listing, MAX_AXES, Tagged, check_shape, elements, shown};
 use super::operations::{Class, Formal, OPERATIONS, Operation, Type};
 
 const MAX_TEXT: usize = 128;
+const MAX_VALUES: usize = 1 << 21;
 
 #[derive(Debug)]
 pub(super) enum Argument {
@@ -161,8 +162,10 @@ impl Program {
             no_grad: line.no_grad,
             fp32: line.fp32,
         };
-        if line.out.is_empty() {
-            return Err("the node declares no result".to_owned());
+        if line.out.is_empty() || node.results.end > MAX_VALUES {
+            return Err(format!(
+                "expected at least one result, and at most {MAX_VALUES} in the whole graph"
+            ));
         }
         if node.written().is_some_and(|value| self.roots[value] < self.stored) {
             return Err(WRITES.to_owned());
@@ -203,7 +206,7 @@ impl Program {
             Given::List(items) => {
                 let entry = |item: &Option<Item>| match item {
                     Some(item) => value(item).map(Some),
-                    None => (kind == Type::Indices).then_some(None),
+                    None => (kind == Type::Indices && items.len() <= MAX_AXES).then_some(None),
                 };
                 return Some(match kind {
                     Type::Tensors | Type::Indices => Argument::Values(items.iter().map(entry).collect::<Option<_>>()?),

@@ -107,6 +107,9 @@ fn the_outline_counts_groups_products_and_learned_choices() {
     let chooses = |nodes| read(&with(nodes)).unwrap().outline().has_choices;
     assert!(chooses(json!([["argmax", {"self": {"v": 5}}, []]])));
     assert!(!chooses(json!([["argmax", {"self": {"v": 2}}, []]])));
+    assert!(chooses(
+        json!([["to.dtype", {"self": {"v": 5}, "dtype": "int8"}, [2, 4, 8]]])
+    ));
     // Learned values reach the zeros only by a write into a view.
     assert!(chooses(json!([
         ["zeros", {"size": [2, 8]}, [2, 8]],
@@ -117,9 +120,23 @@ fn the_outline_counts_groups_products_and_learned_choices() {
 }
 
 #[test]
+fn an_einsum_counts_as_its_products_from_the_left() {
+    let flops = |nodes| read(&with(nodes)).unwrap().outline().flops_per_token;
+    let args = json!({"equation": "...d,vd,vf->...f", "tensors": [{"v": 5}, {"p": 0}, {"p": 0}]});
+    assert_eq!(
+        flops(json!([["einsum", args, [2, 4, 8]]])) - flops(json!([])),
+        6 * (128 + 128)
+    );
+}
+
+#[test]
 fn the_checker_refuses_files_unwritten_memory_strides_writes_and_endless_work() {
     let (huge, next) = ([1 << 20, 1 << 20], json!({"v": LAST + 1}));
     let cases = [
+        (
+            json!([["index.Tensor", {"self": 1, "indices": vec![(); 17]}, []]]),
+            "argument indices",
+        ),
         (
             json!([["from_file", {"filename": "key", "size": 8}, [8]]]),
             "does not know the operation from_file",

@@ -71,6 +71,12 @@ pub(crate) fn receive_into<T: Pod>(from: &mut impl Read, into: &mut [T]) -> io::
     }
 }
 
+/// Reads a frame of exactly `count` values.
+pub(crate) fn receive_exactly<T: Pod>(from: &mut impl Read, count: usize) -> io::Result<Vec<T>> {
+    let mut values = vec![T::zeroed(); count];
+    receive_into(from, &mut values).map(|()| values)
+}
+
 /// Reads a frame of at most `most` values.
 pub(crate) fn receive<T: Pod>(from: &mut impl Read, most: usize) -> io::Result<Vec<T>> {
     let (bytes, size) = (length(from)?, size_of::<T>() as u64);

@@ -18,8 +18,9 @@ use super::{Graph, Outline};
 
 /// The argument that makes a program a sandbox.
 pub(crate) const ARGUMENT: &str = "--serve-as-sandbox";
-/// Every error of a sandbox begins with these words.
+/// Every error of a sandbox begins with these words. The graph's author may have chosen the rest.
 pub const FAILURE: &str = "the model's graph failed";
+pub const FAILURE_ON_GPU: &str = "the model's graph failed on the GPU";
 /// The environment variables that the sandbox gets begin with these words. Others may hold tickets and tokens.
 const VARIABLES: [&str; 14] = [
     "LD_",
@@ -242,6 +243,11 @@ impl Worker {
             (ErrorKind::Other, _) | (_, None) => error.to_string(),
             (_, Some(status)) => format!("its process crashed or ran out of memory ({status})"),
         };
-        TchError::Torch(format!("{FAILURE}: {why}"))
+        let failure = if self.sandbox.device.is_cuda() {
+            FAILURE_ON_GPU
+        } else {
+            FAILURE
+        };
+        TchError::Torch(format!("{failure}: {why}"))
     }
 }

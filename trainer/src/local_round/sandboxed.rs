@@ -3,13 +3,13 @@
 use tch::{TchError, Tensor};
 
 use super::{LocalError, RoundInputs, SketchedStep, StepLog, check_batch, must_be_finite, take_steps};
-use crate::config::TrainingConfig;
+use crate::config::{InnerState, TrainingConfig};
 use crate::cpu::host_slice_mut;
 use crate::graph::Worker;
-use crate::graph::wire::{Request, receive, receive_into};
+use crate::graph::wire::{Request, receive_exactly, receive_into};
 use crate::model::Model;
 use crate::optimizer::Optimizer;
-use crate::sketch::{Jitter, PartSums, SIGNS, SKETCH_VALUES, Sketch};
+use crate::sketch::{Jitter, PartSums, SKETCH_VALUES, Sketch, weight_sums};
 
 /// The results of a round, besides the model's new parameters.
 pub(super) struct Led {
@@ -29,10 +29,11 @@ pub(super) fn lead(
     if let Some(params) = inputs.params {
         model.load_flat(params)?;
     }
-    let (vocab_size, state_len) = (
-        model.config().vocab_size,
-        Optimizer::state_len(&training.optimizer, model.layout()),
-    );
+    let (vocab_size, (sums, _)) = (model.config().vocab_size, weight_sums(model.layout()));
+    let state_len = match training.optimizer.state {
+        InnerState::Carry => Optimizer::state_len(&training.optimizer, model.layout()),
+        InnerState::Reset => 0,
+    };
     drop(model.worker()?);
     let (worker, flat) = model.worker_mut().ok_or(LocalError::NoBatch)?;
     // The sandbox's parameters move from here on. If the round fails, they differ from the model's.
@@ -46,7 +47,7 @@ pub(super) fn lead(
     let log = take_steps(training.max_inner_steps, inputs, &mut |batch| {
         check_batch(batch, training, vocab_size, done)?;
         if let Some(size) = part_size {
-            parts.push(sums_by_part(worker, batch, size)?);
+            parts.push(sums_by_part(worker, batch, size, sums)?);
         }
         done += 1;
         step(worker, batch, jitter, done - 1)
@@ -55,10 +56,10 @@ pub(super) fn lead(
     Ok(Led { log, state, parts })
 }
 
-fn sums_by_part(worker: &mut Worker, batch: &[Vec<u32>], size: usize) -> Result<PartSums, TchError> {
+fn sums_by_part(worker: &mut Worker, batch: &[Vec<u32>], size: usize, sums: usize) -> Result<PartSums, TchError> {
     let columns = batch[0].len();
     worker.ask(&Request::Parts { size, columns }, &batch.concat(), |link| {
-        let parts = batch.chunks(size).map(|_| receive(link, SIGNS));
+        let parts = batch.chunks(size).map(|_| receive_exactly(link, sums));
         parts.collect::<Result<_, _>>().map(PartSums)
     })
 }
@@ -85,7 +86,7 @@ fn step(worker: &mut Worker, batch: &[Vec<u32>], jitter: Option<Jitter>, step: u
 fn finish(worker: &mut Worker, flat: &mut Tensor, state_len: usize) -> Result<Vec<f32>, TchError> {
     let state = worker.ask::<u8, _>(&Request::Finish, &[], |link| {
         receive_into(link, host_slice_mut(flat).unwrap_or_default())?;
-        receive(link, state_len)
+        receive_exactly(link, state_len)
     })?;
     worker.is_loaded = true;
     Ok(state)

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | seccomp | only calls for memory, threads, time and the open socket | also opening files, and the driver's `ioctl` |
 //! | Landlock | a second guard, if the kernel has it | required: reads libraries and facts of the machine, writes only to the GPU |
-//! | memory | a limit on private pages; shared ones are refused | the same limit; the card limits its own memory |
+//! | memory | a limit on all addresses | a limit on private, writable pages, because CUDA reserves terabytes of addresses |
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -82,17 +82,16 @@ const COMPUTING: &[libc::c_long] = &[
 const DRIVING: &[libc::c_long] = &[
     libc::SYS_eventfd2,
     libc::SYS_faccessat,
-    libc::SYS_fcntl,
     libc::SYS_fstat,
+    libc::SYS_ftruncate,
     libc::SYS_get_mempolicy,
     libc::SYS_getdents64,
     libc::SYS_geteuid,
     libc::SYS_getuid,
-    libc::SYS_ioctl,
     libc::SYS_lseek,
+    libc::SYS_memfd_create,
     libc::SYS_mmap,
     libc::SYS_newfstatat,
-    libc::SYS_openat,
     libc::SYS_pipe2,
     libc::SYS_ppoll,
     libc::SYS_pread64,
@@ -108,6 +107,9 @@ const DRIVING: &[libc::c_long] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_stat,
 ];
+
+/// The requests `FIOSETOWN`, `SIOCSPGRP` and `FIOASYNC` of `ioctl`.
+const SIGNALLING: [u64; 3] = [0x8901, 0x8902, 0x5452];
 
 /// Closes the files that the peer has inherited, from a shell for example.
 pub(super) fn close_inherited_files() {
@@ -128,7 +130,7 @@ pub(super) fn confine(
     is_confined: bool,
     warm_up: impl FnOnce() -> Outcome<()>,
 ) -> Outcome<()> {
-    limit(memory)?;
+    limit(memory, has_gpu)?;
     if !is_confined {
         return warm_up();
     }
@@ -144,11 +146,26 @@ pub(super) fn confine(
     }
 }
 
-fn limit(memory: u64) -> io::Result<()> {
+fn limit(memory: u64, has_gpu: bool) -> io::Result<()> {
     // If the machine runs out of memory, the kernel ends this process first. Some containers refuse the wish.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
-    let data = crate::memory::kib_of("/proc/self/status", "VmData:").unwrap_or(0);
-    for (resource, most) in [(libc::RLIMIT_DATA, data.saturating_add(memory)), (libc::RLIMIT_CORE, 0)] {
+    let beyond = |name| {
+        crate::memory::kib_of("/proc/self/status", name)
+            .unwrap_or(0)
+            .saturating_add(memory)
+    };
+    // Each thread reserves addresses for its allocations, which it may never use.
+    let reserved = (std::thread::available_parallelism().map_or(1, usize::from) as u64 + 8) * (256 << 20);
+    let addresses = if has_gpu {
+        u64::MAX
+    } else {
+        beyond("VmSize:").saturating_add(reserved)
+    };
+    for (resource, most) in [
+        (libc::RLIMIT_DATA, beyond("VmData:")),
+        (libc::RLIMIT_AS, addresses),
+        (libc::RLIMIT_CORE, 0),
+    ] {
         let mut limit = libc::rlimit {
             rlim_cur: 0,
             rlim_max: 0,
@@ -189,6 +206,11 @@ fn restrict_files(has_gpu: bool) -> Outcome<bool> {
         .add_rules(path_beneath_rules(
             gpus.map(|entry| entry.path()),
             read | AccessFs::WriteFile | AccessFs::IoctlDev,
+        ))?
+        // The driver names its threads, and does not start if it cannot.
+        .add_rules(path_beneath_rules(
+            has_gpu.then_some("/proc/self/task"),
+            AccessFs::WriteFile | AccessFs::Truncate,
         ))?
         .restrict_self()?;
     Ok(status.ruleset != RulesetStatus::NotEnforced)
@@ -236,12 +258,41 @@ fn restrict_calls(has_gpu: bool) -> Outcome<()> {
         ),
         // `abort` sends a signal to its own process.
         (libc::SYS_tgkill, only(0, SeccompCmpOp::Eq, std::process::id() as i32)?),
-        // The limit on memory counts neither shared pages nor stacks that grow.
+        // The limit on writable pages counts neither shared pages nor stacks that grow.
         (
             libc::SYS_mmap,
             only(3, masked(libc::MAP_SHARED | libc::MAP_GROWSDOWN), 0)?,
         ),
     ]);
+    if has_gpu {
+        // Other commands let a file send signals to any process of the user.
+        let commands = [
+            libc::F_GETFD,
+            libc::F_SETFD,
+            libc::F_GETFL,
+            libc::F_SETFL,
+            libc::F_DUPFD_CLOEXEC,
+        ];
+        let commands: Outcome<Vec<_>> = commands.into_iter().map(|one| only(1, SeccompCmpOp::Eq, one)).collect();
+        let others =
+            SIGNALLING.map(|request| SeccompCondition::new(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, request));
+        // Before Linux 6.2, Landlock lets a process empty a file that it may only read.
+        let opening = [
+            (libc::O_TRUNC, 0),
+            (libc::O_ACCMODE, libc::O_WRONLY),
+            (libc::O_ACCMODE, libc::O_RDWR),
+        ];
+        let opening: Outcome<Vec<_>> = opening
+            .into_iter()
+            .map(|(mask, flags)| only(2, masked(mask), flags))
+            .collect();
+        rules.insert(libc::SYS_fcntl, commands?.concat());
+        rules.insert(
+            libc::SYS_ioctl,
+            vec![SeccompRule::new(others.into_iter().collect::<Result<_, _>>()?)?],
+        );
+        rules.insert(libc::SYS_openat, opening?.concat());
+    }
     let allowed = COMPUTING.iter().chain(if has_gpu { DRIVING } else { &[] });
     rules.extend(allowed.map(|call| (*call, Vec::new())));
     // With this error, the C library starts threads by `clone` instead of `clone3`, whose flags a filter cannot see.
@@ -279,6 +330,9 @@ mod tests {
             ("spy", fs::read(format!("/proc/{parent}/environ")).is_ok()),
             // SAFETY: signal 0 only asks whether a signal could be sent.
             ("signal", unsafe { libc::kill(parent as i32, 0) } == 0),
+            // SAFETY: this only names the process that would get a file's signals.
+            ("alarm", unsafe { libc::fcntl(1, libc::F_SETOWN, parent) } == 0),
+            ("rename", fs::write("/proc/thread-self/comm", "driver").is_ok()),
             ("thread", std::thread::spawn(|| ()).join().is_ok()),
             (
                 "some",
@@ -316,14 +370,14 @@ mod tests {
         };
         let free = said(false, false);
         assert!(
-            free.contains("possible: read write delete connect spawn spy signal thread some."),
+            free.contains("possible: read write delete connect spawn spy signal alarm rename thread some."),
             "{free}"
         );
         let on_cpu = said(true, false);
         assert!(on_cpu.contains("possible: thread some."), "{on_cpu}");
         let on_gpu = said(true, true);
         assert!(
-            on_gpu.contains("possible: thread some.") || on_gpu.contains("has no Landlock"),
+            on_gpu.contains("possible: rename thread some.") || on_gpu.contains("has no Landlock"),
             "{on_gpu}"
         );
     }
