@@ -105,6 +105,7 @@ class Node:
     line: str | None
     writes: bool
     is_float: bool
+    is_view: bool
     out: list[Value] = field(default_factory=list)
 
     def operands(self) -> Iterator[Value]:
@@ -203,12 +204,12 @@ class Program:
             raise Refused(_line(node), BRANCHES)
         args = {key: one for key, one in args.items() if one is not None and key not in LOCAL}
         writes = schema.is_mutable and name not in RENAMED
-        added = Node(op, args, flags, _line(node), writes, results[0].is_floating_point())
+        added = Node(op, args, flags, _line(node), writes, results[0].is_floating_point(), bool(schema.returns[0].alias_info))
         operands = list(added.operands())
         if writes and operands[0].kind != "v":
             raise Refused(added.line, WRITES.format(name=operands[0].name))
-        if writes:
-            # The write may reach any earlier value through a view.
+        if writes and _viewed(operands[0]).fixed:
+            # The write changes all that views the same memory.
             for earlier in self.nodes:
                 for value in earlier.out:
                     value.fixed = None
@@ -276,6 +277,12 @@ class Program:
 def _line(node: torch.fx.Node) -> str | None:
     line: str | None = node.meta.get("custom", {}).get("line")
     return line
+
+
+def _viewed(value: Value) -> Value:
+    while value.node and value.node.is_view:
+        value = next(value.node.operands())
+    return value
 
 
 def _is_causal(mask: Value | None) -> bool:

@@ -107,8 +107,11 @@ inline Tensor empty(c10::IntArrayRef sizes, std::optional<at::ScalarType> kind, 
 }
 
 // Chooses as libtorch does on CUDA between a fused kernel and plain products, which keep all scores for the backward pass.
-inline Tensor attention(const Tensor& q, const Tensor& k, const Tensor& v, const std::optional<Tensor>& mask, double dropout, bool causal,
+inline Tensor attention(const Tensor& q, const Tensor& k, const Tensor& v, const std::optional<Tensor>& given, double dropout, bool causal,
                         std::optional<double> scale, bool grouped) {
+  // The kernels add the mask to the scores.
+  std::optional<Tensor> mask = given;
+  if (mask && mask->scalar_type() == at::kBool) mask = mask->to(q.scalar_type()).log();
   const bool is_half = q.scalar_type() == at::kBFloat16;
   const bool is_fused = is_half ? CAPABILITY >= 80 && q.size(-1) <= 256 : q.size(1) == k.size(1) && q.size(-1) % 4 == 0;
   if (is_fused) return std::get<0>(at::_scaled_dot_product_flash_attention_for_cpu(q, k, v, dropout, causal, mask, scale));
