@@ -5,11 +5,10 @@ usage: own_model.py RUN DIR ROUNDS
 
 import sys
 
+import murmur
 import torch
 from torch import nn
 from torch.nn import functional as F
-
-import murmur
 
 
 class Block(nn.Module):  # type: ignore[misc]

@@ -190,10 +190,10 @@ class _Module:
             why = "the graph computes other results than the module. Let them depend only on the arguments and the weights"
             raise Refused(_source(self.model.forward), why)
         errors = {name: _length([found[f"gradient.{name}"] - one]) for name, one in expected.items()}
-        for name, error in errors.items():
-            if not error <= TOLERANCE * (_length([expected[name]]) + whole / 100):
+        for name, distance in errors.items():
+            if not distance <= TOLERANCE * (_length([expected[name]]) + whole / 100):
                 raise self._differs(name, own_backward)
-        return report | {"distance": sum(error**2 for error in errors.values()) ** 0.5 / whole}
+        return report | {"distance": sum(one**2 for one in errors.values()) ** 0.5 / whole}
 
     def _with_line(self, message: str) -> str:
         """Replaces the place of a node in Murmur's message by its line."""

@@ -19,9 +19,8 @@ from torch.nn import functional as F
 PACKAGE = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(PACKAGE), str(PACKAGE / "examples")]
 os.environ |= {"MURMUR_RELAY": "none", "MURMUR_BIND": "127.0.0.1:0", "MURMUR_THREADS": "1", "MURMUR_DEVICE": "cpu"}
-from own_model import MyModel, my_loss  # noqa: E402
-
 import murmur  # noqa: E402
+from own_model import MyModel, my_loss  # noqa: E402
 
 PROGRAM = os.environ["MURMUR_BINARY"]
 ON_GPU = PACKAGE.parents[1] / "trainer/tests/simulated_gpu/run.sh"
@@ -163,7 +162,8 @@ class Capture(InFolder):
 class Train(InFolder):
     def setUp(self):
         super().setUp()
-        words = random.Random(1).choices("to be or not that is the question whether nobler in mind".split(), k=40_000)
+        verse = "to be or not that is the question whether nobler in mind"
+        words = random.Random(1).choices(verse.split(), k=40_000)
         self.text = " ".join(words)
         (self.home / "text.txt").write_text(self.text)
         (self.home / "run.toml").write_text(RUN)
