@@ -24,6 +24,7 @@ mod quantize;
 pub mod reference;
 mod rice;
 mod rotation;
+mod slices;
 mod sparse;
 
 pub use dense::DenseCodec;
@@ -32,6 +33,7 @@ pub use interface::{CLIP_BITS, Codec, CodecError, DecodeError, Encoded};
 pub(crate) use interface::{Caps, FRACTION_BITS, INNER_BITS, VALUE_BITS};
 pub use quantize::scale_value;
 pub use rotation::Rotation;
+pub use slices::Slices;
 pub(crate) use sparse::weighted_median;
 pub use sparse::{Decoded, SparseCodec};
 

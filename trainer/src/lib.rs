@@ -13,7 +13,7 @@
 //! A model is a built-in decoder or a captured [`graph`], which runs in a [`sandbox`]. [`architecture`] answers for both.
 //!
 //! Others: [`checkpoint`] (model files), [`generate`] and [`eval`], [`memory`] (how much memory a round needs),
-//! [`scale`] (settings for many members), [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`placement`] (models larger than a GPU),
+//! [`scale`] and [`sums`] (runs with many members), [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`placement`] (models larger than a GPU),
 //! [`data_parallel`] and [`collective`] (several devices of one peer), [`exact_matmul`] (matrix
 //! products for tests of a peer's speed).
 
@@ -44,6 +44,7 @@ pub mod placement;
 pub mod sandbox;
 pub mod scale;
 pub mod sketch;
+pub mod sums;
 
 // Files and hashes have little-endian floats, and this crate uses the bytes in memory for them without conversion.
 const _: () = assert!(cfg!(target_endian = "little"), "Murmur needs a little-endian processor");

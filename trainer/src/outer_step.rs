@@ -138,12 +138,27 @@ impl OuterStep {
     }
 
     /// Splits the agreed state into `params` parameters and their momentum, which is empty if the run has none.
-    fn split<'a>(&self, agreed: &'a mut [f32], params: usize) -> Result<(&'a mut [f32], &'a mut [f32]), ApplyError> {
+    pub(crate) fn split<'a>(
+        &self,
+        agreed: &'a mut [f32],
+        params: usize,
+    ) -> Result<(&'a mut [f32], &'a mut [f32]), ApplyError> {
         let (expected, found) = (agreed.len(), if self.momentum == 0.0 { params } else { 2 * params });
         if expected != found {
             return Err(ApplyError::Length { expected, found });
         }
         Ok(agreed.split_at_mut(params))
+    }
+
+    /// Moves some parameters by their mean pseudo-gradient.
+    pub(crate) fn move_along(&self, params: &mut [f32], momentum: &mut [f32], mean: &[f32]) {
+        let rate = self.rate.value() as f32;
+        if self.momentum != 0.0 {
+            return nesterov(params, momentum, mean, rate, self.momentum);
+        }
+        for (param, mean) in params.iter_mut().zip(mean) {
+            *param -= rate * mean;
+        }
     }
 
     /// Moves some parameters by their sums. Sums without weight move nothing.
@@ -190,7 +205,7 @@ pub fn mean(update: &Update) -> Vec<f32> {
     mean_of(update.sums(), update.total_weight(), &update.rotation)
 }
 
-fn mean_of(sums: &[i64], weight: u64, rotation: &Rotation) -> Vec<f32> {
+pub(crate) fn mean_of(sums: &[i64], weight: u64, rotation: &Rotation) -> Vec<f32> {
     let unit = (1u64 << FRACTION_BITS) as f64;
     let factor = match weight {
         0 => 0.0,

@@ -11,6 +11,8 @@
 
 use crate::codec::{AnyCodec, Codec, SparseCodec};
 
+/// The number of slices of a model that has as many chunks ([`crate::sums`]).
+pub const SLICES: usize = 32;
 /// The number of members for which a run's settings hold. Fewer members change nothing.
 const PLANNED_MEMBERS: u64 = 4;
 /// k falls at most to this part of a chunk: 16 of 4096. With less, more members no longer learn more.
@@ -36,6 +38,19 @@ pub fn codec_for(planned: &AnyCodec, members: u64, bytes: u64) -> AnyCodec {
         };
     }
     AnyCodec::Sparse(with(least))
+}
+
+/// Returns the k with which `members` send if they sum by slice ([`crate::sums`]): 64 of 4096. A summer fetches its slice
+/// from all members, so k falls from 256 members on.
+#[must_use]
+pub fn sliced_k(chunk: usize, members: u64) -> usize {
+    (chunk / (members / 4).clamp(64, LEAST_DENSITY as u64) as usize).max(1)
+}
+
+/// Returns the k of a slice's sum: 1024 of 4096. Further signs would add little to its energy.
+#[must_use]
+pub fn sum_k(chunk: usize) -> usize {
+    chunk / 4
 }
 
 /// Returns the factor on the outer rate for contributions of so many `tokens` each, which the codec `used` has encoded

@@ -133,14 +133,18 @@ impl SparseCodec {
                 found,
             });
         }
+        Ok(self.pack_blocks(decoded.blocks()))
+    }
+
+    pub(super) fn pack_blocks(&self, blocks: &[Block]) -> Vec<Vec<u8>> {
         let mut coder = BlockCoder::new(self.geometry);
         let pack = |(block, content): (usize, &Block)| {
             let mut bytes = Vec::new();
             coder.pack(block, content, &mut bytes);
             bytes
         };
-        let parts: Vec<Vec<u8>> = decoded.blocks().iter().enumerate().map(pack).collect();
-        Ok(self.geometry.join_shards(&parts))
+        let parts: Vec<Vec<u8>> = blocks.iter().enumerate().map(pack).collect();
+        self.geometry.join_shards(&parts)
     }
 
     pub(crate) fn geometry(&self) -> Geometry {
@@ -437,7 +441,7 @@ impl Decoded {
         &self.blocks
     }
 
-    fn chunks(&self) -> impl Iterator<Item = Chunk<'_>> {
+    pub(super) fn chunks(&self) -> impl Iterator<Item = Chunk<'_>> {
         self.blocks
             .iter()
             .enumerate()

@@ -27,7 +27,7 @@ use trainer::outer_step::{OuterStep, mean};
 use trainer::scale::outer_factor;
 
 use super::dct::Tiles;
-use super::many::{Many, compressed_again};
+use super::many::Many;
 use super::plan::Kind;
 
 /// An algorithm for training together.
@@ -58,6 +58,11 @@ pub trait Algorithm {
 
     /// Changes the agreed state by the summed update of a round, in which `tokens` tokens were counted.
     fn advance(&self, agreed: &mut [f32], update: &Update, round: u64, tokens: u64) -> Result<()>;
+
+    /// The outer step of a round and the k of its sums, if the workers sum by slice instead of calling `advance`.
+    fn by_slice(&self, _round: u64, _workers: usize) -> Result<Option<(OuterStep, usize)>> {
+        Ok(None)
+    }
 }
 
 /// Creates the algorithm of an arm, which is one entry of the comparison: an algorithm with its settings.
@@ -105,23 +110,20 @@ impl Algorithm for Rounds {
     }
 
     fn advance(&self, agreed: &mut [f32], update: &Update, round: u64, _tokens: u64) -> Result<()> {
-        let (planned, equal) = (
-            self.codec.in_round(&self.training, round),
-            vec![1; update.shares().len()],
-        );
+        Ok(self.outer_step(round, update.shares().len())?.apply(agreed, update)?)
+    }
+
+    fn by_slice(&self, round: u64, workers: usize) -> Result<Option<(OuterStep, usize)>> {
+        let with_step = |sum_k| Ok((self.outer_step(round, workers)?, sum_k));
+        self.many.sum_k.map(with_step).transpose()
+    }
+}
+
+impl Rounds {
+    fn outer_step(&self, round: u64, workers: usize) -> Result<OuterStep> {
+        let (planned, equal) = (self.codec.in_round(&self.training, round), vec![1; workers]);
         let factor = outer_factor(&planned, &self.codec_of(round), &equal, self.many.outer_noise);
-        let Some(k) = self.many.sum_k else {
-            return Ok(OuterStep::new(&self.training, round)?
-                .times(factor)
-                .apply(agreed, update)?);
-        };
-        let rate = (factor * self.training.outer_lr_and_beta(round).0) as f32;
-        let steps = compressed_again(update, self.training.compression.chunk, k, round)?;
-        agreed
-            .iter_mut()
-            .zip(steps)
-            .for_each(|(param, step)| *param -= rate * step);
-        Ok(())
+        Ok(OuterStep::new(&self.training, round)?.times(factor))
     }
 }
 

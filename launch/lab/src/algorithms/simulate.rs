@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use datasets::{BlockError, Dataset, Order};
 use serde::{Deserialize, Serialize};
 use tch::Device;
@@ -19,6 +19,7 @@ use super::algorithm::{Algorithm, algorithm};
 use super::attack::Attack;
 use super::collusion::{Answer, Scene};
 use super::kept::Kept;
+use super::many::advance_by_slice;
 use super::plan::{Task, Trouble};
 use super::variant::{Variant, send_signs};
 
@@ -274,10 +275,9 @@ impl<'a> Run<'a> {
             }
         }
         let tokens = honest.len() as u64 * u64::from(steps) * self.training.tokens_per_step();
-        let update = self.sum(&present, found)?;
+        let contributions = self.encode(&present, found)?;
+        let update = self.advance(&contributions, tokens)?;
         self.kept.count(update.shares(), honest.len());
-        self.algorithm
-            .advance(&mut self.agreed, &update, self.exchanges + 1, tokens)?;
         if let Some(variant) = self.task.kind.variant() {
             self.finish_exchange(variant, &present, &update);
         }
@@ -321,8 +321,8 @@ impl<'a> Run<'a> {
         Ok(crafted)
     }
 
-    /// Encodes the workers' results and sums them.
-    fn sum(&mut self, present: &[usize], found: Vec<Found>) -> Result<Update> {
+    /// Encodes the workers' results, and returns the shards of each.
+    fn encode(&mut self, present: &[usize], found: Vec<Found>) -> Result<Vec<Vec<Vec<u8>>>> {
         let codec = &*self.algorithm.codec_of(self.exchanges + 1);
         let (params, variant) = (codec.params(), self.task.kind.variant());
         let dense = AnyCodec::Dense(DenseCodec::fp32(params)?);
@@ -349,11 +349,28 @@ impl<'a> Run<'a> {
             self.workers[*worker] = vector;
         }
         self.contributions += contributions.len() as u64;
+        Ok(contributions)
+    }
+
+    /// Sums the contributions, and changes the agreed state. `counted` are the tokens of the honest workers.
+    fn advance(&mut self, contributions: &[Vec<Vec<u8>>], counted: u64) -> Result<Update> {
+        let round = self.exchanges + 1;
+        let codec = match self.task.kind.variant() {
+            Some(_) => AnyCodec::Dense(DenseCodec::fp32(self.params())?),
+            None => self.algorithm.codec_of(round).into_owned(),
+        };
         let tokens = u64::from(self.training.max_inner_steps) * self.training.tokens_per_step();
         let weighted: Vec<_> = contributions.iter().map(|shards| Weighted { tokens, shards }).collect();
-        let codec = if variant.is_some() { &dense } else { codec };
         let filter = self.task.trouble.filter(self.training.rule);
-        Ok(aggregate_with(codec, &weighted, filter, 1)?)
+        let update = aggregate_with(&codec, &weighted, filter, 1)?;
+        match (self.algorithm.by_slice(round, weighted.len())?, &codec) {
+            (None, _) => self.algorithm.advance(&mut self.agreed, &update, round, counted)?,
+            (Some((step, sum_k)), AnyCodec::Sparse(codec)) => {
+                advance_by_slice(&mut self.agreed, (step, filter), (codec, sum_k, round), &weighted)?;
+            }
+            (Some(_), AnyCodec::Dense(_)) => bail!("scale.sum_k needs the sparse codec without a variant"),
+        }
+        Ok(update)
     }
 
     /// Does what an experiment adds after the outer step.
