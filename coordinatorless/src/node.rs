@@ -14,6 +14,7 @@
 //! - `speed_tests`: the data with which members prove their results in speed tests.
 //! - `fetch`: contributions fetched from others. `providers`: which peers to ask first. `spreading`: shards that
 //!   neighbours pass on.
+//! - `sums`: sums by slice, and their audits. `pieces`: their inputs. `summer`: the trainer's part.
 //! - `model_sync`: keeps the trainer's model up to date with the decided records. `snapshots`: the list of snapshots.
 //! - `steering`: amendments and ballots of this peer's user. `old_snapshots`: the models kept for a rollback.
 //! - `forks`: after a split of the run, the search for the last record that both branches (continuations) share.
@@ -41,6 +42,7 @@ mod naming;
 mod old_snapshots;
 mod openings;
 pub mod past;
+mod pieces;
 mod providers;
 mod refusals;
 mod restore;
@@ -53,6 +55,8 @@ mod speed_tests;
 mod spreading;
 mod steering;
 mod storage;
+mod summer;
+mod sums;
 mod trainer;
 
 pub use context::{NodeConfig, NodeError};
@@ -65,6 +69,7 @@ pub use openings::read_sample;
 pub use snapshots::snapshots;
 pub use steering::{Charters, Steering};
 pub use storage::ACCUMULATOR_BRANCHES;
+pub use summer::{SumError, Summer};
 pub use trainer::*;
 
 pub use crate::spread::MAX_SHARD;

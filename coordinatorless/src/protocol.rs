@@ -11,6 +11,9 @@
 //! |---|---|
 //! | `peers` | heartbeats: which members are alive, and which contributions they hold |
 //! | `contributions` | this peer's own training; commits and blobs of the round |
+//! | `sums`, `summing` | if the run sums by slice: all sums of the round; this peer's own |
+//! | `sum_checks`, `sum_reports` | the sums that this peer audits; reports for the next records |
+//! | `jobs` | no state; the work that these four order from the driver |
 //! | `deadline` | how long the round waits for contributions |
 //! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
@@ -64,6 +67,9 @@
 //! | R32 | amendments change the settings | [`crate::chain::amendments`], [`crate::chain::charter`], `amendments` |
 //! | R33 | an amendment can restore an earlier model | [`crate::chain::amendments`], [`crate::node`] |
 //! | R34 | a run follows the number of its members | [`crate::chain::scale`] |
+//! | R35 | summers sum the slices of a large run | `chain::seats`, `summing`, `sums` |
+//! | R36 | a record counts the members that its sums list | [`crate::chain::slices`], `sums` |
+//! | R37 | sums are audited | `chain::sum_audits`, `sum_checks`, `sum_reports` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -97,6 +103,7 @@ mod deadline;
 pub mod event;
 pub(crate) mod forwarding;
 mod idle;
+pub(crate) mod jobs;
 mod leaving;
 mod other_branches;
 mod peers;
@@ -105,6 +112,10 @@ mod proposals;
 mod queries;
 mod regroup;
 mod speed_tests;
+mod sum_checks;
+mod sum_reports;
+mod summing;
+mod sums;
 mod sync;
 mod wal;
 
@@ -113,7 +124,9 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::beacon::VrfKeys;
-use crate::chain::{ChainState, Draft, StateCache, annex, signatures, subject};
+use crate::chain::slices::SignedSum;
+use crate::chain::sum_audits::SignedReport;
+use crate::chain::{ChainState, Draft, StateCache, annex, signatures, slices, subject};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::types::*;
 use crate::wire::{Body, Keys, Signed};
@@ -124,12 +137,17 @@ use context::{Context, Outbox, Topology};
 use contributions::{Contributions, Training};
 use deadline::Deadline;
 use event::{Effect, Event, Timer};
+use jobs::{Done, Job};
 use leaving::Leaving;
 use peers::Peers;
 use pool::Pool;
 use proposals::Proposals;
 use regroup::Regrouping;
 use speed_tests::{NewClaim, SpeedTests};
+use sum_checks::SumChecks;
+use sum_reports::SumReports;
+use summing::Summing;
+use sums::Sums;
 use sync::ChainSync;
 
 pub use amendments::OpenAmendment;
@@ -139,6 +157,8 @@ pub use peers::first_sequence;
 
 /// A peer sends a heartbeat this often, and repeats messages that may have been lost.
 const TICK: Micros = SECOND;
+/// Without news, this peer looks at the sums at most this often. Each heartbeat asks for a look.
+const SUMS_PAUSE: Micros = SECOND / 4;
 /// The highest view (attempt to agree on a round's record) that a message may name. Liars with more than a third of the
 /// weight could make the others skip to any view, so there must be a limit. Honest peers reach it only after more than
 /// a month of failed views, because late views last a minute each.
@@ -188,6 +208,14 @@ pub struct State {
     speed_tests: SpeedTests,
     regrouping: Regrouping,
     sync: ChainSync,
+    sums: Sums,
+    summing: Summing,
+    sum_checks: SumChecks,
+    sum_reports: SumReports,
+    /// The time of the last look at the sums, and how many commits and sums were available then. `None` after other news.
+    looked: Option<(Micros, usize)>,
+    /// The commits in this peer's log.
+    logged_commits: Vec<Commit>,
     /// Durations measured in the last decided round, for the notice to the user.
     timing: Timing,
     /// Whether the write-ahead log is complete. If not, this peer observes one round before it signs anything (R19).
@@ -215,6 +243,7 @@ impl State {
             voters: Arc::new(chain.voters()),
             topology: Topology::default(),
             assignment: chain.assignment(&setup.config),
+            seats: Default::default(),
             timing: setup.config.timing.clone(),
             steering: setup.config.steering(),
             amended: Hash::default(),
@@ -250,6 +279,12 @@ impl State {
             speed_tests: SpeedTests::default(),
             regrouping,
             sync: ChainSync::default(),
+            sums: Sums::default(),
+            summing: Summing::default(),
+            sum_checks: SumChecks::default(),
+            sum_reports: SumReports::default(),
+            looked: None,
+            logged_commits: log.commits,
             timing: Timing::default(),
             is_log_whole: setup.wal.is_some() && log.whole,
             out: Outbox::default(),
@@ -372,6 +407,9 @@ impl State {
             if let Some(wanted) = forwarding::requested(&message.body).filter(|_| from == signer) {
                 return self.proposals.on_request(&self.ctx, signer, wanted);
             }
+            if self.on_message_about_sums(message) {
+                return;
+            }
             return self.amendments.on_message(&self.ctx, message, false, &mut self.out);
         }
         // The signer of a statement may be no member any more.
@@ -457,7 +495,7 @@ impl State {
         if heartbeat.slot == self.ctx.slot() {
             self.contributions.count_holder(&self.ctx, &signer, heartbeat);
             self.vote_on_speed_tests();
-            self.vote_in_idle_round();
+            self.vote_on_early_proposals();
         }
         self.propose();
     }
@@ -470,8 +508,9 @@ impl State {
         self.contributions
             .on_commit(&self.ctx, &self.peers, message, &mut self.out);
         // An empty commit has no blob whose arrival would be reported.
-        if self.ctx.is_idle() && self.contributions.held_members().len() > held {
+        if (self.ctx.is_idle() || self.ctx.is_sliced()) && self.contributions.held_members().len() > held {
             self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
+            self.fetch_pieces(Some(&message.signer));
         }
     }
 
@@ -524,6 +563,8 @@ impl State {
     fn on_blob(&mut self, blob: Hash) {
         if self.regrouping.recovers(&blob) {
             self.contributions.on_recovered_blob(blob);
+        } else if self.ctx.is_sliced() {
+            return self.on_sum_held(blob);
         } else {
             let authors = self.authors(&blob);
             if authors.is_empty() {
@@ -551,27 +592,33 @@ impl State {
 
     /// Returns the members whose contributions contain this blob, according to their commits or to a pending proposal.
     fn authors(&self, blob: &Hash) -> BTreeSet<PeerId> {
-        let named = self.proposals.contributions().filter(|one| one.commit.blob == *blob);
-        let named = named.map(|one| one.member);
+        let sums = self.sums.blobs(&self.ctx).map(|(_, one)| one);
+        let named = self.proposals.contributions().chain(sums);
+        let named = named.filter(|one| one.commit.blob == *blob).map(|one| one.member);
         self.contributions.authors(blob).chain(named).collect()
     }
 
     /// Sends heartbeats, and repeats messages that may have been lost, once a second.
     fn tick(&mut self) {
         self.out.push(Effect::SetTimer(Timer::Tick, self.ctx.now + TICK));
+        // Jobs must not pile up under a driver that takes none.
+        self.take_jobs();
         self.pool.ask_to_join(&self.ctx, &mut self.out);
         self.send_heartbeat();
         self.peers.contact_absent_peer(&self.ctx, &mut self.out);
         self.contributions.fetch_missing(&self.ctx, &self.peers, &mut self.out);
         self.fetch_named();
+        self.tick_slices();
         if !self.ctx.observing {
-            self.contributions.repeat_commits(&self.ctx, &self.peers, &mut self.out);
+            let is_listed = self.sums.lists_own(&self.ctx);
+            self.contributions
+                .repeat_commits(&self.ctx, &self.peers, is_listed, &mut self.out);
             self.proposals.repeat_votes(&self.ctx, &mut self.out);
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
         }
         self.amendments.repeat(&self.ctx, &mut self.out);
         self.hand_over();
-        self.vote_in_idle_round();
+        self.vote_on_early_proposals();
         self.propose();
         self.regrouping.repeat_proof(&mut self.out);
         self.pool.repeat_evidence(&self.ctx, &mut self.out);
@@ -633,16 +680,29 @@ impl State {
         let trains = !self.ctx.leaving && !self.ctx.is_finished() && self.ctx.is_member(&self.ctx.me());
         if trains && !self.ctx.observing && !self.regrouping.is_recovering() {
             self.publish_commit();
-            self.training.train(&self.ctx, &mut self.out);
+            if self.logged_commit().is_none() {
+                self.training.train(&self.ctx, &mut self.out);
+            }
         }
+    }
+
+    /// The commit that this peer has signed for the round in progress, if the round sums by slice.
+    fn logged_commit(&self) -> Option<&Commit> {
+        self.logged_commits.iter().find(|commit| commit.slot == self.ctx.slot())
     }
 
     /// Signs and sends the commit for this peer's own contribution, once the contribution is ready (R8).
     fn publish_commit(&mut self) {
         let member = self.ctx.me();
         let commit = match self.ctx.is_idle() {
-            true => idle::commit(&self.ctx, self.audits.is_busy()),
-            false => self.training.commit(&self.ctx),
+            true => {
+                let is_busy = self.audits.is_busy() || self.sum_checks.is_busy(&self.ctx, &self.sum_reports.audits);
+                idle::commit(&self.ctx, is_busy)
+            }
+            false => self
+                .logged_commit()
+                .cloned()
+                .or_else(|| self.training.commit(&self.ctx)),
         };
         let Some(commit) = commit.filter(|_| !self.contributions.has_commit_of(&member)) else {
             return;
@@ -659,11 +719,16 @@ impl State {
             let warning = format!("this peer's own contribution breaks a rule and was not sent: {violation}");
             return self.out.warn(warning);
         }
+        if self.ctx.is_sliced() && self.logged_commit().is_none() {
+            self.out.push(Effect::Persist(wal::commit(&contribution.commit)));
+            self.logged_commits.push(contribution.commit.clone());
+        }
         self.contributions.add(&self.ctx, contribution);
         self.ctx.pass_commit_on(&message, &mut self.out);
         self.ctx.send(message, &mut self.out);
-        if self.ctx.is_idle() {
+        if self.ctx.is_idle() || self.ctx.is_sliced() {
             self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
+            self.fetch_pieces(Some(&member));
         }
         self.on_blob(blob);
     }
@@ -712,16 +777,18 @@ impl State {
             // The first record of a branch must count the contributions of an old record that had a polka in view
             // `required` or later; voters refuse any other (R20). So this peer proposes nothing until it knows this old
             // record and holds its contributions.
-            let mut recovered = self.regrouping.recovered_contributions();
+            let mut recovered = self.regrouping.recovered_update();
             let is_held = recovered.all(|one| self.contributions.holds(&one.commit.blob));
             if self.regrouping.recovered_view() < required || !is_held {
                 return;
             }
-        } else if view == 0 && !self.leaving.is_hurried() {
+        } else if view == 0 && (!self.leaving.is_hurried() || self.sums.complete_at(&self.ctx).is_some()) {
+            // A hand-over waits for the last sums, because voters would refuse a record with only some of them.
             let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {
                 let complete = match self.ctx.is_idle() {
                     true => idle::complete_at(&self.ctx, &self.peers, &self.contributions),
+                    false if self.ctx.is_sliced() => self.sums.complete_at(&self.ctx),
                     false => self.contributions.complete_at(&self.ctx, &self.peers),
                 };
                 match complete.filter(|at| *at < deadline) {
@@ -742,9 +809,10 @@ impl State {
     fn draft_record(&self, view: View, model_root: Hash) -> Record {
         let (ctx, round) = (&self.ctx, self.ctx.height().1);
         let carried = self.regrouping.recovered_proposal(ctx);
-        let contributions = match carried {
-            Some(_) => self.regrouping.recovered_contributions().cloned().collect(),
-            None => self.contributions.available(ctx, model_root),
+        let (sums, contributions) = match carried {
+            Some(_) => (Vec::new(), self.regrouping.recovered_contributions().cloned().collect()),
+            None if ctx.is_sliced() => self.sums.proposal(ctx, &self.contributions),
+            None => (Vec::new(), self.contributions.available(ctx, model_root)),
         };
         // A silent member can speak just before the proposal arrives, and others then refuse the record. So this may cost
         // one view at most.
@@ -754,6 +822,8 @@ impl State {
         };
         let mut changes = self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted));
         changes.extend(self.amendments.enactment(ctx));
+        changes.extend(slices::to_change(ctx.slot().run, &sums));
+        changes.extend(self.sum_reports.entry(ctx));
         changes.sort_by_key(subject);
         let draft = Draft {
             parent_view: ctx.parent_view,
@@ -808,7 +878,7 @@ impl State {
         checked.map(drop).map_err(|violation| violation.to_string())
     }
 
-    /// Takes the commits that a proposed record contains. Some may not have reached this peer before.
+    /// Takes the commits and sums that a proposed record contains. Some may not have reached this peer before.
     fn take_commits(&mut self, record: &Record) {
         // If the record recovers a proposal from before the regroup (R20), its commits belong to the old branch, not to
         // this slot.
@@ -819,12 +889,13 @@ impl State {
                 signature: contribution.signature,
             });
         }
+        record.sums().into_iter().for_each(|signed| self.on_sum(signed));
     }
 
     /// Requests the blobs (contributions' data) that pending proposals name, and those of the old proposal that this
     /// branch recovers (R20).
     fn fetch_named(&mut self) {
-        let recovered = self.regrouping.recovered_contributions();
+        let recovered = self.regrouping.recovered_update();
         let named = self.proposals.contributions().chain(recovered);
         self.contributions.fetch_named(&self.ctx, named, &mut self.out);
     }
@@ -835,7 +906,7 @@ impl State {
         let ready = self.proposals.take_ready(
             ctx,
             peers,
-            &self.contributions,
+            (&self.contributions, &self.sums),
             &self.speed_tests,
             self.leaving.is_hurried(),
         );
@@ -853,9 +924,9 @@ impl State {
         }
     }
 
-    /// Checks the pending proposals of an idle round again, because they may have come too early (R31).
-    fn vote_in_idle_round(&mut self) {
-        if self.ctx.is_idle() {
+    /// Checks pending proposals again that may have come too early: in an idle round (R31), or before a summer's turn (R36).
+    fn vote_on_early_proposals(&mut self) {
+        if self.ctx.is_idle() || self.ctx.is_sliced() {
             self.vote_on_ready_proposals();
         }
     }
@@ -869,5 +940,155 @@ impl State {
     fn order_audits(&mut self) {
         self.send_due_verdicts();
         self.audits.start_new(&self.ctx, &mut self.out);
+        self.check_sums();
+    }
+}
+
+/// Sums by slice (R35 to R37).
+impl State {
+    /// Returns the jobs that the last call has ordered.
+    pub(crate) fn take_jobs(&mut self) -> Vec<Job> {
+        self.out.take_jobs()
+    }
+
+    /// Takes the result of a job, and returns what to do about it.
+    pub(crate) fn on_done(&mut self, now: Micros, done: Done) -> Vec<Effect> {
+        if self.is_key_in_use() {
+            return Vec::new();
+        }
+        self.ctx.now = now;
+        match done {
+            Done::Fetched(one, pieces) if self.contributions.commit_of(&one.member) == Some(&one) => {
+                self.summing.on_fetched(&self.ctx, one.member, &pieces, &mut self.out);
+                self.on_news_of_sums();
+            }
+            Done::Summed(sum) if sum.slot == self.ctx.slot() => {
+                let signed = sum.sign(&self.ctx.keys);
+                self.ctx.send(signed.to_message(), &mut self.out);
+                let blob = signed.sum.blob(&signed.summer);
+                if self.sums.on_sum(&self.ctx, signed, &mut self.out) {
+                    self.on_sum_held(blob);
+                }
+            }
+            Done::Checked {
+                slot,
+                slice,
+                matches,
+                inputs,
+            } => {
+                self.sum_checks.on_checked((slot, slice), matches, inputs);
+                self.send_reports();
+                self.continue_training();
+            }
+            Done::Fetched(..) | Done::Summed(_) => {}
+        }
+        self.out.take()
+    }
+
+    fn start_slices(&mut self) {
+        (self.sums, self.summing) = (Sums::default(), Summing::new(&self.ctx));
+        self.looked = None;
+        self.sum_reports.start_round(&self.ctx);
+        self.sum_checks.start_round(&self.ctx, &self.sum_reports.audits);
+    }
+
+    /// Takes a message if it is about sums, and returns whether it is.
+    fn on_message_about_sums(&mut self, message: &Signed) -> bool {
+        if let Some(signed) = SignedSum::of(message) {
+            // Strangers get no line in the event log.
+            if self.ctx.is_member(&signed.summer) {
+                self.on_sum(signed);
+                self.on_news_of_sums();
+            }
+        } else if let Some(signed) = SignedReport::of(message) {
+            self.sum_reports.on_report(&self.ctx, signed, &mut self.out);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn on_sum(&mut self, signed: SignedSum) {
+        let blob = signed.sum.blob(&signed.summer);
+        if self.sums.on_sum(&self.ctx, signed, &mut self.out) {
+            self.fetch_sums(|other| *other == blob);
+        }
+    }
+
+    fn fetch_sums(&mut self, is_wanted: impl Fn(&Hash) -> bool) {
+        let (ctx, contributions) = (&self.ctx, &self.contributions);
+        for (bit, one) in self.sums.blobs(ctx).filter(|(_, one)| is_wanted(&one.commit.blob)) {
+            contributions.fetch_from_holders(ctx, &self.peers, one, Some(bit), &mut self.out);
+        }
+    }
+
+    /// Notes that this peer holds a sum, and that it decodes.
+    fn on_sum_held(&mut self, blob: Hash) {
+        let bit = self.sums.blobs(&self.ctx).find(|(_, one)| one.commit.blob == blob);
+        let bit = bit.map(|(bit, _)| bit);
+        if bit.is_some() || self.proposals.contributions().any(|one| one.commit.blob == blob) {
+            self.contributions.on_sum(&self.ctx, blob, bit);
+            self.peers.schedule_heartbeat(&self.ctx, &mut self.out);
+            self.on_news_of_sums();
+        }
+    }
+
+    /// Requests this peer's pieces of a member's contribution, or of all.
+    fn fetch_pieces(&mut self, member: Option<&PeerId>) {
+        let fetch = |one| self.summing.fetch(&self.ctx, one, &mut self.out);
+        match member {
+            Some(member) => self.contributions.commit_of(member).into_iter().for_each(fetch),
+            None => self.contributions.commits().for_each(fetch),
+        }
+    }
+
+    fn on_news_of_sums(&mut self) {
+        self.looked = None;
+        self.propose();
+        self.vote_on_ready_proposals();
+    }
+
+    /// Computes the summers' turns, moves the round's deadline to the last of them, and orders this peer's sums.
+    fn follow_sums(&mut self) {
+        let (now, available) = (self.ctx.now, self.contributions.available_count());
+        if self
+            .looked
+            .is_some_and(|(at, count)| count == available && now < at + SUMS_PAUSE)
+        {
+            return;
+        }
+        self.looked = Some((now, available));
+        let (ctx, peers, contributions) = (&self.ctx, &self.peers, &self.contributions);
+        let announce_by = self.summing.move_deadline(ctx, peers, contributions);
+        self.sums.update(ctx, peers, contributions, announce_by);
+        if !self.regrouping.is_recovering() {
+            self.summing.order(ctx, peers, contributions, &self.sums, &mut self.out);
+        }
+        // Without a living quorum nothing becomes available, and a regroup (R20) must not be delayed.
+        if peers.has_quorum(ctx) {
+            self.ctx.deadline.wait_until(self.sums.ends_at());
+        }
+    }
+
+    /// Repeats what may have been lost, once a second.
+    fn tick_slices(&mut self) {
+        self.fetch_sums(|_| true);
+        self.fetch_pieces(None);
+        if !self.ctx.observing {
+            self.sums
+                .repeat(&self.ctx, &self.peers, &self.contributions, &mut self.out);
+            self.sum_reports.repeat(&self.ctx, &mut self.out);
+            self.check_sums();
+        }
+    }
+
+    fn check_sums(&mut self) {
+        self.sum_checks.order(&mut self.out);
+        self.send_reports();
+    }
+
+    fn send_reports(&mut self) {
+        let reports = self.sum_checks.reports(&self.ctx, &self.sum_reports.audits).collect();
+        self.sum_reports.send(&self.ctx, reports, &mut self.out);
     }
 }

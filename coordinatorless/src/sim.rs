@@ -13,6 +13,7 @@ mod fault;
 mod scenario;
 mod script;
 mod shrink;
+mod slices;
 mod world;
 
 pub use adversary::{LiarKind, Liars};
@@ -22,6 +23,7 @@ pub use fault::{Chaos, Fault, FaultKind};
 pub use scenario::{Link, Scenario, ScenarioError};
 pub use script::{Planned, Script};
 pub use shrink::{shrink, shrink_under};
+pub use slices::{SliceLiars, SliceLie, SliceTrouble, Vanishing};
 pub use world::LineUsage;
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -81,7 +81,7 @@ pub(crate) struct Spread {
     slot: Slot,
     members: usize,
     voters: usize,
-    /// The greatest length of a contribution to the round in progress.
+    /// The greatest length of a blob of the round in progress.
     limit: u64,
     /// The blobs of the last decided record.
     counted: BTreeSet<Hash>,
@@ -123,7 +123,7 @@ impl Spread {
         }
         let neighbours = Neighbours::draw(&chain.agreed.seed, chain.active(), &self.me);
         (self.members, self.voters) = (chain.active().count(), chain.agreed.weights.len());
-        self.limit = chain.charter().max_contribution_bytes(config, self.slot.round);
+        self.limit = chain.charter().max_blob_bytes(config, self.slot.round);
         self.supply.start_round(&neighbours.clients, chain.agreed.round);
         self.demand.start_round(neighbours.providers);
         self.abandoned.clear();
@@ -132,7 +132,7 @@ impl Spread {
     /// Takes a decided record, after [`Spread::follow`] has got the state after it. Ends the wait for all blobs but those
     /// of this record and of the next round.
     pub fn on_decided(&mut self, now: Micros, record: &Record) {
-        self.counted = record.work().map(|one| one.commit.blob).collect();
+        self.counted = record.update().iter().map(|one| one.commit.blob).collect();
         let mut obsolete = Vec::new();
         for (hash, blob) in &mut self.blobs {
             if self.counted.contains(hash) {

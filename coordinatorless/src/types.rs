@@ -456,6 +456,12 @@ impl Record {
     pub fn work(&self) -> impl Iterator<Item = &Contribution> {
         self.contributions.iter().filter(|one| !one.commit.is_empty())
     }
+
+    /// The counted contribution of a member.
+    pub fn commit_of(&self, member: &PeerId) -> Option<&Contribution> {
+        let at = self.contributions.binary_search_by_key(member, |one| one.member);
+        self.contributions.get(at.ok()?)
+    }
 }
 
 /// Proof that a record was decided: precommits (final votes) of voters with more than 2/3 of the weight.
@@ -538,7 +544,8 @@ pub struct Heartbeat {
     pub tip: Hash,
     /// The round of `tip`.
     pub tip_round: Round,
-    /// Members whose contribution to this round the sender holds in full and has decoded.
+    /// Members whose contribution to this round the sender holds in full and has decoded. In a round that sums by slice (R35):
+    /// members whose commit it has, and after them three bits for each slice, for the sums that it holds.
     pub held: MemberSet,
     /// Members that are alive: the sender has heard them within the last few seconds. In a large run, other voters may
     /// have heard them instead.

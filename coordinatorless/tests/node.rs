@@ -4,6 +4,8 @@
 
 #[path = "node/past.rs"]
 mod past;
+#[path = "node/sums.rs"]
+mod sums;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -209,7 +211,11 @@ struct Ends {
 }
 
 async fn node_in(dir: &Path, config: RunConfig) -> (Node, Ends) {
-    let (net, events) = net_in(dir, &config, SECRET).await;
+    node_of(SECRET, dir, config).await
+}
+
+async fn node_of(secret: [u8; 32], dir: &Path, config: RunConfig) -> (Node, Ends) {
+    let (net, events) = net_in(dir, &config, secret).await;
     let (work, orders) = std::sync::mpsc::channel();
     let (done, answers) = mpsc::channel(64);
     let (_user, commands) = mpsc::channel(1);
@@ -218,7 +224,7 @@ async fn node_in(dir: &Path, config: RunConfig) -> (Node, Ends) {
     let node = Node {
         config: NodeConfig {
             run: Arc::new(config),
-            secret: SECRET,
+            secret,
             payout_address: String::new(),
             accumulator_bytes: 4096,
             opens_leaves: false,

@@ -9,6 +9,7 @@
 //! So a run that uses no annex has the bytes and the hashes of protocol 15, and no store needs a migration.
 
 use super::ledger::{Account, Ledger};
+use crate::config::RunConfig;
 use crate::types::*;
 use crate::wire::Canonical;
 
@@ -28,6 +29,14 @@ pub enum Kind {
     Name = 5,
     /// A message that asks a voter for a proposal.
     Request = 6,
+    /// A message with the [`Sum`](super::slices::Sum) of a slice.
+    Sum = 7,
+    /// An entry of a record: the sums that it counts.
+    Sums = 8,
+    /// A message with a voter's report on a sum.
+    Report = 9,
+    /// An entry of a record: such reports.
+    Reports = 10,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -40,6 +49,10 @@ pub enum Part {
     Guests = 2,
     /// The weights with which the last pause has ended.
     Weights = 3,
+    /// The summers of the rounds that can still be audited.
+    Summers = 4,
+    /// The open disputes over sums.
+    SumDisputes = 5,
 }
 
 /// The first 31 bytes of a reserved account's id.
@@ -82,6 +95,10 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Guest,
         Kind::Name,
         Kind::Request,
+        Kind::Sum,
+        Kind::Sums,
+        Kind::Report,
+        Kind::Reports,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }
@@ -90,6 +107,40 @@ pub fn kind(join: &Join) -> Option<Kind> {
 pub fn open<T: Canonical>(join: &Join, kind: Kind) -> Option<T> {
     let text = (join.slot.view == kind as View).then_some(&join.payout_address)?;
     decode(text).filter(|value| wrap(join.slot.run, kind, value) == *join)
+}
+
+/// Returns the entry of a record that holds a list, under the id of `part`; `None` for an empty list.
+pub(super) fn to_entry<T>(run: RunId, (kind, part): (Kind, Part), list: &Vec<T>) -> Option<Change>
+where
+    Vec<T>: Canonical,
+{
+    (!list.is_empty()).then(|| Change::Join(wrap(run, kind, list), part.id(), Signature([0; 64])))
+}
+
+/// Whether a change claims to be an entry of this kind.
+pub(super) fn is_entry(change: &Change, of: Kind) -> bool {
+    matches!(change, Change::Join(join, ..) if kind(join) == Some(of))
+}
+
+/// Returns the list in a record's first entry of this kind. It is empty if there is none, or if it cannot be read.
+pub(super) fn in_entry<T>(record: &Record, kind: Kind) -> Vec<T>
+where
+    Vec<T>: Canonical,
+{
+    match record.changes.iter().find(|change| is_entry(change, kind)) {
+        Some(Change::Join(join, ..)) => decode(&join.payout_address).unwrap_or_default(),
+        _ => Vec::new(),
+    }
+}
+
+/// Whether a record's entries of this kind are exactly `expected`.
+pub(super) fn has_entry(record: &Record, kind: Kind, expected: Option<Change>) -> bool {
+    record.changes.iter().filter(|one| is_entry(one, kind)).eq(&expected)
+}
+
+/// Whether a change is an entry about sums, and no change of membership.
+pub(super) fn is_about_sums(config: &RunConfig, change: &Change) -> bool {
+    config.has_amendments() && (is_entry(change, Kind::Sums) || is_entry(change, Kind::Reports))
 }
 
 pub(super) fn encode(value: &impl Canonical) -> String {

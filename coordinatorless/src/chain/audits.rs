@@ -556,7 +556,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
     }
 }
 
-fn strike(
+pub(super) fn strike(
     state: &mut ChainState,
     config: &RunConfig,
     now: Round,

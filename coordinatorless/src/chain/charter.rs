@@ -13,9 +13,9 @@ use toml::Value;
 
 use super::ChainState;
 use super::annex::{self, Part};
-use super::scale::FIRST_SIZE;
+use super::scale::{FIRST_SIZE, size_for};
 use crate::config::RunConfig;
-use crate::config::scale::ScaleConfig;
+use crate::config::scale::{ScaleConfig, Slicing};
 use crate::config::steering::{keys, read_value};
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
@@ -149,6 +149,27 @@ impl Charter {
     pub fn size(&self, round: Round) -> u64 {
         let in_force = self.sizes.iter().rfind(|(from, _)| *from <= round);
         in_force.map_or(FIRST_SIZE, |(_, size)| *size)
+    }
+
+    /// The slices of `round`, if the run is large enough to sum by slice (R35).
+    pub fn slicing(&self, first: &RunConfig, round: Round) -> Option<Slicing> {
+        let scale = first.scale();
+        let amended = self.amended(keys::SLICES_FROM, round).flatten();
+        let from = amended
+            .and_then(|from| from.try_into().ok())
+            .unwrap_or(scale.slices_from);
+        (from > 0 && scale.slices > 0 && self.size(round) >= size_for(from)).then_some(Slicing {
+            count: scale.slices as usize,
+            sum_bytes: scale.sum_bytes,
+        })
+    }
+
+    /// The most bytes of a blob that all peers fetch in `round`: a sum, or else a contribution.
+    pub(crate) fn max_blob_bytes(&self, first: &RunConfig, round: Round) -> u64 {
+        match self.slicing(first, round) {
+            Some(slicing) => slicing.sum_bytes,
+            None => self.max_contribution_bytes(first, round),
+        }
     }
 
     /// Returns this charter with another size from `round` on. It may forget the sizes of rounds before `needed`.

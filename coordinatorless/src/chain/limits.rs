@@ -3,6 +3,7 @@
 //! | part | bound |
 //! |---|---|
 //! | commits | [`COMMIT_BYTES`]: a run admits only as many members as fit ([`max_members`]) |
+//! | sums (R35) | their number and length; such a round's commits have one shard, which leaves the room |
 //! | requeued and dropped batches | [`MAX_RANGES`]: a round assigns no more ranges |
 //! | changes, evidence, speed tests | their numbers ([`Limits`]) |
 //! | verdicts | their number, and the room that is left; the others wait for the next record |
@@ -12,6 +13,7 @@
 //! protocol 15 have only the fixed numbers.
 
 use super::ChainState;
+use super::annex::{self, Kind};
 use super::members::{MAX_MEMBERS, MemberStatus};
 use crate::config::RunConfig;
 use crate::evm::EvmSignature;
@@ -108,8 +110,13 @@ impl ChainState {
         }
     }
 
+    /// The bytes for whose shards a commit has room. If the run sums by slice, a commit lists only the index of its pieces.
     fn longest_contribution(&self, config: &RunConfig) -> u64 {
-        self.charter().max_contribution_bytes(config, self.agreed.round.next())
+        let (charter, round) = (self.charter(), self.agreed.round.next());
+        match charter.slicing(config, round) {
+            Some(_) => 0,
+            None => charter.max_contribution_bytes(config, round),
+        }
     }
 }
 
@@ -119,7 +126,7 @@ pub fn max_members(contribution_bytes: u64) -> usize {
     (max_commits(contribution_bytes) - 1).min(MAX_MEMBERS)
 }
 
-fn max_shards(contribution_bytes: u64) -> usize {
+pub(super) fn max_shards(contribution_bytes: u64) -> usize {
     (contribution_bytes.div_ceil(FULL_SHARD) + 1).min(MAX_SHARDS as u64) as usize
 }
 
@@ -172,7 +179,8 @@ pub(super) fn shorten(record: &mut Record) {
     }
     let verdicts = std::mem::take(&mut record.verdicts);
     if room(record).is_none() {
-        (record.changes, record.evidence, record.speeds) = Default::default();
+        record.changes.retain(|change| annex::is_entry(change, Kind::Sums));
+        (record.evidence, record.speeds) = Default::default();
     }
     let mut left = room(record).unwrap_or(0);
     let mut places: Vec<usize> = (0..verdicts.len()).collect();

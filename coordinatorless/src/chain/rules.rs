@@ -1,6 +1,7 @@
 //! The rules for a record that follow from the chain alone, one function for each part of a record.
 
 use super::amendments::is_enactment;
+use super::annex::is_about_sums;
 use super::apply::{done_batches, subject};
 use super::assignment::Assignment;
 use super::members::{Member, MemberStatus};
@@ -296,8 +297,12 @@ impl ChainState {
         let (requeued, dropped) = assignment.unfinished_batches(done_batches(config, &record.contributions));
         equal("requeued", &requeued, &record.requeued)?;
         equal("dropped", &dropped, &record.dropped)?;
-        for change in &record.changes {
+        for change in record.changes.iter().filter(|one| !is_about_sums(config, one)) {
             self.check_change(config, change, scheme)?;
+        }
+        if config.has_amendments() {
+            self.check_sums(config, record, scheme)?;
+            self.check_reports(record, scheme)?;
         }
         self.check_evicted_weight(&record.changes)?;
         self.check_seats(config, &record.changes)?;

@@ -77,7 +77,8 @@ impl ChainState {
     /// Sets the size for the next round.
     pub(super) fn update_size(&mut self, first: &RunConfig) {
         let (charter, next) = (self.charter(), self.agreed.round.next());
-        if charter.scale(first, next).line_mbit == 0.0 || self.is_idle(first) {
+        let scale = charter.scale(first, next);
+        if (scale.line_mbit == 0.0 && scale.slices == 0) || self.is_idle(first) {
             return;
         }
         let (members, size) = (self.working().count() as u64, charter.size(next));

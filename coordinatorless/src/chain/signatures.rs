@@ -8,6 +8,7 @@
 //!   view is 256 plus the last byte.
 
 use super::amendments::is_enactment;
+use super::annex::is_about_sums;
 use crate::config::RunConfig;
 use crate::evm::EvmSignature;
 use crate::types::*;
@@ -64,7 +65,7 @@ pub(crate) fn in_change(config: &RunConfig, change: &Change) -> Option<(PeerId, 
 /// Returns the changes of a record that change the membership.
 pub(super) fn membership_changes<'a>(config: &'a RunConfig, record: &'a Record) -> impl Iterator<Item = &'a Change> {
     let changes = record.changes.iter().filter(|one| !is_enactment(config, one));
-    changes.filter(|one| in_change(config, one).is_none())
+    changes.filter(|one| in_change(config, one).is_none() && !is_about_sums(config, one))
 }
 
 /// Returns all signatures of the open statement that a record contains, each with its signer.

@@ -53,6 +53,7 @@ pub mod keys {
     pub const ROUND_BATCHES: &str = "membership.round_batches";
     pub const MAX_QUOTA: &str = "membership.max_quota";
     pub const MAX_CONTRIBUTION: &str = "storage.max_contribution_bytes";
+    pub const SLICES_FROM: &str = "training.scale.slices_from";
     pub const TRACE_BOUND: &str = "verification.trace_bound";
 }
 
@@ -91,6 +92,7 @@ const FOLLOWED: &[&str] = &[
     "training.scale.line_mbit",
     "training.scale.member_batches",
     "training.scale.outer_noise",
+    keys::SLICES_FROM,
     "training.schedule.decay_tokens",
     "training.schedule.min_ratio",
     "training.schedule.shape",
@@ -141,6 +143,9 @@ impl RunConfig {
 
     /// Returns a setting by its full key, such as `timing.train_secs`.
     pub fn value(&self, key: &str) -> Option<Value> {
+        if key == keys::SLICES_FROM {
+            return Value::try_from(self.scale().slices_from).ok();
+        }
         let mut all = Table::try_from(self).ok()?;
         let training = all.get_mut("training")?.as_table_mut()?;
         training.insert(STEERING.to_owned(), Value::try_from(self.steering()).ok()?);

@@ -14,8 +14,9 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
 use super::context::{Context, Next, NodeError, on_disk};
-use super::fetch::fetch_contribution;
+use super::fetch::{fetch_contribution, transfer_timeout};
 use super::model_sync::source_for_trainer;
+use super::pieces::Pieces;
 use super::retry::{FIRST_PAUSE, RetryDecision, RetryState, opening_timeout};
 use super::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerCommand, leaf_ranges};
 use crate::chain::ChainState;
@@ -24,8 +25,10 @@ use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest,
     TraceResponse, Traces, request_deadline,
 };
+use crate::config::scale::Slicing;
 use crate::net::{Net, Request, Response};
 use crate::protocol::event::Event;
+use crate::store::Store;
 use crate::types::*;
 use crate::wire::Scheme;
 
@@ -69,11 +72,18 @@ pub(super) struct OpenAudit {
     task: AuditTask,
     /// The input of the replay. It is dropped while the member is offline, since a model takes much memory.
     input: Option<ReplayInput>,
-    accumulators: Option<AccumulatorOpening>,
+    opened: Option<Opened>,
     /// Peers that may have the accumulators.
     providers: Vec<PeerId>,
     window: OpeningWindow,
     retry: RetryState,
+}
+
+/// The member's answer.
+struct Opened {
+    accumulators: AccumulatorOpening,
+    /// Its contribution, if the round sums by slice. No other peer holds all of it then, so the member must show it too.
+    pieces: Option<Vec<Bytes>>,
 }
 
 /// The input of a replay: the model, and the member's contribution.
@@ -189,13 +199,13 @@ impl Audits {
             window: trace_proof::opening_window(&context.config.run, chain, &task),
             task,
             input: None,
-            accumulators: None,
+            opened: None,
             providers,
         });
-        let (basis, opener) = (basis(context, &audit.task), self.opener(context));
+        let (basis, opener) = (basis(context, &audit.task), self.opener(context, &audit.task));
         Next::spawn(async move {
             let (basis, opened) = tokio::join!(basis, opener.open(&audit, Duration::ZERO));
-            (audit.input, audit.accumulators) = (Some(basis), opened);
+            (audit.input, audit.opened) = (Some(basis), opened);
             AuditOutcome::Opening(audit)
         })
     }
@@ -250,13 +260,13 @@ impl Audits {
         is_ready: IsReady<'_>,
         mut audit: Box<OpenAudit>,
     ) -> Next<AuditOutcome> {
-        let Some(accumulators) = audit.accumulators.take() else {
+        let Some(opened) = audit.opened.take() else {
             return self.on_not_opened(context, chain, is_ready, audit);
         };
         let Some(found) = audit.input.take() else {
             let basis = basis(context, &audit.task);
             return Next::spawn(async move {
-                (audit.input, audit.accumulators) = (Some(basis.await), Some(accumulators));
+                (audit.input, audit.opened) = (Some(basis.await), Some(opened));
                 AuditOutcome::Opening(audit)
             });
         };
@@ -264,8 +274,8 @@ impl Audits {
             Ok(source) => Next::Trainer(TrainerCommand::Audit {
                 task: audit.task,
                 source,
-                shards: found.shards,
-                accumulators,
+                shards: opened.pieces.unwrap_or(found.shards),
+                accumulators: opened.accumulators,
             }),
             Err(reason) => Next::warn(format!("an audit could not be done: {reason}")),
         }
@@ -299,9 +309,9 @@ impl Audits {
                 if !able {
                     audit.input = None;
                 }
-                let opener = self.opener(context);
+                let opener = self.opener(context, &audit.task);
                 Next::spawn(async move {
-                    audit.accumulators = opener.open(&audit, pause).await;
+                    audit.opened = opener.open(&audit, pause).await;
                     AuditOutcome::Opening(audit)
                 })
             }
@@ -315,9 +325,12 @@ impl Audits {
         }
     }
 
-    fn opener(&self, context: &Context) -> Opener {
+    fn opener(&self, context: &Context, task: &AuditTask) -> Opener {
         Opener {
             net: context.net.clone(),
+            pieces: context.pieces.clone(),
+            store: context.store.clone(),
+            slicing: slicing(context, task),
             zero: context.config.run.verification.accumulator_zero,
             shape: context.config.accumulator_shape(),
             by_leaf: context.config.opens_leaves,
@@ -334,13 +347,22 @@ fn report(verdict: Verdict) -> Next<AuditOutcome> {
     Next::Protocol(Event::Audited(verdict))
 }
 
+fn slicing(context: &Context, task: &AuditTask) -> Option<Slicing> {
+    let charter = context.steering.charters().of(task.work.branch);
+    charter.slicing(&context.config.run, task.work.round)
+}
+
 /// Fetches the input of a replay.
 fn basis(context: &Context, task: &AuditTask) -> impl Future<Output = ReplayInput> + Send + 'static {
     let (net, others, commit) = (context.net.clone(), context.others(), task.contribution.commit.clone());
     let source = source_for_trainer(context, task.work.round.previous());
+    let is_sliced = slicing(context, task).is_some();
     async move {
         let source = source.await;
-        let shards = fetch_contribution(&net, &commit, &others, u64::MAX).await;
+        let shards = match is_sliced {
+            true => Ok(Vec::new()),
+            false => fetch_contribution(&net, &commit, &others, u64::MAX).await,
+        };
         ReplayInput {
             source,
             shards: shards.unwrap_or_default(),
@@ -486,6 +508,9 @@ fn on_trace(
 /// Asks a member to open its accumulators.
 struct Opener {
     net: Net,
+    pieces: Pieces,
+    store: Arc<Store>,
+    slicing: Option<Slicing>,
     /// The root hash of an accumulator of zeros.
     zero: Hash,
     shape: AccumulatorShape,
@@ -498,7 +523,7 @@ struct Opener {
 impl Opener {
     /// Asks the member once to open its accumulators, after a pause. When the record of round `audit.window.end` is
     /// decided, the pause ends, and the member has only [`FINAL_TIMEOUT`] left.
-    async fn open(self, audit: &OpenAudit, pause: Duration) -> Option<AccumulatorOpening> {
+    async fn open(self, audit: &OpenAudit, pause: Duration) -> Option<Opened> {
         let end = audit.window.end;
         if *self.decided.borrow() >= end {
             return self.ask(audit).await;
@@ -519,9 +544,28 @@ impl Opener {
         }
     }
 
-    async fn ask(&self, audit: &OpenAudit) -> Option<AccumulatorOpening> {
-        let commit = &audit.task.contribution.commit;
+    async fn ask(&self, audit: &OpenAudit) -> Option<Opened> {
         let timeout = opening_timeout(self.net.members().len()) * if audit.task.draw > 0 { 4 } else { 1 };
+        let accumulators = self.accumulators(audit, timeout).await?;
+        let pieces = match self.slicing {
+            Some(slicing) => Some(self.contribution(audit, slicing, timeout).await?),
+            None => None,
+        };
+        Some(Opened { accumulators, pieces })
+    }
+
+    /// Fetches the pieces of the audited contribution. They may take `timeout` longer than on a slow line.
+    async fn contribution(&self, audit: &OpenAudit, slicing: Slicing, timeout: Duration) -> Option<Vec<Bytes>> {
+        let (one, store) = (&audit.task.contribution, self.store.clone());
+        let round = one.commit.slot.round;
+        let decided = on_disk(move || store.record(round)).await.ok()??;
+        let pieces = self.pieces.whole(one, slicing, &decided.record, &audit.providers);
+        let timeout = timeout + transfer_timeout(one.commit.len);
+        tokio::time::timeout(timeout, pieces).await.ok()?
+    }
+
+    async fn accumulators(&self, audit: &OpenAudit, timeout: Duration) -> Option<AccumulatorOpening> {
+        let commit = &audit.task.contribution.commit;
         let leaves = self.shape.opened_leaves(&audit.task.leaf_seed).filter(|_| self.by_leaf);
         let ranges = leaves.map(|leaves| leaf_ranges(&leaves, self.shape.bytes()));
         let mut found = Vec::new();

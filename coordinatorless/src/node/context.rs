@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
 
 use super::loans::Loans;
+use super::pieces::Pieces;
 use super::providers::connected_first;
 use super::spreading::Spreading;
 use super::steering::Steering;
@@ -100,6 +101,7 @@ pub(super) struct Context {
     pub loans: Option<Loans>,
     pub steering: Steering,
     pub spreading: Spreading,
+    pub pieces: Pieces,
 }
 
 impl Context {

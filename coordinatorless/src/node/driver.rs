@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::audits::{AuditOutcome, Audits};
-use super::context::{Context, Next, NodeConfig, NodeError};
+use super::context::{Context, Next, NodeConfig, NodeError, on_disk};
 use super::fetch::{FetchOutcome, Fetcher};
 use super::forks::{ForkOutcome, ForkSearch};
 use super::joiners::Joiners;
@@ -21,6 +21,7 @@ use super::model_sync::{ModelSync, SyncOutcome};
 use super::naming::Naming;
 use super::openings::AccumulatorFile;
 use super::past::{answers, keeper};
+use super::pieces::Pieces;
 use super::refusals::Refusals;
 use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
@@ -29,9 +30,11 @@ use super::speed_tests::{SpeedOutcome, SpeedTests};
 use super::spreading::Spreading;
 use super::steering::Steering;
 use super::storage::{NewSnapshot, SnapshotOutcome, Storage, own_files};
+use super::sums::{JobOutcome, Jobs};
 use super::trainer::{TrainedRound, TrainerCommand, TrainerEvent, TrainerHandle};
 use crate::chain::ChainState;
 use crate::chain::members::MemberStatus;
+use crate::chain::slices::in_index;
 use crate::chain::speed_tests::Key;
 use crate::net::{Net, NetEvent, Request, Response};
 use crate::notice::Notice;
@@ -108,6 +111,7 @@ enum TaskOutcome {
     Speed((Key, SpeedOutcome)),
     Fork(ForkOutcome),
     Snapshot(SnapshotOutcome),
+    Job(JobOutcome),
     /// This peer's contribution is stored, and the protocol may learn of it.
     Kept(Result<Box<Event>, NodeError>),
     Nothing,
@@ -129,6 +133,7 @@ struct Driver {
     /// The last decided round. Background tasks can wait until it reaches some round.
     decided: watch::Sender<Round>,
     fetcher: Fetcher,
+    jobs: Jobs,
     fork_search: ForkSearch,
     sync: ModelSync,
     storage: Storage,
@@ -244,11 +249,13 @@ impl Driver {
             audits: Audits::new(store.traces()?, decided.subscribe()),
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),
             fetcher: Fetcher::new(trainer.check.clone()),
+            jobs: Jobs::new(decided.subscribe()),
             fork_search: ForkSearch::default(),
             naming: steering.take_naming(),
             sync: ModelSync::new(),
             storage,
             context: Context {
+                pieces: Pieces::open(net.clone(), store.clone(), &config.run)?,
                 config,
                 keys,
                 store,
@@ -351,11 +358,16 @@ impl Driver {
     }
 
     fn carry_out(&mut self, effects: Vec<Effect>) -> Result<(), NodeError> {
+        let jobs = self.state.take_jobs();
         for effect in effects {
             self.effect(effect)?;
         }
         // The store has the records now, so tasks that wait for a round can read them.
         self.decided.send_replace(self.tip().1);
+        for job in jobs {
+            let next = self.jobs.start(&self.context, job);
+            self.follow(next, TaskOutcome::Job)?;
+        }
         // All effects come first, because they may add many records. `proceed` then loads a snapshot instead of
         // applying each record.
         let next = self.sync.proceed(&self.context, self.tip());
@@ -373,6 +385,7 @@ impl Driver {
                 let window = history_window(&self.context.config.run);
                 self.context.store.put_keeping([&*decided], &state.to_bytes(), window)?;
                 self.storage.stored(&decided);
+                self.context.pieces.forget(decided.record.slot.round);
                 self.context.steering.charters().note(&state);
                 self.context.spreading.call(|spread, now| {
                     spread.follow(&self.context.config.run, &state);
@@ -746,13 +759,23 @@ impl Driver {
                 .spreading
                 .call(|spread, _| spread.hold(round, hash, shard.len() as u64));
         }
+        // The commit of a round that sums by slice lists only the index of the pieces.
+        let pieces = (trained.shards.len() > hashes.len()).then(|| context.pieces.clone());
+        if let Some(pieces) = &pieces {
+            let index = trained
+                .shards
+                .first()
+                .and_then(|index| in_index(index, trained.shards.len() - 1));
+            pieces.keep(round, index.into_iter().flatten().chain(hashes.iter().copied()));
+        }
+        let pieces = on_disk(move || pieces.map_or(Ok(()), |pieces| pieces.save()));
         let contribution = self
             .storage
             .keep_contribution(context, trained.shards, hashes, accumulator);
         let trace = self.audits.keep_trace(context, (branch, round), trained.trace);
         let update = Some(trained.update);
         self.tasks.spawn(async move {
-            let stored = tokio::try_join!(contribution, trace);
+            let stored = tokio::try_join!(contribution, trace, pieces);
             TaskOutcome::Kept(stored.map(|_| Box::new(Event::Trained { branch, round, update })))
         });
     }
@@ -795,6 +818,15 @@ impl Driver {
             TaskOutcome::Records(from, records) => {
                 let records = records.into_iter().map(Arc::new).collect();
                 self.handle(Event::Records { from, records })
+            }
+            TaskOutcome::Job((key, outcome)) => {
+                self.jobs.finish(key);
+                let effects = match outcome {
+                    Ok(Some(done)) => self.state.on_done(self.now(), done),
+                    Ok(None) => return Ok(()),
+                    Err(warning) => vec![Effect::Notice(Notice::Warning(warning))],
+                };
+                self.carry_out(effects)
             }
             TaskOutcome::Nothing => Ok(()),
         }

@@ -1,5 +1,6 @@
 //! Fetches contributions from other peers: those of the round in progress, which this peer checks before it reports
-//! that it has them, and those that decided records count.
+//! that it has them, and those that decided records count. If the run sums by slice, its sums take their place
+//! ([`Record::update`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -89,9 +90,17 @@ impl Fetcher {
         let (known, providers) = watch::channel(providers);
         self.running.insert(commit.blob, (round, known));
         let checks = self.checks.clone();
-        let (net, check, blob) = (context.net.clone(), self.check.clone(), commit.blob);
+        let check = match (commit.summed_slice(), context.steering.summer()) {
+            (None, _) => self.check.clone(),
+            (Some(slice), summer) => Arc::new(move |commit: &Commit, shards: &[Bytes]| {
+                let summer = summer.as_ref().ok_or("this program cannot read sums by slice")?;
+                let checked = summer.check_sum(Slot { view: 0, ..commit.slot }, slice, shards);
+                checked.map_err(|error| error.to_string())
+            }),
+        };
+        let (net, blob) = (context.net.clone(), commit.blob);
         let charter = context.steering.charters().of(commit.slot.branch);
-        let limit = charter.max_contribution_bytes(&context.config.run, commit.slot.round);
+        let limit = charter.max_blob_bytes(&context.config.run, commit.slot.round);
         Some(Next::spawn(async move {
             spreading.gather(author, &commit, &holders).await;
             if !download_while_wanted(&net, &commit.shards, providers, limit).await {
@@ -225,21 +234,21 @@ pub(super) async fn fetch_records(
     records: Vec<Arc<CertifiedRecord>>,
     others: &[PeerId],
 ) -> Result<Vec<RecordWithShards>, String> {
-    let counted = records.iter().flat_map(|decided| {
-        let each = decided.record.contributions.iter();
-        each.map(move |one| (decided.clone(), one.clone()))
-    });
+    let updates: Vec<_> = records.iter().map(|one| one.record.update().into_owned()).collect();
+    let counts: Vec<usize> = updates.iter().map(Vec::len).collect();
+    let counted = records.iter().zip(updates);
+    let counted = counted.flat_map(|(decided, update)| update.into_iter().map(move |one| (decided.clone(), one)));
     // Collected first: a stream over a closure that borrows its argument is not `Send`.
     let each: Vec<_> = counted
         .map(|(decided, one)| fetch_counted(net, decided, one, others))
         .collect();
     let gathered: Vec<_> = stream::iter(each).buffered(MAX_PARALLEL).try_collect().await?;
     let mut gathered = gathered.into_iter();
-    let with_shards = |decided: Arc<CertifiedRecord>| {
-        let shards = gathered.by_ref().take(decided.record.contributions.len()).collect();
+    let with_shards = |(decided, count): (Arc<CertifiedRecord>, usize)| {
+        let shards = gathered.by_ref().take(count).collect();
         RecordWithShards { decided, shards }
     };
-    Ok(records.into_iter().map(with_shards).collect())
+    Ok(records.into_iter().zip(counts).map(with_shards).collect())
 }
 
 /// Fetches one counted contribution. Asks connected peers first. Among them, the author and the voters of the record

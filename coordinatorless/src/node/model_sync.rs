@@ -361,11 +361,11 @@ pub async fn fetch_restored(net: &Net, restore: &Restore, others: &[PeerId]) -> 
 
 /// Fetches the contributions of these records that the blob store lacks.
 async fn store_contributions(net: &Net, records: &[Arc<CertifiedRecord>], others: &[PeerId]) -> Result<(), String> {
-    let most = records.iter().map(|decided| decided.record.contributions.len()).max();
+    let most = records.iter().map(|decided| decided.record.update().len()).max();
     let at_once = CONTRIBUTIONS_AT_ONCE.div_ceil(most.unwrap_or(0).max(1));
     let store = |decided: Arc<CertifiedRecord>| async move {
-        let counted = decided.record.contributions.iter();
-        let shards: Vec<Hash> = counted.flat_map(|one| &one.commit.shards).copied().collect();
+        let counted = decided.record.update().into_owned();
+        let shards: Vec<Hash> = counted.into_iter().flat_map(|one| one.commit.shards).collect();
         for shard in shards {
             if !net.has(shard).await {
                 return fetch_record(net, decided, others).await.map(drop);

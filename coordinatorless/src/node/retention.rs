@@ -57,7 +57,7 @@ pub(super) fn add_snapshot(
     Ok(keep)
 }
 
-/// Returns the shards and accumulators that a record names, and the model that it restores.
+/// Returns the shards and accumulators that a record names, also those of its sums, and the model that it restores.
 pub(super) fn blobs_of(decided: &CertifiedRecord) -> impl Iterator<Item = Hash> {
     let restored = decided.record.restore().map(|restore| restore.model_root);
     decided
@@ -68,6 +68,7 @@ pub(super) fn blobs_of(decided: &CertifiedRecord) -> impl Iterator<Item = Hash> 
             let accumulators = [commit.accumulator_before, commit.accumulator_after];
             commit.shards.iter().copied().chain(accumulators)
         })
+        .chain(decided.record.sums().into_iter().flat_map(|one| one.sum.shards))
         .chain(restored)
 }
 

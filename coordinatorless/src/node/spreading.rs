@@ -76,10 +76,9 @@ impl Spreading {
     /// Does [`Spreading::gather`] for the contributions of a decided record. Its voters hold them (voting, R11).
     pub async fn gather_record(&self, decided: &CertifiedRecord) {
         let voters: Vec<PeerId> = decided.certificate.votes.iter().map(|(id, _)| *id).collect();
-        let each = decided
-            .record
-            .work()
-            .map(|one| self.gather(one.member, &one.commit, &voters));
+        let update = decided.record.update();
+        let work = update.iter().filter(|one| !one.commit.is_empty());
+        let each = work.map(|one| self.gather(one.member, &one.commit, &voters));
         futures::future::join_all(each).await;
     }
 

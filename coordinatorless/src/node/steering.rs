@@ -4,6 +4,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::naming::Naming;
+use super::summer::Summer;
 use crate::chain::ChainState;
 use crate::chain::charter::Charter;
 use crate::protocol::OpenAmendment;
@@ -56,6 +57,7 @@ struct Shared {
     open: Vec<OpenAmendment>,
     models: HashSet<Hash>,
     naming: Naming,
+    summer: Option<Arc<dyn Summer>>,
 }
 
 impl Steering {
@@ -88,6 +90,15 @@ impl Steering {
     /// Gives a node that has not started yet this peer's name, and the names that the peer has heard.
     pub fn set_naming(&self, naming: Naming) {
         lock(&self.shared).naming = naming;
+    }
+
+    /// Gives a node that has not started yet the computations for sums by slice.
+    pub fn set_summer(&self, summer: Arc<dyn Summer>) {
+        lock(&self.shared).summer = Some(summer);
+    }
+
+    pub(super) fn summer(&self) -> Option<Arc<dyn Summer>> {
+        lock(&self.shared).summer.clone()
     }
 
     pub(super) fn take_naming(&self) -> Naming {

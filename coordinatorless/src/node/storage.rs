@@ -202,6 +202,7 @@ impl Storage {
                 keep.extend(self.accumulators.iter().map(|(_, _, root)| root));
                 keep.extend(self.shared.iter().chain(&self.own_shards));
                 keep.extend(current.chain(context.steering.kept_models()));
+                keep.extend(context.pieces.kept());
                 context.net.retain(keep);
             }
             SnapshotOutcome::Unusable(reason) => next.push(Next::warn(reason)),

@@ -67,7 +67,7 @@ pub enum TrainerCommand {
         task: AuditTask,
         /// The model that the member trained from.
         source: ModelSource,
-        /// The member's contribution.
+        /// The member's contribution. In a round that sums by slice, its index and then its pieces.
         shards: Vec<Bytes>,
         accumulators: AccumulatorOpening,
     },
@@ -120,6 +120,7 @@ pub enum TrainerEvent {
 #[derive(Debug)]
 pub struct TrainedRound {
     pub update: EncodedUpdate,
+    /// In a round that sums by slice, the index and then the pieces. The update lists only the index.
     pub shards: Vec<Bytes>,
     /// The file with the accumulator after this round: what this peer has learned but not sent yet.
     pub accumulator: PathBuf,
@@ -142,7 +143,7 @@ impl Stop {
     }
 }
 
-/// A decided record with the shards of each contribution that it counts, in the record's order.
+/// A decided record with the shards of each contribution or sum by which it moves the model, in the order of [`Record::update`].
 #[derive(Clone, Debug)]
 pub struct RecordWithShards {
     pub decided: Arc<CertifiedRecord>,

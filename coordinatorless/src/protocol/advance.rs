@@ -37,9 +37,14 @@ impl State {
         ctx.voters = Arc::new(ctx.chain.voters());
         ctx.topology = Topology::new(&ctx.chain, &ctx.voters, &ctx.me()).after(&ctx.topology);
         ctx.assignment = ctx.chain.assignment(&ctx.config);
+        ctx.seats = ctx.chain.summers(&ctx.config);
         ctx.round_began = ctx.now;
-        ctx.deadline = Deadline::new(&ctx.timing, ctx.now);
+        // A member sends all sums once on average, and its own pieces take less.
+        let slicing = ctx.chain.slicing(&ctx.config);
+        let bytes = slicing.map_or(0, |slicing| 2 * slicing.count as u64 * slicing.sum_bytes);
+        ctx.deadline = Deadline::new(&ctx.timing, ctx.now).expecting(bytes);
         ctx.observing = !votes;
+        self.start_slices();
         self.peers.start_round(&self.ctx);
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
@@ -61,7 +66,9 @@ impl State {
         if !self.ctx.config.adapts_deadline() {
             return;
         }
-        if self.ctx.deadline.needs_look(self.ctx.now) {
+        if self.ctx.is_sliced() {
+            self.follow_sums();
+        } else if self.ctx.deadline.needs_look(self.ctx.now) {
             let bytes = self.contributions.on_the_way(&self.ctx, &self.peers);
             self.ctx.deadline.on_exchange(self.ctx.now, bytes);
         }
@@ -94,6 +101,7 @@ impl State {
         // its votes on it.
         self.out.push(Effect::ClearWal);
         self.proposals.on_log_cleared();
+        self.logged_commits.clear();
         if self.ctx.model.is_some_and(|mine| mine != record.model_root) {
             let voters = decided.certificate.votes.iter().map(|(id, _)| *id);
             let providers = voters.filter(|id| *id != self.ctx.me()).collect();
@@ -196,6 +204,10 @@ impl State {
         if round == tip {
             self.move_deadline();
             self.ctx.model = Some(model_root);
+            if self.ctx.is_sliced() {
+                self.contributions.hold_commits(&self.ctx);
+                self.fetch_pieces(None);
+            }
             self.continue_training();
             self.vote_on_ready_proposals();
             return self.propose();

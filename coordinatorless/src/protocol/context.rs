@@ -20,10 +20,12 @@ use std::sync::Arc;
 
 use super::deadline::Deadline;
 use super::event::Effect;
+use super::jobs::Job;
 use crate::chain::annex::{self, Kind};
 use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
+use crate::chain::seats::{SUMMERS, Seats};
 use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
 use crate::config::steering::SteeringConfig;
 use crate::config::{RunConfig, TimingConfig};
@@ -70,6 +72,8 @@ pub(super) struct Context {
     pub voters: Arc<Voters>,
     pub topology: Topology,
     pub assignment: Assignment,
+    /// The summers of the round in progress; none unless it sums by slice.
+    pub seats: Seats,
     /// The root of the model after the last decided record. `None` until this peer has applied the record.
     pub model: Option<Hash>,
     /// The view (attempt to agree) in which the last record was decided.
@@ -145,6 +149,16 @@ impl Context {
         self.chain.is_idle(&self.config)
     }
 
+    /// Whether the round in progress sums by slice (R35).
+    pub fn is_sliced(&self) -> bool {
+        self.seats.slices() > 0
+    }
+
+    /// The number of bits in [`Heartbeat::held`].
+    pub fn held_bits(&self) -> usize {
+        self.topology.len() + SUMMERS * self.seats.slices()
+    }
+
     /// Whether this peer has done all rounds that it was started for. Idle rounds do not count, so a peer that was
     /// started for more rounds than the run trains stays until the end.
     pub fn has_done_last_round(&self) -> bool {
@@ -196,8 +210,15 @@ impl Context {
         }
     }
 
-    /// In a large run, sends a new commit to this peer's clients without a vote. Its author sends it only to the voters.
+    /// Passes a new commit on to the members that fetch its blob without getting it from its author.
     pub fn pass_commit_on(&self, message: &Signed, out: &mut Outbox) {
+        if !self.is_sliced() {
+            self.tell_clients(message, out);
+        }
+    }
+
+    /// In a large run, sends a new commit or sum to this peer's clients without a vote. Its signer sends it only to the voters.
+    pub fn tell_clients(&self, message: &Signed, out: &mut Outbox) {
         let mesh = self.topology.partial.as_ref();
         if let Some(mesh) = mesh.filter(|_| self.config.spreads_blobs() && !self.is_idle()) {
             let (to, message) = (mesh.clients.clone(), message.clone());
@@ -225,13 +246,21 @@ impl Context {
     }
 }
 
-/// The effects of the event in progress, in order.
+/// The effects and the jobs of the event in progress, in order.
 #[derive(Default)]
-pub(super) struct Outbox(Vec<Effect>);
+pub(super) struct Outbox(Vec<Effect>, Vec<Job>);
 
 impl Outbox {
     pub fn push(&mut self, effect: Effect) {
         self.0.push(effect);
+    }
+
+    pub fn order(&mut self, job: Job) {
+        self.1.push(job);
+    }
+
+    pub fn take_jobs(&mut self) -> Vec<Job> {
+        std::mem::take(&mut self.1)
     }
 
     pub fn notice(&mut self, notice: Notice) {

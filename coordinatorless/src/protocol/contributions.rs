@@ -1,6 +1,9 @@
 //! The contributions (members' compressed updates) to the round in progress. [`Training`] makes this peer's own: it
 //! starts and ends the training, and makes the commit, the signed description of the result (R8). [`Contributions`] has
 //! the commits of all members, and for each contribution the voting weight of the members that hold it (R9, R10, R12).
+//!
+//! In a round that sums by slice (R35), a peer *holds* a contribution if it has the commit, and the blobs are those of sums.
+//! The sums have the indices after the members'.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -181,13 +184,13 @@ impl Contributions {
     pub fn start_round(&mut self, ctx: &Context, peers: &Peers) -> impl Iterator<Item = Signed> + use<> {
         let early = std::mem::take(&mut self.early);
         *self = Self {
-            holder_weight: vec![0; ctx.topology.len()],
+            holder_weight: vec![0; ctx.held_bits()],
             // Every peer holds the blob of an empty commit.
             held: ctx.is_idle().then(|| Hash::of(&[])).into_iter().collect(),
             ..Self::default()
         };
         for (signer, heartbeat) in peers.current(ctx).filter(|(id, _)| *id != ctx.me()) {
-            if heartbeat.held.is_valid_for(ctx.topology.len()) {
+            if heartbeat.held.is_valid_for(ctx.held_bits()) {
                 self.count_holder(ctx, &signer, heartbeat);
             }
         }
@@ -231,6 +234,11 @@ impl Contributions {
     /// Stores a valid commit, this peer's own or another's.
     pub fn add(&mut self, ctx: &Context, contribution: Contribution) {
         let (member, blob) = (contribution.member, contribution.commit.blob);
+        if ctx.is_sliced() {
+            self.arrived.insert(member, ctx.now);
+            self.commits.insert(member, contribution);
+            return self.hold_commit(ctx, member);
+        }
         self.authors.entry(blob).or_default().insert(member);
         self.arrived.insert(member, ctx.now);
         self.commits.insert(member, contribution);
@@ -239,19 +247,84 @@ impl Contributions {
         }
     }
 
+    /// Holds a commit to a round that sums by slice, once the model is known. A commit for another model is dropped, or a liar
+    /// could keep the proposer from counting the sums that list its other commit.
+    fn hold_commit(&mut self, ctx: &Context, member: PeerId) {
+        let Some((model, one)) = ctx.model.zip(self.commits.get(&member)) else {
+            return;
+        };
+        if one.commit.model_root == model {
+            self.held.insert(one.commit.blob);
+            self.on_held(ctx, &member);
+        } else if ctx
+            .topology
+            .index_of(&member)
+            .is_none_or(|at| !self.held_members.contains(&at))
+        {
+            self.commits.remove(&member);
+        }
+    }
+
+    /// Holds the commits that arrived before the model was known.
+    pub fn hold_commits(&mut self, ctx: &Context) {
+        let members: Vec<PeerId> = self.commits.keys().copied().collect();
+        members.into_iter().for_each(|member| self.hold_commit(ctx, member));
+    }
+
+    /// Notes that this peer holds a sum. It has no index if only a proposal names it.
+    pub fn on_sum(&mut self, ctx: &Context, blob: Hash, index: Option<usize>) {
+        self.held.insert(blob);
+        self.last_blob = ctx.now;
+        index.into_iter().for_each(|index| self.hold_index(ctx, index));
+    }
+
+    pub fn commit_of(&self, member: &PeerId) -> Option<&Contribution> {
+        self.commits.get(member)
+    }
+
+    /// The commits, sorted by member.
+    pub fn commits(&self) -> impl Iterator<Item = &Contribution> {
+        self.commits.values()
+    }
+
+    /// The time since which this peer and more than 2/3 of the weight hold the contribution or sum with this index.
+    pub fn available_since(&self, index: usize) -> Option<Micros> {
+        self.quorum_since.get(&index).copied()
+    }
+
+    /// The number of contributions and sums that have become available.
+    pub fn available_count(&self) -> usize {
+        self.quorum_since.len()
+    }
+
+    pub fn is_bad(&self, blob: &Hash) -> bool {
+        self.bad.contains(blob)
+    }
+
     pub fn has_commit_of(&self, member: &PeerId) -> bool {
         self.commits.contains_key(member)
     }
 
     /// Requests the blob of a member's commit, from the member and from all peers that report to hold it.
     fn fetch(&self, ctx: &Context, peers: &Peers, member: PeerId, out: &mut Outbox) {
-        let Some(contribution) = self.commits.get(&member) else {
-            return;
-        };
+        if let Some(contribution) = self.commits.get(&member).filter(|_| !ctx.is_sliced()) {
+            self.fetch_from_holders(ctx, peers, contribution, ctx.topology.index_of(&member), out);
+        }
+    }
+
+    /// Requests a blob from its author, and from all peers whose heartbeats have the bit with this index.
+    pub fn fetch_from_holders(
+        &self,
+        ctx: &Context,
+        peers: &Peers,
+        contribution: &Contribution,
+        index: Option<usize>,
+        out: &mut Outbox,
+    ) {
         if self.is_settled(&contribution.commit.blob) {
             return;
         }
-        let index = ctx.topology.index_of(&member);
+        let member = contribution.member;
         let holds = |heartbeat: &Heartbeat| index.is_some_and(|index| heartbeat.held.contains(index));
         let others = peers.current(ctx).filter(|(id, one)| *id != member && holds(one));
         out.push(Effect::Fetch {
@@ -314,9 +387,13 @@ impl Contributions {
 
     /// Notes that this peer holds the contribution of `author`.
     fn on_held(&mut self, ctx: &Context, author: &PeerId) {
-        if let Some(index) = ctx.topology.index_of(author)
-            && self.held_members.insert(index)
-        {
+        if let Some(index) = ctx.topology.index_of(author) {
+            self.hold_index(ctx, index);
+        }
+    }
+
+    fn hold_index(&mut self, ctx: &Context, index: usize) {
+        if self.held_members.insert(index) {
             self.add_weight(ctx, index, ctx.voters.weight_of(&ctx.me()));
         }
     }
@@ -394,10 +471,7 @@ impl Contributions {
         }
         let is_much = 3 * weight > u128::from(ctx.voters.total());
         let bytes = is_much.then_some(bytes).or_else(|| self.held_up(ctx, peers))?;
-        let is_here = |id: &PeerId| peers.heartbeat(id).is_none_or(|one| one.slot.branch == ctx.height().0);
-        let living = ctx.voters.iter().filter(|(id, _)| is_alive(id) && is_here(id));
-        let living = living.map(|(_, weight)| weight).sum();
-        ctx.voters.quorum(living).then_some(bytes)
+        peers.has_quorum(ctx).then_some(bytes)
     }
 
     /// In a small run before probation, returns the bytes that members wait for, if more than a third of them are still
@@ -433,32 +507,11 @@ impl Contributions {
     /// Returns the time from which the proposer need not wait for more contributions. That is now if every living
     /// member with assigned work has an available contribution, or one that does not decode. `None`: some contributions
     /// are still expected.
-    ///
-    /// Joining costs nothing, so a round does not wait long for members that only send heartbeats. Once all steady
-    /// members (those that delivered in the last rounds) have delivered, the others get the same time once more: if
-    /// that took 40 seconds, the proposer waits until second 80, or for the end of a slow exchange.
     pub fn complete_at(&self, ctx: &Context, peers: &Peers) -> Option<Micros> {
-        let (mut any, mut missing, mut since) = (false, false, None);
-        for (id, _) in &ctx.assignment.members {
-            let settled = self.commits.get(id).is_some_and(|one| self.has_arrived(ctx, one));
-            let is_steady = ctx.chain.is_steady(id);
-            any |= settled;
-            if settled {
-                let index = ctx.topology.index_of(id).filter(|_| is_steady);
-                since = since.max(index.and_then(|index| self.quorum_since.get(&index).copied()));
-            } else if (is_steady || !missing) && peers.is_alive(ctx, ctx.now, id) {
-                // `is_alive` is checked last, because it takes long in large runs.
-                if is_steady {
-                    return None;
-                }
-                missing = true;
-            }
-        }
-        let twice = |since: Micros| since + since.saturating_sub(ctx.round_began);
-        match missing {
-            true => since.map(|since| twice(since).max(ctx.deadline.exchange())),
-            false => any.then_some(ctx.now),
-        }
+        complete_at(ctx, peers, ctx.deadline.exchange(), |id| {
+            self.commits.get(id).filter(|one| self.has_arrived(ctx, one))?;
+            Some(ctx.topology.index_of(id).and_then(|index| self.available_since(index)))
+        })
     }
 
     /// Returns the time since which the contributions of more than 2/3 of the weight are available.
@@ -492,14 +545,14 @@ impl Contributions {
     }
 
     /// Sends commits again to members that lack them: first this peer's own, then those of the members for which it is
-    /// one of the `REPEATERS`.
-    pub fn repeat_commits(&self, ctx: &Context, peers: &Peers, out: &mut Outbox) {
+    /// one of the `REPEATERS`, or whose index `is_listed` in a sum of this peer.
+    pub fn repeat_commits(&self, ctx: &Context, peers: &Peers, is_listed: impl Fn(usize) -> bool, out: &mut Outbox) {
         let me = ctx.me();
         let own = ctx.topology.index_of(&me);
         let own = own.filter(|index| self.held_members.contains(index));
         let repeats = |index: &usize| {
             let member = ctx.topology.member_at(*index);
-            member.is_some_and(|member| ctx.relays_for(&member, REPEATERS))
+            member.is_some_and(|member| ctx.relays_for(&member, REPEATERS) || is_listed(*index))
         };
         let repeated: Vec<usize> = self.held_members.iter().copied().filter(repeats).collect();
         for (id, heartbeat) in peers.current(ctx).filter(|(id, _)| *id != me) {
@@ -518,16 +571,11 @@ impl Contributions {
         }
     }
 
-    /// The commit of the member with this index, if this peer holds its blob, and if the commit is so old that all
-    /// members should have it. In a long exchange, members lack blobs and not commits, so old commits are due ever more
-    /// seldom: otherwise they would take a sixth of a home line in a run of 128.
+    /// The commit of the member with this index, if this peer holds its blob, and if it is due to be sent again.
     fn repeatable(&self, ctx: &Context, index: usize) -> Option<&Contribution> {
         let member = ctx.topology.member_at(index)?;
         let (arrived, one) = (self.arrived.get(&member)?, self.commits.get(&member)?);
-        let age = ctx.now.saturating_sub(*arrived);
-        let pause = (age / SECOND / 8).clamp(1, LONGEST_PAUSE);
-        let is_due = !ctx.config.adapts_deadline() || (age / SECOND).is_multiple_of(pause);
-        (age >= REPEAT_AFTER && is_due && self.held.contains(&one.commit.blob)).then_some(one)
+        (is_repeat_due(ctx, *arrived) && self.held.contains(&one.commit.blob)).then_some(one)
     }
 
     /// Members whose contribution this peer holds, as indices in the sorted list of active members.
@@ -556,6 +604,48 @@ impl Contributions {
     pub fn load(&self) -> usize {
         self.commits.len() + self.held.len() + self.bad.len() + self.early.len()
     }
+}
+
+/// Returns the time from which nobody need wait for more work. `arrived` is `None` for a member that is still expected, and has
+/// the time of its arrival, if that is known. `exchange` is the end of a slow exchange.
+///
+/// Joining costs nothing, so a round does not wait long for members that only send heartbeats. Once all steady members (those
+/// that delivered in the last rounds) have delivered, the others get the same time once more: if that took 40 seconds, the
+/// wait lasts until second 80, or until `exchange`.
+pub(super) fn complete_at(
+    ctx: &Context,
+    peers: &Peers,
+    exchange: Micros,
+    arrived: impl Fn(&PeerId) -> Option<Option<Micros>>,
+) -> Option<Micros> {
+    let (mut any, mut missing, mut since) = (false, false, None);
+    for (id, _) in &ctx.assignment.members {
+        let is_steady = ctx.chain.is_steady(id);
+        if let Some(at) = arrived(id) {
+            any = true;
+            since = since.max(at.filter(|_| is_steady));
+        } else if (is_steady || !missing) && peers.is_alive(ctx, ctx.now, id) {
+            // `is_alive` is checked last, because it takes long in large runs.
+            if is_steady {
+                return None;
+            }
+            missing = true;
+        }
+    }
+    let twice = |since: Micros| since + since.saturating_sub(ctx.round_began);
+    match missing {
+        true => since.map(|since| twice(since).max(exchange)),
+        false => any.then_some(ctx.now),
+    }
+}
+
+/// Whether a commit or sum that `arrived` at this time is so old that all members should have it, and is due to be sent again.
+/// In a long exchange, members lack blobs and not commits, so old commits are due ever more seldom: otherwise they would take a
+/// sixth of a home line in a run of 128.
+pub(super) fn is_repeat_due(ctx: &Context, arrived: Micros) -> bool {
+    let age = ctx.now.saturating_sub(arrived);
+    let pause = (age / SECOND / 8).clamp(1, LONGEST_PAUSE);
+    age >= REPEAT_AFTER && (!ctx.config.adapts_deadline() || (age / SECOND).is_multiple_of(pause))
 }
 
 #[cfg(test)]

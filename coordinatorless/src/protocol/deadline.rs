@@ -79,6 +79,16 @@ impl Deadline {
         }
     }
 
+    /// Lets the deadline of a round that sums by slice move as far as for an exchange of so many bytes.
+    pub fn expecting(self, bytes: u64) -> Self {
+        Self { bytes, ..self }
+    }
+
+    /// Sets the time until which the sums of such a round deserve to be waited for.
+    pub fn wait_until(&mut self, at: Micros) {
+        self.exchange = at;
+    }
+
     pub fn at(&self) -> Micros {
         (self.applied + self.collect).max(self.exchange).min(self.latest())
     }
@@ -99,7 +109,7 @@ impl Deadline {
         self.began.max(self.exchange().saturating_sub(self.collect))
     }
 
-    fn latest(&self) -> Micros {
+    pub fn latest(&self) -> Micros {
         let transfers = (self.bytes / SLOWEST_LINE).saturating_mul(SECOND);
         (self.began + MOST * self.collect).saturating_add(transfers)
     }

@@ -32,6 +32,8 @@ use super::event::{Effect, Timer};
 use crate::chain::ledger::Account;
 use crate::chain::limits::MOST_CHANGES;
 use crate::chain::members::MAX_MEMBERS;
+use crate::chain::seats::SUMMERS;
+use crate::config::scale::MAX_SLICES;
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
@@ -131,9 +133,15 @@ impl Peers {
             return None;
         };
         let is_current = heartbeat.slot == ctx.slot();
-        let fits =
-            |bits: &&MemberSet| bits.bytes() <= MAX_BITMAP && (!is_current || bits.is_valid_for(ctx.topology.len()));
-        if ![&heartbeat.held, &heartbeat.alive, &heartbeat.heard].iter().all(fits) {
+        let fits = |bits: &MemberSet, more_bytes: usize, len: usize| {
+            bits.bytes() <= MAX_BITMAP + more_bytes && (!is_current || bits.is_valid_for(len))
+        };
+        let sum_bytes = usize::from(ctx.config.has_amendments()) * (SUMMERS * MAX_SLICES as usize).div_ceil(8);
+        let members_fit = |bits: &MemberSet| fits(bits, 0, ctx.topology.len());
+        if !(fits(&heartbeat.held, sum_bytes, ctx.held_bits())
+            && members_fit(&heartbeat.alive)
+            && members_fit(&heartbeat.heard))
+        {
             out.reject(signer, "have", "its bitmaps don't fit the members");
             return None;
         }
@@ -217,7 +225,7 @@ impl Peers {
             self.heard_recently(ctx, &member(index)) || self.is_reported_recently(ctx, index)
         });
         let heartbeat = Heartbeat {
-            held: MemberSet::new(members, |index| held.contains(&index)),
+            held: MemberSet::new(ctx.held_bits(), |index| held.contains(&index)),
             alive,
             heard,
             speeds,
@@ -259,7 +267,7 @@ impl Peers {
             sequence: self.sequence,
             tip: ctx.chain.agreed.record,
             tip_round: ctx.chain.agreed.round,
-            held: reported(|last| &last.held),
+            held: last.map_or_else(|| MemberSet::new(ctx.held_bits(), |_| false), |last| last.held.clone()),
             alive: reported(|last| &last.alive),
             heard: reported(|last| &last.heard),
             speeds: last.map_or(0, |last| last.speeds),
@@ -296,6 +304,18 @@ impl Peers {
     pub fn is_alive(&self, ctx: &Context, now: Micros, id: &PeerId) -> bool {
         let index = || ctx.topology.index_of(id);
         self.hears(ctx, now, id) || index().is_some_and(|index| self.is_reported_alive(ctx, now, index))
+    }
+
+    /// Whether a member is alive, and not known to be on another branch.
+    pub fn is_here(&self, ctx: &Context, id: &PeerId) -> bool {
+        let is_elsewhere = |one: &Heartbeat| one.slot.branch != ctx.height().0;
+        self.is_alive(ctx, ctx.now, id) && !self.heartbeat(id).is_some_and(is_elsewhere)
+    }
+
+    /// Whether the living voters on this branch have more than 2/3 of the weight.
+    pub fn has_quorum(&self, ctx: &Context) -> bool {
+        let living = ctx.voters.iter().filter(|(id, _)| self.is_here(ctx, id));
+        ctx.voters.quorum(living.map(|(_, weight)| weight).sum())
     }
 
     /// The members that are alive, this peer included.

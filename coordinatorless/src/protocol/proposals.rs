@@ -9,9 +9,11 @@ use super::event::Effect;
 use super::forwarding::{self, Forwarding};
 use super::peers::Peers;
 use super::speed_tests::SpeedTests;
+use super::sums::Sums;
 use super::{idle, wal};
 use crate::agreement::{Agreement, AgreementTimer, Output, Timeouts};
 use crate::chain::rules::CENSORSHIP_VIEWS;
+use crate::chain::slices::SignedSum;
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
 use crate::wire::{Body, Signed};
@@ -29,9 +31,21 @@ struct PendingProposal {
     arrived: Micros,
     hash: Hash,
     record: Arc<Record>,
+    /// The record's sums in the form in which they are fetched.
+    sums: Vec<Contribution>,
     /// This peer's own objection to the record, which other voters may not share. A polka (prevotes of more than 2/3 of
     /// the voting weight for the record) overrules the objection.
     objection: Option<String>,
+}
+
+impl PendingProposal {
+    /// The blobs that a voter must hold ([`Record::update`]).
+    fn update(&self) -> &[Contribution] {
+        match &self.sums[..] {
+            [] => &self.record.contributions,
+            sums => sums,
+        }
+    }
 }
 
 /// The agreement engine for the round in progress, and the proposals that wait for this peer's vote.
@@ -177,6 +191,7 @@ impl Proposals {
             view,
             arrived: ctx.now,
             hash,
+            sums: record.sums().iter().map(SignedSum::to_contribution).collect(),
             record,
             objection: objection.clone(),
         });
@@ -190,7 +205,7 @@ impl Proposals {
         &mut self,
         ctx: &Context,
         peers: &Peers,
-        contributions: &Contributions,
+        (contributions, sums): (&Contributions, &Sums),
         speed_tests: &SpeedTests,
         is_hurried: bool,
     ) -> Vec<Hash> {
@@ -205,13 +220,16 @@ impl Proposals {
             // the split (R20), so it may omit others.
             let omits = || {
                 one.record.recovered.is_none()
-                    && judged_at().is_none_or(|at| contributions.is_omitted_by(ctx, &one.record, at))
+                    && match ctx.is_sliced() {
+                        true => sums.are_passed_over(ctx, &one.sums, one.arrived),
+                        false => judged_at().is_none_or(|at| contributions.is_omitted_by(ctx, &one.record, at)),
+                    }
             };
             let is_unconfirmed = || speed_tests.unconfirmed(ctx, peers, &one.record).is_some();
             one.objection.is_none() && !(judges && (omits() || is_unconfirmed()))
         };
         let is_ready = |one: &&PendingProposal| {
-            let mut named = one.record.contributions.iter();
+            let mut named = one.update().iter();
             one.record.model_root == model
                 && named.all(|one| contributions.holds(&one.commit.blob) || planted(Bug::VoteWithoutHolding))
                 && (self.agreement.has_polka(&one.hash) || is_accepted(one))
@@ -237,9 +255,9 @@ impl Proposals {
         self.pending.iter().any(|one| !one.record.speeds.is_empty())
     }
 
-    /// Contributions that the pending proposals name.
+    /// The contributions or sums whose blobs the pending proposals need.
     pub fn contributions(&self) -> impl Iterator<Item = &Contribution> {
-        self.pending.iter().flat_map(|one| &one.record.contributions)
+        self.pending.iter().flat_map(PendingProposal::update)
     }
 
     /// The polka of the latest view in this round that this peer has seen, with its record.

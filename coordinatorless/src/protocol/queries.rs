@@ -61,8 +61,9 @@ impl State {
 
     /// Shards of all contributions that the round in progress may count.
     pub fn current_shards(&self) -> impl Iterator<Item = Hash> {
-        let recovered = self.regrouping.recovered_contributions();
-        let named = self.proposals.contributions().chain(recovered);
+        let recovered = self.regrouping.recovered_update();
+        let sums = self.sums.blobs(&self.ctx).map(|(_, one)| one);
+        let named = self.proposals.contributions().chain(recovered).chain(sums);
         let named = named.flat_map(|one| one.commit.shards.iter().copied());
         self.contributions.shards().chain(named)
     }
@@ -121,5 +122,8 @@ impl State {
             + self.speed_tests.load()
             + self.regrouping.load()
             + self.sync.load()
+            + self.sums.load()
+            + self.summing.load()
+            + self.sum_reports.load()
     }
 }

@@ -74,6 +74,8 @@ pub(super) struct Regrouping {
     /// The latest polka from before the regroup that this peer saw itself, with its record. The branch's first record
     /// must count the same contributions.
     recovered: Option<(PolkaCertificate, Arc<Record>)>,
+    /// The blobs that this record needs ([`Record::update`]).
+    recovered_update: Vec<Contribution>,
     /// The view of the latest polka that the statements in `proof` contain.
     named: Option<View>,
 }
@@ -125,6 +127,8 @@ impl Regrouping {
     /// latest polka that this peer saw before the regroup; the statements in `proof` may contain a later one.
     pub fn recover(&mut self, ctx: &Context, seen: Option<(PolkaCertificate, Arc<Record>)>) {
         self.recovered = seen.filter(|(_, record)| is_recoverable(ctx, record));
+        let update = self.recovered.as_ref().map(|(_, record)| record.update().into_owned());
+        self.recovered_update = update.unwrap_or_default();
         self.named = named_view(&self.proof);
     }
 
@@ -143,9 +147,14 @@ impl Regrouping {
         self.recovered.iter().flat_map(|(_, record)| &record.contributions)
     }
 
-    /// Whether the first record of this branch must count the contribution with this blob.
+    /// The contributions or sums whose blobs that record needs.
+    pub fn recovered_update(&self) -> impl Iterator<Item = &Contribution> {
+        self.recovered_update.iter()
+    }
+
+    /// Whether the first record of this branch needs this blob.
     pub fn recovers(&self, blob: &Hash) -> bool {
-        self.recovered_contributions().any(|one| one.commit.blob == *blob)
+        self.recovered_update().any(|one| one.commit.blob == *blob)
     }
 
     /// Whether the work of this round was done before the branch began.

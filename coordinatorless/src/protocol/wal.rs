@@ -6,6 +6,7 @@
 //! 1   this peer's regroup statement, written before it is sent
 //! 2   the statements with which this peer began a branch, written before it signs anything there
 //! 3   a note that an earlier log was lost: this peer does not know what it signed in this round
+//! 4   this peer's commit to a round that sums by slice, in which a second one would be an offence
 //! ```
 //! A regroup statement names the members with which a peer would continue on a new branch, after the quorum was lost.
 //!
@@ -28,6 +29,7 @@ const AGREEMENT: u8 = 0;
 const STATEMENT: u8 = 1;
 const BEGAN: u8 = 2;
 const LOST: u8 = 3;
+const COMMIT: u8 = 4;
 
 /// The contents of a log.
 #[derive(Default)]
@@ -38,6 +40,8 @@ pub(super) struct Log {
     pub statements: Vec<Statement>,
     /// All survivors' statements with which this peer began its newest branch.
     pub began: Option<Vec<Statement>>,
+    /// This peer's commits, of all branches.
+    pub commits: Vec<Commit>,
     /// Whether an earlier log of this round was lost.
     pub lost: bool,
     /// Whether no log of this round was lost, and every entry but the last can be read. A crash may leave the last
@@ -58,6 +62,10 @@ pub(super) fn statement(statement: Statement) -> Vec<u8> {
 /// Encodes the statements with which this peer begins a branch.
 pub(super) fn began(proof: &Vec<Statement>) -> Vec<u8> {
     tagged(BEGAN, &proof.to_canonical())
+}
+
+pub(super) fn commit(commit: &Commit) -> Vec<u8> {
+    tagged(COMMIT, &commit.to_canonical())
 }
 
 /// Encodes the note that an earlier log of this round was lost. It is the first entry of the new log.
@@ -82,6 +90,7 @@ pub(super) fn read(entries: &[Vec<u8>]) -> Log {
             }
             Some((&STATEMENT, bytes)) => Vec::from_canonical(bytes).map(|all| log.statements.extend(all)).is_ok(),
             Some((&BEGAN, bytes)) => Vec::from_canonical(bytes).map(|proof| log.began = Some(proof)).is_ok(),
+            Some((&COMMIT, bytes)) => Commit::from_canonical(bytes).map(|one| log.commits.push(one)).is_ok(),
             Some((&LOST, [])) => {
                 log.lost = true;
                 true

@@ -13,6 +13,7 @@
 //! | `contributions.rs` | commits, blobs, heartbeats and speed tests |
 //! | `audits.rs` | work that was not done, and verdicts |
 //! | `membership.rs` | joining, eviction and the record chain |
+//! | `slices.rs` | sums by slice |
 
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ use crate::chain::{ChainState, Draft};
 use crate::config::RunConfig;
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Event};
+use crate::protocol::jobs::{Done, Job};
 use crate::types::*;
 use crate::wire::{Body, Keys, Signed};
 
@@ -30,6 +32,7 @@ mod agreement;
 pub(super) mod audits;
 mod contributions;
 mod membership;
+pub(super) mod slices;
 
 use agreement::*;
 use audits::*;
@@ -251,6 +254,20 @@ pub(super) trait Adversary {
     /// Whether the liar serves this blob to this peer.
     fn serves(&self, _blob: &Hash, _to: &PeerId) -> bool {
         true
+    }
+    /// Whether the liar serves this piece of a contribution that it serves.
+    fn serves_piece(&self, _piece: &Hash, _to: &PeerId) -> bool {
+        true
+    }
+    /// The job that is carried out instead of this one.
+    fn on_job(&mut self, _ctx: &mut LiarContext<'_>, job: Job) -> Option<Job> {
+        Some(job)
+    }
+    /// Changes the result of a job.
+    fn on_done(&mut self, _ctx: &mut LiarContext<'_>, _done: &mut Done) {}
+    /// Whether the liar serves a wrong sum beside each right one.
+    fn has_second_sum(&self) -> bool {
+        false
     }
     /// Whether the liar published this blob with contents that cannot be decoded.
     fn is_garbage(&self, _blob: &Hash) -> bool {

@@ -1,5 +1,6 @@
 //! The invariants that must hold after every step, whatever the faults.
 
+mod slices;
 mod steering;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,8 +78,10 @@ const AUDIT_SETTINGS: &str = "an audit uses the settings of the audited round";
 const POINTS_STAY: &str = "amendments and rollbacks take no points";
 const RESTORED: &str = "a rollback gives the earlier model and empty accumulators";
 const AMENDED_AS_PLANNED: &str = "amendments pass or fail as the scenario plans";
-/// The invariants of a run that ends or is amended. Other runs' reports leave them out.
-const OF_SOME_RUNS: [&str; 9] = [
+const SUMMER_PUNISHED: &str = "a wrong sum with an honest fellow summer is punished";
+/// The invariants of a run that ends, is amended, or has lying summers. Other runs' reports leave them out.
+const OF_SOME_RUNS: [&str; 10] = [
+    SUMMER_PUNISHED,
     IDLE_UNPAID,
     ALL_STATED,
     ONE_END,
@@ -117,6 +120,8 @@ pub(super) struct Checker {
     waiting: BTreeMap<usize, BTreeMap<Branch, u64>>,
     /// The root of the first accepted last statement, and the peer that had it.
     end: Option<([u8; 32], usize)>,
+    /// For each summer that waits for its punishment, the round of its first wrong sum, and the last round for that.
+    wrong_sums: BTreeMap<PeerId, (Round, Round)>,
     /// Peers for which the invariants need not hold.
     pub liars: BTreeSet<usize>,
     /// Whether liars have held a third of the weight (voting power) or more. From then on no invariant is promised.
@@ -225,7 +230,9 @@ impl Checker {
     /// Remembers the blobs of a proposed record.
     pub fn on_proposed(&mut self, record: &Record) {
         let round = record.slot.round;
-        let blobs = record.work().map(|one| one.commit.blob).collect();
+        let update = record.update();
+        let blobs = update.iter().filter(|one| !one.commit.is_empty());
+        let blobs = blobs.map(|one| one.commit.blob).collect();
         self.proposed_blobs.insert((round, record.hash()), blobs);
         while let Some(((at, _), _)) = self.proposed_blobs.first_key_value()
             && at.0 + REMEMBERED < round.0
@@ -310,6 +317,7 @@ impl Checker {
     /// Called when a fault begins or ends. All waits start again, because peers may need the time.
     pub fn on_fault(&mut self) {
         self.waiting.clear();
+        self.wrong_sums.clear();
     }
 
     /// Checks that messages cannot make a peer's state grow without bound.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scenario::{Scenario, ScenarioError};
 use super::script::Script;
+use super::slices::SliceTrouble;
 use crate::config::scale::ScaleConfig;
 use crate::config::{OLDEST_PROTOCOL, is_continued};
 use crate::spread::MAX_SHARD;
@@ -26,6 +27,8 @@ pub struct Conditions {
     /// The run's table `[training.scale]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scale: Option<ScaleConfig>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slices: Option<SliceTrouble>,
 }
 
 /// Each peer's line to the internet, which all its transfers and messages share.
@@ -55,6 +58,7 @@ impl Default for Conditions {
             lines: None,
             steering: None,
             scale: None,
+            slices: None,
         }
     }
 }
@@ -79,7 +83,7 @@ impl Conditions {
     /// # Errors
     /// A key is unknown, or a value is out of bounds.
     pub fn take(file: &mut toml::Table) -> Result<Self, ScenarioError> {
-        let own = ["protocol", "end_tokens", "lines", "steering", "scale"]
+        let own = ["protocol", "end_tokens", "lines", "steering", "scale", "slices"]
             .into_iter()
             .filter_map(|key| file.remove_entry(key));
         let conditions: Self = own.collect::<toml::Table>().try_into()?;
@@ -103,6 +107,14 @@ impl Conditions {
         }
         if let Some(scale) = conditions.scale.filter(|_| conditions.protocol < 16) {
             return refuse("scale", format!("{scale:?}"), "protocol = 16 or later");
+        }
+        let is_usable = |scale: &ScaleConfig| {
+            let is_valid = toml::Value::try_from(scale).is_ok_and(|table| ScaleConfig::read(&table).is_ok());
+            is_valid && (scale.slices_from == 0 || (scale.slices > 0 && scale.sum_bytes > 0))
+        };
+        if let Some(scale) = conditions.scale.filter(|scale| !is_usable(scale)) {
+            let expected = "the bounds of a run's [training.scale]; slices_from needs slices and sum_bytes";
+            return refuse("scale", format!("{scale:?}"), expected);
         }
         if let Some(lines) = &conditions.lines {
             let mut rates = [&lines.up_mbit, &lines.down_mbit].into_iter().chain(&lines.rates);

@@ -13,6 +13,7 @@ mod records;
 mod regroup;
 mod reunion;
 mod scenarios;
+mod slices;
 mod speeds;
 mod spreading;
 mod steering;

@@ -9,6 +9,7 @@
 //! | `lines` | shares each peer's line among its messages and transfers |
 //! | `transfers` | transfers blobs, and computes the simulated models |
 //! | `spreading` | passes shards from neighbour to neighbour |
+//! | `slices` | sums by slice, and their audits |
 //! | `usage` | measures training time and uploads |
 //! | `work` | training and audits |
 //! | `speed_tests` | speed tests |
@@ -26,6 +27,7 @@ mod lines;
 mod links;
 mod liveness;
 mod processes;
+mod slices;
 mod speed_tests;
 mod spreading;
 mod transfers;
@@ -51,6 +53,7 @@ use self::work::TraceQuery;
 use super::check::{Checker, Invariant, Violation};
 use super::conditions::{Conditions, Lines};
 use super::scenario::Scenario;
+use super::slices::Vanishing;
 use crate::chain::TrainingTask;
 use crate::chain::audits::AuditTask;
 use crate::chain::speed_tests::Key;
@@ -62,6 +65,7 @@ use crate::config::{END_TOKENS, RunConfig};
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
+use crate::protocol::jobs::JobKey;
 use crate::spread::MAX_SHARD;
 use crate::spread::{Note, Spread};
 use crate::types::*;
@@ -80,7 +84,7 @@ struct Disk {
     states: BTreeMap<Round, Arc<ChainState>>,
     models: BTreeMap<Round, Hash>,
     blobs: BTreeSet<Hash>,
-    /// Shards that came one by one.
+    /// Shards that came one by one, pieces of contributions, and the lists of sums' inputs.
     shards: BTreeSet<Hash>,
     /// The peer's own traces (loss and gradient norm of each training step), and the auditors that got them.
     traces: Traces,
@@ -104,6 +108,7 @@ struct Peer {
     /// Decided records that the peer has not applied to its model yet, oldest first.
     applying: Vec<Arc<CertifiedRecord>>,
     fetching: BTreeSet<Hash>,
+    jobs: slices::Running,
     /// Only with shared lines, and while the process runs.
     spread: Option<Spread>,
     /// The peer's last speed test: `life` during the test, and the round of the record that requested the test.
@@ -130,6 +135,7 @@ impl Peer {
             training: None,
             applying: Vec::new(),
             fetching: BTreeSet::new(),
+            jobs: BTreeMap::new(),
             spread: None,
             last_speed_test: None,
             openings: BTreeSet::new(),
@@ -179,6 +185,13 @@ enum Item {
         shard: Hash,
         from: PeerId,
         has_arrived: bool,
+    },
+    /// A transfer or the computation of a job ends.
+    Piece {
+        peer: usize,
+        life: u32,
+        key: Option<JobKey>,
+        piece: Option<Hash>,
     },
     AskRecords {
         peer: usize,
@@ -270,6 +283,10 @@ pub(super) struct World {
     worked: BTreeMap<Hash, TrainingTask>,
     /// The blob and the length of each shard.
     shards: BTreeMap<Hash, (Hash, u64)>,
+    /// The lists of inputs of all sums, by their hashes.
+    lists: BTreeMap<Hash, Vec<u8>>,
+    /// The crashes of summers that are still to come.
+    vanishings: Vec<Vanishing>,
     pub liveness: Liveness,
     pub messages: u64,
     /// The number of messages of each kind.
@@ -325,6 +342,7 @@ impl World {
             .enumerate()
             .map(|(at, peer)| (peer.keys.id(), at))
             .collect();
+        let trouble = conditions.slices.clone().unwrap_or_default();
         let mut world = Self {
             genesis: ChainState::genesis(&config),
             config,
@@ -341,7 +359,7 @@ impl World {
             peers,
             stopwatch: Stopwatch::default(),
             checker: Checker::default(),
-            liars: AllLiars::new(scenario),
+            liars: AllLiars::new(scenario, &trouble.liars),
             users: Users::new(script, stewards),
             duplicates: BTreeMap::new(),
             refused: BTreeMap::new(),
@@ -354,6 +372,8 @@ impl World {
             without_power: 0,
             worked: BTreeMap::new(),
             shards: BTreeMap::new(),
+            lists: BTreeMap::new(),
+            vanishings: trouble.vanish,
             liveness: Liveness::default(),
             messages: 0,
             kinds: BTreeMap::new(),
@@ -469,7 +489,7 @@ impl World {
 
     /// Whether the run ends because every liar is banned.
     fn all_liars_banned(&self) -> bool {
-        self.scenario.until_barred && self.slashed.len() == self.scenario.liars().count()
+        self.scenario.until_barred && self.slashed.len() == self.liars.peers().count()
     }
 
     /// For each liar, the share of its claimed points that it kept.
@@ -484,7 +504,7 @@ impl World {
             let all = paid + (account.slashed + account.unpaid) as f64;
             (all > 0.0).then_some((liar, paid / all))
         };
-        self.scenario.liars().filter_map(of).collect()
+        self.liars.peers().filter_map(of).collect()
     }
 
     fn is_done(&self) -> bool {
@@ -582,6 +602,7 @@ impl World {
             } if self.peers[peer].life == life => {
                 self.pulled(peer, shard, from, has_arrived);
             }
+            Item::Piece { peer, life, key, piece } if self.peers[peer].life == life => self.on_piece(peer, key, piece),
             Item::AskRecords { peer, asker, from } => self.answer_records(peer, asker, from),
             Item::Event { peer, life, event } => self.event(peer, life, *event),
             Item::RequestOpening {
@@ -604,7 +625,7 @@ impl World {
                     false => self.crash(peer),
                 }
             }
-            Item::Exit { .. } | Item::Note { .. } | Item::Pulled { .. } => {}
+            Item::Exit { .. } | Item::Note { .. } | Item::Pulled { .. } | Item::Piece { .. } => {}
         }
     }
 

@@ -184,6 +184,7 @@ fn faults_break_no_promise_when_the_deadline_moves() {
         end_tokens: None,
         steering: None,
         scale: None,
+        slices: None,
         protocol: PROTOCOL,
         lines: Some(Lines {
             contribution_bytes: 1_500_000,

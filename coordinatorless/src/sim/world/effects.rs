@@ -3,19 +3,23 @@
 use std::sync::Arc;
 
 use super::{Item, World};
+use crate::chain::sum_audits::DOUBLED;
 use crate::notice::Notice;
+use crate::protocol::State;
 use crate::protocol::event::Effect;
 use crate::types::*;
 
 impl World {
     pub(super) fn carry_out(&mut self, peer: usize, effects: Vec<Effect>) {
         self.peers[peer].faults.disk_delay = 0;
+        let jobs = self.peers[peer].state.as_mut().map(State::take_jobs);
         for effect in effects {
             if matches!(effect, Effect::Persist(_)) && self.loses_power(peer) {
                 return;
             }
             self.effect(peer, effect);
         }
+        self.start_jobs(peer, jobs.unwrap_or_default());
     }
 
     pub(super) fn effect(&mut self, at: usize, effect: Effect) {
@@ -37,6 +41,7 @@ impl World {
                 self.check_holders(at, &decided);
                 self.check_counted_soon(at, &decided);
                 self.check_liars_weight(at, &state.voters());
+                self.check_sums(at, &decided, &state);
                 self.checker.check_record(at, &decided);
                 self.check_amended(at, &decided, &state);
                 if let Some(before) = self.peers[at].disk.states.get(&round.previous()) {
@@ -168,6 +173,11 @@ impl World {
                 Some(double) if self.is_faulty(*double) => {}
                 _ => self.checker.on_slashed(at, round, member),
             },
+            Notice::Rejected {
+                from, kind: DOUBLED, ..
+            } if self.index.get(&from).is_some_and(|of| !self.is_faulty(*of)) => {
+                self.checker.on_slashed(at, Round(0), from);
+            }
             Notice::Slashed { member, round, .. } => match self.index.get(&member) {
                 // A liar may report anything about another liar.
                 Some(liar) if self.liars.has(*liar) && self.liars.has(at) => {}

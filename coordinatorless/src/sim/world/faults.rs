@@ -121,6 +121,7 @@ impl World {
             | Item::TrainingDone { peer, .. }
             | Item::Fetched { peer, .. }
             | Item::Pulled { peer, .. }
+            | Item::Piece { peer, .. }
             | Item::AskRecords { peer, .. }
             | Item::RequestOpening { peer, .. }
             | Item::RequestTrace { peer, .. }
@@ -223,7 +224,7 @@ impl World {
         }
     }
 
-    /// Checks that honest voters with more than a third of the weight have every contribution that a decided record
+    /// Checks that honest voters with more than a third of the weight have every contribution or sum that a decided record
     /// counts (voting, R11).
     pub(super) fn check_holders(&mut self, at: usize, decided: &CertifiedRecord) {
         let slot = decided.record.slot;
@@ -244,7 +245,9 @@ impl World {
                 .map(|(_, peer)| voters.weight_of(&peer.keys.id()))
                 .sum()
         };
-        let least = decided.record.work().map(|one| holding(&one.commit.blob)).min();
+        let update = decided.record.update();
+        let work = update.iter().filter(|one| !one.commit.is_empty());
+        let least = work.map(|one| holding(&one.commit.blob)).min();
         if let Some(least) = least {
             self.checker.check_holders(at, slot.round, least, voters.total());
         }

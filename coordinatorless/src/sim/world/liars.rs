@@ -8,8 +8,11 @@ use rand_chacha::ChaCha12Rng;
 use super::{Item, World};
 use crate::notice::Notice;
 use crate::protocol::event::Event;
+use crate::protocol::jobs::{Done, Job};
+use crate::sim::adversary::slices::SliceLiar;
 use crate::sim::adversary::{Adversary, LiarContext};
 use crate::sim::scenario::Scenario;
+use crate::sim::slices::SliceLiars;
 use crate::types::*;
 use crate::wire::{Keys, Signed};
 
@@ -27,18 +30,21 @@ pub(super) struct AllLiars {
 }
 
 impl AllLiars {
-    pub fn new(scenario: &Scenario) -> Self {
+    pub fn new(scenario: &Scenario, of_sums: &[SliceLiars]) -> Self {
         let mut all = Self::default();
-        for (kind, peer) in scenario
-            .liars
-            .iter()
-            .flat_map(|liars| liars.peers.iter().map(|peer| (liars.kind, *peer)))
-        {
+        let usual = scenario.liars.iter();
+        let usual = usual.flat_map(|liars| liars.peers.iter().map(|peer| (liars.kind.adversary(), *peer)));
+        let of_sums = of_sums.iter().flat_map(|liars| {
+            let attack = || -> Box<dyn Adversary> { Box::new(SliceLiar::new(liars.kind)) };
+            let peers = liars.peers.iter().filter(|peer| **peer < scenario.peers);
+            peers.map(move |peer| (attack(), *peer))
+        });
+        for (attack, peer) in usual.chain(of_sums) {
             let seed = blake3::derive_key(
                 "murmur/v1/sim-liar",
                 &[scenario.seed.to_le_bytes(), (peer as u64).to_le_bytes()].concat(),
             );
-            let (attack, rng) = (kind.adversary(), ChaCha12Rng::from_seed(seed));
+            let rng = ChaCha12Rng::from_seed(seed);
             all.by_peer.insert(peer, Liar { attack, rng });
             all.keys.push(scenario.keys(peer));
         }
@@ -63,6 +69,16 @@ impl AllLiars {
         self.by_peer
             .get(&holder)
             .is_none_or(|liar| liar.attack.serves(blob, to))
+    }
+
+    /// Whether `holder` serves this piece of a blob to peer `to`.
+    pub fn serves_piece(&self, holder: usize, blob: &Hash, piece: &Hash, to: &PeerId) -> bool {
+        let serves = |liar: &Liar| liar.attack.serves(blob, to) && liar.attack.serves_piece(piece, to);
+        self.by_peer.get(&holder).is_none_or(serves)
+    }
+
+    pub fn has_second_sum(&self, peer: usize) -> bool {
+        self.by_peer.get(&peer).is_some_and(|liar| liar.attack.has_second_sum())
     }
 
     /// Tells a liar that an auditor asks for the accumulators that this commit names, at most until round `until`. (A
@@ -124,6 +140,42 @@ impl World {
                 self.send_frame(at, to, &frame);
             }
         }
+    }
+
+    /// Calls the attack of a running liar.
+    fn attack<T>(&mut self, at: usize, call: impl FnOnce(&mut dyn Adversary, &mut LiarContext<'_>) -> T) -> Option<T> {
+        let (liar, peer) = (self.liars.by_peer.get_mut(&at)?, &self.peers[at]);
+        let ctx = &mut LiarContext {
+            config: &self.config,
+            keys: &peer.keys,
+            state: peer.state.as_ref()?,
+            liars: &self.liars.keys,
+            rng: &mut liar.rng,
+        };
+        Some(call(&mut *liar.attack, ctx))
+    }
+
+    /// Returns the job that peer `at` carries out in place of this one.
+    pub(super) fn liar_job(&mut self, at: usize, job: Job) -> Option<Job> {
+        match self.liars.has(at) {
+            true => self.attack(at, |attack, ctx| attack.on_job(ctx, job))?,
+            false => Some(job),
+        }
+    }
+
+    pub(super) fn liar_done(&mut self, at: usize, done: &mut Done) {
+        self.attack(at, |attack, ctx| attack.on_done(ctx, done));
+    }
+
+    /// Gives the result of a job to a peer's state, and carries out the effects, which a liar may change.
+    pub(super) fn give_done(&mut self, at: usize, done: Done) {
+        let now = self.local(at);
+        let Some(state) = &mut self.peers[at].state else { return };
+        let mut effects = state.on_done(now, done);
+        self.attack(at, |attack, ctx| {
+            effects = attack.on_effects(ctx, std::mem::take(&mut effects))
+        });
+        self.carry_out(at, effects);
     }
 
     /// Returns the records that peer `at` sends to a peer that asked for `records`. An honest peer sends exactly these;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::protocol::jobs::JobKey;
 use crate::sim::conditions::Lines;
 use crate::spread::MAX_SHARD;
 use crate::types::*;
@@ -10,6 +11,8 @@ use crate::types::*;
 pub(super) enum Cargo {
     Blob(Hash),
     Shard(Hash),
+    /// A piece of a contribution, with the job that waits for it.
+    Piece(Hash, Option<JobKey>),
 }
 
 /// Bytes on their way from peer `from` to peer `to`.

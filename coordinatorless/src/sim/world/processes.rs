@@ -22,6 +22,7 @@ impl World {
         peer.disk.sequence = first_sequence(peer.disk.sequence, raw, lot);
         (peer.training, peer.timers) = (None, BTreeMap::new());
         peer.fetching.clear();
+        peer.jobs.clear();
         peer.checking.clear();
         let tip = peer.disk.states.last_key_value().map(|(_, state)| (**state).clone());
         let chain = tip.unwrap_or_else(|| self.genesis.clone());

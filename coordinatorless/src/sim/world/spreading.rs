@@ -8,8 +8,9 @@ use crate::types::*;
 
 impl World {
     /// Cuts a simulated contribution into shards, whose hashes follow from the first one. Returns them and the blob's hash.
-    pub(super) fn cut(&mut self, first: Hash, len: u64) -> (Vec<Hash>, Hash) {
-        let count = self.traffic.as_ref().map_or(1, |traffic| traffic.lines.shard_count());
+    pub(super) fn cut(&mut self, first: Hash, len: u64, is_sliced: bool) -> (Vec<Hash>, Hash) {
+        let traffic = self.traffic.as_ref().filter(|_| !is_sliced);
+        let count = traffic.map_or(1, |traffic| traffic.lines.shard_count());
         let each = std::iter::successors(Some(first), |last| Some(Hash::of(&[&last.0[..], b"next"].concat())));
         let shards: Vec<Hash> = each.take(count as usize).collect();
         let blob = Hash::of(&shards.iter().flat_map(|shard| shard.0).collect::<Vec<u8>>());

@@ -1,6 +1,6 @@
 //! Simulated transfers of blobs, and the models that follow from decided records.
 
-use super::lines::{Cargo, Flow};
+use super::lines::{Cargo, Flow, Traffic};
 use super::{Item, World};
 use crate::fault_injection::{Bug, planted};
 use crate::node::max_records_after_snapshot;
@@ -64,6 +64,10 @@ impl World {
                     self.end_pull(flow.to, flow.life, shard, from, flow.bytes_left <= 0.0);
                     continue;
                 }
+                Cargo::Piece(piece, key) => {
+                    self.end_piece(flow.to, flow.life, key, (flow.bytes_left <= 0.0).then_some(piece), 0);
+                    continue;
+                }
             };
             let fetched = Item::Fetched {
                 peer: flow.to,
@@ -113,9 +117,10 @@ impl World {
         let applying = &mut self.peers[at].applying;
         applying.drain(..applying.len().saturating_sub(after_snapshot));
         while let Some(decided) = self.peers[at].applying.first().cloned() {
-            let missing: Vec<(PeerId, Commit)> = decided
-                .record
-                .work()
+            let update = decided.record.update();
+            let work = update.iter().filter(|one| !one.commit.is_empty());
+            let missing: Vec<(PeerId, Commit)> = work
+                .clone()
                 .filter(|one| !self.peers[at].disk.blobs.contains(&one.commit.blob))
                 .map(|one| (one.member, one.commit.clone()))
                 .collect();
@@ -144,8 +149,14 @@ impl World {
                 round,
                 model_root,
             });
-            let each = self.traffic.as_ref().map_or(0.0, |traffic| traffic.lines.apply_secs);
-            let took = micros(each * decided.record.work().count() as f64);
+            let took = self.traffic.as_ref().map_or(0, |Traffic { lines, .. }| {
+                // A sum takes as long as contributions of its length.
+                let share = |one: &Contribution| match one.commit.summed_slice() {
+                    Some(_) => one.commit.len as f64 / lines.contribution_bytes as f64,
+                    None => 1.0,
+                };
+                micros(lines.apply_secs * work.map(share).sum::<f64>())
+            });
             self.note_applied(at, round, self.now + 1000 + took);
             self.push(self.now + 1000 + took, Item::Event { peer: at, life, event });
         }
@@ -186,7 +197,8 @@ fn after(root: Hash, record: &Record, peer: usize) -> Hash {
     if let Some(restore) = record.restore() {
         return restore.model_root;
     }
-    let mut counted: Vec<&Contribution> = record.contributions.iter().collect();
+    let update = record.update();
+    let mut counted: Vec<&Contribution> = update.iter().collect();
     if planted(Bug::SumInArrivalOrder) && !counted.is_empty() {
         // With this planted bug, each peer adds the contributions in another order.
         let first = peer % counted.len();

@@ -63,7 +63,10 @@ impl World {
             .traffic
             .as_ref()
             .map_or(BLOB_BYTES, |traffic| traffic.lines.contribution_bytes);
-        let (shards, blob) = self.cut(Hash::of(&seed), len);
+        let is_sliced = self
+            .chain(at)
+            .is_some_and(|chain| chain.slicing(&self.config).is_some());
+        let (shards, blob) = self.cut(Hash::of(&seed), len, is_sliced);
         let peer = &mut self.peers[at];
         peer.disk.blobs.insert(blob);
         let trace = trace(&task, &peer.keys.id(), done);
@@ -123,7 +126,7 @@ impl World {
         let there = |of: &usize| {
             self.partition[*of] == self.partition[at] && self.peers[*of].state.is_some() && !self.liars.is_offline(*of)
         };
-        if processes.iter().any(there) || self.liars.is_lazy(at) {
+        if (processes.iter().any(there) && self.fetches_pieces(at, &task.contribution)) || self.liars.is_lazy(at) {
             return self.replay(at, task);
         }
         if round >= window.end {

@@ -1,0 +1,76 @@
+//! The work that sums by slice need of a driver. [`Effect`](super::event::Effect) and [`Event`](super::event::Event) cannot
+//! grow, so a driver calls [`State::take_jobs`](super::State::take_jobs) after every other call, and gives the results to
+//! [`State::on_done`](super::State::on_done).
+
+use std::sync::Arc;
+
+use crate::chain::ChainState;
+use crate::chain::slices::{SignedSum, Sum};
+use crate::types::*;
+use crate::wire::Canonical;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Job {
+    /// Fetch these pieces of a contribution, each from the author or from the other summers of its slice, and check that they
+    /// decode. The job is repeated until each has a result.
+    Fetch(Box<Contribution>, Vec<(usize, Vec<PeerId>)>),
+    /// Sum a slice of these contributions, whose pieces have arrived. Store the shards and the list. The sum has no shards yet.
+    Sum(Sum, Vec<Contribution>),
+    /// Fetch the inputs of a counted sum, and compute it again. The job is repeated until it has a result.
+    Check(Arc<Check>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Check {
+    /// The state before the sum's record.
+    pub before: Arc<ChainState>,
+    pub decided: Arc<CertifiedRecord>,
+    pub signed: SignedSum,
+    /// Peers that may hold the inputs, besides their authors.
+    pub providers: Vec<PeerId>,
+    /// The round whose record makes the result useless.
+    pub until: Round,
+}
+
+impl Check {
+    /// Returns the bytes of the sum's list of inputs, if it has only commits of the record. That is the usual case.
+    pub fn known_inputs(&self) -> Option<Vec<u8>> {
+        let listed = self.before.listed(&self.signed.sum);
+        let counted = listed.filter_map(|id| self.decided.record.commit_of(&id).cloned());
+        Some(counted.collect::<Vec<_>>().to_canonical()).filter(|bytes| Hash::of(bytes) == self.signed.sum.inputs)
+    }
+}
+
+/// Names a job, so that a driver can pass over its repetitions while it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum JobKey {
+    Fetch(Slot, PeerId),
+    Sum(Slot, u32),
+    Check(Slot, u32),
+}
+
+impl Job {
+    pub fn key(&self) -> JobKey {
+        match self {
+            Self::Fetch(one, _) => JobKey::Fetch(one.commit.slot, one.member),
+            Self::Sum(sum, _) => JobKey::Sum(sum.slot, sum.slice),
+            Self::Check(check) => JobKey::Check(check.signed.sum.slot, check.signed.sum.slice),
+        }
+    }
+}
+
+/// The result of a [`Job`].
+#[derive(Clone, Debug)]
+pub(crate) enum Done {
+    /// The slices whose pieces have arrived, each with whether its piece decodes.
+    Fetched(Box<Contribution>, Vec<(usize, bool)>),
+    /// The sum, with its shards.
+    Summed(Sum),
+    Checked {
+        slot: Slot,
+        slice: u32,
+        matches: bool,
+        /// The commits in the sum's list, if it is valid.
+        inputs: Vec<Contribution>,
+    },
+}
