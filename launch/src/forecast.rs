@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Each member receives the contributions of all others, and sends as much on average. So the slower direction of its
-//! line sets the time of the exchange.
+//! line sets the time of the exchange. With sums by slice, a member sends its contribution to three summers, and then
+//! receives and sends all sums once.
 
 pub mod advice;
 mod line;
@@ -16,13 +17,14 @@ mod tests;
 use anyhow::Result;
 use coordinatorless::chain::audits::OPENED_LEAVES;
 use coordinatorless::chain::members::MAX_MEMBERS;
+use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::chain::weights::MAX_VOTERS;
 use coordinatorless::config::RunConfig;
 use coordinatorless::protocol::longest_round_secs;
 use observer::output::count;
 use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
-use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec};
+use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 use trainer::config::ScheduleShape;
 
 pub use self::line::Line;
@@ -72,6 +74,8 @@ pub struct Forecast {
     /// Values that the sparse codec sends of each chunk.
     pub k: Option<usize>,
     pub contribution_bytes: u64,
+    /// The number of slices, if members sum by slice.
+    pub slices: Option<usize>,
     /// Contributions, messages, and the accumulators for audits. Text is not included.
     pub down_bytes: u64,
     pub up_bytes: u64,
@@ -99,6 +103,7 @@ pub struct Forecast {
 struct Scaled {
     batches: u64,
     codec: AnyCodec,
+    slices: Option<Slices>,
 }
 
 impl Scaled {
@@ -107,7 +112,15 @@ impl Scaled {
         Ok(Self {
             batches: settings.config.membership.round_batches,
             codec: settings.codec,
+            slices: settings.slices,
         })
+    }
+
+    /// Returns the number of slices and the usual length of all sums together.
+    fn sums(&self) -> Result<Option<(usize, u64)>> {
+        let Some(slices) = &self.slices else { return Ok(None) };
+        let all = AnyCodec::Sparse(slices.sums()[0].for_part(self.codec.params())?);
+        Ok(Some((slices.sums().len(), contribution_bytes(&all)?)))
     }
 }
 
@@ -116,29 +129,37 @@ impl Forecast {
     /// The run's settings are not valid (exit code 2).
     pub fn of(plan: &RunPlan, members: usize, machine: &Machine) -> Result<Self> {
         let config = plan.draft()?;
-        let Scaled { batches, codec } = Scaled::of(&config, members)?;
+        let scaled = Scaled::of(&config, members)?;
+        let (sums, Scaled { batches, codec, .. }) = (scaled.sums()?, scaled);
         let step_secs = plan.training.tokens_per_step() as f64 / machine.tokens_per_sec;
         let (steps, steps_limited_by) = steps(&config, batches, members, step_secs);
         let train_secs = steps as f64 * step_secs;
 
         let contribution_bytes = contribution_bytes(&codec)?;
-        let exchange = Exchange::of(members, contribution_bytes);
+        let exchange = Exchange::of(members, contribution_bytes, sums);
         let exchange_secs = exchange.secs(machine.line);
-        let (encode_secs, outer_secs) = core_secs(&codec, members);
+        // A summer adds its slice of all contributions. Sums take as long as contributions of their length.
+        let sliced = |(slices, bytes)| members as f64 / slices as f64 + bytes as f64 / contribution_bytes as f64;
+        let (encode_secs, outer_secs) = core_secs(&codec, sums.map_or(members as f64, sliced));
         let compute_secs = (encode_secs + outer_secs) / f64::from(machine.cores);
         let round_secs = train_secs + exchange_secs + compute_secs;
 
         let audits = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
-        let bytes = exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audit_bytes(plan, &codec)?;
+        // With slices, an auditor also fetches the contribution, and voters audit a sample of the sums.
+        let audited = audit_bytes(plan, &codec)? + sums.map_or(0.0, |_| 2.0 * contribution_bytes as f64);
+        let bytes = exchange.pieces + exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audited;
         let round_tokens = steps * members as u64 * plan.training.tokens_per_step();
         let rounds = planned_tokens(plan, &config).map(|tokens| tokens.div_ceil(round_tokens));
-        let all_bytes = contribution_bytes.saturating_mul(members as u64);
+        // A member keeps its own pieces and those that it sums for about as long as the sums.
+        let kept = |(_, bytes)| bytes + (1 + SUMMERS as u64) * contribution_bytes;
+        let all_bytes = sums.map_or(contribution_bytes.saturating_mul(members as u64), kept);
         Ok(Self {
             members,
             steps,
             steps_limited_by,
             k: sparse_k(&codec),
             contribution_bytes,
+            slices: sums.map(|(slices, _)| slices),
             down_bytes: bytes as u64,
             up_bytes: bytes as u64,
             train_secs,
@@ -200,14 +221,14 @@ fn contribution_bytes(codec: &AnyCodec) -> Result<u64> {
     Ok((bytes as f64 * codec.params() as f64 / params as f64) as u64)
 }
 
-/// Returns the seconds that one core needs to encode a contribution, and for the outer step.
-fn core_secs(codec: &AnyCodec, members: usize) -> (f64, f64) {
+/// Returns the seconds that one core needs to encode a contribution, and to add so many of them.
+fn core_secs(codec: &AnyCodec, added: f64) -> (f64, f64) {
     let per_param = match codec {
         AnyCodec::Sparse(codec) => SPARSE_VALUE_SECS * codec.k() as f64 / codec.chunk() as f64,
         AnyCodec::Dense(_) => DENSE_VALUE_SECS,
     };
     let params = codec.params() as f64;
-    (params * ENCODE_SECS, params * per_param * members as f64)
+    (params * ENCODE_SECS, params * per_param * added)
 }
 
 /// Returns the bytes that an auditor fetches: the accumulators before and after the round, or samples of them.
@@ -222,17 +243,30 @@ fn audit_bytes(plan: &RunPlan, codec: &AnyCodec) -> Result<f64> {
 
 /// The traffic of a voter in each direction.
 struct Exchange {
-    /// Contributions and messages of one round.
+    /// The pieces that a member sends to summers, and those that the busiest summer receives.
+    pieces: f64,
+    summed: f64,
+    /// Contributions or sums, and messages, of one round.
     bytes: f64,
     /// Heartbeats.
     bytes_per_sec: f64,
 }
 
 impl Exchange {
-    fn of(members: usize, contribution_bytes: u64) -> Self {
+    /// `sums` are the number of slices and the bytes of all sums.
+    fn of(members: usize, contribution_bytes: u64, sums: Option<(usize, u64)>) -> Self {
         let heartbeat = HEARTBEAT_BYTES + 3.0 * members.div_ceil(8) as f64;
+        let (others, own) = ((members - 1) as f64, contribution_bytes as f64);
+        let (pieces, summed, spread) = sums.map_or((0.0, 0.0, others * own), |(slices, bytes)| {
+            let (copies, share) = (SUMMERS.min(members), others / members as f64);
+            let seats = (copies * slices).div_ceil(members.min(MAX_VOTERS));
+            let summed = others * own * seats as f64 / slices as f64;
+            (share * own * copies as f64, summed, share * bytes as f64)
+        });
         Self {
-            bytes: (members - 1) as f64 * (contribution_bytes as f64 + MESSAGE_BYTES),
+            pieces,
+            summed,
+            bytes: spread + others * MESSAGE_BYTES,
             bytes_per_sec: (members.min(MAX_VOTERS) - 1) as f64 * heartbeat,
         }
     }
@@ -240,8 +274,9 @@ impl Exchange {
     /// The time until the round is decided. It is finite even if heartbeats fill the line.
     fn secs(&self, line: Line) -> f64 {
         let rate = line.slower_mbit() * 125_000.0;
+        let summing = (self.pieces / line.up_mbit).max(self.summed / line.down_mbit) / 125_000.0;
         match self.bytes > 0.0 {
-            true => self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + AGREE_SECS,
+            true => summing + self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + AGREE_SECS,
             false => 0.0,
         }
     }
@@ -252,8 +287,8 @@ fn members_that_fit(config: &RunConfig, line: Line, secs: f64) -> Result<usize> 
     let (mut fit, mut too_many) = (1, MAX_MEMBERS + 1);
     while too_many - fit > 1 {
         let members = fit.midpoint(too_many);
-        let bytes = contribution_bytes(&Scaled::of(config, members)?.codec)?;
-        match Exchange::of(members, bytes).secs(line) <= secs + AGREE_SECS {
+        let round = Scaled::of(config, members)?;
+        match Exchange::of(members, contribution_bytes(&round.codec)?, round.sums()?).secs(line) <= secs + AGREE_SECS {
             true => fit = members,
             false => too_many = members,
         }

@@ -30,6 +30,7 @@ mod placed;
 mod reporter;
 pub(crate) mod sets;
 pub mod settings;
+pub(crate) mod slices;
 pub mod speed_test;
 pub(crate) mod steering;
 pub mod text;
@@ -190,6 +191,7 @@ async fn take_part(start: Start) -> Result<()> {
     // The voter takes this peer's part in amendments.
     let (store, steering) = (Arc::new(store), Steering::new(context.charters().clone()));
     steering.set_naming(naming);
+    steering.set_summer(Arc::new(slices::Summing(context.clone())));
     let voter = Voter::new(steering::Setup {
         context: context.clone(),
         dir: dir.clone(),

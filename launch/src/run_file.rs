@@ -11,7 +11,7 @@ mod end;
 mod former;
 mod inherited;
 mod model;
-mod scale;
+pub(crate) mod scale;
 mod sets;
 mod stewards;
 mod table;

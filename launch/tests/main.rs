@@ -27,6 +27,7 @@ mod released;
 mod resume;
 mod scale;
 mod sets;
+mod slices;
 mod slow_exchange;
 mod slow_links;
 mod steering;

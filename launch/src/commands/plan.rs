@@ -174,7 +174,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 15] {
+fn rows(of: &Forecast) -> [(&'static str, String, bool); 16] {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -192,6 +192,11 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 15] {
         ("  limited by", limit.to_owned(), false),
         ("size of an update", Bytes(of.contribution_bytes).to_string(), false),
         ("  k", or_none(of.k.map(|k| k.to_string())), true),
+        (
+            "  summed in slices",
+            or_none(of.slices.map(|slices| slices.to_string())),
+            false,
+        ),
         ("download in a round", Bytes(of.down_bytes).to_string(), false),
         ("upload in a round", Bytes(of.up_bytes).to_string(), true),
         ("length of a round", time(of.round_secs), false),

@@ -86,14 +86,17 @@ impl<'a> Adviser<'a> {
             ));
         }
         let places = max_members(self.config.storage.max_contribution_bytes);
-        if base.members > places {
+        if base.members > places && base.slices.is_none() {
             all.push(format!(
                 "A record of this model counts only {}, so the run admits no more. Lower training.compression.k to make room.",
                 count(places as u64, "member")
             ));
         }
         let planned_k = self.plan.training.compression.k;
-        if let Some(k) = base.k.filter(|k| k * MUCH_SMALLER <= planned_k) {
+        if let Some(k) = base
+            .k
+            .filter(|k| k * MUCH_SMALLER <= planned_k && base.slices.is_none())
+        {
             all.push(format!(
                 "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster."
             ));
@@ -211,7 +214,7 @@ impl<'a> Adviser<'a> {
     }
 
     fn other_line(&self) -> Option<Advice> {
-        let (key, mbit) = self.line_change()?;
+        let (key, mbit) = self.line_change().filter(|_| self.base.slices.is_none())?;
         let what = match mbit as f64 > self.config.scale().line_mbit {
             true => "Larger updates, which this line can carry, and from which a model learns more in each round",
             false => SMALLER,

@@ -15,7 +15,7 @@ use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, Round, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
-use trainer::aggregate::{Filter, Weighted};
+use trainer::aggregate::Weighted;
 use trainer::architecture::Architecture;
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
@@ -247,7 +247,7 @@ impl RunContext {
         })
     }
 
-    /// Applies the contributions that a record names. A record is what the members agreed on in a round. All peers get
+    /// Applies the contributions or sums that a record names. A record is what the members agreed on in a round. All peers get
     /// the same bits.
     ///
     /// # Errors
@@ -256,36 +256,37 @@ impl RunContext {
     pub fn apply(&self, agreed: &mut [f32], step: &RecordWithShards) -> Result<()> {
         let record = &step.decided.record;
         let failure = || format!("round {} cannot be applied", record.slot.round);
-        ensure!(
-            step.shards.len() == record.contributions.len(),
-            "{}: shards are missing",
-            failure()
-        );
-        let pairs = record.contributions.iter().zip(&step.shards);
-        let contributions: Vec<_> = pairs
-            .filter(|(one, _)| !one.commit.is_empty())
-            .map(|(one, shards)| Weighted {
-                tokens: one.commit.tokens,
-                shards: shards.as_slice(),
-            })
-            .collect();
-        if contributions.is_empty() {
+        let update = record.update();
+        ensure!(step.shards.len() == update.len(), "{}: shards are missing", failure());
+        let tokens: Vec<u64> = record.work().map(|one| one.commit.tokens).collect();
+        if tokens.is_empty() {
             return Ok(());
         }
         let settings = self.settings(record.slot.branch, record.slot.round)?;
-        let tokens: Vec<u64> = contributions.iter().map(|one| one.tokens).collect();
-        settings
-            .outer_step(&tokens)
-            .and_then(|step| {
-                step.advance_with(
-                    agreed,
-                    &settings.codec,
-                    &contributions,
-                    Filter::of(settings.training.rule, settings.config.protocol),
-                    self.threads,
-                )
-            })
-            .with_context(failure)
+        let outer = settings.outer_step(&tokens).with_context(failure)?;
+        let blobs = update.iter().zip(&step.shards);
+        let blobs = blobs.map(|(one, shards)| (&one.commit, shards.as_slice()));
+        let moved = match &settings.slices {
+            Some(slices) => {
+                let sum = |slice| blobs.clone().find(|(one, _)| one.summed_slice() == Some(slice));
+                let sums: Vec<_> = (0..slices.sums().len()).map(|slice| Some(sum(slice)?.1)).collect();
+                outer.advance_by_sums(agreed, slices, &sums, self.threads)
+            }
+            None => {
+                let work = blobs.filter(|(one, _)| !one.is_empty());
+                let work = work.map(|(one, shards)| Weighted {
+                    tokens: one.tokens,
+                    shards,
+                });
+                let work: Vec<_> = work.collect();
+                outer.advance_with(agreed, &settings.codec, &work, settings.filter(), self.threads)
+            }
+        };
+        moved.with_context(failure)
+    }
+
+    pub(super) fn threads(&self) -> usize {
+        self.threads
     }
 
     /// Returns the agreed state from a snapshot and the records since.

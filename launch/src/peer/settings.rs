@@ -1,21 +1,20 @@
 //! The settings of one round: those of `run.toml`, with the amendments that have passed before the round, and fitted to
 //! the number of members.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use coordinatorless::chain::charter::Charter;
 use coordinatorless::chain::scale::size_for;
 use coordinatorless::config::RunConfig;
 use coordinatorless::types::Round;
-use trainer::codec::AnyCodec;
+use trainer::aggregate::Filter;
+use trainer::codec::{AnyCodec, Slices};
 use trainer::config::TrainingConfig;
 use trainer::outer_step::{ApplyError, OuterStep};
 use trainer::scale::{codec_for, outer_factor};
 
 use crate::run_file::codec_of;
+use crate::run_file::scale::{line_bytes, slices_for};
 use crate::trainer_config::trainer_of;
-
-/// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
-const EXCHANGE_SHARE: f64 = 0.2;
 
 /// Everything with which members train, encode, apply and audit one round.
 #[non_exhaustive]
@@ -24,6 +23,8 @@ pub struct Settings {
     pub training: TrainingConfig,
     /// The codec of this round.
     pub codec: AnyCodec,
+    /// The codecs of pieces and sums, if this round sums by slice.
+    pub slices: Option<Slices>,
     /// The number of this round without those of pauses. The outer rate and the codec follow it.
     pub training_round: u64,
     /// The codec that this round would have with few members.
@@ -37,7 +38,8 @@ impl Settings {
     /// This program cannot train with the amended settings.
     pub fn of(first: &RunConfig, charter: &Charter, round: Round) -> Result<Self> {
         let config = charter.settings(first, round);
-        Self::with_size(config, charter.training_round(round), charter.size(round))
+        let is_sliced = charter.slicing(first, round).is_some();
+        Self::with_size(config, charter.training_round(round), charter.size(round), is_sliced)
     }
 
     /// Returns the settings that the first round would have if so many members did all that they may.
@@ -47,18 +49,23 @@ impl Settings {
     pub fn with_members(first: &RunConfig, members: u64) -> Result<Self> {
         let (mut config, added) = (first.clone(), first.scale().member_batches.saturating_mul(members));
         config.membership.round_batches = config.membership.round_batches.max(added);
-        Self::with_size(config, 1, size_for(members))
+        let (size, from) = (size_for(members), first.scale().slices_from);
+        Self::with_size(config, 1, size, from > 0 && size >= size_for(from))
     }
 
-    fn with_size(config: RunConfig, training_round: u64, size: u64) -> Result<Self> {
+    fn with_size(config: RunConfig, training_round: u64, size: u64, is_sliced: bool) -> Result<Self> {
         let (model, mut training) = trainer_of(&config)?;
         let planned = codec_of(&model, &training)?
             .in_round(&training, training_round)
             .into_owned();
-        let line_bytes = config.scale().line_mbit * 125_000.0 * config.timing.train_secs * EXCHANGE_SHARE;
-        let codec = match line_bytes > 0.0 {
-            true => codec_for(&planned, size, line_bytes as u64),
-            false => planned.clone(),
+        let scale = config.scale();
+        let slices = is_sliced.then(|| slices_for(&planned, &scale, size, training_round));
+        let slices = slices.map(|slices| slices.context("training.scale.slices does not suit the model"));
+        let slices = slices.transpose()?;
+        let codec = match (&slices, line_bytes(&scale, &config.timing)) {
+            (Some(slices), _) => AnyCodec::Sparse(slices.whole().clone()),
+            (None, Some(bytes)) => codec_for(&planned, size, bytes),
+            (None, None) => planned.clone(),
         };
         if let AnyCodec::Sparse(smaller) = &codec
             && codec != planned
@@ -70,9 +77,14 @@ impl Settings {
             config,
             training,
             codec,
+            slices,
             training_round,
             planned,
         })
+    }
+
+    pub fn filter(&self) -> Filter {
+        Filter::of(self.training.rule, self.config.protocol)
     }
 
     /// Returns the outer step for contributions of so many tokens each.
@@ -102,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_billion_parameters_fit_a_home_line_with_64_members() {
-        let file = "model = \"1b\"\ntokenizer = \"gpt2\"\ntiming.train_secs = 600";
+        let file = "model = \"1b\"\ntokenizer = \"gpt2\"\ntiming.train_secs = 600\ntraining.scale.slices_from = 0";
         assert_eq!(settings(file, 4).training.compression.k, 256);
         for members in [8, 16, 32] {
             let traffic = settings(file, members).codec.max_total_bytes() * (members - 1);
@@ -113,6 +125,30 @@ mod tests {
             (many.training.compression.k, many.config.membership.round_batches),
             (16, 960)
         );
+    }
+
+    #[test]
+    fn slices_begin_where_they_allow_a_larger_k() {
+        let sliced_k = |file: &str, members| {
+            let settings = settings(file, members);
+            settings.slices.map(|_| settings.training.compression.k)
+        };
+        let billion = "model = \"1b\"\ntokenizer = \"gpt2\"\ntiming.train_secs = 600";
+        let found = [24, 25, 256, 1000].map(|members| sliced_k(billion, members));
+        assert_eq!(found, [None, Some(64), Some(64), Some(16)]);
+        let faster = format!("{billion}\ntraining.scale.line_mbit = 100");
+        assert_eq!([64, 65].map(|members| sliced_k(&faster, members)), [None, Some(64)]);
+        assert_eq!(sliced_k("", 1000), None);
+        assert_eq!(sliced_k("training.scale.slices_from = 1", 1), Some(64));
+        for wrong in [
+            "compression.algorithm = 'int8'",
+            "scale.sum_bytes = 9",
+            "scale.slices = 0",
+        ] {
+            let file = format!("[training]\nscale.slices_from = 1\n{wrong}");
+            let error = RunPlan::parse(&file, &[], Path::new(".")).err().unwrap();
+            assert!(error.to_string().contains("training.scale"), "{error}");
+        }
     }
 
     #[test]

@@ -20,6 +20,7 @@ use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
 use coordinatorless::chain::TrainingTask;
 use coordinatorless::chain::audits::sketched_steps;
+use coordinatorless::chain::slices::to_index;
 use coordinatorless::node::{ACCUMULATOR_BRANCHES, Check, Stop, TrainedRound, TrainerEvent};
 use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, PeerId, Round, Trace};
@@ -370,7 +371,8 @@ impl Trainer {
     ) -> Result<TrainedRound> {
         let (context, task) = (&self.setup.context, &job.task);
         let sketches = Sketch::to_values(&sketches, sketched_steps(&context.config) as usize);
-        let codec = context.settings(task.branch, task.round)?.codec;
+        let settings = context.settings(task.branch, task.round)?;
+        let codec = &settings.codec;
         let encode_and_save = |values: &mut [f32]| {
             let encode = |before: &[f32]| codec.encode_in_place(context.parameters(before), values, self.setup.threads);
             let (shards, before) = self.accumulators.read(task.accumulator, encode);
@@ -382,7 +384,7 @@ impl Trainer {
             .first()
             .with_pseudo_gradient(context.parameters(&job.agreed()?), encode_and_save)?;
         let trace = Trace::of(local.numbers);
-        let update = EncodedUpdate {
+        let mut update = EncodedUpdate {
             shards: shards.iter().map(|shard| Hash::of(shard)).collect(),
             len: shards.iter().map(|shard| shard.len() as u64).sum(),
             tokens: local.tokens,
@@ -390,6 +392,15 @@ impl Trainer {
             trace_root: trace.root(),
             accumulator_before,
             accumulator_after,
+        };
+        let shards = match &settings.slices {
+            Some(slices) => {
+                let pieces = slices.cut(&shards)?;
+                let index = to_index(&pieces);
+                update.shards = vec![Hash::of(&index)];
+                std::iter::once(index).chain(pieces).map(Bytes::from).collect()
+            }
+            None => shards,
         };
         Ok(TrainedRound {
             update,

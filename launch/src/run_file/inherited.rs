@@ -88,7 +88,12 @@ impl Inherited {
         };
         let has_other_length = self.changes(training, "seq_len");
         let mut inherited = self.training_for(training);
-        inherited.extend(get(&self.stored, "training.scale").map(|scale| (SCALE.to_owned(), scale.clone())));
+        if let Some(mut scale) = get(&self.stored, "training.scale").and_then(Value::as_table).cloned() {
+            // These two follow from the successor's model.
+            scale.retain(|key, _| key != "slices" && key != "sum_bytes");
+            scale.entry("slices_from").or_insert(Value::Integer(0));
+            inherited.insert(SCALE.to_owned(), scale.into());
+        }
         fill(training, inherited);
         let seq_len = training.get("seq_len").and_then(Value::as_integer);
         let seq_len = seq_len.and_then(|length| length.try_into().ok()).unwrap_or(0);

@@ -1,8 +1,14 @@
 //! Chooses the table `[training.scale]` of a new run. A setting follows the number of members unless the run file fixes it.
 
 use anyhow::Result;
-use coordinatorless::config::scale::ScaleConfig;
+use coordinatorless::chain::members::MAX_MEMBERS;
+use coordinatorless::chain::scale::size_for;
+use coordinatorless::config::TimingConfig;
+use coordinatorless::config::scale::{MAX_SUM_BYTES, ScaleConfig};
+use observer::output::usage;
 use toml::Table;
+use trainer::codec::{AnyCodec, Codec, Slices};
+use trainer::scale::{SLICES, codec_for, sliced_k, sum_k};
 
 use super::RunPlan;
 
@@ -10,6 +16,36 @@ use super::RunPlan;
 const HOME_LINE: f64 = 20.0;
 /// See `launch/lab/results/learning.md`.
 const OUTER_NOISE: f64 = 0.6;
+/// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
+const EXCHANGE_SHARE: f64 = 0.2;
+/// Smaller runs keep the stronger vote, in which all voters check all contributions.
+const FEWEST_FOR_SLICES: u64 = 25;
+/// Models with fewer blocks (8.4M parameters) get no slices by default.
+const FEWEST_BLOCKS: usize = 32;
+
+/// Returns the bytes that a member may send in a round, if k follows its line.
+pub fn line_bytes(scale: &ScaleConfig, timing: &TimingConfig) -> Option<u64> {
+    (scale.line_mbit > 0.0).then_some((scale.line_mbit * 125_000.0 * timing.train_secs * EXCHANGE_SHARE) as u64)
+}
+
+/// Returns the slices of a round in a run of this size. Their k is the largest at which a piece fits into a shard, up to the
+/// `planned` one. Returns `None` if the codec is not sparse, or the model has too few chunks.
+pub fn slices_for(planned: &AnyCodec, scale: &ScaleConfig, size: u64, round: u64) -> Option<Slices> {
+    let AnyCodec::Sparse(codec) = planned else { return None };
+    let most = match scale.line_mbit > 0.0 {
+        true => sliced_k(codec.chunk(), size),
+        false => sum_k(codec.chunk()),
+    };
+    let with = |k| {
+        Slices::new(
+            &codec.with(k, codec.rotation()),
+            scale.slices as usize,
+            sum_k(codec.chunk()),
+            round,
+        )
+    };
+    (1..=most.min(codec.k())).rev().find_map(with)
+}
 
 impl RunPlan {
     /// Returns the settings of the run file, and those that suit this run for the rest.
@@ -25,7 +61,54 @@ impl RunPlan {
                 best.line_mbit = HOME_LINE;
             }
         }
-        self.with_given_scale(best)
+        self.with_slices(self.with_given_scale(best)?)
+    }
+
+    /// Adds the settings for sums by slice that the run file leaves open, and checks those that it names.
+    fn with_slices(&self, given: ScaleConfig) -> Result<ScaleConfig> {
+        let params = self.architecture().trained_layout(&self.training).total;
+        let Ok(codec) = AnyCodec::new(params, &self.training.compression) else {
+            return Ok(given);
+        };
+        let is_asked = given.slices_from > 0 || given.slices > 0;
+        let is_large = given.line_mbit > 0.0 && codec.blocks() >= FEWEST_BLOCKS;
+        if !is_asked && !is_large {
+            return Ok(given);
+        }
+        let mut best = given;
+        best.slices = SLICES.min(params.div_ceil(self.training.compression.chunk)) as u64;
+        best = self.with_given_scale(best)?;
+        let slices = slices_for(&codec, &best, 1, 1).filter(|slices| slices.max_sum_bytes() <= MAX_SUM_BYTES);
+        let Some(slices) = slices else {
+            return match is_asked {
+                true => Err(usage(
+                    "training.scale.slices_from and slices: sums by slice need the sparse codec, and a chunk of the model for each slice; set both to 0, or leave slices out",
+                )),
+                false => Ok(given),
+            };
+        };
+        (best.sum_bytes, best.slices_from) = (slices.max_sum_bytes(), self.members_for_slices(&codec, &best));
+        best = self.with_given_scale(best)?;
+        if best.sum_bytes < slices.max_sum_bytes() {
+            return Err(usage(format!(
+                "training.scale.sum_bytes = {}: a sum of this model may have {} bytes; leave the setting out",
+                best.sum_bytes,
+                slices.max_sum_bytes()
+            )));
+        }
+        Ok(best)
+    }
+
+    /// Returns the fewest members with which slices allow a larger k than the line does without them; 0 if they never do.
+    fn members_for_slices(&self, codec: &AnyCodec, scale: &ScaleConfig) -> u64 {
+        let gains = |members: &u64| {
+            let whole = line_bytes(scale, &self.shared.timing).map(|bytes| codec_for(codec, size_for(*members), bytes));
+            let sliced = slices_for(codec, scale, 1, 1);
+            matches!((whole, sliced), (Some(AnyCodec::Sparse(whole)), Some(sliced)) if whole.k() < sliced.whole().k())
+        };
+        let steps = std::iter::successors(Some(FEWEST_FOR_SLICES), |members| Some(size_for(*members) + 1));
+        let mut steps = steps.take_while(|members| *members <= MAX_MEMBERS as u64);
+        steps.find(gains).unwrap_or(0)
     }
 
     /// Returns `scale` with the values that the run file names.

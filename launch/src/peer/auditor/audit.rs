@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use bytes::Bytes;
 use coordinatorless::chain::audits::{AuditTask, sketched_steps};
+use coordinatorless::chain::slices::to_index;
 use coordinatorless::node::{AccumulatorOpening, ModelSource};
-use coordinatorless::types::{BatchIndex, Trace, Verdict};
+use coordinatorless::types::{BatchIndex, Hash, Trace, Verdict};
 use gradient_verify::noise::{NoiseMemory, Outcome};
 use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine, malformed};
+use trainer::codec::Slices;
 use trainer::model::Model;
 
 use crate::peer::context::{ReadShards, RunContext, batch_indices};
@@ -21,7 +23,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Evidence<'a> {
     /// The assigned work, and the member's commit.
     pub order: &'a AuditTask,
-    /// The member's contribution.
+    /// The member's contribution. In a round that sums by slice, its index and then its pieces.
     pub shards: &'a [Bytes],
     /// The member's accumulators before and after the round.
     pub opened: &'a AccumulatorOpening,
@@ -92,6 +94,10 @@ pub fn examined(
             after,
         ),
     };
+    let joined = settings.slices.as_ref().map(|slices| joined(slices, order, shards));
+    let (order, shards) = joined
+        .as_ref()
+        .map_or((order, shards), |(order, shards)| (order, shards));
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
     let mix = settings.config.mix();
     let text = context.batches(&mix);
@@ -121,4 +127,19 @@ pub fn examined(
         params: &mut params,
     };
     examine(audit, examiner)
+}
+
+/// Returns the contribution that its pieces were cut from, with an order whose commit lists its shards. If the pieces are not
+/// the committed ones or do not decode, it has no shards, for which the replay blames the member.
+fn joined(slices: &Slices, order: &AuditTask, index_and_pieces: &[Bytes]) -> (AuditTask, Vec<Bytes>) {
+    let (mut order, pieces) = (order.clone(), index_and_pieces.get(1..).unwrap_or_default());
+    let listed = &mut order.contribution.commit.shards;
+    let shards = slices
+        .join(pieces)
+        .ok()
+        .filter(|_| *listed == [Hash::of(&to_index(pieces))]);
+    if let Some(shards) = &shards {
+        *listed = shards.iter().map(|shard| Hash::of(shard)).collect();
+    }
+    (order, shards.into_iter().flatten().map(Bytes::from).collect())
 }

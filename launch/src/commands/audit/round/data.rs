@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
+use coordinatorless::chain::slices::in_index;
 use coordinatorless::config::AgreedConfig;
+use coordinatorless::config::scale::Slicing;
 use coordinatorless::net::{BlobsAtRest, Net, Request};
 use coordinatorless::node::{
     AccumulatorOpening, MAX_SHARD, ModelSource, RecordWithShards, leaf_ranges, model_outline, read_record, read_sample,
@@ -134,10 +136,14 @@ impl<'a> RoundData<'a> {
         })
     }
 
-    /// Returns the contribution that `commit` describes.
-    pub(super) fn shards(&self, commit: &Commit) -> Result<Vec<Bytes>> {
-        let limit = MAX_SHARD.min(commit.len);
-        commit.shards.iter().map(|hash| self.blob(*hash, limit)).collect()
+    /// Returns the contribution that `commit` describes; in a round with `slicing`, its index and then its pieces.
+    pub(super) fn shards(&self, commit: &Commit, slicing: Option<Slicing>) -> Result<Vec<Bytes>> {
+        let limit = slicing.map_or(MAX_SHARD.min(commit.len), |_| MAX_SHARD);
+        let listed = commit.shards.iter().map(|hash| self.blob(*hash, limit));
+        let listed: Vec<Bytes> = listed.collect::<Result<_>>()?;
+        let pieces = slicing.and_then(|slicing| in_index(listed.first()?, slicing.count));
+        let pieces = pieces.into_iter().flatten().map(|hash| self.blob(hash, limit));
+        listed.into_iter().map(Ok).chain(pieces).collect()
     }
 
     /// Returns what the model after the round `base` is computed from: the newest snapshot up to then, and the
@@ -169,7 +175,8 @@ impl<'a> RoundData<'a> {
     }
 
     fn own_shards(&self, decided: &CertifiedRecord) -> Result<Vec<Vec<Bytes>>> {
-        let counted = decided.record.contributions.iter();
+        let update = decided.record.update();
+        let counted = update.iter();
         let own = |commit: &Commit| commit.shards.iter().map(|hash| self.own(*hash)).collect();
         let shards = counted.map(|one| own(&one.commit)).collect::<Result<_>>();
         shards.with_context(|| format!("the contributions of round {}", decided.record.slot.round))
