@@ -50,6 +50,9 @@ nightly() {
   for scenario in home_lines shrinking; do
     once "$scenario" sim "coordinatorless/scenarios/lines/$scenario.toml" --seeds 1000
   done
+  for scenario in home_lines summers_vanish lying_summers choosy_summers partial_authors shrinking storm; do
+    once "slices-$scenario" sim "coordinatorless/scenarios/slices/$scenario.toml" --seeds 1000
+  done
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
   once rounds rounds

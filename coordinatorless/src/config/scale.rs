@@ -66,7 +66,7 @@ impl ScaleConfig {
             field: "training.scale",
             found: printable(&table.to_string()),
             bound: format!(
-                "member_batches is 0 to {MAX_STEPS}, line_mbit and slices_from are 0 to 1000000, outer_noise is 0 to 4, slices is 0 to {MAX_SLICES}, and sum_bytes is 0 to {MAX_SUM_BYTES}"
+                "member_batches is 0 to {MAX_STEPS}, line_mbit is 0 to 1000000, outer_noise is 0 to 4, slices_from is 0 to 1000000, slices is 0 to {MAX_SLICES}, and sum_bytes is 0 to {MAX_SUM_BYTES}"
             ),
             fix: "leave the table out for settings that suit the run",
         })
