@@ -281,7 +281,8 @@ impl ChainState {
         };
         known.validate().map_err(|error| error.to_string())?;
         let places = limits::max_commits(amended.storage.max_contribution_bytes);
-        if amendment.sets(keys::MAX_CONTRIBUTION)
+        let is_sliced_in_time = (1..=places as u64).contains(&amended.scale().slices_from);
+        if (amendment.sets(keys::MAX_CONTRIBUTION) || (amendment.sets(keys::SLICES_FROM) && !is_sliced_in_time))
             && places < self.active().count().saturating_add(self.limits(first).changes)
         {
             return Err(format!(

@@ -6,8 +6,8 @@
 //! - **Mismatch**, by more than a third of the weight: the summer is banned, and loses its unvested points.
 //! - **Match**, by as much: each voter that reported a mismatch gets a strike.
 //! - **Neither** within `verdict_rounds`, and as much weight has got no inputs or wrong ones: the summer loses its weight, and
-//!   so its seats. It gets a strike if it was online. It keeps its points, because a lying member can withhold an input that
-//!   only an absent summer has.
+//!   so its seats. It gets a strike if it worked in most rounds of the dispute. It keeps its points, because a lying member
+//!   can withhold an input that only an absent summer has.
 //!
 //! A dispute costs each voter one slice of all contributions, so a record starts only a few.
 //!
@@ -344,7 +344,8 @@ impl ChainState {
                 return true;
             };
             (member.weightless_until, member.genesis_tokens) = (now, 0);
-            if (open.since.0..now.0).all(|round| member.worked_in(Round(round))) {
+            let worked = (open.since.0..now.0).filter(|round| member.worked_in(Round(*round)));
+            if 2 * worked.count() as u64 > now.0 - open.since.0 {
                 let why = "it did not show the inputs of its sum, and had two more strikes";
                 strike(self, config, now, summer, round, why, notices);
             }

@@ -98,7 +98,7 @@ impl<'a> Adviser<'a> {
             .filter(|k| k * MUCH_SMALLER <= planned_k && base.slices.is_none())
         {
             all.push(format!(
-                "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster."
+                "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster, or sum by slice (training.scale.slices_from)."
             ));
         }
         if self.plan.training.compression.k_last.is_some() {

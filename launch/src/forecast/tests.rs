@@ -79,13 +79,7 @@ fn days_are_the_tokens_by_the_speed_of_all_plus_waiting_and_audits() {
 fn warnings_name_what_would_spoil_a_run() {
     let warned = |text, sets, line, speed| advised(text, sets, 8, machine(line, speed)).1;
     assert_eq!(warned(LARGE, &[], "100/20", 3000.0), "");
-    let crowded = advised(
-        LARGE,
-        &["training.scale.slices_from=0"],
-        1000,
-        machine("100/20", 3000.0),
-    )
-    .1;
+    let crowded = advised(LARGE, &[], 1000, machine("100/20", 3000.0)).1;
     assert!(
         crowded.contains("admits no more") && crowded.contains("from 256 to 16"),
         "{crowded}"
@@ -181,7 +175,7 @@ fn the_simulator_confirms_bytes_and_the_share_of_training_within_a_fifth() {
         ("1b", 16, "1000/100", 1024.0, "membership.round_batches=160"),
         ("135m", 16, "100/20", 1024.0, "training.max_inner_steps=10"),
         ("135m", 24, "100/20", 1000.0, "timing.train_secs=10"),
-        ("135m", 26, "100/20", 1000.0, "timing.train_secs=15"),
+        ("135m", 26, "100/20", 1000.0, "training.scale.slices_from=25"),
         ("1b", 8, "100/20", 300.0, "training.scale.slices_from=1"),
         ("demo", 8, "16/1", 4000.0, "timing.train_secs=60"),
     ] {
@@ -205,7 +199,7 @@ fn the_simulator_confirms_bytes_and_the_share_of_training_within_a_fifth() {
 
 #[test]
 fn one_member_more_than_fit_takes_too_long() {
-    let (_, plan) = load("model = '135m'", &["training.scale.slices_from=0"]);
+    let (_, plan) = load("model = '135m'", &[]);
     let fit = members_that_fit(&plan.draft().unwrap(), Line::HOME, 15.0).unwrap();
     let secs = |members| {
         Forecast::of(&plan, members, &machine("100/20", 1e4))

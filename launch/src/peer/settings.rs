@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_billion_parameters_fit_a_home_line_with_64_members() {
-        let file = "model = \"1b\"\ntokenizer = \"gpt2\"\ntiming.train_secs = 600\ntraining.scale.slices_from = 0";
+        let file = "model = \"1b\"\ntokenizer = \"gpt2\"\ntiming.train_secs = 600";
         assert_eq!(settings(file, 4).training.compression.k, 256);
         for members in [8, 16, 32] {
             let traffic = settings(file, members).codec.max_total_bytes() * (members - 1);
@@ -128,17 +128,16 @@ mod tests {
     }
 
     #[test]
-    fn slices_begin_where_they_allow_a_larger_k() {
+    fn slices_begin_only_where_the_run_file_asks_for_them() {
         let sliced_k = |file: &str, members| {
             let settings = settings(file, members);
             settings.slices.map(|_| settings.training.compression.k)
         };
         let billion = "model = \"1b\"\ntokenizer = \"gpt2\"\ntiming.train_secs = 600";
-        let found = [24, 25, 256, 1000].map(|members| sliced_k(billion, members));
+        let asked = format!("{billion}\ntraining.scale.slices_from = 25");
+        let found = [24, 25, 256, 1000].map(|members| sliced_k(&asked, members));
         assert_eq!(found, [None, Some(64), Some(64), Some(16)]);
-        let faster = format!("{billion}\ntraining.scale.line_mbit = 100");
-        assert_eq!([64, 65].map(|members| sliced_k(&faster, members)), [None, Some(64)]);
-        assert_eq!(sliced_k("", 1000), None);
+        assert_eq!(sliced_k(billion, 1000), None);
         assert_eq!(sliced_k("training.scale.slices_from = 1", 1), Some(64));
         for wrong in [
             "compression.algorithm = 'int8'",

@@ -91,7 +91,6 @@ impl Inherited {
         if let Some(mut scale) = get(&self.stored, "training.scale").and_then(Value::as_table).cloned() {
             // These two follow from the successor's model.
             scale.retain(|key, _| key != "slices" && key != "sum_bytes");
-            scale.entry("slices_from").or_insert(Value::Integer(0));
             inherited.insert(SCALE.to_owned(), scale.into());
         }
         fill(training, inherited);

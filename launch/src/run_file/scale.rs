@@ -1,14 +1,12 @@
 //! Chooses the table `[training.scale]` of a new run. A setting follows the number of members unless the run file fixes it.
 
 use anyhow::Result;
-use coordinatorless::chain::members::MAX_MEMBERS;
-use coordinatorless::chain::scale::size_for;
 use coordinatorless::config::TimingConfig;
 use coordinatorless::config::scale::{MAX_SUM_BYTES, ScaleConfig};
 use observer::output::usage;
 use toml::Table;
 use trainer::codec::{AnyCodec, Codec, Slices};
-use trainer::scale::{SLICES, codec_for, sliced_k, sum_k};
+use trainer::scale::{SLICES, sliced_k, sum_k};
 
 use super::RunPlan;
 
@@ -18,9 +16,7 @@ const HOME_LINE: f64 = 20.0;
 const OUTER_NOISE: f64 = 0.6;
 /// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
 const EXCHANGE_SHARE: f64 = 0.2;
-/// Smaller runs keep the stronger vote, in which all voters check all contributions.
-const FEWEST_FOR_SLICES: u64 = 25;
-/// Models with fewer blocks (8.4M parameters) get no slices by default.
+/// A model with so many blocks (8.4M parameters) gets the settings of slices, so that an amendment can turn them on.
 const FEWEST_BLOCKS: usize = 32;
 
 /// Returns the bytes that a member may send in a round, if k follows its line.
@@ -87,7 +83,7 @@ impl RunPlan {
                 false => Ok(given),
             };
         };
-        (best.sum_bytes, best.slices_from) = (slices.max_sum_bytes(), self.members_for_slices(&codec, &best));
+        best.sum_bytes = slices.max_sum_bytes();
         best = self.with_given_scale(best)?;
         if best.sum_bytes < slices.max_sum_bytes() {
             return Err(usage(format!(
@@ -97,18 +93,6 @@ impl RunPlan {
             )));
         }
         Ok(best)
-    }
-
-    /// Returns the fewest members with which slices allow a larger k than the line does without them; 0 if they never do.
-    fn members_for_slices(&self, codec: &AnyCodec, scale: &ScaleConfig) -> u64 {
-        let gains = |members: &u64| {
-            let whole = line_bytes(scale, &self.shared.timing).map(|bytes| codec_for(codec, size_for(*members), bytes));
-            let sliced = slices_for(codec, scale, 1, 1);
-            matches!((whole, sliced), (Some(AnyCodec::Sparse(whole)), Some(sliced)) if whole.k() < sliced.whole().k())
-        };
-        let steps = std::iter::successors(Some(FEWEST_FOR_SLICES), |members| Some(size_for(*members) + 1));
-        let mut steps = steps.take_while(|members| *members <= MAX_MEMBERS as u64);
-        steps.find(gains).unwrap_or(0)
     }
 
     /// Returns `scale` with the values that the run file names.

@@ -228,6 +228,24 @@ fn no_amendment_lengthens_contributions_beyond_what_a_record_can_count() {
 }
 
 #[test]
+fn no_amendment_ends_the_slices_of_a_run_that_is_too_large_without_them() {
+    let check = |members: usize, from: u64| {
+        let mut run = crowd(members, EIGHT_BILLION);
+        run.config.training = "scale = { slices_from = 25, slices = 4, sum_bytes = 32 }"
+            .parse()
+            .unwrap();
+        run.chain = ChainState::genesis(&run.config);
+        let mut amendment = amendments::Amendment::new(&run.chain, &run.config, id(0), String::new());
+        amendment.set = vec![("training.scale.slices_from".to_owned(), from.to_string())];
+        run.chain.check_amendment(&run.config, &amendment).map(drop)
+    };
+    assert_eq!([check(50, 0), check(200, 100)], [Ok(()), Ok(())]);
+    for from in [0, 500] {
+        assert!(check(200, from).unwrap_err().contains("only 162"));
+    }
+}
+
+#[test]
 fn a_run_may_double_in_a_round_unless_its_newcomers_do_nothing() {
     let admitted = |protocol, do_work: bool| {
         let mut run = crowd(20, 1);
