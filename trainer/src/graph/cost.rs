@@ -44,7 +44,11 @@ impl Cost {
         // A cast to the type that a tensor has already costs nothing, and most casts are such.
         let mut roots = program.roots.clone();
         for node in &program.nodes {
-            let operands = || node.operands().map(|value| memory[roots[value]]);
+            let operands = || {
+                node.operands()
+                    .take(read_operands(node))
+                    .map(|value| memory[roots[value]])
+            };
             let is_learned = operands().any(|one| one.is_learned);
             let is_cut = node.no_grad || node.op.name == "detach";
             let gradients = operands().filter(|one| one.has_gradient && !is_cut).count();
@@ -93,6 +97,15 @@ impl Cost {
         let optimizer = 6.0 * matrices.map(size).fold(0.0, f64::max);
         let pass = self.kept + 3.0 * self.largest + parameters.iter().map(size).sum::<f64>();
         (4.0 * pass.max(optimizer)) as u64
+    }
+}
+
+/// Returns how many of the first operands give their values to the result. The others give only a shape or a type.
+fn read_operands(node: &Node) -> usize {
+    match node.op.name {
+        name if name.ends_with("_like") || name.starts_with("new_") => 0,
+        name if name.ends_with("_as") || name == "to.other" => 1,
+        _ => usize::MAX,
     }
 }
 
