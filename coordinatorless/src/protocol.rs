@@ -1065,8 +1065,9 @@ impl State {
             self.summing.order(ctx, peers, contributions, &self.sums, &mut self.out);
         }
         // Without a living quorum nothing becomes available, and a regroup (R20) must not be delayed.
-        if peers.has_quorum(ctx) {
-            self.ctx.deadline.wait_until(self.sums.ends_at());
+        match peers.has_quorum(ctx) {
+            true => self.ctx.deadline.wait_until(self.sums.ends_at()),
+            false => self.ctx.deadline.stop_waiting(now),
         }
     }
 

@@ -89,6 +89,11 @@ impl Deadline {
         self.exchange = at;
     }
 
+    /// Takes back the rest of that wait, so that the round is overdue from now at the latest.
+    pub fn stop_waiting(&mut self, now: Micros) {
+        self.exchange = self.exchange.min(now + self.collect);
+    }
+
     pub fn at(&self) -> Micros {
         (self.applied + self.collect).max(self.exchange).min(self.latest())
     }

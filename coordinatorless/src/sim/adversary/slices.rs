@@ -147,7 +147,7 @@ impl Adversary for SliceLiar {
     }
 
     fn serves_piece(&self, piece: &Hash, to: &PeerId) -> bool {
-        self.lie != SliceLie::PartialAuthor || Hash::of([piece.0, to.0].as_flattened()).0[0] % 2 == 0
+        self.lie != SliceLie::PartialAuthor || Hash::of([piece.0, to.0].as_flattened()).0[0].is_multiple_of(2)
     }
 
     fn has_second_sum(&self) -> bool {

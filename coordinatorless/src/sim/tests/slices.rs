@@ -201,7 +201,7 @@ fn a_branch_carries_the_sums_of_a_recovered_record() {
             .iter()
             .any(|one| one.record.recovered.is_some() && one.record.sums().len() == 6)
     };
-    assert!((0..50).map(recovers).any(|has| has));
+    assert!((0..50).any(recovers));
 }
 
 #[test]
