@@ -924,9 +924,9 @@ impl State {
         }
     }
 
-    /// Checks pending proposals again that may have come too early: in an idle round (R31), or before a summer's turn (R36).
+    /// Checks pending proposals again that may have come too early: before the deadline (R12, R31), or a summer's turn (R36).
     fn vote_on_early_proposals(&mut self) {
-        if self.ctx.is_idle() || self.ctx.is_sliced() {
+        if self.ctx.is_idle() || self.ctx.config.adapts_deadline() {
             self.vote_on_ready_proposals();
         }
     }

@@ -15,6 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind, Part};
 use super::charter::{Passed, Restore};
+use super::scale::size_for;
 use super::{ChainState, RuleViolation, limits, sets};
 use crate::config::steering::{amendable_keys, keys, needs_vote_by_hand};
 use crate::config::{PROTOCOL, RunConfig};
@@ -281,8 +282,9 @@ impl ChainState {
         };
         known.validate().map_err(|error| error.to_string())?;
         let places = limits::max_commits(amended.storage.max_contribution_bytes);
-        let is_sliced_in_time = (1..=places as u64).contains(&amended.scale().slices_from);
-        if (amendment.sets(keys::MAX_CONTRIBUTION) || (amendment.sets(keys::SLICES_FROM) && !is_sliced_in_time))
+        let (from, size) = (amended.scale().slices_from, charter.size(self.agreed.round.next()));
+        let stays_sliced = (1..=places as u64).contains(&from) && size >= size_for(from);
+        if (amendment.sets(keys::MAX_CONTRIBUTION) || (amendment.sets(keys::SLICES_FROM) && !stays_sliced))
             && places < self.active().count().saturating_add(self.limits(first).changes)
         {
             return Err(format!(

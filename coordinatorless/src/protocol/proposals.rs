@@ -212,9 +212,16 @@ impl Proposals {
         let Some(model) = ctx.model else { return Vec::new() };
         let is_accepted = |one: &PendingProposal| {
             let judges = one.view < CENSORSHIP_VIEWS;
-            let judged_at = || match ctx.is_idle() && one.view == 0 && !is_hurried {
-                true => idle::judged_at(ctx, peers, contributions, &one.record, one.arrived),
-                false => Some(one.arrived),
+            let judged_at = || {
+                if is_hurried {
+                    Some(one.arrived)
+                } else if ctx.is_idle() && one.view == 0 {
+                    idle::judged_at(ctx, peers, contributions, &one.record, one.arrived)
+                } else if !ctx.is_idle() && ctx.config.adapts_deadline() && is_rushed(ctx, &one.record) {
+                    (ctx.now >= ctx.deadline.at()).then_some(one.arrived.max(ctx.deadline.at()))
+                } else {
+                    Some(one.arrived)
+                }
             };
             // The first record of a new branch may have to count exactly the contributions of a proposal from before
             // the split (R20), so it may omit others.
@@ -332,4 +339,13 @@ fn objection(ctx: &Context, peers: &Peers, view: View, record: &Record) -> Optio
             ctx.parent_view, record.parent_view
         )
     })
+}
+
+/// Whether a record leaves out steady members with assigned work that have more than 1/3 of the weight. An honest proposer waits
+/// for them until the deadline, so a voter does too (R12). Otherwise a liar could propose at once, and count only other liars.
+fn is_rushed(ctx: &Context, record: &Record) -> bool {
+    let is_named = |id: &PeerId| record.contributions.binary_search_by_key(id, |one| one.member).is_ok();
+    let working = ctx.assignment.members.iter().map(|(id, _)| id);
+    let omitted = working.filter(|id| !is_named(id) && ctx.chain.is_steady(id));
+    ctx.voters.honest(omitted.map(|id| ctx.voters.weight_of(id)).sum())
 }

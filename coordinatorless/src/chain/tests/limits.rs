@@ -239,8 +239,8 @@ fn no_amendment_ends_the_slices_of_a_run_that_is_too_large_without_them() {
         amendment.set = vec![("training.scale.slices_from".to_owned(), from.to_string())];
         run.chain.check_amendment(&run.config, &amendment).map(drop)
     };
-    assert_eq!([check(50, 0), check(200, 100)], [Ok(()), Ok(())]);
-    for from in [0, 500] {
+    assert_eq!([check(50, 0), check(200, 1)], [Ok(()), Ok(())]);
+    for from in [0, 100, 500] {
         assert!(check(200, from).unwrap_err().contains("only 162"));
     }
 }

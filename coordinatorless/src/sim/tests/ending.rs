@@ -195,6 +195,26 @@ fn a_proposer_cannot_rush_idle_rounds_or_leave_the_others_out() {
 }
 
 #[test]
+fn a_proposer_cannot_end_a_round_while_the_others_train() {
+    let scenario = audited(7, 1);
+    let is_accepted = |protocol| {
+        let conditions = Conditions {
+            protocol,
+            ..Conditions::default()
+        };
+        let world = simulated(
+            &conditions,
+            &Scenario {
+                rounds: 3,
+                ..scenario.clone()
+            },
+        );
+        is_prevoted(&scenario, &world.saved().0, &states(&world, &scenario, 0)[2], 0)
+    };
+    assert_eq!([15, PROTOCOL].map(is_accepted), [true, false]);
+}
+
+#[test]
 fn a_cheat_in_the_last_round_is_caught() {
     let mut caught = 0;
     for seed in 1..=8 {
