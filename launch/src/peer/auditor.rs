@@ -24,7 +24,7 @@ mod audit;
 mod sets;
 mod waiting;
 
-pub use self::audit::{Evidence, examined};
+pub use self::audit::{Evidence, blames_member, examined};
 use self::audit::{PATIENCE, audit};
 use self::waiting::{Urgency, Waiting};
 use super::capacity::takes_turns;

@@ -33,7 +33,7 @@ use serde_json::json;
 
 use self::data::RoundData;
 use crate::device::{ComputeArgs, threads};
-use crate::peer::auditor::{Evidence, examined};
+use crate::peer::auditor::{Evidence, blames_member, examined};
 use crate::peer::capacity::placements;
 use crate::peer::context::RunContext;
 use crate::run_file::StepBounds;
@@ -95,7 +95,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let traces = Traced::of(&found, &records.store, steps, replayed.as_ref().ok());
     let outcome = match replayed {
         Ok(examination) => Outcome::of(&found.order, examination, bound),
-        Err(error) if error.downcast_ref().is_some_and(ReplayError::blames_member) => Outcome {
+        Err(error) if blames_member(&error) => Outcome {
             finding: noise::Outcome::Mismatch,
             examination: None,
             words: format!("peer {}: {error}", found.order.contribution.member.short()),

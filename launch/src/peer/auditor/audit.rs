@@ -1,8 +1,9 @@
 //! One audit: fetches the text of a member's round, replays the round, and gives the verdict.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coordinatorless::chain::audits::{AuditTask, sketched_steps};
 use coordinatorless::chain::slices::to_index;
@@ -10,7 +11,7 @@ use coordinatorless::node::{AccumulatorOpening, ModelSource};
 use coordinatorless::types::{BatchIndex, Hash, Trace, Verdict};
 use gradient_verify::noise::{NoiseMemory, Outcome};
 use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine, malformed};
-use trainer::codec::Slices;
+use trainer::codec::{DecodeError, Slices};
 use trainer::model::Model;
 
 use crate::peer::context::{ReadShards, RunContext, batch_indices};
@@ -45,7 +46,7 @@ pub fn audit(
     let order = evidence.order;
     let found = match examined(context, model, source, evidence, memory) {
         Ok(found) => found,
-        Err(error) if error.downcast_ref().is_some_and(ReplayError::blames_member) => {
+        Err(error) if blames_member(&error) => {
             tracing::info!("audit of {}: {error}", order.contribution.member.short());
             return Ok(Some((malformed(order), None)));
         }
@@ -94,10 +95,11 @@ pub fn examined(
             after,
         ),
     };
-    let joined = settings.slices.as_ref().map(|slices| joined(slices, order, shards));
-    let (order, shards) = joined
-        .as_ref()
-        .map_or((order, shards), |(order, shards)| (order, shards));
+    let mut order = order.clone();
+    let listed = &mut order.contribution.commit.shards;
+    let joined = settings.slices.as_ref().map(|slices| joined(slices, listed, shards));
+    let joined = joined.transpose()?;
+    let (order, shards) = (&order, joined.as_deref().unwrap_or(shards));
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
     let mix = settings.config.mix();
     let text = context.batches(&mix);
@@ -129,17 +131,54 @@ pub fn examined(
     examine(audit, examiner)
 }
 
-/// Returns the contribution that its pieces were cut from, with an order whose commit lists its shards. If the pieces are not
-/// the committed ones or do not decode, it has no shards, for which the replay blames the member.
-fn joined(slices: &Slices, order: &AuditTask, index_and_pieces: &[Bytes]) -> (AuditTask, Vec<Bytes>) {
-    let (mut order, pieces) = (order.clone(), index_and_pieces.get(1..).unwrap_or_default());
-    let listed = &mut order.contribution.commit.shards;
-    let shards = slices
-        .join(pieces)
-        .ok()
-        .filter(|_| *listed == [Hash::of(&to_index(pieces))]);
-    if let Some(shards) = &shards {
-        *listed = shards.iter().map(|shard| Hash::of(shard)).collect();
+/// Whether an error of [`examined`] proves that the member's signed commit is wrong.
+pub fn blames_member(error: &anyhow::Error) -> bool {
+    error.is::<BadPieces>() || error.downcast_ref().is_some_and(ReplayError::blames_member)
+}
+
+/// Only a piece's own summers decode it in the round, so other sums can count a member whose commit has such a piece.
+#[derive(Debug)]
+struct BadPieces(DecodeError);
+
+impl fmt::Display for BadPieces {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it has committed to a piece that does not decode: {}", self.0)
     }
-    (order, shards.into_iter().flatten().map(Bytes::from).collect())
+}
+
+impl std::error::Error for BadPieces {}
+
+/// Returns the shards that the pieces were cut from. Replaces the hash of their index in `listed` by the hashes of the shards.
+fn joined(slices: &Slices, listed: &mut Vec<Hash>, index_and_pieces: &[Bytes]) -> Result<Vec<Bytes>> {
+    let pieces = index_and_pieces.get(1..).unwrap_or_default();
+    ensure!(
+        *listed == [Hash::of(&to_index(pieces))],
+        "this peer does not have the pieces of the commit"
+    );
+    let shards = slices.join(pieces).map_err(BadPieces)?;
+    *listed = shards.iter().map(|shard| Hash::of(shard)).collect();
+    Ok(shards.into_iter().map(Bytes::from).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::peer::settings::Settings;
+    use crate::run_file::RunPlan;
+
+    #[test]
+    fn a_member_is_blamed_for_bad_pieces_only_if_it_has_committed_to_them() {
+        let plan = RunPlan::parse("training.scale.slices_from = 1", &[], Path::new(".")).unwrap();
+        let slices = Settings::with_members(&plan.draft().unwrap(), 1)
+            .unwrap()
+            .slices
+            .unwrap();
+        let fetched = vec![Bytes::from("no piece"); 1 + slices.pieces().len()];
+        let committed = Hash::of(&to_index(&fetched[1..]));
+        let is_blamed = |index, fetched| blames_member(&joined(&slices, &mut vec![index], fetched).unwrap_err());
+        assert!(is_blamed(committed, &fetched[..]));
+        assert!(!is_blamed(committed, &[]) && !is_blamed(Hash::of(b"another index"), &fetched));
+    }
 }
