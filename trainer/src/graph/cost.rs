@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::GraphError;
-use super::format::{DTYPES, Group, Parameter, elements};
+use super::format::{DTYPES, GraphError, Group, Parameter, elements};
 use super::operations::{Class, EXPERTS};
 use super::program::{Argument, Node, Program};
 

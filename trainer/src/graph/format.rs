@@ -12,8 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use tch::Kind;
 
-use super::GraphError;
-
 /// Most bytes of JSON. A dense model of 80 blocks takes about 2 MB.
 pub const MAX_JSON: usize = 32 << 20;
 const FORMAT: u32 = 1;
@@ -21,6 +19,11 @@ pub(super) const MAX_AXES: usize = 16;
 const MAX_ELEMENTS: i64 = 1 << 40;
 const MAX_NAME: usize = 256;
 const MAX_CONFIG: usize = 1 << 20;
+
+/// Why a graph is refused. If a node is at fault, the text begins with its place, such as `loss, node 12`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct GraphError(pub(super) String);
 
 /// Each type by its names in arguments and in safetensors files, with libtorch's number for it.
 pub(super) const DTYPES: [(&str, &str, i64, Kind); 10] = [

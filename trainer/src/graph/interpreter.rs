@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use tch::{Device, Kind, TchError, Tensor};
 
+use super::batch::Batch;
+use super::checked::Graph;
 use super::format::elements;
 use super::operations::{Class, EXPERTS};
 use super::program::{Argument, Node, Program, WRITES};
-use super::{Batch, Graph};
 use crate::cpu::has_onednn;
 
 const BF16_MAX: f64 = f32::from_bits(0x7f7f_0000) as f64;

@@ -5,8 +5,9 @@
 
 use std::ops::Range;
 
-use super::GraphError;
-use super::format::{DTYPES, File, Given, Item, Line, Listing, MAX_AXES, Tagged, check_shape, elements, shown};
+use super::format::{
+    DTYPES, File, Given, GraphError, Item, Line, Listing, MAX_AXES, Tagged, check_shape, elements, shown,
+};
 use super::operations::{Class, Formal, OPERATIONS, Operation, Type};
 
 const MAX_TEXT: usize = 128;

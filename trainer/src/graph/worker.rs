@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use bytemuck::Pod;
 use tch::{Device, TchError};
 
+use super::checked::Graph;
+use super::outline::Outline;
 use super::wire::{self, Request};
-use super::{Graph, Outline};
 
 /// The argument that makes a program a sandbox.
 pub(crate) const ARGUMENT: &str = "--serve-as-sandbox";
