@@ -9,13 +9,14 @@ use iroh::endpoint::Connection;
 
 use super::dial::{DialError, dial};
 use super::endpoint::public_key;
-use super::stale::SILENT_SECS;
 use super::{NetError, text_of};
 use crate::types::PeerId;
 
 /// Maximum number of connections in the pool. When it is full, closed connections are removed. If all are open, further
 /// connections are not kept for reuse.
 const MAX_KEPT: usize = 256;
+/// A connection is silent after this many seconds without a packet. A living peer sends one every two seconds.
+const SILENT_SECS: u32 = 5;
 
 /// Open connections of one protocol, for reuse.
 #[derive(Debug)]
