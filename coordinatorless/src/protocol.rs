@@ -333,6 +333,7 @@ impl State {
             Event::Timer(Timer::Heartbeat) => self.send_heartbeat(),
             Event::Timer(Timer::Agreement(timer)) => {
                 self.move_deadline();
+                self.vote_on_early_proposals();
                 let outputs = self.proposals.on_timeout(&self.ctx, timer);
                 self.run_engine(outputs);
             }

@@ -228,6 +228,7 @@ impl Proposals {
             let omits = || {
                 one.record.recovered.is_none()
                     && match ctx.is_sliced() {
+                        true if one.sums.is_empty() => judged_at().is_none_or(|at| sums.are_passed_over(ctx, &[], at)),
                         true => sums.are_passed_over(ctx, &one.sums, one.arrived),
                         false => judged_at().is_none_or(|at| contributions.is_omitted_by(ctx, &one.record, at)),
                     }
