@@ -200,7 +200,9 @@ fn a_founder_that_returns_with_all_votes_keeps_the_rounds_of_those_who_regrouped
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     run_file(home, "regrouped", FOUNDER_DECIDES);
-    let command = |dir| [&NEW[..], &["--set", "membership.regroup_secs=1", "--dir", dir]].concat();
+    // Only a member regroups. The founder ends 50 rounds a second, so the other task may miss many before it delivers.
+    let stays = ["--set", "membership.evict_after_rounds=1000"];
+    let command = |dir| [&NEW[..], &stays, &["--set", "membership.regroup_secs=1", "--dir", dir]].concat();
     let founder = task(home, 1, &[&command("a")]);
     says(home, 1, "Created the run");
     let _other = task(home, 2, &[&command("b")]);
