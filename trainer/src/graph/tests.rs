@@ -10,7 +10,7 @@ use tch::{Device, Kind, Reduction, Tensor};
 
 use super::operations::{Class, OPERATIONS};
 use super::*;
-use crate::config::OptimizerConfig;
+use crate::config::{OptimizerConfig, Precision, TrainingConfig};
 use crate::gradient::Gradients;
 use crate::model::Model;
 use crate::optimizer::Optimizer;
