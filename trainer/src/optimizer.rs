@@ -30,6 +30,7 @@ use crate::placement::Placement;
 mod adamw;
 mod group;
 mod muon;
+mod newton_schulz;
 mod sgd;
 
 use adamw::AdamW;

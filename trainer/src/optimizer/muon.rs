@@ -11,21 +11,14 @@
 
 use tch::{Device, Kind, TchError, Tensor};
 
+use super::newton_schulz::orthogonalise;
 use crate::config::{OptimizerConfig, Precision};
-use crate::cpu::product;
 use crate::model::Layout;
 use crate::placement::Placement;
 
 /// Most elements in a batch of several matrices. A GPU needs larger batches to keep its cores busy.
 const BATCH_ON_HOST: i64 = 1 << 20;
 const BATCH_ON_GPU: i64 = 1 << 25;
-
-/// The coefficients a, b and c of `a x + b x^3 + c x^5`, which each iteration applies to every singular value. The
-/// steep slope at zero raises small singular values quickly.
-const COEFFICIENTS: (f64, f64, f64) = (3.4445, -4.7750, 2.0315);
-
-/// Number of iterations. After five, the singular values lie between about 0.7 and 1.2.
-const ITERATIONS: usize = 5;
 
 /// Matrices that are orthogonalised together, as `short` by `long`.
 struct Batch {
@@ -206,34 +199,6 @@ fn batches(layout: &Layout, most: i64) -> Vec<Batch> {
     batches
 }
 
-/// Moves the singular values of each matrix in `x` `[n, short, long]` close to one and keeps the singular vectors. The
-/// products use `kind`. The rounding of bfloat16 is small compared with the error that five iterations leave.
-fn orthogonalise(mut x: Tensor, kind: Kind) -> Result<Tensor, TchError> {
-    let (a, b, c) = COEFFICIENTS;
-    let norm = x
-        .square()
-        .sum_dim_intlist([1_i64, 2].as_slice(), true, None::<tch::Kind>)
-        .sqrt()
-        .clamp_min(1e-7); // [n, 1, 1]
-    x = x.f_div_(&norm)?.to_kind(kind);
-    let mut next = x.empty_like();
-    let (n, short) = (x.size()[0], x.size()[1]);
-    let gram = Tensor::empty([n, short, short], (x.kind(), x.device()));
-    let mut polynomial = gram.empty_like();
-    for _ in 0..ITERATIONS {
-        // With A = X X^T in `gram`, one product computes a X + (b A + c A A) X, because a is added to the diagonal of
-        // the polynomial.
-        product(&gram, &x, &x.transpose(1, 2), false)?;
-        product(&polynomial, &gram, &gram, false)?;
-        let _ = polynomial.g_mul_scalar_(c);
-        let _ = polynomial.g_add_(&(&gram * b));
-        let _ = polynomial.diagonal(0, 1, 2).g_add_scalar_(a);
-        product(&next, &polynomial, &x, false)?;
-        std::mem::swap(&mut x, &mut next);
-    }
-    Ok(x.to_kind(Kind::Float))
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -241,6 +206,7 @@ mod tests {
     use crate::config::ModelConfig;
     use crate::cpu::host_vec;
     use crate::model::init_flat;
+    use crate::optimizer::newton_schulz::{COEFFICIENTS, ITERATIONS};
 
     /// A matrix as rows in double precision.
     type Matrix = Vec<Vec<f64>>;
