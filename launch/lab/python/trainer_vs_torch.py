@@ -2,13 +2,14 @@
 """Compares the speed and the peak memory of Murmur's training step with PyTorch's, on one machine.
 
 usage: trainer_vs_torch.py LAB [--pairs 5] [--threads N] [--steps 10] [--shapes small vocabulary smollm2]
-                           [--peers eager bf16 compile] [--device cpu] [--json]
+                           [--peers eager bf16 compile] [--optimizer muon] [--device cpu] [--json]
 
 LAB is the binary target/release/murmur-lab. Needs Python with torch 2.13.0. `--peers` selects modes of PyTorch. For
 each shape and mode, `murmur-lab trainer` and the same decoder in PyTorch run in turn, each in its own process. The
 output has the median speed of each side, and the median of the ratios of all pairs. Both sides do the same work on
-random tokens: forward, backward, clipping the gradient to norm 1, and AdamW (PyTorch: fused=True). The speed of a
-process is the median over its steps, without the first ones (warm-up).
+random tokens: forward, backward, clipping the gradient to norm 1, and the optimizer. The speed of a
+process is the median over its steps, without the first ones (warm-up). PyTorch's AdamW is fused. Its Muon iterates in
+bf16, or in fp32 if this machine does that faster.
 
 Memory is the peak of the process. On a GPU (`--device cuda`, shapes smollm2-gpu and 1b) it is the largest amount in use
 on the device, measured ten times a second. Absolute times differ between machines, so compare only the ratios of one
@@ -21,8 +22,13 @@ import statistics
 import subprocess
 import sys
 import time
+import timeit
+from collections.abc import Callable
 
 SHAPES = {
+    "demo": dict(dim=128, layers=4, heads=4, kv_heads=4, ffn=384, vocab=256, seq=128, batch=8, tied=False),
+    "16m": dict(dim=384, layers=10, heads=6, kv_heads=3, ffn=1024, vocab=256, seq=256, batch=4, tied=False),
+    "135m": dict(dim=576, layers=30, heads=9, kv_heads=3, ffn=1536, vocab=49152, seq=512, batch=2, tied=True),
     "small": dict(dim=256, layers=6, heads=8, kv_heads=8, ffn=688, vocab=256, seq=256, batch=8, tied=False),
     "vocabulary": dict(dim=512, layers=8, heads=8, kv_heads=8, ffn=1376, vocab=50257, seq=512, batch=4, tied=False),
     "smollm2": dict(dim=576, layers=30, heads=9, kv_heads=3, ffn=1536, vocab=49152, seq=512, batch=1, tied=True),
@@ -34,7 +40,30 @@ PEERS = {"eager": "fp32", "tf32": "tf32", "bf16": "bf16", "compile": "fp32", "co
 WARM_UP = 3
 
 
-def torch_side(shape, peer, steps, threads, device):
+def choose_fastest_muon(shape: dict[str, int], wait: Callable[[], None]) -> None:
+    """Makes torch.optim.Muon iterate in fp32, if that is faster than its bf16 for a matrix of the feed-forward."""
+    import torch
+    from torch.optim import _muon
+
+    def in_fp32(grad: torch.Tensor, coefficients: tuple[float, float, float], steps: int, eps: float) -> torch.Tensor:
+        (a, b, c), is_tall = coefficients, grad.size(0) > grad.size(1)
+        x = (grad.T if is_tall else grad) / grad.norm().clamp(min=eps)
+        for _ in range(steps):
+            gram = x @ x.T
+            x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
+        return x.T if is_tall else x
+
+    def seconds(iterate: Callable[..., torch.Tensor]) -> float:
+        def once() -> None:
+            iterate(torch.ones(shape["dim"], shape["ffn"]), (3.4445, -4.775, 2.0315), 5, 1e-7)
+            wait()
+
+        return min(timeit.repeat(once, number=1, repeat=3))
+
+    _muon._zeropower_via_newtonschulz = min(_muon._zeropower_via_newtonschulz, in_fp32, key=seconds)
+
+
+def torch_side(shape, peer, steps, threads, device, rule):
     """Trains in this process and prints one JSON line."""
     import torch
     import torch.nn as nn
@@ -61,14 +90,17 @@ def torch_side(shape, peer, steps, threads, device):
         def __init__(self):
             super().__init__()
             self.norm1, self.norm2 = nn.RMSNorm(dim, 1e-5), nn.RMSNorm(dim, 1e-5)
-            self.qkv = nn.Linear(dim, (heads + 2 * kv_heads) * head, False)
+            # Muon treats the three matrices one by one, as in Murmur. One product applies them.
+            parts = [heads, kv_heads, kv_heads] if rule == "muon" else [heads + 2 * kv_heads]
+            self.qkv = nn.ParameterList(torch.empty(count * head, dim) for count in parts)
             self.out = nn.Linear(dim, dim, False)
             self.gate, self.up = nn.Linear(dim, ffn, False), nn.Linear(dim, ffn, False)
             self.down = nn.Linear(ffn, dim, False)
 
         def forward(self, x, cos, sin):
             batch, seq, _ = x.shape
-            rows = self.qkv(self.norm1(x)).view(batch, seq, -1, head).transpose(1, 2)
+            qkv = torch.cat(list(self.qkv)) if rule == "muon" else self.qkv[0]
+            rows = F.linear(self.norm1(x), qkv).view(batch, seq, -1, head).transpose(1, 2)
             q, k, v = rows.split([heads, kv_heads, kv_heads], 1)
             y = F.scaled_dot_product_attention(
                 turn(q, cos, sin).to(v.dtype), turn(k, cos, sin).to(v.dtype), v, is_causal=True, enable_gqa=heads != kv_heads
@@ -100,8 +132,13 @@ def torch_side(shape, peer, steps, threads, device):
 
     model = Decoder()
     run = torch.compile(model) if peer.startswith("compile") else model
-    optimizer = torch.optim.AdamW(model.parameters(), 3e-4, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
-    seconds = []
+    matrices = [p for p in model.blocks.parameters() if p.dim() == 2 and rule == "muon"]
+    others = [p for p in model.parameters() if all(p is not matrix for matrix in matrices)]
+    optimizers = [torch.optim.AdamW(others, 3e-4, betas=(0.9, 0.95), weight_decay=0.1, fused=True)]
+    if matrices:
+        choose_fastest_muon(shape, wait)
+        optimizers.append(torch.optim.Muon(matrices, 3e-4, weight_decay=0.1, adjust_lr_fn="match_rms_adamw"))
+    seconds, optimizing = [], []
     began = time.perf_counter()
     for step in range(WARM_UP + steps):
         tokens = torch.randint(0, vocab, (shape["batch"], shape["seq"] + 1))
@@ -110,10 +147,13 @@ def torch_side(shape, peer, steps, threads, device):
             loss = run(tokens[:, :-1], tokens[:, 1:])
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
+        clipped = time.perf_counter()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
         wait()
         if step >= WARM_UP:
+            optimizing.append(time.perf_counter() - clipped)
             seconds.append(time.perf_counter() - start)
         # Stops after a minute, as `murmur-lab trainer` does.
         if len(seconds) >= 3 and time.perf_counter() - began > 60:
@@ -121,14 +161,14 @@ def torch_side(shape, peer, steps, threads, device):
     status = open("/proc/self/status").read()
     peak = int(status.split("VmHWM:")[1].split()[0]) * 1024 if "VmHWM:" in status else 0
     rate = shape["batch"] * shape["seq"] / statistics.median(seconds)
-    print(json.dumps(dict(tokens_per_sec=rate, peak_mem_bytes=peak, loss=loss.item())))
+    print(json.dumps(dict(tokens_per_sec=rate, optimizer_secs=statistics.median(optimizing), peak_mem_bytes=peak, loss=loss.item())))
 
 
-def murmur_side(binary, shape, precision, steps, threads, device):
+def murmur_side(binary, shape, precision, steps, threads, device, rule):
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in shape.items() if name != "tied"]
     flags += ["--tied"] if shape["tied"] else []
     flags += [f"--steps={steps}", f"--threads={threads}", f"--precision={precision}", f"--device={device}", "--json"]
-    return run([binary, "trainer", *flags], device)
+    return run([binary, "trainer", f"--optimizer={rule}", *flags], device)
 
 
 def run(command, device):
@@ -149,11 +189,11 @@ def compare(args, name, peer):
     shape, precision = SHAPES[name], PEERS[peer]
     ours, theirs = [], []
     for _ in range(args.pairs):
-        report = murmur_side(args.murmur, shape, precision, args.steps, args.threads, args.device)
+        report = murmur_side(args.murmur, shape, precision, args.steps, args.threads, args.device, args.optimizer)
         held = {"peak_mem_bytes": report["device_bytes"]} if report["device_bytes"] else {}
         ours.append({**report["rows"][0], **held, "peak": report["peak"][f"{precision}_gflops"]})
         command = [sys.executable, __file__, "-", "--torch", name, peer, f"--steps={args.steps}", f"--threads={args.threads}"]
-        report = run([*command, f"--device={args.device}"], args.device)
+        report = run([*command, f"--device={args.device}", f"--optimizer={args.optimizer}"], args.device)
         held = {"peak_mem_bytes": report["device_bytes"]} if report["device_bytes"] else {}
         theirs.append({**report, **held})
     middle = lambda rows, key: statistics.median(row[key] for row in rows)
@@ -165,6 +205,8 @@ def compare(args, name, peer):
         murmur_tokens_per_sec=middle(ours, "tokens_per_sec"),
         torch_tokens_per_sec=middle(theirs, "tokens_per_sec"),
         ratio=statistics.median(a["tokens_per_sec"] / b["tokens_per_sec"] for a, b in zip(ours, theirs)),
+        optimizer=args.optimizer,
+        optimizer_ratio=statistics.median(b["optimizer_secs"] / a["optimizer_secs"] for a, b in zip(ours, theirs)),
         ratio_of_bests=max(a["tokens_per_sec"] for a in ours) / max(b["tokens_per_sec"] for b in theirs),
         murmur_peak_mem_bytes=middle(ours, "peak_mem_bytes"),
         predicted_mem_bytes=middle(ours, "predicted_mem_bytes"),
@@ -181,12 +223,13 @@ def main():
     p.add_argument("--steps", type=int, default=10)
     p.add_argument("--shapes", nargs="+", choices=SHAPES, default=["small", "vocabulary", "smollm2"])
     p.add_argument("--peers", nargs="+", choices=PEERS, default=["eager", "bf16", "compile"])
+    p.add_argument("--optimizer", choices=["muon", "adamw"], default="muon")
     p.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     p.add_argument("--json", action="store_true")
     p.add_argument("--torch", nargs=2, help=argparse.SUPPRESS)
     args = p.parse_args()
     if args.torch:
-        return torch_side(SHAPES[args.torch[0]], args.torch[1], args.steps, args.threads, args.device)
+        return torch_side(SHAPES[args.torch[0]], args.torch[1], args.steps, args.threads, args.device, args.optimizer)
     rows = []
     for name in args.shapes:
         for peer in args.peers:
@@ -197,6 +240,7 @@ def main():
                 print(
                     f"{name} {row['precision']} against {peer}: {row['murmur_tokens_per_sec']:.0f} and "
                     f"{row['torch_tokens_per_sec']:.0f} tokens/s, ratio {row['ratio']:.2f} (of the bests {row['ratio_of_bests']:.2f}), "
+                    f"{args.optimizer} alone {row['optimizer_ratio']:.2f}, "
                     f"{100 * row['peak_share']:.0f}% of the peak; {mb['murmur_peak_mem_bytes']:.0f} MB "
                     f"({mb['predicted_mem_bytes']:.0f} predicted) and {mb['torch_peak_mem_bytes']:.0f} MB",
                     flush=True,

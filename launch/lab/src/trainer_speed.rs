@@ -1,8 +1,8 @@
 //! `murmur-lab trainer`: measures the speed of training in tokens a second, and compares it with the machine's peak
 //! rate of matrix products. Also compares the peak memory with the predicted memory.
 //!
-//! Each step does the work of a usual PyTorch training loop: forward pass, backward pass, gradient clipping and AdamW,
-//! on random tokens. The time to create the tokens does not count. The report uses the median step after the warm-up.
+//! Each step does the work of a usual PyTorch training loop: forward pass, backward pass, gradient clipping and the
+//! optimizer, on random tokens. The time to create the tokens does not count. The report uses the median step after the warm-up.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,12 @@ use clap::{Args, ValueEnum};
 use murmur::device::{device, threads};
 use observer::output::{print_json, usage};
 use serde::Serialize;
-use tch::Device;
+use tch::{Device, Kind, Tensor};
 use trainer::config::{ModelConfig, OptimizerConfig, OptimizerKind, Precision, TrainingConfig};
 use trainer::local_round::{LocalError, Stepper, set_threads};
 use trainer::memory;
-use trainer::model::{Model, init_flat};
+use trainer::model::{Layout, Model, init_flat};
+use trainer::optimizer::Optimizer;
 
 use crate::peak::{Peak, synchronize};
 
@@ -50,6 +51,9 @@ pub struct TrainerArgs {
     /// Number format of matrix products and attention.
     #[arg(long, value_enum, default_value_t = Precisions::Both)]
     precision: Precisions,
+    /// The optimizer. Runs use Muon, unless their founder chooses another.
+    #[arg(long, value_enum, default_value_t = Rule::Muon)]
+    optimizer: Rule,
     /// Inner width of the feed-forward.
     #[arg(long)]
     ffn: Option<usize>,
@@ -89,6 +93,13 @@ enum Precisions {
     Both,
 }
 
+/// Optimizers to measure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Rule {
+    Muon,
+    Adamw,
+}
+
 /// Measures the machine's peak rate and the training speed of every shape, and prints the report.
 ///
 /// # Errors
@@ -109,7 +120,7 @@ pub fn run(args: &TrainerArgs) -> Result<()> {
     };
     let report = measure(
         &shapes,
-        precisions,
+        (precisions, args.optimizer),
         device(Some(&args.device))?,
         threads(args.threads)?,
         args.steps as usize,
@@ -124,7 +135,7 @@ pub fn run(args: &TrainerArgs) -> Result<()> {
     for row in &report.rows {
         let (s, megabytes) = (&row.shape, |bytes: u64| bytes as f64 / 1e6);
         println!(
-            "dim {} x {} layers, vocabulary {}, batch {} x {}, {}, {} threads: {:.0} tokens/s, {:.1} GFLOP/s ({:.0}% of the peak), {:.0} MB ({:.0} predicted)",
+            "dim {} x {} layers, vocabulary {}, batch {} x {}, {}, {} threads: {:.0} tokens/s, {:.1} GFLOP/s ({:.0}% of the peak), {:.0}% of a step in the optimizer, {:.0} MB ({:.0} predicted)",
             s.dim,
             s.layers,
             s.vocab,
@@ -135,6 +146,7 @@ pub fn run(args: &TrainerArgs) -> Result<()> {
             row.tokens_per_sec,
             row.gflops,
             100.0 * row.peak_share,
+            100.0 * row.optimizer_secs * row.tokens_per_sec / (s.batch * s.seq) as f64,
             megabytes(row.peak_mem_bytes),
             megabytes(row.predicted_mem_bytes)
         );
@@ -241,12 +253,15 @@ impl Shape {
         }
     }
 
-    /// Training settings with AdamW at a constant learning rate.
-    fn training(&self, precision: Precision) -> TrainingConfig {
+    /// Training settings with a constant learning rate.
+    fn training(&self, precision: Precision, rule: Rule) -> TrainingConfig {
         TrainingConfig {
             precision,
             optimizer: OptimizerConfig {
-                kind: OptimizerKind::AdamW,
+                kind: match rule {
+                    Rule::Muon => OptimizerKind::Muon,
+                    Rule::Adamw => OptimizerKind::AdamW,
+                },
                 lr: 3e-4,
                 ..OptimizerConfig::default()
             },
@@ -268,6 +283,8 @@ struct Row {
     threads: usize,
     /// Median over the timed steps.
     tokens_per_sec: f64,
+    /// Median time of the optimizer's step alone.
+    optimizer_secs: f64,
     /// Billions of floating-point operations a second, by [`ModelConfig::flops_per_token_at`].
     gflops: f64,
     /// `gflops` divided by the measured peak rate in this precision.
@@ -294,7 +311,7 @@ struct Report {
 /// A shape out of bounds, or too little memory.
 fn measure(
     shapes: &[Shape],
-    precisions: &[Precision],
+    (precisions, rule): (&[Precision], Rule),
     device: Device,
     threads: usize,
     steps: usize,
@@ -307,20 +324,28 @@ fn measure(
         .iter()
         .flat_map(|shape| precisions.iter().map(move |precision| (shape, *precision)));
     let rows = each
-        .map(|(shape, precision)| row(shape, precision, (device, threads), steps, (peak.of(precision), held)))
+        .map(|(shape, precision)| {
+            row(
+                shape,
+                (precision, rule),
+                (device, threads),
+                steps,
+                (peak.of(precision), held),
+            )
+        })
         .collect::<Result<_, _>>()?;
     Ok(Report { peak, rows })
 }
 
 fn row(
     shape: &Shape,
-    precision: Precision,
+    (precision, rule): (Precision, Rule),
     (device, threads): (Device, usize),
     steps: usize,
     (peak_gflops, held): (f64, u64),
 ) -> Result<Row, LocalError> {
     set_threads(threads);
-    let (config, training) = (shape.model(), shape.training(precision));
+    let (config, training) = (shape.model(), shape.training(precision, rule));
     training.validate_with(&config)?;
     memory::forget_peak();
     let predicted_mem_bytes = held + memory::MemoryEstimate::of_training(&config, &training).total();
@@ -343,7 +368,10 @@ fn row(
     }
     let tokens_per_sec = (shape.batch * shape.seq) as f64 / median(&mut seconds);
     let gflops = tokens_per_sec * config.flops_per_token_at(shape.seq) as f64 / 1e9;
+    let peak_mem_bytes = memory::peak().unwrap_or(0);
+    drop((stepper, model));
     Ok(Row {
+        optimizer_secs: optimizer_secs(&config, &training, device)?,
         shape: shape.clone(),
         precision: precision.name(),
         device: match device {
@@ -354,9 +382,24 @@ fn row(
         tokens_per_sec,
         gflops,
         peak_share: gflops / peak_gflops,
-        peak_mem_bytes: memory::peak().unwrap_or(0),
+        peak_mem_bytes,
         predicted_mem_bytes,
     })
+}
+
+/// Returns the median time of an optimizer's step on a random gradient. The first step is not timed.
+fn optimizer_secs(config: &ModelConfig, training: &TrainingConfig, device: Device) -> Result<f64, LocalError> {
+    let layout = Layout::new(config);
+    let mut optimizer = Optimizer::new(&training.optimizer, training.precision, &layout, &device.into())?;
+    let gradient = Tensor::f_randn([layout.total as i64], (Kind::Float, device))?;
+    let (mut params, mut seconds) = (gradient.copy(), Vec::new());
+    for _ in 0..=FEWEST {
+        let start = Instant::now();
+        optimizer.step(&mut params, &gradient, 1.0, training.optimizer.lr)?;
+        synchronize(device);
+        seconds.push(start.elapsed().as_secs_f64());
+    }
+    Ok(median(&mut seconds[1..]))
 }
 
 /// Returns a batch of uniformly random tokens. Each `step` always gets the same batch.
@@ -408,7 +451,7 @@ mod tests {
             seq: 16,
             batch: 2,
         };
-        let row = row(&shape, Precision::Bf16, (Device::Cpu, 1), 2, (100.0, 0)).unwrap();
+        let row = row(&shape, (Precision::Bf16, Rule::Muon), (Device::Cpu, 1), 2, (100.0, 0)).unwrap();
         assert_eq!((row.precision, row.threads), ("bf16", 1));
         let flops = shape.model().flops_per_token_at(16) as f64;
         assert!((row.gflops - row.tokens_per_sec * flops / 1e9).abs() < 1e-9 * row.gflops);
