@@ -17,7 +17,7 @@ pub struct Outline {
     /// The graph takes exactly `micro_batch` sequences of `seq_len` tokens.
     pub micro_batch: usize,
     pub seq_len: usize,
-    /// Numbers of parameters in each [`Group`].
+    /// Numbers of parameters in each [`Group`](super::Group).
     pub embeddings: usize,
     pub vectors: usize,
     pub matrices: usize,
