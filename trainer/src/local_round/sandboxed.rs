@@ -2,7 +2,7 @@
 
 use tch::{TchError, Tensor};
 
-use super::{LocalError, RoundInputs, SketchedStep, StepLog, check_batch, must_be_finite, take_steps};
+use super::steps::{LocalError, RoundInputs, SketchedStep, StepLog, check_batch, must_be_finite, take_steps};
 use crate::config::{InnerState, TrainingConfig};
 use crate::cpu::host_slice_mut;
 use crate::graph::Worker;
