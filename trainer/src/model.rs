@@ -27,13 +27,14 @@ use crate::cpu::{host_slice, host_slice_mut, host_vec, upload, widened};
 use crate::device::is_before_ampere;
 use crate::placement::Placement;
 
+mod engine;
 mod graph;
 mod layout;
 mod lora;
 #[cfg(test)]
 mod reference;
 
-use graph::Engine;
+use engine::Engine;
 pub use layout::{Entry, Layout, init_flat};
 pub(crate) use lora::adapted_matrices;
 pub use lora::{init_adapters, merge_adapters};

@@ -4,17 +4,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tch::{Device, Kind, TchError, Tensor};
 
+use super::engine::Engine;
 use super::{Layout, Model, ModelError};
 use crate::config::{ModelConfig, Precision};
 use crate::graph::wire::{Request, receive_into};
 use crate::graph::{Batch, Graph, Group, Interpreter, Outline, Sandbox, Worker};
-
-/// What runs a model's graph.
-pub(super) enum Engine {
-    Trusted(Interpreter),
-    /// The model's own parameters are in main memory, and the sandbox has a copy on its device.
-    Sandboxed(Arc<Graph>, Mutex<Worker>),
-}
 
 impl Outline {
     /// Returns a decoder's shape that stands in for the graph. Only `vocab_size` and `max_seq_len` are true of it.

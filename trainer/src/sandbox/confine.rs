@@ -19,7 +19,7 @@ use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
 };
 
-use super::Outcome;
+type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// Facts of the machine that libtorch and NVIDIA's driver read, and the system's libraries.
 const READABLE: [&str; 17] = [
