@@ -1,4 +1,4 @@
-//! What the settings of a run say about its graph.
+//! The outline describes a graph in the settings of a run.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! What every round has, wherever it is computed: its inputs, the loop over its steps, their trace, and its result.
+//! The loop over a round's steps, with its inputs, trace and result. Rounds in the peer and in a sandbox share it.
 
 use datasets::NO_LOSS;
 

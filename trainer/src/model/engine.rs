@@ -1,4 +1,4 @@
-//! What runs a model's [graph](crate::graph).
+//! The engine runs a model's [graph](crate::graph), in this process or in a sandbox.
 
 use std::sync::{Arc, Mutex};
 

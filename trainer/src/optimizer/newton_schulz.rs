@@ -18,10 +18,11 @@ pub(super) const COEFFICIENTS: (f64, f64, f64) = (3.4445, -4.7750, 2.0315);
 /// Number of iterations. After five, the singular values lie between about 0.7 and 1.2.
 pub(super) const ITERATIONS: usize = 5;
 
-/// Iterations that share one Gram matrix. The first ones raise the smallest singular values most, so they are fewer.
+/// Sizes of the groups of iterations that share one Gram matrix. The first group is smaller, because its iterations raise
+/// the smallest singular values most.
 const SHARED: [usize; 2] = [2, ITERATIONS - 2];
 
-/// Fewest rows from which the savings are more than the cost of the smaller products.
+/// A matrix needs at least this many rows for the savings to outweigh the cost of smaller products.
 const LARGE: i64 = 384;
 
 /// A symmetric product is computed in this many bands of rows, which takes 5/8 of the operations.
