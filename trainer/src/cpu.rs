@@ -14,6 +14,7 @@ use std::sync::{Mutex, OnceLock};
 pub(crate) mod attention;
 mod buffer;
 pub(crate) mod passes;
+pub(crate) mod tiles;
 
 pub(crate) use buffer::{
     Bf16, Buffer, Number, download, has_onednn, host_slice, host_slice_mut, host_vec, product, upload, widened,
@@ -161,6 +162,16 @@ const JOBS: usize = 32;
 pub(crate) fn rows_per_job(rows: usize, width: usize) -> usize {
     let jobs = if rows * width < LEAST { 1 } else { JOBS };
     rows.div_ceil(jobs).max(1)
+}
+
+/// Runs `each` on every value and the element of `others` at its position, on libtorch's threads.
+pub(crate) fn in_pairs(values: &mut [f32], others: &[f32], each: impl Fn(&mut f32, f32) + Sync) {
+    let (len, each) = (rows_per_job(values.len(), 1), &each);
+    let parts = values.chunks_mut(len).zip(others.chunks(len));
+    let pairs = parts.map(|(values, others)| values.iter_mut().zip(others));
+    run(pairs
+        .map(|pairs| move || pairs.for_each(|(value, other)| each(value, *other)))
+        .collect());
 }
 
 /// Returns the number of threads that libtorch uses.

@@ -11,8 +11,9 @@
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use super::newton_schulz::orthogonalise;
+use super::newton_schulz::{operations, orthogonalise, orthogonalise_in_tiles};
 use crate::config::{OptimizerConfig, Precision};
+use crate::cpu::tiles::Vectors;
 use crate::model::Layout;
 use crate::placement::Placement;
 
@@ -68,6 +69,8 @@ pub(super) struct Muon {
     kind: Kind,
     /// The device of the iteration. For a streamed model, the rest of the step happens on the host.
     device: Device,
+    /// The instructions for Murmur's own products, if the iteration runs in fp32 on a CPU that has them.
+    vectors: Option<Vectors>,
     start: i64,
 }
 
@@ -78,13 +81,16 @@ impl Muon {
         kind: Kind,
         placement: &Placement,
     ) -> Result<Self, TchError> {
+        let device = placement.devices()[0];
+        let is_fp32_on_cpu = device == Device::Cpu && kind == Kind::Float;
         Ok(Self {
             momentum: config.momentum,
             weight_decay: config.weight_decay,
             mean: placement.zeros(layout.matrices.len(), Kind::Float)?,
             batches: batches(layout, most_elements(placement)),
             kind,
-            device: placement.devices()[0],
+            device,
+            vectors: Vectors::available().first().copied().filter(|_| is_fp32_on_cpu),
             start: layout.matrices.start as i64,
         })
     }
@@ -95,28 +101,44 @@ impl Muon {
         let direction = |stack: &Stack| {
             let mut gradient = stack.view(gradient, self.start) * scale;
             let mean = stack.view(&self.mean, 0).lerp_(&gradient, 1.0 - self.momentum);
-            stack.wide(gradient.lerp_(&mean, self.momentum)) // Nesterov
+            gradient.lerp_(&mean, self.momentum) // Nesterov
+        };
+        let decayed = |stack: &Stack| {
+            let mut matrices = stack.view(&params, self.start);
+            matrices.g_mul_scalar_(1.0 - lr * self.weight_decay)
         };
         for batch in &self.batches {
-            let directions =
-                Tensor::f_cat(&batch.stacks.iter().map(direction).collect::<Vec<_>>(), 0)?.f_to_device(self.device)?;
+            let factor = -lr * 0.2 * (batch.long as f64).sqrt();
+            if let Some(vectors) = self.vectors {
+                for stack in &batch.stacks {
+                    let mut update = direction(stack).contiguous();
+                    orthogonalise_in_tiles(&mut update, vectors)?;
+                    let _ = decayed(stack).g_add_(&update.g_mul_scalar_(factor));
+                }
+                continue;
+            }
+            let wide = batch.stacks.iter().map(|stack| stack.wide(direction(stack)));
+            let directions = Tensor::f_cat(&wide.collect::<Vec<_>>(), 0)?.f_to_device(self.device)?;
             let mut update = orthogonalise(directions, self.kind)?; // [matrices, short, long]
-            let _ = update.g_mul_scalar_(-lr * 0.2 * (batch.long as f64).sqrt());
-            let update = update.f_to_device(params.device())?;
+            let update = update.g_mul_scalar_(factor).f_to_device(params.device())?;
             let counts: Vec<i64> = batch.stacks.iter().map(|stack| stack.shape[0]).collect();
             for (stack, part) in batch.stacks.iter().zip(update.split_with_sizes(counts, 0)) {
-                let decayed = stack
-                    .view(&params, self.start)
-                    .g_mul_scalar_(1.0 - lr * self.weight_decay);
-                let _ = stack.wide(decayed).g_add_(&part);
+                let _ = stack.wide(decayed(stack)).g_add_(&part);
             }
         }
         Ok(())
     }
 }
 
+/// Returns the floating-point operations of Muon's products in a step. The count for fp32 is that of a CPU.
+#[must_use]
+pub fn muon_operations(layout: &Layout, precision: Precision) -> f64 {
+    let of_batch = |batch: &Batch| batch.matrices() as f64 * operations(batch.short, batch.long, precision.kind());
+    batches(layout, BATCH_ON_HOST).iter().map(of_batch).sum()
+}
+
 /// Returns the temporary bytes of a step on a CPU: three copies of the largest batch, and three square matrices for
-/// each of its matrices.
+/// each of its matrices. Tiles need two copies and four squares, which is no more.
 pub(crate) fn muon_temporary_bytes(layout: &Layout) -> u64 {
     let bytes = |batch: &Batch| 4 * 3 * batch.matrices() * batch.short * (batch.long + batch.short);
     batches(layout, BATCH_ON_HOST).iter().map(bytes).max().unwrap_or(0) as u64
@@ -277,15 +299,17 @@ mod tests {
         let gradients: Vec<Vec<f32>> = (0..3).map(|step| init_flat(&model, 10 + step)).collect();
         // Three steps move an element by about 0.007. Rounding to bfloat16 may change a seventh of that.
         // The limits give batches of all equal matrices, of some, and of one.
-        for (kind, bound, most) in [
-            (Kind::Float, 1e-5, BATCH_ON_HOST),
-            (Kind::Float, 1e-5, 800),
-            (Kind::Float, 1e-5, 1),
-            (Kind::BFloat16, 1e-3, 800),
+        for (kind, bound, most, in_tiles) in [
+            (Kind::Float, 1e-5, BATCH_ON_HOST, true),
+            (Kind::Float, 1e-5, 800, true),
+            (Kind::Float, 1e-5, 800, false),
+            (Kind::Float, 1e-5, 1, false),
+            (Kind::BFloat16, 1e-3, 800, false),
         ] {
             let params = Tensor::from_slice(&start);
             let mut muon = Muon::new(&config, &layout, kind, &Device::Cpu.into()).unwrap();
             muon.batches = batches(&layout, most);
+            muon.vectors = muon.vectors.filter(|_| in_tiles);
             for gradient in &gradients {
                 // Twice the gradient with half the scale, so that the test covers the scale.
                 muon.step(&params, &(Tensor::from_slice(gradient) * 2.0), 0.5, 0.01)

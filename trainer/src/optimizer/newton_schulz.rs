@@ -1,15 +1,18 @@
 //! Muon's Newton-Schulz iteration, `X <- Z X` with `Z = a + b A + c A A` and the Gram matrix `A = X X^T`.
 //!
-//! A CPU saves operations on large matrices in two ways. Both change only the rounding:
+//! A CPU saves operations in two ways. Both change only the rounding:
 //!
 //! - `A` and all its polynomials are symmetric and commute, so the lower half of their products is enough.
 //! - The next Gram matrix is `Z A Z`. Several iterations can therefore run on the square matrices alone, and one product
 //!   applies them to a wide `X`. Each of them multiplies the rounding error of `A` by up to `a a`, so `A` is computed anew
 //!   after three at most. bfloat16 is too coarse even for that.
+//!
+//! [`orthogonalise_in_tiles`] uses both for fp32. [`orthogonalise`] runs on any device and in any precision.
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use crate::cpu::product;
+use crate::cpu::tiles::{Shape, Tiles, Vectors};
+use crate::cpu::{host_slice_mut, host_vec, product};
 
 /// The coefficients a, b and c of `a x + b x^3 + c x^5`, which each iteration applies to every singular value. The
 /// steep slope at zero raises small singular values quickly.
@@ -18,58 +21,93 @@ pub(super) const COEFFICIENTS: (f64, f64, f64) = (3.4445, -4.7750, 2.0315);
 /// Number of iterations. After five, the singular values lie between about 0.7 and 1.2.
 pub(super) const ITERATIONS: usize = 5;
 
-/// Sizes of the groups of iterations that share one Gram matrix. The first group is smaller, because its iterations raise
-/// the smallest singular values most.
-const SHARED: [usize; 2] = [2, ITERATIONS - 2];
-
-/// A matrix needs at least this many rows for the savings to outweigh the cost of smaller products.
+/// A large matrix has at least this many rows. libtorch gains nothing by the bands of a smaller one.
 const LARGE: i64 = 384;
 
-/// A symmetric product is computed in this many bands of rows, which takes 5/8 of the operations.
+/// libtorch computes a symmetric product in this many bands of rows, which takes 5/8 of the operations.
 const BANDS: i64 = 4;
 
 /// Moves the singular values of each matrix in `x` `[n, short, long]` close to one and keeps the singular vectors. The
 /// products use `kind`. The rounding of bfloat16 is small compared with the error that five iterations leave.
 pub(super) fn orthogonalise(x: Tensor, kind: Kind) -> Result<Tensor, TchError> {
-    let (_, short, long) = x.size3()?;
-    match x.device() == Device::Cpu && short >= LARGE {
-        true if kind == Kind::Float && long >= 2 * short => iterate(x, kind, &SHARED, BANDS),
-        true => iterate(x, kind, &[1; ITERATIONS], BANDS),
-        false => iterate(x, kind, &[1; ITERATIONS], 1),
+    let (_, short, _) = x.size3()?;
+    let is_large_on_cpu = x.device() == Device::Cpu && short >= LARGE;
+    iterate(x, kind, if is_large_on_cpu { BANDS } else { 1 })
+}
+
+/// Does the same as [`orthogonalise`] in fp32 and in place. `x` is `[n, rows, columns]`, and owns its memory on the CPU.
+pub(super) fn orthogonalise_in_tiles(x: &mut Tensor, vectors: Vectors) -> Result<(), TchError> {
+    let (matrices, rows, columns) = x.size3()?;
+    let [matrices, rows, columns] = [matrices, rows, columns].map(|size| size as usize);
+    let shape = Shape {
+        matrices,
+        rows,
+        columns,
+    };
+    let factors = host_vec(&norms(x).reciprocal());
+    let values = host_slice_mut(x).ok_or_else(|| TchError::Kind("Muon's matrices are not dense fp32".to_owned()))?;
+    let mut x = Tiles::upright(values, shape, &factors)?;
+    let (mut gram, mut z, mut all, mut spare) = (x.squares()?, x.squares()?, x.squares()?, x.squares()?);
+    let coefficients = <[f64; 3]>::from(COEFFICIENTS).map(|coefficient| coefficient as f32);
+    for &iterations in groups(rows.min(columns) as i64, rows.max(columns) as i64) {
+        gram.mirror(spare.lower_half(&x, &x, vectors));
+        for done in 1..=iterations {
+            z.polynomial(coefficients, &gram, spare.lower_half(&gram, &gram, vectors));
+            if done < iterations {
+                gram.mirror(spare.lower_half(&z, &gram, vectors));
+                gram.mirror(spare.lower_half(&gram, &z, vectors));
+            }
+            match done {
+                1 => std::mem::swap(&mut all, &mut z),
+                _ => all.mirror(spare.lower_half(&z, &all, vectors)),
+            }
+        }
+        x.multiply_by(&all, vectors);
+    }
+    x.copy_to(values, shape);
+    Ok(())
+}
+
+/// Returns the sizes of the groups of iterations that share one Gram matrix, in fp32.
+///
+/// Sharing saves nothing on a square matrix. Groups of two add no error that shows. A group of three triples the error of a
+/// small matrix, and stays near the plain iteration's own error on a large one.
+fn groups(short: i64, long: i64) -> &'static [usize] {
+    match (2 * long >= 3 * short, short >= LARGE) {
+        (false, _) => &[1; ITERATIONS],
+        (true, false) => &[2, 2, 1],
+        (true, true) => &[2, 3],
     }
 }
 
-/// Runs one group of iterations for each number in `groups`, each from one Gram matrix.
-fn iterate(mut x: Tensor, kind: Kind, groups: &[usize], bands: i64) -> Result<Tensor, TchError> {
+/// Returns the floating-point operations for one matrix: with both savings in fp32, and without them otherwise.
+pub(super) fn operations(short: i64, long: i64, kind: Kind) -> f64 {
+    let (square, wide) = ((short as f64).powi(3), (short as f64).powi(2) * long as f64);
+    let of_group = |&iterations: &usize| 3.0 * wide + (4 * iterations - 3) as f64 * square;
+    match kind {
+        Kind::Float => groups(short, long).iter().map(of_group).sum(),
+        _ => ITERATIONS as f64 * (4.0 * wide + 2.0 * square),
+    }
+}
+
+/// Returns the Frobenius norm of each matrix, as `[n, 1, 1]`. It is never zero.
+fn norms(x: &Tensor) -> Tensor {
+    let squares = x.square().sum_dim_intlist([1_i64, 2].as_slice(), true, None::<Kind>);
+    squares.sqrt().clamp_min(1e-7)
+}
+
+fn iterate(mut x: Tensor, kind: Kind, bands: i64) -> Result<Tensor, TchError> {
     let (a, b, c) = COEFFICIENTS;
-    let norm = x
-        .square()
-        .sum_dim_intlist([1_i64, 2].as_slice(), true, None::<tch::Kind>)
-        .sqrt()
-        .clamp_min(1e-7); // [n, 1, 1]
-    x = x.f_div_(&norm)?.to_kind(kind);
+    x = x.f_div_(&norms(&x))?.to_kind(kind);
     let mut next = x.empty_like();
-    for &iterations in groups {
-        let mut gram = symmetric(&x, &x.transpose(1, 2), bands)?;
-        let mut all: Option<Tensor> = None;
-        for left in (0..iterations).rev() {
-            let mut polynomial = symmetric(&gram, &gram, bands)?;
-            let _ = polynomial.g_mul_scalar_(c);
-            let _ = polynomial.g_add_(&(&gram * b));
-            let _ = polynomial.diagonal(0, 1, 2).g_add_scalar_(a);
-            if left > 0 {
-                gram = symmetric(&polynomial, &gram, bands)?;
-                gram = symmetric(&gram, &polynomial, bands)?;
-            }
-            all = Some(match all {
-                Some(earlier) => symmetric(&polynomial, &earlier, bands)?,
-                None => polynomial,
-            });
-        }
-        if let Some(all) = all {
-            product(&next, &all, &x, false)?;
-            std::mem::swap(&mut x, &mut next);
-        }
+    for _ in 0..ITERATIONS {
+        let gram = symmetric(&x, &x.transpose(1, 2), bands)?;
+        let mut polynomial = symmetric(&gram, &gram, bands)?;
+        let _ = polynomial.g_mul_scalar_(c);
+        let _ = polynomial.g_add_(&(&gram * b));
+        let _ = polynomial.diagonal(0, 1, 2).g_add_scalar_(a);
+        product(&next, &polynomial, &x, false)?;
+        std::mem::swap(&mut x, &mut next);
     }
     Ok(x.to_kind(Kind::Float))
 }
@@ -111,16 +149,50 @@ mod tests {
         (noise(short, rank) * values).matmul(&noise(long, rank).flip([1]).transpose(1, 2))
     }
 
+    /// Returns the distance of `found` from the result of the plain iteration in fp64, relative to that result.
+    fn error(x: &Tensor, found: &Tensor) -> f64 {
+        let exact = iterate(x.copy(), Kind::Double, 1).unwrap();
+        ((found - &exact).norm() / exact.norm()).double_value(&[])
+    }
+
+    fn in_tiles(x: &Tensor, vectors: Vectors) -> Tensor {
+        let mut x = x.to_kind(Kind::Float).contiguous().copy();
+        orthogonalise_in_tiles(&mut x, vectors).unwrap();
+        x
+    }
+
     #[test]
-    fn the_savings_change_little_more_than_rounding_does() {
-        for (short, long, rank) in [(384, 1024, 384), (386, 772, 16), (385, 385, 385)] {
+    fn bands_change_little_more_than_rounding_does() {
+        let x = gradients(386, 772, 386);
+        for kind in [Kind::Float, Kind::BFloat16] {
+            let plain = error(&x, &iterate(x.to_kind(Kind::Float), kind, 1).unwrap());
+            let banded = error(&x, &orthogonalise(x.to_kind(Kind::Float), kind).unwrap());
+            assert!(banded < 4.0 * plain, "{kind:?}: {banded} and {plain}");
+        }
+    }
+
+    #[test]
+    fn tiles_change_little_more_than_rounding_does_and_all_vectors_give_the_same_bits() {
+        let shapes = [
+            (386, 580, 16),
+            (145, 145, 145),
+            (128, 384, 128),
+            (64, 192, 64),
+            (3, 70, 3),
+            (1, 5, 1),
+        ];
+        for (short, long, rank) in shapes {
             let x = gradients(short, long, rank);
-            let exact = iterate(x.copy(), Kind::Double, &[1; ITERATIONS], 1).unwrap();
-            let error = |found: Tensor| ((found - &exact).norm() / exact.norm()).double_value(&[]);
-            for kind in [Kind::Float, Kind::BFloat16] {
-                let plain = error(iterate(x.to_kind(Kind::Float), kind, &[1; ITERATIONS], 1).unwrap());
-                let saving = error(orthogonalise(x.to_kind(Kind::Float), kind).unwrap());
-                assert!(saving < 4.0 * plain, "{short} x {long}, {kind:?}: {saving} and {plain}");
+            let plain = error(&x, &iterate(x.to_kind(Kind::Float), Kind::Float, 1).unwrap());
+            let mut first = None;
+            for vectors in Vectors::available() {
+                let wide = in_tiles(&x, vectors);
+                let tall = in_tiles(&x.transpose(1, 2), vectors).transpose(1, 2);
+                for found in [&wide, &tall] {
+                    let tiled = error(&x, found);
+                    assert!(tiled < 3.0 * plain.max(1e-6), "{short} x {long}: {tiled} and {plain}");
+                }
+                assert!(wide.equal(first.get_or_insert_with(|| wide.copy())), "{vectors:?}");
             }
         }
     }
@@ -129,5 +201,8 @@ mod tests {
     fn a_gradient_of_zeros_gives_no_update() {
         let zeros = Tensor::zeros([1, LARGE, 2 * LARGE], (Kind::Float, Device::Cpu));
         assert!(orthogonalise(zeros.copy(), Kind::Float).unwrap().equal(&zeros));
+        for vectors in Vectors::available() {
+            assert!(in_tiles(&zeros, vectors).equal(&zeros));
+        }
     }
 }
