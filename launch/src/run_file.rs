@@ -4,6 +4,7 @@
 //! `timing.train_secs`, for example. `--set key=value` overrides any setting. All relations between settings are
 //! checked here, before anything is written.
 
+mod batch;
 mod bounds;
 mod captured;
 mod choices;

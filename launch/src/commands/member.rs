@@ -366,6 +366,7 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
     check(&local)?;
     let verdict = plan.check_economics(args.unsafe_economics)?;
     progress.line(&plan.size());
+    plan.batch_advice().inspect(|advice| progress.line(advice));
     progress.line(&plan.length());
     progress.line(&crate::forecast::fit_in_words(plan)?);
     progress.line(&verdict);
@@ -538,6 +539,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
         None => {
             plan.last_at_least(args.rounds.unwrap_or(0));
             Progress::new(false).line(&plan.size());
+            plan.batch_advice().inspect(|advice| Progress::new(false).line(advice));
             create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?.0
         }
     };

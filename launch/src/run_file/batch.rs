@@ -1,0 +1,61 @@
+//! Tells a founder when the steps of a run are too small for their optimizer.
+//!
+//! Muon's cost does not depend on the batch, so a larger batch wastes less. But fewer and larger steps learn less from the
+//! same tokens (`launch/lab/results/learning.md`), so the founder decides.
+
+use observer::output::thousands;
+use trainer::config::OptimizerKind;
+use trainer::optimizer::muon_operations;
+
+use super::RunPlan;
+
+/// Muon's share of a step's operations above which the founder is told.
+const WASTEFUL: f64 = 0.3;
+/// Muon's share with the batch that the advice names.
+const ADVISED: f64 = 0.15;
+
+impl RunPlan {
+    /// Returns the advice to take a larger batch, if Muon needs a large share of each step.
+    pub(crate) fn batch_advice(&self) -> Option<String> {
+        let (model, training) = (self.architecture(), &self.training);
+        let muon = muon_operations(&model.trained_layout(training), training.precision);
+        let sequence = model.flops_per_token_at(training.seq_len) as f64 * training.seq_len as f64;
+        let share = muon / (muon + sequence * training.batch_sequences as f64);
+        // A batch must stay a multiple of the micro-batch and of the number of devices.
+        let factor = (muon * (1.0 / ADVISED - 1.0) / sequence / training.batch_sequences as f64).ceil();
+        (training.optimizer.kind == OptimizerKind::Muon && share > WASTEFUL).then(|| {
+            format!(
+                "Muon takes {:.0}% of the operations in a step of {} tokens. With training.batch_sequences = {} it takes at most {:.0}%, \
+                 but larger steps can learn less from the same text.",
+                100.0 * share,
+                thousands(training.tokens_per_step()),
+                factor as u64 * training.batch_sequences as u64,
+                100.0 * ADVISED
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::DEMO_RUN;
+    use super::super::tests::parse;
+
+    #[test]
+    fn a_batch_that_is_small_for_muon_gets_advice_that_helps() {
+        let advice = |sets: &[&str]| parse(DEMO_RUN, sets).unwrap().batch_advice();
+        assert_eq!(advice(&[]), None);
+        // Per block: four squares of 128 rows at 20 * 128^3 operations, and three wide matrices at 38 * 128^3.
+        let small = advice(&["training.batch_sequences=1"]).unwrap();
+        assert!(
+            small.contains("69% of the operations in a step of 128 tokens"),
+            "{small}"
+        );
+        assert!(small.contains("batch_sequences = 13 "), "{small}");
+        assert_eq!(advice(&["training.batch_sequences=13"]), None);
+        assert_eq!(
+            advice(&["training.batch_sequences=1", "training.optimizer.kind=adamw"]),
+            None
+        );
+    }
+}
