@@ -227,7 +227,11 @@ def main():
     p.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     p.add_argument("--json", action="store_true")
     p.add_argument("--torch", nargs=2, help=argparse.SUPPRESS)
+    p.add_argument("--murmur", dest="alone", choices=SHAPES, help=argparse.SUPPRESS)
     args = p.parse_args()
+    if args.alone:
+        report = murmur_side(args.murmur, SHAPES[args.alone], "fp32", args.steps, args.threads, args.device, args.optimizer)
+        return print(json.dumps(report))
     if args.torch:
         return torch_side(SHAPES[args.torch[0]], args.torch[1], args.steps, args.threads, args.device, args.optimizer)
     rows = []
