@@ -56,6 +56,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "config",
             "parallel",
+            "hashing",
             "placement",
             "cpu",
             "device",

@@ -11,6 +11,7 @@
 //!   auditor (and evaluations)  --evals-->   reporter: events.jsonl, status.json, a line a round
 //! ```
 
+pub(crate) mod accumulators;
 pub(crate) mod admission;
 pub(crate) mod auditor;
 pub(crate) mod batches;
@@ -308,7 +309,7 @@ fn node_config(
         opens_leaves: context.opens_leaves(),
         shared_files: shared_files(dir, context),
         snapshots: dir.snapshots(),
-        accumulators: training::all_accumulators(&dir.accumulators()),
+        accumulators: accumulators::all_accumulators(&dir.accumulators()),
         last_round: last_round.map(Round),
         // The node need not watch the disk: the reporter warns once when `--max-disk` is exceeded.
         disk_budget: None,

@@ -339,7 +339,8 @@ impl<'a, C: Codec> Round<'a, C> {
         let factors: Vec<C::Factor> = shares.iter().map(factor).collect();
         let (mut reader, mut sums) = (self.codec.reader(), Vec::new());
         for block in range {
-            sums.clear();
+            // `fill` is several times as fast as `resize`.
+            sums.fill(0);
             sums.resize(self.codec.blocks_params(block..block + 1).len(), 0);
             for (contribution, (blocks, factor)) in self.blocks.iter().zip(&factors).enumerate() {
                 self.codec

@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use tch::{Kind, Tensor};
 
 use crate::cpu::host_vec;
+use crate::hashing::hash_parts;
 use crate::model::{Entry, Layout};
 
 pub mod gguf;
@@ -219,11 +220,13 @@ fn check_finite(layout: &Layout, params: &[f32]) -> Result<(), CheckpointError> 
 /// Returns the BLAKE3 hash of the snapshot without building it. It is the same on every machine and with any number of
 /// threads.
 pub fn model_root(layout: &Layout, params: &[f32]) -> [u8; 32] {
+    model_root_with(layout, params, 1)
+}
+
+/// Does the same as [`model_root`] on several threads.
+pub fn model_root_with(layout: &Layout, params: &[f32], threads: usize) -> [u8; 32] {
     debug_assert_eq!(params.len(), layout.total);
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&snapshot_header(layout));
-    hasher.update(bytemuck::cast_slice(params));
-    *hasher.finalize().as_bytes()
+    hash_parts(&[&snapshot_header(layout), bytemuck::cast_slice(params)], threads)
 }
 
 /// Writes the snapshot to `path`. It writes a temporary file, flushes it and renames it, so a crash leaves either the

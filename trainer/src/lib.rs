@@ -12,7 +12,7 @@
 //!
 //! A model is a built-in decoder or a captured [`graph`], which runs in a [`sandbox`]. [`architecture`] answers for both.
 //!
-//! Others: [`checkpoint`] (model files), [`generate`] and [`eval`], [`memory`] (how much memory a round needs),
+//! Others: [`checkpoint`] (model files), [`hashing`], [`generate`] and [`eval`], [`memory`] (how much memory a round needs),
 //! [`scale`] and [`sums`] (runs with many members), [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`placement`] (models larger than a GPU),
 //! [`data_parallel`] and [`collective`] (several devices of one peer), [`exact_matmul`] (matrix
 //! products for tests of a peer's speed).
@@ -34,6 +34,7 @@ pub mod exact_matmul;
 pub mod generate;
 pub mod gradient;
 pub mod graph;
+pub mod hashing;
 pub mod local_round;
 pub mod memory;
 pub mod model;

@@ -23,7 +23,7 @@ use datasets::NO_LOSS;
 use tch::{Device, Kind, Reduction, Tensor};
 
 use crate::config::{ConfigError, Family, LoraConfig, ModelConfig, Precision, RopeScaling};
-use crate::cpu::{host_slice, host_slice_mut, host_vec, upload, widened};
+use crate::cpu::{host_slice, host_slice_mut, host_vec, in_pairs, upload, widened};
 use crate::device::is_before_ampere;
 use crate::placement::Placement;
 
@@ -191,7 +191,7 @@ impl Model {
             });
         }
         if let Some(own) = host_slice_mut(self.flat_mut()) {
-            own.copy_from_slice(params);
+            in_pairs(own, params, |own, param| *own = param);
             return Ok(());
         }
         Ok(upload(params, &self.flat)?)
@@ -236,9 +236,7 @@ impl Model {
     /// the place of the parameters, so the caller must load new ones before it uses the model again.
     pub fn with_pseudo_gradient<R>(&mut self, agreed: &[f32], work: impl FnOnce(&mut [f32]) -> R) -> R {
         let subtracted = |local: &mut [f32]| {
-            for (local, agreed) in local.iter_mut().zip(agreed) {
-                *local = agreed - *local;
-            }
+            in_pairs(local, agreed, |local, agreed| *local = agreed - *local);
             work(local)
         };
         match host_slice_mut(self.flat_mut()) {

@@ -22,6 +22,7 @@
 use crate::aggregate::{AggregateError, Filter, Round, Update, Weighted, total_weight};
 use crate::codec::{Codec, FRACTION_BITS, Rotation};
 use crate::config::{AggregationRule, ModelConfig, TrainingConfig};
+use crate::cpu::vectorised;
 use crate::model::Layout;
 
 /// Number of fraction bits of an [`OuterRate`].
@@ -216,9 +217,18 @@ pub(crate) fn mean_of(sums: &[i64], weight: u64, rotation: &Rotation) -> Vec<f32
 
 /// Returns `factor` times the sums, rotated back.
 fn to_floats(sums: &[i64], factor: f64, rotation: &Rotation) -> Vec<f32> {
-    let mut values: Vec<f32> = sums.iter().map(|sum| (*sum as f64 * factor) as f32).collect();
+    let mut values = vec![0.0; sums.len()];
+    scale(sums, factor, &mut values);
     rotation.backward(&mut values);
     values
+}
+
+vectorised! {
+    fn scale(sums: &[i64], factor: f64, values: &mut [f32]) {
+        for (value, sum) in values.iter_mut().zip(sums) {
+            *value = (*sum as f64 * factor) as f32;
+        }
+    }
 }
 
 /// Runs one step with Nesterov momentum: `m <- mu m + g; params <- params - rate (g + mu m)`. Each operation is rounded

@@ -1,5 +1,5 @@
 //! `murmur-lab size`: memory, disk and time between rounds of real peers with large models. The peers are processes on
-//! this machine, with one thread each. Their batches are tiny, so the numbers show what the model's size costs.
+//! this machine, with one thread each, except in `cores`. Their batches are tiny, so the numbers show what the model's size costs.
 
 mod depth;
 
@@ -54,7 +54,9 @@ enum Case {
     Memory,
     /// Two peers of 135m with SGD: five rounds without audits.
     Time,
-    /// The same for nine rounds, with a snapshot in every third.
+    /// One such peer on all cores.
+    Cores,
+    /// As `time` for nine rounds, with a snapshot in every third.
     Disk,
     /// The device memory of a streamed 5m with 4 and 16 blocks, without peers.
     Depth,
@@ -66,14 +68,18 @@ enum Case {
 
 impl Case {
     fn peers(self) -> u64 {
-        if self == Self::Alone { 1 } else { 2 }
+        if matches!(self, Self::Alone | Self::Cores) {
+            1
+        } else {
+            2
+        }
     }
 
     fn rounds(self) -> usize {
         match self {
             Self::Alone | Self::Depth => 1,
             Self::Memory | Self::Pair => 2,
-            Self::Time => 5,
+            Self::Time | Self::Cores => 5,
             Self::Disk => 9,
         }
     }
@@ -86,7 +92,7 @@ impl Case {
     fn sets(self, model: Option<&str>) -> Vec<String> {
         let (preset, tokenizer, optimizer, steps) = match self {
             Self::Memory => ("135m", "gpt2", "muon", 1),
-            Self::Time => ("135m", "gpt2", "sgd", 2),
+            Self::Time | Self::Cores => ("135m", "gpt2", "sgd", 2),
             Self::Disk | Self::Depth => ("135m", "gpt2", "sgd", 1),
             Self::Pair => ("360m", "gpt2", "sgd", 1),
             Self::Alone => ("1b", "bytes", "sgd", 1),
@@ -167,6 +173,11 @@ fn measure(case: Case, args: &SizeArgs) -> Result<Row> {
     };
     let swarm = swarm::prepare(&wanted, &Progress::new(true))?;
     let dirs: Vec<&PeerDir> = swarm.peers.iter().map(|peer| &peer.dir).collect();
+    if case == Case::Cores {
+        let mut file = dirs[0].peer_file()?;
+        file.threads = None;
+        dirs[0].write_peer_file(&file)?;
+    }
     let context = RunContext::open(swarm.config.clone(), dirs[0], 1)?;
     let (found, findings) = channel();
     let start = |dir: &&PeerDir| Peer::start(dir, args, found.clone());

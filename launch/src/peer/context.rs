@@ -325,7 +325,7 @@ impl RunContext {
 
     /// Returns the hash of an agreed state (model root).
     pub fn root(&self, agreed: &[f32]) -> Hash {
-        Hash(checkpoint::model_root(&self.agreed, agreed))
+        Hash(checkpoint::model_root_with(&self.agreed, agreed, self.threads))
     }
 }
 

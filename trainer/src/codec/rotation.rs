@@ -64,8 +64,10 @@ impl Rotation {
     }
 }
 
-fn flip(values: &mut [f32], signs: &[f32]) {
-    values.iter_mut().zip(signs).for_each(|(value, sign)| *value *= sign);
+vectorised! {
+    fn flip(values: &mut [f32], signs: &[f32]) {
+        values.iter_mut().zip(signs).for_each(|(value, sign)| *value *= sign);
+    }
 }
 
 vectorised! {
@@ -77,23 +79,29 @@ vectorised! {
             let exponent = rest.len().ilog2() / 2;
             let (piece, after) = rest.split_at_mut(4_usize.pow(exponent));
             let (spare, factor) = (&mut spare[..piece.len()], 1.0 / (1 << exponent) as f32);
-            piece.iter_mut().for_each(|value| *value *= factor);
-            for _ in 0..exponent {
-                butterflies(piece, spare);
-                butterflies(spare, piece);
+            let (mut from, mut to) = (piece, spare);
+            for pass in 0..exponent {
+                butterflies(from, to, if pass == 0 { factor } else { 1.0 });
+                std::mem::swap(&mut from, &mut to);
+            }
+            if exponent % 2 == 1 {
+                to.copy_from_slice(from);
             }
             rest = after;
         }
     }
 }
 
-/// Writes the sums and differences of the two halves of `from`, interleaved. In this form (Pease, 1968) all passes of the
-/// transform are alike, and the compiler vectorises them.
+/// Runs two levels of the transform on `factor` times `from`. A level writes the sums and differences of the two halves,
+/// interleaved. In this form (Pease, 1968) all passes are alike, and the compiler vectorises them.
 #[inline(always)]
-fn butterflies(from: &[f32], to: &mut [f32]) {
-    let (first, second) = from.split_at(from.len() / 2);
-    for ((a, b), pair) in first.iter().zip(second).zip(to.as_chunks_mut().0) {
-        *pair = [a + b, a - b];
+fn butterflies(from: &[f32], to: &mut [f32], factor: f32) {
+    let quarter = |index: usize| from[index * (from.len() / 4)..][..from.len() / 4].iter();
+    let fours = quarter(0).zip(quarter(1)).zip(quarter(2)).zip(quarter(3));
+    for ((((a, b), c), d), to) in fours.zip(to.as_chunks_mut().0) {
+        let (a, b, c, d) = (a * factor, b * factor, c * factor, d * factor);
+        let (a, b, c, d) = (a + c, b + d, a - c, b - d);
+        *to = [a + b, a - b, c + d, c - d];
     }
 }
 
@@ -111,6 +119,22 @@ mod tests {
         let mut found = values;
         hadamard(&mut found, &mut [0.0; 256]);
         assert_eq!(found, expected);
+    }
+
+    /// All peers must round alike, so the order of the additions is part of the protocol.
+    #[test]
+    fn the_transform_has_the_bits_of_one_level_after_the_other() {
+        for exponent in 0..=7 {
+            let len = 4_usize.pow(exponent);
+            let mut found: Vec<f32> = (0..len).map(|i| (i as f32 + 0.5).tan().powi(3)).collect();
+            let mut expected: Vec<f32> = found.iter().map(|value| value / (1 << exponent) as f32).collect();
+            for _ in 0..2 * exponent {
+                let (first, second) = expected.split_at(len / 2);
+                expected = first.iter().zip(second).flat_map(|(a, b)| [a + b, a - b]).collect();
+            }
+            hadamard(&mut found, &mut vec![0.0; len]);
+            assert_eq!(found, expected, "{len} values");
+        }
     }
 
     #[test]

@@ -23,10 +23,10 @@ use observer::output::count;
 use observer::peer_dir::PeerDir;
 use tempfile::TempDir;
 
+use crate::peer::accumulators::find_accumulator;
 use crate::peer::context::RunContext;
 use crate::peer::network;
 use crate::peer::text::Sources;
-use crate::peer::training::find_accumulator;
 
 /// Maximum number of peers to download from.
 const MAX_ASKED: usize = 16;
