@@ -5,6 +5,7 @@
 
 use observer::output::thousands;
 use trainer::config::OptimizerKind;
+use trainer::model::Layout;
 use trainer::optimizer::muon_operations;
 
 use super::RunPlan;
@@ -18,14 +19,17 @@ impl RunPlan {
     /// Returns the advice to take a larger batch, if Muon needs a large share of each step.
     pub(crate) fn batch_advice(&self) -> Option<String> {
         let (model, training) = (self.architecture(), &self.training);
-        let muon = muon_operations(&model.trained_layout(training), training.precision);
+        let layout = self
+            .graph()
+            .map_or_else(|| model.trained_layout(training), |graph| Layout::of_graph(graph));
+        let muon = muon_operations(&layout, training.precision);
         let sequence = model.flops_per_token_at(training.seq_len) as f64 * training.seq_len as f64;
         let share = muon / (muon + sequence * training.batch_sequences as f64);
         // A batch must stay a multiple of the micro-batch and of the number of devices.
         let factor = (muon * (1.0 / ADVISED - 1.0) / sequence / training.batch_sequences as f64).ceil();
         (training.optimizer.kind == OptimizerKind::Muon && share > WASTEFUL).then(|| {
             format!(
-                "Muon takes {:.0}% of the operations in a step of {} tokens. With training.batch_sequences = {} it takes at most {:.0}%, \
+                "Muon takes about {:.0}% of the operations in a step of {} tokens. With training.batch_sequences = {} it takes about {:.0}%, \
                  but larger steps can learn less from the same text.",
                 100.0 * share,
                 thousands(training.tokens_per_step()),

@@ -11,7 +11,7 @@
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use super::newton_schulz::{operations, orthogonalise, orthogonalise_in_tiles};
+use super::newton_schulz::{THIN, operations, orthogonalise, orthogonalise_in_tiles};
 use crate::config::{OptimizerConfig, Precision};
 use crate::cpu::tiles::Vectors;
 use crate::model::Layout;
@@ -109,7 +109,7 @@ impl Muon {
         };
         for batch in &self.batches {
             let factor = -lr * 0.2 * (batch.long as f64).sqrt();
-            if let Some(vectors) = self.vectors {
+            if let Some(vectors) = self.vectors.filter(|_| batch.short >= THIN) {
                 for stack in &batch.stacks {
                     let mut update = direction(stack).contiguous();
                     orthogonalise_in_tiles(&mut update, vectors)?;
@@ -138,7 +138,7 @@ pub fn muon_operations(layout: &Layout, precision: Precision) -> f64 {
 }
 
 /// Returns the temporary bytes of a step on a CPU: three copies of the largest batch, and three square matrices for
-/// each of its matrices. Tiles need two copies and four squares, which is no more.
+/// each of its matrices. Tiles need two copies and four squares, and are filled up to multiples of 16.
 pub(crate) fn muon_temporary_bytes(layout: &Layout) -> u64 {
     let bytes = |batch: &Batch| 4 * 3 * batch.matrices() * batch.short * (batch.long + batch.short);
     batches(layout, BATCH_ON_HOST).iter().map(bytes).max().unwrap_or(0) as u64
@@ -338,6 +338,32 @@ mod tests {
                 }
             }
             assert_eq!(found[..layout.matrices.start], start[..layout.matrices.start]);
+        }
+    }
+
+    #[test]
+    fn only_thin_matrices_stay_out_of_tiles() {
+        for (dim, is_thin) in [(8, true), (32, false)] {
+            let model = ModelConfig {
+                dim,
+                heads: 2,
+                kv_heads: 2,
+                ..ModelConfig::demo()
+            };
+            let (layout, config) = (Layout::new(&model), OptimizerConfig::default());
+            let [tiled, plain] = [true, false].map(|has_vectors| {
+                let params = Tensor::from_slice(&init_flat(&model, 1));
+                let mut muon = Muon::new(&config, &layout, Kind::Float, &Device::Cpu.into()).unwrap();
+                muon.vectors = muon.vectors.filter(|_| has_vectors);
+                muon.step(&params, &params.flip([0]), 1.0, 0.01).unwrap();
+                params
+            });
+            // The two ways round differently.
+            assert_eq!(
+                tiled.equal(&plain),
+                is_thin || Vectors::available().is_empty(),
+                "dim {dim}"
+            );
         }
     }
 

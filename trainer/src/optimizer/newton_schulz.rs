@@ -24,6 +24,9 @@ pub(super) const ITERATIONS: usize = 5;
 /// A large matrix has at least this many rows. libtorch gains nothing by the bands of a smaller one.
 const LARGE: i64 = 384;
 
+/// A matrix with fewer rows takes libtorch's products, because its tiles would hold mostly zeros.
+pub(super) const THIN: i64 = 16;
+
 /// libtorch computes a symmetric product in this many bands of rows, which takes 5/8 of the operations.
 const BANDS: i64 = 4;
 
@@ -80,12 +83,12 @@ fn groups(short: i64, long: i64) -> &'static [usize] {
     }
 }
 
-/// Returns the floating-point operations for one matrix: with both savings in fp32, and without them otherwise.
+/// Returns the floating-point operations for one matrix: with both savings if it takes tiles, and without them otherwise.
 pub(super) fn operations(short: i64, long: i64, kind: Kind) -> f64 {
     let (square, wide) = ((short as f64).powi(3), (short as f64).powi(2) * long as f64);
     let of_group = |&iterations: &usize| 3.0 * wide + (4 * iterations - 3) as f64 * square;
     match kind {
-        Kind::Float => groups(short, long).iter().map(of_group).sum(),
+        Kind::Float if short >= THIN => groups(short, long).iter().map(of_group).sum(),
         _ => ITERATIONS as f64 * (4.0 * wide + 2.0 * square),
     }
 }

@@ -26,6 +26,7 @@ impl Vectors {
     }
 
     /// Sets `out` to the sum of the products of `left` and `right`, pair by pair. `TRANSPOSED` transposes each left tile.
+    #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
     pub(super) fn product<const TRANSPOSED: bool>(self, out: &mut Tile, left: &[Tile], right: &[Tile]) {
         /// One pass adds so many pairs. They stay in the first-level cache, and short sums round less.
         const DEPTH: usize = 8;
