@@ -11,6 +11,10 @@
 //!
 //! So each line carries what it can, and the exchange takes about all bytes divided by all upload rates. Nothing here is
 //! agreed: the hashes in a commit prove the shards, whoever sends them.
+//!
+//! **Limits.** A neighbour that stalls delays a member by up to 19 seconds a round, and neighbours that ask for shards
+//! and never take them can idle most of its upload. Many silent keys delay every update by up to a minute and a half.
+//! Fast lines carry what slow ones cannot, and earn nothing for it.
 
 mod actions;
 mod demand;

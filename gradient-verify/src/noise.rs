@@ -27,6 +27,11 @@
 //!
 //! The zone between match and mismatch makes it harder for a member to aim at a distance that one auditor calls false and
 //! the voters call right. `launch/lab/results/audits.md` has the measurements behind these numbers.
+//!
+//! **Limits.** A wrong accusation needs a burst that moves the whole round or wipes out its gradients at once, and that
+//! all probes miss. A member that can compute with two kinds of kernels can aim its work or its trace between them, so
+//! that the voters refute an honest accuser, who gets a strike. So can a member that sends zeros in a round that is too
+//! noisy to judge.
 
 use trainer::sketch::{Flips, Sketch};
 

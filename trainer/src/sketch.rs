@@ -14,6 +14,9 @@
 //! - **Weights**: the gradient of the blocks' matrices. The inputs' half can be computed without it.
 //!
 //! Members store sketches behind their accumulators, as `f32` values ([`Sketch::to_values`]).
+//!
+//! **Limits.** Sketches were measured with batches of eight sequences. They see less of each sequence in a larger
+//! batch, and convict nobody in steps of fewer than about 200 tokens.
 
 use tch::{TchError, Tensor};
 

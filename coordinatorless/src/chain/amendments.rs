@@ -10,6 +10,9 @@
 //! **A rollback** makes an earlier snapshot the model after the passing record. The chain goes on and all points stay,
 //! because the work followed the rules. The model's tokens go back, and with them the schedule and the end. The stream
 //! of batches does not, so the run skips the batches that may have harmed it.
+//!
+//! **An amendment on a branch that loses** is lost with it. Its author's peer sends it again if the other branch has
+//! passed none.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -54,6 +54,11 @@
 //! A member with three strikes is punished like a proven cheat. Strikes expire if `rewards.vesting_rounds` pass without
 //! a new one. Voters may also get the opened parts of the accumulators from the accuser: hashes show that they are the
 //! member's. So once one auditor has these parts, the member gains nothing by refusing them to others.
+//!
+//! **Limits.** A selected accomplice can vouch for a member. That ends the member's probation, but clears neither of
+//! them once a third one disputes the work. The accomplice can also shield this one round, by starting a harmless
+//! dispute first. A silent member gets ten seconds to return, so with rounds below two seconds the time for a verdict
+//! is over first.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -17,6 +17,13 @@
 //!
 //! The state has no field for any of this. `L` is the last round with work or an amendment, and an ended run has no voters
 //! for a next statement.
+//!
+//! **Limits.**
+//! - The wait for absent signers is a tenth of a shorter run's rounds, and at least four. If only half of the weight
+//!   has signed then, contracts pay a week later.
+//! - Idle rounds are short, so branches become final in minutes. Liars that serve both sides of a partition can then
+//!   give a run two ends. Contracts take the one with two thirds of the signers' weight at once.
+//! - A minority cannot end a run whose training was complete at the fork. It waits as long, and exits with code 1.
 
 use super::ChainState;
 use super::apply::contribution_of;

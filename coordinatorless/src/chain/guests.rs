@@ -3,6 +3,14 @@
 //! Its request to join carries the pass in an annex. The record that admits it gives it one of the pass's seats, for
 //! ever. Members and former members need no pass. A barred pass, or one of a former inviter, admits nobody any more;
 //! its earlier guests stay.
+//!
+//! **Limits.**
+//! - A removed member keeps what it has, and a peer that lacks the removing record still serves it.
+//! - A pass expires by each member's clock. The chain checks only a round, about ten times as far away; until then, a
+//!   dishonest member can bring the pass in.
+//! - A peer that returns may know no present member. If their passes have expired, it needs a new ticket from one of
+//!   them.
+//! - A run has at most 4,096 guests in its life.
 
 use std::collections::{BTreeMap, BTreeSet};
 

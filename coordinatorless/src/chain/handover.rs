@@ -14,6 +14,10 @@
 //! - A minority that went on alone makes none, and neither do members with at most a fifth of the weight.
 //!
 //! A hand-over pays like any statement. So hand-overs delay nobody's pay, however often they replace the open statement.
+//!
+//! **Limits.** A founder cannot hand over until others have more than a fifth of the weight. If the branch of a
+//! hand-over loses, a contract that took it may be stuck. That contract has also paid for lost work if `vesting_rounds`
+//! is below `finality_rounds`.
 
 use super::ChainState;
 use super::ledger::Ledger;

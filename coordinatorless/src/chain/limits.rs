@@ -11,6 +11,9 @@
 //!
 //! So all valid commits of a round fit, and a proposer never has a reason to omit one (no censorship, R12). Runs of
 //! protocol 15 have only the fixed numbers.
+//!
+//! A record has 1 MiB. With 1,000 members, the verdicts on a tenth of the work fall behind if rounds have more than
+//! about 200 steps.
 
 use super::ChainState;
 use super::annex::{self, Kind};

@@ -4,6 +4,8 @@
 //! An amendment may add a set (`training.data.sets.NAME`), and add or replace a stage that has not begun
 //! (`training.data.stages.BATCH`). It cannot change or remove a set. A stage from `now` begins with the first batch that
 //! is not assigned when the amendment passes.
+//!
+//! Each set costs every member at least one block of 1 MiB in a round.
 
 use crate::config::RunConfig;
 use crate::config::mix::{MAX_STAGES, NOW, batch_of, check_name};

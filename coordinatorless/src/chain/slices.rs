@@ -7,6 +7,14 @@
 //! A record counts exactly the members that its sums list. So all that is in the model can be audited, and one honest sum
 //! is enough for a member's pay. Voters hold the sums and know that they decode, but not that they are right: `sum_audits`
 //! checks that afterwards.
+//!
+//! **Limits.**
+//! - A lying summer moves its slices by up to four times the usual step. Liars that have summed half of a record's
+//!   slices lift that bound; that needs three lying proposers in a row, or a model with few slices.
+//! - Chunks that move over four times as far as their neighbours learn more slowly.
+//! - Lying summers can add two thirds to the traffic, with sums that nobody needs.
+//! - An audit of a member needs its contribution from the member or its summers. If they are gone, it counts as not
+//!   opened.
 
 use std::borrow::Cow;
 

@@ -44,6 +44,10 @@
 //!
 //! **Limit.** A proposer may tell an accomplice its record in advance. The accomplice then has a few seconds more than
 //! `W`.
+//!
+//! Above 16 members, tests fall into different rounds, so several ids of one machine can each show all of its speed.
+//! But from its second round on, a member's quota follows what it delivers. A test uses only the first device of a
+//! peer, and a busy machine shows less than it has.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

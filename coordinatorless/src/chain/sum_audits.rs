@@ -13,6 +13,11 @@
 //!
 //! **Two commits.** A member could show the record its real work, and a summer something else. An honest member logs its commit
 //! before it sends it, so two commits for one round cost that round's pay, and a strike.
+//!
+//! **Limits.** A summer that hides its inputs loses only its weight, which grows back. A record starts one such
+//! dispute, so a third of 128 members could steer a quarter of the slices for a whole run. If all three summers of a
+//! slice lie, only the voters that `audit_permille` selects find them. It was not tried whether an honest summer on a
+//! home line can serve 127 voters in time.
 
 use std::collections::BTreeMap;
 

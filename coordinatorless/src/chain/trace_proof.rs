@@ -43,6 +43,10 @@
 //! **Limit.** A member and its auditor can collude, since they can agree on a trace. So can two auditors selected for
 //! the same work, of which only one replays. Therefore one match clears nobody, and more than a third of the voting
 //! weight decides a dispute.
+//!
+//! The proof is weak in long rounds of bf16 and TF32, where the auditor must hit the loss of most steps within 0.8%.
+//! With large batches, whose losses vary little, a guess may be that near. A member can also spoil its auditor's proof
+//! by committing to losses that are a little off; it then gets no confirmation.
 
 use std::time::Duration;
 

@@ -10,6 +10,10 @@
 //!
 //! Every peer applies this rule to what the heartbeats tell all of them. Records do not depend on time, so peers need not
 //! get the same result: if a proposer waits much longer than the voters, the next view begins.
+//!
+//! **Limits.** A round waits up to eight times `collect_secs`, plus the time for its updates at 4 Mbit/s. Before
+//! probation, new keys can make every round wait that long. The rule against early proposals (no censorship, R12) can
+//! cost a view, because a member with over a third of the weight that restarts waits for its own deadline.
 
 use crate::config::TimingConfig;
 use crate::types::*;

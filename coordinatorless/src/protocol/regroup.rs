@@ -29,6 +29,13 @@
 //!   survivor saw the old record's polka, the new branch counts the same contributions and does not contradict the old
 //!   record. The new record is still a different one: if the old record turns out to be certified, it wins (R21). If a
 //!   branch ends before its first record, polkas on that branch are not recovered, because nothing there was certified.
+//!
+//! **Limits.**
+//! - A liar that stays connected but never votes holds up a branch of three.
+//! - A former member's branch also yields to that of a former member with more recent work. A former member without
+//!   recent counted work begins no branch, and waits.
+//! - The last member that has worked keeps its vote when its program ends. If only members on probation or without
+//!   counted work remain, they continue as a minority, and their branch yields if that member returns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,6 +3,8 @@
 //! The *base* is the round after which a store's records begin: 0 if it has them all. A *milestone* is a chain state
 //! from which records can be replayed; the base has one. The notes ([`Note`]) are complete up to the last milestone.
 //! Records at or below the base may exist, but nothing may rely on them.
+//!
+//! A contested branch is not pruned.
 
 use redb::{ReadableTable, WriteTransaction};
 

@@ -22,6 +22,9 @@
 //! `launch/lab/results/learning.md` has the measurements.
 //!
 //! All sums are in integers, and all members are judged at once, so their order does not matter.
+//!
+//! One liar with many tokens is not thinned out as a crowd is, and honest members with very unequal tokens may lose
+//! some influence.
 
 use super::cosines::{Cosines, ONE};
 use crate::codec::weighted_median;
