@@ -1,4 +1,4 @@
-// The settings of the simulated GPU. README.md explains each.
+// The settings of the simulated GPU. Each is an environment variable, such as SIMULATED_GPU_COUNT.
 #pragma once
 
 #include <cstdint>
@@ -18,18 +18,30 @@ constexpr int MOST_GPUS = 8;
 // CUDA 13.0, which libtorch needs.
 constexpr int NEEDED_DRIVER = 13000;
 
+// Number of GPUs, at most MOST_GPUS.
 inline const int COUNT = static_cast<int>(setting("COUNT", 1));
+// The driver's version of CUDA. Below NEEDED_DRIVER, libtorch finds no GPU. With 0, no driver answers.
 inline const int DRIVER = static_cast<int>(setting("DRIVER", NEEDED_DRIVER));
+// Compute capability. Below 80, there is no TF32 and no fused attention in bf16. Below 75, no kernel runs.
 inline const int CAPABILITY = static_cast<int>(setting("CAPABILITY", 89));
+// Bytes of each GPU.
 inline const auto MEMORY = static_cast<size_t>(setting("MEMORY", 24e9));
+// Bytes that the CUDA context and other programs hold.
 inline const auto TAKEN = static_cast<size_t>(setting("TAKEN", 0));
+// File with a number that replaces TAKEN, and may change at any time.
 inline const char* const TAKEN_FILE = text_setting("TAKEN_FILE");
+// REFUSE_COUNT allocations fail as out of memory, from this one on. The first has the number 0.
 inline const auto REFUSE_FROM = static_cast<size_t>(setting("REFUSE_FROM", NEVER));
 inline const auto REFUSE_COUNT = static_cast<size_t>(setting("REFUSE_COUNT", 1));
+// After so many kernels, all further ones fail.
 inline const auto LOST_AFTER = static_cast<size_t>(setting("LOST_AFTER", NEVER));
+// Relative error in the first column of each matrix product.
 inline const double PRODUCT_ERROR = setting("PRODUCT_ERROR", 0);
+// With 1, only shapes are computed. Large models take seconds, device memory costs nothing, and all values are wrong.
 inline const bool DRY = setting("DRY", 0) != 0;
+// With 1, bf16 products add two rounded halves, unless the program has forbidden that.
 inline const bool SPLIT_BF16 = setting("SPLIT_BF16", 0) != 0;
+// With 1, waiting for a whole device has no effect, which causes races.
 inline const bool IGNORE_SYNCHRONIZE = setting("IGNORE_SYNCHRONIZE", 0) != 0;
 
 // A device address is the host's with this bit set. No processor can read there, so host code that tries crashes.
