@@ -4,6 +4,15 @@
 //! The option `--max-disk` limits how much of the disk a run may take. A peer never deletes data that the run needs
 //! (rule R17 in `coordinatorless/README.md`), so [`crate::peer::reporter`] only warns if they grow beyond the limit
 //! later.
+//!
+//! **Bytes per parameter**, in fp32 with Muon and the sparse codec:
+//! - The agreed state, the model for training and the gradient take 4 each, and the optimizer's state 4.5 to 4.9.
+//! - An audit beside training takes as much as training.
+//! - Each model that waits to be evaluated or kept takes 4. At most two wait.
+//! - On the disk, two or three accumulators, four or five snapshots and the current model take 32 to 36.
+//!
+//! Muon's step adds at most six times one matrix, or 25 MB, and applying a round adds 2 MB for each thread. Encoding,
+//! joining and exporting use mapped files.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
