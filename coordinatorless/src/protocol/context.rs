@@ -377,15 +377,17 @@ impl Topology {
         }
     }
 
-    /// The voters whose heartbeats tell this peer whether a member is alive. `None` if this peer hears the member
-    /// directly.
-    pub fn watchers_of(&self, index: usize) -> Option<&[PeerId]> {
-        let mesh = self.partial.as_ref()?;
-        if !mesh.is_voter {
-            return Some(&mesh.voters);
-        }
-        let watchers = mesh.watchers.get(index).map(Vec::as_slice);
-        watchers.filter(|all| !all.is_empty())
+    /// If this peer has no vote in a large run, the voters, sorted. Their heartbeats tell it of all members.
+    pub fn common_watchers(&self) -> Option<&[PeerId]> {
+        let mesh = self.partial.as_ref().filter(|mesh| !mesh.is_voter)?;
+        Some(&mesh.voters)
+    }
+
+    /// If this peer votes, the voters whose heartbeats tell it whether a member is alive. There are none if it hears the
+    /// member directly.
+    pub fn drawn_watchers(&self, index: usize) -> &[PeerId] {
+        let watchers = self.partial.as_ref().and_then(|mesh| mesh.watchers.get(index));
+        watchers.map_or(&[], Vec::as_slice)
     }
 }
 

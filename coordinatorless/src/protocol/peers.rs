@@ -217,12 +217,24 @@ impl Peers {
         }
         let members = ctx.topology.len();
         let member = |index: usize| ctx.topology.member_at(index).unwrap_or_default();
+        // A peer without a vote has the same watchers for all members, so it collects their reports once.
+        let common: Option<(Vec<_>, Vec<_>)> = ctx.topology.common_watchers().map(|_| {
+            let alive = self.alive_reports(ctx, ctx.now, 0).collect();
+            (alive, self.heard_reports(ctx, 0).collect())
+        });
         let alive = MemberSet::new(members, |index| {
-            self.heard_within(ctx, ctx.now, &member(index), REPORT_ALIVE_WITHIN)
-                || self.is_reported_alive(ctx, ctx.now, index)
+            let is_heard = || self.heard_within(ctx, ctx.now, &member(index), REPORT_ALIVE_WITHIN);
+            match &common {
+                Some((reports, _)) => confirm(reports.iter().copied(), index) || is_heard(),
+                None => is_heard() || confirm(self.alive_reports(ctx, ctx.now, index), index),
+            }
         });
         let heard = MemberSet::new(members, |index| {
-            self.heard_recently(ctx, &member(index)) || self.is_reported_recently(ctx, index)
+            let is_heard = || self.heard_recently(ctx, &member(index));
+            match &common {
+                Some((_, reports)) => reports.iter().any(|heard| heard.contains(index)) || is_heard(),
+                None => is_heard() || self.is_reported_recently(ctx, index),
+            }
         });
         let heartbeat = Heartbeat {
             held: MemberSet::new(ctx.held_bits(), |index| held.contains(&index)),
@@ -303,7 +315,7 @@ impl Peers {
     /// report so.
     pub fn is_alive(&self, ctx: &Context, now: Micros, id: &PeerId) -> bool {
         let index = || ctx.topology.index_of(id);
-        self.hears(ctx, now, id) || index().is_some_and(|index| self.is_reported_alive(ctx, now, index))
+        self.hears(ctx, now, id) || index().is_some_and(|index| confirm(self.alive_reports(ctx, now, index), index))
     }
 
     /// Whether a member is alive, and not known to be on another branch.
@@ -340,32 +352,35 @@ impl Peers {
     /// Whether a voter that watches this member has heard it within the last `membership.evict_after_rounds` rounds
     /// (R15).
     fn is_reported_recently(&self, ctx: &Context, index: usize) -> bool {
-        let slot = ctx.slot();
-        let reports = |by: &PeerId| {
-            let heartbeat = self.heartbeats.get(by).filter(|heartbeat| heartbeat.slot == slot);
-            heartbeat.is_some_and(|heartbeat| heartbeat.heard.contains(index)) && self.hears(ctx, ctx.now, by)
-        };
-        ctx.topology.watchers_of(index).is_some_and(|by| by.iter().any(reports))
+        self.heard_reports(ctx, index).any(|heard| heard.contains(index))
     }
 
-    /// Whether two of the voters that watch this member report it as alive. One report is enough only if this peer
-    /// hears no other watcher, because a single report may be outdated.
-    fn is_reported_alive(&self, ctx: &Context, now: Micros, index: usize) -> bool {
-        let report = |by: &PeerId| {
-            let heartbeat = self.heartbeats.get(by);
-            let heartbeat = heartbeat.filter(|one| ctx.topology.is_meant_by(one.slot, &one.alive))?;
-            self.hears(ctx, now, by).then(|| heartbeat.alive.contains(index))
-        };
-        let watchers = ctx.topology.watchers_of(index).unwrap_or_default();
-        let (mut reports, mut alive) = (0, 0);
-        for is_alive in watchers.iter().filter_map(report) {
-            reports += 1;
-            alive += u32::from(is_alive);
-            if alive == 2 {
-                return true;
-            }
-        }
-        reports == 1 && alive == 1
+    /// The sets [`Heartbeat::heard`] of this round from the voters that watch a member.
+    fn heard_reports(&self, ctx: &Context, index: usize) -> impl Iterator<Item = &MemberSet> {
+        let slot = ctx.slot();
+        let current = self.reports(ctx, ctx.now, index).filter(move |one| one.slot == slot);
+        current.map(|one| &one.heard)
+    }
+
+    /// The sets [`Heartbeat::alive`] from the voters that watch a member.
+    fn alive_reports(&self, ctx: &Context, now: Micros, index: usize) -> impl Iterator<Item = &MemberSet> {
+        let all = self.reports(ctx, now, index);
+        let meant = all.filter(|one| ctx.topology.is_meant_by(one.slot, &one.alive));
+        meant.map(|one| &one.alive)
+    }
+
+    /// The newest heartbeats of the voters that watch a member, and that this peer hears.
+    fn reports(&self, ctx: &Context, now: Micros, index: usize) -> impl Iterator<Item = &Heartbeat> {
+        // A peer without a vote hears few voters, so it searches from the heartbeats' side.
+        let common = ctx.topology.common_watchers().into_iter();
+        let common = common.flat_map(|voters| {
+            self.heartbeats
+                .iter()
+                .filter(|(by, _)| voters.binary_search(by).is_ok())
+        });
+        let drawn = ctx.topology.drawn_watchers(index).iter();
+        let all = common.chain(drawn.filter_map(|by| self.heartbeats.get_key_value(by)));
+        all.filter(move |(by, _)| self.hears(ctx, now, by)).map(|(_, one)| one)
     }
 
     /// Whether a member has delivered no work for so long that it may be evicted although it still sends heartbeats
@@ -427,6 +442,20 @@ impl Peers {
     pub fn load(&self) -> usize {
         self.heartbeats.len() + self.signatures.len() + self.heard.len()
     }
+}
+
+/// Whether two watchers report a member as alive. One report is enough only if there is no other, because a single report
+/// may be outdated.
+fn confirm<'a>(reports: impl Iterator<Item = &'a MemberSet>, index: usize) -> bool {
+    let (mut count, mut alive) = (0, 0);
+    for report in reports {
+        count += 1;
+        alive += u32::from(report.contains(index));
+        if alive == 2 {
+            return true;
+        }
+    }
+    count == 1 && alive == 1
 }
 
 #[cfg(test)]

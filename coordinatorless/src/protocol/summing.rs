@@ -78,7 +78,14 @@ impl Summing {
     /// Returns the bytes of the pieces that living members still have to send, if these have more than a third of the weight.
     /// Before probation a third of the members is enough, since a founder may have all the weight.
     fn on_the_way(&self, ctx: &Context, peers: &Peers, contributions: &Contributions) -> Option<u64> {
-        let lacks = |id: &PeerId| self.seats.iter().any(|seat| !seat.pieces.contains_key(id));
+        // Commits and pieces are both sorted by member, so one pass through each is enough.
+        let mut pieces: Vec<_> = self.seats.iter().map(|seat| seat.pieces.keys().peekable()).collect();
+        let mut lacks = |id: &PeerId| {
+            pieces.iter_mut().any(|members| {
+                while members.next_if(|member| *member < id).is_some() {}
+                members.next_if_eq(&id).is_none()
+            })
+        };
         let awaited = contributions.commits();
         let awaited = awaited.filter(|one| lacks(&one.member) && peers.is_alive(ctx, ctx.now, &one.member));
         let (mut members, mut weight, mut bytes) = (0, 0, 0_u64);

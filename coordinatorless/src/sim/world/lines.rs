@@ -1,7 +1,5 @@
 //! Shared lines: each peer's messages go out one after another, and its transfers share the rest of the line equally.
 
-use std::collections::BTreeMap;
-
 use crate::protocol::jobs::JobKey;
 use crate::sim::conditions::Lines;
 use crate::spread::MAX_SHARD;
@@ -37,7 +35,8 @@ struct Uplink {
 
 pub(super) struct Traffic {
     pub lines: Lines,
-    uplinks: BTreeMap<usize, Uplink>,
+    /// By peer, up to the last one that has sent or received.
+    uplinks: Vec<Uplink>,
     flows: Vec<Flow>,
 }
 
@@ -45,7 +44,7 @@ impl Traffic {
     pub fn new(lines: Lines) -> Self {
         Self {
             lines,
-            uplinks: BTreeMap::new(),
+            uplinks: Vec::new(),
             flows: Vec::new(),
         }
     }
@@ -57,9 +56,16 @@ impl Traffic {
         micros((secs / 20.0).clamp(0.005, 1.0))
     }
 
+    fn connect(&mut self, peer: usize) {
+        if self.uplinks.len() <= peer {
+            self.uplinks.resize_with(peer + 1, Uplink::default);
+        }
+    }
+
     /// Sends a message, and returns the time until it has left.
     pub fn send(&mut self, now: Micros, from: usize, bytes: u64) -> Micros {
-        let uplink = self.uplinks.entry(from).or_default();
+        self.connect(from);
+        let uplink = &mut self.uplinks[from];
         uplink.free_at = uplink.free_at.max(now) + micros(bytes as f64 / self.lines.of(from).0);
         uplink.message_bytes += bytes as f64;
         uplink.sent += bytes as f64;
@@ -68,10 +74,11 @@ impl Traffic {
 
     /// The bytes that each peer has sent.
     pub fn uploads(&self) -> impl Iterator<Item = f64> {
-        self.uplinks.values().map(|uplink| uplink.sent)
+        self.uplinks.iter().map(|uplink| uplink.sent)
     }
 
     pub fn start(&mut self, flow: Flow) {
+        self.connect(flow.from.max(flow.to));
         self.flows.push(flow);
     }
 
@@ -85,20 +92,20 @@ impl Traffic {
     /// Moves all transfers on by one interval. Returns those that are complete or `is_broken`.
     pub fn flow(&mut self, is_broken: impl Fn(&Flow) -> bool) -> Vec<Flow> {
         let secs = self.interval() as f64 / 1e6;
-        let (mut sending, mut receiving) = (BTreeMap::<usize, f64>::new(), BTreeMap::<usize, f64>::new());
+        let (mut sending, mut receiving) = (vec![0.0; self.uplinks.len()], vec![0.0; self.uplinks.len()]);
         for flow in &self.flows {
-            *sending.entry(flow.from).or_default() += 1.0;
-            *receiving.entry(flow.to).or_default() += 1.0;
+            sending[flow.from] += 1.0;
+            receiving[flow.to] += 1.0;
         }
         for flow in &mut self.flows {
-            let uplink = self.uplinks.entry(flow.from).or_default();
-            let up = (self.lines.of(flow.from).0 * secs - uplink.message_bytes).max(0.0) / sending[&flow.from];
-            let down = self.lines.of(flow.to).1 * secs / receiving[&flow.to];
+            let uplink = &mut self.uplinks[flow.from];
+            let up = (self.lines.of(flow.from).0 * secs - uplink.message_bytes).max(0.0) / sending[flow.from];
+            let down = self.lines.of(flow.to).1 * secs / receiving[flow.to];
             let moved = up.min(down).min(flow.bytes_left);
             flow.bytes_left -= moved;
             uplink.sent += moved;
         }
-        self.uplinks.values_mut().for_each(|uplink| uplink.message_bytes = 0.0);
+        self.uplinks.iter_mut().for_each(|uplink| uplink.message_bytes = 0.0);
         let has_ended = |flow: &mut Flow| flow.bytes_left <= 0.0 || is_broken(flow);
         self.flows.extract_if(.., has_ended).collect()
     }
