@@ -412,6 +412,11 @@ impl Book {
         }
         let card = Card::from_canonical(bytes).map_err(|error| error.to_string())?;
         let addr = card.addr.read()?;
+        // Each new link brings up to `MAX_HANDED` cards, and most of them are known.
+        let is_known = |entry: &Entry| entry.card == bytes || entry.stamp > card.stamp;
+        if self.entries().peers.get(&addr.id).is_some_and(is_known) {
+            return Ok(());
+        }
         let signature = iroh_base::Signature::from_bytes(&card.signature.0);
         let key = public_key(addr.id).map_err(|error| error.to_string())?;
         if key.verify(&digest(&card.addr, card.stamp), &signature).is_err() {

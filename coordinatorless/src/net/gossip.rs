@@ -54,7 +54,7 @@ const CARD_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 pub(super) struct Announcer {
     outbox: mpsc::Sender<(Kind, Bytes)>,
-    members: watch::Sender<Vec<PublicKey>>,
+    members: watch::Sender<Vec<PeerId>>,
     lagged: Arc<AtomicU64>,
 }
 
@@ -65,7 +65,7 @@ struct Actor {
     book: Arc<Book>,
     events: mpsc::Sender<NetEvent>,
     outbox: mpsc::Receiver<(Kind, Bytes)>,
-    members: watch::Receiver<Vec<PublicKey>>,
+    members: watch::Receiver<Vec<PeerId>>,
     lagged: Arc<AtomicU64>,
 }
 
@@ -103,10 +103,9 @@ impl Announcer {
 
     /// Sets the members that this peer may ask to become its neighbours.
     pub fn set_members(&self, members: &[PeerId]) {
-        let keys: Vec<PublicKey> = members.iter().filter_map(|&peer| public_key(peer).ok()).collect();
         self.members.send_if_modified(|known| {
-            let changed = *known != keys;
-            *known = keys;
+            let changed = known != members;
+            members.clone_into(known);
             changed
         });
     }
@@ -174,7 +173,7 @@ impl Actor {
 
     /// Up to `count` random members that are not neighbours.
     fn absent(&self, receiver: &GossipReceiver, count: usize) -> Vec<PublicKey> {
-        let neighbors: Vec<PublicKey> = receiver.neighbors().collect();
+        let neighbors: Vec<PeerId> = receiver.neighbors().map(peer_id).collect();
         let mut absent = self.members.borrow().clone();
         absent.retain(|member| !neighbors.contains(member));
         sample(absent, count)
@@ -224,14 +223,14 @@ impl Actor {
     }
 }
 
-/// Up to `count` random elements.
-fn sample(mut peers: Vec<PublicKey>, count: usize) -> Vec<PublicKey> {
+/// The keys of up to `count` random peers. Decoding a key takes microseconds, so only these are decoded.
+fn sample(mut peers: Vec<PeerId>, count: usize) -> Vec<PublicKey> {
     for place in 0..count.min(peers.len()) {
         let other = rand::random_range(place..peers.len());
         peers.swap(place, other);
     }
-    peers.truncate(count);
-    peers
+    let keys = peers.into_iter().filter_map(|peer| public_key(peer).ok());
+    keys.take(count).collect()
 }
 
 fn message(kind: Kind, frame: &[u8]) -> Bytes {

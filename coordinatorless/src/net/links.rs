@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use iroh::endpoint::{Connection, ConnectionError, RecvStream, SendStream};
 use iroh::protocol::{AcceptError, ProtocolHandler};
-use iroh::{Endpoint, TransportAddr};
+use iroh::{Endpoint, PublicKey, TransportAddr};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -156,13 +156,14 @@ impl Link {
         self.current().is_some()
     }
 
-    /// The socket address of the peer, unless the connection goes through a relay.
-    fn remote(&self) -> Option<SocketAddr> {
+    /// The key and the socket address of the peer, unless the connection goes through a relay.
+    fn remote(&self) -> Option<(PublicKey, SocketAddr)> {
         let current = self.current();
-        let paths = current.as_ref()?.connection.paths();
+        let connection = &current.as_ref()?.connection;
+        let paths = connection.paths();
         let direct = paths.iter().find(|path| path.is_selected())?;
         match direct.remote_addr() {
-            TransportAddr::Ip(at) => Some(*at),
+            TransportAddr::Ip(at) => Some((connection.remote_id(), *at)),
             _ => None,
         }
     }
@@ -462,7 +463,7 @@ impl Shared {
     /// Stores the peer's current address in the address book. The address may change while a connection is open: the
     /// connection may switch from a relay to a direct path, or the peer may move to another network.
     fn note_address(&self, link: &Link) {
-        if let Some((key, at)) = public_key(link.peer).ok().zip(link.remote()) {
+        if let Some((key, at)) = link.remote() {
             self.book.reached(key, at);
         }
     }
