@@ -21,6 +21,7 @@
 //! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
 //! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
 //! - `joiners`: peers that want to join. `refusals`: counts of the messages that this peer refused.
+//! - `repeats`: messages that have been verified before. `catch_up`: how many peers are asked for the next record.
 //! - `naming`: the members' names.
 //! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end.
 //! - [`key_use`]: checks before the start that no other process uses this peer's key.
@@ -28,6 +29,7 @@
 //! - [`join`]: fetches and checks the chain before a new peer starts (joining, rule R18 in the README).
 
 mod audits;
+mod catch_up;
 mod context;
 mod driver;
 mod fetch;
@@ -45,6 +47,7 @@ pub mod past;
 mod pieces;
 mod providers;
 mod refusals;
+mod repeats;
 mod restore;
 mod retention;
 mod retry;

@@ -11,6 +11,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::audits::{AuditOutcome, Audits};
+use super::catch_up::CatchUp;
 use super::context::{Context, Next, NodeConfig, NodeError, on_disk};
 use super::fetch::{FetchOutcome, Fetcher};
 use super::forks::{ForkOutcome, ForkSearch};
@@ -23,6 +24,7 @@ use super::openings::AccumulatorFile;
 use super::past::{answers, keeper};
 use super::pieces::Pieces;
 use super::refusals::Refusals;
+use super::repeats::Repeats;
 use super::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::serve::Reader;
 use super::shutdown::Shutdown;
@@ -102,6 +104,10 @@ const MAX_ASKED_STRANGERS: usize = 8;
 /// A stranger's link is closed after this many invalid messages. An honest peer sends none.
 const MAX_INVALID: u64 = 8;
 
+/// In a run with more members, this peer saves heartbeats and requests for records. Their number grows with the square of
+/// the members.
+const SMALL_RUN: usize = 16;
+
 /// The outcome of a background task.
 enum TaskOutcome {
     Fetch((Hash, Round, FetchOutcome)),
@@ -146,6 +152,8 @@ struct Driver {
     reader: Reader,
     /// Permits to ask strangers for records.
     asked_strangers: Arc<Semaphore>,
+    catch_up: CatchUp,
+    repeats: Repeats,
     refusals: Refusals,
     /// Number of notices that were lost because the event log was too slow.
     lost_notices: u64,
@@ -280,6 +288,8 @@ impl Driver {
             joiners: Joiners::default(),
             reader,
             asked_strangers: Arc::new(Semaphore::new(MAX_ASKED_STRANGERS)),
+            catch_up: CatchUp::default(),
+            repeats: Repeats::default(),
             refusals: Refusals::default(),
             lost_notices: 0,
             last: None,
@@ -316,7 +326,7 @@ impl Driver {
     async fn run(&mut self) -> Result<(), NodeError> {
         let mut report = tokio::time::interval(REPORT_EVERY);
         loop {
-            let next = self.timers.values().min().copied();
+            let next = self.active_timers().map(|(_, at)| at).min();
             let wake = next.map_or(Duration::from_secs(1), |at| {
                 Duration::from_micros(at.saturating_sub(self.now()))
             });
@@ -466,7 +476,14 @@ impl Driver {
         message.to_link(self.context.keys.id(), run).into()
     }
 
+    fn is_large(&self) -> bool {
+        self.context.members.len() > SMALL_RUN
+    }
+
     fn request_records(&mut self, peer: PeerId, from: Round) {
+        if self.is_large() && from == self.tip().1.next() && !self.catch_up.may_ask(from, self.now()) {
+            return; // the protocol will ask again
+        }
         let net = self.context.net.clone();
         let request = Request::Records { from, max: MAX_RECORDS };
         let place = match self.state.chain().is_active(&peer) {
@@ -504,14 +521,18 @@ impl Driver {
         Ok(())
     }
 
+    /// The timers that may fire. In a large run, the heartbeat that reports new contributions waits for the last fetch, or
+    /// each contribution would cause a message to every member. The heartbeat of each second reports them meanwhile.
+    fn active_timers(&self) -> impl Iterator<Item = (Timer, Micros)> {
+        let waits = self.is_large() && self.fetcher.is_busy();
+        let all = self.timers.iter().map(|(timer, at)| (*timer, *at));
+        all.filter(move |(timer, _)| !(waits && *timer == Timer::Heartbeat))
+    }
+
     fn fire_timers(&mut self) -> Result<(), NodeError> {
         let now = self.now();
-        let due: Vec<Timer> = self
-            .timers
-            .iter()
-            .filter(|(_, at)| **at <= now)
-            .map(|(timer, _)| *timer)
-            .collect();
+        let due = self.active_timers().filter(|(_, at)| *at <= now);
+        let due: Vec<Timer> = due.map(|(timer, _)| timer).collect();
         for timer in due {
             // The effects of an earlier timer may have cancelled or moved this timer.
             if self.timers.get(&timer).is_some_and(|at| *at <= now) {
@@ -625,7 +646,7 @@ impl Driver {
             return Ok(());
         }
         let run = self.state.chain().agreed.run;
-        let message = match Signed::from_link(&bytes, from, run, Scheme::Ed25519) {
+        let message = match self.repeats.open(&bytes, from, run) {
             Ok(message) => message,
             // A later release of the same protocol may send further kinds of message.
             Err(WireError::Kind { .. }) => return Ok(()),
@@ -644,7 +665,6 @@ impl Driver {
         {
             self.hear_joiner(from, &message, join);
         }
-        let message = Arc::new(message);
         self.handle(Event::Message { from, message })
     }
 

@@ -71,7 +71,6 @@ impl Fetcher {
         providers.retain(|id| *id != context.keys.id());
         // In random order: no peer can choose an id that always comes first.
         providers.shuffle(&mut rand::rng());
-        let providers = connected_first(&context.net, providers);
         let round = commit.slot.round;
         if let Some((_, known)) = self.running.get(&commit.blob).filter(|(of, _)| *of == round) {
             context.spreading.call(|spread, now| {
@@ -86,6 +85,7 @@ impl Fetcher {
             }
             return None;
         }
+        let providers = connected_first(&context.net, providers);
         let (spreading, holders) = (context.spreading.clone(), providers.clone());
         let (known, providers) = watch::channel(providers);
         self.running.insert(commit.blob, (round, known));
@@ -109,6 +109,11 @@ impl Fetcher {
             let _permit = checks.acquire().await;
             (blob, round, load_and_check(net, commit, check, limit).await)
         }))
+    }
+
+    /// Whether a contribution is being fetched or checked.
+    pub fn is_busy(&self) -> bool {
+        !self.running.is_empty()
     }
 
     /// Ends all downloads but those for the round after `decided`. The contributions that a record counts are fetched
