@@ -9,6 +9,9 @@ they notice a killed peer, whether their memory stays constant, and whether one 
 
 Needs a release build (target/release/murmur), or the program that MURMUR_BINARY names. Prints JSON. `--keep DIR`
 keeps the peers' folders and logs.
+
+A crowd's heartbeats grow with the square of its size. If they fill the cores, `crowd --slow-clocks 4` lets the peers'
+clocks run four times slower. That needs a C compiler (`cc`). The report's times are real seconds.
 """
 
 import argparse
@@ -60,6 +63,8 @@ USUAL = {"fetch": 2.0, "view": 1.0, "more": ""}
 
 class Peer:
     all = []
+    # Variables that all peers get besides this process's own.
+    variables: dict[str, str] = {}
 
     def __init__(self, home, name, *args, core=None):
         self.home, self.name, self.dir = home, name, home / name
@@ -68,7 +73,7 @@ class Peer:
         command = [MURMUR, *args, "--dir", name, *here, "--threads", "1"]
         if core is not None:
             command = ["taskset", "--cpu-list", str(core), *command]
-        self.process = subprocess.Popen(command, cwd=home, stdout=log, stderr=log)
+        self.process = subprocess.Popen(command, cwd=home, stdout=log, stderr=log, env=os.environ | Peer.variables)
         Peer.all.append(self)
 
     def status(self):
@@ -110,9 +115,9 @@ def until(what, seconds, holds, pause=0.1):
     return value
 
 
-def start(home, count, core=lambda number: None, wait=until, **shape):
+def start(home, count, core=lambda number: None, wait=until, wave=None, **shape):
     """Starts `count` peers, and waits until all are members. `core` maps a peer's number to its CPU core, or to None
-    for any core. `wait` replaces `until`.
+    for any core. `wait` replaces `until`. After each `wave` of joins, waits for a round that counts all peers so far.
     """
     rng = random.Random(7)
     words = ["peer", "round", "record", "weight", "ledger", "shard", "model", "gradient"]
@@ -123,6 +128,9 @@ def start(home, count, core=lambda number: None, wait=until, **shape):
     ticket = subprocess.run([MURMUR, "ticket", "--dir", "p0"], cwd=home, capture_output=True, text=True, check=True)
     for i in range(1, count):
         peers.append(Peer(home, f"p{i}", "join", ticket.stdout.strip(), core=core(i)))
+        if wave and i % wave == 0:
+            count_all = lambda: any(len(line["contributors"]) == len(peers) for line in peers[0].rounds())
+            wait(f"the work of {len(peers)} members", 300, count_all, 0.5)
     full = lambda: all(len(peer.status().get("members", [])) == count for peer in peers)
     wait(f"{count} members", 300, full, 0.5)
     return peers
@@ -188,8 +196,22 @@ def problems_of(survivors: list[Peer], ids: set[str], last: range) -> list[str]:
     return problems
 
 
-def crowd(home: Path, count: int, limit_secs: float, spare_gib: float) -> dict[str, Any]:
-    """Lets `count` peers train one step a round, and kills a tenth of them, the founder among them."""
+def slow_clocks(home: Path, factor: int) -> None:
+    """Makes the clocks of all peers that start from now on `factor` times slower."""
+    source, library = Path(__file__).with_name("slow_clock.c"), home.resolve() / "slow_clock.so"
+    try:
+        subprocess.run(["cc", "-O2", "-shared", "-fPIC", f"-DFACTOR={factor}", "-o", library, source, "-ldl"], check=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        sys.exit(f"cannot compile {source.name}: {error}; --slow-clocks needs a C compiler")
+    Peer.variables["LD_PRELOAD"] = str(library)
+
+
+def crowd(home: Path, count: int, slow: int, limit_secs: float, spare_gib: float) -> dict[str, Any]:
+    """Lets `count` peers train one step a round, and kills a tenth of them, the founder among them. Their clocks run
+    `slow` times slower.
+    """
+    if slow > 1:
+        slow_clocks(home, slow)
     begun, victims = time.time(), []
 
     def wait(what: str, _seconds: float, holds: Any, _pause: float = 0.0) -> Any:
@@ -209,8 +231,11 @@ def crowd(home: Path, count: int, limit_secs: float, spare_gib: float) -> dict[s
         return range(first, first + more)
 
     # All peers share this machine's cores, so the deadlines grow with their number, and nobody's speed is tested.
-    timing = {"train": count, "collect": 1.5 * count, "fetch": count / 4, "view": count / 4, "regroup": 8 * count}
-    peers = start(home, count, wait=wait, steps=1, batches=count, more="[verification]\nspeed_test_secs = 0", **timing)
+    unit = count / slow
+    timing = {"train": unit, "collect": 1.5 * unit, "fetch": unit / 4, "view": unit / 4, "regroup": 8 * unit}
+    more = "[verification]\nspeed_test_secs = 0"
+    # Peers that start all at once take so long that the founder runs ahead, and evicts them for delivering nothing.
+    peers = start(home, count, wait=wait, wave=8, steps=1, batches=count, more=more, **timing)
     joined, cpu = time.time() - begun, sum(peer.cpu_secs() for peer in peers)
     steady = after_rounds(peers, 4)[1:]
     cores = (sum(peer.cpu_secs() for peer in peers) - cpu) / (time.time() - begun - joined)
@@ -234,10 +259,11 @@ def crowd(home: Path, count: int, limit_secs: float, spare_gib: float) -> dict[s
     return {
         "peers": count,
         "killed": len(victims),
+        "slow_clocks": slow,
         "all_joined_secs": round(joined, 1),
-        "round_secs_median": round(statistics.median(line["round_secs"] for line in lines), 2),
-        "agree_secs_median": round(statistics.median(line["agree_secs"] for line in lines), 2),
-        "agree_secs_worst": round(max(line["agree_secs"] for line in lines), 2),
+        "round_secs_median": round(slow * statistics.median(line["round_secs"] for line in lines), 2),
+        "agree_secs_median": round(slow * statistics.median(line["agree_secs"] for line in lines), 2),
+        "agree_secs_worst": round(slow * max(line["agree_secs"] for line in lines), 2),
         "cores_used": round(cores, 2),
         "memory_mb_median": round(statistics.median(memory)),
         "memory_mb_largest": round(max(memory)),
@@ -312,6 +338,7 @@ def main():
     commands.add_parser("crash").add_argument("--peers", type=int, default=16)
     many = commands.add_parser("crowd")
     many.add_argument("--peers", type=int, default=64, choices=range(4, 129), metavar="4..128")
+    many.add_argument("--slow-clocks", type=int, default=1, choices=range(1, 17), metavar="1..16", help="a factor")
     many.add_argument("--limit-secs", type=float, default=1800, help="fail after this time")
     many.add_argument("--spare-gib", type=float, default=6, help="fail if less memory is left")
     commands.add_parser("soak").add_argument("--rounds", type=int, default=2000)
@@ -325,7 +352,7 @@ def main():
         try:
             runs = {
                 "crash": lambda: crash(Path(home), args.peers),
-                "crowd": lambda: crowd(Path(home), args.peers, args.limit_secs, args.spare_gib),
+                "crowd": lambda: crowd(Path(home), args.peers, args.slow_clocks, args.limit_secs, args.spare_gib),
                 "soak": lambda: soak(Path(home), args.rounds),
                 "sybils": lambda: sybils(Path(home), args.names),
             }
@@ -334,9 +361,12 @@ def main():
             if args.command == "crowd" and report["problems"]:
                 sys.exit(1)
         finally:
-            # Stops all peers, even after an error.
+            # Stops all peers, even after an error. All get the signal first, since a crowd makes each wait long.
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
             for peer in Peer.all:
-                peer.kill()
+                peer.process.kill()
+            for peer in Peer.all:
+                peer.process.wait()
 
 
 if __name__ == "__main__":
