@@ -11,6 +11,8 @@ mod end;
 mod former;
 mod inherited;
 mod model;
+#[cfg(test)]
+mod pinned;
 pub(crate) mod scale;
 mod sets;
 mod stewards;
