@@ -5,7 +5,7 @@
 //! that people read is the file that the members agreed on. `model` and `training` belong to the trainer and are opaque
 //! here.
 //!
-//! A key that a stored file lacks means the behaviour from before that key existed. So the `Default` of a new setting
+//! A key that a stored file lacks means the behaviour from before that key existed. So the default of a new [`setting`]
 //! is the old behaviour, and `murmur new` writes the value that it chooses for new runs. A rule that nobody would turn
 //! off has no key, and follows from the run's `protocol`.
 
@@ -13,10 +13,13 @@ mod agreed;
 pub mod mix;
 mod predecessor;
 pub mod scale;
+pub mod setting;
 pub mod steering;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::setting::settings;
 use crate::evm::Address;
 use crate::notice::printable;
 use crate::types::{Hash, MAX_STEPS, PeerId, RunId};
@@ -89,64 +92,60 @@ impl DataConfig {
     }
 }
 
-/// Deadlines of a round, which ends when the members have agreed on its record (the list of the work that counts). A
-/// peer measures them from the moment at which it saw the last record decided.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct TimingConfig {
-    /// Seconds after which a member stops training and publishes its work; 0.1 to 86400.
-    pub train_secs: f64,
-    /// Seconds after which the first proposer proposes a record without those that are missing; at least `train_secs`.
-    /// If [`RunConfig::adapts_deadline`], a slow exchange moves this time.
-    pub collect_secs: f64,
-    /// Seconds after `collect_secs` in which members fetch missing contributions, before the first view (attempt to
-    /// agree on the record) times out.
-    pub fetch_secs: f64,
-    /// Seconds that members wait for votes and, from the second view on, for a proposal. Each further view adds half a
-    /// second. The longest wait is 60 seconds.
-    pub view_timeout_secs: f64,
-    /// Seconds for which members with more than 2/3 of the weight (voting power) must have had a contribution before a
-    /// record that omits it counts as censorship (R12).
-    pub omission_secs: f64,
-}
-
-impl Default for TimingConfig {
-    fn default() -> Self {
-        Self {
-            train_secs: 60.0,
-            collect_secs: 75.0,
-            fetch_secs: 15.0,
-            view_timeout_secs: 3.0,
-            omission_secs: 2.0,
-        }
+settings! {
+    /// Deadlines of a round, which ends when the members have agreed on its record (the list of the work that counts). A
+    /// peer measures them from the moment at which it saw the last record decided.
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub struct TimingConfig in "timing" {
+        /// Seconds of training in a round.
+        pub train_secs: f64 = 60.0, within 0.1..=86_400.0, amended Followed;
+        /// Seconds until a record is proposed without missing members.
+        /// If [`RunConfig::adapts_deadline`], a slow exchange moves this time.
+        pub collect_secs: f64 = 75.0, within train_secs..=172_800.0, chosen "1.25 `train_secs`", amended Followed;
+        /// More seconds until a second member proposes.
+        /// Members fetch missing contributions in this time; then the first view (attempt to agree on the record) ends.
+        pub fetch_secs: f64 = 15.0, within 0.1..=86_400.0, chosen "¼ `train_secs`, at least 3", amended Followed;
+        /// Seconds of waiting for votes or later proposals.
+        /// Each further view adds half a second. The longest wait is 60 seconds.
+        pub view_timeout_secs: f64 = 3.0, within 0.1..=60.0, amended Followed;
+        /// A record must name work that most members have had so long.
+        /// Most means more than 2/3 of the weight (voting power). A record that omits the work counts as censorship (R12).
+        pub omission_secs: f64 = 2.0, within 0.1..=3_600.0, amended Followed;
     }
 }
 
-/// Weights, quotas (batches for each member), and what happens when members fall silent.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct MembershipConfig {
-    /// Batches assigned per round, over all members; more than 0. Members may add more ([`scale`]).
-    pub round_batches: u64,
-    /// Maximum number of batches assigned to one member per round; at most [`MAX_STEPS`].
-    pub max_quota: u64,
-    /// Rounds until the tokens that a member trained on add to its weight (R5).
-    pub weight_delay: u64,
-    /// Number of past rounds whose work gives a member its weight (R5).
-    pub weight_window: u64,
-    /// Rounds of silence after which a member may be evicted (R15).
-    pub evict_after_rounds: u64,
-    /// Seconds for which a record is overdue before the remaining members regroup, that is, continue without the others
-    /// (R20).
-    pub regroup_secs: f64,
-    /// Factor on `regroup_secs` if the remaining members hold less than half of the weight.
-    pub regroup_minority_factor: f64,
-    /// `"regroup"` or `"halt"`: what the remaining members do when the quorum (more than 2/3 of the weight) is lost
-    /// (R20).
-    pub on_quorum_loss: QuorumLoss,
-    /// Rounds after which a branch (a separate continuation of the run after a split) is final, if members with more
-    /// than half of the weight at the time of the split work on it (R21).
-    pub finality_rounds: u64,
+settings! {
+    /// Weights, quotas (batches for each member), and what happens when members fall silent.
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub struct MembershipConfig in "membership" {
+        /// Steps of all members in a round, at least.
+        /// A step takes one batch. Members may add more ([`scale`]).
+        pub round_batches: u64 = 60, within 1..=1 << 32, amended Followed;
+        /// Most steps of one member in a round.
+        pub max_quota: u64 = 64, within 1..=MAX_STEPS, fix "choose such a value, or fewer training.max_inner_steps",
+            chosen "`max_inner_steps`", amended Followed;
+        /// Rounds until work gives votes.
+        /// The tokens that a member trained on then add to its weight (R5).
+        pub weight_delay: u64 = 4, within 1..=1 << 16;
+        /// Rounds of work that give votes.
+        pub weight_window: u64 = 16, within 1..=1 << 16;
+        /// Rounds of silence until a member is removed.
+        /// The others then may evict it (R15).
+        pub evict_after_rounds: u64 = 3, within 1..=1 << 16;
+        /// Seconds overdue until the others continue alone.
+        /// The remaining members then regroup (R20).
+        pub regroup_secs: f64 = 30.0, within 0.5..=86_400.0;
+        /// A minority waits so many times as long.
+        /// It is a factor on `regroup_secs` if the remaining members hold less than half of the weight.
+        pub regroup_minority_factor: f64 = 5.0, within 1.0..=1_000.0;
+        /// With `halt`, the others wait for missing members.
+        /// It applies when the quorum (more than 2/3 of the weight) is lost (R20).
+        pub on_quorum_loss: QuorumLoss = QuorumLoss::Regroup;
+        /// Rounds until a branch with most votes is final.
+        /// A branch is a separate continuation of the run after a split. Members with more than half of the weight at the
+        /// time of the split must work on it (R21).
+        pub finality_rounds: u64 = 64, within 1..=1 << 32;
+    }
 }
 
 /// The reaction when more than 1/3 of the weight is gone (R20).
@@ -159,46 +158,36 @@ pub enum QuorumLoss {
     Halt,
 }
 
-impl Default for MembershipConfig {
-    fn default() -> Self {
-        Self {
-            round_batches: 60,
-            max_quota: 64,
-            weight_delay: 4,
-            weight_window: 16,
-            evict_after_rounds: 3,
-            regroup_secs: 30.0,
-            regroup_minority_factor: 5.0,
-            on_quorum_loss: QuorumLoss::Regroup,
-            finality_rounds: 64,
-        }
+settings! {
+    /// Audits and speed tests.
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub struct VerificationConfig in "verification" {
+        /// Audits for each 1,000 contributions.
+        /// Auditors are selected independently: at 100, about one counted contribution in ten is audited, and a few by two
+        /// auditors.
+        pub audit_permille: u32 = 100, within 0..=1000;
+        /// How far results may differ without a closer look.
+        /// It is the relative L2 distance between a contribution and an auditor's recomputation of it (a replay). Beyond
+        /// it, the auditor measures how far rounding moves the round.
+        pub max_distance: f64 = 0.01, within 1e-9..=10.0, chosen "by `precision`", amended ByHand;
+        /// How far gradient norms may differ.
+        /// It is the relative difference in a training step between the member's trace (loss and gradient norm of each
+        /// step) and that of an auditor that is paid; for losses, a hundredth of it. A quarter of the steps may differ by
+        /// more.
+        pub trace_bound: f64 = 1e-3, within 1e-9..=1.0, chosen "by `precision` and steps", amended ByHand;
+        /// Rounds in which a verdict may arrive.
+        /// If an auditor accuses a member, all voters get the same number of rounds, from the accusation, to report theirs.
+        pub verdict_rounds: u64 = 8, within 2..=1 << 16,
+            chosen "8; 10 above 1.6M parameters; 16 for long, noisy rounds";
+        /// Root hash of an accumulator that contains only zeros, with which every member starts (R19).
+        /// An accumulator is what a member has learned but not sent yet.
+        pub accumulator_zero: Hash = Hash::default();
+        /// Length of a speed test; 0 for none.
+        /// It lasts from the record that requests the test to the member's claim, and at most `timing.train_secs`.
+        pub speed_test_secs: f64 = 0.0, within 0.0..=86_400.0, chosen "up to 3; 0 in rounds under 10 s";
+        /// Mean rounds between a member's speed tests.
+        pub speed_every: u64 = 64, within 1..=1 << 20;
     }
-}
-
-/// Audits and speed tests.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct VerificationConfig {
-    /// Expected number of auditors per counted contribution, in thousandths; 0 to 1000. Auditors are selected
-    /// independently: at 100, about one contribution in ten is audited, and a few by two auditors.
-    pub audit_permille: u32,
-    /// Largest relative L2 distance between a contribution and an auditor's recomputation of it (a replay) that never
-    /// counts against the member. Beyond it, the auditor measures how far rounding moves the round.
-    pub max_distance: f64,
-    /// Largest relative difference in a training step's gradient norm between the member's trace (loss and gradient
-    /// norm of each step) and that of an auditor that is paid; for losses, a hundredth of it. A quarter of the steps may differ by more.
-    pub trace_bound: f64,
-    /// Number of rounds after a round in which records may contain auditors' verdicts on it. If an auditor accuses a
-    /// member, all voters get the same number of rounds, from the accusation, to report theirs.
-    pub verdict_rounds: u64,
-    /// Root hash of an accumulator that contains only zeros, with which every member starts (R19). An accumulator is
-    /// what a member has learned but not sent yet.
-    pub accumulator_zero: Hash,
-    /// Seconds that a member has for a speed test, from the record that requests it to its claim. At most
-    /// `timing.train_secs`; 0 turns speed tests off.
-    pub speed_test_secs: f64,
-    /// Mean number of rounds between two speed tests of a member.
-    pub speed_every: u64,
 }
 
 impl VerificationConfig {
@@ -221,67 +210,36 @@ pub fn unopened_costs(audit_permille: u32) -> u64 {
     }
 }
 
-impl Default for VerificationConfig {
-    fn default() -> Self {
-        Self {
-            audit_permille: 100,
-            max_distance: 0.01,
-            trace_bound: 1e-3,
-            verdict_rounds: 8,
-            accumulator_zero: Hash::default(),
-            speed_test_secs: 0.0,
-            speed_every: 64,
-        }
+settings! {
+    /// The points that members earn for their work (R29).
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub struct RewardConfig in "rewards" {
+        /// Rounds until points are final.
+        /// They are at least `verification.verdict_rounds`.
+        pub vesting_rounds: u64 = 1500, within 2..=1 << 20, chosen "1500; more above 96 steps";
+        /// Training FLOPs per token of this model.
+        /// One point stands for a billion FLOPs.
+        pub flops_per_token: u64 = 1, within 1..=1 << 48, chosen "by the model";
+        /// Planned length of a round in seconds.
+        /// The multiplier for long membership (R29) uses it to convert rounds into time.
+        pub nominal_round_secs: u64 = 60, within 1..=1 << 20, chosen "`collect_secs`";
+        /// Pay for an audit, relative to that for the work.
+        /// The auditor must prove that it recomputed the work.
+        pub audit_bounty_permille: u64 = 1000, within 0..=10_000;
+        /// Rounds between statements for sponsors.
+        /// Members sign each `finality_rounds` later, and contracts pay by them (`chain::statements`).
+        pub statement_rounds: u64 = 60, within 1..=1 << 20, chosen "3600 / `collect_secs`";
     }
 }
 
-/// The points that members earn for their work (R29).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct RewardConfig {
-    /// Rounds until points vest (become final); at least `verification.verdict_rounds`.
-    pub vesting_rounds: u64,
-    /// Training FLOPs per token of this model. One point stands for a billion FLOPs.
-    pub flops_per_token: u64,
-    /// Planned length of a round in seconds. The multiplier for long membership (R29) uses it to
-    /// convert rounds into time.
-    pub nominal_round_secs: u64,
-    /// Reward for an audit with a proof that the auditor recomputed the work, in thousandths of the work's own reward;
-    /// 0 to 10000.
-    pub audit_bounty_permille: u64,
-    /// Rounds from one signed statement of the ledger to the next. Contracts pay members by these statements
-    /// (`chain::statements`).
-    pub statement_rounds: u64,
-}
-
-impl Default for RewardConfig {
-    fn default() -> Self {
-        Self {
-            vesting_rounds: 1500,
-            flops_per_token: 1,
-            nominal_round_secs: 60,
-            audit_bounty_permille: 1000,
-            statement_rounds: 60,
-        }
-    }
-}
-
-/// What peers store: snapshots of the model (R17) and contributions.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct StorageConfig {
-    /// Rounds between two snapshots; at least 1.
-    pub snapshot_rounds: u64,
-    /// Maximum length of a contribution (a member's compressed update), in bytes.
-    pub max_contribution_bytes: u64,
-}
-
-impl Default for StorageConfig {
-    fn default() -> Self {
-        Self {
-            snapshot_rounds: 32,
-            max_contribution_bytes: 1 << 30,
-        }
+settings! {
+    /// What peers store: snapshots of the model (R17) and contributions.
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub struct StorageConfig in "storage" {
+        /// Rounds between saved models.
+        pub snapshot_rounds: u64 = 32, within 1..=1 << 20;
+        /// Maximum length of a contribution (a member's compressed update), in bytes.
+        pub max_contribution_bytes: u64 = 1 << 30, within 1..=1 << 34, chosen "by the codec", amended Followed;
     }
 }
 
@@ -369,6 +327,28 @@ pub enum ConfigError {
     },
 }
 
+impl ConfigError {
+    pub(crate) fn out_of_bounds(field: &'static str, found: String, bound: String, fix: &'static str) -> Self {
+        Self::Value {
+            field,
+            found,
+            bound,
+            fix,
+        }
+    }
+}
+
+/// Reads a table of settings within `[training]`.
+fn read_table<T: DeserializeOwned>(field: &'static str, table: &toml::Value) -> Result<T, ConfigError> {
+    let refuse =
+        |error| ConfigError::out_of_bounds(field, printable(&table.to_string()), one_line(&error), "correct it");
+    table.clone().try_into().map_err(refuse)
+}
+
+fn one_line(error: &toml::de::Error) -> String {
+    printable(&error.to_string().split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
 impl RunConfig {
     /// Whether a round's deadline waits for a slow exchange of contributions (R10).
     pub fn adapts_deadline(&self) -> bool {
@@ -446,19 +426,10 @@ impl RunConfig {
 
     /// Checks the bounds of all fields and the relations between them.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let check = |holds: bool, field, found: String, bound: &str, fix| {
-            if holds {
-                Ok(())
-            } else {
-                Err(ConfigError::Value {
-                    field,
-                    found,
-                    bound: bound.to_owned(),
-                    fix,
-                })
-            }
+        let check = |holds: bool, field, found: String, bound: &str, fix| match holds {
+            true => Ok(()),
+            false => Err(ConfigError::out_of_bounds(field, found, bound.to_owned(), fix)),
         };
-        let (time, member, verify) = (&self.timing, &self.membership, &self.verification);
         if !is_continued(self.protocol) {
             return Err(ConfigError::Protocol { found: self.protocol });
         }
@@ -507,82 +478,27 @@ impl RunConfig {
             "a batch has 1 to 2^32 tokens",
             "choose a batch of at least one sequence",
         )?;
-        for (field, value, low, high) in [
-            ("timing.train_secs", time.train_secs, 0.1, 86_400.0),
-            ("timing.collect_secs", time.collect_secs, time.train_secs, 172_800.0),
-            ("timing.fetch_secs", time.fetch_secs, 0.1, 86_400.0),
-            ("timing.view_timeout_secs", time.view_timeout_secs, 0.1, 60.0),
-            ("timing.omission_secs", time.omission_secs, 0.1, 3_600.0),
-            ("membership.regroup_secs", member.regroup_secs, 0.5, 86_400.0),
-            (
-                "membership.regroup_minority_factor",
-                member.regroup_minority_factor,
-                1.0,
-                1_000.0,
-            ),
-            ("verification.max_distance", verify.max_distance, 1e-9, 10.0),
-            ("verification.trace_bound", verify.trace_bound, 1e-9, 1.0),
-            (
-                "verification.speed_test_secs",
-                verify.speed_test_secs,
-                0.0,
-                time.train_secs,
-            ),
-        ] {
-            check(
-                value.is_finite() && value >= low && value <= high,
-                field,
-                value.to_string(),
-                "out of bounds (collect_secs is at least train_secs, speed_test_secs at most; all but speed_test_secs are positive)",
-                "see the settings in launch/README.md",
-            )?;
-        }
-        for (field, value, low, high) in [
-            ("membership.round_batches", member.round_batches, 1, 1 << 32),
-            ("membership.max_quota", member.max_quota, 1, MAX_STEPS),
-            ("membership.weight_delay", member.weight_delay, 1, 1 << 16),
-            ("membership.weight_window", member.weight_window, 1, 1 << 16),
-            ("membership.evict_after_rounds", member.evict_after_rounds, 1, 1 << 16),
-            ("membership.finality_rounds", member.finality_rounds, 1, 1 << 32),
-            ("verification.audit_permille", u64::from(verify.audit_permille), 0, 1000),
-            ("verification.verdict_rounds", verify.verdict_rounds, 2, 1 << 16),
-            ("verification.speed_every", verify.speed_every, 1, 1 << 20),
-            (
-                "rewards.vesting_rounds",
-                self.rewards.vesting_rounds,
-                verify.verdict_rounds,
-                1 << 20,
-            ),
-            ("rewards.flops_per_token", self.rewards.flops_per_token, 1, 1 << 48),
-            (
-                "rewards.nominal_round_secs",
-                self.rewards.nominal_round_secs,
-                1,
-                1 << 20,
-            ),
-            (
-                "rewards.audit_bounty_permille",
-                self.rewards.audit_bounty_permille,
-                0,
-                10_000,
-            ),
-            ("rewards.statement_rounds", self.rewards.statement_rounds, 1, 1 << 20),
-            ("storage.snapshot_rounds", self.storage.snapshot_rounds, 1, 1 << 20),
-            (
-                "storage.max_contribution_bytes",
-                self.storage.max_contribution_bytes,
-                1,
-                1 << 34,
-            ),
-        ] {
-            check(
-                (low..=high).contains(&value),
-                field,
-                value.to_string(),
-                &format!("from {low} to {high}"),
-                "see the settings in launch/README.md",
-            )?;
-        }
+        self.timing.check_bounds()?;
+        self.membership.check_bounds()?;
+        self.verification.check_bounds()?;
+        self.rewards.check_bounds()?;
+        self.storage.check_bounds()?;
+        let (test, train) = (self.verification.speed_test_secs, self.timing.train_secs);
+        check(
+            test <= train,
+            "verification.speed_test_secs",
+            test.to_string(),
+            &format!("at most timing.train_secs = {train}"),
+            "shorten the test",
+        )?;
+        let (vesting, verdict) = (self.rewards.vesting_rounds, self.verification.verdict_rounds);
+        check(
+            vesting >= verdict,
+            "rewards.vesting_rounds",
+            vesting.to_string(),
+            &format!("at least verification.verdict_rounds = {verdict}"),
+            "let points wait longer",
+        )?;
         let sorted = self.genesis.windows(2).all(|pair| pair[0].id < pair[1].id);
         let sane = self
             .genesis
@@ -690,6 +606,35 @@ mod tests {
                 ..
             })
         ));
+    }
+
+    #[test]
+    fn an_error_names_the_value_and_the_bounds() {
+        for (key, value, bounds) in [
+            ("timing.train_secs", "-1.5", "0.1 to 86400"),
+            ("timing.collect_secs", "59", "train_secs (60) to 172800"),
+            ("verification.max_distance", "inf", "1e-9 to 10"),
+            ("verification.speed_test_secs", "61", "at most timing.train_secs = 60"),
+            (
+                "rewards.vesting_rounds",
+                "7",
+                "at least verification.verdict_rounds = 8",
+            ),
+            ("storage.snapshot_rounds", "0", "1 to 2^20"),
+            ("training.scale.outer_noise", "4.5", "0 to 4"),
+            ("training.steering.wait_secs", "-1", "0 to 604800"),
+        ] {
+            let wrong = config().with(&[(key.to_owned(), value.to_owned())]).unwrap();
+            let error = wrong.validate().unwrap_err().to_string();
+            assert!(error.starts_with(&format!("{key} = {value}: {bounds}; ")), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_setting_that_the_file_leaves_out_has_a_value() {
+        assert_eq!(config().value("training.scale.slices_from"), Some(0.into()));
+        assert_eq!(config().value("training.steering.wait_secs"), Some(3600.0.into()));
+        assert_eq!(config().value("training.scale.members"), None);
     }
 
     #[test]

@@ -45,6 +45,7 @@
 use std::fmt;
 
 use crate::chain::ledger::REQUIRED_PROOFS;
+use crate::config::setting::settings;
 use crate::config::{RewardConfig, VerificationConfig, unopened_costs};
 
 /// The probability that a cheat is caught within [`Economics::rounds_to_catch`] rounds.
@@ -60,26 +61,19 @@ const SHARP_STEPS: u64 = 60;
 /// from only some tokens. Larger savings were not measured; that gradient is a third of the work.
 const UNPUNISHED: f64 = 0.1;
 
-/// Assumptions about participants and machines.
-#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Assumptions {
-    /// Share of the weight that colludes, 0 to 0.5. Agreement tolerates up to a third.
-    pub colluding_share: f64,
-    /// Cost of honest work as a share of its reward, 0 to 0.99. The higher it is, the more a cheat saves.
-    pub cost_share: f64,
-    /// Probability that an audit wrongly accuses honest work, 0 to 1. `murmur-lab calibrate` measures distances
-    /// between honest replays.
-    pub false_positives: f64,
-}
-
-impl Default for Assumptions {
-    fn default() -> Self {
-        Self {
-            colluding_share: 1.0 / 3.0,
-            cost_share: 0.8,
-            false_positives: 1e-4,
-        }
+settings! {
+    /// Assumptions about participants and machines.
+    #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    pub struct Assumptions in "economics" {
+        /// Assumed share of the votes that cheat together.
+        /// Agreement tolerates up to a third.
+        pub colluding_share: f64 = 1.0 / 3.0, within 0.0..=0.5, chosen "⅓";
+        /// Assumed cost of honest work, relative to its pay.
+        /// The higher it is, the more a cheat saves.
+        pub cost_share: f64 = 0.8, within 0.0..=0.99;
+        /// Assumed share of audits that accuse honest work.
+        /// `murmur-lab calibrate` measures distances between honest replays.
+        pub false_positives: f64 = 1e-4, within 0.0..=1.0;
     }
 }
 
@@ -87,15 +81,7 @@ impl Assumptions {
     /// Describes the first value out of bounds.
     #[must_use]
     pub fn out_of_bounds(&self) -> Option<String> {
-        let bounds = [
-            ("colluding_share", self.colluding_share, 0.5),
-            ("cost_share", self.cost_share, 0.99),
-            ("false_positives", self.false_positives, 1.0),
-        ];
-        let wrong = bounds
-            .into_iter()
-            .find(|(_, value, most)| !(0.0..=*most).contains(value));
-        wrong.map(|(name, value, most)| format!("economics.{name} = {value}: 0 to {most}"))
+        self.check_bounds().err().map(|error| error.to_string())
     }
 }
 

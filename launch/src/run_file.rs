@@ -1,18 +1,21 @@
 //! Turns RUN.toml, which a person writes to create a run, into the [`RunConfig`] that all peers share.
 //!
-//! Nearly every setting has a default. Some defaults follow from other settings: `timing.collect_secs` from
-//! `timing.train_secs`, for example. `--set key=value` overrides any setting. All relations between settings are
+//! Nearly every setting has a default. The module `defaults` has those that follow from other settings, such as
+//! `timing.collect_secs`. `--set key=value` overrides any setting. All relations between settings are
 //! checked here, before anything is written.
 
 mod bounds;
 mod captured;
 mod choices;
+mod defaults;
 mod end;
 mod former;
 mod inherited;
 mod model;
 #[cfg(test)]
 mod pinned;
+#[cfg(test)]
+mod reference;
 pub(crate) mod scale;
 mod sets;
 mod stewards;
@@ -36,7 +39,7 @@ use observer::output::{Bytes, thousands, usage};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 use trainer::architecture::Architecture;
-use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, accumulator_zero_root};
+use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, accumulator_zero_root};
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
 use trainer::sketch::SKETCH_VALUES;
@@ -49,13 +52,10 @@ pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 pub use self::sets::{PlannedSet, PlannedSets};
 use self::stewards::Stewards;
-use self::table::{DEMO, fill_in_algorithm_defaults, lay_over, number, path_in, take_end, take_scale};
+use self::table::{DEMO, lay_over, path_in, take_end, take_scale};
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_value;
-use crate::trainer_config::{START_KEY, must_be_auditable, must_have_base, plain, planned_trainer_of, stored_tables};
-
-/// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.
-const MAX_CHOSEN_VESTING: u64 = 20_000;
+use crate::trainer_config::{START_KEY, must_have_base, plain, planned_trainer_of, stored_tables};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Text {
@@ -223,7 +223,7 @@ impl RunPlan {
             inherited.fill_in(&mut table, folder)?;
         }
         let stewards = Stewards::take(&mut table)?;
-        fill_in_algorithm_defaults(&mut table);
+        Self::fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
         let further = PlannedSets::take(&mut table, text, folder)?;
         let scale = take_scale(&mut table)?;
@@ -291,18 +291,18 @@ impl RunPlan {
         if let Some(wrong) = file.economics.out_of_bounds() {
             return Err(usage(wrong));
         }
-        let names_vesting = file.rewards.contains_key("vesting_rounds");
-        let names_round_batches = file.membership.contains_key("round_batches");
-        let verdict_rounds = number(&file.verification, "verdict_rounds");
+        // Murmur sets this hash itself, once it knows whether the run has audits.
+        file.verification.remove("accumulator_zero");
         let tables = [
-            file.timing,
-            file.membership,
-            file.verification,
-            file.rewards,
-            file.storage,
+            ("timing", file.timing),
+            ("membership", file.membership),
+            ("verification", file.verification),
+            ("rewards", file.rewards),
+            ("storage", file.storage),
         ];
+        let tables = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
         let mut plan = Self {
-            shared: shared(&architecture, &file.training, tables.clone())?,
+            shared: tables.clone().try_into().map_err(|error| usage(plain(&error)))?,
             name: file.name,
             text: text_of(file.text, folder)?,
             tokenizer,
@@ -326,19 +326,7 @@ impl RunPlan {
             further: PlannedSets::default(),
             assumed: file.economics,
         };
-        plan.scale = plan.best_scale(names_round_batches)?;
-        // The choices depend on the size of a round, and the bounds of audits depend on the choices.
-        plan.training = plan.with_choices_of(&plan.best_training());
-        plan.shared = shared(&architecture, &plan.training, tables)?;
-        if !names_vesting {
-            plan.vest_late_enough();
-        }
-        let used = plan.shared.verification.verdict_rounds;
-        if let Some(given) = verdict_rounds.filter(|given| *given < used as f64) {
-            tracing::warn!(
-                "verification.verdict_rounds = {given}: no audit of a model of this size could end in time, so the run uses {used}"
-            );
-        }
+        plan.resolve_defaults(&tables)?;
         // Checks that every setting is within its bounds.
         plan.draft()?;
         Ok(plan)
@@ -490,15 +478,6 @@ impl RunPlan {
         self.shared.membership.largest_quota(&self.scale)
     }
 
-    /// Raises `vesting_rounds` until ids that mostly sleep gain nothing, unless wrong audits would then cost honest
-    /// members too much.
-    fn vest_late_enough(&mut self) {
-        let needed = self.economics().vesting_against_sleepers(self.largest_quota());
-        if let Some(rounds) = needed.filter(|rounds| *rounds <= MAX_CHOSEN_VESTING) {
-            self.shared.rewards.vesting_rounds = rounds;
-        }
-    }
-
     /// Checks that cheating does not pay (rule R28 in `coordinatorless/README.md`). Returns the result as a sentence
     /// for the user, or a warning for each loophole.
     ///
@@ -580,79 +559,10 @@ pub(crate) fn has_sampled_audits(model: &Architecture, training: &TrainingConfig
     Ok(has_leaves && is_sampled(params.div_ceil(ACCUMULATOR_LEAF) as u64))
 }
 
-/// Reads the tables that become part of the shared configuration, with defaults that follow from other settings.
-fn shared(model: &Architecture, training: &TrainingConfig, tables: [Table; 5]) -> Result<Shared> {
-    let [mut timing, mut membership, mut verification, mut rewards, mut storage] = tables;
-    let train_secs = number(&timing, "train_secs").unwrap_or(60.0);
-    timing.entry("collect_secs").or_insert(Value::Float(1.25 * train_secs));
-    timing
-        .entry("fetch_secs")
-        .or_insert(Value::Float((0.25 * train_secs).max(3.0)));
-    let collect_secs = number(&timing, "collect_secs").unwrap_or(1.25 * train_secs);
-    membership
-        .entry("max_quota")
-        .or_insert(Value::Integer(i64::from(training.max_inner_steps)));
-    rewards
-        .entry("flops_per_token")
-        .or_insert(integer(model.flops_per_token_at(training.seq_len)));
-    rewards
-        .entry("nominal_round_secs")
-        .or_insert(Value::Integer(collect_secs.clamp(1.0, 1e6).ceil() as i64));
-    rewards
-        .entry("statement_rounds")
-        .or_insert(Value::Integer((3600.0 / collect_secs.max(1.0)).ceil().max(1.0) as i64));
-    let steps = number(&membership, "max_quota").unwrap_or(f64::MAX);
-    let (bound, trace_bound) = audit_bounds(&model.as_audited(training), steps);
-    verification.entry("max_distance").or_insert(Value::Float(bound));
-    verification.entry("trace_bound").or_insert(Value::Float(trace_bound));
-    // Rounds under 10 s have no speed tests: sending the messages would take a large part of such a short test.
-    let asks = if train_secs < 10.0 {
-        0.0
-    } else {
-        (train_secs / 10.0).min(3.0)
-    };
-    verification.entry("speed_test_secs").or_insert(Value::Float(asks));
-    // Murmur sets this hash itself, once it knows whether the run has audits.
-    verification.remove("accumulator_zero");
-    let samples = has_sampled_audits(model, training)?;
-    // In rounds that are noisy, an audit may take several replays.
-    let is_noisy = trace_bound > 0.1 && steps > 15.0;
-    if is_noisy && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 1000.0) {
-        verification.entry("verdict_rounds").or_insert(Value::Integer(16));
-    }
-    // An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more make up for that.
-    if samples && number(&rewards, "vesting_rounds").is_none_or(|rounds| rounds >= 10.0) {
-        verification.entry("verdict_rounds").or_insert(Value::Integer(10));
-    }
-    let longest = codec_of(model, training)?.max_total_bytes();
-    storage.entry("max_contribution_bytes").or_insert(integer(longest));
-    let tables = [
-        ("timing", timing),
-        ("membership", membership),
-        ("verification", verification),
-        ("rewards", rewards),
-        ("storage", storage),
-    ];
-    let table = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
-    let mut shared: Shared = table.try_into().map_err(|error| usage(plain(&error)))?;
-    must_be_auditable(training, shared.verification.audit_permille)?;
-    // An audit of a sample cannot end in fewer than four rounds.
-    if samples && shared.verification.audit_permille > 0 && matches!(shared.verification.verdict_rounds, 2 | 3) {
-        shared.verification.verdict_rounds = 4;
-    }
-    let (quota, steps) = (shared.membership.max_quota, u64::from(training.max_inner_steps));
-    if quota > steps {
-        return Err(usage(format!(
-            "membership.max_quota = {quota}: at most training.max_inner_steps = {steps}; leave it out, or raise training.max_inner_steps"
-        )));
-    }
-    Ok(shared)
-}
-
 /// Returns for how many steps the members of a new run store sketches: all, if the run has audits and the sparse codec.
 /// With other codecs, an accumulator is all zeros and need not be sent, so sketches cannot travel with it.
 fn steps_to_sketch(training: &TrainingConfig, verification: &VerificationConfig) -> u64 {
-    match verification.audit_permille > 0 && training.compression.algorithm == "sparse" {
+    match verification.audit_permille > 0 && training.compression.codec().is_sparse() {
         true => u64::from(training.max_inner_steps).min(MAX_STEPS),
         false => 0,
     }
@@ -774,6 +684,7 @@ mod tests {
             ("text = []", &[], &["text", "demo"]),
             ("", &["timing.train_secs=-1"], &["timing.train_secs", "-1"]),
             ("", &["membership.max_quota=99999"], &["max_quota", "max_inner_steps"]),
+            ("", &["membership.round_batches=0"], &["round_batches = 0", "1 to 2^32"]),
             ("", &["held_out_permille=0"], &["held_out_permille = 0", "1 to 500"]),
             ("name = [", &[], &["TOML"]),
         ] {

@@ -406,7 +406,7 @@ fn a_run_trains_adapters_and_exports_them_alone_or_merged() {
     fs::write(home.join("lora.toml"), run).unwrap();
     refused(
         home,
-        &words("train lora.toml --set training.lora.rank=0"),
+        &words("train lora.toml --set training.lora.rank=33"),
         2,
         &["1 to 32"],
     );

@@ -15,7 +15,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::config::{CompressionConfig, TrainingConfig};
+use crate::config::{CodecKind, CompressionConfig, TrainingConfig};
 
 mod dense;
 mod format;
@@ -63,10 +63,10 @@ impl AnyCodec {
     /// Creates the codec that a run's settings choose, for a model of `params` parameters. If k, the number of values
     /// sent per chunk, changes during the run, this codec has the largest k.
     pub fn new(params: usize, config: &CompressionConfig) -> Result<Self, CodecError> {
-        Ok(match config.algorithm.as_str() {
-            "dense" => Self::Dense(DenseCodec::fp32(params)?),
-            "int8" => Self::Dense(DenseCodec::int8(params)?),
-            _ => {
+        Ok(match config.codec() {
+            CodecKind::Dense => Self::Dense(DenseCodec::fp32(params)?),
+            CodecKind::Int8 => Self::Dense(DenseCodec::int8(params)?),
+            CodecKind::Sparse => {
                 let CompressionConfig { chunk, beta, .. } = *config;
                 Self::Sparse(SparseCodec::new(params, chunk, config.most_k(), beta as f32)?)
             }

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, RunConfig};
+use super::setting::{is_default, settings};
+use super::{ConfigError, RunConfig, read_table};
 use crate::notice::printable;
 use crate::types::MAX_STEPS;
 
@@ -13,31 +14,33 @@ pub const SCALE: &str = "scale";
 pub const MAX_SLICES: u64 = 64;
 pub const MAX_SUM_BYTES: u64 = 128 << 20;
 
-/// The table `[training.scale]`. A zero turns a rule off.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
-pub struct ScaleConfig {
-    /// The most batches that each member adds to a round. A round has at least `membership.round_batches`.
-    pub member_batches: u64,
-    /// The upload of a member's line, in Mbit/s. Contributions shrink until their exchange fits it.
-    pub line_mbit: f64,
-    /// The noise of a contribution. The larger it is, the more the outer rate rises with the number of contributions.
-    pub outer_noise: f64,
-    /// The number of working members from which the run sums by slice (R35). It counts in the steps of the run's size: 1, 5, 7,
-    /// 9, 13, 17, 25, 33, 49 and so on, rounded down.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub slices_from: u64,
-    /// The number of slices. Each needs a chunk of the model.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub slices: u64,
-    /// The most bytes of one slice's sum.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub sum_bytes: u64,
-}
-
-fn is_zero(number: &u64) -> bool {
-    *number == 0
+settings! {
+    /// The table `[training.scale]`. A zero turns a rule off.
+    #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+    #[non_exhaustive]
+    pub struct ScaleConfig in "training.scale" {
+        /// Most steps that each member adds to a round.
+        /// A member adds a quarter more than it has delivered lately. A round has at least `membership.round_batches`.
+        pub member_batches: u64 = 0, within 0..=MAX_STEPS, chosen "`max_quota`; 0 with `round_batches`", amended Followed;
+        /// Upload of members; from five on, k falls to fit it.
+        /// k falls, to 16 at least, until the exchange takes a fifth of `timing.train_secs`.
+        pub line_mbit: f64 = 0.0, within 0.0..=1e6, chosen "20; 0 with `k` or `outer_lr`", amended Followed;
+        /// How much the outer rate rises above four contributions.
+        /// It stands for the noise of a contribution.
+        pub outer_noise: f64 = 0.0, within 0.0..=4.0, chosen "0.6; 0 with `outer_lr`", amended Followed;
+        /// Members from which the run sums by slice; 0 for never.
+        /// It counts working members in the steps of the run's size: 1, 5, 7, 9, 13, 17, 25, 33, 49 and so on, rounded down
+        /// (R35).
+        #[serde(skip_serializing_if = "is_default")]
+        pub slices_from: u64 = 0, within 0..=1_000_000, amended Followed;
+        /// Number of slices.
+        /// Each needs a chunk of the model.
+        #[serde(skip_serializing_if = "is_default")]
+        pub slices: u64 = 0, within 0..=MAX_SLICES, chosen "32 with `slices_from`, or from 8.4M parameters";
+        /// Most bytes of a slice's sum.
+        #[serde(skip_serializing_if = "is_default")]
+        pub sum_bytes: u64 = 0, within 0..=MAX_SUM_BYTES, chosen "the longest";
+    }
 }
 
 /// The settings of a round that sums by slice.
@@ -54,22 +57,9 @@ impl ScaleConfig {
     /// # Errors
     /// A key is unknown, or a value is out of bounds.
     pub fn read(table: &toml::Value) -> Result<Self, ConfigError> {
-        let read = table.clone().try_into().ok().filter(|read: &Self| {
-            read.member_batches <= MAX_STEPS
-                && (0.0..=1e6).contains(&read.line_mbit)
-                && (0.0..=4.0).contains(&read.outer_noise)
-                && read.slices_from <= 1_000_000
-                && read.slices <= MAX_SLICES
-                && read.sum_bytes <= MAX_SUM_BYTES
-        });
-        read.ok_or_else(|| ConfigError::Value {
-            field: "training.scale",
-            found: printable(&table.to_string()),
-            bound: format!(
-                "member_batches is 0 to {MAX_STEPS}, line_mbit is 0 to 1000000, outer_noise is 0 to 4, slices_from is 0 to 1000000, slices is 0 to {MAX_SLICES}, and sum_bytes is 0 to {MAX_SUM_BYTES}"
-            ),
-            fix: "leave the table out for settings that suit the run",
-        })
+        let read: Self = read_table("training.scale", table)?;
+        read.check_bounds()?;
+        Ok(read)
     }
 }
 

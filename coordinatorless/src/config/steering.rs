@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use super::scale::SCALE;
-use super::{ConfigError, RunConfig};
+use super::setting::settings;
+use super::{ConfigError, RunConfig, one_line, read_table};
 use crate::notice::printable;
 use crate::types::PeerId;
 
@@ -12,36 +12,34 @@ use crate::types::PeerId;
 pub const STEERING: &str = "steering";
 /// The most stewards, and the most inviters.
 const MAX_KEYS: usize = 16;
-/// The longest wait before a peer follows stewards, in seconds: a week.
-const MAX_WAIT_SECS: f64 = 604_800.0;
 
-/// The table `[training.steering]`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
-pub struct SteeringConfig {
-    /// Keys that may propose amendments, and whose votes a peer follows unless its user names others. They have no weight.
-    pub stewards: Vec<PeerId>,
-    /// Seconds for which a peer lets its user object before it follows these votes.
-    pub wait_secs: f64,
-    /// Whether nobody trains.
-    pub paused: bool,
-    /// Members that the others have removed. They keep their points.
-    pub barred: Vec<PeerId>,
-    /// Keys that may invite guests. Anybody may join if there are none.
-    pub inviters: Vec<PeerId>,
+settings! {
+    /// The table `[training.steering]`.
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[non_exhaustive]
+    pub struct SteeringConfig in "training.steering" {
+        /// Keys that may propose amendments, and whose votes a peer follows unless its user names others.
+        /// They have no weight.
+        pub stewards: Vec<PeerId> = Vec::new(), must are_few(&stewards) => few(), amended Followed;
+        /// Seconds for which a peer lets its user object before it follows these votes; at most a week.
+        pub wait_secs: f64 = 3600.0, within 0.0..=604_800.0, amended ByHand;
+        /// Whether nobody trains.
+        pub paused: bool = false, amended Followed;
+        /// Members that the others have removed.
+        /// They keep their points.
+        pub barred: Vec<PeerId> = Vec::new(), amended ByHand;
+        /// Keys that may invite guests.
+        /// Anybody may join if there are none.
+        pub inviters: Vec<PeerId> = Vec::new(), must are_few(&inviters) => few(), amended Followed;
+    }
 }
 
-impl Default for SteeringConfig {
-    fn default() -> Self {
-        Self {
-            stewards: Vec::new(),
-            wait_secs: 3600.0,
-            paused: false,
-            barred: Vec::new(),
-            inviters: Vec::new(),
-        }
-    }
+fn are_few(ids: &[PeerId]) -> bool {
+    ids.len() <= MAX_KEYS && (1..ids.len()).all(|at| !ids[..at].contains(&ids[at]))
+}
+
+fn few() -> String {
+    format!("at most {MAX_KEYS} different ids")
 }
 
 /// The full keys of settings that the chain's rules read.
@@ -57,68 +55,21 @@ pub mod keys {
     pub const TRACE_BOUND: &str = "verification.trace_bound";
 }
 
-/// The settings that a peer may change by following stewards. None of them changes the shape of a tensor.
-const FOLLOWED: &[&str] = &[
-    keys::MAX_QUOTA,
-    keys::ROUND_BATCHES,
-    keys::PROTOCOL,
-    keys::MAX_CONTRIBUTION,
-    "timing.collect_secs",
-    "timing.fetch_secs",
-    "timing.omission_secs",
-    "timing.train_secs",
-    "timing.view_timeout_secs",
-    "training.compression.beta",
-    "training.compression.k",
-    "training.compression.k_last",
-    "training.compression.k_rounds",
-    keys::END_TOKENS,
-    "training.grad_clip",
-    "training.late",
-    "training.late.beta",
-    "training.late.outer_lr",
-    "training.late.round",
-    "training.max_inner_steps",
-    "training.optimizer.beta1",
-    "training.optimizer.beta2",
-    "training.optimizer.embedding_eps",
-    "training.optimizer.embedding_lr_ratio",
-    "training.optimizer.eps",
-    "training.optimizer.lr",
-    "training.optimizer.momentum",
-    "training.optimizer.ramp",
-    "training.optimizer.weight_decay",
-    "training.outer_lr",
-    "training.scale.line_mbit",
-    "training.scale.member_batches",
-    "training.scale.outer_noise",
-    keys::SLICES_FROM,
-    "training.schedule.decay_tokens",
-    "training.schedule.min_ratio",
-    "training.schedule.shape",
-    "training.schedule.total_tokens",
-    "training.schedule.warmup_tokens",
-    "training.steering.inviters",
-    keys::PAUSED,
-    "training.steering.stewards",
-];
-/// The settings that only votes by hand change. Stolen keys of stewards could otherwise take members' points, or their
-/// time to object.
-const BY_HAND: &[&str] = &[
-    keys::BARRED,
-    "training.steering.wait_secs",
-    "verification.max_distance",
-    keys::TRACE_BOUND,
-];
+/// The settings that an amendment may change, one on each line. This crate cannot see the definitions of the trainer's
+/// settings, so `launch/src/run_file/reference.rs` writes the file from the definitions of both crates.
+const AMENDABLE: &str = include_str!("amendable.txt");
+/// The end of a line whose setting only votes by hand may change.
+const BY_HAND: &str = " by hand";
 
 /// Returns the keys of all settings that an amendment may change.
 pub fn amendable_keys() -> impl Iterator<Item = &'static str> {
-    FOLLOWED.iter().chain(BY_HAND).copied()
+    let lines = AMENDABLE.lines().filter(|line| !line.starts_with('#'));
+    lines.map(|line| line.trim_end_matches(BY_HAND))
 }
 
 /// Whether only a vote by hand may change this setting.
 pub fn needs_vote_by_hand(key: &str) -> bool {
-    BY_HAND.contains(&key)
+    AMENDABLE.lines().any(|line| line.strip_suffix(BY_HAND) == Some(key))
 }
 
 /// Reads a value of an amendment. An empty text removes its setting, and gives `None`.
@@ -143,13 +94,12 @@ impl RunConfig {
 
     /// Returns a setting by its full key, such as `timing.train_secs`.
     pub fn value(&self, key: &str) -> Option<Value> {
-        if key == keys::SLICES_FROM {
-            return Value::try_from(self.scale().slices_from).ok();
+        // The file leaves out some settings of these tables, or the whole table.
+        let mut own = self.scale().describe().into_iter().chain(self.steering().describe());
+        if let Some(setting) = own.find(|setting| setting.key == key) {
+            return Value::try_from(setting.value).ok();
         }
-        let mut all = Table::try_from(self).ok()?;
-        let training = all.get_mut("training")?.as_table_mut()?;
-        training.insert(STEERING.to_owned(), Value::try_from(self.steering()).ok()?);
-        training.insert(SCALE.to_owned(), Value::try_from(self.scale()).ok()?);
+        let all = Table::try_from(self).ok()?;
         let mut names = key.split('.');
         let first = all.get(names.next()?)?;
         names.try_fold(first, |value, name| value.get(name)).cloned()
@@ -180,25 +130,16 @@ impl RunConfig {
         let Some(table) = self.training.get(STEERING) else {
             return Ok(());
         };
-        let is_valid = table.clone().try_into().is_ok_and(|read: SteeringConfig| {
-            let is_short =
-                |ids: &[PeerId]| ids.len() <= MAX_KEYS && (1..ids.len()).all(|at| !ids[..at].contains(&ids[at]));
-            is_short(&read.stewards) && is_short(&read.inviters) && (0.0..=MAX_WAIT_SECS).contains(&read.wait_secs)
-        });
-        match is_valid && self.has_amendments() {
-            true => Ok(()),
-            false => Err(ConfigError::Value {
-                field: "training.steering",
-                found: printable(&table.to_string()),
-                bound: format!(
-                    "stewards and inviters are lists of at most {MAX_KEYS} different ids, barred is a list of ids, paused is true or false, and wait_secs is 0 to {MAX_WAIT_SECS}"
-                ),
-                fix: "write each id with all its 64 hexadecimal digits",
-            }),
+        let field = "training.steering";
+        if !self.has_amendments() {
+            let (found, bound) = (printable(&table.to_string()), "left out, in a run of protocol 15");
+            return Err(ConfigError::out_of_bounds(
+                field,
+                found,
+                bound.to_owned(),
+                "let `murmur new` write this setting",
+            ));
         }
+        read_table::<SteeringConfig>(field, table)?.check_bounds()
     }
-}
-
-fn one_line(error: &toml::de::Error) -> String {
-    printable(&error.to_string().split_whitespace().collect::<Vec<_>>().join(" "))
 }

@@ -1,25 +1,12 @@
-//! The training settings that Murmur chooses for a run, unless its run file names them.
+//! Tells the training settings that a run file names from those that Murmur chooses, and describes the result.
 
 use observer::output::{count, thousands};
-use trainer::config::{LateConfig, ScheduleShape, TrainingConfig};
+use trainer::config::{ScheduleShape, TrainingConfig};
 
 use super::RunPlan;
 use crate::trainer_config::after_rounds;
 
 impl RunPlan {
-    /// Returns the settings that suit this run.
-    pub(super) fn best_training(&self) -> TrainingConfig {
-        let mut best = self.training.clone();
-        // A rate or a `beta` in the run file holds for the whole run, unless the file also has `late`.
-        let is_open = !self.names("outer_lr") && !self.names("compression.beta");
-        if is_open && best.compression.rotate {
-            best.late.get_or_insert_with(LateConfig::default);
-        }
-        (best.outer_lr, best.compression.beta) = best.best_outer_lr_and_beta(self.rounds().unwrap_or(u64::MAX));
-        best.optimizer = best.best_optimizer(&self.model);
-        best
-    }
-
     /// Returns this run's settings. Those that the run file leaves to Murmur come from `other`.
     pub(super) fn with_choices_of(&self, other: &TrainingConfig) -> TrainingConfig {
         let mut training = self.training.clone();
@@ -45,7 +32,7 @@ impl RunPlan {
 
     /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.
     /// A constant rate has no end.
-    fn rounds(&self) -> Option<u64> {
+    pub(super) fn rounds(&self) -> Option<u64> {
         let schedule = &self.training.schedule;
         (schedule.shape != ScheduleShape::Constant).then(|| self.rounds_for(schedule.total_tokens))
     }
@@ -75,7 +62,7 @@ impl RunPlan {
             "The run {length}, and trains with outer_lr = {}",
             short(training.outer_lr)
         );
-        if training.compression.algorithm == "sparse" {
+        if training.compression.codec().is_sparse() {
             text += &format!(" and compression.beta = {}", short(training.compression.beta));
         }
         if let Some(late) = training.late {

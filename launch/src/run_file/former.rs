@@ -4,6 +4,7 @@
 use anyhow::Result;
 use observer::output::usage;
 use toml::{Table, Value};
+use trainer::config::CodecKind;
 
 use super::table::{default, number};
 
@@ -95,7 +96,7 @@ fn replace_algorithm(training: &mut Table) {
     let text = |text: &str| Value::String(text.to_owned());
     let (name, instead) = match training.get("algorithm").and_then(Value::as_str) {
         Some("ddp") => {
-            default(training, "compression", "algorithm", text("dense"));
+            default(training, "compression", "algorithm", text(CodecKind::Dense.name()));
             default(training, "optimizer", "kind", text("adamw"));
             ("ddp", "every value of the result, and the model moves by their mean")
         }

@@ -51,7 +51,7 @@ impl RunPlan {
             best.member_batches = self.shared.membership.max_quota;
         }
         let compression = &self.training.compression;
-        if compression.algorithm == "sparse" && compression.rotate && !self.names("outer_lr") {
+        if compression.codec().is_sparse() && compression.rotate && !self.names("outer_lr") {
             best.outer_noise = OUTER_NOISE;
             if !self.names("compression.k") && !self.names("compression.k_last") {
                 best.line_mbit = HOME_LINE;
@@ -121,9 +121,14 @@ mod tests {
         assert_eq!(chosen(&["training.algorithm=diloco"]), (15, 0.0, 0.0));
         let both = ["training.compression.k=64", "training.scale.line_mbit=2.5"];
         assert_eq!(chosen(&both), (15, 2.5, 0.6));
-        for wrong in ["line_mbit=-1", "member_batches=1.5", "outer_noise=nan", "members=9"] {
+        for (wrong, words) in [
+            ("line_mbit=-1", "line_mbit = -1: 0 to 1000000"),
+            ("member_batches=1.5", "expected u64 in `member_batches`"),
+            ("outer_noise=nan", "outer_noise = NaN: 0 to 4"),
+            ("members=9", "expected one of `member_batches`, `line_mbit`"),
+        ] {
             let message = refused("", &[&format!("training.scale.{wrong}")]);
-            assert!(message.contains("line_mbit is 0 to"), "{message}");
+            assert!(message.contains(words), "{message}");
         }
     }
 

@@ -1,5 +1,5 @@
-//! Changes the table of a run file before it is read as settings: applies `--set`, and fills in the defaults of the
-//! training algorithm.
+//! Changes the table of a run file before it is read as settings: applies `--set`, and takes out the settings
+//! that the trainer does not know.
 
 use std::path::{Path, PathBuf};
 
@@ -111,28 +111,6 @@ pub(super) fn path_in(folder: &Path, path: &str) -> PathBuf {
     match path.strip_prefix("~/").zip(std::env::home_dir()) {
         Some((rest, home)) => home.join(rest),
         None => folder.join(path),
-    }
-}
-
-/// Fills in the defaults that follow from `training.algorithm` and `training.compression`. DiLoCo sends every value
-/// (`dense`), with the outer learning rate and momentum that its authors found best. Other algorithms have the outer
-/// learning rate 1 if their compression sends every value.
-pub(super) fn fill_in_algorithm_defaults(table: &mut Table) {
-    let Some(training) = table.get_mut("training").and_then(Value::as_table_mut) else {
-        return;
-    };
-    let diloco = training.get("algorithm").and_then(Value::as_str) == Some("diloco");
-    if diloco {
-        default(training, "compression", "algorithm", Value::String("dense".to_owned()));
-    }
-    let codec = training.get("compression").and_then(|it| it.get("algorithm"));
-    let dense = matches!(codec.and_then(Value::as_str), Some("dense" | "int8"));
-    if diloco {
-        default(training, "", "outer_lr", Value::Float(0.7));
-        default(training, "", "outer_momentum", Value::Float(0.9));
-    }
-    if dense {
-        default(training, "", "outer_lr", Value::Float(1.0));
     }
 }
 

@@ -113,11 +113,6 @@ impl Family {
         }
     }
 
-    /// Returns whether this is the default family, which hashes of a model's shape omit.
-    pub(super) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// Returns whether queries and keys are rotated by position (RoPE). Otherwise learned positions are added to the
     /// embedding.
     pub fn has_rope(self) -> bool {

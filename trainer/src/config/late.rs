@@ -7,38 +7,19 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, TrainingConfig, require};
+use super::setting::settings;
+use super::{OUTER_RATES, TrainingConfig};
 
-/// The values that `outer_lr` and `compression.beta` reach late in a run. They start from those two settings in round 1.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct LateConfig {
-    /// The first round with these values. Bound: at least 2.
-    pub round: u64,
-    /// The late outer learning rate. Bound: 0.0001 to 16.
-    pub outer_lr: f64,
-    /// The late factor on the accumulator. Bound: 0 to below 1.
-    pub beta: f64,
-}
-
-impl Default for LateConfig {
-    fn default() -> Self {
-        Self {
-            round: 240,
-            outer_lr: 2.1,
-            beta: 0.95,
-        }
-    }
-}
-
-impl LateConfig {
-    pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let fix = "leave it out for the default";
-        require(self.round >= 2, "training.late.round", self.round, "at least 2", fix)?;
-        let rate = (1e-4..=16.0).contains(&self.outer_lr);
-        require(rate, "training.late.outer_lr", self.outer_lr, "0.0001 to 16", fix)?;
-        let beta = (0.0..1.0).contains(&self.beta);
-        require(beta, "training.late.beta", self.beta, "0 to below 1", fix)
+settings! {
+    /// The values that `outer_lr` and `compression.beta` reach late in a run. They start from those two settings in round 1.
+    #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+    pub struct LateConfig in "training.late" {
+        /// The first round with these values.
+        pub round: u64 = 240, within 2.., amended Followed;
+        /// The late outer learning rate.
+        pub outer_lr: f64 = 2.1, within OUTER_RATES, amended Followed;
+        /// The late factor on the accumulator.
+        pub beta: f64 = 0.95, within 0.0..1.0, amended Followed;
     }
 }
 

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::family::Family;
+use super::setting::{is_default, settings};
 
 /// A setting is out of bounds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -17,6 +18,17 @@ pub struct ConfigError {
     pub fix: &'static str,
 }
 
+impl ConfigError {
+    pub(crate) fn out_of_bounds(field: &'static str, found: String, bound: String, fix: &'static str) -> Self {
+        Self {
+            field,
+            found,
+            bound,
+            fix,
+        }
+    }
+}
+
 /// Returns an error for the user unless `allowed`.
 pub(crate) fn require(
     allowed: bool,
@@ -25,15 +37,10 @@ pub(crate) fn require(
     bound: impl Into<String>,
     fix: &'static str,
 ) -> Result<(), ConfigError> {
-    if allowed {
-        return Ok(());
+    match allowed {
+        true => Ok(()),
+        false => Err(ConfigError::out_of_bounds(field, value.to_string(), bound.into(), fix)),
     }
-    Err(ConfigError {
-        field,
-        found: value.to_string(),
-        bound: bound.into(),
-        fix,
-    })
 }
 
 /// The largest number of parameters of a model: far above what fits into memory, far below overflow.
@@ -65,69 +72,51 @@ pub enum RopeScaling {
     },
 }
 
-/// The shape of a decoder.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct ModelConfig {
-    /// The design of the decoder, by default Llama.
-    #[serde(skip_serializing_if = "Family::is_default")]
-    pub family: Family,
-    /// Number of distinct tokens: 256 for bytes, 50257 for GPT-2's vocabulary. Bound: 2 to 2^20.
-    pub vocab_size: usize,
-    /// Width of the residual stream. Bound: 8 to 32768. Without `head_dim` it must be a multiple of `2 * heads`,
-    /// because RoPE rotates pairs within a head; for GPT-2 a multiple of `heads`.
-    pub dim: usize,
-    /// Number of decoder blocks. Bound: 1 to 1024.
-    pub layers: usize,
-    /// Number of query heads. Each is `dim / heads` wide, unless `head_dim` is set. Bound: 1 to 1024.
-    pub heads: usize,
-    /// Number of key heads, and also of value heads. Each serves `heads / kv_heads` query heads (grouped-query
-    /// attention, arXiv 2305.13245). Bound: a divisor of `heads`.
-    pub kv_heads: usize,
-    /// Width of a head if it is not `dim / heads`, as in Qwen3. Bound: 2 to 1024, even.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub head_dim: Option<usize>,
-    /// Inner width of the feed-forward layer. Bound: 8 to 131072.
-    pub ffn: usize,
-    /// Longest sequence that the model reads, in tokens; for GPT-2 also the number of learned positions. Bound: 2 to
-    /// 2^20.
-    pub max_seq_len: usize,
-    /// Base of the rotary wavelengths, by default 10000 as in RoFormer (arXiv 2104.09864) and Llama. Bound: 1 to 1e9.
-    pub rope_theta: f64,
-    /// How to stretch RoPE's wavelengths; by default they are not stretched.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rope_scaling: Option<RopeScaling>,
-    /// Added to the mean square in RMSNorm and to the variance in LayerNorm, by default 1e-5 as in Llama. Bound: 1e-12
-    /// to 0.1.
-    pub norm_eps: f64,
-    /// Whether the output head uses the matrix of the token embedding. This saves `vocab_size * dim` parameters.
-    pub tied_embeddings: bool,
-}
-
-impl Default for ModelConfig {
-    fn default() -> Self {
-        Self::demo()
+settings! {
+    /// The shape of a decoder. The default is [`Self::demo`].
+    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+    pub struct ModelConfig in "model" {
+        /// The design of the decoder.
+        #[serde(skip_serializing_if = "is_default")]
+        pub family: Family = Family::Llama;
+        /// Number of distinct tokens: 256 for bytes, 50257 for GPT-2's vocabulary.
+        pub vocab_size: usize = 256, within 2..=1 << 20, fix "take the tokenizer's size";
+        /// Width of the residual stream.
+        /// Without `head_dim` it must be a multiple of `2 * heads`, because RoPE rotates pairs within a head; for GPT-2 a
+        /// multiple of `heads`.
+        pub dim: usize = 128, within 8..=32_768, fix "choose a width in that range";
+        /// Number of decoder blocks.
+        pub layers: usize = 4, within 1..=1024, fix "choose a depth in that range";
+        /// Number of query heads.
+        /// Each is `dim / heads` wide, unless `head_dim` is set.
+        pub heads: usize = 4, within 1..=1024, fix "choose a number in that range";
+        /// Number of key heads, and also of value heads; a divisor of `heads`.
+        /// Each serves `heads / kv_heads` query heads (grouped-query attention, arXiv 2305.13245).
+        pub kv_heads: usize = 4, within 1..=heads, fix "at most one per query head";
+        /// Width of a head if it is not `dim / heads`, as in Qwen3; an even number.
+        #[serde(skip_serializing_if = "is_default")]
+        pub head_dim: Option<usize> = None, within 2..=1024, fix "leave it out for dim / heads";
+        /// Inner width of the feed-forward layer.
+        pub ffn: usize = 384, within 8..=131_072, fix "usually 8/3 of dim";
+        /// Longest sequence that the model reads, in tokens; for GPT-2 also the number of learned positions.
+        pub max_seq_len: usize = 256, within 2..=1 << 20, fix "choose a length in that range";
+        /// Base of the rotary wavelengths; the default is that of RoFormer (arXiv 2104.09864) and Llama.
+        pub rope_theta: f64 = 10_000.0, within 1.0..=1e9, fix "10000 is the usual value";
+        /// How to stretch RoPE's wavelengths; by default they are not stretched.
+        #[serde(skip_serializing_if = "is_default")]
+        pub rope_scaling: Option<RopeScaling> = None;
+        /// Added to the mean square in RMSNorm and to the variance in LayerNorm; the default is Llama's.
+        pub norm_eps: f64 = 1e-5, within 1e-12..=0.1, fix "1e-5 is the usual value";
+        /// Whether the output head uses the matrix of the token embedding.
+        /// This saves `vocab_size * dim` parameters.
+        pub tied_embeddings: bool = true;
     }
 }
 
 impl ModelConfig {
     /// The byte-level model of the demo, with 885,888 parameters. Two CPU cores teach it English in minutes.
     pub fn demo() -> Self {
-        Self {
-            family: Family::Llama,
-            vocab_size: 256,
-            dim: 128,
-            layers: 4,
-            heads: 4,
-            kv_heads: 4,
-            head_dim: None,
-            ffn: 384,
-            max_seq_len: 256,
-            rope_theta: 10_000.0,
-            rope_scaling: None,
-            norm_eps: 1e-5,
-            tied_embeddings: true,
-        }
+        Self::default()
     }
 
     pub fn head_dim(&self) -> usize {
@@ -195,17 +184,9 @@ impl ModelConfig {
     }
 
     pub fn validate(&self) -> Result<(), ConfigError> {
-        self.validate_sizes()?;
+        self.check_bounds()?;
         self.validate_heads()?;
         self.validate_positions()?;
-        let eps = (1e-12..=0.1).contains(&self.norm_eps);
-        require(
-            eps,
-            "model.norm_eps",
-            self.norm_eps,
-            "1e-12 to 0.1",
-            "1e-5 is the usual value",
-        )?;
         let params = self.param_count();
         require(
             params <= MAX_PARAMS,
@@ -216,40 +197,6 @@ impl ModelConfig {
         )
     }
 
-    fn validate_sizes(&self) -> Result<(), ConfigError> {
-        let bounds = [
-            (
-                "model.vocab_size",
-                self.vocab_size,
-                2,
-                1 << 20,
-                "take the tokenizer's size",
-            ),
-            ("model.dim", self.dim, 8, 32_768, "choose a width in that range"),
-            ("model.layers", self.layers, 1, 1024, "choose a depth in that range"),
-            ("model.heads", self.heads, 1, 1024, "choose a number in that range"),
-            (
-                "model.kv_heads",
-                self.kv_heads,
-                1,
-                self.heads,
-                "at most one per query head",
-            ),
-            ("model.ffn", self.ffn, 8, 131_072, "usually 8/3 of dim"),
-            (
-                "model.max_seq_len",
-                self.max_seq_len,
-                2,
-                1 << 20,
-                "choose a length in that range",
-            ),
-        ];
-        bounds.into_iter().try_for_each(|(field, value, low, high, fix)| {
-            let bound = format!("{low} to {high}");
-            require((low..=high).contains(&value), field, value, bound, fix)
-        })
-    }
-
     /// Checks the width of a head: `head_dim`, or else `dim / heads`. It must be a whole number, and with rotary
     /// embedding an even one. Without rotary embedding, `head_dim` must not be set. Also checks that the number of key
     /// heads divides that of query heads; in GPT-2 the two must be equal.
@@ -257,10 +204,10 @@ impl ModelConfig {
         let rope = self.family.has_rope();
         match self.head_dim {
             Some(width) => require(
-                rope && (2..=1024).contains(&width) && width.is_multiple_of(2),
+                rope && width.is_multiple_of(2),
                 "model.head_dim",
                 width,
-                "even, 2 to 1024, and not of GPT-2",
+                "even, and not of GPT-2",
                 "leave it out for dim / heads",
             )?,
             None => {
@@ -286,14 +233,6 @@ impl ModelConfig {
     }
 
     fn validate_positions(&self) -> Result<(), ConfigError> {
-        let base = (1.0..=1e9).contains(&self.rope_theta);
-        require(
-            base,
-            "model.rope_theta",
-            self.rope_theta,
-            "1 to 1e9",
-            "10000 is the usual value",
-        )?;
         let Some(scaling) = self.rope_scaling else {
             return Ok(());
         };

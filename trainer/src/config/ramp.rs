@@ -6,27 +6,18 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, require};
+use super::setting::{positive, settings};
 
-/// The learning rates of a round's steps, as shares of the round's rate.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct RampConfig {
-    /// The share of the first step. Bound: above 0, at most 1.
-    pub first: f64,
-    /// Number of steps over which the share rises evenly to 1. Bound: at least 1.
-    pub steps: u32,
-    /// A further factor for the last step of a round. Bound: 1 to 16.
-    pub last: f64,
-}
-
-impl Default for RampConfig {
-    fn default() -> Self {
-        Self {
-            first: 0.4,
-            steps: 14,
-            last: 3.0,
-        }
+settings! {
+    /// The learning rates of a round's steps, as shares of the round's rate.
+    #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+    pub struct RampConfig in "training.optimizer.ramp" {
+        /// The share of the first step.
+        pub first: f64 = 0.4, within positive(1.0);
+        /// Number of steps over which the share rises evenly to 1.
+        pub steps: u32 = 14, within 1..;
+        /// A further factor for the last step of a round.
+        pub last: f64 = 3.0, within 1.0..=16.0;
     }
 }
 
@@ -36,27 +27,6 @@ impl RampConfig {
         let left = f64::from(self.steps.saturating_sub(step)) / f64::from(self.steps);
         let share = 1.0 - (1.0 - self.first) * left;
         if is_last { share * self.last } else { share }
-    }
-
-    pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let Self { first, steps, last } = *self;
-        let fix = "leave it out for the default";
-        let is_share = first > 0.0 && first <= 1.0;
-        require(
-            is_share,
-            "training.optimizer.ramp.first",
-            first,
-            "above 0, at most 1",
-            fix,
-        )?;
-        require(steps >= 1, "training.optimizer.ramp.steps", steps, "at least 1", fix)?;
-        require(
-            (1.0..=16.0).contains(&last),
-            "training.optimizer.ramp.last",
-            last,
-            "1 to 16",
-            fix,
-        )
     }
 }
 
