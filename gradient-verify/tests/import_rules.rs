@@ -23,8 +23,8 @@ const CRATES: &[(&str, &[&str])] = &[
 ];
 
 /// The modules of a crate in order: each may import only those before it. A submodule may have its own place in this
-/// order, such as `commands::data`; otherwise the place of its parent counts. A module that is not listed is not
-/// checked.
+/// order, such as `commands::data`; otherwise the place of its parent counts. Every module of these crates must
+/// have a place.
 const LAYERS: &[(&str, &[&str])] = &[
     (
         "coordinatorless",
@@ -61,6 +61,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "device",
             "graph",
             "model",
+            "sketch",
             "gradient",
             "optimizer",
             "memory",
@@ -71,6 +72,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "codec",
             "aggregate",
             "outer_step",
+            "sums",
+            "scale",
             "architecture",
             "checkpoint",
             "eval",
@@ -80,7 +83,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "gradient-verify",
-        &["bytes", "merkle", "openings", "verdict", "replay", "speed", "proof"],
+        &[
+            "bytes",
+            "merkle",
+            "openings",
+            "verdict",
+            "noise",
+            "omissions",
+            "replay",
+            "examination",
+            "speed",
+            "proof",
+        ],
     ),
     (
         "launch/observer",
@@ -90,6 +104,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "output",
             "arguments",
             "ethereum",
+            "plain",
             "names",
             "folders",
             "peer_dir",
@@ -120,6 +135,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "launch",
         &[
+            "vocabulary",
             "device",
             "captured",
             "trainer_config",
@@ -146,6 +162,9 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
 ];
+
+/// The files besides `main.rs` that are the root of a program.
+const PROGRAMS: &[(&str, &str)] = &[("launch", "compute")];
 
 /// Modules whose files never import each other in a circle. An empty name stands for the whole crate.
 const NO_CIRCLES: &[(&str, &str)] = &[
@@ -214,13 +233,22 @@ fn crates_import_only_what_they_may() {
 fn modules_import_only_those_before_them() {
     for (name, layers) in LAYERS {
         let sources = Sources::read(&root().join(name).join("src"));
+        // The longest name that fits is the module's own place or that of its nearest parent.
+        let level = |module: &[String]| {
+            let path = format!("{}::", module.join("::"));
+            let fitting = (0..layers.len()).filter(|&level| path.starts_with(&format!("{}::", layers[level])));
+            fitting.max_by_key(|&level| layers[level].len())
+        };
+        // The roots of the library and of its programs stand above all modules.
+        let is_root = |module: &Module| module.is_empty() || PROGRAMS.contains(&(name, &module.join("::")));
+        for module in sources.modules.keys().filter(|module| !is_root(module)) {
+            assert!(
+                level(module).is_some(),
+                "{name}: give {} a place in LAYERS",
+                module.join("::")
+            );
+        }
         for (from, to) in sources.imports() {
-            // The longest name that fits is the module's own place or that of its nearest parent.
-            let level = |module: &[String]| {
-                let path = format!("{}::", module.join("::"));
-                let fitting = (0..layers.len()).filter(|&level| path.starts_with(&format!("{}::", layers[level])));
-                fitting.max_by_key(|&level| layers[level].len())
-            };
             if let (Some(from_level), Some(to_level)) = (level(&from), level(&to)) {
                 assert!(
                     to_level <= from_level,
