@@ -244,7 +244,7 @@ fn a_record_passes_no_amendment_with_few_forged_or_replayed_ballots() {
         ("timing.train_secs", "\"soon\"".to_owned(), "train_secs"),
         ("timing.train_secs", String::new(), "needs a value"),
         ("protocol", "18".to_owned(), "does not follow"),
-        ("training.steering.paused", "1".to_owned(), "true or false"),
+        ("training.steering.paused", "1".to_owned(), "expected a boolean"),
         ("training.steering.barred", format!("{everybody:?}"), "all voters"),
     ] {
         let mut wrong = passed.clone();
