@@ -1,7 +1,7 @@
 //! Murmur's command line, peers and demo, for the programs `murmur-compute` and `murmur-lab`. The crate `observer` has the parts that work without
 //! libtorch.
 //!
-//! Each module may import only the modules listed before it (checked by `gradient-verify/tests/import_rules.rs`):
+//! Each module may import only the modules listed before it (checked by `launch/lab/tests/import_rules.rs`):
 //!
 //! - [`device`]: `--device` and `--threads`.
 //! - [`captured`]: the graph of a captured model, and its sandbox.

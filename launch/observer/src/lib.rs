@@ -1,6 +1,6 @@
 //! A peer seen from outside: its files, and the commands that need no libtorch.
 //!
-//! Each module may import only the modules listed before it (checked by `gradient-verify/tests/import_rules.rs`):
+//! Each module may import only the modules listed before it (checked by `launch/lab/tests/import_rules.rs`):
 //!
 //! - [`relay_limit`]: whether a relay limits this process's traffic.
 //! - [`typed`]: counts, sizes, rates and times as people type them.

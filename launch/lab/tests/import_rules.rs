@@ -194,7 +194,7 @@ const WHOLES: &[(&str, &[&str], &[&str])] = &[
 const NEVER: &[(&str, &[&str])] = &[("gradient-verify", &["coordinatorless::net", "coordinatorless::node"])];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 #[test]
