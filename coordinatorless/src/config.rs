@@ -174,7 +174,7 @@ settings! {
         /// It is the relative difference in a training step between the member's trace (loss and gradient norm of each
         /// step) and that of an auditor that is paid; for losses, a hundredth of it. A quarter of the steps may differ by
         /// more.
-        pub trace_bound: f64 = 1e-3, within 1e-9..=1.0, chosen "by `precision` and steps", amended ByHand;
+        pub trace_bound: f64 = 1e-3, within 1e-9..=1.0, chosen "by `precision`, steps and size", amended ByHand;
         /// Rounds in which a verdict may arrive.
         /// If an auditor accuses a member, all voters get the same number of rounds, from the accusation, to report theirs.
         pub verdict_rounds: u64 = 8, within 2..=1 << 16,

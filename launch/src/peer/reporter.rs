@@ -510,6 +510,7 @@ impl Reporter {
         };
         let bounds = StepBounds {
             training: &self.context.architecture().as_audited(&settings.training),
+            params: self.context.architecture().param_count(),
             trace_bound: settings.config.verification.trace_bound,
         };
         let steps_agree = bounds.of_verdict(verdict);

@@ -1,16 +1,20 @@
-//! How far honest machines differ, by precision and by the length of a round.
+//! How far honest machines differ, by precision, by the length of a round and by the size of the model.
 
 use coordinatorless::types::{Finding, Trace, Verdict};
 use trainer::config::{Precision, TrainingConfig};
+
+/// Above this many parameters, honest traces in fp32 differ by more than a thousandth after a few steps.
+const SMALL_MODEL: usize = 2_000_000;
 
 /// Returns `verification.max_distance` and `trace_bound` for rounds of up to `steps` steps, from the measurements in
 /// `launch/lab/results/audits.md`.
 ///
 /// The first holds honest rounds of 15 steps; beyond it, an auditor measures the round's noise. The second must hold
 /// most rounds of the run's length, because a record takes only traces within it as proof of an audit.
-pub(crate) fn audit_bounds(training: &TrainingConfig, steps: f64) -> (f64, f64) {
+pub(crate) fn audit_bounds(training: &TrainingConfig, params: usize, steps: f64) -> (f64, f64) {
     let ramp = if training.optimizer.ramp.is_some() { 2.0 } else { 1.0 };
     let (bound, by_length) = match training.precision {
+        Precision::Fp32 if params > SMALL_MODEL => (0.01, [0.03, 0.1, 0.15]),
         Precision::Fp32 => (0.01, [1e-3, 1e-3, 0.15]),
         Precision::Tf32 => (0.02 * ramp, [0.04, 0.15, 0.8]),
         Precision::Bf16 => (0.12 * ramp, [0.3, 0.8, 0.8]),
@@ -25,6 +29,8 @@ pub(crate) fn audit_bounds(training: &TrainingConfig, steps: f64) -> (f64, f64) 
 #[derive(Clone, Copy)]
 pub struct StepBounds<'a> {
     pub training: &'a TrainingConfig,
+    /// The model's number of parameters.
+    pub params: usize,
     pub trace_bound: f64,
 }
 
@@ -36,7 +42,11 @@ impl StepBounds<'_> {
         if matches {
             replayed.first_difference(claimed, self.trace_bound)?;
         }
-        let bound = |step: usize| audit_bounds(self.training, step as f64 + 1.0).1.min(self.trace_bound);
+        let bound = |step: usize| {
+            audit_bounds(self.training, self.params, step as f64 + 1.0)
+                .1
+                .min(self.trace_bound)
+        };
         replayed.first_difference_by(claimed, bound)
     }
 
@@ -53,11 +63,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_traces_of_a_large_model_may_differ_as_much_as_honest_ones_do() {
+        let training = TrainingConfig::default();
+        let trace = |norm: f64| Trace::of([(2.0, norm); 4]);
+        let difference = |params: usize, norm: f64| {
+            let (_, trace_bound) = audit_bounds(&training, params, 4.0);
+            trace(1.0).first_difference(&trace(norm), trace_bound)
+        };
+        assert_eq!(difference(16_000_000, 1.0057), None);
+        assert_eq!(difference(16_000_000, 1.1), Some(0));
+        assert_eq!(difference(900_000, 1.0057), Some(0));
+    }
+
+    #[test]
     fn the_bound_of_long_rounds_does_not_hide_an_early_difference() {
         let training = TrainingConfig::default();
         let bounds = StepBounds {
             training: &training,
-            trace_bound: audit_bounds(&training, 1000.0).1,
+            params: 900_000,
+            trace_bound: audit_bounds(&training, 900_000, 1000.0).1,
         };
         let trace = |norms: [f64; 6]| Trace::of(norms.map(|norm| (2.0, norm)));
         let replayed = trace([1.0; 6]);

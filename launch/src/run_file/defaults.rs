@@ -122,7 +122,8 @@ impl RunPlan {
     fn resolve_audits(&mut self, given: &Table) -> Result<()> {
         let (model, shared) = (self.architecture(), &mut self.shared);
         let (steps, vesting) = (shared.membership.max_quota, shared.rewards.vesting_rounds);
-        let (max_distance, trace_bound) = audit_bounds(&model.as_audited(&self.training), steps as f64);
+        let (max_distance, trace_bound) =
+            audit_bounds(&model.as_audited(&self.training), model.param_count(), steps as f64);
         choose!(given, shared.verification.max_distance = max_distance);
         choose!(given, shared.verification.trace_bound = trace_bound);
         let samples = has_sampled_audits(&model, &self.training)?;

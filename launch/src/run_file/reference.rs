@@ -61,7 +61,7 @@ fn rows() -> Vec<Row> {
 }
 
 fn table() -> String {
-    let mut text = "|setting|default|bounds|meaning|\n|---|---|---|---|\n".to_owned();
+    let mut text = "| setting | default | bounds | meaning |\n|---|---|---|---|\n".to_owned();
     let mut heading = "";
     for row in rows() {
         if row.default.is_object() || UNLISTED.iter().any(|start| row.key.starts_with(start)) {
@@ -69,7 +69,7 @@ fn table() -> String {
         }
         let (table, name) = row.key.rsplit_once('.').unwrap();
         if std::mem::replace(&mut heading, table) != table {
-            text += &format!("|**`[{table}]`**||||\n");
+            text += &format!("| **`[{table}]`** ||||\n");
         }
         let default = match (row.chosen, &row.default) {
             (Some(words), _) => words.to_owned(),
@@ -80,7 +80,7 @@ fn table() -> String {
         let star = if row.by_hand.is_some() { "*" } else { "" };
         let bounds: Vec<String> = row.bounds.iter().map(|words| shortened(words)).collect();
         let (bounds, meaning) = (bounds.join(", "), row.meaning.trim_end_matches('.'));
-        text += &format!("|`{name}`{star}|{default}|{bounds}|{meaning}|\n");
+        text += &format!("| `{name}`{star} | {default} | {bounds} | {meaning} |\n");
     }
     text
 }

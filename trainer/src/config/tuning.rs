@@ -17,8 +17,7 @@ impl TrainingConfig {
     /// for the smaller steps.
     pub fn best_optimizer(&self, model: &ModelConfig) -> OptimizerConfig {
         let mut best = self.optimizer.clone();
-        if self.compression.algorithm == "sparse" && best.state == InnerState::Reset && best.kind != OptimizerKind::Sgd
-        {
+        if self.compression.codec().is_sparse() && best.state == InnerState::Reset && best.kind != OptimizerKind::Sgd {
             best.embedding_eps = Some((12.5 / (self.tokens_per_step() as f64 * model.vocab_size as f64)).sqrt());
             best.embedding_lr_ratio = Some(3.0);
             best.weight_decay = 0.03;

@@ -90,6 +90,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let bound = settings.config.verification.max_distance;
     let steps = StepBounds {
         training: &context.architecture().as_audited(&settings.training),
+        params: context.architecture().param_count(),
         trace_bound: settings.config.verification.trace_bound,
     };
     let traces = Traced::of(&found, &records.store, steps, replayed.as_ref().ok());

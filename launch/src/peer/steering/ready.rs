@@ -156,6 +156,7 @@ fn must_stay_auditable(old: &RunConfig, new: &RunConfig) -> Result<()> {
         let (model, training) = trainer_of(config)?;
         anyhow::Ok(audit_bounds(
             &model.as_audited(&training),
+            model.param_count(),
             config.membership.max_quota as f64,
         ))
     };
