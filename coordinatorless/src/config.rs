@@ -121,7 +121,7 @@ settings! {
         /// Steps of all members in a round, at least.
         /// A step takes one batch. Members may add more ([`scale`]).
         pub round_batches: u64 = 60, within 1..=1 << 32, amended Followed;
-        /// Most steps of one member in a round.
+        /// Most steps of one member in a round, up to `max_inner_steps`.
         pub max_quota: u64 = 64, within 1..=MAX_STEPS, fix "choose such a value, or fewer training.max_inner_steps",
             chosen "`max_inner_steps`", amended Followed;
         /// Rounds until work gives votes.
@@ -182,8 +182,8 @@ settings! {
         /// Root hash of an accumulator that contains only zeros, with which every member starts (R19).
         /// An accumulator is what a member has learned but not sent yet.
         pub accumulator_zero: Hash = Hash::default();
-        /// Length of a speed test; 0 for none.
-        /// It lasts from the record that requests the test to the member's claim, and at most `timing.train_secs`.
+        /// Length of a speed test, up to `train_secs`; 0 for none.
+        /// It lasts from the record that requests the test to the member's claim.
         pub speed_test_secs: f64 = 0.0, within 0.0..=86_400.0, chosen "up to 3; 0 in rounds under 10 s";
         /// Mean rounds between a member's speed tests.
         pub speed_every: u64 = 64, within 1..=1 << 20;
@@ -214,8 +214,7 @@ settings! {
     /// The points that members earn for their work (R29).
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct RewardConfig in "rewards" {
-        /// Rounds until points are final.
-        /// They are at least `verification.verdict_rounds`.
+        /// Rounds until points are final, at least `verdict_rounds`.
         pub vesting_rounds: u64 = 1500, within 2..=1 << 20, chosen "1500; more above 96 steps";
         /// Training FLOPs per token of this model.
         /// One point stands for a billion FLOPs.

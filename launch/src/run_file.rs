@@ -516,12 +516,17 @@ impl RunPlan {
             (Some(own), Some(stored)) => own.outline().hash == stored.hash,
             _ => self.architecture() == model,
         };
+        // Only the sparse codec's rate is tuned. Every version gives the others the same one.
+        let has_same_rate = training.compression.codec().is_sparse() || self.training.outer_lr == training.outer_lr;
         let same = [
             ("name", self.name == config.name),
             ("[model]", is_same_model),
             ("choice of stewards", self.stewards.fit(&config.training, founder)),
             ("[data]", self.further.fits(config)),
-            ("[training]", self.with_choices_of(&training) == training),
+            (
+                "[training]",
+                self.with_choices_of(&training) == training && has_same_rate,
+            ),
             (
                 "[training.scale]",
                 self.with_given_scale(config.scale())? == config.scale(),

@@ -124,8 +124,7 @@ settings! {
     /// blocks.
     #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
     pub struct LoraConfig in "training.lora" {
-        /// Short side of the adapters.
-        /// It is at most the model's `dim`.
+        /// Short side of the adapters, up to the model's `dim`.
         pub rank: usize = 16, within 1..=1024, fix "8 to 64 are usual";
         /// Adapters count `alpha / rank` times.
         pub alpha: u32 = 16, within 1..=4096, fix "once or twice the rank is usual";

@@ -187,14 +187,17 @@ pub fn positive(most: f64) -> (Bound<f64>, Bound<f64>) {
 pub fn text(value: &(impl Serialize + Debug)) -> String {
     match serde_json::to_value(value).unwrap_or_default() {
         // JSON has no number that is not finite.
-        Value::Null => format!("{value:?}"),
+        Value::Null => format!("{value:?}")
+            .trim_start_matches("Some(")
+            .trim_end_matches(')')
+            .to_owned(),
         Value::String(text) => format!("{text:?}"),
         json => json.to_string().trim_end_matches(".0").to_owned(),
     }
 }
 
 /// Returns whether a value is the `Default` of its type. With `skip_serializing_if`, a run that does not use a setting
-/// leaves it out, so releases that do not know the setting can still read the run.
+/// leaves it out, so releases that do not know the setting can still read the run. The setting's default must be that value.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -179,5 +179,9 @@ mod tests {
         for other in ["training.outer_lr=1.5", "training.optimizer.lr=0.001"] {
             assert!(parse("", &[other]).unwrap().must_fit(&config).is_err(), "{other}");
         }
+        let diloco = |rate: &[&str]| parse("training.algorithm = \"diloco\"", rate).unwrap();
+        let config = diloco(&["training.outer_lr=0.5"]).draft().unwrap();
+        diloco(&["training.outer_lr=0.5"]).must_fit(&config).unwrap();
+        assert!(diloco(&[]).must_fit(&config).is_err());
     }
 }

@@ -108,12 +108,16 @@ settings! {
         #[serde(skip_serializing_if = "is_default")]
         pub decay_tokens: u64 = 0,
             must match shape {
+                // The error then names the warm-up.
+                ScheduleShape::Wsd if warmup_tokens > total_tokens => true,
                 ScheduleShape::Wsd => (1..=total_tokens.saturating_sub(warmup_tokens)).contains(&decay_tokens),
                 ScheduleShape::Cosine | ScheduleShape::Constant => decay_tokens == 0,
             } => "1 to total_tokens - warmup_tokens with wsd, else 0",
             fix "with shape = \"wsd\", a tenth to a fifth of the run is usual", amended Followed;
         /// Length of the linear warm-up.
-        pub warmup_tokens: u64 = 61_440, within 0..=total_tokens, fix "shorten the warm-up", amended Followed;
+        pub warmup_tokens: u64 = 61_440,
+            must total_tokens == 0 || warmup_tokens <= total_tokens => format!("0 to total_tokens ({total_tokens})"),
+            fix "shorten the warm-up", amended Followed;
         /// Tokens until the rate is lowest.
         /// Within the bounds, an `f64` holds every whole number.
         pub total_tokens: u64 = 1_843_200, within 1..=1 << 53, fix "give the run's tokens", amended Followed;
@@ -132,6 +136,22 @@ impl ScheduleConfig {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_names_the_length_that_the_others_depend_on() {
+        for (total_tokens, field) in [(0, "total_tokens"), (1000, "warmup_tokens")] {
+            let schedule = ScheduleConfig {
+                shape: ScheduleShape::Wsd,
+                decay_tokens: 100,
+                total_tokens,
+                ..ScheduleConfig::default()
+            };
+            assert_eq!(
+                schedule.validate().unwrap_err().field,
+                format!("training.schedule.{field}")
+            );
+        }
+    }
 
     #[test]
     fn only_a_last_decay_takes_tokens() {
