@@ -38,7 +38,7 @@
 //! rounding, up to 1/254 of the largest value in a group. A member could then inflate its accumulator in a round
 //! without an audit, and hide any pseudo-gradient in that rounding for many rounds.
 //!
-//! **What a member gains from the gaps.** With huge values in its accumulator, a member can largely choose what it
+//! **A member's gain from the gaps.** With huge values in its accumulator, a member can largely choose what it
 //! sends until they have faded, although it must still do the work. Above 1.6 million parameters, an audit opens a
 //! hundred leaves of 16 KiB. All auditors of a round open the same ones, and members that propose two records in a row
 //! know them in advance.

@@ -20,6 +20,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -45,14 +46,18 @@ def report_of(*command: object) -> Report:
 
 
 def spread(values: list[float], form: str = ".2f") -> str:
-    return f"{statistics.median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
+    extent = f"{min(values):{form}} to {max(values):{form}} in {len(values)}" if len(values) > 1 else "once"
+    return f"{statistics.median(values):{form}} ({extent})"
 
 
 def steps(args: argparse.Namespace) -> Iterator[Row]:
     for shape in args.shapes:
         options = [f"--steps={args.steps}", f"--threads={args.threads}"]
         sides: dict[str, list[Report]] = {}
-        for _ in range(args.pairs):
+        began = time.monotonic()
+        for pair in range(args.pairs):
+            if pair > 0 and time.monotonic() - began > args.secs:
+                break
             for name, build in builds(args):
                 report = report_of(sys.executable, SCRIPT, build / "murmur-lab", "--murmur", shape, *options)
                 sides.setdefault(name, []).append({**report["rows"][0], "peak": report["peak"]["fp32_gflops"]})
@@ -137,8 +142,9 @@ def main() -> None:
     parser.add_argument("--shapes", nargs="+", default=["demo", "16m", "135m"])
     parser.add_argument("--modes", nargs="+", choices=["eager", "compile"], default=["eager", "compile"])
     parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=5)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--secs", type=float, default=240, help="a shape gets no further pair after this time")
+    parser.add_argument("--steps", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--threads", type=int, default=os.cpu_count())
     args = parser.parse_args()
     if min(args.pairs, args.steps, args.rounds, args.threads) < 1:
