@@ -11,8 +11,8 @@ use observer::peer_dir::{PeerDir, UNFINISHED};
 use rustix::process::Signal;
 
 use crate::common::{
-    Running, bound_command, decided, ends_within, events, fails, json, murmur, run_file, said, signal, start, stderr,
-    until, wait,
+    Running, bound_command, copy, decided, ends_within, events, fails, json, murmur, run_file, said, signal, start,
+    stderr, until, wait,
 };
 
 const SLOTS: [&str; 3] = ["f/peers/0", "f/peers/1", "f/peers/2"];
@@ -195,31 +195,69 @@ fn a_task_with_old_records_does_not_train_alone() {
     agree(home, &SLOTS[..2], newest, 0);
 }
 
+/// Starts a task of a run whose founder keeps all the votes, and whose other task regroups soon without it.
+fn regrouping_task(home: &Path, host: u8, dir: &str) -> Running {
+    // Only a member regroups. The founder ends 50 rounds a second, so the other task may miss many before it delivers.
+    let stays = ["--set", "membership.evict_after_rounds=1000"];
+    let soon = ["--set", "membership.regroup_secs=1"];
+    task(home, host, &[&NEW, &stays, &soon, &["--dir", dir]])
+}
+
+/// Runs two such tasks in `a` and `b`, and kills both. Returns the founder's round.
+///
+/// A founder that decides alone may crash before or after the other task has fetched the contributions of its last
+/// record. `received` chooses the case: it names the founder's files that `b` gets.
+fn crash_after_sending(home: &Path, received: &[&str]) -> u64 {
+    run_file(home, "regrouped", FOUNDER_DECIDES);
+    let founder = regrouping_task(home, 1, "a");
+    says(home, 1, "Created the run");
+    let other = regrouping_task(home, 2, "b");
+    wait(home, "b", &["members>=2"]);
+    until(home, "the other task's model", 150, || ticket_round(home, "b") > 0);
+    drop(other);
+    let last_round = || decided(home, "a").pop().unwrap()["round"].as_u64().unwrap();
+    let left = last_round();
+    until(home, "rounds of the founder alone", 150, || last_round() > left + 5);
+    drop(founder);
+    // Without the founder's ticket, the other task does not wait for newer records.
+    fs::remove_file(home.join(format!("f/tickets/{}", status(home, "a").me.id))).unwrap();
+    for name in received {
+        let (from, to) = (home.join("a").join(name), home.join("b").join(name));
+        if from.is_dir() {
+            fs::remove_dir_all(&to).unwrap();
+            copy(&from, &to);
+        } else {
+            fs::copy(from, to).unwrap();
+        }
+    }
+    last_round()
+}
+
 #[test]
 fn a_founder_that_returns_with_all_votes_keeps_the_rounds_of_those_who_regrouped() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    run_file(home, "regrouped", FOUNDER_DECIDES);
-    // Only a member regroups. The founder ends 50 rounds a second, so the other task may miss many before it delivers.
-    let stays = ["--set", "membership.evict_after_rounds=1000"];
-    let command = |dir| [&NEW[..], &stays, &["--set", "membership.regroup_secs=1", "--dir", dir]].concat();
-    let founder = task(home, 1, &[&command("a")]);
-    says(home, 1, "Created the run");
-    let _other = task(home, 2, &[&command("b")]);
-    wait(home, "b", &["members>=2"]);
-    until(home, "the other task's model", 150, || ticket_round(home, "b") > 0);
-    // Both tickets must name the same round, or the other task would wait for the founder's records.
-    signal(&founder, Signal::STOP);
-    fs::remove_file(home.join(format!("f/tickets/{}", status(home, "a").me.id))).unwrap();
-    drop(founder);
-    let killed = status(home, "a").round;
+    let killed = crash_after_sending(home, &["records.redb", "blobs"]);
+    let _other = regrouping_task(home, 3, "b");
     until(home, "the regroup", 150, || {
         status(home, "b").branch != 0 && ticket_round(home, "b") > killed + 20
     });
     let regrouped = status(home, "b");
-    let _founder = task(home, 3, &[&command("a")]);
-    says(home, 3, "follows their branch");
+    let _founder = regrouping_task(home, 4, "a");
+    says(home, 4, "follows their branch");
     agree(home, &["a", "b"], regrouped.round, regrouped.branch);
+}
+
+#[test]
+fn a_task_that_lacks_a_decided_contribution_trains_again_when_the_founder_returns() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let killed = crash_after_sending(home, &["records.redb"]);
+    let _other = regrouping_task(home, 3, "b");
+    says(home, 3, "the run continues with 1 member");
+    let _founder = regrouping_task(home, 4, "a");
+    until(home, "the founder's branch", 150, || status(home, "b").branch == 0);
+    agree(home, &["a", "b"], killed + 5, 0);
 }
 
 /// Two tasks join the run of a peer outside their cluster.
