@@ -3,21 +3,26 @@
 //! This follows FlashAttention (arXiv 2205.14135) with larger blocks. Only the scores of one block exist at a time. The
 //! forward pass keeps the logarithm of each row's softmax sum, and the backward pass recomputes the weights from it. A
 //! block is as large as the cache allows, because each block takes separate matrix products, and large ones are faster.
+//! Where [`TiledAttention`] is faster still, it takes the place of the blocks.
 //!
 //! Queries, keys and values are ordered by head, as in [`super::passes`]. `group = heads / kv_heads`. There are
 //! `matrices = batch * kv_heads` key matrices, each for `group` query heads. `lse` holds the logarithms of the softmax
 //! sums, and `mean` is described at [`Attention::backward`]; both are `[batch, heads, seq]`.
 
-use tch::{TchError, Tensor};
+use tch::{Kind, TchError, Tensor};
 
 use super::passes::{Heads, exp_sum, largest, ln};
-use super::{Buffer, Number, exp, lane_sum, product, run, vectorised};
+use super::tiles::{TiledAttention, Vectors};
+use super::{Buffer, Number, exp, has_onednn, lane_sum, product, run, threads, vectorised};
 
 /// Queries per block.
 const ROWS: usize = 128;
 
 /// Greatest memory for the scores of one block, in bytes.
 const BYTES: usize = 4 << 20;
+
+/// The longest sequence that takes tiles. Beyond it, a job's arrays outgrow the cache.
+const LONGEST_IN_TILES: usize = 1024;
 
 /// Buffers for one block's scores and their gradient.
 pub(crate) struct Attention<N> {
@@ -27,6 +32,7 @@ pub(crate) struct Attention<N> {
     together: usize,
     scores: Buffer<N>,
     dscores: Buffer<N>,
+    tiled: Option<TiledAttention>,
 }
 
 /// Queries, keys and values by head, or their gradients.
@@ -62,12 +68,16 @@ impl<N: Number> Attention<N> {
     pub(crate) fn new(h: Heads, batch: usize) -> Result<Self, TchError> {
         let (matrices, together) = (batch * h.kv_heads, Self::together(h, batch));
         let block = together * ROWS.min(h.seq) * h.seq;
+        // Tiles do not round their scores to bf16, and their jobs must keep all threads busy.
+        let suits_tiles = N::KIND == Kind::Float && !has_onednn() && h.seq <= LONGEST_IN_TILES && matrices >= threads();
+        let vectors = Vectors::available().first().copied().filter(|_| suits_tiles);
         Ok(Self {
             h,
             matrices,
             together,
             scores: Buffer::new(block)?,
             dscores: Buffer::new(block)?,
+            tiled: vectors.map(|vectors| TiledAttention { h, vectors }),
         })
     }
 
@@ -84,7 +94,11 @@ impl<N: Number> Attention<N> {
 
     /// Computes attention into `out`, which has the shape of the queries. Writes the logarithm of each row's softmax
     /// sum to `lse`.
-    pub(crate) fn forward(&mut self, from: &Qkv<N>, out: &Buffer<N>, lse: &mut [f32]) -> Result<(), TchError> {
+    pub(crate) fn forward(&mut self, from: &Qkv<N>, out: &mut Buffer<N>, lse: &mut [f32]) -> Result<(), TchError> {
+        if let Some(tiled) = self.tiled {
+            tiled.forward([&from.q, &from.k, &from.v].map(Buffer::slice), out.slice_mut(), lse);
+            return Ok(());
+        }
         for part in self.parts() {
             let (b, scores) = (self.block(part), self.view(&self.scores, part));
             product(
@@ -107,8 +121,17 @@ impl<N: Number> Attention<N> {
         from: &Qkv<N>,
         dout: &Buffer<N>,
         (lse, mean): (&[f32], &[f32]),
-        to: &Qkv<N>,
+        to: &mut Qkv<N>,
     ) -> Result<(), TchError> {
+        if let Some(tiled) = self.tiled {
+            let given = [&from.q, &from.k, &from.v, dout].map(Buffer::slice);
+            tiled.backward(
+                given,
+                [lse, mean],
+                [&mut to.q, &mut to.k, &mut to.v].map(Buffer::slice_mut),
+            );
+            return Ok(());
+        }
         // The last block comes first: it sees all keys and writes their gradients. The others add to them.
         for part in self.parts().into_iter().rev() {
             let add = part.member + 1 < self.group() || part.first + part.rows < self.h.seq;
@@ -333,4 +356,61 @@ fn softmax_backward<N: Number>(b: Block, weights: &[N], mean: &[f32], d: &mut [N
     run(jobs
         .map(|((weights, d), mean)| move || softmax_backward_matrix(b, weights, mean, d))
         .collect());
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    const BATCH: usize = 2;
+
+    /// Returns the output, `lse` and the three gradients, for fixed inputs.
+    fn results(h: Heads, vectors: Option<Vectors>) -> [Vec<f32>; 5] {
+        let [mut from, mut to, mut outs] = [(); 3].map(|()| Qkv::<f32>::new(h, BATCH).unwrap());
+        let mut dout = Buffer::new(from.q.slice().len()).unwrap();
+        let all = [
+            &mut from.q,
+            &mut from.k,
+            &mut from.v,
+            &mut dout,
+            &mut to.q,
+            &mut to.k,
+            &mut to.v,
+        ];
+        for (i, x) in all.into_iter().flat_map(Buffer::slice_mut).enumerate() {
+            *x = 2.0 * ((i * i) as f64).sin() as f32;
+        }
+        let mut attention = Attention::new(h, BATCH).unwrap();
+        attention.tiled = vectors.map(|vectors| TiledAttention { h, vectors });
+        let mut lse = vec![0.0; BATCH * h.heads * h.seq];
+        attention.forward(&from, &mut outs.q, &mut lse).unwrap();
+        let rows = outs.q.slice().chunks(h.hd).zip(dout.slice().chunks(h.hd));
+        let mean: Vec<f32> = rows.map(|(a, b)| lane_sum(a, b, |a, b| a * b)).collect();
+        attention.backward(&from, &dout, (&lse, &mean), &mut to).unwrap();
+        [outs.q.slice(), &lse, to.q.slice(), to.k.slice(), to.v.slice()].map(<[f32]>::to_vec)
+    }
+
+    #[test]
+    fn tiles_give_the_results_of_blocks_and_all_vectors_give_the_same_bits() {
+        for (seq, heads, kv_heads, hd) in [(1, 1, 1, 2), (16, 2, 2, 16), (17, 4, 1, 20), (150, 6, 2, 64)] {
+            let h = Heads {
+                seq,
+                heads,
+                kv_heads,
+                hd,
+            };
+            let (expected, mut first) = (results(h, None), None);
+            for vectors in Vectors::available() {
+                let found = results(h, Some(vectors));
+                for (found, expected) in found.iter().flatten().zip(expected.iter().flatten()) {
+                    assert!(
+                        (found - expected).abs() < 1e-4 * expected.abs().max(1.0),
+                        "{h:?}: {found} and {expected}"
+                    );
+                }
+                assert_eq!(&found, first.get_or_insert_with(|| found.clone()), "{vectors:?}");
+            }
+        }
+    }
 }

@@ -10,8 +10,10 @@ use tch::TchError;
 
 use super::{Buffer, rows_per_job, run};
 
+mod attention;
 mod kernel;
 
+pub(crate) use attention::TiledAttention;
 pub(crate) use kernel::Vectors;
 use kernel::{SIDE, Tile};
 

@@ -318,7 +318,7 @@ impl<N: Number> CpuBackward<N> {
         let rows = &self.wide.slice()[..s.rows * width];
         split_heads(s.h, rows, cos, sin, [q.slice_mut(), k.slice_mut(), v.slice_mut()]);
         self.attention
-            .forward(&activations.qkv, &self.mixed, activations.lse.slice_mut())?;
+            .forward(&activations.qkv, &mut self.mixed, activations.lse.slice_mut())?;
         heads_to_rows(s.h, self.mixed.slice(), activations.mixed.slice_mut());
 
         let w_out = self.weight(model, block.out);
@@ -473,7 +473,7 @@ impl<N: Number> CpuBackward<N> {
         );
         let figures = (activations.lse.slice(), self.mean.slice());
         self.attention
-            .backward(&activations.qkv, &self.mixed, figures, &self.dqkv)?;
+            .backward(&activations.qkv, &self.mixed, figures, &mut self.dqkv)?;
         let Qkv { q, k, v } = &self.dqkv;
         let [cos, sin] = &self.tables;
         let rows = &mut self.wide.slice_mut()[..s.rows * width];

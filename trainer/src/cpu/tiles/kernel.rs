@@ -26,12 +26,17 @@ impl Vectors {
     }
 
     /// Sets `out` to the sum of the products of `left` and `right`, pair by pair. `TRANSPOSED` transposes each left tile.
-    #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
     pub(super) fn product<const TRANSPOSED: bool>(self, out: &mut Tile, left: &[Tile], right: &[Tile]) {
+        *out = Tile::default();
+        self.add_product::<TRANSPOSED>(out, left, right);
+    }
+
+    /// Adds the result of [`Self::product`] to `out`.
+    #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
+    pub(super) fn add_product<const TRANSPOSED: bool>(self, out: &mut Tile, left: &[Tile], right: &[Tile]) {
         /// One pass adds so many pairs. They stay in the first-level cache, and short sums round less.
         const DEPTH: usize = 8;
 
-        *out = Tile::default();
         for (left, right) in left.chunks(DEPTH).zip(right.chunks(DEPTH)) {
             match self {
                 // SAFETY: only `available` makes this value, and it has found the features.

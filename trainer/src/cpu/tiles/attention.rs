@@ -1,0 +1,209 @@
+//! Causal attention in tiles, with one job for each key matrix. The arrays are those of [`crate::cpu::attention`].
+//!
+//! A job computes no tile beyond the diagonal, and its scores stay in the cache. A tile of scores has a row for each key and
+//! a column for each query, so one vector computes the softmax of 16 queries.
+
+use super::{SIDE, Tile, Vectors, transposed};
+use crate::cpu::passes::{Heads, ln};
+use crate::cpu::{Number, exp, run, vectorised};
+
+/// One number for each query of a tile.
+type Lanes = [f32; SIDE];
+
+/// Attention for heads of one shape.
+#[derive(Clone, Copy)]
+pub(crate) struct TiledAttention {
+    pub(crate) h: Heads,
+    pub(crate) vectors: Vectors,
+}
+
+impl TiledAttention {
+    /// Computes attention into `out`, and the logarithm of each row's softmax sum into `lse`.
+    pub(crate) fn forward<N: Number>(self, [q, k, v]: [&[N]; 3], out: &mut [N], lse: &mut [f32]) {
+        let (one, group) = (self.h.seq * self.h.hd, self.h.heads / self.h.kv_heads);
+        let given = q.chunks(group * one).zip(k.chunks(one).zip(v.chunks(one)));
+        let results = out.chunks_mut(group * one).zip(lse.chunks_mut(group * self.h.seq));
+        run(given
+            .zip(results)
+            .map(|((q, (k, v)), (out, lse))| move || self.forward_group([q, k, v], out, lse))
+            .collect());
+    }
+
+    /// Computes the gradients of queries, keys and values. `figures` are `lse`, and `sum(dout * out)` of each query.
+    pub(crate) fn backward<N: Number>(self, given: [&[N]; 4], figures: [&[f32]; 2], [dq, dk, dv]: [&mut [N]; 3]) {
+        let (one, group) = (self.h.seq * self.h.hd, self.h.heads / self.h.kv_heads);
+        let [q, k, v, dout] = given;
+        let results = dq
+            .chunks_mut(group * one)
+            .zip(dk.chunks_mut(one).zip(dv.chunks_mut(one)));
+        let jobs = results.enumerate().map(|(i, (dq, (dk, dv)))| {
+            let [q, dout] = [q, dout].map(|all| &all[i * group * one..][..group * one]);
+            let [k, v] = [k, v].map(|all| &all[i * one..][..one]);
+            let figures = figures.map(|all| &all[i * group * self.h.seq..][..group * self.h.seq]);
+            move || self.backward_group([q, k, v, dout], figures, [dq, dk, dv])
+        });
+        run(jobs.collect());
+    }
+
+    fn forward_group<N: Number>(self, [q, k, v]: [&[N]; 3], out: &mut [N], lse: &mut [f32]) {
+        let (Heads { seq, hd, .. }, (long, wide)) = (self.h, self.tiles());
+        let (k, v) = (self.in_rows(k), self.in_panels(v));
+        let (mut scores, mut mixed) = (vec![Tile::default(); long], vec![Tile::default(); long * wide]);
+        for (q, (out, lse)) in q
+            .chunks(seq * hd)
+            .zip(out.chunks_mut(seq * hd).zip(lse.chunks_mut(seq)))
+        {
+            let q = self.in_transposed_rows(q);
+            for (i, lse) in lse.chunks_mut(SIDE).enumerate() {
+                let seen = &mut scores[..=i];
+                for (tile, keys) in seen.iter_mut().zip(k.chunks(wide)) {
+                    self.vectors.product::<false>(tile, keys, &q[i * wide..][..wide]);
+                }
+                softmax(seen, self.scale(), lse);
+                for (tile, values) in mixed[i * wide..].iter_mut().zip(v.chunks(long)) {
+                    self.vectors.product::<true>(tile, seen, &values[..=i]);
+                }
+            }
+            self.store(&mixed, out);
+        }
+    }
+
+    fn backward_group<N: Number>(self, given: [&[N]; 4], [lse, mean]: [&[f32]; 2], [dq, dk, dv]: [&mut [N]; 3]) {
+        let (Heads { seq, hd, .. }, (long, wide), vectors) = (self.h, self.tiles(), self.vectors);
+        let [q, k, v, dout] = given;
+        let (k, v) = (self.in_rows(k), self.in_rows(v));
+        let [mut weights, mut dscores] = [long; 2].map(|len| vec![Tile::default(); len]);
+        let [mut dqueries, mut dkeys, mut dvalues] = [long * wide; 3].map(|len| vec![Tile::default(); len]);
+        for (head, dq) in dq.chunks_mut(seq * hd).enumerate() {
+            let both = [q, dout].map(|all| &all[head * seq * hd..][..seq * hd]);
+            let [q, dout] = both.map(|values| self.in_panels(values));
+            let [q_rows, dout_rows] = both.map(|values| self.in_transposed_rows(values));
+            let [lse, mean] = [lse, mean].map(|all| in_lanes(&all[head * seq..][..seq]));
+            dqueries.fill(Tile::default());
+            for (j, (keys, values)) in k.chunks(wide).zip(v.chunks(wide)).enumerate() {
+                for i in j..long {
+                    vectors.product::<false>(&mut weights[i], keys, &q_rows[i * wide..][..wide]);
+                    vectors.product::<false>(&mut dscores[i], values, &dout_rows[i * wide..][..wide]);
+                }
+                let (weights, dscores) = (&mut weights[j..], &mut dscores[j..]);
+                softmax_backward(weights, dscores, self.scale(), &lse[j..], &mean[j..]);
+                for (d, (q, dout)) in q.chunks(long).zip(dout.chunks(long)).enumerate() {
+                    vectors.add_product::<false>(&mut dvalues[j * wide + d], weights, &dout[j..]);
+                    vectors.add_product::<false>(&mut dkeys[j * wide + d], dscores, &q[j..]);
+                }
+                for (row, dscores) in dqueries[j * wide..].chunks_mut(wide).zip(dscores.chunks(1)) {
+                    for (tile, key) in row.iter_mut().zip(keys.chunks(1)) {
+                        vectors.add_product::<true>(tile, dscores, key);
+                    }
+                }
+            }
+            self.store(&dqueries, dq);
+        }
+        self.store(&dkeys, dk);
+        self.store(&dvalues, dv);
+    }
+
+    fn scale(self) -> f32 {
+        1.0 / (self.h.hd as f32).sqrt()
+    }
+
+    /// Returns the number of tiles along a head's positions, and along its width.
+    fn tiles(self) -> (usize, usize) {
+        (self.h.seq.div_ceil(SIDE), self.h.hd.div_ceil(SIDE))
+    }
+
+    /// Returns one tile of a head `[seq, hd]`, filled up with zeros.
+    fn tile<N: Number>(self, head: &[N], down: usize, across: usize) -> Tile {
+        let mut tile = Tile::default();
+        for (to, from) in tile.iter_mut().zip(head[down * SIDE * self.h.hd..].chunks(self.h.hd)) {
+            let pairs = to.iter_mut().zip(&from[across * SIDE..]);
+            pairs.for_each(|(to, from)| *to = from.wide());
+        }
+        tile
+    }
+
+    /// Returns a head's tiles, row by row.
+    fn in_rows<N: Number>(self, head: &[N]) -> Vec<Tile> {
+        let (long, wide) = self.tiles();
+        (0..long * wide).map(|i| self.tile(head, i / wide, i % wide)).collect()
+    }
+
+    /// Returns a head's tiles row by row, each transposed.
+    fn in_transposed_rows<N: Number>(self, head: &[N]) -> Vec<Tile> {
+        self.in_rows(head).iter().map(transposed).collect()
+    }
+
+    /// Returns a head's tiles, column by column.
+    fn in_panels<N: Number>(self, head: &[N]) -> Vec<Tile> {
+        let (long, wide) = self.tiles();
+        (0..long * wide).map(|i| self.tile(head, i % long, i / long)).collect()
+    }
+
+    /// Reverses [`Self::in_rows`].
+    fn store<N: Number>(self, tiles: &[Tile], head: &mut [N]) {
+        let (_, wide) = self.tiles();
+        for (position, row) in head.chunks_mut(self.h.hd).enumerate() {
+            for (to, tile) in row.chunks_mut(SIDE).zip(&tiles[position / SIDE * wide..]) {
+                let pairs = to.iter_mut().zip(tile[position % SIDE]);
+                pairs.for_each(|(to, from)| *to = N::narrow(from));
+            }
+        }
+    }
+}
+
+fn in_lanes(values: &[f32]) -> Vec<Lanes> {
+    let lanes = |part: &[f32]| std::array::from_fn(|lane| part.get(lane).copied().unwrap_or(0.0));
+    values.chunks(SIDE).map(lanes).collect()
+}
+
+/// Overwrites the entries of a diagonal tile whose key comes after the query.
+#[inline(always)]
+fn mask(diagonal: Option<&mut Tile>, value: f32) {
+    for (key, row) in diagonal.into_iter().flatten().enumerate() {
+        row[..key].fill(value);
+    }
+}
+
+vectorised! {
+    /// Turns the scores of 16 queries into weights. The last tile lies on the diagonal.
+    fn softmax(scores: &mut [Tile], scale: f32, lse: &mut [f32]) {
+        let (mut top, mut sums) = ([f32::NEG_INFINITY; SIDE], [0.0; SIDE]);
+        mask(scores.last_mut(), f32::NEG_INFINITY);
+        for row in scores.as_flattened() {
+            for (top, &x) in top.iter_mut().zip(row) {
+                *top = if x > *top { x } else { *top };
+            }
+        }
+        for row in scores.as_flattened_mut() {
+            for ((x, top), sum) in row.iter_mut().zip(top).zip(&mut sums) {
+                *x = exp((*x - top) * scale);
+                *sum += *x;
+            }
+        }
+        mask(scores.last_mut(), 0.0);
+        let factors = sums.map(f32::recip);
+        for row in scores.as_flattened_mut() {
+            row.iter_mut().zip(factors).for_each(|(x, factor)| *x *= factor);
+        }
+        for ((lse, top), sum) in lse.iter_mut().zip(top).zip(sums) {
+            *lse = top * scale + ln(sum);
+        }
+    }
+}
+
+vectorised! {
+    /// Turns the scores of 16 keys into weights, and `d` from the gradient of the weights into that of the scores. The first
+    /// tile lies on the diagonal.
+    fn softmax_backward(scores: &mut [Tile], d: &mut [Tile], scale: f32, lse: &[Lanes], mean: &[Lanes]) {
+        for ((scores, d), (lse, mean)) in scores.iter_mut().zip(d.iter_mut()).zip(lse.iter().zip(mean)) {
+            for (scores, d) in scores.iter_mut().zip(d) {
+                for ((x, d), (lse, mean)) in scores.iter_mut().zip(d).zip(lse.iter().zip(mean)) {
+                    *x = exp(*x * scale - lse);
+                    *d = *x * (*d - mean) * scale;
+                }
+            }
+        }
+        mask(scores.first_mut(), 0.0);
+        mask(d.first_mut(), 0.0);
+    }
+}
