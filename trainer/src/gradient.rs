@@ -204,8 +204,8 @@ fn target(token: u32) -> i64 {
 
 /// Splits the batch into tensors `[micro, seq + 1]` on `device`. The last tensor may have fewer sequences.
 fn pieces(batch: &[Vec<u32>], micro: usize, device: Device) -> Vec<Tensor> {
-    let piece = |piece: &[Vec<u32>]| token_tensor(piece, piece[0].len(), device);
-    batch.chunks(micro).map(piece).collect()
+    let upload = |first: &Vec<u32>| token_tensor(batch, first.len(), device).split(micro as i64, 0);
+    batch.first().map(upload).unwrap_or_default()
 }
 
 #[cfg(test)]

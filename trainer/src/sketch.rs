@@ -18,6 +18,8 @@
 //! **Limits.** Sketches were measured with batches of eight sequences. They see less of each sequence in a larger
 //! batch, and convict nobody in steps of fewer than about 200 tokens.
 
+use std::cell::OnceCell;
+
 use tch::{TchError, Tensor};
 
 use crate::config::Precision;
@@ -118,6 +120,8 @@ pub(crate) struct InputSums {
     signs: Tensor,
     /// `[rows, SUMS_PER_TOKEN]` each. They stay on their devices until the step is over, so that no piece waits.
     pieces: Vec<Tensor>,
+    /// The signs of the terms in each of the [`StepSums::weights`], on the gradient's device. All steps use the same.
+    weight_signs: OnceCell<Tensor>,
 }
 
 impl InputSums {
@@ -126,6 +130,7 @@ impl InputSums {
         Ok(Self {
             signs: signs.f_view([dim as i64, -1])?.f_to_device(device)?,
             pieces: Vec::new(),
+            weight_signs: OnceCell::new(),
         })
     }
 
@@ -144,13 +149,21 @@ impl InputSums {
     /// Returns the sums of the step that has this flat gradient.
     pub(crate) fn with_weights(&self, gradient: &Tensor, layout: &Layout) -> Result<StepSums, TchError> {
         let (count, len) = weight_sums(layout);
-        let signs = Tensor::f_from_slice(&signs("weights", 0, len))?.f_to_device(gradient.device())?;
+        let signs = match self.weight_signs.get() {
+            Some(kept) => kept,
+            None => {
+                let made = Tensor::f_from_slice(&signs("weights", 0, len))?.f_to_device(gradient.device())?;
+                self.weight_signs.get_or_init(|| made)
+            }
+        };
         let rows = matrices_in_rows(gradient, layout, len)?;
         let rows = rows.f_narrow(0, 0, count as i64)?;
-        Ok(StepSums {
-            inputs: self.pieces.iter().flat_map(host_vec).collect(),
-            weights: host_vec(&rows.f_mv(&signs)?),
-        })
+        // The host waits once for all sums.
+        let flat = |piece: &Tensor| piece.f_to_device(gradient.device())?.f_view([-1]);
+        let parts = self.pieces.iter().map(flat).chain([rows.f_mv(signs)]);
+        let mut inputs = host_vec(&Tensor::f_cat(&parts.collect::<Result<Vec<_>, _>>()?, 0)?);
+        let weights = inputs.split_off(inputs.len() - count);
+        Ok(StepSums { inputs, weights })
     }
 }
 

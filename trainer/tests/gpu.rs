@@ -219,3 +219,37 @@ fn sum_over(count: usize) {
         all.into_iter().for_each(|one| one.join().unwrap());
     });
 }
+
+#[test]
+fn a_step_uploads_only_its_tokens_and_waits_four_times_for_any_number_of_micro_batches() {
+    let Some(report) = std::env::var_os("SIMULATED_GPU_REPORT") else {
+        let report = tempfile::NamedTempFile::new().unwrap();
+        let mut again = simulated_gpu::command(std::env::current_exe().unwrap());
+        again.args(["--exact", std::thread::current().name().unwrap(), "--color=never"]);
+        let output = again.env("SIMULATED_GPU_REPORT", report.path()).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout).replace('\n', "\n  ");
+        return assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
+    };
+    assert_eq!(gpus(), 1);
+    let training = training(OptimizerKind::Muon, Precision::Bf16, SHORT);
+    for micro in [SHORT.sequences, 1] {
+        let placement = Placement::from(Device::Cuda(0)).with_limits(micro, false);
+        let mut model = Model::new(&model(Family::Llama, SHORT), placement).unwrap();
+        let mut counted = Vec::new();
+        let inputs = RoundInputs {
+            params: None,
+            state: &[],
+            tokens_seen: 0,
+            batches: &mut |step| Some(batch(step, SHORT.sequences, SHORT.dim)),
+            keep_going: &mut |_| true,
+            observe: &mut |_, _| {
+                let all: serde_json::Value = serde_json::from_slice(&std::fs::read(&report).unwrap()).unwrap();
+                counted.push(["waits", "uploaded"].map(|name| all[name].as_u64().unwrap() as usize));
+            },
+        };
+        local_round(&mut model, &training, inputs).unwrap();
+        // The host waits for the upload, the loss, the gradient's norm and the sketch.
+        let last_step = [0, 1].map(|i| counted[2][i] - counted[1][i]);
+        assert_eq!(last_step, [4, 8 * SHORT.sequences * (SHORT.dim + 1)], "{micro}");
+    }
+}
