@@ -112,41 +112,51 @@ impl TiledAttention {
         (self.h.seq.div_ceil(SIDE), self.h.hd.div_ceil(SIDE))
     }
 
-    /// Returns one tile of a head `[seq, hd]`, filled up with zeros.
-    fn tile<N: Number>(self, head: &[N], down: usize, across: usize) -> Tile {
-        let mut tile = Tile::default();
-        for (to, from) in tile.iter_mut().zip(head[down * SIDE * self.h.hd..].chunks(self.h.hd)) {
-            let pairs = to.iter_mut().zip(&from[across * SIDE..]);
-            pairs.for_each(|(to, from)| *to = from.wide());
+    /// Returns the tiles of a head `[seq, hd]`, filled up with zeros. `index` places a tile by its row and its column.
+    fn load<N: Number>(self, head: &[N], index: impl Fn(usize, usize) -> usize) -> Vec<Tile> {
+        let (long, wide) = self.tiles();
+        let mut tiles = vec![Tile::default(); long * wide];
+        for (position, row) in head.chunks(self.h.hd).enumerate() {
+            let (whole, rest) = row.as_chunks::<SIDE>();
+            for (across, part) in whole.iter().enumerate() {
+                tiles[index(position / SIDE, across)][position % SIDE] = part.map(N::wide);
+            }
+            for (lane, x) in rest.iter().enumerate() {
+                tiles[index(position / SIDE, whole.len())][position % SIDE][lane] = x.wide();
+            }
         }
-        tile
+        tiles
     }
 
     /// Returns a head's tiles, row by row.
     fn in_rows<N: Number>(self, head: &[N]) -> Vec<Tile> {
-        let (long, wide) = self.tiles();
-        (0..long * wide).map(|i| self.tile(head, i / wide, i % wide)).collect()
+        let (_, wide) = self.tiles();
+        self.load(head, |down, across| down * wide + across)
     }
 
     /// Returns a head's tiles row by row, each transposed.
     fn in_transposed_rows<N: Number>(self, head: &[N]) -> Vec<Tile> {
-        self.in_rows(head).iter().map(transposed).collect()
+        let mut tiles = self.in_rows(head);
+        tiles.iter_mut().for_each(|tile| *tile = transposed(tile));
+        tiles
     }
 
     /// Returns a head's tiles, column by column.
     fn in_panels<N: Number>(self, head: &[N]) -> Vec<Tile> {
-        let (long, wide) = self.tiles();
-        (0..long * wide).map(|i| self.tile(head, i % long, i / long)).collect()
+        let (long, _) = self.tiles();
+        self.load(head, |down, across| across * long + down)
     }
 
     /// Reverses [`Self::in_rows`].
     fn store<N: Number>(self, tiles: &[Tile], head: &mut [N]) {
         let (_, wide) = self.tiles();
         for (position, row) in head.chunks_mut(self.h.hd).enumerate() {
-            for (to, tile) in row.chunks_mut(SIDE).zip(&tiles[position / SIDE * wide..]) {
-                let pairs = to.iter_mut().zip(tile[position % SIDE]);
-                pairs.for_each(|(to, from)| *to = N::narrow(from));
-            }
+            let mut parts = tiles[position / SIDE * wide..]
+                .iter()
+                .map(|tile| tile[position % SIDE].map(N::narrow));
+            let (whole, rest) = row.as_chunks_mut::<SIDE>();
+            whole.iter_mut().zip(&mut parts).for_each(|(to, from)| *to = from);
+            rest.iter_mut().zip(parts.flatten()).for_each(|(to, from)| *to = from);
         }
     }
 }
@@ -160,7 +170,7 @@ fn in_lanes(values: &[f32]) -> Vec<Lanes> {
 #[inline(always)]
 fn mask(diagonal: Option<&mut Tile>, value: f32) {
     for (key, row) in diagonal.into_iter().flatten().enumerate() {
-        row[..key].fill(value);
+        *row = std::array::from_fn(|query| if query < key { value } else { row[query] });
     }
 }
 
