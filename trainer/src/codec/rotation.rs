@@ -30,16 +30,16 @@ impl Rotation {
 
     /// Rotates consecutive chunks. The last one may be short.
     pub fn forward(&self, values: &mut [f32]) {
-        self.for_each_chunk(values, |chunk, spare| {
+        self.for_each_chunk(values, |chunk| {
             flip(chunk, &self.signs);
-            hadamard(chunk, spare);
+            hadamard(chunk);
         });
     }
 
     /// Undoes [`Self::forward`], within [`Self::rounding`].
     pub fn backward(&self, values: &mut [f32]) {
-        self.for_each_chunk(values, |chunk, spare| {
-            hadamard(chunk, spare);
+        self.for_each_chunk(values, |chunk| {
+            hadamard(chunk);
             flip(chunk, &self.signs);
         });
     }
@@ -54,12 +54,9 @@ impl Rotation {
         squares.sum::<f64>().sqrt() / f64::from(1 << 18)
     }
 
-    fn for_each_chunk(&self, values: &mut [f32], each: impl Fn(&mut [f32], &mut [f32])) {
+    fn for_each_chunk(&self, values: &mut [f32], each: impl Fn(&mut [f32])) {
         if !self.signs.is_empty() {
-            let mut spare = vec![0.0; self.signs.len()];
-            values
-                .chunks_mut(self.signs.len())
-                .for_each(|chunk| each(chunk, &mut spare));
+            values.chunks_mut(self.signs.len()).for_each(each);
         }
     }
 }
@@ -73,36 +70,62 @@ vectorised! {
 vectorised! {
     /// Runs the Walsh-Hadamard transform, which is its own inverse. Its factor `1 / sqrt(len)` is exact only if `len` is
     /// a power of four, so other lengths are cut into such pieces, the longest first.
-    fn hadamard(values: &mut [f32], spare: &mut [f32]) {
+    fn hadamard(values: &mut [f32]) {
         let mut rest = values;
         while !rest.is_empty() {
             let exponent = rest.len().ilog2() / 2;
             let (piece, after) = rest.split_at_mut(4_usize.pow(exponent));
-            let (spare, factor) = (&mut spare[..piece.len()], 1.0 / (1 << exponent) as f32);
-            let (mut from, mut to) = (piece, spare);
-            for pass in 0..exponent {
-                butterflies(from, to, if pass == 0 { factor } else { 1.0 });
-                std::mem::swap(&mut from, &mut to);
+            let factor = 1.0 / (1 << exponent) as f32;
+            piece.iter_mut().for_each(|value| *value *= factor);
+            let mut len = piece.len();
+            while len > 1 && len != SHORT {
+                piece.chunks_exact_mut(len).for_each(two_levels);
+                len /= 4;
             }
-            if exponent % 2 == 1 {
-                to.copy_from_slice(from);
+            for short in piece.as_chunks_mut().0 {
+                *short = level::<1>(level::<2>(level::<4>(level::<8>(*short))));
             }
             rest = after;
         }
     }
 }
 
-/// Runs two levels of the transform on `factor` times `from`. A level writes the sums and differences of the two halves,
-/// interleaved. In this form (Pease, 1968) all passes are alike, and the compiler vectorises them.
+/// The last four levels pair values within so many neighbours, which stay in vector registers.
+const SHORT: usize = 16;
+
+/// Replaces the halves of `values` by their sum and their difference, and then the halves of each half.
 #[inline(always)]
-fn butterflies(from: &[f32], to: &mut [f32], factor: f32) {
-    let quarter = |index: usize| from[index * (from.len() / 4)..][..from.len() / 4].iter();
-    let fours = quarter(0).zip(quarter(1)).zip(quarter(2)).zip(quarter(3));
-    for ((((a, b), c), d), to) in fours.zip(to.as_chunks_mut().0) {
-        let (a, b, c, d) = (a * factor, b * factor, c * factor, d * factor);
-        let (a, b, c, d) = (a + c, b + d, a - c, b - d);
-        *to = [a + b, a - b, c + d, c - d];
+fn two_levels(values: &mut [f32]) {
+    let quarter = values.len() / 4;
+    let (first, second) = values.split_at_mut(2 * quarter);
+    let ((a, b), (c, d)) = (first.split_at_mut(quarter), second.split_at_mut(quarter));
+    if quarter < SHORT {
+        return (0..quarter).for_each(|i| [a[i], b[i], c[i], d[i]] = butterfly([a[i], b[i], c[i], d[i]]));
     }
+    let [a, b, c, d] = [a, b, c, d].map(|part| part.as_chunks_mut::<SHORT>().0);
+    for ((a, b), (c, d)) in a.iter_mut().zip(b).zip(c.iter_mut().zip(d)) {
+        let [mut w, mut x, mut y, mut z] = [*a, *b, *c, *d];
+        for i in 0..SHORT {
+            [w[i], x[i], y[i], z[i]] = butterfly([w[i], x[i], y[i], z[i]]);
+        }
+        [*a, *b, *c, *d] = [w, x, y, z];
+    }
+}
+
+#[inline(always)]
+fn butterfly([a, b, c, d]: [f32; 4]) -> [f32; 4] {
+    let (a, b, c, d) = (a + c, b + d, a - c, b - d);
+    [a + b, a - b, c + d, c - d]
+}
+
+/// Replaces the values that lie `APART` positions apart by their sum and their difference.
+#[inline(always)]
+fn level<const APART: usize>(values: [f32; SHORT]) -> [f32; SHORT] {
+    let mut out = values;
+    for (i, value) in out.iter_mut().enumerate() {
+        *value = values[i ^ APART] + if i & APART == 0 { *value } else { -*value };
+    }
+    out
 }
 
 #[cfg(test)]
@@ -117,7 +140,7 @@ mod tests {
             .map(|row| (0..256).map(|i| entry(row, i) * values[i]).sum())
             .collect();
         let mut found = values;
-        hadamard(&mut found, &mut [0.0; 256]);
+        hadamard(&mut found);
         assert_eq!(found, expected);
     }
 
@@ -132,7 +155,7 @@ mod tests {
                 let (first, second) = expected.split_at(len / 2);
                 expected = first.iter().zip(second).flat_map(|(a, b)| [a + b, a - b]).collect();
             }
-            hadamard(&mut found, &mut vec![0.0; len]);
+            hadamard(&mut found);
             assert_eq!(found, expected, "{len} values");
         }
     }
