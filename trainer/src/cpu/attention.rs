@@ -3,7 +3,8 @@
 //! This follows FlashAttention (arXiv 2205.14135) with larger blocks. Only the scores of one block exist at a time. The
 //! forward pass keeps the logarithm of each row's softmax sum, and the backward pass recomputes the weights from it. A
 //! block is as large as the cache allows, because each block takes separate matrix products, and large ones are faster.
-//! Where [`TiledAttention`] is faster still, it takes the place of the blocks.
+//! For short sequences in fp32, a CPU without oneDNN uses [`TiledAttention`] instead. The two differ in rounding, and the
+//! choice depends on the number of threads.
 //!
 //! Queries, keys and values are ordered by head, as in [`super::passes`]. `group = heads / kv_heads`. There are
 //! `matrices = batch * kv_heads` key matrices, each for `group` query heads. `lse` holds the logarithms of the softmax
@@ -68,17 +69,22 @@ impl<N: Number> Attention<N> {
     pub(crate) fn new(h: Heads, batch: usize) -> Result<Self, TchError> {
         let (matrices, together) = (batch * h.kv_heads, Self::together(h, batch));
         let block = together * ROWS.min(h.seq) * h.seq;
-        // Tiles do not round their scores to bf16, and their jobs must keep all threads busy.
-        let suits_tiles = N::KIND == Kind::Float && !has_onednn() && h.seq <= LONGEST_IN_TILES && matrices >= threads();
-        let vectors = Vectors::available().first().copied().filter(|_| suits_tiles);
         Ok(Self {
             h,
             matrices,
             together,
             scores: Buffer::new(block)?,
             dscores: Buffer::new(block)?,
-            tiled: vectors.map(|vectors| TiledAttention { h, vectors }),
+            tiled: Self::tiled(h, batch),
         })
+    }
+
+    /// Chooses tiles where they suit. They do not round scores to bf16, they were not measured against oneDNN, and each
+    /// thread needs a key matrix of its own.
+    fn tiled(h: Heads, batch: usize) -> Option<TiledAttention> {
+        let suits = N::KIND == Kind::Float && !has_onednn() && h.seq <= LONGEST_IN_TILES;
+        let vectors = *Vectors::available().first()?;
+        (suits && batch * h.kv_heads >= threads()).then_some(TiledAttention { h, vectors })
     }
 
     fn together(h: Heads, batch: usize) -> usize {
@@ -86,10 +92,11 @@ impl<N: Number> Attention<N> {
         (BYTES / one).clamp(1, batch * h.kv_heads)
     }
 
-    /// Returns the bytes that [`Self::new`] allocates.
+    /// Returns the bytes that [`Self::new`] and the jobs of tiles allocate.
     pub(crate) fn bytes(h: Heads, batch: usize) -> u128 {
         let block = ROWS.min(h.seq) * h.seq * size_of::<N>();
-        2 * Self::together(h, batch) as u128 * block as u128
+        let in_jobs = Self::tiled(h, batch).map_or(0, |tiled| threads() * tiled.job_bytes());
+        2 * Self::together(h, batch) as u128 * block as u128 + in_jobs as u128
     }
 
     /// Computes attention into `out`, which has the shape of the queries. Writes the logarithm of each row's softmax

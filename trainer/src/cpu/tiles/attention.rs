@@ -10,6 +10,9 @@ use crate::cpu::{Number, exp, run, vectorised};
 /// One number for each query of a tile.
 type Lanes = [f32; SIDE];
 
+/// The least exponent in a softmax. A weight then stays a normal number; subnormal ones are slow on many processors.
+const LEAST_EXPONENT: f32 = -80.0;
+
 /// Attention for heads of one shape.
 #[derive(Clone, Copy)]
 pub(crate) struct TiledAttention {
@@ -29,7 +32,7 @@ impl TiledAttention {
             .collect());
     }
 
-    /// Computes the gradients of queries, keys and values. `figures` are `lse`, and `sum(dout * out)` of each query.
+    /// Computes the gradients of queries, keys and values. `figures` are `lse` and `mean`.
     pub(crate) fn backward<N: Number>(self, given: [&[N]; 4], figures: [&[f32]; 2], [dq, dk, dv]: [&mut [N]; 3]) {
         let (one, group) = (self.h.seq * self.h.hd, self.h.heads / self.h.kv_heads);
         let [q, k, v, dout] = given;
@@ -43,6 +46,12 @@ impl TiledAttention {
             move || self.backward_group([q, k, v, dout], figures, [dq, dk, dv])
         });
         run(jobs.collect());
+    }
+
+    /// Returns the most memory that one job holds: nine heads and two columns of scores, in the backward pass.
+    pub(crate) fn job_bytes(self) -> usize {
+        let (long, wide) = self.tiles();
+        (9 * wide + 2) * long * size_of::<Tile>()
     }
 
     fn forward_group<N: Number>(self, [q, k, v]: [&[N]; 3], out: &mut [N], lse: &mut [f32]) {
@@ -186,7 +195,8 @@ vectorised! {
         }
         for row in scores.as_flattened_mut() {
             for ((x, top), sum) in row.iter_mut().zip(top).zip(&mut sums) {
-                *x = exp((*x - top) * scale);
+                let exponent = (*x - top) * scale;
+                *x = exp(if exponent < LEAST_EXPONENT { LEAST_EXPONENT } else { exponent });
                 *sum += *x;
             }
         }
