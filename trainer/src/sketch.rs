@@ -120,7 +120,7 @@ pub(crate) struct InputSums {
     signs: Tensor,
     /// `[rows, SUMS_PER_TOKEN]` each. They stay on their devices until the step is over, so that no piece waits.
     pieces: Vec<Tensor>,
-    /// The signs of the terms in each of the [`StepSums::weights`], on the gradient's device. All steps use the same.
+    /// The signs of the terms in each of the [`StepSums::weights`], on the gradient's device. They are uploaded once.
     weight_signs: OnceCell<Tensor>,
 }
 
@@ -158,7 +158,7 @@ impl InputSums {
         };
         let rows = matrices_in_rows(gradient, layout, len)?;
         let rows = rows.f_narrow(0, 0, count as i64)?;
-        // The host waits once for all sums.
+        // Pieces on the gradient's device come to the host in one copy.
         let flat = |piece: &Tensor| piece.f_to_device(gradient.device())?.f_view([-1]);
         let parts = self.pieces.iter().map(flat).chain([rows.f_mv(signs)]);
         let mut inputs = host_vec(&Tensor::f_cat(&parts.collect::<Result<Vec<_>, _>>()?, 0)?);

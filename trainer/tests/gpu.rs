@@ -221,7 +221,7 @@ fn sum_over(count: usize) {
 }
 
 #[test]
-fn a_step_uploads_only_its_tokens_and_waits_four_times_for_any_number_of_micro_batches() {
+fn a_step_that_fits_the_gpu_uploads_only_its_tokens_and_waits_four_times() {
     let Some(report) = std::env::var_os("SIMULATED_GPU_REPORT") else {
         let report = tempfile::NamedTempFile::new().unwrap();
         let mut again = simulated_gpu::command(std::env::current_exe().unwrap());

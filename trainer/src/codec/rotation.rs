@@ -90,7 +90,7 @@ vectorised! {
     }
 }
 
-/// The last four levels pair values within so many neighbours, which stay in vector registers.
+/// Values in a group that fits into vector registers. The last four levels work within such groups.
 const SHORT: usize = 16;
 
 /// Replaces the halves of `values` by their sum and their difference, and then the halves of each half.
@@ -147,16 +147,18 @@ mod tests {
     /// All peers must round alike, so the order of the additions is part of the protocol.
     #[test]
     fn the_transform_has_the_bits_of_one_level_after_the_other() {
-        for exponent in 0..=7 {
+        let kinds: [fn(f32) -> f32; 4] = [|x| x.powi(3), |x| x * 0.0, |x| x * 1e-41, |x| -x.abs() * 0.0];
+        let bits = |values: Vec<f32>| values.into_iter().map(f32::to_bits).collect::<Vec<_>>();
+        for (exponent, kind) in (0..=7).flat_map(|exponent| kinds.map(|kind| (exponent, kind))) {
             let len = 4_usize.pow(exponent);
-            let mut found: Vec<f32> = (0..len).map(|i| (i as f32 + 0.5).tan().powi(3)).collect();
+            let mut found: Vec<f32> = (0..len).map(|i| kind((i as f32 + 0.5).tan())).collect();
             let mut expected: Vec<f32> = found.iter().map(|value| value / (1 << exponent) as f32).collect();
             for _ in 0..2 * exponent {
                 let (first, second) = expected.split_at(len / 2);
                 expected = first.iter().zip(second).flat_map(|(a, b)| [a + b, a - b]).collect();
             }
             hadamard(&mut found);
-            assert_eq!(found, expected, "{len} values");
+            assert_eq!(bits(found), bits(expected), "{len} values");
         }
     }
 
