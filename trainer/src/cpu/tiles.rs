@@ -6,9 +6,7 @@
 //! The products need fused multiply-add ([`Vectors`]). Their bits are the same with AVX2 and AVX-512, and for any number
 //! of threads.
 
-use tch::TchError;
-
-use super::{Buffer, rows_per_job, run};
+use super::{rows_per_job, run};
 
 mod attention;
 mod kernel;
@@ -28,9 +26,23 @@ pub(crate) struct Shape {
     pub(crate) columns: usize,
 }
 
+impl Shape {
+    /// Returns the number of tiles along the longer side, and along the shorter side.
+    fn tiles(self) -> (usize, usize) {
+        let (long, short) = (self.rows.max(self.columns), self.rows.min(self.columns));
+        (long.div_ceil(SIDE), short.div_ceil(SIDE))
+    }
+
+    /// Returns the number of floats that [`Tiles::with_squares`] needs.
+    pub(crate) fn room(self, squares: usize) -> usize {
+        let (height, width) = self.tiles();
+        self.matrices * (height + squares * width) * width * SIDE * SIDE
+    }
+}
+
 /// Equally large matrices, filled up with zeros to whole tiles. Each is a sequence of panels: 16 columns of all its rows.
-pub(crate) struct Tiles {
-    values: Buffer<f32>,
+pub(crate) struct Tiles<'a> {
+    tiles: &'a mut [Tile],
     matrices: usize,
     /// The number of tiles in a panel.
     height: usize,
@@ -41,22 +53,30 @@ pub(crate) struct Tiles {
 /// A tile's matrix, row of tiles and panel.
 type Position = (usize, usize, usize);
 
-impl Tiles {
-    fn new(matrices: usize, height: usize, width: usize) -> Result<Self, TchError> {
-        Ok(Self {
-            values: Buffer::new(matrices * height * width * SIDE * SIDE)?,
-            matrices,
-            height,
-            width,
-        })
+impl<'a> Tiles<'a> {
+    /// Divides `room` into upright matrices of this shape, and `N` sets of squares with as many columns. All hold what the
+    /// room held.
+    pub(crate) fn with_squares<const N: usize>(shape: Shape, room: &'a mut [f32]) -> (Self, [Self; N]) {
+        let (matrices, (height, width)) = (shape.matrices, shape.tiles());
+        let mut rest: &mut [Tile] = room.as_chunks_mut().0.as_chunks_mut().0;
+        let mut take = |height: usize| {
+            let tiles;
+            (tiles, rest) = std::mem::take(&mut rest).split_at_mut(matrices * height * width);
+            Self {
+                tiles,
+                matrices,
+                height,
+                width,
+            }
+        };
+        (take(height), [width; N].map(take))
     }
 
-    /// Copies matrices into tiles, each times its factor. Matrices with more columns than rows are transposed.
-    pub(crate) fn upright(values: &[f32], shape: Shape, factors: &[f32]) -> Result<Self, TchError> {
-        let Shape { rows, columns, .. } = shape;
-        let (long, short, is_wide) = (rows.max(columns), rows.min(columns), columns > rows);
-        let mut tiles = Self::new(shape.matrices, long.div_ceil(SIDE), short.div_ceil(SIDE))?;
-        tiles.each_tile(|(matrix, down, across), tile| {
+    /// Copies matrices into these tiles, each times its factor. Matrices with more columns than rows are transposed.
+    pub(crate) fn copy_from(&mut self, values: &[f32], Shape { rows, columns, .. }: Shape, factors: &[f32]) {
+        let is_wide = columns > rows;
+        self.each_tile(|(matrix, down, across), tile| {
+            *tile = Tile::default();
             let (down, across) = if is_wide { (across, down) } else { (down, across) };
             let source = values[matrix * rows * columns..][..rows * columns].chunks(columns);
             for (to, from) in tile.iter_mut().zip(source.skip(down * SIDE)) {
@@ -67,10 +87,9 @@ impl Tiles {
                 *tile = transposed(tile);
             }
         });
-        Ok(tiles)
     }
 
-    /// Copies the matrices back into the shape that [`Self::upright`] got.
+    /// Reverses [`Self::copy_from`].
     pub(crate) fn copy_to(&self, values: &mut [f32], Shape { rows, columns, .. }: Shape) {
         let view = self.view();
         let copy = |matrix: usize, down: usize, band: &mut [f32]| {
@@ -93,11 +112,6 @@ impl Tiles {
         run(jobs);
     }
 
-    /// Allocates as many square matrices, with as many columns.
-    pub(crate) fn squares(&self) -> Result<Self, TchError> {
-        Self::new(self.matrices, self.width, self.width)
-    }
-
     /// Multiplies these matrices from the right by square ones.
     pub(crate) fn multiply_by(&mut self, squares: &Self, vectors: Vectors) {
         let (right, height, width) = (squares.view(), self.height, self.width);
@@ -113,7 +127,7 @@ impl Tiles {
             }
         };
         let mut jobs = Vec::new();
-        for (matrix, tiles) in self.tiles_mut().chunks_mut(height * width).enumerate() {
+        for (matrix, tiles) in self.tiles.chunks_mut(height * width).enumerate() {
             let mut panels: Vec<_> = tiles.chunks_mut(height).map(|panel| panel.chunks_mut(BAND)).collect();
             while let Some(band) = panels.iter_mut().map(Iterator::next).collect::<Option<Vec<_>>>() {
                 jobs.push(move || multiply(matrix, band));
@@ -154,21 +168,17 @@ impl Tiles {
 
     fn view(&self) -> View<'_> {
         View {
-            tiles: self.values.slice().as_chunks().0.as_chunks().0,
+            tiles: self.tiles,
             height: self.height,
             width: self.width,
         }
-    }
-
-    fn tiles_mut(&mut self) -> &mut [Tile] {
-        self.values.slice_mut().as_chunks_mut().0.as_chunks_mut().0
     }
 
     /// Runs `each` on all tiles, on libtorch's threads.
     fn each_tile(&mut self, each: impl Fn(Position, &mut Tile) + Sync) {
         let (height, width, each) = (self.height, self.width, &each);
         let per_job = rows_per_job(self.matrices * width, height * SIDE * SIDE);
-        let jobs = self.tiles_mut().chunks_mut(per_job * height).enumerate();
+        let jobs = self.tiles.chunks_mut(per_job * height).enumerate();
         let jobs = jobs.map(|(job, tiles)| {
             move || {
                 // Neighbouring panels of a product read the same part of its left factor, which then comes from the cache.

@@ -11,15 +11,19 @@
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use super::newton_schulz::{THIN, operations, orthogonalise, orthogonalise_in_tiles};
+use super::newton_schulz::{THIN, operations, orthogonalise, orthogonalise_in_tiles, room_in_tiles};
 use crate::config::{OptimizerConfig, Precision};
-use crate::cpu::tiles::Vectors;
+use crate::cpu::tiles::{Shape, Vectors};
+use crate::cpu::{Buffer, host_slice, host_slice_mut, run, vectorised};
 use crate::model::Layout;
 use crate::placement::Placement;
 
 /// Most elements in a batch of several matrices. A GPU needs larger batches to keep its cores busy.
 const BATCH_ON_HOST: i64 = 1 << 20;
 const BATCH_ON_GPU: i64 = 1 << 25;
+
+/// Elements in one job of a pass over a matrix.
+const PART: usize = 1 << 14;
 
 /// Matrices that are orthogonalised together, as `short` by `long`.
 struct Batch {
@@ -31,6 +35,11 @@ struct Batch {
 impl Batch {
     fn matrices(&self) -> i64 {
         self.stacks.iter().map(|stack| stack.shape[0]).sum()
+    }
+
+    /// Returns the factor on an orthogonalised update.
+    fn factor(&self, lr: f64) -> f64 {
+        -lr * 0.2 * (self.long as f64).sqrt()
     }
 }
 
@@ -47,6 +56,19 @@ impl Stack {
     /// Returns the stack as a view of a flat tensor in which the blocks' matrices begin at index `start`.
     fn view(&self, flat: &Tensor, start: i64) -> Tensor {
         flat.as_strided(self.shape, [self.block_len, self.shape[2], 1], start + self.offset)
+    }
+
+    fn shape(&self) -> Shape {
+        let [matrices, rows, columns] = self.shape.map(|size| size as usize);
+        Shape {
+            matrices,
+            rows,
+            columns,
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.shape.iter().product::<i64>() as usize
     }
 
     /// Turns `[blocks, rows, columns]` into `[blocks, short, long]`.
@@ -95,8 +117,9 @@ impl Muon {
         })
     }
 
-    /// Runs one step on the blocks' matrices. `params` and `gradient` are flat, `[total]`.
-    pub(super) fn step(&mut self, params: &Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {
+    /// Runs one step on the blocks' matrices. `params` and `gradient` are flat, `[total]`, and `params` owns its memory.
+    pub(super) fn step(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {
+        let has_tiles = self.step_in_tiles(params, gradient, scale, lr)?;
         let params = params.detach();
         let direction = |stack: &Stack| {
             let mut gradient = stack.view(gradient, self.start) * scale;
@@ -107,26 +130,86 @@ impl Muon {
             let mut matrices = stack.view(&params, self.start);
             matrices.g_mul_scalar_(1.0 - lr * self.weight_decay)
         };
-        for batch in &self.batches {
-            let factor = -lr * 0.2 * (batch.long as f64).sqrt();
-            if let Some(vectors) = self.vectors.filter(|_| batch.short >= THIN) {
-                for stack in &batch.stacks {
-                    let mut update = direction(stack).contiguous();
-                    orthogonalise_in_tiles(&mut update, vectors)?;
-                    let _ = decayed(stack).g_add_(&update.g_mul_scalar_(factor));
-                }
-                continue;
-            }
+        for batch in self.batches.iter().filter(|batch| !has_tiles || batch.short < THIN) {
             let wide = batch.stacks.iter().map(|stack| stack.wide(direction(stack)));
             let directions = Tensor::f_cat(&wide.collect::<Vec<_>>(), 0)?.f_to_device(self.device)?;
             let mut update = orthogonalise(directions, self.kind)?; // [matrices, short, long]
-            let update = update.g_mul_scalar_(factor).f_to_device(params.device())?;
+            let update = update.g_mul_scalar_(batch.factor(lr)).f_to_device(params.device())?;
             let counts: Vec<i64> = batch.stacks.iter().map(|stack| stack.shape[0]).collect();
             for (stack, part) in batch.stacks.iter().zip(update.split_with_sizes(counts, 0)) {
                 let _ = stack.wide(decayed(stack)).g_add_(&part);
             }
         }
         Ok(())
+    }
+
+    /// Updates all matrices that are not thin, if this device takes tiles. Returns whether it does.
+    ///
+    /// All stacks share one buffer, because fresh pages are slow.
+    fn step_in_tiles(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<bool, TchError> {
+        let slices = (
+            host_slice_mut(params),
+            host_slice(gradient),
+            host_slice_mut(&mut self.mean),
+        );
+        let (Some(vectors), (Some(params), Some(gradient), Some(mean))) = (self.vectors, slices) else {
+            return Ok(false);
+        };
+        let (params, gradient) = (&mut params[self.start as usize..], &gradient[self.start as usize..]);
+        let batches = self.batches.iter().filter(|batch| batch.short >= THIN);
+        let stacks = batches.flat_map(|batch| batch.stacks.iter().map(|stack| (stack, batch.factor(lr) as f32)));
+        let needs = stacks
+            .clone()
+            .map(|(stack, _)| room_in_tiles(stack.shape()) + stack.len());
+        let mut buffer = Buffer::<f32>::new(needs.max().unwrap_or(0))?;
+        let (scale, momentum, keep) = (
+            scale as f32,
+            self.momentum as f32,
+            (1.0 - lr * self.weight_decay) as f32,
+        );
+        for (stack, factor) in stacks {
+            let (shape, first, apart) = (stack.shape(), stack.offset as usize, stack.block_len as usize);
+            let (room, rest) = buffer.slice_mut().split_at_mut(room_in_tiles(shape));
+            let (update, one) = (&mut rest[..stack.len()], shape.rows * shape.columns);
+            let mut jobs = Vec::new();
+            let blocks = gradient[first..].chunks(apart).zip(mean[first..].chunks_mut(apart));
+            for (update, (gradient, mean)) in update.chunks_mut(one).zip(blocks) {
+                let parts = update
+                    .chunks_mut(PART)
+                    .zip(gradient.chunks(PART).zip(mean.chunks_mut(PART)));
+                jobs.extend(
+                    parts.map(|(update, (gradient, mean))| move || nesterov(update, mean, gradient, scale, momentum)),
+                );
+            }
+            run(jobs);
+            orthogonalise_in_tiles(update, shape, room, vectors);
+            let matrices = update.chunks(one).zip(params[first..].chunks_mut(apart));
+            let parts = matrices.flat_map(|(update, params)| update.chunks(PART).zip(params.chunks_mut(PART)));
+            run(parts
+                .map(|(update, params)| move || decay_and_add(params, keep, update, factor))
+                .collect());
+        }
+        Ok(true)
+    }
+}
+
+vectorised! {
+    /// Moves the mean towards the gradient, and writes Nesterov's direction. The shortest slice sets the length.
+    fn nesterov(direction: &mut [f32], mean: &mut [f32], gradient: &[f32], scale: f32, momentum: f32) {
+        for ((direction, mean), gradient) in direction.iter_mut().zip(mean).zip(gradient) {
+            let fresh = gradient * scale * (1.0 - momentum);
+            *mean = momentum * *mean + fresh;
+            *direction = momentum * *mean + fresh;
+        }
+    }
+}
+
+vectorised! {
+    /// Sets `params` to `keep * params + factor * update`. The shorter slice sets the length.
+    fn decay_and_add(params: &mut [f32], keep: f32, update: &[f32], factor: f32) {
+        for (param, update) in params.iter_mut().zip(update) {
+            *param = keep * *param + factor * update;
+        }
     }
 }
 
@@ -306,13 +389,13 @@ mod tests {
             (Kind::Float, 1e-5, 1, false),
             (Kind::BFloat16, 1e-3, 800, false),
         ] {
-            let params = Tensor::from_slice(&start);
+            let mut params = Tensor::from_slice(&start);
             let mut muon = Muon::new(&config, &layout, kind, &Device::Cpu.into()).unwrap();
             muon.batches = batches(&layout, most);
             muon.vectors = muon.vectors.filter(|_| in_tiles);
             for gradient in &gradients {
                 // Twice the gradient with half the scale, so that the test covers the scale.
-                muon.step(&params, &(Tensor::from_slice(gradient) * 2.0), 0.5, 0.01)
+                muon.step(&mut params, &(Tensor::from_slice(gradient) * 2.0), 0.5, 0.01)
                     .unwrap();
             }
             let found = host_vec(&params);
@@ -352,10 +435,11 @@ mod tests {
             };
             let (layout, config) = (Layout::new(&model), OptimizerConfig::default());
             let [tiled, plain] = [true, false].map(|has_vectors| {
-                let params = Tensor::from_slice(&init_flat(&model, 1));
+                let mut params = Tensor::from_slice(&init_flat(&model, 1));
                 let mut muon = Muon::new(&config, &layout, Kind::Float, &Device::Cpu.into()).unwrap();
                 muon.vectors = muon.vectors.filter(|_| has_vectors);
-                muon.step(&params, &params.flip([0]), 1.0, 0.01).unwrap();
+                let gradient = params.flip([0]);
+                muon.step(&mut params, &gradient, 1.0, 0.01).unwrap();
                 params
             });
             // The two ways round differently.

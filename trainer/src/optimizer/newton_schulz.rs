@@ -12,7 +12,7 @@
 use tch::{Device, Kind, TchError, Tensor};
 
 use crate::cpu::tiles::{Shape, Tiles, Vectors};
-use crate::cpu::{host_slice_mut, host_vec, product};
+use crate::cpu::{lane_sum, product, rows_per_job, run, vectorised};
 
 /// The coefficients a, b and c of `a x + b x^3 + c x^5`, which each iteration applies to every singular value. The
 /// steep slope at zero raises small singular values quickly.
@@ -20,6 +20,9 @@ pub(super) const COEFFICIENTS: (f64, f64, f64) = (3.4445, -4.7750, 2.0315);
 
 /// Number of iterations. After five, the singular values lie between about 0.7 and 1.2.
 pub(super) const ITERATIONS: usize = 5;
+
+/// A matrix is divided by at least this norm, so a gradient of zeros gives no update.
+const LEAST_NORM: f64 = 1e-7;
 
 /// A large matrix has at least this many rows. libtorch gains nothing by the bands of a smaller one.
 const LARGE: i64 = 384;
@@ -38,19 +41,16 @@ pub(super) fn orthogonalise(x: Tensor, kind: Kind) -> Result<Tensor, TchError> {
     iterate(x, kind, if is_large_on_cpu { BANDS } else { 1 })
 }
 
-/// Does the same as [`orthogonalise`] in fp32 and in place. `x` is `[n, rows, columns]`, and owns its memory on the CPU.
-pub(super) fn orthogonalise_in_tiles(x: &mut Tensor, vectors: Vectors) -> Result<(), TchError> {
-    let (matrices, rows, columns) = x.size3()?;
-    let [matrices, rows, columns] = [matrices, rows, columns].map(|size| size as usize);
-    let shape = Shape {
-        matrices,
-        rows,
-        columns,
-    };
-    let factors = host_vec(&norms(x).reciprocal());
-    let values = host_slice_mut(x).ok_or_else(|| TchError::Kind("Muon's matrices are not dense fp32".to_owned()))?;
-    let mut x = Tiles::upright(values, shape, &factors)?;
-    let (mut gram, mut z, mut all, mut spare) = (x.squares()?, x.squares()?, x.squares()?, x.squares()?);
+/// Returns the number of floats in the room that [`orthogonalise_in_tiles`] needs.
+pub(super) fn room_in_tiles(shape: Shape) -> usize {
+    shape.room(4)
+}
+
+/// Does the same as [`orthogonalise`] in fp32 and in place, for wide and tall matrices. It overwrites `room`.
+pub(super) fn orthogonalise_in_tiles(values: &mut [f32], shape: Shape, room: &mut [f32], vectors: Vectors) {
+    let Shape { rows, columns, .. } = shape;
+    let (mut x, [mut gram, mut z, mut all, mut spare]) = Tiles::with_squares(shape, room);
+    x.copy_from(values, shape, &inverse_norms(values, shape));
     let coefficients = <[f64; 3]>::from(COEFFICIENTS).map(|coefficient| coefficient as f32);
     for &iterations in groups(rows.min(columns) as i64, rows.max(columns) as i64) {
         gram.mirror(spare.lower_half(&x, &x, vectors));
@@ -68,7 +68,27 @@ pub(super) fn orthogonalise_in_tiles(x: &mut Tensor, vectors: Vectors) -> Result
         x.multiply_by(&all, vectors);
     }
     x.copy_to(values, shape);
-    Ok(())
+}
+
+/// Returns the reciprocals of what [`norms`] returns.
+fn inverse_norms(values: &[f32], Shape { rows, columns, .. }: Shape) -> Vec<f32> {
+    let mut sums = vec![0.0; values.len() / columns];
+    let per_job = rows_per_job(sums.len(), columns);
+    let parts = values.chunks(per_job * columns).zip(sums.chunks_mut(per_job));
+    run(parts
+        .map(|(values, sums)| move || squares_of_rows(values, columns, sums))
+        .collect());
+    let inverse = |sums: &[f64]| sums.iter().sum::<f64>().sqrt().max(LEAST_NORM).recip() as f32;
+    sums.chunks(rows).map(inverse).collect()
+}
+
+vectorised! {
+    /// Writes the sum of each row's squares to `sums`.
+    fn squares_of_rows(values: &[f32], columns: usize, sums: &mut [f64]) {
+        for (row, sum) in values.chunks(columns).zip(sums) {
+            *sum = lane_sum(row, row, |a, b| a * b).into();
+        }
+    }
 }
 
 /// Returns the sizes of the groups of iterations that share one Gram matrix, in fp32.
@@ -96,7 +116,7 @@ pub(super) fn operations(short: i64, long: i64, kind: Kind) -> f64 {
 /// Returns the Frobenius norm of each matrix, as `[n, 1, 1]`. It is never zero.
 fn norms(x: &Tensor) -> Tensor {
     let squares = x.square().sum_dim_intlist([1_i64, 2].as_slice(), true, None::<Kind>);
-    squares.sqrt().clamp_min(1e-7)
+    squares.sqrt().clamp_min(LEAST_NORM)
 }
 
 fn iterate(mut x: Tensor, kind: Kind, bands: i64) -> Result<Tensor, TchError> {
@@ -159,9 +179,15 @@ mod tests {
     }
 
     fn in_tiles(x: &Tensor, vectors: Vectors) -> Tensor {
-        let mut x = x.to_kind(Kind::Float).contiguous().copy();
-        orthogonalise_in_tiles(&mut x, vectors).unwrap();
-        x
+        let [matrices, rows, columns] = [0, 1, 2].map(|axis| x.size()[axis] as usize);
+        let shape = Shape {
+            matrices,
+            rows,
+            columns,
+        };
+        let mut values = crate::cpu::host_vec(&x.to_kind(Kind::Float).contiguous());
+        orthogonalise_in_tiles(&mut values, shape, &mut vec![f32::NAN; room_in_tiles(shape)], vectors);
+        Tensor::from_slice(&values).view_as(x)
     }
 
     #[test]
