@@ -30,7 +30,8 @@ impl Peak {
             let seconds = (0..16).map(|i| {
                 let start = Instant::now();
                 let done = match i % 2 {
-                    0 => a.f_matmul(&a).map(drop),
+                    // Without AVX-512, libtorch needs seconds for a product in bf16. One trial shows that.
+                    0 if i == 0 || kind == Kind::Float || device != Device::Cpu => a.f_matmul(&a).map(drop),
                     _ => multiply(&out, &a, &a),
                 };
                 if done.is_err() {
