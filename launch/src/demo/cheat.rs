@@ -29,7 +29,7 @@ use crate::peer::context::batch_indices;
 use crate::run_file::codec_of;
 use crate::trainer_config::trainer_of;
 
-/// How a peer cheats. The help lists the main kinds, and `launch/README.md` lists the others.
+/// How a peer cheats. The help lists the main kinds, and `launch/README.md` lists the others that are not retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Cheat {
     /// Trains on every second batch and claims all.
