@@ -33,10 +33,10 @@ use crate::peer::settings::Settings;
 use crate::run_file::{RunPlan, has_sampled_audits};
 
 /// Seconds that one core needs to encode a parameter (`launch/lab/results/trainer-speed.md`).
-const ENCODE_SECS: f64 = 4.0 / 0.72e9;
+const ENCODE_SECS: f64 = 4.0 / 1.1e9;
 /// Seconds that one core needs to check, judge and add a value of a sparse contribution. These are four passes; two
 /// were measured, at k = 64 (the same page).
-const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 9e9;
+const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 11e9;
 /// The same for a value of a dense contribution; an estimate.
 const DENSE_VALUE_SECS: f64 = 4e-9;
 /// Seconds from the last contribution to the decision, with 50 ms between peers (`launch/lab/results/simulator.md`).
