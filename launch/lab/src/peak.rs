@@ -27,11 +27,12 @@ impl Peak {
             allow_tf32(tf32);
             let a = Tensor::randn([side, side], (Kind::Float, device)).to_kind(kind);
             let out = a.zeros_like();
+            // On some CPUs, libtorch's operator needs a second for a product in bf16. So it gets one trial.
+            let may_be_slow = kind == Kind::BFloat16 && device == Device::Cpu;
             let seconds = (0..16).map(|i| {
                 let start = Instant::now();
                 let done = match i % 2 {
-                    // Without AVX-512, libtorch needs seconds for a product in bf16. One trial shows that.
-                    0 if i == 0 || kind == Kind::Float || device != Device::Cpu => a.f_matmul(&a).map(drop),
+                    0 if i == 0 || !may_be_slow => a.f_matmul(&a).map(drop),
                     _ => multiply(&out, &a, &a),
                 };
                 if done.is_err() {

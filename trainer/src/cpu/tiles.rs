@@ -54,8 +54,8 @@ pub(crate) struct Tiles<'a> {
 type Position = (usize, usize, usize);
 
 impl<'a> Tiles<'a> {
-    /// Divides `room` into upright matrices of this shape, and `N` sets of squares with as many columns. All hold what the
-    /// room held.
+    /// Divides `room` into upright matrices of this shape, and `N` sets of squares with as many columns. The tiles are not
+    /// cleared.
     pub(crate) fn with_squares<const N: usize>(shape: Shape, room: &'a mut [f32]) -> (Self, [Self; N]) {
         let (matrices, (height, width)) = (shape.matrices, shape.tiles());
         let mut rest: &mut [Tile] = room.as_chunks_mut().0.as_chunks_mut().0;
@@ -89,7 +89,7 @@ impl<'a> Tiles<'a> {
         });
     }
 
-    /// Reverses [`Self::copy_from`].
+    /// Copies the matrices back into the shape that [`Self::copy_from`] got.
     pub(crate) fn copy_to(&self, values: &mut [f32], Shape { rows, columns, .. }: Shape) {
         let view = self.view();
         let copy = |matrix: usize, down: usize, band: &mut [f32]| {

@@ -143,9 +143,10 @@ impl Muon {
         Ok(())
     }
 
-    /// Updates all matrices that are not thin, if this device takes tiles. Returns whether it does.
+    /// Updates all matrices that are not thin, and returns `true`. Returns `false` unless the tensors are dense fp32 on a CPU
+    /// that takes tiles.
     ///
-    /// All stacks share one buffer, because fresh pages are slow.
+    /// All stacks of a step share one buffer, because fresh pages are slow.
     fn step_in_tiles(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<bool, TchError> {
         let slices = (
             host_slice_mut(params),
@@ -155,7 +156,8 @@ impl Muon {
         let (Some(vectors), (Some(params), Some(gradient), Some(mean))) = (self.vectors, slices) else {
             return Ok(false);
         };
-        let (params, gradient) = (&mut params[self.start as usize..], &gradient[self.start as usize..]);
+        let matrices = self.start as usize..self.start as usize + mean.len();
+        let (params, gradient) = (&mut params[matrices.clone()], &gradient[matrices]);
         let batches = self.batches.iter().filter(|batch| batch.short >= THIN);
         let stacks = batches.flat_map(|batch| batch.stacks.iter().map(|stack| (stack, batch.factor(lr) as f32)));
         let needs = stacks
@@ -426,7 +428,7 @@ mod tests {
 
     #[test]
     fn only_thin_matrices_stay_out_of_tiles() {
-        for (dim, is_thin) in [(8, true), (32, false)] {
+        for (dim, is_thin) in [(8, true), (32, false), (168, false)] {
             let model = ModelConfig {
                 dim,
                 heads: 2,
@@ -442,6 +444,7 @@ mod tests {
                 muon.step(&mut params, &gradient, 1.0, 0.01).unwrap();
                 params
             });
+            assert!(tiled.allclose(&plain, 0.0, 1e-5, false), "dim {dim}");
             // The two ways round differently.
             assert_eq!(
                 tiled.equal(&plain),

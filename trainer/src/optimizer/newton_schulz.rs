@@ -70,7 +70,7 @@ pub(super) fn orthogonalise_in_tiles(values: &mut [f32], shape: Shape, room: &mu
     x.copy_to(values, shape);
 }
 
-/// Returns the reciprocals of what [`norms`] returns.
+/// Returns the reciprocal of each matrix's Frobenius norm.
 fn inverse_norms(values: &[f32], Shape { rows, columns, .. }: Shape) -> Vec<f32> {
     let mut sums = vec![0.0; values.len() / columns];
     let per_job = rows_per_job(sums.len(), columns);

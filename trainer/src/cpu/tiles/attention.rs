@@ -10,7 +10,7 @@ use crate::cpu::{Number, exp, run, vectorised};
 /// One number for each query of a tile.
 type Lanes = [f32; SIDE];
 
-/// The least exponent in a softmax. A weight then stays a normal number; subnormal ones are slow on many processors.
+/// The least exponent in the forward pass. A weight divided by its sum then stays a normal number; subnormal ones are slow.
 const LEAST_EXPONENT: f32 = -80.0;
 
 /// Attention for heads of one shape.
