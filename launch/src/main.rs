@@ -9,6 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use observer::output;
+use observer::spinning::short_spin;
 
 /// The commands of `murmur-compute`, for `murmur --help`. `tests/cli.rs` compares the lists of both programs.
 const COMPUTING: [(&str, &str); 16] = [
@@ -100,7 +101,11 @@ fn become_compute(words: &[OsString]) -> Result<()> {
     let own = std::env::current_exe().and_then(std::fs::canonicalize);
     let own = own.context("cannot find out where this program is")?;
     let program = own.with_file_name("murmur-compute");
-    let error = Command::new(&program).arg0("murmur").args(words).exec();
+    let error = Command::new(&program)
+        .arg0("murmur")
+        .args(words)
+        .envs(short_spin())
+        .exec();
     Err(error).with_context(|| {
         format!(
             "cannot start {}. Murmur consists of two files, murmur and murmur-compute: copy both into one folder, or install Murmur again",

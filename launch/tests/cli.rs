@@ -84,6 +84,22 @@ fn every_command_has_help_with_an_example() {
 }
 
 #[test]
+fn idle_threads_spin_briefly_unless_the_user_chooses() {
+    for (chosen, count) in [
+        (None, "1000"),
+        (Some(("GOMP_SPINCOUNT", "77")), "77"),
+        (Some(("OMP_WAIT_POLICY", "passive")), "0"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_murmur"));
+        command.env_remove("GOMP_SPINCOUNT").env_remove("OMP_WAIT_POLICY");
+        command.envs(chosen).env("OMP_DISPLAY_ENV", "verbose");
+        let said = command.args(["completions", "bash"]).output().unwrap().stderr;
+        let said = String::from_utf8(said).unwrap();
+        assert!(said.contains(&format!("GOMP_SPINCOUNT = '{count}'")), "{said}");
+    }
+}
+
+#[test]
 fn the_program_that_reads_only_files_lists_all_commands_and_needs_no_libtorch() {
     let program = env!("CARGO_BIN_EXE_murmur");
     let output = |program: &str, argument: &str| {

@@ -320,7 +320,7 @@ impl Trial<'_> {
         }
         command.env_remove("ATEN_CPU_CAPABILITY");
         // With more threads than idle cores, waiting threads must not spin.
-        command.env("OMP_WAIT_POLICY", "passive");
+        command.env("OMP_WAIT_POLICY", "passive").env_remove("GOMP_SPINCOUNT");
         command.envs(way.instructions.map(|set| ("ATEN_CPU_CAPABILITY", set)));
         let output = command.output().context("cannot start a process of its own")?;
         if !output.status.success() {

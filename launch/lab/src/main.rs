@@ -20,6 +20,7 @@ mod trainer_speed;
 mod usage;
 mod verdicts;
 
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -117,8 +118,18 @@ enum Command {
     Generate(GenerateArgs),
 }
 
+/// Starts this program again if its threads would wait otherwise than those of a peer.
+fn restart_with_short_spin() {
+    if let (Some((name, value)), Ok(own)) = (observer::spinning::short_spin(), std::env::current_exe()) {
+        let words = std::env::args_os().skip(1);
+        let error = std::process::Command::new(own).args(words).env(name, value).exec();
+        eprintln!("cannot start again with {name}={value}, so speeds may differ from a peer's: {error}");
+    }
+}
+
 fn main() -> ExitCode {
     trainer::sandbox::serve_if_asked();
+    restart_with_short_spin();
     let matches = observer::arguments::read(Cli::command(), std::env::args_os());
     let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = cli.unwrap_or_else(|error| error.exit());

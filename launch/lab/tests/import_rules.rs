@@ -101,6 +101,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "launch/observer",
         &[
             "relay_limit",
+            "spinning",
             "typed",
             "output",
             "arguments",

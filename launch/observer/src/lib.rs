@@ -3,6 +3,7 @@
 //! Each module may import only the modules listed before it (checked by `launch/lab/tests/import_rules.rs`):
 //!
 //! - [`relay_limit`]: whether a relay limits this process's traffic.
+//! - [`spinning`]: how libtorch's threads wait.
 //! - [`typed`]: counts, sizes, rates and times as people type them.
 //! - [`output`]: the output of commands: errors and exit codes, numbers, JSON, progress.
 //! - [`arguments`]: command lines as people type and paste them.
@@ -44,4 +45,5 @@ pub mod peer_dir;
 pub mod plain;
 pub mod relay_limit;
 pub mod sets;
+pub mod spinning;
 pub mod typed;
