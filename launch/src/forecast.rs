@@ -39,7 +39,8 @@ const ENCODE_SECS: f64 = 4.0 / 1.1e9;
 const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 11e9;
 /// The same for a value of a dense contribution; an estimate.
 const DENSE_VALUE_SECS: f64 = 4e-9;
-/// Seconds from the last contribution to the decision, with 50 ms between peers (`launch/lab/results/simulator.md`).
+/// Seconds from the last contribution to the decision, with 50 ms between peers, rounded up
+/// (`launch/lab/results/simulator.md`).
 const AGREE_SECS: f64 = 0.5;
 /// Bytes of a heartbeat without its three sets of members.
 const HEARTBEAT_BYTES: f64 = 162.0;

@@ -76,7 +76,7 @@ pub const TRACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest allowed difference between two losses is this many times smaller than that between two gradient norms.
 const LOSS_SCALE: f64 = 100.0;
 
-/// Honest traces are at most this many times as far apart as the pseudo-gradients of their rounds, with a wide margin
+/// Honest traces are up to about this many times as far apart as the pseudo-gradients of their rounds
 /// (`launch/lab/results/audits.md`).
 const TRACE_PER_DISTANCE: f64 = 20.0;
 

@@ -118,7 +118,7 @@ enum Command {
     Generate(GenerateArgs),
 }
 
-/// Starts this program again if its threads would wait otherwise than those of a peer.
+/// Restarts this program with a peer's OpenMP setting, unless one is set.
 fn restart_with_short_spin() {
     if let (Some((name, value)), Ok(own)) = (observer::spinning::short_spin(), std::env::current_exe()) {
         let words = std::env::args_os().skip(1);

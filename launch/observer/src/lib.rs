@@ -1,4 +1,4 @@
-//! A peer seen from outside: its files, and the commands that need no libtorch.
+//! All of `launch` that needs no libtorch: a peer's files, and the commands that read them.
 //!
 //! Each module may import only the modules listed before it (checked by `launch/lab/tests/import_rules.rs`):
 //!
