@@ -79,8 +79,8 @@ impl<N: Number> Attention<N> {
         })
     }
 
-    /// Chooses tiles where they suit. They do not round scores to bf16, they were not measured against oneDNN, and each
-    /// thread needs a key matrix of its own.
+    /// Returns the tiled attention if this shape takes it. Tiles compute only in fp32, and each thread needs a key matrix
+    /// of its own. A CPU with oneDNN keeps the blocks, because tiles were not measured there.
     fn tiled(h: Heads, batch: usize) -> Option<TiledAttention> {
         let suits = N::KIND == Kind::Float && !has_onednn() && h.seq <= LONGEST_IN_TILES;
         let vectors = *Vectors::available().first()?;

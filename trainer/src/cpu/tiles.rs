@@ -54,8 +54,8 @@ pub(crate) struct Tiles<'a> {
 type Position = (usize, usize, usize);
 
 impl<'a> Tiles<'a> {
-    /// Divides `room` into upright matrices of this shape, and `N` sets of squares with as many columns. The tiles are not
-    /// cleared.
+    /// Divides the scratch memory `room` into tiles, without clearing it. The first result holds the matrices of `shape`,
+    /// with their shorter side as columns. Each of the `N` others holds as many square matrices of that side.
     pub(crate) fn with_squares<const N: usize>(shape: Shape, room: &'a mut [f32]) -> (Self, [Self; N]) {
         let (matrices, (height, width)) = (shape.matrices, shape.tiles());
         let mut rest: &mut [Tile] = room.as_chunks_mut().0.as_chunks_mut().0;

@@ -143,8 +143,8 @@ impl Muon {
         Ok(())
     }
 
-    /// Updates all matrices that are not thin, and returns `true`. Returns `false` unless the tensors are dense fp32 on a CPU
-    /// that takes tiles.
+    /// Updates all matrices whose sides are at least [`THIN`], and returns `true`. Does nothing and returns `false` unless
+    /// the tensors are dense fp32, on a CPU with [`Vectors`].
     ///
     /// All stacks of a step share one buffer, because fresh pages are slow.
     fn step_in_tiles(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<bool, TchError> {
