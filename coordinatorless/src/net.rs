@@ -12,6 +12,8 @@
 //! | `scope.rs` | public and private addresses |
 //! | `https.rs` | trusted certificates; the proxy |
 //! | `links.rs` | one lasting connection to each member |
+//! | `frames.rs` | the format of frames on a link |
+//! | `queue.rs` | the frames that wait to be sent on a link |
 //! | `pool.rs` | the connections for requests and blobs |
 //! | `stale.rs` | closes the connections to a peer's earlier process |
 //! | `pace.rs` | ends a transfer when its bytes stop arriving |
@@ -59,6 +61,7 @@ mod data;
 mod dial;
 mod door;
 mod endpoint;
+mod frames;
 mod gossip;
 mod https;
 mod links;
@@ -66,6 +69,7 @@ mod lookup;
 mod nearby;
 mod pace;
 mod pool;
+mod queue;
 mod relay;
 mod requests;
 mod scope;
@@ -76,8 +80,8 @@ pub use book::stored_addresses;
 pub use data::{ReadBlock, ReadSetBlock};
 pub use dial::DialError;
 pub use door::{Access, Admission};
+pub(crate) use frames::FRAME_HEADER;
 pub use https::{authorities, proxy_for};
-pub(crate) use links::FRAME_HEADER;
 pub use pace::Pace;
 pub use relay::{RelayCertificate, RelayServer};
 pub use requests::{Request, Response, SnapshotInfo, StatusInfo};

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::book::Book;
 use super::endpoint::{address, peer_id, public_key};
-use super::links::Kind;
+use super::frames::Kind;
 use super::{NetError, NetEvent};
 use crate::types::{PeerId, RunId};
 

@@ -4,9 +4,6 @@
 //! If both succeed at the same time, both keep the connection that the peer with the smaller id dialled. Otherwise the
 //! newer connection replaces the older, since a peer dials again only after it has lost the older one.
 //!
-//! ```text
-//! frame = length u32 LE | kind u8 (0 message, 1 address card) | bytes
-//! ```
 //! A peer that sends too much is slowed down: this module reads on only when the driver (the node's event loop) has
 //! room for the last frame. All frames that wait for the driver have at most [`WAITING_BYTES`] together. Each peer has
 //! its own queue of outgoing frames, so a slow peer does not delay the others.
@@ -15,14 +12,14 @@
 //! stranger's long frames are skipped, and all strangers together may send [`STRANGER_FRAMES`] a second, so the driver
 //! always has time for members.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use iroh::endpoint::{Connection, ConnectionError, RecvStream, SendStream};
+use bytes::Bytes;
+use iroh::endpoint::{Connection, ConnectionError, RecvStream};
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use iroh::{Endpoint, PublicKey, TransportAddr};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
@@ -32,15 +29,14 @@ use tokio_util::task::TaskTracker;
 
 use super::NetEvent;
 use super::bandwidth::Rate;
-use super::book::{Book, MAX_CARD};
+use super::book::Book;
 use super::dial::{DialError, dial};
 use super::endpoint::{Gate, address, peer_id, public_key};
-use super::pace::Pace;
+use super::frames::{FRAME, Kind, MAX_STRANGER_FRAME, ReadEnd, read_frame, write_frame};
+use super::queue::Queue;
 use crate::types::PeerId;
-use crate::wire::{HEADER, MAX_FRAME, MAX_SMALL};
+use crate::wire::MAX_FRAME;
 
-/// Number of header bytes before each frame: four for its length, one for its kind.
-pub(crate) const FRAME_HEADER: usize = 5;
 /// Maximum number of strangers with a link or a queue of frames. Further strangers are refused.
 const MAX_STRANGER_LINKS: usize = 256;
 /// Maximum size in bytes of all frames that wait for the driver. Frames can wait because a fast link delivers them
@@ -58,8 +54,6 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 const MISLED: u32 = 4;
 /// Timeout of one dial.
 const DIAL: Duration = Duration::from_secs(4);
-/// Timeout for queuing a frame in its connection, and the longest pause within a frame that arrives.
-const FRAME: Duration = Duration::from_secs(30);
 /// Two connections made within this time count as dialled at the same time.
 const AT_ONCE: Duration = Duration::from_secs(3);
 /// How long a replaced connection is still read.
@@ -75,8 +69,6 @@ const REMEMBERED: Duration = Duration::from_secs(60);
 const MAX_FAILURES: usize = 256;
 /// How long a new link may take to find a direct path.
 const PUNCHING: Duration = Duration::from_secs(10);
-/// Bytes read at a time. Memory grows with the data received, not with the announced length.
-const CHUNK: usize = 64 << 10;
 
 /// All links of this peer. Clones share them.
 #[derive(Clone, Debug)]
@@ -602,21 +594,6 @@ async fn write(connection: Connection, link: Arc<Link>, retire: CancellationToke
     }
 }
 
-async fn write_frame(stream: &mut SendStream, kind: Kind, frame: Bytes) -> Result<(), iroh::endpoint::WriteError> {
-    let mut header = [kind as u8; FRAME_HEADER];
-    header[..4].copy_from_slice(&(frame.len() as u32).to_le_bytes());
-    stream
-        .write_all_chunks(&mut [Bytes::copy_from_slice(&header), frame])
-        .await
-}
-
-/// Why reading a stream ended.
-enum ReadEnd {
-    Closed,
-    /// The peer broke a rule: what was refused, and why.
-    Rejected(&'static str, String),
-}
-
 /// Reads frames until the connection ends. Reads one stream at a time, so that a peer occupies memory for one frame at
 /// most.
 async fn read(shared: Arc<Shared>, link: Arc<Link>, connection: Connection, serial: u64) {
@@ -687,143 +664,5 @@ struct Held {
 impl AsRef<[u8]> for Held {
     fn as_ref(&self) -> &[u8] {
         &self.frame
-    }
-}
-
-/// Longest frame that is accepted from a stranger. Only proposals may be longer, and those of strangers are never used.
-const MAX_STRANGER_FRAME: usize = HEADER + MAX_SMALL;
-
-/// Reads a frame, with its kind if this release knows it. If a stranger's frame is too long, skips it and returns
-/// `None`. That is no reason to close the link, since the sender may be a member that this peer does not know yet.
-async fn read_frame(stream: &mut RecvStream, is_stranger: bool) -> Result<Option<(Option<Kind>, Bytes)>, ReadEnd> {
-    let mut header = [0; FRAME_HEADER];
-    stream.read_exact(&mut header).await.map_err(|_| ReadEnd::Closed)?;
-    let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
-    let (kind, limit) = match header[4] {
-        0 => (Some(Kind::Message), MAX_FRAME),
-        1 => (Some(Kind::Card), MAX_CARD),
-        _ => (None, MAX_FRAME),
-    };
-    if length > limit {
-        let reason = format!("oversized: expected at most {limit} bytes, found {length}");
-        return Err(ReadEnd::Rejected("frame", reason));
-    }
-    let is_kept = !is_stranger || length <= MAX_STRANGER_FRAME;
-    let body = read_body(stream, length, is_kept).await?;
-    Ok(is_kept.then_some((kind, body)))
-}
-
-async fn read_body(stream: &mut RecvStream, length: usize, is_kept: bool) -> Result<Bytes, ReadEnd> {
-    let (mut body, mut left) = (BytesMut::with_capacity(length.min(CHUNK)), length);
-    let mut pace = Pace::new(FRAME);
-    while left > 0 {
-        let chunk = pace.wait(stream.read_chunk(left.min(CHUNK))).await;
-        let chunk = chunk.ok_or_else(|| ReadEnd::Rejected("frame", format!("not complete within {FRAME:?}")))?;
-        let chunk = chunk.ok().flatten().ok_or(ReadEnd::Closed)?;
-        pace.arrived(chunk.len() as u64);
-        left -= chunk.len();
-        if is_kept {
-            body.extend_from_slice(&chunk);
-        }
-    }
-    Ok(body.freeze())
-}
-
-/// Maximum number of frames in a queue.
-pub(super) const QUEUE_FRAMES: usize = 1024;
-/// Maximum size in bytes of the frames in a queue.
-pub(super) const QUEUE_BYTES: usize = 16 << 20;
-
-/// Kinds of frames on a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub(super) enum Kind {
-    /// A signed message for the driver.
-    Message = 0,
-    /// An address card for the address book.
-    Card = 1,
-}
-
-/// Frames that wait for one peer. When the queue is full, the oldest are dropped, so that a slow peer harms only
-/// itself. Any number of tasks may write, one at a time may read.
-#[derive(Debug, Default)]
-pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
-    filled: Notify,
-}
-
-#[derive(Debug, Default)]
-struct Waiting {
-    frames: VecDeque<(Kind, Bytes)>,
-    bytes: usize,
-}
-
-impl Waiting {
-    fn pop(&mut self) -> Option<(Kind, Bytes)> {
-        let frame = self.frames.pop_front()?;
-        self.bytes -= frame.1.len();
-        Some(frame)
-    }
-}
-
-impl Queue {
-    /// Adds a frame. Returns the number of old frames that were dropped for it.
-    pub fn push(&self, kind: Kind, frame: Bytes) -> u64 {
-        let mut waiting = self.waiting();
-        waiting.bytes += frame.len();
-        waiting.frames.push_back((kind, frame));
-        let mut dropped = 0;
-        while waiting.frames.len() > QUEUE_FRAMES || (waiting.bytes > QUEUE_BYTES && waiting.frames.len() > 1) {
-            waiting.pop();
-            dropped += 1;
-        }
-        drop(waiting);
-        self.filled.notify_one();
-        dropped
-    }
-
-    /// Waits for the oldest frame. No frame is lost if the caller stops waiting.
-    pub async fn pop(&self) -> (Kind, Bytes) {
-        loop {
-            if let Some(frame) = self.try_pop() {
-                return frame;
-            }
-            self.filled.notified().await;
-        }
-    }
-
-    pub fn try_pop(&self) -> Option<(Kind, Bytes)> {
-        self.waiting().pop()
-    }
-
-    pub fn clear(&self) {
-        *self.waiting() = Waiting::default();
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn too_many_frames_drop_the_oldest() {
-        let queue = Queue::default();
-        let dropped: u64 = (0..QUEUE_FRAMES + 3)
-            .map(|i| queue.push(Kind::Message, Bytes::from(i.to_string())))
-            .sum();
-        assert_eq!(dropped, 3);
-        assert_eq!(queue.pop().await, (Kind::Message, Bytes::from_static(b"3")));
-    }
-
-    #[tokio::test]
-    async fn too_many_bytes_drop_the_oldest_frames() {
-        let queue = Queue::default();
-        let big = Bytes::from(vec![0; QUEUE_BYTES / 4]);
-        let dropped: u64 = (0..6).map(|_| queue.push(Kind::Message, big.clone())).sum();
-        assert_eq!(dropped, 2);
     }
 }
