@@ -10,166 +10,36 @@
 //!
 //! A preparation that was killed continues where it was; see [`progress`].
 
+mod documents;
+mod error;
+mod options;
 mod pieces;
 mod streams;
 mod tokens;
 
-use std::fmt::Write;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, SyncSender};
+use std::sync::mpsc;
 use std::thread;
-use std::time::{Duration, Instant};
 
+use self::documents::{Batch, read_documents};
+pub use self::error::PrepareError;
+use self::error::SHOWN;
+pub use self::options::PrepareOptions;
 pub use self::pieces::{PIECE_BYTES, pieces_path, prepare_in_pieces};
 use self::streams::{Parts, Streams};
 pub use self::tokens::FromTokens;
 use crate::dataset::{Dataset, Verified, list_path, manifest_path, write_whole};
-use crate::layout::{Layout, MAX_HELD_OUT_PERMILLE};
-use crate::manifest::{MAX_BLOCK_BYTES, MAX_BLOCKS, MAX_SEQ_LEN, Manifest, VERSION, token_bytes};
+use crate::layout::Layout;
+use crate::manifest::{MAX_BLOCKS, Manifest, VERSION, token_bytes};
 use crate::progress::{self, Progress, Report};
-use crate::provenance::{Provenance, SourceEntry, provenance_path};
+use crate::provenance::{Provenance, provenance_path};
 use crate::rules::Rules;
 use crate::shuffle::{FileError, Sequences, shuffle};
-use crate::source::{self, Found, Place, Reading, SourceError, SourceFile, kind};
-use crate::tokenize::{Outcome, Preprocessed, Preprocessor, Slices, tokens};
-use crate::vocabulary::{Vocabulary, VocabularyError, vocabulary_path};
-use crate::warnings::SpecialNames;
-
-/// Settings for a new data set.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PrepareOptions {
-    /// The vocabulary. Default: the 256 bytes, which suit small models such as the demo's.
-    pub tokenizer: Vocabulary,
-    /// Number of input tokens in a sequence, from 1 to 2^20. Default: 256.
-    pub seq_len: usize,
-    /// Share of the tokens that are held out, in thousandths, from 0 to 500. Default: 20.
-    pub held_out_permille: u32,
-    /// Size of a block in bytes, up to 4 MiB. A block has at least one sequence. Default: 1 MiB, which a home
-    /// connection fetches within a second.
-    pub block_bytes: u64,
-    /// Number of blocks in a file, up to 2^22. Default: 512.
-    pub file_blocks: u64,
-    pub reading: Reading,
-    /// Whether to leave out files and records that give no text. By default, they end the preparation with an error.
-    pub skips_bad: bool,
-    /// Time between two savings of the state from which a killed preparation continues. Default: 30 seconds.
-    pub save_every: Duration,
-}
-
-impl Default for PrepareOptions {
-    fn default() -> Self {
-        Self {
-            tokenizer: Vocabulary::bytes(),
-            seq_len: 256,
-            held_out_permille: 20,
-            block_bytes: 1 << 20,
-            file_blocks: 512,
-            reading: Reading::default(),
-            skips_bad: false,
-            save_every: Duration::from_secs(30),
-        }
-    }
-}
-
-/// The largest number of files or messages that are listed for the user.
-const SHOWN: usize = 20;
-
-/// Why no data set was made. The output folder is unchanged.
-#[derive(Debug, thiserror::Error)]
-pub enum PrepareError {
-    #[error("{option} is {found}; it must be {low} to {high}")]
-    Option {
-        option: &'static str,
-        found: u64,
-        low: u64,
-        high: u64,
-    },
-    #[error("no text was named: give files or folders")]
-    NoSources,
-    #[error(transparent)]
-    Source(#[from] SourceError),
-    #[error("the text cannot be tokenized: {0}")]
-    Vocabulary(#[from] VocabularyError),
-    /// Does not occur: conversations may come after plain text.
-    #[error("{} has conversations, and the files before it have none: name it first", name.display())]
-    LateChat { name: PathBuf },
-    #[error("{}", refusals(.0))]
-    Refused(Vec<SourceError>),
-    /// A part has too little text for one sequence.
-    #[error("the {part} part has {found} tokens; one sequence needs {needed}: give more text or a shorter seq_len")]
-    TooShort {
-        /// `training` or `held-out`.
-        part: &'static str,
-        found: u64,
-        /// Number of tokens in one sequence, with its last target.
-        needed: u64,
-    },
-    /// The text needs more blocks than a data set may have.
-    #[error("the text fills {found} blocks; a data set may have {limit}: give less text, or raise block_bytes")]
-    TooLong { found: u64, limit: u64 },
-    #[error("{} exists and is not this data set: remove it or name another folder", path.display())]
-    OutputInUse { path: PathBuf },
-    #[error("another process is preparing {}: wait until it is done, or name another folder", path.display())]
-    Busy { path: PathBuf },
-    #[error(transparent)]
-    File(#[from] FileError),
-}
-
-fn refusals(errors: &[SourceError]) -> String {
-    let advice =
-        "\nTo leave out what cannot be used: murmur data prepare --skip-bad. Its folder can be the text of a run.";
-    if let [error] = errors {
-        // The advice helps only if other records of the file may be good.
-        let is_later = |place: &str| !["its header", "line 1", "row 1", "document 1"].contains(&place);
-        let may_help = matches!(error, SourceError::Record { place, .. } if is_later(place));
-        return format!("{error}{}", if may_help { advice } else { "" });
-    }
-    let mut text = "some of this cannot be used:".to_owned();
-    for error in errors.iter().take(SHOWN) {
-        let _infallible = write!(text, "\n  {error}");
-    }
-    if errors.len() > SHOWN {
-        text += "\n  and more";
-    }
-    text + advice
-}
-
-impl PrepareError {
-    /// Whether the same call may succeed later: a disk was full or a server could not be reached.
-    fn may_pass(&self) -> bool {
-        use SourceError::{Io, Remote};
-        matches!(self, Self::File(_) | Self::Source(Io { .. } | Remote { .. }))
-    }
-}
-
-impl PrepareOptions {
-    fn check(&self) -> Result<(), PrepareError> {
-        let bounds = [
-            ("seq_len", self.seq_len as u64, 1, MAX_SEQ_LEN as u64),
-            (
-                "held_out_permille",
-                self.held_out_permille.into(),
-                0,
-                MAX_HELD_OUT_PERMILLE.into(),
-            ),
-            ("block_bytes", self.block_bytes, 1, MAX_BLOCK_BYTES),
-            ("file_blocks", self.file_blocks, 1, MAX_BLOCKS),
-        ];
-        for (option, found, low, high) in bounds {
-            if !(low..=high).contains(&found) {
-                return Err(PrepareError::Option {
-                    option,
-                    found,
-                    low,
-                    high,
-                });
-            }
-        }
-        Ok(())
-    }
-}
+use crate::source::{self, Found, Place, SourceError, SourceFile};
+use crate::tokenize::tokens;
+use crate::vocabulary::vocabulary_path;
 
 /// Makes a data set from text files and folders (see [`source::list`]) in the folder `out`.
 ///
@@ -415,173 +285,6 @@ fn write_files(
     finish(manifest, dir, train, held_out)
 }
 
-/// Amount of text that is tokenized at once, in bytes.
-const BATCH: usize = 8 << 20;
-
-/// Documents that are tokenized at once.
-struct Batch {
-    documents: Vec<Preprocessed>,
-    /// The state after these documents, if it is time to save it.
-    progress: Option<Progress>,
-}
-
-/// Reads the documents of `files` that the state `read` does not count yet, and sends them in batches to the thread
-/// that tokenizes them. Returns early if that thread has failed, since it reports its own error.
-fn read_documents(
-    files: &[SourceFile],
-    dir: &Path,
-    options: &PrepareOptions,
-    mut read: Progress,
-    sender: SyncSender<Batch>,
-) -> Result<Progress, PrepareError> {
-    let (mut batch, mut batch_bytes, mut refused) = (Vec::new(), 0, Vec::new());
-    let preprocessor = Preprocessor::new(&options.tokenizer, options.seq_len);
-    let special_names = SpecialNames::of(&options.tokenizer);
-    let mut saved = Instant::now();
-    // The last file in the saved state was perhaps not read to its end.
-    let mut begun = read.entries.pop();
-    let first = read.entries.len();
-    let files = &files[first..];
-    for ((index, file), arrived) in (first..).zip(files).zip(arrivals(files, dir)) {
-        let path = arrived?;
-        // Messages name a local file by its path, which says more than its name in the list of sources.
-        let name = match &file.place {
-            Place::Here(path) => path,
-            Place::There(_) => &file.name,
-        };
-        let mut entry = SourceEntry::new(file, &path).map_err(|error| SourceError::io(name, error))?;
-        if let Some(begun) = begun.take() {
-            (entry.documents, entry.copies) = (begun.documents, begun.copies);
-        }
-        let done = std::mem::take(&mut read.next);
-        let items = source::items(Rules::CURRENT, name, &path, &options.reading);
-        let mut inputs = Slices::new(items, &options.tokenizer);
-        inputs.by_ref().take(done as usize).for_each(drop);
-        for number in done.. {
-            let Some(input) = inputs.next() else { break };
-            let ready = input.and_then(|input| {
-                let ready = preprocessor.preprocess(input, index);
-                ready.map_err(|fault| source::record(name, format!("document {}", inputs.documents), fault))
-            });
-            let document = match ready {
-                Ok(ready) => ready,
-                Err(error) if options.skips_bad => {
-                    read.report.skipped.add("unusable");
-                    if read.report.refused.len() < SHOWN {
-                        read.report.refused.push(error.to_string());
-                    }
-                    continue;
-                }
-                Err(error) => {
-                    refused.push(error);
-                    break;
-                }
-            };
-            if !refused.is_empty() {
-                // After a first fault, the other files are only checked, so that one message names all faults.
-                continue;
-            }
-            let Some(document) = admit(document, number, &mut entry, &mut read) else {
-                continue;
-            };
-            read.warnings.add(&document, &special_names, &mut read.report.skipped);
-            batch_bytes += document.bytes;
-            batch.push(document);
-            if batch_bytes >= BATCH {
-                batch_bytes = 0;
-                let is_due = read.key.is_some() && saved.elapsed() >= options.save_every;
-                let progress = is_due.then(|| {
-                    saved = Instant::now();
-                    let mut now = read.clone();
-                    now.entries.push(entry.clone());
-                    now.next = number + 1;
-                    now
-                });
-                let documents = std::mem::take(&mut batch);
-                if sender.send(Batch { documents, progress }).is_err() {
-                    return Ok(read);
-                }
-            }
-        }
-        if matches!(file.place, Place::There(_)) {
-            // An error is ignored: the file is removed with the temporary folder, or by the next preparation there.
-            let _ = fs::remove_file(&path);
-            let _ = fs::remove_file(path.with_extension("idx"));
-        }
-        if entry.documents > 0 {
-            read.report.used.add(kind(&file.name));
-        }
-        read.entries.push(entry);
-        if refused.len() > SHOWN {
-            break;
-        }
-    }
-    if !refused.is_empty() {
-        return Err(PrepareError::Refused(refused));
-    }
-    if !batch.is_empty() {
-        // Sending fails only if tokenizing has failed, which reports its own error.
-        let _ = sender.send(Batch {
-            documents: batch,
-            progress: None,
-        });
-    }
-    Ok(read)
-}
-
-/// Counts the document or slice with this number in its file. Returns it unless it is left out.
-fn admit(outcome: Outcome, number: u64, entry: &mut SourceEntry, read: &mut Progress) -> Option<Preprocessed> {
-    let reason = match outcome {
-        Outcome::Ready(document) if read.copies.is_new(document.hash) => {
-            read.documents += u64::from(document.ends_document());
-            entry.documents += u64::from(document.ends_document());
-            read.text_bytes += document.bytes as u64;
-            return Some(document);
-        }
-        Outcome::Ready(copy) => {
-            entry.copies.push(number);
-            match copy.ends_document() {
-                true => "with the same text as another".into(),
-                false => "megabytes that begin an earlier text too".into(),
-            }
-        }
-        Outcome::TooLong(tokens) => {
-            read.warnings.longest = read.warnings.longest.max(tokens);
-            "conversations longer than seq_len".into()
-        }
-        Outcome::Skipped(reason) => reason,
-    };
-    read.report.skipped.add(reason);
-    None
-}
-
-/// Returns the paths of all files, one after the other. Remote files are downloaded to `dir`: while one file is read,
-/// the next one is downloaded.
-fn arrivals(files: &[SourceFile], dir: &Path) -> mpsc::IntoIter<Result<PathBuf, SourceError>> {
-    let (sender, receiver) = mpsc::sync_channel(0);
-    let (files, dir) = (files.to_vec(), dir.to_owned());
-    // Nobody joins this thread, so after an error the preparation ends without waiting for a download.
-    thread::spawn(move || {
-        for (index, file) in files.into_iter().enumerate() {
-            let arrived = match file.place {
-                Place::Here(path) => Ok(path),
-                Place::There(url) => {
-                    let path = dir.join(format!("{index}.download"));
-                    source::hub::fetch(&file.name, &url, file.bytes, &path).map(|()| {
-                        source::fetch_index(&file.name, &path);
-                        path
-                    })
-                }
-            };
-            let failed = arrived.is_err();
-            if sender.send(arrived).is_err() || failed {
-                return;
-            }
-        }
-    });
-    receiver.into_iter()
-}
-
 /// Shuffles the sequences and writes all files.
 fn finish(mut manifest: Manifest, dir: &Path, train: Sequences, held_out: Sequences) -> Result<Manifest, PrepareError> {
     let found = manifest.block_count();
@@ -635,8 +338,11 @@ fn publish(manifest: Manifest, aside: &Path, out: &Path) -> Result<Manifest, Pre
 mod tests {
     use std::fs::OpenOptions;
     use std::io::Write;
+    use std::time::Duration;
 
+    use super::documents::BATCH;
     use super::*;
+    use crate::vocabulary::Vocabulary;
 
     #[test]
     fn a_killed_preparation_continues_with_the_same_result_unless_its_text_has_changed() {
