@@ -2,32 +2,31 @@
 
 mod create;
 mod meet;
+mod options;
 mod start;
 mod successor;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::chain::trace_proof::Traces;
-use coordinatorless::config::{AgreedConfig, is_payout_address};
-use coordinatorless::evm::Address;
-use coordinatorless::names::Name;
+use coordinatorless::config::AgreedConfig;
 use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::RunId;
-use observer::output::{Bytes, Progress, describe, quoted, usage};
+use observer::output::{Progress, describe, quoted, usage};
 use observer::passes::keep_pass;
-use observer::peer_dir::{Follow, PeerDir, PeerFile, is_in_use};
+use observer::peer_dir::{PeerDir, PeerFile};
 
 use self::create::create_from;
 pub use self::create::{create, create_telling};
 use self::meet::Meeting;
+pub use self::options::PeerOptions;
+use self::options::{MachineOptions, UnusedOptions, check, payout_address, replace};
 pub use self::start::resume;
 use self::start::{in_runtime, join_first_time, open_store, restore_run_file, resume_as};
 use self::successor::Source;
-use crate::device::{devices, threads};
-use crate::peer::{RunOptions, network, place};
+use crate::peer::{RunOptions, place};
 use crate::run_file::{RunPlan, run_text};
 
 #[derive(Debug, Args)]
@@ -95,38 +94,6 @@ pub struct TrainArgs {
     unused: UnusedOptions,
 }
 
-/// Network options that `murmur train` takes, although it has no network.
-#[derive(Debug, Args)]
-struct UnusedOptions {
-    #[arg(long, hide = true)]
-    bind: Option<SocketAddr>,
-    #[arg(long, hide = true)]
-    relay: Option<String>,
-    #[arg(long, hide = true)]
-    max_upload: Option<Bytes>,
-    #[arg(long, hide = true)]
-    max_download: Option<Bytes>,
-}
-
-impl UnusedOptions {
-    /// Prints one warning that names all given options.
-    fn warn(&self) {
-        let options = [
-            self.bind.map(|_| "--bind"),
-            self.relay.as_ref().map(|_| "--relay"),
-            self.max_upload.map(|_| "--max-upload"),
-            self.max_download.map(|_| "--max-download"),
-        ];
-        let given: Vec<&str> = options.into_iter().flatten().collect();
-        if !given.is_empty() {
-            tracing::warn!(
-                "`murmur train` trains alone, without a network, so it ignores {}. Use `murmur new` for a run that others can join",
-                given.join(", ")
-            );
-        }
-    }
-}
-
 /// The run to create.
 #[derive(Debug, Args)]
 struct PlanArgs {
@@ -154,169 +121,6 @@ impl PlanArgs {
             Some(from) => successor::plan((&self.run, &self.sets), from, dir, self.accept_contested),
             None => Ok((RunPlan::load(&self.run, &self.sets)?, None)),
         }
-    }
-}
-
-/// Settings of a peer in a network. An option overrides its environment variable, which overrides `peer.toml`.
-#[derive(Debug, Args)]
-pub struct PeerOptions {
-    #[command(flatten)]
-    machine: MachineOptions,
-    #[command(flatten)]
-    network: NetworkOptions,
-}
-
-/// Settings that a peer also has if it trains alone.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Options of this peer, remembered for its next start")]
-struct MachineOptions {
-    /// Compute on cpu, cuda, cuda:N, auto (a GPU if there is one), or several GPUs: cuda:0,cuda:1 or cuda:all [default: auto].
-    #[arg(long, env = "MURMUR_DEVICE", value_name = "DEVICE")]
-    device: Option<String>,
-    /// Keep the model in main memory, and send it to the GPU one block at a time [default: only if the GPU is too small for it].
-    #[arg(long, env = "MURMUR_STREAM_BLOCKS", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
-    stream_blocks: Option<bool>,
-    /// Number of CPU threads [default: all cores].
-    #[arg(long, env = "MURMUR_THREADS", value_name = "N")]
-    threads: Option<usize>,
-    /// Refuse a run that needs more disk space than this, such as 20G, and warn if this peer's files outgrow it. Nothing is deleted.
-    #[arg(long, env = "MURMUR_MAX_DISK", value_name = "BYTES")]
-    max_disk: Option<Bytes>,
-    /// Keep at most this much of the run's text that was fetched from other peers, such as 50M [default: 10G].
-    #[arg(long, env = "MURMUR_DATA_CACHE", value_name = "BYTES")]
-    data_cache: Option<Bytes>,
-    /// Fetch the run's text from a web server that has a copy of a peer's folder `data`. Repeat it for several.
-    #[arg(long = "mirror", value_name = "URL")]
-    mirrors: Vec<String>,
-    /// Keep the model of every N rounds in DIR/kept, in the format of `murmur export`.
-    #[arg(long, env = "MURMUR_KEEP_EVERY", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    keep_every: Option<u64>,
-    /// Keep only the last N of these models [default: all].
-    #[arg(long, env = "MURMUR_KEEP_LAST", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    keep_last: Option<u64>,
-    /// Keep the best model in DIR/kept/best, measured on held-out text every five rounds.
-    #[arg(long, env = "MURMUR_KEEP_BEST", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
-    keep_best: Option<bool>,
-}
-
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Network options, remembered as well")]
-struct NetworkOptions {
-    /// Name that all members see beside this peer's id: up to 32 characters; "" removes it.
-    #[arg(long, env = "MURMUR_NAME", value_name = "NAME")]
-    name: Option<Name>,
-    /// Address and port to listen on [default: any free port, on all networks].
-    #[arg(long, env = "MURMUR_BIND", value_name = "ADDR:PORT")]
-    bind: Option<SocketAddr>,
-    /// Address at which others reach this peer from the internet, such as a router's forwarded port; none forgets it. Give the
-    /// port on this machine with --bind.
-    #[arg(long, env = "MURMUR_PUBLIC_ADDRESS", value_name = "IP:PORT|none", value_parser = public_address)]
-    public_address: Option<PublicAddress>,
-    /// Relay for peers that cannot reach each other directly: default (iroh's public relays), none, or the URL of your own.
-    #[arg(long, env = "MURMUR_RELAY", value_name = "default|none|URL")]
-    relay: Option<String>,
-    /// Publish this peer's address in BitTorrent's public DHT, and look up members there that cannot be found otherwise. Everybody can
-    /// read it: the URL of the relay, or with `--relay none` the IP address.
-    #[arg(long, env = "MURMUR_DHT", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
-    dht: Option<bool>,
-    /// Keep all records of the run, and fetch those that are missing. Otherwise a peer joins from a recent state, and keeps a
-    /// week of records [default: true for a run's founder, false for a peer that joins].
-    #[arg(long, env = "MURMUR_ARCHIVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
-    archive: Option<bool>,
-    /// Send at most this many bytes per second, such as 5M.
-    #[arg(long, env = "MURMUR_MAX_UPLOAD", value_name = "BYTES")]
-    max_upload: Option<Bytes>,
-    /// Receive at most this many bytes per second, such as 20M.
-    #[arg(long, env = "MURMUR_MAX_DOWNLOAD", value_name = "BYTES")]
-    max_download: Option<Bytes>,
-    /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…), on any chain, so name one whose key you hold, not a contract wallet or an exchange; by default they pay to one whose key `murmur payout key` prints.
-    #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
-    payout_address: Option<String>,
-    /// Vote for the amendments that more than half of these keys vote for, after a time to object: stewards (those of the run), none, or ids of members [default: stewards].
-    #[arg(long, env = "MURMUR_FOLLOW", value_name = "stewards|none|ID,ID")]
-    follow: Option<Follow>,
-}
-
-/// The value of `--public-address`.
-#[derive(Clone, Copy, Debug)]
-struct PublicAddress(Option<SocketAddr>);
-
-fn public_address(text: &str) -> Result<PublicAddress, String> {
-    match text.parse::<SocketAddr>() {
-        Ok(at) if at.port() > 0 && !at.ip().is_unspecified() && !at.ip().is_multicast() => Ok(PublicAddress(Some(at))),
-        _ if text == "none" => Ok(PublicAddress(None)),
-        _ => Err("expected one machine's IP address and a port, such as 203.0.113.7:4000, or none".to_owned()),
-    }
-}
-
-fn payout_address(text: &str) -> Result<String, String> {
-    if text.starts_with("0x") {
-        // Notices typing errors: the capital letters of an address are its checksum.
-        text.parse::<Address>().map_err(|error| error.to_string())?;
-    }
-    match is_payout_address(text) {
-        true => Ok(text.to_owned()),
-        false => Err("expected at most 64 printable ASCII characters".to_owned()),
-    }
-}
-
-impl PeerOptions {
-    /// Returns the settings in `file`, overridden by the options that were given.
-    pub fn over(&self, file: PeerFile) -> PeerFile {
-        let mut file = self.machine.over(file);
-        let network = &self.network;
-        replace(&mut file.bind, &network.bind);
-        replace(&mut file.relay, &network.relay);
-        replace(&mut file.dht, &network.dht);
-        replace(&mut file.max_upload, &network.max_upload);
-        replace(&mut file.max_download, &network.max_download);
-        replace(&mut file.payout_address, &network.payout_address);
-        file.alone = false;
-        file
-    }
-
-    /// Stores `--name`, `--follow` and `--public-address`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
-    fn remember_address(&self, dir: &PeerDir) -> Result<()> {
-        if let Some(name) = self.network.name.as_ref().filter(|_| !is_in_use(dir.path())) {
-            dir.create()?;
-            dir.write_name(name)?;
-        }
-        if let Some(follow) = self.network.follow.as_ref().filter(|_| !is_in_use(dir.path())) {
-            dir.create()?;
-            dir.write_follows(follow)?;
-        }
-        match self.network.public_address {
-            Some(PublicAddress(address)) if !is_in_use(dir.path()) => {
-                dir.create()?;
-                dir.write_public_address(address)
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-impl MachineOptions {
-    /// Returns the settings in `file`, overridden by the options that were given.
-    fn over(&self, mut file: PeerFile) -> PeerFile {
-        replace(&mut file.device, &self.device);
-        replace(&mut file.stream_blocks, &self.stream_blocks);
-        replace(&mut file.threads, &self.threads);
-        replace(&mut file.max_disk, &self.max_disk);
-        replace(&mut file.data_cache, &self.data_cache);
-        if !self.mirrors.is_empty() {
-            file.mirrors.clone_from(&self.mirrors);
-        }
-        replace(&mut file.keep_every, &self.keep_every);
-        replace(&mut file.keep_last, &self.keep_last);
-        replace(&mut file.keep_best, &self.keep_best);
-        file
-    }
-}
-
-/// Replaces a remembered setting, if the user has given another one.
-fn replace<T: Clone>(remembered: &mut Option<T>, given: &Option<T>) {
-    if given.is_some() {
-        remembered.clone_from(given);
     }
 }
 
@@ -353,10 +157,10 @@ pub fn new(args: &NewArgs) -> Result<()> {
             dir.path().display()
         ));
         args.peer.remember_address(&dir)?;
-        return resume_as(dir, local, up_to(args.rounds), args.peer.network.archive, None);
+        return resume_as(dir, local, up_to(args.rounds), args.peer.archive(), None);
     }
     let (dir, local) = found(args, &plan, source.as_ref(), dir.as_deref())?;
-    resume_as(dir, local, up_to(args.rounds), args.peer.network.archive, None)
+    resume_as(dir, local, up_to(args.rounds), args.peer.archive(), None)
 }
 
 /// Creates the run. Returns the founder's directory and settings.
@@ -410,7 +214,7 @@ fn enter(folder: &Path, dir: Option<&Path>, rounds: Option<u64>, peer: &PeerOpti
 /// Runs the peer of a task, which joins first if it is new. The user's `ticket` is as old as the task's command, so a
 /// member takes only addresses from it, and does not change to its branch.
 fn take_part(meeting: &Meeting, run: RunId, ticket: Option<&str>, peer: &PeerOptions) -> Result<()> {
-    let (dir, options, archive) = (meeting.dir().clone(), up_to(meeting.last_round), peer.network.archive);
+    let (dir, options, archive) = (meeting.dir().clone(), up_to(meeting.last_round), peer.archive());
     let mut local = peer.over(dir.peer_file()?);
     check(&local)?;
     peer.remember_address(&dir)?;
@@ -489,7 +293,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
         };
-        return resume_as(dir, local, options, args.peer.network.archive, None);
+        return resume_as(dir, local, options, args.peer.archive(), None);
     }
     let Some(ticket) = ticket else {
         return Err(usage(format!(
@@ -502,7 +306,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     check(&local)?;
     local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
     args.peer.remember_address(&dir)?;
-    let archive = args.peer.network.archive;
+    let archive = args.peer.archive();
     in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, archive, None))
 }
 
@@ -559,14 +363,6 @@ fn up_to(last_round: Option<u64>) -> RunOptions {
         last_round,
         ..RunOptions::default()
     }
-}
-
-/// Checks the settings of a peer before anything is written or downloaded, which can take long.
-fn check(local: &PeerFile) -> Result<()> {
-    devices(local.device.as_deref())?;
-    threads(local.threads)?;
-    network::relay(local.relay.as_deref())?;
-    Ok(())
 }
 
 fn read_ticket(text: &str) -> Result<Ticket> {
