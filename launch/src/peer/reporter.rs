@@ -1,20 +1,18 @@
 //! Reports what a running peer does: `events.jsonl`, `status.json`, and one line per round for the user.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::ledger::Ledger;
-use coordinatorless::chain::members;
-use coordinatorless::net::{Net, stored_addresses};
+use coordinatorless::net::Net;
 use coordinatorless::node::NodeStatus;
-use coordinatorless::notice::{Missed, Notice};
-use coordinatorless::ticket::{PeerAddr, Ticket};
+use coordinatorless::notice::Notice;
+use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
-use observer::events::{Event, EventLog, MemberStatus, OwnStatus, Stage, Status, StatusFile, now};
-use observer::health::{Facts, Health, Reason, State, disk_health, explain_missed};
+use observer::events::{Event, EventLog, OwnStatus, Stage, Status, StatusFile, now};
+use observer::health::Health;
 use observer::news::event_line;
 use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
@@ -22,29 +20,24 @@ use observer::sets::SetEval;
 use tokio::sync::{mpsc, watch};
 use trainer::eval::HeldOut;
 
+mod checkup;
 mod ending;
 mod pace;
 mod sets;
 mod sizing;
+mod status;
 mod traffic;
 mod verdicts;
 
+use self::checkup::{Checkup, Telling};
 pub(super) use self::ending::ASK_THE_OTHERS;
-use self::pace::{Pace, Signs};
 use self::sets::SetReport;
+use self::status::{Averages, gflops, members, points, share, ticket};
 use self::traffic::Traffic;
-use self::verdicts::Verdicts;
 use super::auditor::Evaluation;
 use super::context::RunContext;
-use super::learning::{Learning, Trouble};
+use super::learning::Learning;
 use crate::run_file::StepBounds;
-
-/// Number of rounds over which speeds are averaged.
-const PACE_ROUNDS: usize = 16;
-/// Time between two reminders that something is wrong.
-const REMIND: Duration = Duration::from_secs(300);
-/// Maximum number of peers in a ticket.
-const TICKET_PEERS: usize = 8;
 
 pub struct Reporter {
     dir: PeerDir,
@@ -60,10 +53,6 @@ pub struct Reporter {
     loss: Option<f64>,
     val_loss: Option<f64>,
     last_round_at: Instant,
-    /// (Unix seconds, counted tokens of the run, this peer's points) after each of the last rounds.
-    pace: VecDeque<(f64, u64, u128)>,
-    /// (Length in seconds, seconds in which this peer trained) of each of the last rounds.
-    busy: VecDeque<(f64, f64)>,
     /// Whether the peer trains alone. Then it has no ticket.
     alone: bool,
     /// Whether the ticket was printed. Only the creator of a run prints one.
@@ -76,30 +65,14 @@ pub struct Reporter {
     /// Whether the user was warned about `--max-disk`.
     warned_of_disk: bool,
     max_disk: Option<u64>,
-    /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
-    /// addresses are stored.
-    company: BTreeSet<PeerId>,
-    /// When this peer last heard another member, or when it started.
-    heard_at: Instant,
-    has_relay: bool,
     flow: Traffic,
-    has_decided: bool,
-    /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
-    missed: u64,
-    reason: Option<Reason>,
-    /// The last amendment that `learning` and `run_pace` know.
+    /// The last amendment that `learning` and `checkup` know.
     amended: Hash,
     sizing: sizing::Sizing,
     learning: Learning,
     sets: SetReport,
-    run_pace: Pace,
-    verdicts: Verdicts,
-    /// The model's troubles at the last check.
-    troubles: Vec<Trouble>,
-    /// This peer's health at the last check.
-    health: Option<Health>,
-    /// When this peer last printed a message about its health.
-    told_at: Option<Instant>,
+    checkup: Checkup,
+    averages: Averages,
 }
 
 impl Reporter {
@@ -115,22 +88,13 @@ impl Reporter {
         Self {
             run: context.run(),
             val_loss: Status::read(dir.path()).and_then(|former| former.val_loss),
-            company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
-            heard_at: Instant::now(),
-            has_relay: local.relay.as_deref() != Some("none"),
             flow: Traffic::default(),
-            has_decided: false,
-            missed: 0,
-            reason: None,
             amended: Hash::default(),
             sizing: Default::default(),
             learning: Learning::open(&context, &dir),
             sets: SetReport::open(&dir),
-            run_pace: Pace::new(&context.config.timing, Instant::now()),
-            verdicts: Verdicts::default(),
-            troubles: Vec::new(),
-            health: None,
-            told_at: None,
+            checkup: Checkup::new(me, &dir, context.clone(), net.clone(), local),
+            averages: Averages::default(),
             ticket_printed: false,
             dir,
             me,
@@ -144,8 +108,6 @@ impl Reporter {
             reported_traffic: (0, 0),
             loss: None,
             last_round_at: Instant::now(),
-            pace: VecDeque::new(),
-            busy: VecDeque::new(),
             catch_up: None,
             catch_up_cost: (0, 0.0),
             warned_of_disk: false,
@@ -267,7 +229,7 @@ impl Reporter {
         if std::mem::replace(&mut self.amended, last) != last
             && let Ok(settings) = self.context.settings(chain.agreed.branch, chain.agreed.round.next())
         {
-            self.run_pace.plan(&settings.config.timing);
+            self.checkup.plan(&settings.config.timing);
             self.learning.follow(&settings.training.schedule, &chain.charter());
         }
         if let Some(news) = self.sizing.follow(&self.context, chain) {
@@ -286,7 +248,7 @@ impl Reporter {
                 self.tell(Event::MemberEvicted { peer, round: round.0, reason: "delivered no work for too long".into() });
             }
             Notice::Left(peer, round) => {
-                self.company.remove(&peer);
+                self.checkup.left(&peer);
                 self.write(Event::MemberLeft { peer, round: round.0, reason: "said goodbye".into() });
             }
             Notice::Regrouped { branch, round, survivors } => {
@@ -320,7 +282,7 @@ impl Reporter {
             Notice::DoubleVote { member, round } => self.tell(Event::DoubleVote { member, round: round.0 }),
             Notice::TrainingFailed { round, reason } => {
                 self.warn(format!("no contribution to round {round}: {reason}"));
-                self.reason = Some(Reason::Failed(reason));
+                self.checkup.training_failed(reason);
             }
             Notice::Unpaid { member, points, round, finding } => {
                 let points = u64::try_from(points).unwrap_or(u64::MAX);
@@ -360,7 +322,10 @@ impl Reporter {
         self.reported_traffic = self.traffic;
         let tokens_by: BTreeMap<PeerId, u64> = contributors.into_iter().collect();
         let (tokens, loss): (u64, f64) = (tokens_by.values().sum(), secs(loss_micros));
-        self.count_missed(missed);
+        // Missed rounds do not matter while the peer is catching up.
+        if missed.is_none() || self.catch_up.is_none() {
+            self.checkup.count(missed);
+        }
         if tokens > 0 {
             self.loss = Some(loss);
         }
@@ -382,104 +347,36 @@ impl Reporter {
             bytes_received: sent.1,
         });
         if tokens == 0 {
-            let why = explain_missed(self.reason.as_ref(), !self.company.is_empty());
+            let why = self.checkup.why_missed();
             self.progress.note(&format!("no work counted in round {round}: {why}"));
         }
         self.add_catch_up_cost(round.0, sent.1);
         self.last_round_at = Instant::now();
-        self.busy.push_back((secs(span), secs(busy)));
-        if self.busy.len() > PACE_ROUNDS {
-            self.busy.pop_front();
-        }
-    }
-
-    /// Notes whether a round counted this peer's work. Missed rounds do not matter while the peer is catching up.
-    fn count_missed(&mut self, missed: Option<Missed>) {
-        if missed.is_some() && self.catch_up.is_some() {
-            return;
-        }
-        self.has_decided = true;
-        match missed {
-            None => (self.missed, self.reason) = (0, None),
-            Some(missed) => {
-                self.missed += 1;
-                // If training failed, `reason` already has the trainer's message, which says more.
-                if missed != Missed::Failed {
-                    self.reason = Some(Reason::Missed(missed));
-                }
-            }
-        }
+        self.averages.add_round(secs(span), secs(busy));
     }
 
     /// Judges this peer's health, and tells the user if it has changed or has been bad for a while.
     fn judge_health(&mut self, node: &NodeStatus) -> Health {
-        let others = |ids: &mut dyn Iterator<Item = PeerId>| ids.filter(|id| *id != self.me).collect::<BTreeSet<_>>();
-        let heard = others(&mut node.alive.iter().copied());
-        if !heard.is_empty() {
-            (self.company, self.heard_at) = (others(&mut node.chain.active()), Instant::now());
-        }
-        // A joiner may have heard nobody yet.
-        let company = &self.company | &others(&mut node.chain.active());
-        let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
-        self.run_pace.observe(signs, moment);
-        if let Some(health) = ending::of_removed(node, &self.me) {
-            return self.tell_of_ending(health);
-        }
-        if let Some(health) = ending::health(node, &self.context.config, self.run_pace.lacks_votes(moment)) {
-            return self.tell_of_ending(disk_health(&self.dir).unwrap_or(health));
-        }
-        let failures = self.net.failures().into_iter().filter(|(id, _)| company.contains(id));
-        let facts = Facts {
-            company: company.len(),
-            heard: heard.len(),
-            silent_secs: self.heard_at.max(self.run_pace.moved_at()).elapsed().as_secs_f64(),
-            failures: failures.map(|(_, failure)| failure).collect(),
-            has_relay: self.has_relay,
-            has_decided: self.has_decided,
-            missed: self.missed,
-            reason: self.reason.clone(),
-            disk: disk_health(&self.dir),
-        };
-        let mut health = facts.verdict();
-        self.run_pace.judge(signs, moment, &mut health);
-        let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
-        let mut troubles = self.learning.judge(agreed.tokens, &mut health);
-        self.verdicts
-            .count(verification, agreed.round, &agreed.auditable_rounds);
-        if let Some(text) = self.verdicts.trouble() {
-            health.text = format!("{} {text}", health.text);
-            troubles.push(Trouble::FewVerdicts);
-        }
-        let has_new_trouble = troubles.iter().any(|trouble| !self.troubles.contains(trouble));
-        self.troubles = troubles;
-        let is_bad = |health: &Health| !matches!(health.state, State::Healthy | State::Starting);
-        let was_bad = self.health.as_ref().is_some_and(is_bad);
-        let is_news = self.health.as_ref().map(|last| last.state) != Some(health.state);
-        let is_due = self.told_at.is_none_or(|at| at.elapsed() >= REMIND);
-        if (is_bad(&health) && (is_news || is_due)) || (was_bad && is_news) || has_new_trouble {
-            self.progress.note(&health.text);
-            self.told_at = Some(Instant::now());
-        }
-        if is_news || has_new_trouble {
-            self.write(Event::Health(health.clone()));
-        }
-        if let Some((text, is_news)) = self.flow.detour(&self.net) {
-            health.text = format!("{} {text}", health.text);
-            if is_news {
-                self.warn(text);
+        let (mut health, telling) = self.checkup.judge(node, &mut self.learning);
+        match telling {
+            Telling::Ending { is_news: true } => self.tell(Event::Health(health.clone())),
+            Telling::Ending { is_news: false } => {}
+            Telling::Training { is_printed, is_logged } => {
+                if is_printed {
+                    self.progress.note(&health.text);
+                }
+                if is_logged {
+                    self.write(Event::Health(health.clone()));
+                }
+                if let Some((text, is_news)) = self.flow.detour(&self.net) {
+                    health.text = format!("{} {text}", health.text);
+                    if is_news {
+                        self.warn(text);
+                    }
+                }
             }
         }
-        self.health = Some(health.clone());
         health
-    }
-
-    /// Tells the user each step towards the end of the run, and returns the peer's health.
-    fn tell_of_ending(&mut self, health: Health) -> Health {
-        let is_same = |last: &Health| *last == health || [last.state, health.state] == [State::DiskFull; 2];
-        if !self.health.as_ref().is_some_and(is_same) {
-            self.tell(Event::Health(health.clone()));
-        }
-        self.health.insert(health).clone()
     }
 
     /// Adds up the cost of catching up, and reports it once the model has reached the last fetched round.
@@ -529,19 +426,12 @@ impl Reporter {
         let agreed = &node.chain.agreed;
         let ledger = &node.chain.ledger;
         let own = points(ledger, &self.me);
-        if self
-            .pace
-            .back()
-            .is_none_or(|(_, tokens, points)| (*tokens, *points) != (agreed.tokens, own))
-        {
-            self.pace.push_back((now(), agreed.tokens, own));
-            if self.pace.len() > PACE_ROUNDS {
-                self.pace.pop_front();
-            }
-        }
-        let (tokens_per_sec, points_per_sec) = self.paces();
+        self.averages.add_totals(now(), agreed.tokens, own);
+        let (tokens_per_sec, points_per_sec) = self.averages.paces();
         let addr = PeerAddr::from(&self.net.addr().await);
-        let ticket = self.ticket(node, &addr);
+        let ticket = (!self.alone)
+            .then(|| ticket(self.run, node, &addr, &self.net))
+            .flatten();
         self.sets.update(&self.dir, &self.context, &node.chain);
         self.learning.has_read(self.sets.sets());
         self.follow_amendments(&node.chain);
@@ -565,7 +455,7 @@ impl Reporter {
                 id: self.me,
                 points: u64::try_from(own).unwrap_or(u64::MAX),
                 earning_per_hour: 3600.0 * points_per_sec,
-                utilisation: self.utilisation(),
+                utilisation: self.averages.utilisation(),
                 upload: node.traffic.0,
                 download: node.traffic.1,
                 disk: node.disk,
@@ -599,49 +489,6 @@ impl Reporter {
         self.warned_of_disk = over;
     }
 
-    /// Returns the run's tokens and this peer's points per second, over the last rounds.
-    fn paces(&self) -> (f64, f64) {
-        let (Some(first), Some(last)) = (self.pace.front(), self.pace.back()) else {
-            return (0.0, 0.0);
-        };
-        let secs = last.0 - first.0;
-        if secs <= 0.0 {
-            return (0.0, 0.0);
-        }
-        (
-            last.1.saturating_sub(first.1) as f64 / secs,
-            last.2.saturating_sub(first.2) as f64 / secs,
-        )
-    }
-
-    /// Returns the share of the last rounds that this peer spent training.
-    fn utilisation(&self) -> Option<f64> {
-        let each = self.busy.iter();
-        let (span, busy) = each.fold((0.0, 0.0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-        share(busy, span)
-    }
-
-    /// Returns a ticket, with which others can join: the hash of the last record (what the members agreed on in a
-    /// round), and the addresses of this peer and of other members. Returns `None` if nobody can reach this peer.
-    fn ticket(&self, node: &NodeStatus, own: &PeerAddr) -> Option<String> {
-        let agreed = &node.chain.agreed;
-        if self.alone || (own.direct.is_empty() && own.relay.is_none()) {
-            return None;
-        }
-        let alive = |addr: &PeerAddr| addr.id != self.me && node.alive.contains(&addr.id);
-        let known = self.net.known();
-        let others = known.iter().map(PeerAddr::from).filter(alive);
-        let peers = std::iter::once(own.clone()).chain(others).take(TICKET_PEERS).collect();
-        Some(
-            Ticket {
-                run: self.run,
-                checkpoint: (agreed.branch, agreed.round, agreed.record),
-                peers,
-            }
-            .to_string(),
-        )
-    }
-
     /// Prints the ticket once if this peer has created the run. `ticket` is `None` until others can reach this peer.
     fn print_ticket_once(&mut self, node: &NodeStatus, ticket: Option<&str>) {
         let alone = self.context.config.genesis.len() == 1 && self.context.config.genesis[0].id == self.me;
@@ -657,53 +504,4 @@ impl Reporter {
             self.ticket_printed = true;
         }
     }
-}
-
-/// Converts operations per microsecond to billions per second.
-fn gflops(proven: u64) -> f64 {
-    proven as f64 / 1000.0
-}
-
-fn share(part: f64, whole: f64) -> Option<f64> {
-    (whole > 0.0).then(|| part / whole)
-}
-
-fn points(ledger: &Ledger, id: &PeerId) -> u128 {
-    ledger
-        .get(id)
-        .map_or(0, |account| account.provisional_points().saturating_add(account.vested))
-}
-
-fn members(node: &NodeStatus) -> Vec<MemberStatus> {
-    let (agreed, ledger) = (&node.chain.agreed, &node.chain.ledger);
-    let total: u64 = node.weights.iter().map(|(_, weight)| weight).sum();
-    let weight = |id: &PeerId| {
-        node.weights
-            .iter()
-            .find(|(voter, _)| voter == id)
-            .map_or(0, |(_, weight)| *weight)
-    };
-    let members = agreed
-        .members
-        .iter()
-        .filter(|member| member.status == members::MemberStatus::Active);
-    members
-        .map(|member| {
-            let last_round = member.work.last().map(|(round, _)| round.0);
-            let state = if node.alive.contains(&member.id) {
-                "training"
-            } else {
-                "silent"
-            };
-            MemberStatus {
-                id: member.id,
-                weight: weight(&member.id) as f64 / total.max(1) as f64,
-                tokens: ledger.get(&member.id).map_or(0, |account| account.tokens),
-                points: u64::try_from(points(ledger, &member.id)).unwrap_or(u64::MAX),
-                last_round,
-                gflops: (member.proven_speed > 0).then(|| gflops(member.proven_speed)),
-                state: state.into(),
-            }
-        })
-        .collect()
 }

@@ -1,0 +1,178 @@
+//! Judges a peer's health, and decides when its user hears of it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coordinatorless::config::TimingConfig;
+use coordinatorless::net::{Net, stored_addresses};
+use coordinatorless::node::NodeStatus;
+use coordinatorless::notice::Missed;
+use coordinatorless::types::PeerId;
+use observer::health::{Facts, Health, Reason, State, disk_health, explain_missed};
+use observer::peer_dir::{PeerDir, PeerFile};
+
+use super::ending;
+use super::pace::{Pace, Signs};
+use super::verdicts::Verdicts;
+use crate::peer::context::RunContext;
+use crate::peer::learning::{Learning, Trouble};
+
+/// Time between two reminders that something is wrong.
+const REMIND: Duration = Duration::from_secs(300);
+
+/// How to tell the user of a health.
+pub enum Telling {
+    /// The peer does not train. Each step towards the end of the run is news.
+    Ending { is_news: bool },
+    /// The peer trains. The log gets each change; the terminal gets troubles, reminders and the recovery.
+    Training { is_printed: bool, is_logged: bool },
+}
+
+pub struct Checkup {
+    me: PeerId,
+    dir: PeerDir,
+    context: Arc<RunContext>,
+    net: Net,
+    has_relay: bool,
+    /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
+    /// addresses are stored.
+    company: BTreeSet<PeerId>,
+    /// When this peer last heard another member, or when it started.
+    heard_at: Instant,
+    has_decided: bool,
+    /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
+    missed: u64,
+    reason: Option<Reason>,
+    pace: Pace,
+    verdicts: Verdicts,
+    /// The model's troubles at the last check.
+    troubles: Vec<Trouble>,
+    /// This peer's health at the last check.
+    last: Option<Health>,
+    /// When this peer last printed a message about its health.
+    told_at: Option<Instant>,
+}
+
+impl Checkup {
+    pub fn new(me: PeerId, dir: &PeerDir, context: Arc<RunContext>, net: Net, local: &PeerFile) -> Self {
+        Self {
+            me,
+            dir: dir.clone(),
+            pace: Pace::new(&context.config.timing, Instant::now()),
+            context,
+            net,
+            has_relay: local.relay.as_deref() != Some("none"),
+            company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
+            heard_at: Instant::now(),
+            has_decided: false,
+            missed: 0,
+            reason: None,
+            verdicts: Verdicts::default(),
+            troubles: Vec::new(),
+            last: None,
+            told_at: None,
+        }
+    }
+
+    /// Expects rounds of this timing from now on.
+    pub fn plan(&mut self, timing: &TimingConfig) {
+        self.pace.plan(timing);
+    }
+
+    /// Stops expecting a member that has said goodbye.
+    pub fn left(&mut self, member: &PeerId) {
+        self.company.remove(member);
+    }
+
+    /// Keeps the trainer's message as the reason for a missed round.
+    pub fn training_failed(&mut self, message: String) {
+        self.reason = Some(Reason::Failed(message));
+    }
+
+    /// Notes whether a round counted this peer's work.
+    pub fn count(&mut self, missed: Option<Missed>) {
+        self.has_decided = true;
+        match missed {
+            None => (self.missed, self.reason) = (0, None),
+            Some(missed) => {
+                self.missed += 1;
+                // If training failed, `reason` already has the trainer's message, which says more.
+                if missed != Missed::Failed {
+                    self.reason = Some(Reason::Missed(missed));
+                }
+            }
+        }
+    }
+
+    /// Explains why the last round did not count this peer's work.
+    pub fn why_missed(&self) -> String {
+        explain_missed(self.reason.as_ref(), !self.company.is_empty())
+    }
+
+    /// Returns this peer's health, and how to tell it.
+    pub fn judge(&mut self, node: &NodeStatus, learning: &mut Learning) -> (Health, Telling) {
+        let others = |ids: &mut dyn Iterator<Item = PeerId>| ids.filter(|id| *id != self.me).collect::<BTreeSet<_>>();
+        let heard = others(&mut node.alive.iter().copied());
+        if !heard.is_empty() {
+            (self.company, self.heard_at) = (others(&mut node.chain.active()), Instant::now());
+        }
+        // A joiner may have heard nobody yet.
+        let company = &self.company | &others(&mut node.chain.active());
+        let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
+        self.pace.observe(signs, moment);
+        if let Some(health) = ending::of_removed(node, &self.me) {
+            return self.keep_ending(health);
+        }
+        if let Some(health) = ending::health(node, &self.context.config, self.pace.lacks_votes(moment)) {
+            return self.keep_ending(disk_health(&self.dir).unwrap_or(health));
+        }
+        let failures = self.net.failures().into_iter().filter(|(id, _)| company.contains(id));
+        let facts = Facts {
+            company: company.len(),
+            heard: heard.len(),
+            silent_secs: self.heard_at.max(self.pace.moved_at()).elapsed().as_secs_f64(),
+            failures: failures.map(|(_, failure)| failure).collect(),
+            has_relay: self.has_relay,
+            has_decided: self.has_decided,
+            missed: self.missed,
+            reason: self.reason.clone(),
+            disk: disk_health(&self.dir),
+        };
+        let mut health = facts.verdict();
+        self.pace.judge(signs, moment, &mut health);
+        let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
+        let mut troubles = learning.judge(agreed.tokens, &mut health);
+        self.verdicts
+            .count(verification, agreed.round, &agreed.auditable_rounds);
+        if let Some(text) = self.verdicts.trouble() {
+            health.text = format!("{} {text}", health.text);
+            troubles.push(Trouble::FewVerdicts);
+        }
+        self.keep_training(health, troubles)
+    }
+
+    fn keep_training(&mut self, health: Health, troubles: Vec<Trouble>) -> (Health, Telling) {
+        let has_new_trouble = troubles.iter().any(|trouble| !self.troubles.contains(trouble));
+        self.troubles = troubles;
+        let is_bad = |health: &Health| !matches!(health.state, State::Healthy | State::Starting);
+        let was_bad = self.last.as_ref().is_some_and(is_bad);
+        let is_news = self.last.as_ref().map(|last| last.state) != Some(health.state);
+        let is_due = self.told_at.is_none_or(|at| at.elapsed() >= REMIND);
+        let is_printed = (is_bad(&health) && (is_news || is_due)) || (was_bad && is_news) || has_new_trouble;
+        if is_printed {
+            self.told_at = Some(Instant::now());
+        }
+        let is_logged = is_news || has_new_trouble;
+        (
+            self.last.insert(health).clone(),
+            Telling::Training { is_printed, is_logged },
+        )
+    }
+
+    fn keep_ending(&mut self, health: Health) -> (Health, Telling) {
+        let is_same = |last: &Health| *last == health || [last.state, health.state] == [State::DiskFull; 2];
+        let is_news = !self.last.as_ref().is_some_and(is_same);
+        (self.last.insert(health).clone(), Telling::Ending { is_news })
+    }
+}
