@@ -43,6 +43,7 @@ nightly() {
   # Accidents of whole computers and networks.
   for scenario in twins evening long_cut moved; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000
+    once "$scenario-16" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000 --protocol 16
   done
   for scenario in storm storm_of_liars partition dispute diverged pause stolen_key end upgrade; do
     once "steering-$scenario" sim "coordinatorless/scenarios/steering/$scenario.toml" --seeds 1000

@@ -9,9 +9,11 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Result, ensure};
 use clap::Args;
 use coordinatorless::config::{RewardConfig, VerificationConfig};
-use coordinatorless::sim::{LiarKind, Liars, Report, Scenario, run as simulate};
+use coordinatorless::sim::{LiarKind, Liars, Report, Scenario};
 use observer::output::print_json;
 use serde::Serialize;
+
+use crate::protocol::Rules;
 
 /// The number of peers. Those with the indices in `LIARS` cheat. They have less than a third of the voting weight.
 const PEERS: usize = 7;
@@ -44,6 +46,8 @@ pub struct AuditsArgs {
     /// Expected auditors per thousand contributions, instead of the default.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     audit_permille: Option<u32>,
+    #[command(flatten)]
+    rules: Rules,
     /// One JSON array on stdout.
     #[arg(long)]
     json: bool,
@@ -86,7 +90,8 @@ pub fn run(args: &AuditsArgs) -> Result<()> {
     let mut rows = Vec::new();
     for (kind, what, divisor) in KINDS {
         let runs = (args.runs / divisor).max(1);
-        let row = Row::of(kind, what, &reports(kind, runs, &verification, rewards.vesting_rounds));
+        let reports = reports(args.rules, kind, runs, &verification, rewards.vesting_rounds);
+        let row = Row::of(kind, what, &reports);
         if !args.json {
             println!(
                 "| {what} | {} of {} | {:.0} | {} | {} | {:.2}% |",
@@ -112,7 +117,7 @@ pub fn run(args: &AuditsArgs) -> Result<()> {
 }
 
 /// Simulates one kind of cheat, each run with its own seed, on all cores.
-fn reports(kind: LiarKind, runs: u64, verification: &VerificationConfig, rounds: u64) -> Vec<Report> {
+fn reports(rules: Rules, kind: LiarKind, runs: u64, verification: &VerificationConfig, rounds: u64) -> Vec<Report> {
     let scenario = |seed| Scenario {
         name: format!("{kind:?}"),
         seed,
@@ -136,7 +141,7 @@ fn reports(kind: LiarKind, runs: u64, verification: &VerificationConfig, rounds:
             if seed > runs {
                 return;
             }
-            let report = simulate(&scenario(seed));
+            let report = rules.simulate(&scenario(seed));
             found.lock().unwrap_or_else(PoisonError::into_inner).push(report);
         }
     };

@@ -12,6 +12,7 @@ mod losses;
 mod peak;
 mod points;
 mod proofs;
+mod protocol;
 mod rounds;
 mod sim;
 mod size;

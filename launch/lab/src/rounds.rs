@@ -4,9 +4,11 @@
 
 use anyhow::Result;
 use clap::Args;
-use coordinatorless::sim::{Fault, FaultKind, Link, Report, Scenario, run as simulate};
+use coordinatorless::sim::{Fault, FaultKind, Link, Report, Scenario};
 use observer::output::print_json;
 use serde_json::{Value, json};
+
+use crate::protocol::Rules;
 
 /// Numbers of peers for which the cost of a round is measured.
 const SIZES: [usize; 9] = [4, 8, 16, 32, 64, 128, 256, 512, 1000];
@@ -19,6 +21,8 @@ pub struct RoundsArgs {
     /// The largest run to simulate.
     #[arg(long, default_value_t = 1000, value_name = "N", value_parser = clap::value_parser!(u16).range(4..=1000))]
     max_peers: u16,
+    #[command(flatten)]
+    rules: Rules,
     /// One JSON object on stdout.
     #[arg(long)]
     json: bool,
@@ -29,13 +33,13 @@ pub fn run(args: &RoundsArgs) -> Result<()> {
     let growth: Vec<Report> = SIZES
         .into_iter()
         .filter(|peers| *peers <= usize::from(args.max_peers))
-        .map(|peers| simulate(&working(peers)))
+        .map(|peers| args.rules.simulate(&working(peers)))
         .collect();
-    let idle = simulate(&idle(FEW));
+    let idle = args.rules.simulate(&idle(FEW));
     let noticed: Vec<Report> = [FEW, usize::from(args.max_peers)]
         .into_iter()
         .filter(|peers| *peers >= FEW)
-        .map(|peers| simulate(&crashing(peers)))
+        .map(|peers| args.rules.simulate(&crashing(peers)))
         .collect();
     if args.json {
         let noticed: Vec<Value> = noticed.iter().map(alarms).collect();

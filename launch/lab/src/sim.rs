@@ -31,6 +31,9 @@ pub struct SimArgs {
     /// Rounds [default: the scenario's].
     #[arg(long, value_name = "N")]
     rounds: Option<u64>,
+    /// The protocol with which the run was created [default: the scenario's, or the oldest].
+    #[arg(long, value_name = "N", value_parser = crate::protocol::continued())]
+    protocol: Option<u16>,
     /// Run this many seeds in a row, on all cores, and report the first that fails.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
@@ -63,9 +66,9 @@ pub fn run(args: &SimArgs) -> Result<()> {
         Some(path) => {
             let text = std::fs::read_to_string(path)
                 .map_err(|error| usage(format!("cannot read the scenario {}: {error}", path.display())))?;
-            read(&text).map_err(|error| usage(format!("{}: {error}", path.display())))?
+            read(&text, args.protocol).map_err(|error| usage(format!("{}: {error}", path.display())))?
         }
-        None => Default::default(),
+        None => read("", args.protocol)?,
     };
     scenario.seed = args.seed.unwrap_or(scenario.seed);
     scenario.peers = args.peers.unwrap_or(scenario.peers);
@@ -114,11 +117,14 @@ pub fn run(args: &SimArgs) -> Result<()> {
     );
 }
 
-/// Reads a scenario, which may use settings of earlier versions.
-fn read(text: &str) -> Result<(Conditions, Scenario)> {
+/// Reads a scenario, which may use settings of earlier versions. `protocol` replaces its own.
+fn read(text: &str, protocol: Option<u16>) -> Result<(Conditions, Scenario)> {
     let written: toml::Table = text.parse()?;
     let mut present = written.clone();
     accept_former_settings(&mut present)?;
+    if let Some(protocol) = protocol {
+        present.insert("protocol".into(), i64::from(protocol).into());
+    }
     let conditions = Conditions::take(&mut present)?;
     let scenario = match present == written {
         // Errors in the file's own text name their line.

@@ -128,6 +128,31 @@ fn simulations_report_what_they_promise() {
 }
 
 #[test]
+fn benches_simulate_the_rules_of_new_runs_unless_another_protocol_is_named() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let newest = coordinatorless::config::PROTOCOL.to_string();
+    let digest = |option: &[&str]| {
+        let rounds = report(home, &[&["rounds", "--max-peers", "4", "--json"], option].concat());
+        rounds["growth"][0]["digest"].clone()
+    };
+    assert_eq!(digest(&[]), digest(&["--protocol", &newest]));
+    assert_ne!(digest(&[]), digest(&["--protocol", "15"]));
+    refused(home, &["audits", "--protocol", "8"], &["--protocol", "15"]);
+
+    let saved = |dir: &str, option: &[&str]| {
+        report(
+            home,
+            &[&["sim", "--rounds", "2", "--json", "--save", dir], option].concat(),
+        );
+        PeerDir::new(home.join(dir)).agreed_config().unwrap().settings.protocol
+    };
+    assert_eq!((saved("plain", &[]), saved("named", &["--protocol", "16"])), (15, 16));
+    std::fs::write(home.join("ends.toml"), "protocol = 16\nend_tokens = 1000").unwrap();
+    refused(home, &["sim", "ends.toml", "--protocol", "15"], &["end_tokens"]);
+}
+
+#[test]
 fn the_tree_over_all_points_is_timed() {
     let home = tempfile::tempdir().unwrap();
     let found = report(
