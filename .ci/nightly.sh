@@ -21,7 +21,7 @@ check_wheel_with_transformers() {
 
 # nightly [DIR]: runs all of it, whatever fails, and returns 1 if anything did.
 nightly() {
-  local scenario cheat
+  local scenario cheat newest
   mkdir -p "${1:-$root/target/nightly}"
   logs=$(readlink -f "${1:-$root/target/nightly}")
 
@@ -40,10 +40,11 @@ nightly() {
   for scenario in smoke churn partition regroup byzantine restart clocks; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100
   done
-  # Accidents of whole computers and networks.
+  # Accidents of whole computers and networks, under the oldest rules and under those of new runs.
+  newest=$(sed -n 's/^pub const PROTOCOL: u16 = \(.*\);$/\1/p' "$root/coordinatorless/src/config.rs")
   for scenario in twins evening long_cut moved; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000
-    once "$scenario-16" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000 --protocol 16
+    once "$scenario-$newest" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000 --protocol "$newest"
   done
   for scenario in storm storm_of_liars partition dispute diverged pause stolen_key end upgrade; do
     once "steering-$scenario" sim "coordinatorless/scenarios/steering/$scenario.toml" --seeds 1000
