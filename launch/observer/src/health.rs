@@ -125,10 +125,12 @@ impl Facts {
         }
         let text = match self.company {
             0 => "Healthy: this peer trains alone, as the only member.".to_owned(),
+            _ if self.heard == 0 => "Healthy: your work counts, but no other member answers at the moment.".to_owned(),
             all => format!(
-                "Healthy: {} of {} answer, and your work counts.",
+                "Healthy: {} of {} {}, and your work counts.",
                 self.heard,
-                count(all as u64, "other member")
+                count(all as u64, "other member"),
+                if self.heard == 1 { "answers" } else { "answer" }
             ),
         };
         Health {
@@ -238,7 +240,13 @@ mod tests {
 
     #[test]
     fn a_peer_in_company_whose_work_counts_is_healthy() {
-        says(&well(), State::Healthy, &["3 of 3 other members"]);
+        says(&well(), State::Healthy, &["3 of 3 other members answer,"]);
+        let pair = Facts {
+            company: 1,
+            heard: 1,
+            ..well()
+        };
+        says(&pair, State::Healthy, &["1 of 1 other member answers,"]);
         let founder = Facts {
             company: 0,
             heard: 0,
@@ -289,7 +297,7 @@ mod tests {
             silent_secs: 5.0,
             ..alone(None, true)
         };
-        says(&just_now, State::Healthy, &[]);
+        says(&just_now, State::Healthy, &["no other member answers at the moment"]);
     }
 
     #[test]

@@ -18,9 +18,12 @@ use tracing_subscriber::prelude::*;
 
 use crate::typed;
 
-/// The default of `--log`.
-pub const DEFAULT_LOG: &str =
-    "murmur=info,coordinatorless=warn,gradient_verify=info,datasets=info,iroh_blobs=off,error";
+/// The default of `--log`. iroh's relay transport often logs an error while it shuts down in good order; the peer itself
+/// reports a relay that cannot be reached.
+pub const DEFAULT_LOG: &str = concat!(
+    "murmur=info,coordinatorless=warn,gradient_verify=info,datasets=info,",
+    "iroh_blobs=off,iroh::socket::transports::relay=off,error"
+);
 
 /// Exit code if the reader of stdout has closed the pipe. Shells report the same code for a process that SIGPIPE ended.
 const BROKEN_PIPE: u8 = 128 + 13;
@@ -385,6 +388,18 @@ mod tests {
         drop(reader);
         assert!(is_reader_gone(&writer));
         assert!(!is_reader_gone(&tempfile::tempfile().unwrap()));
+    }
+
+    #[test]
+    fn the_default_log_has_errors_of_iroh_but_not_that_of_its_orderly_shutdown() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let printer = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+        tracing::subscriber::with_default(printer.with_env_filter(DEFAULT_LOG).finish(), || {
+            tracing::error!(target: "iroh::socket::transports::relay", "relay_recv_channel closed");
+            tracing::error!(target: "iroh::socket", "the socket failed");
+        });
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        assert!(text.contains("socket failed") && !text.contains("closed"), "{text}");
     }
 
     #[test]
