@@ -277,6 +277,6 @@ fn tell(
         );
     }
     let tolerance = Tolerance::default();
-    println!("allowed: {:.0e}, mean {:.0e}", tolerance.one, tolerance.mean);
+    println!("allowed: {:e}, mean {:e}", tolerance.one, tolerance.mean);
     Ok(())
 }
