@@ -380,6 +380,13 @@ impl Net {
         self.inner.book.known()
     }
 
+    /// The peers that the user named, or that are or were members, unless a private run allows no link to them. Those that
+    /// this peer heard of last come first.
+    pub(crate) fn trusted(&self) -> impl Iterator<Item = PeerId> {
+        let trusted = self.inner.book.trusted().into_iter();
+        trusted.filter(|peer| self.inner.gate.door.allows_link(*peer))
+    }
+
     /// Sets the members of the run, all of them established, and keeps a link to each of them.
     pub fn set_members(&self, members: Vec<PeerId>) {
         self.set_peers(&members, &members, &[]);

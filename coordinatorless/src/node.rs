@@ -20,7 +20,8 @@
 //! - `forks`: after a split of the run, the search for the last record that both branches (continuations) share.
 //! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
 //! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
-//! - `joiners`: peers that want to join. `refusals`: counts of the messages that this peer refused.
+//! - `joiners`: peers that want to join. `guides`: peers that lead this peer to the members.
+//! - `refusals`: counts of the messages that this peer refused.
 //! - `repeats`: messages that have been verified before. `catch_up`: how many peers are asked for the next record.
 //! - `naming`: the members' names.
 //! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end.
@@ -34,6 +35,7 @@ mod context;
 mod driver;
 mod fetch;
 mod forks;
+mod guides;
 pub mod join;
 mod joiners;
 pub mod key_use;

@@ -19,6 +19,7 @@
 //!   since they signed their cards.
 //! - Peers without a relay call each other in their local network (module `nearby`).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write;
@@ -190,6 +191,14 @@ impl Book {
     pub fn trusts(&self, peer: PublicKey) -> bool {
         let (id, entries) = (peer_id(peer), self.entries());
         entries.peers.get(&id).is_some_and(|entry| entry.trusted) || self.gate.is_member(&id)
+    }
+
+    /// Returns the peers that the user named, or that are or were members. Those whose entry changed last come first.
+    pub fn trusted(&self) -> Vec<PeerId> {
+        let entries = self.entries();
+        let mut trusted: Vec<_> = entries.peers.iter().filter(|(_, entry)| entry.trusted).collect();
+        trusted.sort_by_key(|(_, entry)| Reverse(entry.changed));
+        trusted.into_iter().map(|(id, _)| *id).collect()
     }
 
     /// Notes that this peer has a direct connection to `peer` at the address `at`.
@@ -524,6 +533,14 @@ mod tests {
         assert_eq!(again.cards(), [card], "it is still signed, so others can be told");
         assert_eq!(dialled(&again, 1), dialled(&reader, 1));
         assert_eq!(stored_addresses(dir.path()), [PeerAddr::from(&relay)]);
+    }
+
+    #[test]
+    fn the_peer_of_a_new_ticket_comes_before_those_of_the_last_start_and_a_stranger_not_at_all() {
+        let reader = book(9);
+        [1, 2, 3, 2].into_iter().for_each(|seed| reader.know(addr(seed, 1)));
+        reader.learn(&book(4).own_card(&addr(4, 1))).unwrap();
+        assert_eq!(reader.trusted(), [2, 3, 1].map(|seed| peer_id(addr(seed, 1).id)));
     }
 
     #[test]

@@ -228,6 +228,16 @@ impl Door {
         recent.map(|(peer, (_, refusal))| (*peer, *refusal)).collect()
     }
 
+    /// Whether a link that this peer dials may stay. Otherwise the other peer would take its end for a refusal.
+    pub fn allows_link(&self, peer: PeerId) -> bool {
+        let purpose = Purpose {
+            peer,
+            is_outgoing: true,
+            is_link: true,
+        };
+        self.state().check(purpose).is_ok()
+    }
+
     /// Judges a new connection. If it may stay, watches it until it is closed.
     pub fn admit(&self, connection: &Connection) -> Result<(), Refusal> {
         if is_open_to_all(connection.alpn()) {

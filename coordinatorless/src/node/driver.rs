@@ -15,6 +15,7 @@ use super::catch_up::CatchUp;
 use super::context::{Context, Next, NodeConfig, NodeError, on_disk};
 use super::fetch::{FetchOutcome, Fetcher};
 use super::forks::{ForkOutcome, ForkSearch};
+use super::guides::Guides;
 use super::joiners::Joiners;
 use super::linger::Linger;
 use super::loans::Loans;
@@ -148,6 +149,7 @@ struct Driver {
     /// The id of the last training task that the trainer was given, and the task's round.
     training: (u64, Round),
     joiners: Joiners,
+    guides: Guides,
     naming: Naming,
     reader: Reader,
     /// Permits to ask strangers for records.
@@ -286,6 +288,7 @@ impl Driver {
             decided,
             training: (0, Round(0)),
             joiners: Joiners::default(),
+            guides: Guides::default(),
             reader,
             asked_strangers: Arc::new(Semaphore::new(MAX_ASKED_STRANGERS)),
             catch_up: CatchUp::default(),
@@ -687,14 +690,18 @@ impl Driver {
         }
     }
 
-    /// Keeps links to the members that the protocol named last, and to peers that want to join.
+    /// Keeps links to the members that the protocol named last, to peers that want to join, and to guides.
     fn keep_connections(&mut self) {
         self.joiners.forget_silent(Instant::now());
         let guests = self.state.chain().guest_list(&self.context.config.run);
         self.context.net.set_access(guests.into());
         let members: Vec<PeerId> = self.state.chain().active().collect();
-        let (neighbors, joiners) = (&self.context.members, self.joiners.ids());
-        self.context.net.set_peers(&members, neighbors, &joiners);
+        let (net, neighbors, voters) = (&self.context.net, &self.context.members, self.state.voters());
+        let linked = net.connected().into_iter().chain([net.id()]);
+        let has_quorum = voters.quorum(linked.map(|id| voters.weight_of(&id)).sum());
+        let known = || net.trusted().filter(|id| !neighbors.contains(id)).collect();
+        let guides = self.guides.update(Instant::now(), has_quorum, known);
+        net.set_peers(&members, neighbors, &[&self.joiners.ids(), guides].concat());
         let established = members.into_iter().filter(|id| self.state.chain().is_established(id));
         self.context.net.set_established(established.collect());
     }
