@@ -438,10 +438,12 @@ impl Driver {
             }
             Effect::Rollback { branch, round } => {
                 self.context.store.truncate_above(round)?;
+                self.sync.discard();
                 let next = self.sync.restart(&self.context, (branch, round));
                 self.follow([next], TaskOutcome::Sync)?;
             }
             Effect::Resync { round, .. } => {
+                self.sync.discard();
                 let next = self.sync.load(&self.context, (self.tip().0, round));
                 self.follow([next], TaskOutcome::Sync)?;
             }
@@ -555,12 +557,18 @@ impl Driver {
             self.notice(Notice::Warning(text));
         }
         let (state, now, round) = (&self.state, self.now(), self.tip().1);
-        let finished = state.is_finished() && self.sync.is_at(round) && self.storage.is_idle();
-        let others_have_it = || {
-            let alive = state.alive(now);
-            state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id))
+        // The others may go on faster than this peer applies their records, so it needs only the model of its last round.
+        let last = match state.chain().has_ended(&self.context.config.run) {
+            true => round,
+            false => self.context.config.last_round.unwrap_or(round),
         };
-        let is_due = self.shutdown.is_due(wall, finished, others_have_it);
+        let finished = state.is_finished() && self.sync.has_reached(last) && self.storage.has_listed(last);
+        let is_settled = || {
+            let alive = state.alive(now);
+            let others_have_it = state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id));
+            others_have_it && self.sync.is_at(round) && self.storage.is_idle()
+        };
+        let is_due = self.shutdown.is_due(wall, finished, is_settled);
         if is_due && self.state.deserts_signers() {
             let text =
                 "the other members have too few votes to sign payouts without this peer; start it again to resume them";

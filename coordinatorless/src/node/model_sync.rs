@@ -50,6 +50,8 @@ pub(super) struct ModelSync {
     epoch: u64,
     /// Round and root hash of the trainer's model.
     model: Option<(Round, Hash)>,
+    /// The round of the trainer's model, unless that is wrong or being changed. It stays while a newer model is fetched.
+    reached: Option<Round>,
 }
 
 /// The result of a task of [`ModelSync`], with its epoch.
@@ -69,6 +71,7 @@ impl ModelSync {
             busy: true,
             epoch: 0,
             model: None,
+            reached: None,
         }
     }
 
@@ -80,6 +83,16 @@ impl ModelSync {
     /// Returns whether the trainer's model is the one after `round`, and no record waits to be applied.
     pub fn is_at(&self, round: Round) -> bool {
         self.model.is_some_and(|(at, _)| at == round) && self.waiting.is_empty() && !self.busy
+    }
+
+    /// Returns whether the trainer has the model after `round` or a later one, and is not changing it.
+    pub fn has_reached(&self, round: Round) -> bool {
+        self.reached >= Some(round)
+    }
+
+    /// Notes that the trainer's model is wrong, or of a branch that this peer has left.
+    pub fn discard(&mut self) {
+        self.reached = None;
     }
 
     /// Adds a decided record. [`ModelSync::proceed`] applies it.
@@ -149,6 +162,7 @@ impl ModelSync {
             SyncOutcome::Record(_, Ok(record)) => {
                 let round = record.decided.record.slot.round;
                 let snapshot = round.0 % context.config.run.storage.snapshot_rounds == 0;
+                self.reached = None;
                 vec![Next::Trainer(TrainerCommand::Apply {
                     epoch,
                     record,
@@ -160,6 +174,7 @@ impl ModelSync {
                 vec![self.restart(context, tip)]
             }
             SyncOutcome::Source(_, branch, Ok(source)) => {
+                self.reached = None;
                 vec![Next::Trainer(TrainerCommand::Load { epoch, branch, source })]
             }
             SyncOutcome::Source(_, _, Err(reason)) => vec![
@@ -177,6 +192,7 @@ impl ModelSync {
         }
         self.busy = false;
         self.model = Some((round, model_root));
+        self.reached = Some(round);
         true
     }
 

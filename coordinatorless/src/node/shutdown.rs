@@ -14,7 +14,7 @@ const MAX_HAND_OVER: Duration = Duration::from_secs(45);
 /// round's record.
 const FINISH_DELAY: Duration = Duration::from_secs(3);
 /// The longest time for which the peer continues after the last round, for peers that do not have this round's record
-/// yet.
+/// yet, or to apply later records.
 const MAX_FINISH_DELAY: Duration = Duration::from_secs(20);
 /// How long a banned peer continues. Liars may have banned it while it could reach no honest member. If it reaches
 /// honest members in this time, it may change to their branch (their continuation of the run), on which it is not
@@ -68,8 +68,8 @@ impl Shutdown {
     }
 
     /// Returns whether to stop. `finished`: the last round's record is decided and applied to the model.
-    /// `others_have_it`: the other peers have that record.
-    pub fn is_due(&mut self, now: Instant, finished: bool, others_have_it: impl FnOnce() -> bool) -> bool {
+    /// `is_settled`: the newest record is applied too, and the other peers have it.
+    pub fn is_due(&mut self, now: Instant, finished: bool, is_settled: impl FnOnce() -> bool) -> bool {
         if self.leaving_at.is_some_and(|at| now - at > LEAVE_DELAY) && !self.is_waiting {
             return true;
         }
@@ -77,7 +77,7 @@ impl Shutdown {
             return false;
         }
         let since = now - *self.finished_at.get_or_insert(now);
-        since > MAX_FINISH_DELAY || (since > FINISH_DELAY && others_have_it())
+        since > MAX_FINISH_DELAY || (since > FINISH_DELAY && is_settled())
     }
 
     /// Returns an error if this peer has been banned for longer than [`BAN_GRACE`]. Its work does not count any more

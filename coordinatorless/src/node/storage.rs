@@ -164,6 +164,11 @@ impl Storage {
         self.unlisted.is_empty()
     }
 
+    /// Whether the snapshots up to `round` are listed.
+    pub fn has_listed(&self, round: Round) -> bool {
+        self.unlisted.iter().all(|snapshot| snapshot.round > round)
+    }
+
     /// Offers a new snapshot to other peers, after those that came before it.
     pub fn keep_snapshot(&mut self, context: &Context, snapshot: NewSnapshot) -> Option<Next<SnapshotOutcome>> {
         self.unlisted.push_back(snapshot);
