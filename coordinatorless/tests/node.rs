@@ -2,6 +2,8 @@
 //! for.
 #![allow(clippy::unwrap_used)]
 
+#[path = "node/newcomers.rs"]
+mod newcomers;
 #[path = "node/past.rs"]
 mod past;
 #[path = "node/sums.rs"]

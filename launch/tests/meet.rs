@@ -263,8 +263,11 @@ fn a_task_that_lacks_a_decided_contribution_trains_again_when_the_founder_return
 /// Two tasks join the run of a peer outside their cluster.
 const JOIN: &str = r#"
 import os
+import signal
 import murmur
 
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+signal.alarm(400)
 options = {"relay": "none", "bind": "127.0.0.1:0", "threads": 1, "device": "cpu"}
 with murmur.new("run.toml", dir="outside", **options) as founder:
     ticket = founder.ticket()
@@ -295,7 +298,10 @@ fn python_tasks_join_the_run_of_others() {
         .env("MURMUR_BINARY", env!("CARGO_BIN_EXE_murmur"))
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}{}", stderr(&output), said(home, "outside"));
+    let logs = fs::read_dir(home.join("f/logs")).into_iter().flatten();
+    let logs = logs.map(|log| fs::read_to_string(log.unwrap().path()).unwrap());
+    let logs = String::from_iter(logs.chain([said(home, "outside")]));
+    assert!(output.status.success(), "{logs}{}", stderr(&output));
 
     let mut other: Ticket = status(home, "outside").ticket.unwrap().parse().unwrap();
     other.run = coordinatorless::types::RunId::of_config(b"another run");
