@@ -380,8 +380,8 @@ impl Net {
         self.inner.book.known()
     }
 
-    /// The peers that the user named, or that are or were members, unless a private run allows no link to them. Those that
-    /// this peer heard of last come first.
+    /// Returns the peers that the user named, or that are or were members, with the newest addresses first. Leaves out the
+    /// peers that a private run does not admit.
     pub(crate) fn trusted(&self) -> impl Iterator<Item = PeerId> {
         let trusted = self.inner.book.trusted().into_iter();
         trusted.filter(|peer| self.inner.gate.door.allows_link(*peer))

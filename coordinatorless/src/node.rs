@@ -20,7 +20,7 @@
 //! - `forks`: after a split of the run, the search for the last record that both branches (continuations) share.
 //! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
 //! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
-//! - `joiners`: peers that want to join. `guides`: peers that lead this peer to the members.
+//! - `joiners`: peers that want to join. `bootstrap`: peers from which this peer learns the members' addresses.
 //! - `refusals`: counts of the messages that this peer refused.
 //! - `repeats`: messages that have been verified before. `catch_up`: how many peers are asked for the next record.
 //! - `naming`: the members' names.
@@ -30,12 +30,12 @@
 //! - [`join`]: fetches and checks the chain before a new peer starts (joining, rule R18 in the README).
 
 mod audits;
+mod bootstrap;
 mod catch_up;
 mod context;
 mod driver;
 mod fetch;
 mod forks;
-mod guides;
 pub mod join;
 mod joiners;
 pub mod key_use;

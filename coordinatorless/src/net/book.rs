@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn the_peer_of_a_new_ticket_comes_before_those_of_the_last_start_and_a_stranger_not_at_all() {
+    fn trusted_peers_are_listed_newest_first_and_without_strangers() {
         let reader = book(9);
         [1, 2, 3, 2].into_iter().for_each(|seed| reader.know(addr(seed, 1)));
         reader.learn(&book(4).own_card(&addr(4, 1))).unwrap();

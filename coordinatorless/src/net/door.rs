@@ -228,7 +228,7 @@ impl Door {
         recent.map(|(peer, (_, refusal))| (*peer, *refusal)).collect()
     }
 
-    /// Whether a link that this peer dials may stay. Otherwise the other peer would take its end for a refusal.
+    /// Returns whether the door admits a link that this peer dials to `peer`. If not, `peer` would get a refusal.
     pub fn allows_link(&self, peer: PeerId) -> bool {
         let purpose = Purpose {
             peer,

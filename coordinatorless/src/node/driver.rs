@@ -11,11 +11,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::audits::{AuditOutcome, Audits};
+use super::bootstrap::Bootstrap;
 use super::catch_up::CatchUp;
 use super::context::{Context, Next, NodeConfig, NodeError, on_disk};
 use super::fetch::{FetchOutcome, Fetcher};
 use super::forks::{ForkOutcome, ForkSearch};
-use super::guides::Guides;
 use super::joiners::Joiners;
 use super::linger::Linger;
 use super::loans::Loans;
@@ -149,7 +149,7 @@ struct Driver {
     /// The id of the last training task that the trainer was given, and the task's round.
     training: (u64, Round),
     joiners: Joiners,
-    guides: Guides,
+    bootstrap: Bootstrap,
     naming: Naming,
     reader: Reader,
     /// Permits to ask strangers for records.
@@ -288,7 +288,7 @@ impl Driver {
             decided,
             training: (0, Round(0)),
             joiners: Joiners::default(),
-            guides: Guides::default(),
+            bootstrap: Bootstrap::default(),
             reader,
             asked_strangers: Arc::new(Semaphore::new(MAX_ASKED_STRANGERS)),
             catch_up: CatchUp::default(),
@@ -438,12 +438,12 @@ impl Driver {
             }
             Effect::Rollback { branch, round } => {
                 self.context.store.truncate_above(round)?;
-                self.sync.discard();
+                self.sync.invalidate();
                 let next = self.sync.restart(&self.context, (branch, round));
                 self.follow([next], TaskOutcome::Sync)?;
             }
             Effect::Resync { round, .. } => {
-                self.sync.discard();
+                self.sync.invalidate();
                 let next = self.sync.load(&self.context, (self.tip().0, round));
                 self.follow([next], TaskOutcome::Sync)?;
             }
@@ -557,12 +557,7 @@ impl Driver {
             self.notice(Notice::Warning(text));
         }
         let (state, now, round) = (&self.state, self.now(), self.tip().1);
-        // The others may go on faster than this peer applies their records, so it needs only the model of its last round.
-        let last = match state.chain().has_ended(&self.context.config.run) {
-            true => round,
-            false => self.context.config.last_round.unwrap_or(round),
-        };
-        let finished = state.is_finished() && self.sync.has_reached(last) && self.storage.has_listed(last);
+        let finished = state.is_finished() && self.has_last_model();
         let is_settled = || {
             let alive = state.alive(now);
             let others_have_it = state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id));
@@ -575,6 +570,17 @@ impl Driver {
             self.notice(Notice::Warning(text.to_owned()));
         }
         is_due
+    }
+
+    /// Whether this peer has the model of its last round, or the final model if the run has ended. The newest model is not
+    /// needed, because the others may decide records faster than this peer applies them.
+    fn has_last_model(&self) -> bool {
+        let (config, tip) = (&self.context.config, self.tip().1);
+        let last = match self.state.chain().has_ended(&config.run) {
+            true => tip,
+            false => config.last_round.unwrap_or(tip),
+        };
+        self.sync.has_reached(last) && self.storage.has_listed(last)
     }
 
     /// Whether the run has ended and nobody needs this peer any more, or the members that could end it stay away (R31).
@@ -698,20 +704,25 @@ impl Driver {
         }
     }
 
-    /// Keeps links to the members that the protocol named last, to peers that want to join, and to guides.
+    /// Keeps links to the members that the protocol named last, to peers that want to join, and to bootstrap peers.
     fn keep_connections(&mut self) {
         self.joiners.forget_silent(Instant::now());
         let guests = self.state.chain().guest_list(&self.context.config.run);
         self.context.net.set_access(guests.into());
         let members: Vec<PeerId> = self.state.chain().active().collect();
+        let others = [self.joiners.ids(), self.bootstrap_peers()].concat();
+        self.context.net.set_peers(&members, &self.context.members, &others);
+        let established = members.into_iter().filter(|id| self.state.chain().is_established(id));
+        self.context.net.set_established(established.collect());
+    }
+
+    /// Returns the bootstrap peers. There are none while this peer and its links reach a quorum.
+    fn bootstrap_peers(&mut self) -> Vec<PeerId> {
         let (net, neighbors, voters) = (&self.context.net, &self.context.members, self.state.voters());
         let linked = net.connected().into_iter().chain([net.id()]);
         let has_quorum = voters.quorum(linked.map(|id| voters.weight_of(&id)).sum());
-        let known = || net.trusted().filter(|id| !neighbors.contains(id)).collect();
-        let guides = self.guides.update(Instant::now(), has_quorum, known);
-        net.set_peers(&members, neighbors, &[&self.joiners.ids(), guides].concat());
-        let established = members.into_iter().filter(|id| self.state.chain().is_established(id));
-        self.context.net.set_established(established.collect());
+        let candidates = || net.trusted().filter(|id| !neighbors.contains(id)).collect();
+        self.bootstrap.update(Instant::now(), has_quorum, candidates).to_vec()
     }
 
     /// Tells the other members that this peer leaves, and stops once they can do without it.

@@ -50,7 +50,7 @@ pub(super) struct ModelSync {
     epoch: u64,
     /// Round and root hash of the trainer's model.
     model: Option<(Round, Hash)>,
-    /// The round of the trainer's model, unless that is wrong or being changed. It stays while a newer model is fetched.
+    /// Round of the trainer's model, also while a newer one is fetched. `None` if the model is wrong, or the trainer is changing it.
     reached: Option<Round>,
 }
 
@@ -91,7 +91,7 @@ impl ModelSync {
     }
 
     /// Notes that the trainer's model is wrong, or of a branch that this peer has left.
-    pub fn discard(&mut self) {
+    pub fn invalidate(&mut self) {
         self.reached = None;
     }
 

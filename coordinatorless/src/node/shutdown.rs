@@ -13,8 +13,8 @@ const MAX_HAND_OVER: Duration = Duration::from_secs(45);
 /// The shortest time for which the peer continues after the last round, so that the others hear that it has this
 /// round's record.
 const FINISH_DELAY: Duration = Duration::from_secs(3);
-/// The longest time for which the peer continues after the last round, for peers that do not have this round's record
-/// yet, or to apply later records.
+/// The longest time for which the peer continues after the last round. It waits for peers that lack the newest record,
+/// and applies later records.
 const MAX_FINISH_DELAY: Duration = Duration::from_secs(20);
 /// How long a banned peer continues. Liars may have banned it while it could reach no honest member. If it reaches
 /// honest members in this time, it may change to their branch (their continuation of the run), on which it is not

@@ -36,23 +36,23 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     timeout(3 * SOON, wait).await.expect(what);
 }
 
-/// The guide is no member, and learns the founder's address only after the newcomer has reached it.
+/// The ticket's peer (`host`) is no member, and learns the founder's address only after the newcomer has reached it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_knows_no_member_finds_them_through_the_peer_of_its_ticket() {
     let (config, dirs) = (lasting_run(), [(); 3].map(|()| tempfile::tempdir().unwrap()));
     let (founder, ends) = node_in(dirs[0].path(), config.clone()).await;
     let member = founder.net.clone();
     let _founder = start(founder, ends, Round(u64::MAX));
-    let (guide, mut events) = net_in(dirs[1].path(), &config, [8; 32]).await;
+    let (host, mut events) = net_in(dirs[1].path(), &config, [8; 32]).await;
     tokio::spawn(async move { while events.recv().await.is_some() {} });
     let (newcomer, ends) = node_of([9; 32], dirs[2].path(), config).await;
     let (net, store) = (newcomer.net.clone(), newcomer.store.clone());
-    net.know(guide.addr().await);
+    net.know(host.addr().await);
     let _newcomer = start(newcomer, ends, Round(u64::MAX));
 
-    until("a link to the guide", || guide.connected().contains(&net.id())).await;
-    guide.know(member.addr().await);
-    guide.set_members(vec![member.id()]);
+    until("a link to the ticket's peer", || host.connected().contains(&net.id())).await;
+    host.know(member.addr().await);
+    host.set_members(vec![member.id()]);
     until("the founder's records", || store.tip().unwrap().is_some()).await;
     until("a link to the founder alone", || net.connected() == [member.id()]).await;
 }

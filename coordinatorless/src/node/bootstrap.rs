@@ -1,8 +1,8 @@
-//! Guides: peers that tell this peer where the members are.
+//! Bootstrap peers: known peers from which this peer learns the members' addresses.
 //!
-//! A ticket may come from a peer that is about to join, was evicted, or has joined after this peer's last record. Only a
-//! link brings the addresses of others. So a peer whose links reach no quorum also keeps links to other peers that it
-//! knows, and sends them what it broadcasts.
+//! A peer learns addresses only over links, and normally opens links only to members. But a ticket may name no member: its
+//! peer may be about to join, or evicted. So a peer whose links reach no quorum also opens links to other peers that it
+//! knows, and sends them its broadcasts.
 
 use std::time::Instant;
 
@@ -10,33 +10,35 @@ use rand::seq::SliceRandom;
 
 use crate::types::PeerId;
 
-/// This many guides are the peers that this peer has heard of last. As many more are drawn from the rest.
-const OF_EACH_KIND: usize = 4;
-/// Guides are chosen and dialled anew this often, in seconds, because a peer sends the addresses of others only over a new link.
+/// Number of bootstrap peers that are chosen because their addresses are the newest, such as those of a new ticket.
+const NEWEST: usize = 4;
+/// Number of further bootstrap peers, which are chosen at random.
+const RANDOM: usize = 4;
+/// Seconds after which the links to bootstrap peers are opened again. A peer sends the addresses of others only over a new link.
 const RENEWAL_SECS: u64 = 15;
-/// Seconds without guides before each renewal. After a start, members usually answer within this time.
+/// Seconds without bootstrap peers before each renewal. After a start, members usually answer within this time.
 const PAUSE_SECS: u64 = 2;
 
 #[derive(Default)]
-pub(super) struct Guides {
+pub(super) struct Bootstrap {
     /// The time since which this peer's links have reached no quorum.
     lost_since: Option<Instant>,
     chosen: Vec<PeerId>,
 }
 
-impl Guides {
-    /// Returns the guides to which this peer keeps a link now. `known` lists the candidates, the last heard of first.
-    pub fn update(&mut self, now: Instant, has_quorum: bool, known: impl FnOnce() -> Vec<PeerId>) -> &[PeerId] {
+impl Bootstrap {
+    /// Returns the present bootstrap peers. `candidates` lists the peers to choose from, with the newest addresses first.
+    pub fn update(&mut self, now: Instant, has_quorum: bool, candidates: impl FnOnce() -> Vec<PeerId>) -> &[PeerId] {
         self.lost_since = (!has_quorum).then(|| self.lost_since.unwrap_or(now));
         let is_due = |since| now.duration_since(since).as_secs() % RENEWAL_SECS >= PAUSE_SECS;
         if !self.lost_since.is_some_and(is_due) {
             self.chosen.clear();
         } else if self.chosen.is_empty() {
-            self.chosen = known();
-            if let Some(rest) = self.chosen.get_mut(OF_EACH_KIND..) {
+            self.chosen = candidates();
+            if let Some(rest) = self.chosen.get_mut(NEWEST..) {
                 rest.shuffle(&mut rand::rng());
             }
-            self.chosen.truncate(2 * OF_EACH_KIND);
+            self.chosen.truncate(NEWEST + RANDOM);
         }
         &self.chosen
     }
@@ -50,12 +52,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guides_stay_until_the_renewal_and_every_known_peer_has_its_turn() {
-        let (mut guides, began) = (Guides::default(), Instant::now());
+    fn bootstrap_peers_stay_until_the_renewal_and_every_known_peer_has_its_turn() {
+        let (mut bootstrap, began) = (Bootstrap::default(), Instant::now());
         let known = Vec::from_iter((0..20).map(|id| PeerId([id; 32])));
         let mut at = |secs, has_quorum| {
             let now = began + Duration::from_secs(secs);
-            guides.update(now, has_quorum, || known.clone()).to_vec()
+            bootstrap.update(now, has_quorum, || known.clone()).to_vec()
         };
         let mut tried = BTreeSet::new();
         for renewal in (0..3000).step_by(15) {
