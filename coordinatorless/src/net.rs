@@ -22,6 +22,7 @@
 //! | `blobs.rs` | contributions and snapshots, addressed by hash |
 //! | `data.rs` | blocks (parts) of the data set that the run trains on |
 //! | `bandwidth.rs` | bandwidth limits; bytes sent and received |
+//! | `shutdown.rs` | closes the network within a time limit |
 //! | `relay.rs` | a relay server for peers that cannot be dialled |
 //!
 //! Public functions return boxed futures, so that their bodies are compiled once, in this crate. Otherwise every crate
@@ -73,6 +74,7 @@ mod queue;
 mod relay;
 mod requests;
 mod scope;
+mod shutdown;
 mod stale;
 
 pub use blobs::{BlobsAtRest, FetchCounters, FetchError, HashedFile};
@@ -700,20 +702,10 @@ impl Net {
         }
     }
 
-    /// Sends queued frames for at most a second, then closes everything.
+    /// Sends queued frames for at most a second, then closes everything. Returns after ten seconds at the latest; the
+    /// closing then goes on in the background.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
-        async move {
-            self.inner.links.shutdown().await;
-            self.inner.stop.cancel();
-            self.inner.book.clone().save().await;
-            if let Err(error) = self.inner.gossip.shutdown().await {
-                tracing::debug!(%error, "gossip was already closed");
-            }
-            if let Err(error) = self.inner.router.shutdown().await {
-                tracing::warn!(%error, "a protocol task failed");
-            }
-        }
-        .boxed()
+        shutdown::run(self.inner.clone()).boxed()
     }
 }
 

@@ -1,15 +1,17 @@
 //! How peers find and reach each other: addresses, ports, a DHT, and what a peer reports if it cannot reach another.
 
 use std::collections::HashMap;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coordinatorless::config::PROTOCOL;
 use coordinatorless::net::{DialError, Net, NetConfig, NetError, NetEvent, Relay, Request, Response};
 use coordinatorless::types::{PeerId, RunId};
+use iroh::{Endpoint, EndpointAddr, RelayMode};
 use tempfile::TempDir;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Peer, RUN, SOON, config, pair};
 
@@ -363,4 +365,43 @@ async fn simultaneous_requests_share_one_connection() {
     // A peer that responded counts as reached, even without a link.
     assert_eq!(Vec::from_iter(c.net.reached()), [a.id()]);
     assert!(c.net.connected().is_empty());
+}
+
+/// Carries packets between `server` and one client, each after `delay`.
+async fn slow_line(socket: tokio::net::UdpSocket, server: SocketAddr, delay: Duration) {
+    let (socket, mut client, mut under_way) = (Arc::new(socket), server, tokio::task::JoinSet::new());
+    loop {
+        let mut packet = vec![0; 1 << 16];
+        let (len, from) = socket.recv_from(&mut packet).await.unwrap();
+        if from != server {
+            client = from;
+        }
+        let (socket, to) = (socket.clone(), if from == server { client } else { server });
+        under_way.spawn(async move {
+            sleep(delay).await;
+            socket.send_to(&packet[..len], to).await.unwrap();
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_answers_late_and_then_never_does_not_hold_up_a_shutdown() {
+    let mut a = Peer::start(1).await;
+    let addr = a.net.addr().await;
+    let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let through = EndpointAddr::new(addr.id).with_ip_addr(socket.local_addr().unwrap());
+    // QUIC waits for the answer to a goodbye for about nine round trips, which is most of a minute here.
+    let line = slow_line(socket, *addr.ip_addrs().next().unwrap(), Duration::from_millis(2500));
+    let builder = Endpoint::builder(iroh::endpoint::presets::Minimal).relay_mode(RelayMode::Disabled);
+    let builder = builder.clear_ip_transports().bind_addr(("127.0.0.1", 0)).unwrap();
+    let late = builder.bind().await.unwrap();
+    let alpn = format!("murmur/link/{PROTOCOL}/{RUN}");
+    let linked = async { tokio::join!(late.connect(through, alpn.as_bytes()), a.events.recv()) };
+    // The line ends as soon as the link is up.
+    let (_connection, event) = tokio::select! {
+        () = line => unreachable!(),
+        linked = timeout(3 * SOON, linked) => linked.expect("the link comes up"),
+    };
+    assert!(matches!(event, Some(NetEvent::Connected(_))));
+    timeout(2 * SOON, a.net.shutdown()).await.expect("the shutdown ends");
 }
