@@ -25,6 +25,8 @@ nightly() {
   mkdir -p "${1:-$root/target/nightly}"
   logs=$(readlink -f "${1:-$root/target/nightly}")
 
+  # Listing the tests would build them too, but without a word for minutes.
+  step build in_root cargo test "${WORKSPACE[@]}" --no-run
   # What the gate names as too long.
   rust_tests long
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"
