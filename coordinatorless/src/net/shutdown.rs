@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::Inner;
 
-/// A peer that has gone away costs three seconds. After the 45 seconds of a hand-over, the limit still fits into the
-/// minute for which `murmur work` and the Python package wait.
+/// How long a shutdown waits. It takes up to three seconds if another peer has just gone away. After the 45 seconds of
+/// a hand-over, the limit still fits into the minute for which `murmur work` and the Python package wait.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// Closes the network, and waits for that for at most [`LIMIT`]. The process may end at any step, since the blob store
@@ -28,7 +28,7 @@ pub(super) async fn run(net: Arc<Inner>) {
         .now_or_never()
         .map_or(*current.borrow(), |()| "connections");
     tracing::warn!(
-        "this peer has waited {} s for its {part} to close, and waits no longer; another peer or the disk may be slow, but the records and points are safe",
+        "after {} s this peer stops waiting for its {part} to close; another peer or the disk may be slow. Its records and points are safe, so you need not do anything",
         LIMIT.as_secs()
     );
 }
