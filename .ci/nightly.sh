@@ -25,7 +25,7 @@ nightly() {
   mkdir -p "${1:-$root/target/nightly}"
   logs=$(readlink -f "${1:-$root/target/nightly}")
 
-  # Listing the tests would build them too, but without a word for minutes.
+  # Listing the tests would build them too, but would print nothing meanwhile.
   step build in_root cargo test "${WORKSPACE[@]}" --no-run
   # What the gate names as too long.
   rust_tests long
