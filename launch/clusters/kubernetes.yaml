@@ -34,7 +34,9 @@ spec:
         runAsUser: 1000
       containers:
         - name: murmur
+          # Load this image on the nodes, or name it in your registry. Without the policy, Kubernetes would ask Docker Hub for it.
           image: murmur
+          imagePullPolicy: IfNotPresent
           # The image sets MURMUR_DIR, which would count as --dir. Without it, a pod takes a slot in the folder.
           command: [env, -u, MURMUR_DIR, murmur]
           args: [new, /shared/run.toml, --meet, /shared/run1, --relay, none, --threads, "8"]
