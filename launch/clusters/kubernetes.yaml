@@ -1,4 +1,4 @@
-# One peer for each pod of a Job. This file is checked against the schema of Kubernetes, and has not run.
+# One peer for each pod of a Job.
 #
 # It needs the image of launch/Dockerfile, which trains on the CPU, and a claim `murmur` with the access mode ReadWriteMany
 # and file locks. The volume holds run.toml and the text.
