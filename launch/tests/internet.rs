@@ -165,11 +165,17 @@ fn peer(net: &Namespaces, home: &Path, host: &str, args: &[&str], variables: &[(
 }
 
 /// Lets `a` create a run, and `b` join it with the printed ticket. Returns when a round has counted both. A
-/// member takes up to `steps` steps in a round.
-fn two_train(net: &Namespaces, home: &Path, steps: u32, variables_of_b: &[(&str, &str)]) -> [Running; 2] {
+/// member takes up to `steps` steps in a round, for up to `secs` seconds.
+fn two_train(
+    net: &Namespaces,
+    home: &Path,
+    (steps, secs): (u32, u32),
+    variables_of_b: &[(&str, &str)],
+) -> [Running; 2] {
     let batches = 2 * steps;
-    let rest =
-        format!("\nmax_inner_steps = {steps}\n[membership]\nround_batches = {batches}\n[timing]\ntrain_secs = 12.0\n");
+    let rest = format!(
+        "\nmax_inner_steps = {steps}\n[membership]\nround_batches = {batches}\n[timing]\ntrain_secs = {secs}.0\n"
+    );
     common::run_file(home, "far", &rest);
     let a = peer(net, home, "a", &["new", "run.toml", "--set", "model.ffn=4096"], &[]);
     let b = peer(net, home, "b", &["join", &first_ticket(home, "a")], variables_of_b);
@@ -232,7 +238,8 @@ fn netns_a_relay_with_a_certificate_gives_distant_peers_behind_routers_a_direct_
             add chain ip r in { type filter hook input priority 0 ; }; add rule ip r in iifname eth0 drop'";
         must(&net, &router, rules);
     }
-    let _peers = two_train(&net, home, 4, &[]);
+    // A round has more work than fits into its second. A joiner never catches up if rounds are shorter than its round trip.
+    let _peers = two_train(&net, home, (1000, 1), &[]);
     until(home, "forty rounds count both", 200, || rounds_of_both(home) >= 40);
     let received = |host| -> u64 {
         must(&net, host, "cat /sys/class/net/eth0/statistics/rx_bytes")
@@ -299,7 +306,7 @@ fn netns_a_peer_behind_a_proxy_takes_part_and_says_that_it_is_relayed_and_rate_l
     );
 
     // Rounds must take seconds, or the founder makes updates faster than the relay carries them.
-    let _peers = two_train(&net, home, 200, &[through]);
+    let _peers = two_train(&net, home, (200, 12), &[through]);
     let words = ["1 member is relayed and rate-limited", "--max-upload"];
     until(home, "both say so", 90, || {
         ["a", "b"].iter().all(|host| status_says(home, host, &words))
