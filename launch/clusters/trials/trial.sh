@@ -48,7 +48,7 @@ END
 name = "trial"
 text = ["text.txt"]
 model = { dim = 32, layers = 1, heads = 2, ffn = 64 }
-training = { seq_len = 32, batch_sequences = 2, max_inner_steps = 1000 }
+training = { seq_len = 32, batch_sequences = 16, max_inner_steps = 1000 }
 membership = { round_batches = 3000, regroup_secs = 120 }
 timing = { train_secs = 2.0 } # a round has more work than that, so the run outlasts the requeues on any machine
 END
