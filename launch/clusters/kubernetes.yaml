@@ -34,7 +34,7 @@ spec:
         runAsUser: 1000
       containers:
         - name: murmur
-          # Load this image on the nodes, or name it in your registry. Without the policy, Kubernetes would ask Docker Hub for it.
+          # Load this image on every node, or name your own registry. A node without the image asks Docker Hub for this name.
           image: murmur
           imagePullPolicy: IfNotPresent
           # The image sets MURMUR_DIR, which would count as --dir. Without it, a pod takes a slot in the folder.

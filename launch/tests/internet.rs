@@ -1,4 +1,4 @@
-//! What peers meet on the internet: relays, certificates, proxies, routers, distance, and lines that break.
+//! Tests peers under the conditions of the internet: relays, certificates, proxies, routers, distance, and lines that break.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
