@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # root, cache, binary and lab are launch/murmur's
-# What takes too long for the gate, behind `launch/murmur nightly [DIR]`: long swarms, storms of many seeds, and the benches whose numbers the
-# READMEs give. Everything that is printed goes to DIR as well, one file a step. Sourced by launch/murmur, which has built murmur-lab.
+# What takes too long for the gate, behind `launch/murmur nightly`: long swarms, storms of many seeds, and the benches whose numbers the
+# READMEs give. Everything that is printed goes to DIR as well, one file a step. Sourced by launch/murmur.
 
 # shellcheck source=steps.sh
 source "$root/.ci/steps.sh"
@@ -13,22 +13,34 @@ source "$root/.ci/rust_tests.sh"
 # once NAME ARGS...: one command of murmur-lab.
 once() { step "$1" in_root "$lab" "${@:2}"; }
 
+# tests_with NAME VARIABLE=VALUE ARGS...: runs `cargo test ARGS` with a variable that makes these tests longer.
+tests_with() { if is_wanted "$1"; then count_tests "$1" 1 env "$2" cargo test "${WORKSPACE[@]}" "${@:3}"; fi; }
+
 check_wheel_with_transformers() {
   # shellcheck source=../launch/python/wheel.sh
   source "$root/launch/python/wheel.sh"
   try_wheel --transformers
 }
 
-# nightly [DIR]: runs all of it, whatever fails, and returns 1 if anything did.
+# nightly [--from STEP] [DIR]: runs all steps, or those from STEP on, whatever fails, and returns 1 if anything did.
 nightly() {
   local scenario cheat newest
+  if [[ "${1:-}" == --from && -n "${2:-}" ]]; then
+    from_step=$2
+    shift 2
+  fi
+  if (($# > 1)) || [[ "${1:-}" == -* ]]; then
+    say "nightly takes [--from STEP] [DIR], in this order; it cannot use: $*"
+    exit 2
+  fi
+  build_lab
   mkdir -p "${1:-$root/target/nightly}"
   logs=$(readlink -f "${1:-$root/target/nightly}")
 
   # Listing the tests would build them too, but would print nothing meanwhile.
   step build in_root cargo test "${WORKSPACE[@]}" --no-run
   # What the gate names as too long.
-  rust_tests long
+  if is_wanted tests; then rust_tests long; fi
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"
   step "contracts" "$root/launch/contracts/pay.sh" "$binary"
   step "contracts: killed commands" "$root/launch/contracts/pay.sh" "$binary" --killed
@@ -65,13 +77,13 @@ nightly() {
   once exchange exchange
   once soak soak --max-upload 350k
   # Strangers do all their attacks at once on a run of three: its pace, memory, disk and connections must stay flat.
-  count_tests strangers 1 env MURMUR_FLOOD_SECS=300 cargo test "${WORKSPACE[@]}" --test attacks a_run_goes_on -- --nocapture
-  count_tests frozen 1 env HARDSHIPS_FROZEN_SECS=35 cargo test "${WORKSPACE[@]}" --test program one_of_four_is_frozen
+  tests_with strangers MURMUR_FLOOD_SECS=300 --test attacks a_run_goes_on -- --nocapture
+  tests_with frozen HARDSHIPS_FROZEN_SECS=35 --test program one_of_four_is_frozen
   # Cheats in swarms of real peers. The tests have the quicker ones.
   for cheat in hide collude data copy garbage; do
     step "cheat-$cheat" in_root "$binary" demo --cheat "$cheat" --peers 7 --rounds 40 --kill none
   done
-  count_tests damaged-files 1 env PROPTEST_CASES=100000 cargo test "${WORKSPACE[@]}" --lib fuzz::
+  tests_with damaged-files PROPTEST_CASES=100000 --lib fuzz::
   # The fuzz targets with libFuzzer itself. They have their own workspace, so cargo checks their dependencies again.
   step fuzz-targets in_root cargo check --release --locked --manifest-path launch/lab/fuzz/Cargo.toml
   # Downloads 2.6 GB once.

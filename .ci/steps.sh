@@ -11,13 +11,19 @@ failures=()
 declare -A skips=()
 # If set, only tests and steps whose names contain this word run.
 word=""
+# If set, nothing runs until the step with exactly this name is reached.
+from_step=""
 # If set, each step leaves its output in this folder.
 logs=""
 # The exit code and the output of the last command that `capture` ran.
 code=0
 output=""
 
-is_wanted() { [[ "${1,,}" == *"${word,,}"* ]]; }
+# is_wanted NAME: whether this test or step runs. Call it in the order of the steps, and not in a subshell.
+is_wanted() {
+  [[ "$1" != "$from_step" ]] || from_step=""
+  [[ -z "$from_step" && "${1,,}" == *"${word,,}"* ]]
+}
 
 # skip NAME REASON
 skip() {
@@ -74,7 +80,9 @@ step() {
 # Names every skip and every failure, and prints the counts as the last line. Returns 1 if anything failed, or if nothing ran.
 summary() {
   local reason line
-  if ((passed + failed + skipped == 0)); then
+  if [[ -n "$from_step" ]]; then
+    fail "no step is named '$from_step', so nothing ran; give the whole name, as it is printed after =="
+  elif ((passed + failed + skipped == 0)); then
     fail "no test and no step has '$word' in its name; try a shorter word"
   elif ((passed + failed == 0)); then
     fail "nothing was checked, because everything was skipped"
