@@ -5,7 +5,7 @@
 use anyhow::Result;
 use clap::Args;
 use coordinatorless::sim::{Fault, FaultKind, Link, Report, Scenario};
-use observer::output::print_json;
+use observer::output::{Progress, print_json};
 use serde_json::{Value, json};
 
 use crate::protocol::Rules;
@@ -30,16 +30,20 @@ pub struct RoundsArgs {
 
 /// Simulates runs of growing size, an idle run and crashes, and prints the report.
 pub fn run(args: &RoundsArgs) -> Result<()> {
+    let simulate = |scenario: &Scenario| {
+        Progress::new(true).line(&format!("simulating {} {} peers", scenario.peers, scenario.name));
+        args.rules.simulate(scenario)
+    };
     let growth: Vec<Report> = SIZES
         .into_iter()
         .filter(|peers| *peers <= usize::from(args.max_peers))
-        .map(|peers| args.rules.simulate(&working(peers)))
+        .map(|peers| simulate(&working(peers)))
         .collect();
-    let idle = args.rules.simulate(&idle(FEW));
+    let idle = simulate(&idle(FEW));
     let noticed: Vec<Report> = [FEW, usize::from(args.max_peers)]
         .into_iter()
         .filter(|peers| *peers >= FEW)
-        .map(|peers| args.rules.simulate(&crashing(peers)))
+        .map(|peers| simulate(&crashing(peers)))
         .collect();
     if args.json {
         let noticed: Vec<Value> = noticed.iter().map(alarms).collect();
