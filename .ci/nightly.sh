@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # root, cache, binary and lab are launch/murmur's
 # What takes too long for the gate, behind `launch/murmur nightly`: long swarms, storms of many seeds, and the benches whose numbers the
-# READMEs give. Everything that is printed goes to DIR as well, one file a step. Sourced by launch/murmur.
+# READMEs give. Everything that is printed goes to a folder as well, one file a step. Sourced by launch/murmur.
 
 # shellcheck source=steps.sh
 source "$root/.ci/steps.sh"
@@ -22,7 +22,8 @@ check_wheel_with_transformers() {
   try_wheel --transformers
 }
 
-# nightly [--from STEP] [DIR]: runs all steps, or those from STEP on, whatever fails, and returns 1 if anything did.
+# nightly [--from STEP] [DIR]: runs all steps, or those from STEP on, whatever fails, and returns 1 if anything did. DIR is the
+# folder for their output [target/nightly].
 nightly() {
   local scenario cheat newest
   if [[ "${1:-}" == --from && -n "${2:-}" ]]; then
@@ -39,7 +40,7 @@ nightly() {
 
   # Listing the tests would build them too, but would print nothing meanwhile.
   step build in_root cargo test "${WORKSPACE[@]}" --no-run
-  # What the gate names as too long.
+  # These are the tests that the gate names as too long. `rust_tests` prints them as one step, named "tests".
   if is_wanted tests; then rust_tests long; fi
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"
   step "contracts" "$root/launch/contracts/pay.sh" "$binary"
