@@ -89,4 +89,16 @@ fn a_run_is_followed_in_lines_until_the_peer_stops_and_on_a_screen_until_q() {
         later.status.success() && text.contains("stopped; this was its last state"),
         "{text}"
     );
+
+    // A key that was typed ahead races with the first look at the peer's files, so one try would prove little.
+    for _ in 0..10 {
+        let mut screen = watch_in_terminal(home, "screen.txt");
+        screen.0.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+        await_text(&output, "Members");
+        screen.0.stdin.as_mut().unwrap().write_all(b"q").unwrap();
+        assert_eq!(ends_within(&mut screen.0, 10), Some(0));
+        let text = fs::read_to_string(&output).unwrap();
+        // Moves of the cursor separate the words of "or wait some seconds."
+        assert!(!text.contains("seconds."), "the peer was shown as not started: {text}");
+    }
 }

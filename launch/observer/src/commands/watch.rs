@@ -76,6 +76,8 @@ fn show(dir: &PeerDir, runtime: &Runtime) -> Result<()> {
 async fn follow(dir: &PeerDir, terminal: &mut DefaultTerminal) -> Result<()> {
     let mut tail = Tail::new(dir.path());
     let mut peer = PeerState::default();
+    // A key that was typed ahead can cause a drawing before the first tick.
+    peer.update(dir, &mut tail);
     let mut view = View::new(std::env::var_os("NO_COLOR").is_none());
     let mut keyboard = keyboard();
     let mut ticks = tokio::time::interval(POLL);
