@@ -76,7 +76,7 @@ enum Command {
     /// Simulates the protocol under seeded faults, in virtual time, with the code that runs over the network.
     #[command(after_help = "Example:\n  murmur-lab sim --peers 16 --rounds 50 --seed 7 --json")]
     Sim(sim::SimArgs),
-    /// Simulates growing runs: messages, agreement time, and how soon a crash is noticed (over 20 minutes, and 3 GB).
+    /// Simulates growing runs: messages, agreement time, and how soon a crash is noticed (about 40 minutes, and 3.5 GB).
     #[command(after_help = "Example:\n  murmur-lab rounds --max-peers 128 --json")]
     Rounds(rounds::RoundsArgs),
     /// Simulates cheats: how soon they are banned, and which share of their points they keep.
