@@ -106,6 +106,8 @@ rust_tests() {
 numeric_tests() {
   with_instructions "$1" "$2" avx2 default SSE4_2 SSE41
   with_instructions "$1" "$2" avx512f avx2 AVX2 AVX2
+  # As on a Xeon before Cooper Lake. There bf16 takes another path, which also needs other memory.
+  with_instructions "$1" "$2 + package(trainer) & (binary(memory) + test(/^cpu::buffer::/))" avx512_bf16 avx512 AVX512 AVX512_CORE
 }
 
 # with_instructions NAME FILTER FLAG ATEN MKL ONEDNN: the last three name an instruction set as libtorch, MKL and oneDNN do. FLAG

@@ -8,6 +8,7 @@
 
 use std::ffi::c_void;
 use std::marker::PhantomData;
+use std::sync::LazyLock;
 
 use tch::kind::Element;
 use tch::{Device, Kind, TchError, Tensor};
@@ -202,9 +203,6 @@ unsafe extern "C" {
 /// The shapes do not fit, or there is too little memory.
 pub(crate) fn product(out: &Tensor, a: &Tensor, b: &Tensor, add: bool) -> Result<(), TchError> {
     let batched = check_shapes(out, a, b)?;
-    if out.device() == Device::Cpu && out.numel() > 0 && has_onednn() && by_onednn(out, a, b, add) {
-        return Ok(());
-    }
     if is_widened(out) {
         let (a, b) = (widened(a), widened(b));
         let sum = if add {
@@ -218,6 +216,9 @@ pub(crate) fn product(out: &Tensor, a: &Tensor, b: &Tensor, add: bool) -> Result
             a.f_matmul(&b)?
         };
         return out.shallow_clone().f_copy_(&sum);
+    }
+    if out.device() == Device::Cpu && out.numel() > 0 && has_onednn() && by_onednn(out, a, b, add) {
+        return Ok(());
     }
     match (batched, add) {
         (false, false) => a.f_mm_out(out, b),
@@ -238,10 +239,29 @@ pub(crate) fn widened(factor: &Tensor) -> Tensor {
 }
 
 fn is_widened(tensor: &Tensor) -> bool {
-    tensor.kind() == Kind::BFloat16 && tensor.device() == Device::Cpu && !has_onednn()
+    tensor.kind() == Kind::BFloat16 && tensor.device() == Device::Cpu && !has_fast_bf16()
 }
 
-/// Returns whether libtorch can multiply through oneDNN on this processor, in fp32 and bf16.
+/// Returns whether oneDNN multiplies bf16 with instructions for it. With AVX-512 alone it emulates them, which takes
+/// more time and memory than a product in fp32.
+pub(crate) fn has_fast_bf16() -> bool {
+    static IS_FAST: LazyLock<bool> = LazyLock::new(|| {
+        #[cfg(target_arch = "x86_64")]
+        if !std::arch::is_x86_feature_detected!("avx512bf16") {
+            return false;
+        }
+        has_onednn() && allows_bf16(&std::env::var("ONEDNN_MAX_CPU_ISA").unwrap_or_default())
+    });
+    *IS_FAST
+}
+
+/// Returns whether a limit on oneDNN's instructions includes the products of bf16.
+fn allows_bf16(limit: &str) -> bool {
+    let limit = limit.to_ascii_uppercase();
+    !limit.starts_with("AVX2") && !["SSE41", "AVX", "AVX512_CORE", "AVX512_CORE_VNNI"].contains(&&*limit)
+}
+
+/// Returns whether libtorch can multiply through oneDNN on this processor.
 pub(crate) fn has_onednn() -> bool {
     // SAFETY: this takes no arguments, throws nothing, and any thread may call it.
     !lacks_avx512_by_request() && unsafe { murmur_has_onednn() }
@@ -336,6 +356,17 @@ mod tests {
             product(&view, &a, &b.transpose(1, 2), true).unwrap();
             assert_eq!(view, a.matmul(&b.transpose(1, 2)));
             assert_eq!(out.narrow(2, 7, 2).abs().sum(Kind::Float).double_value(&[]), 0.0);
+        }
+    }
+
+    #[test]
+    fn bf16_is_widened_wherever_onednn_would_emulate_it() {
+        let limits = ["", "AVX512_CORE_BF16", "avx512_core", "AVX512_CORE_VNNI", "AVX2_VNNI_2"];
+        assert_eq!(limits.map(allows_bf16), [true, true, false, false, false]);
+        let has_instructions = std::fs::read_to_string("/proc/cpuinfo").unwrap().contains("bf16");
+        if !has_instructions || std::env::var("ONEDNN_MAX_CPU_ISA").as_deref() == Ok("AVX512_CORE") {
+            let factor = whole(&[4, 4], 1).to_kind(Kind::BFloat16);
+            assert_eq!(widened(&factor).kind(), Kind::Float);
         }
     }
 

@@ -11,7 +11,7 @@ use super::checked::Graph;
 use super::format::elements;
 use super::operations::{Class, EXPERTS};
 use super::program::{Argument, Node, Program, WRITES};
-use crate::cpu::has_onednn;
+use crate::cpu::has_fast_bf16;
 
 const BF16_MAX: f64 = f32::from_bits(0x7f7f_0000) as f64;
 /// Operations that write their last tensor into their first one, and refuse two types.
@@ -154,7 +154,7 @@ impl Interpreter {
     fn compute(&self, node: &Node, values: &[Option<Tensor>], is_bf16: bool) -> Result<Vec<Tensor>, TchError> {
         let operands = node.operands().filter_map(|value| values[value].as_ref());
         // Without fast products in bf16, a CPU multiplies the rounded factors in fp32.
-        let is_widened = is_bf16 && self.device == Device::Cpu && !has_onednn();
+        let is_widened = is_bf16 && self.device == Device::Cpu && !has_fast_bf16();
         let is_own = node.op.name == EXPERTS;
         // The code of a module may take a type from a tensor, which was fp32 when it was captured.
         if is_bf16 && MIXING.iter().any(|start| node.op.name.starts_with(start)) {
