@@ -14,6 +14,7 @@ use std::sync::{Mutex, OnceLock};
 pub(crate) mod attention;
 mod buffer;
 pub(crate) mod passes;
+pub(crate) mod qk_norm;
 pub(crate) mod tiles;
 
 pub(crate) use buffer::{

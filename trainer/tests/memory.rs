@@ -73,7 +73,7 @@ fn the_prediction_is_within_a_seventh_of_what_is_measured() {
         ..base.clone()
     };
     let deep = ModelConfig {
-        family: Family::Qwen3,
+        family: Family::Qwen2,
         layers: 16,
         ..base.clone()
     };

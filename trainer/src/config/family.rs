@@ -76,7 +76,6 @@ const QWEN2: Facts = Facts {
 
 const QWEN3: Facts = Facts {
     has_qk_norm: true,
-    has_cpu_backward: false,
     classes: &[("Qwen3ForCausalLM", "qwen3")],
     needs_head_dim: true,
     gguf_name: "qwen3",

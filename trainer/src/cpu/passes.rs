@@ -171,7 +171,7 @@ vectorised! {
 
 /// Returns `1 / sqrt(mean(x^2) + eps)`.
 #[inline(always)]
-fn inverse_rms(x: &[f32], eps: f32) -> f32 {
+pub(super) fn inverse_rms(x: &[f32], eps: f32) -> f32 {
     1.0 / (lane_sum(x, x, |a, b| a * b) / x.len() as f32 + eps).sqrt()
 }
 

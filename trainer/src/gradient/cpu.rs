@@ -1,4 +1,4 @@
-//! Loss and gradient of a Llama decoder on a CPU, with a backward pass written by hand.
+//! Loss and gradient of a Llama or Qwen3 decoder on a CPU, with a backward pass written by hand.
 //!
 //! libtorch's autograd computes the same from [`Model::logits`]; tests compare the two. The hand-written pass is faster
 //! for three reasons. Matrix products write into buffers that already exist. The work between two products is a single
@@ -23,7 +23,7 @@ use tch::{Device, TchError, Tensor};
 use crate::config::ModelConfig;
 use crate::cpu::attention::{Attention, Qkv, heads_to_rows, rows_to_heads};
 use crate::cpu::passes::{self, Heads, join_heads, split_heads};
-use crate::cpu::{Buffer, Number, product};
+use crate::cpu::{Buffer, Number, product, qk_norm};
 use crate::model::{Layout, Model};
 
 mod head;
@@ -52,6 +52,8 @@ impl Matrix {
 #[derive(Debug, Clone, PartialEq)]
 struct BlockWeights {
     norms: [Range<usize>; 2],
+    /// The weights of the norms on queries and on keys, side by side. Empty without QK-norm.
+    qk_norm: Range<usize>,
     qkv: Matrix,
     out: Matrix,
     gate_up: Matrix,
@@ -66,6 +68,8 @@ struct Sizes {
     dim: usize,
     ffn: usize,
     eps: f32,
+    /// Elements of a row that QK-norm reads; 0 without QK-norm.
+    raw_qk: usize,
 }
 
 impl Sizes {
@@ -83,6 +87,7 @@ impl Sizes {
             dim: config.dim,
             ffn: config.ffn,
             eps: config.norm_eps as f32,
+            raw_qk: usize::from(config.family.facts().has_qk_norm) * qk_norm::raw_width(h),
         }
     }
 
@@ -99,6 +104,8 @@ impl Sizes {
 struct Activations<N> {
     /// Queries, keys and values, ordered by head. Queries and keys already have their rotary embedding.
     qkv: Qkv<N>,
+    /// Queries and keys before QK-norm, `[rows, raw_qk]`.
+    raw_qk: Buffer<f32>,
     /// Logarithms of the softmax sums, `[batch, heads, seq]`.
     lse: Buffer<f32>,
     /// Attention's output, `[rows, q_dim]`.
@@ -113,6 +120,7 @@ impl<N: Number> Activations<N> {
     fn new(s: &Sizes) -> Result<Self, TchError> {
         Ok(Self {
             qkv: Qkv::new(s.h, s.batch)?,
+            raw_qk: Buffer::new(s.rows * s.raw_qk)?,
             lse: Buffer::new(s.rows * s.h.heads)?,
             mixed: Buffer::new(s.rows * s.q_dim())?,
             middle: Buffer::new(s.rows * s.dim)?,
@@ -122,7 +130,7 @@ impl<N: Number> Activations<N> {
 
     fn bytes(s: &Sizes) -> u128 {
         let narrow = s.h.width() + s.q_dim() + 2 * s.ffn;
-        s.rows as u128 * (narrow * size_of::<N>() + 4 * (s.h.heads + s.dim)) as u128
+        s.rows as u128 * (narrow * size_of::<N>() + 4 * (s.h.heads + s.dim + s.raw_qk)) as u128
     }
 }
 
@@ -171,7 +179,7 @@ pub(crate) struct Batch<'a> {
 
 impl<N: Number> CpuBackward<N> {
     /// Returns whether this pass supports the model: it must be on a CPU, and have the parameters of a Llama decoder
-    /// and no others.
+    /// and no others, except those of QK-norm.
     pub(crate) fn supports(model: &Model) -> bool {
         let has_pass = model.device() == Device::Cpu && model.config().family.facts().has_cpu_backward;
         has_pass && find_weights(model.config(), model.layout()).is_some()
@@ -271,7 +279,8 @@ impl<N: Number> CpuBackward<N> {
     /// also the head.
     fn clear(&self, gradient: &mut Buffer<f32>) {
         let norms = self.blocks.iter().flat_map(|block| block.norms.clone());
-        for range in norms.chain([self.last_norm.clone()]) {
+        let qk_norms = self.blocks.iter().map(|block| block.qk_norm.clone());
+        for range in norms.chain(qk_norms).chain([self.last_norm.clone()]) {
             gradient.slice_mut()[range].fill(0.0);
         }
         if self.embedding != self.head {
@@ -315,7 +324,11 @@ impl<N: Number> CpuBackward<N> {
         let activations = &mut self.activations[slot];
         let Qkv { q, k, v } = &mut activations.qkv;
         let [cos, sin] = &self.tables;
-        let rows = &self.wide.slice()[..s.rows * width];
+        let rows = &mut self.wide.slice_mut()[..s.rows * width];
+        if !block.qk_norm.is_empty() {
+            let raw = activations.raw_qk.slice_mut();
+            model.with_flat(|flat| qk_norm::forward(s.h, &flat[block.qk_norm.clone()], s.eps, rows, raw));
+        }
         split_heads(s.h, rows, cos, sin, [q.slice_mut(), k.slice_mut(), v.slice_mut()]);
         self.attention
             .forward(&activations.qkv, &mut self.mixed, activations.lse.slice_mut())?;
@@ -478,6 +491,13 @@ impl<N: Number> CpuBackward<N> {
         let [cos, sin] = &self.tables;
         let rows = &mut self.wide.slice_mut()[..s.rows * width];
         join_heads(s.h, [q.slice(), k.slice(), v.slice()], cos, sin, rows);
+        if !block.qk_norm.is_empty() {
+            let (raw, dweights) = (
+                activations.raw_qk.slice(),
+                &mut gradient.slice_mut()[block.qk_norm.clone()],
+            );
+            model.with_flat(|flat| qk_norm::backward(s.h, &flat[block.qk_norm.clone()], s.eps, raw, rows, dweights));
+        }
 
         self.norm_again(model, layer, 0);
         let drows = self.wide.view(&s.shape(width));
@@ -591,6 +611,10 @@ fn find_weights(config: &ModelConfig, layout: &Layout) -> Option<(Vec<BlockWeigh
                 range(&name("input_layernorm"))?,
                 range(&name("post_attention_layernorm"))?,
             ],
+            qk_norm: match range(&name("self_attn.q_norm")).zip(range(&name("self_attn.k_norm"))) {
+                Some((queries, keys)) if queries.end == keys.start => queries.start..keys.end,
+                _ => 0..0,
+            },
             qkv: matrix(&["self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"])?,
             out: matrix(&["self_attn.o_proj"])?,
             gate_up: matrix(&["mlp.gate_proj", "mlp.up_proj"])?,
@@ -609,7 +633,7 @@ fn find_weights(config: &ModelConfig, layout: &Layout) -> Option<(Vec<BlockWeigh
         |b: &BlockWeights| b.norms.iter().map(ExactSizeIterator::len).sum::<usize>() + b.qkv.len() + b.out.len();
     let known: usize = blocks
         .iter()
-        .map(|b| per_block(b) + b.gate_up.len() + b.down.len())
+        .map(|b| per_block(b) + b.qk_norm.len() + b.gate_up.len() + b.down.len())
         .sum();
     let known = known + last_norm.len() + embedding.len() + if config.tied_embeddings { 0 } else { head.len() };
     (known == layout.total).then_some((blocks, last_norm, [embedding, head]))
@@ -619,6 +643,7 @@ fn find_weights(config: &ModelConfig, layout: &Layout) -> Option<(Vec<BlockWeigh
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::config::Family;
     use crate::cpu::{Bf16, host_vec};
     use crate::model::init_flat;
 
@@ -716,12 +741,28 @@ mod tests {
     }
 
     #[test]
-    fn families_with_biases_or_more_norms_are_left_to_autograd() {
-        use crate::config::Family;
+    fn qk_norm_has_autograds_gradient_in_pieces_recomputed_and_in_bf16() {
+        let model = model(&ModelConfig {
+            family: Family::Qwen3,
+            head_dim: Some(20),
+            ..config(4, 2, true)
+        });
+        let (loss, expected) = by_autograd(&model, &tokens(4));
+        for (micro, checkpoint) in [(4, false), (2, true)] {
+            let (found_loss, found) = by_cpu_pass::<f32>(&model, &tokens(4), micro, checkpoint);
+            assert!((found_loss - loss).abs() < 2e-6 * loss, "{found_loss} {loss}");
+            assert_near(&model, &found, &expected, 1e-5, "QK-norm");
+        }
+        let (_, found) = by_cpu_pass::<Bf16>(&model, &tokens(4), 4, false);
+        assert_near(&model, &found, &expected, 6e-2, "QK-norm in bf16");
+    }
+
+    #[test]
+    fn families_with_biases_are_left_to_autograd() {
         for (family, supported) in [
             (Family::Llama, true),
             (Family::Qwen2, false),
-            (Family::Qwen3, false),
+            (Family::Qwen3, true),
             (Family::Gpt2, false),
         ] {
             let config = ModelConfig {
