@@ -20,6 +20,7 @@ pub(crate) mod checkpoints;
 pub mod context;
 mod contributions;
 mod download;
+mod evaluation;
 mod ladder;
 mod learning;
 pub(crate) mod memory;
@@ -53,7 +54,7 @@ use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
 use datasets::vocabulary::vocabulary_path;
 use observer::end::RunEnded;
-use observer::events::{Event, EventLog};
+use observer::events::{Event, EventLog, Status};
 use observer::output::{complain, describe, exit};
 use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir, PeerFile};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -148,6 +149,9 @@ async fn take_part(start: Start) -> Result<()> {
         pid: std::process::id(),
     })?;
 
+    let is_sole_founder = config.genesis.iter().all(|founder| founder.id == keys.id());
+    let is_founding = is_sole_founder && Status::read(dir.path()).is_none();
+
     // The threads that train and audit.
     let stop = Stop::default();
     let (events_sender, trainer_events) = mpsc::channel(64);
@@ -234,6 +238,10 @@ async fn take_part(start: Start) -> Result<()> {
     };
     if let Some(change) = options.change {
         node = change(node)?;
+    }
+    // A large model takes turns with its evaluation, which would use up the time of the first round.
+    if is_founding {
+        computing.finish_models(|| is_leaving.load(Ordering::Relaxed)).await;
     }
     let outcome = run_steered(node, steering).await;
 

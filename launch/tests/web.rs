@@ -125,8 +125,8 @@ fn a_stopped_peer_shows_its_last_held_out_loss_also_after_a_restart() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     tiny_run(home);
-    // The peer evaluates every fifth round, so its second start measures nothing.
-    for args in [&["new", "run.toml", "--rounds", "10"][..], &["join", "--rounds", "12"]] {
+    // The second start has no round left, so it measures nothing.
+    for args in [&["new", "run.toml", "--rounds", "10"][..], &["join", "--rounds", "10"]] {
         let mut peer = up(home, "a", args);
         assert_eq!(ends_within(&mut peer.0, 150), Some(0), "{}", said(home, "a"));
         let last = events(home, "a", "eval").pop().unwrap();
@@ -134,6 +134,10 @@ fn a_stopped_peer_shows_its_last_held_out_loss_also_after_a_restart() {
         let live = send(&address, &format!("GET /live HTTP/1.1\r\nHost: {address}"), "");
         let page = await_update(live, |update| update["status"].is_object());
         assert_eq!(page["held_out"]["round"], 10, "{last}");
+        assert_eq!(
+            page["losses"]["sets"]["main"]["first"]["loss"],
+            events(home, "a", "eval")[0]["val_loss"]
+        );
         for loss in [&page["held_out"]["loss"], &page["status"]["val_loss"]] {
             assert!(
                 (loss.as_f64().unwrap() - last["val_loss"].as_f64().unwrap()).abs() < 1e-9,

@@ -116,6 +116,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "health",
             "end",
             "sets",
+            "held_out",
             "amendments",
             "outbox",
             "events",

@@ -17,7 +17,7 @@
 //! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - [`end`]: the end of its run.
-//! - [`sets`]: the data sets of its run.
+//! - [`sets`]: the data sets of its run. `held_out`: its losses on them.
 //! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
@@ -35,6 +35,8 @@ pub mod ethereum;
 pub mod events;
 pub mod folders;
 pub mod health;
+#[doc(hidden)]
+pub mod held_out;
 pub mod legacy;
 pub mod names;
 pub mod news;

@@ -11,6 +11,7 @@ use gradient_verify::proof::Statement;
 use gradient_verify::proof::inference::Inference;
 use observer::carried::Carried;
 use observer::commands::{ledger, payout};
+use observer::held_out::HeldOutLosses;
 use observer::output::{describe, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use observer::plain;
@@ -231,13 +232,19 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
         None => dir.run_config()?.name,
     };
     let name = plain::markdown(&name);
-    let card = format!(
+    let mut card = format!(
         "# {name}\n\n\
         This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n\n\
         [contributors.csv](contributors.csv) says who built it: each member's points, its share of all points, and its \
         payout address. It counts all points that the members held after round {counted}, final or not{earlier}. One point stands for \
         a billion operations of training.\n"
     );
+    if let Some(losses) = HeldOutLosses::read(dir.path()) {
+        card += "\nThe exporting member measured this loss, in nats per token, on a sample of text that the run did not train on:\n\n";
+        for (set, course) in &losses.sets {
+            card += &format!("- Text {}: {course}.\n", plain::markdown(set));
+        }
+    }
     let table = payout::to_csv(counted, &shares)?;
     write_whole(&folder.join("contributors.csv"), table.as_bytes())?;
     write_whole(&folder.join("README.md"), card.as_bytes())?;

@@ -194,7 +194,7 @@ impl Figures {
             } if verdict == "mismatch" => {
                 self.accused.insert((*auditor, *member));
             }
-            Event::Eval { round, val_loss, .. } => {
+            Event::Eval { round, val_loss, .. } if *round > 0 => {
                 self.evals.insert(*round, *val_loss);
             }
             _ => {}

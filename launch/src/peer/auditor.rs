@@ -6,39 +6,30 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
-use datasets::NO_LOSS;
 use gradient_verify::noise::NoiseMemory;
 use observer::output::describe;
-use trainer::eval::{HeldOut, held_out_loss};
-use trainer::generate::{GenerateOptions, generate};
 use trainer::local_round::set_threads;
-use trainer::model::Model;
 
 mod audit;
-mod sets;
 mod waiting;
 
+use self::audit::audit;
 pub use self::audit::{Evidence, blames_member, examined};
-use self::audit::{PATIENCE, audit};
 use self::waiting::{Urgency, Waiting};
-use super::capacity::takes_turns;
 use super::checkpoints::CheckpointStore;
 use super::context::RunContext;
 use super::contributions::Contributions;
+use super::evaluation::{Evaluation, Evaluator};
 use super::placed::Placed;
 use super::turns::Turns;
-use crate::device::fault::{Fault, catch, peer_stops};
+use crate::device::fault::{Fault, peer_stops};
 
-/// Number of held-out sequences in an evaluation.
-pub const EVALUATED: u64 = 200;
-/// Most tokens in the evaluation of a large model, because training waits for it.
-const EVALUATED_IN_TURN: u64 = 32_768;
 /// The first and the longest pause before the next attempt of an audit that had too little memory. Each pause is twice
 /// as long as the last.
 const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
@@ -57,6 +48,8 @@ pub enum Task {
         /// them.
         accumulators: AccumulatorOpening,
     },
+    /// Evaluate the model that the run starts from.
+    EvaluateStart,
     /// Evaluate a model.
     Evaluate {
         /// The round after which the model had the parameters in `agreed`.
@@ -76,6 +69,7 @@ pub enum Task {
 impl Task {
     fn urgency(&self) -> Urgency {
         match self {
+            Self::EvaluateStart => Urgency::Model(Reverse(0)),
             Self::Evaluate { round, .. } | Self::Keep { round, .. } => Urgency::Model(Reverse(*round)),
             Self::Audit { order, .. } if order.draw > 0 => Urgency::Dispute(Reverse(order.work.round.0)),
             Self::Audit { order, .. } => Urgency::Selected(order.work.round.0),
@@ -92,9 +86,10 @@ impl Backlog {
     /// Maximum number of copies of the model: one that is being evaluated or saved, and one that waits.
     const MOST: usize = 2;
 
-    /// Reserves a place for another model. Returns `false` if no place is free.
-    pub fn enter(&self) -> bool {
-        let entered = |waiting| (waiting < Self::MOST).then_some(waiting + 1);
+    /// Reserves a place for another model. Returns `false` if no place is free. A model that `stays` as it is needs no
+    /// copy, so it always gets a place.
+    pub fn enter(&self, stays: bool) -> bool {
+        let entered = |waiting| (stays || waiting < Self::MOST).then_some(waiting + 1);
         self.0
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, entered)
             .is_ok()
@@ -123,24 +118,14 @@ pub struct Setup {
     pub threads: usize,
     /// Counts the models that wait for this thread.
     pub backlog: Backlog,
+    /// Measures held-out losses.
+    pub evaluator: Evaluator,
     /// Saves models for the user.
     pub checkpoints: CheckpointStore,
     /// Sends the results of audits (verdicts) to the node, which runs the protocol.
     pub done: tokio::sync::mpsc::Sender<TrainerEvent>,
     /// Sends evaluations to the reporter, which writes the event log.
     pub evals: tokio::sync::mpsc::Sender<Evaluation>,
-}
-
-/// The result of an evaluation.
-pub struct Evaluation {
-    /// The round that ended with the evaluated model.
-    pub round: u64,
-    /// The model's loss on held-out text.
-    pub found: HeldOut,
-    /// The loss of each data set, if the run has several.
-    pub sets: Vec<(String, HeldOut)>,
-    /// The beginning of a held-out text, and how the model continues it.
-    pub sample: Option<(String, String)>,
 }
 
 /// Carries out tasks until all senders are gone.
@@ -177,6 +162,7 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
                 tracing::warn!("an audit of {member} could not be done: {}", describe(&error));
             }
             (_, Task::Evaluate { round, .. }) => tracing::warn!(round, "no evaluation: {}", describe(&error)),
+            (_, Task::EvaluateStart) => tracing::warn!(round = 0, "no evaluation: {}", describe(&error)),
             (_, Task::Keep { .. }) => log_error(Err(error)),
         }
     }
@@ -188,6 +174,11 @@ impl Setup {
     fn carry_out(&mut self, task: &Task, noise: &mut NoiseMemory) -> Result<()> {
         let context = self.context.clone();
         match task {
+            Task::EvaluateStart => {
+                let evaluated = self.evaluate_start();
+                self.backlog.leave();
+                evaluated
+            }
             Task::Evaluate { round, agreed } => {
                 let evaluated = self.evaluate(*round, context.parameters(agreed));
                 self.backlog.leave();
@@ -223,27 +214,24 @@ impl Setup {
         }
     }
 
-    fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
-        let context = &self.context;
-        let (found, sets, sample) = self.model.take().run(|replicas| {
-            let (found, count) = evaluate(context, replicas.lend(), params)?;
-            let sets = sets::evaluate(context, replicas.lend(), params, (found, count))?;
-            // A full GPU costs only the sample.
-            match catch(|| write_sample(context, replicas.lend(), params)) {
-                Err(error) if matches!(Fault::of(&error), Some(Fault::Broken(_))) => Err(error),
-                sample => Ok((found, sets, sample)),
-            }
-        })?;
-        let log = |error: &anyhow::Error| tracing::debug!(round, "no sample: {}", describe(error));
-        let sample = sample.inspect_err(log).ok();
-        log_error(self.checkpoints.consider(round, found, params));
-        let _ = self.evals.blocking_send(Evaluation {
-            round,
-            found,
-            sets,
-            sample,
-        });
+    fn evaluate_start(&mut self) -> Result<()> {
+        let agreed = self.context.genesis()?;
+        let evaluation = self
+            .evaluator
+            .evaluate(&self.model, 0, self.context.parameters(&agreed))?;
+        let _ = self.evals.blocking_send(evaluation);
         Ok(())
+    }
+
+    /// Evaluates a trained model. Makes up for the start's evaluation if that has failed.
+    fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
+        let evaluation = self.evaluator.evaluate(&self.model, round, params)?;
+        log_error(self.checkpoints.consider(round, evaluation.found, params));
+        let _ = self.evals.blocking_send(evaluation);
+        match self.evaluator.knows_start() {
+            true => Ok(()),
+            false => self.evaluate_start(),
+        }
     }
 }
 
@@ -257,37 +245,6 @@ fn next(tasks: &Receiver<Task>, waiting: &mut Waiting<Task>) -> Option<Task> {
         let task = tasks.recv().ok()?;
         waiting.add(task.urgency(), task);
     }
-}
-
-/// Measures the loss on the first set's held-out text. Also returns the number of sequences that it asks for.
-fn evaluate(context: &RunContext, model: &mut Model, params: &[f32]) -> Result<(HeldOut, u64)> {
-    // The number does not depend on this machine's memory, so that all members measure the same text.
-    let count = match takes_turns(context.architecture(), &context.training, None) {
-        true => (EVALUATED_IN_TURN / context.training.seq_len as u64).clamp(1, EVALUATED),
-        false => EVALUATED,
-    };
-    let sequences = context.text.held_out(count, Instant::now() + PATIENCE)?;
-    Ok((held_out_loss(model, params, &sequences, &context.vocabulary)?, count))
-}
-
-/// Number of tokens of held-out text with which a sample begins, and of tokens that the model adds.
-const SAMPLE: (usize, usize) = (24, 80);
-/// The longest time for a sample. A large model writes fewer tokens.
-const SAMPLE_TIME: Duration = Duration::from_secs(2);
-
-/// Lets the model continue the beginning of a held-out text.
-fn write_sample(context: &RunContext, model: &mut Model, params: &[f32]) -> Result<(String, String)> {
-    let sequences = context.text.held_out(1, Instant::now() + PATIENCE)?;
-    let tokens = sequences.first().context("the run holds out no text")?;
-    let prompt: Vec<u32> = tokens.iter().map(|token| token & !NO_LOSS).take(SAMPLE.0).collect();
-    let options = GenerateOptions {
-        max_tokens: SAMPLE.1,
-        ..GenerateOptions::default()
-    };
-    let (began, vocabulary) = (Instant::now(), &context.vocabulary);
-    let mut goes_on = |token| !vocabulary.ends().contains(&token) && began.elapsed() < SAMPLE_TIME;
-    let added = generate(model, params, &prompt, &options, &mut goes_on)?;
-    Ok((vocabulary.decode(&prompt), vocabulary.decode(&added)))
 }
 
 /// Logs a model that could not be saved. Training continues.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use coordinatorless::chain::charter::Charter;
 use coordinatorless::types::Round;
 use observer::health::{Health, State};
+use observer::held_out::HeldOutLosses;
 use observer::peer_dir::{PeerDir, write_whole};
 use observer::sets::SetStatus;
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,7 @@ const USEFUL_PASSES: u64 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
     Exploded,
+    WorseThanStart,
     Overfits,
     Rises,
     TextRepeats,
@@ -63,6 +65,10 @@ pub struct Learning {
     discarded_tokens: u64,
     /// The evaluation with the lowest held-out loss, and the last one.
     seen: Option<(Losses, Losses)>,
+    /// The first and the latest loss on each data set.
+    losses: HeldOutLosses,
+    /// The round of the last rollback. Losses up to it belong to discarded models.
+    restored: u64,
     /// Evaluations in a row that were well above the best.
     worse: u32,
     /// The file with the best evaluation. Without it, a restarted peer would take a risen loss for the best one.
@@ -81,6 +87,7 @@ impl Learning {
             text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
             inherited_tokens: context.config.inherited_tokens(),
             schedule_tokens: schedule_tokens(schedule),
+            losses: HeldOutLosses::read(dir.path()).unwrap_or_default(),
             ..Self::remembering(dir.path().join("best-loss.json"))
         }
     }
@@ -90,6 +97,7 @@ impl Learning {
         self.schedule_tokens = schedule_tokens(schedule);
         self.discarded_tokens = charter.discarded_tokens(Round(u64::MAX));
         let restored = charter.passed().iter().rfind(|one| one.restore.is_some());
+        self.restored = restored.map_or(0, |one| one.round.0);
         if self
             .seen
             .zip(restored)
@@ -113,6 +121,11 @@ impl Learning {
     /// Takes note of how far the run has read its data sets.
     pub fn has_read(&mut self, sets: &[SetStatus]) {
         sets.clone_into(&mut self.sets);
+    }
+
+    /// Takes note of the first and the latest losses.
+    pub fn measured(&mut self, losses: HeldOutLosses) {
+        self.losses = losses;
     }
 
     /// Names the stage of the next evaluations. The losses of other stages belong to another mix of texts.
@@ -148,16 +161,22 @@ impl Learning {
 
     /// Adds the model's troubles to `health`, and returns them. `tokens` is what the run has trained on.
     ///
-    /// Only an exploded loss ends the state "healthy": with the other troubles, the run may be as its creator wants it.
+    /// Only an exploded loss and a model that is worse than at its start end the state "healthy". With the other troubles,
+    /// the run may be as its creator wants it. So may a successor, whose loss goes up for a while if it raises the rate.
     pub fn judge(&self, tokens: u64, health: &mut Health) -> Vec<Trouble> {
+        let of_loss = self.of_loss();
         let troubles = [
-            self.of_loss(),
+            self.of_start()
+                .filter(|_| !matches!(of_loss, Some((Trouble::Exploded, _)))),
+            of_loss,
             self.of_text(tokens),
             self.of_schedule(tokens.saturating_sub(self.discarded_tokens)),
         ];
         let mut found = Vec::new();
         for (trouble, text) in troubles.into_iter().flatten() {
-            if trouble == Trouble::Exploded && health.state == State::Healthy {
+            let is_grave =
+                trouble == Trouble::Exploded || (trouble == Trouble::WorseThanStart && self.inherited_tokens == 0);
+            if is_grave && health.state == State::Healthy {
                 *health = Health {
                     state: State::Other,
                     text,
@@ -168,6 +187,24 @@ impl Learning {
             found.push(trouble);
         }
         found
+    }
+
+    /// Compares the model with the run's first, on the sets that the run trains on now.
+    fn of_start(&self) -> Option<(Trouble, String)> {
+        let is_trained = |name: &str| self.sets.iter().all(|set| set.name != name || set.share > 0.0);
+        let (name, course) = self.losses.sets.iter().find(|(name, course)| {
+            course.first.round == 0 && course.latest.round > self.restored && course.is_worse() && is_trained(name)
+        })?;
+        let which = if self.sets.is_empty() {
+            String::new()
+        } else {
+            format!(" on the text {name}")
+        };
+        let text = format!(
+            "The model is worse than at its start: its held-out loss{which} is {}, and was {}. If that lasts, the run needs a lower training.optimizer.lr: see `murmur propose --help`.",
+            course.latest, course.first
+        );
+        Some((Trouble::WorseThanStart, text))
     }
 
     fn of_loss(&self) -> Option<(Trouble, String)> {
@@ -280,6 +317,38 @@ mod tests {
         for last in [recovered, other_branch] {
             assert_eq!(after(0, &[&rise(1.0)[..], &[last]].concat()).0, []);
         }
+    }
+
+    #[test]
+    fn a_worse_model_is_named_until_it_recovers_is_rolled_back_or_leaves_the_text() {
+        let with = |latest| {
+            let mut learning = Learning::default();
+            learning.losses.add("main", 0, 3.84);
+            learning.losses.add("main", 2, latest);
+            learning
+        };
+        let mut health = after(0, &[]).1;
+        assert_eq!(with(3.85).judge(0, &mut health), []);
+        assert_eq!(with(3.93).judge(0, &mut health), [Trouble::WorseThanStart]);
+        assert!(health.state == State::Other && health.text.contains("3.9300 after round 2, and was 3.8400"));
+        assert_eq!(
+            Learning {
+                restored: 3,
+                ..with(3.93)
+            }
+            .of_start(),
+            None
+        );
+        let mut dropped = SetStatus::default();
+        dropped.name = "main".to_owned();
+        assert_eq!(
+            Learning {
+                sets: vec![dropped],
+                ..with(3.93)
+            }
+            .of_start(),
+            None
+        );
     }
 
     #[test]

@@ -24,11 +24,12 @@ use super::auditor::{self, Backlog};
 use super::checkpoints::Policy;
 use super::context::RunContext;
 use super::contributions::Contributions;
+use super::evaluation::Budget;
 use super::speed_test;
 use super::training::{self, Job};
 use crate::peer_files::{ModelVersion, save_model, save_version};
 
-/// Number of rounds between two evaluations. The members take turns.
+/// Fewest rounds between two evaluations. The members take turns.
 const EVAL_ROUNDS: u64 = 5;
 /// Most evaluations between two turns of one member. A peer's health trusts only the peer's own evaluations, so in a
 /// large run several members have the same turn.
@@ -58,6 +59,10 @@ pub struct Setup {
     pub keeping: Policy,
     /// The round after which the peer stops by itself, if there is one.
     pub last_round: Option<u64>,
+    /// Limits the time of evaluations.
+    pub budget: Budget,
+    /// Whether this peer has evaluated a model that the run has trained.
+    pub knows_progress: bool,
     /// Counts the models that wait for the auditor's thread.
     pub backlog: Backlog,
     /// Sends answers to the node.
@@ -81,6 +86,7 @@ struct AgreedModel {
     snapshot: Option<Hash>,
     /// The root of the last model that this thread has had evaluated.
     evaluated: Option<Hash>,
+    started: Instant,
 }
 
 /// The error if the training thread has ended. That thread reports the reason itself.
@@ -100,6 +106,7 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         save_took: Duration::ZERO,
         snapshot: None,
         evaluated: None,
+        started: Instant::now(),
         setup,
     };
     for command in commands {
@@ -207,15 +214,18 @@ impl AgreedModel {
             at.model_root = self.setup.context.root(agreed);
             at.round = slot.round.0;
         }
-        // Every peer evaluates the final model.
-        if (is_idle || self.has_turn(record)) && self.evaluated.replace(at.model_root) != Some(at.model_root) {
-            self.aside(at.round, "evaluated", |round, agreed| auditor::Task::Evaluate {
-                round,
-                agreed,
+        let is_last = is_idle || self.setup.last_round == Some(slot.round.0);
+        let is_first = !self.setup.knows_progress && record.work().any(|one| one.member == self.setup.me);
+        self.setup.knows_progress |= is_first;
+        if (is_first || is_last || self.has_turn(record))
+            && self.evaluated.replace(at.model_root) != Some(at.model_root)
+        {
+            self.aside(at.round, is_last, "evaluated", |round, agreed| {
+                auditor::Task::Evaluate { round, agreed }
             });
         }
         if self.setup.keeping.wants(slot.round.0) && !is_idle {
-            self.aside(slot.round.0, "kept", |round, agreed| auditor::Task::Keep {
+            self.aside(slot.round.0, is_last, "kept", |round, agreed| auditor::Task::Keep {
                 round,
                 agreed,
             });
@@ -254,20 +264,21 @@ impl AgreedModel {
     }
 
     /// Returns whether it is this peer's turn to evaluate. Every five rounds, the round's number selects some of the round's
-    /// contributors. A peer that keeps the best model for its user evaluates each of these rounds.
+    /// contributors, if their budget allows. A peer that keeps the best model for its user evaluates each of these rounds.
     fn has_turn(&self, record: &Record) -> bool {
         let (round, members) = (record.slot.round.0, &record.contributions);
         if members.is_empty() || !round.is_multiple_of(EVAL_ROUNDS) {
             return false;
         }
         let mut selected = turn(round, members.len()).map(|at| members[at].member);
-        selected.any(|member| member == self.setup.me) || self.setup.keeping.measures()
+        let has_time = self.setup.budget.allows(self.started.elapsed());
+        (has_time && selected.any(|member| member == self.setup.me)) || self.setup.keeping.measures()
     }
 
     /// Hands the model to the auditor's thread, unless too many models wait there. In that case, logs a
     /// warning, which ends with `what`: "evaluated" or "kept".
-    fn aside(&self, round: u64, what: &str, task: impl FnOnce(u64, Arc<Vec<f32>>) -> auditor::Task) {
-        if !self.setup.backlog.enter() {
+    fn aside(&self, round: u64, is_last: bool, what: &str, task: impl FnOnce(u64, Arc<Vec<f32>>) -> auditor::Task) {
+        if !self.setup.backlog.enter(is_last) {
             tracing::warn!(
                 "evaluating and keeping models takes longer than training them: that of round {round} is not {what}"
             );

@@ -34,8 +34,8 @@ pub(super) use self::ending::ASK_THE_OTHERS;
 use self::sets::SetReport;
 use self::status::{Averages, gflops, members, points, share, ticket};
 use self::traffic::Traffic;
-use super::auditor::Evaluation;
 use super::context::RunContext;
+use super::evaluation::Evaluation;
 use super::learning::Learning;
 use crate::run_file::StepBounds;
 
@@ -172,9 +172,20 @@ impl Reporter {
             found,
             sets,
             sample,
+            losses,
         }: Evaluation,
     ) {
-        self.val_loss = Some(found.loss);
+        losses
+            .lines()
+            .for_each(|line| self.progress.note(&format!("held-out loss {line}")));
+        self.learning.measured(losses);
+        match round {
+            // Scripts take the log's last evaluation for the latest.
+            0 if self.val_loss.is_some() => return,
+            // The run may be far beyond its start.
+            0 => {}
+            _ => self.val_loss = Some(found.loss),
+        }
         self.sets_evaluated(round, found.loss, &sets);
         self.write(Event::Eval {
             round,
@@ -210,7 +221,9 @@ impl Reporter {
             }
         }
         let losses = sets.iter().map(|(name, found)| (name.clone(), found.loss));
-        if let Some((stage, mean)) = self.sets.evaluated(losses.collect(), of_main) {
+        if round > 0
+            && let Some((stage, mean)) = self.sets.evaluated(losses.collect(), of_main)
+        {
             self.learning.enter_stage(stage);
             self.learning.evaluated(round, mean, self.loss);
         }

@@ -13,10 +13,11 @@ use observer::output::Progress;
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
 
-use super::auditor::{self, Backlog, Evaluation};
+use super::auditor::{self, Backlog};
 use super::checkpoints::{CheckpointStore, Policy};
 use super::context::RunContext;
 use super::contributions::Contributions;
+use super::evaluation::{Budget, Evaluation, Evaluator};
 use super::placed::Placed;
 use super::turns::Turns;
 use super::{capacity, memory, model, training};
@@ -31,8 +32,8 @@ const NICE: i32 = 5;
 /// How long a peer that stops waits for its threads.
 const PATIENCE: Duration = Duration::from_millis(600);
 
-/// How long a peer that stops by itself waits for the evaluation of its last model.
-const EVALUATION_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a peer waits for the evaluation of its first or its last model, which takes minutes for a large one on a CPU.
+const EVALUATION_PATIENCE: Duration = Duration::from_secs(600);
 
 /// Connects the threads to the rest of the peer.
 pub struct Channels {
@@ -110,7 +111,15 @@ impl Threads {
         let (commands_sender, commands) = std_mpsc::channel();
         let (audits_sender, audits) = std_mpsc::channel();
         let (tasks_sender, tasks) = std_mpsc::channel();
+        let budget = Budget::default();
+        let evaluator = Evaluator::open(context.clone(), dir.clone(), budget.clone());
+        if !evaluator.knows_start() && backlog.enter(false) {
+            // Sending cannot fail, since the receiver is still here.
+            let _ = audits_sender.send(auditor::Task::EvaluateStart);
+        }
+        let knows_progress = evaluator.knows_progress();
         let auditor = auditor::Setup {
+            evaluator,
             context: context.clone(),
             contributions: channels.contributions.clone(),
             model: audited,
@@ -140,6 +149,8 @@ impl Threads {
             contributions: channels.contributions,
             keeping,
             last_round,
+            budget,
+            knows_progress,
             backlog: backlog.clone(),
             done: channels.events.clone(),
             training: tasks_sender,
@@ -155,7 +166,7 @@ impl Threads {
         Ok((Self(handles, backlog), commands_sender))
     }
 
-    /// Waits until the last model is evaluated and kept, but no longer than [`EVALUATION_PATIENCE`], and only until the
+    /// Waits until all models are evaluated and kept, but no longer than [`EVALUATION_PATIENCE`], and only until the
     /// user wants to stop.
     pub async fn finish_models(&self, is_leaving: impl Fn() -> bool) {
         let deadline = Instant::now() + EVALUATION_PATIENCE;

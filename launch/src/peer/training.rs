@@ -23,7 +23,7 @@ use coordinatorless::node::{Check, Stop, TrainedRound, TrainerEvent};
 use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, DataRange, Hash, PeerId, Round, Trace};
 use observer::events::{Doing, Stage, now};
-use observer::output::describe;
+use observer::output::{Progress, describe};
 use observer::peer_dir::PeerDir;
 use tch::{Device, TchError};
 use trainer::codec::Codec;
@@ -43,6 +43,8 @@ use crate::device::fault::{Fault, catch, peer_stops};
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
 const POLL: Duration = Duration::from_millis(20);
+/// A long round prints a step whenever it has printed nothing for this long.
+const SILENCE: Duration = Duration::from_secs(20);
 /// A peer stops after so many rounds in a row in which its GPU or the run's graph failed in an unknown way.
 const MOST_FAILURES: u32 = 5;
 
@@ -324,6 +326,7 @@ impl Trainer {
         let timing = &settings.config.timing;
         let spare = Duration::try_from_secs_f64(timing.collect_secs - timing.train_secs).unwrap_or_default() / 2;
         let (latest, encoding, mut last_step) = (deadline + spare, self.encoding, Instant::now());
+        let mut printed = Instant::now();
         let inputs = RoundInputs {
             params: None,
             state: &state,
@@ -338,7 +341,14 @@ impl Trainer {
                 let step = now - std::mem::replace(&mut last_step, now);
                 self.setup.stop.wants(job.id) && now < deadline && now + step + encoding < latest
             },
-            observe: &mut |step, loss| tracing::debug!(round = %task.round, step, loss, "trained"),
+            observe: &mut |step, loss| {
+                tracing::debug!(round = %task.round, step, loss, "trained");
+                if printed.elapsed() >= SILENCE {
+                    let (round, step, steps) = (task.round, step + 1, batches.len());
+                    Progress::new(false).note(&format!("step {step} of {steps} in round {round}, loss {loss:.4}"));
+                    printed = Instant::now();
+                }
+            },
         };
         let local = replicas.sketched_round(&settings.training, inputs);
         if let Some(error) = lacking {

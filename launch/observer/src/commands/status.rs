@@ -14,6 +14,7 @@ use crate::amendments::Amendments;
 use crate::end::RunEnded;
 use crate::events::{MemberStatus, Status, now};
 use crate::health::{State, disk_health};
+use crate::held_out::HeldOutLosses;
 use crate::names::NameColumn;
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
@@ -45,6 +46,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     let sets = sets::read(dir.path());
     let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));
     let names = Names::read(dir.path());
+    let losses = HeldOutLosses::read(dir.path());
     if args.json {
         #[derive(Serialize)]
         struct Both {
@@ -56,6 +58,8 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             ended: Option<RunEnded>,
             #[serde(skip_serializing_if = "Vec::is_empty")]
             sets: Vec<SetStatus>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            held_out: Option<HeldOutLosses>,
             amendments: Amendments,
         }
         return print_json(&Both {
@@ -63,10 +67,11 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             names: names.all(),
             ended,
             sets,
+            held_out: losses,
             amendments,
         });
     }
-    print_status(&status, live, ended.as_ref());
+    print_status(&status, live, ended.as_ref(), &losses.unwrap_or_default());
     let names = NameColumn::new(&names, status.members.iter().map(|member| member.id));
     status.members.iter().for_each(|member| print_member(member, &names));
     sets.iter().for_each(|set| println!("set      {}", set.in_words()));
@@ -99,7 +104,7 @@ fn print_amendments(all: &Amendments, dir: &PeerDir) {
     }
 }
 
-fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {
+fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>, losses: &HeldOutLosses) {
     let state = match ended {
         Some(_) => "ended",
         None if live => "running",
@@ -122,6 +127,7 @@ fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>) {
         number(status.loss),
         number(status.val_loss)
     );
+    losses.lines().for_each(|line| println!("held out {line}"));
     println!(
         "tokens   {}, {} per second",
         thousands(status.tokens),

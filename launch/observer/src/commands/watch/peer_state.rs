@@ -9,6 +9,7 @@ use coordinatorless::notice::printable;
 use crate::amendments::Amendments;
 use crate::events::{Event, Line, Status, Tail};
 use crate::health::disk_health;
+use crate::held_out::HeldOutLosses;
 use crate::news::news;
 use crate::peer_dir::PeerDir;
 
@@ -32,6 +33,8 @@ pub struct PeerState {
     pub training: Vec<(f64, f64)>,
     /// (Round, loss on held-out text in nats per token) of each evaluated round.
     pub held_out: Vec<(f64, f64)>,
+    /// The held-out loss of the model that the run starts from.
+    pub start_loss: Option<f64>,
     /// The latest events, newest first: the time in Unix seconds, and a text without control characters.
     pub news: VecDeque<(f64, String)>,
 }
@@ -41,6 +44,8 @@ impl PeerState {
     pub fn update(&mut self, dir: &PeerDir, tail: &mut Tail) {
         tail.new_lines().into_iter().for_each(|line| self.add(line));
         (self.names, self.amendments) = (Names::read(dir.path()), Amendments::read(dir.path()));
+        let first = HeldOutLosses::read(dir.path()).and_then(|losses| Some(losses.main()?.first));
+        self.start_loss = first.filter(|first| first.round == 0).and_then(|first| first.loss);
         dir.path().clone_into(&mut self.dir);
         let status = Status::read(dir.path());
         let is_live = status.as_ref().is_some_and(|status| status.is_live(dir));

@@ -13,6 +13,7 @@ use tokio::sync::broadcast;
 use crate::amendments::Amendments;
 use crate::events::{Event, Line, Status, Tail};
 use crate::health::disk_health;
+use crate::held_out::HeldOutLosses;
 use crate::news::news;
 use crate::peer_dir::PeerDir;
 
@@ -43,6 +44,8 @@ pub struct Update {
     amendments: Option<Amendments>,
     /// The last evaluation in the event log.
     held_out: Option<Eval>,
+    /// The first and the latest loss on each data set.
+    losses: Option<HeldOutLosses>,
     rounds: Vec<Point>,
     /// Number of rounds that one point should stand for (0 means 1). It doubles whenever points are merged.
     #[serde(skip)]
@@ -133,7 +136,8 @@ impl Update {
                 sent: bytes_sent,
                 held_out: None,
             }),
-            Event::Eval { round, val_loss, .. } => {
+            // The curves have no point for the start.
+            Event::Eval { round, val_loss, .. } if round > 0 => {
                 self.evals.push(*self.held_out.insert(Eval { round, loss: val_loss }));
             }
             Event::Sample { round, prompt, text } => self.samples.push_back(Sample { round, prompt, text }),
@@ -175,6 +179,7 @@ impl Update {
         self.samples.drain(..self.samples.len().saturating_sub(MOST_SAMPLES));
         self.news.extend(later.news.iter().cloned());
         self.news.drain(..self.news.len().saturating_sub(MOST_NEWS));
+        self.losses.clone_from(&later.losses);
         self.status.clone_from(&later.status);
         (self.is_live, self.is_private) = (later.is_live, later.is_private);
     }
@@ -252,6 +257,7 @@ impl Feed {
                 update.names = Some(names).filter(|names| all.names.as_ref() != Some(names));
                 update.amendments = Some(amendments).filter(|found| all.amendments.as_ref() != Some(found));
             }
+            update.losses = HeldOutLosses::read(self.dir.path());
             update.status = Status::read(self.dir.path());
             update.is_live = update.status.as_ref().is_some_and(|status| status.is_live(&self.dir));
             if let Some(status) = &mut update.status {
@@ -262,7 +268,7 @@ impl Feed {
                 }
                 status.health = disk_health(&self.dir).or(status.health.take());
             }
-            let state = (update.is_live, update.status.clone());
+            let state = (update.is_live, update.status.clone(), update.losses.clone());
             let is_news = last.as_ref() != Some(&state) || !update.news.is_empty() || !update.rounds.is_empty();
             last = Some(state);
             let has_files = update.names.is_some() || update.amendments.is_some();

@@ -83,7 +83,12 @@ function draw(update) {
   // Members take turns to evaluate, so this peer's last result may be many rounds old.
   const heldOut = all.held_out?.loss ?? status.val_loss;
   const age = all.held_out ? ` in round ${whole.format(all.held_out.round)}` : "";
-  at("held-out").textContent = heldOut == null ? "not evaluated yet" : `${nats(heldOut)} on held-out text${age}`;
+  const { main, ...further } = update.losses?.sets ?? {};
+  const time = (one) => (one.round ? `in round ${whole.format(one.round)}` : "at the start");
+  const since = (set) => (set && set.first.round !== set.latest.round ? `, from ${nats(set.first.loss)} ${time(set.first)}` : "");
+  const course = (set, text) => `${nats(set.latest.loss)} on ${text} ${time(set.latest)}${since(set)}`;
+  const ofMain = heldOut == null ? main && course(main, "held-out text") : `${nats(heldOut)} on held-out text${age}${since(main)}`;
+  at("held-out").textContent = [ofMain ?? "not evaluated yet", ...Object.entries(further).map(([text, set]) => course(set, text))].join("; ");
   at("tokens").textContent = short.format(status.tokens);
   at("speed").textContent = `${short.format(status.tokens_per_sec)} per second`;
   at("members").textContent = whole.format(status.members.length);

@@ -1,0 +1,129 @@
+//! The first and the latest held-out loss that a peer has measured on each data set: `held-out.json`.
+//!
+//! This module is internal: only Murmur's own crates may use it, and any release may change it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+
+use anyhow::Result;
+use coordinatorless::config::mix::MAIN;
+use coordinatorless::notice::printable;
+use serde::{Deserialize, Serialize};
+
+use crate::peer_dir::write_whole;
+
+const FILE: &str = "held-out.json";
+/// A model is worse than at its start if its loss has risen by this much. That is a perplexity higher by 3%.
+const WORSE: f64 = 0.03;
+
+/// The loss of the agreed model after a round. Round 0 is the model that the run starts from.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Measured {
+    pub round: u64,
+    /// `None` if the loss is not finite.
+    pub loss: Option<f64>,
+}
+
+impl fmt::Display for Measured {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let loss = self.loss.map_or("not finite".to_owned(), |loss| format!("{loss:.4}"));
+        match self.round {
+            0 => write!(f, "{loss} at the start"),
+            round => write!(f, "{loss} after round {round}"),
+        }
+    }
+}
+
+/// Two losses on the same sequences.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Course {
+    pub first: Measured,
+    pub latest: Measured,
+}
+
+impl Course {
+    pub fn is_worse(&self) -> bool {
+        let is_above = |first: f64| self.latest.loss.is_none_or(|latest| latest > first + WORSE);
+        self.first.loss.is_some_and(is_above)
+    }
+}
+
+impl fmt::Display for Course {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.first == self.latest, self.is_worse()) {
+            (true, _) => self.first.fmt(f),
+            (false, false) => write!(f, "{}, from {}", self.latest, self.first),
+            (false, true) => write!(f, "{}, worse than {}", self.latest, self.first),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HeldOutLosses {
+    /// The most sequences that the peer measures of a set. The number never changes, so that losses can be compared.
+    pub sequences: u64,
+    pub sets: BTreeMap<String, Course>,
+}
+
+impl HeldOutLosses {
+    /// Returns `None` if the peer has measured nothing yet. A peer measures again if its file is damaged.
+    pub fn read(dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
+    }
+
+    /// # Errors
+    /// The disk fails.
+    pub fn write(&self, dir: &Path) -> Result<()> {
+        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
+    }
+
+    /// Notes a loss. That of round 0 may come after later ones.
+    pub fn add(&mut self, set: &str, round: u64, loss: f64) {
+        let new = Measured {
+            round,
+            loss: loss.is_finite().then_some(loss),
+        };
+        let course = self.sets.entry(set.to_owned()).or_insert(Course {
+            first: new,
+            latest: new,
+        });
+        match round {
+            0 => course.first = new,
+            _ => course.latest = new,
+        }
+    }
+
+    /// Returns the losses on the run's `text`.
+    pub fn main(&self) -> Option<&Course> {
+        self.sets.get(MAIN)
+    }
+
+    /// Returns a line for each set. It names the set if there are several.
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.sets.iter().map(|(name, course)| match self.sets.len() {
+            1 => course.to_string(),
+            _ => format!("{course} (text {})", printable(name)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_start_may_be_measured_late_and_survives_a_loss_that_is_no_number() {
+        let (dir, mut losses) = (tempfile::tempdir().unwrap(), HeldOutLosses::default());
+        losses.add(MAIN, 40, 3.5);
+        losses.add(MAIN, 0, 3.84);
+        assert!(losses.lines().eq(["3.5000 after round 40, from 3.8400 at the start"]));
+        losses.add(MAIN, 45, f64::NAN);
+        losses.write(dir.path()).unwrap();
+        let read = HeldOutLosses::read(dir.path()).unwrap();
+        assert!(
+            read.lines()
+                .eq(["not finite after round 45, worse than 3.8400 at the start"])
+        );
+    }
+}
