@@ -10,6 +10,7 @@ mod captured;
 mod choices;
 mod defaults;
 mod end;
+mod fine_tuning;
 mod former;
 mod inherited;
 mod model;
@@ -47,6 +48,8 @@ use trainer::sketch::SKETCH_VALUES;
 
 pub use self::bounds::StepBounds;
 pub(crate) use self::bounds::audit_bounds;
+pub(crate) use self::choices::LARGE_MODEL;
+pub(crate) use self::fine_tuning::{FineTuning, two_digits};
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
 pub use self::model::vocabulary;
@@ -83,6 +86,9 @@ pub struct RunPlan {
     graph: Option<Arc<Graph>>,
     /// Model to start from; without one, the first parameters are random.
     pub from: Option<PathBuf>,
+    /// `None` if the run starts from random parameters, or from a predecessor, whose settings it keeps.
+    pub(crate) fine_tuning: Option<FineTuning>,
+    names_tokenizer: bool,
     pub training: TrainingConfig,
     /// Whether the founders are inviters, which makes the run private.
     pub is_private: bool,
@@ -281,6 +287,10 @@ impl RunPlan {
         };
         let architecture = architecture(&model, graph.as_deref());
         model::warn_of_forced_tokenizer(&model, &tokenizer);
+        let fine_tuning = from.as_deref().and_then(|from| FineTuning::of(from, &file.training));
+        if let Some(fine_tuning) = fine_tuning {
+            fine_tuning.fill_in(&mut file.training, &given);
+        }
         architecture.validate(&file.training).map_err(usage)?;
         must_have_base(&file.training, from.is_some() || inherited.is_some())?;
         if !(1..=500).contains(&file.held_out_permille) {
@@ -316,6 +326,8 @@ impl RunPlan {
             model,
             graph,
             from,
+            fine_tuning,
+            names_tokenizer: file.tokenizer.is_some(),
             training: file.training,
             is_private: false,
             given,

@@ -32,6 +32,8 @@ mod graph;
 mod hf_config;
 mod import;
 mod safetensors;
+#[doc(hidden)]
+pub mod sample;
 mod tensors;
 
 pub use gguf_vocabulary::gguf_vocabulary;

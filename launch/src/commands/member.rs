@@ -169,8 +169,7 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
     let local = args.peer.over(PeerFile::default());
     check(&local)?;
     let verdict = plan.check_economics(args.unsafe_economics)?;
-    progress.line(&plan.size());
-    plan.batch_advice().inspect(|advice| progress.line(advice));
+    introduce(plan, progress);
     progress.line(&plan.length());
     progress.line(&crate::forecast::fit_in_words(plan)?);
     progress.line(&verdict);
@@ -186,6 +185,17 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
     ));
     args.peer.remember_address(&dir)?;
     Ok((dir, local))
+}
+
+/// Describes the model of a new run, and warns of settings that do not suit it.
+fn introduce(plan: &RunPlan, progress: Progress) {
+    let warning = plan.toy_warning().map(|warning| format!("Warning: {warning}"));
+    let lines = [
+        Some(plan.size()),
+        plan.start_in_words(),
+        warning.or_else(|| plan.batch_advice()),
+    ];
+    lines.iter().flatten().for_each(|line| progress.line(line));
 }
 
 /// `murmur new --meet`: creates the folder's run, or takes part in it.
@@ -342,8 +352,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
         Some(dir) => dir,
         None => {
             plan.last_at_least(args.rounds.unwrap_or(0));
-            Progress::new(false).line(&plan.size());
-            plan.batch_advice().inspect(|advice| Progress::new(false).line(advice));
+            introduce(&plan, Progress::new(false));
             create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?.0
         }
     };

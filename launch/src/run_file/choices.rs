@@ -4,7 +4,11 @@ use observer::output::{count, thousands};
 use trainer::config::{ScheduleShape, TrainingConfig};
 
 use super::RunPlan;
+use super::table::names;
 use crate::trainer_config::after_rounds;
+
+/// From so many parameters on, a model needs a real tokenizer, a long context and much text.
+pub(crate) const LARGE_MODEL: usize = 50_000_000;
 
 impl RunPlan {
     /// Returns this run's settings. Those that the run file leaves to Murmur come from `other`.
@@ -19,15 +23,51 @@ impl RunPlan {
         }
         take!(outer_lr, late, compression.beta, optimizer.weight_decay);
         take!(optimizer.embedding_eps, optimizer.embedding_lr_ratio, optimizer.ramp);
+        if self.from.is_some() {
+            take!(
+                optimizer.kind,
+                optimizer.lr,
+                schedule.warmup_tokens,
+                schedule.total_tokens
+            );
+        }
         training
     }
 
     /// Returns whether the run file has a setting under `[training]`, such as `compression.beta`.
     pub(super) fn names(&self, setting: &str) -> bool {
-        match setting.split_once('.') {
-            Some((table, key)) => self.given.get(table).is_some_and(|table| table.get(key).is_some()),
-            None => self.given.contains_key(setting),
-        }
+        names(&self.given, setting)
+    }
+
+    /// Says how the run treats the model that it starts from.
+    pub(crate) fn start_in_words(&self) -> Option<String> {
+        let what = match self.from.as_ref().map(|_| self.fine_tuning)? {
+            Some(_) => "The model has been trained, so the run fine-tunes it",
+            None => "The model's weights look random, so the run trains it as a new one",
+        };
+        let optimizer = &self.training.optimizer;
+        Some(format!(
+            "{what}: with {:?} and a learning rate of {}.",
+            optimizer.kind, optimizer.lr
+        ))
+    }
+
+    /// Returns a warning if a large new model has defaults that suit only the demo.
+    pub(crate) fn toy_warning(&self) -> Option<String> {
+        let (tokens, has_length) = (self.training.schedule.total_tokens, self.names("schedule.total_tokens"));
+        let faults = [
+            (!self.names_tokenizer).then(|| "reads single bytes".to_owned()),
+            (!self.names("seq_len")).then(|| format!("sees {} tokens at a time", self.training.seq_len)),
+            (!has_length && self.rounds().is_some()).then(|| format!("is planned for {}", count(tokens, "token"))),
+        ];
+        let faults: Vec<String> = faults.into_iter().flatten().collect();
+        let is_new = self.from.is_none() && self.predecessor.is_none();
+        (is_new && self.model.param_count() >= LARGE_MODEL && !faults.is_empty()).then(|| {
+            format!(
+                "This model has the demo's defaults, so it will learn little: it {}. `murmur init` writes a run file that suits its size.",
+                faults.join(", and ")
+            )
+        })
     }
 
     /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.

@@ -103,6 +103,9 @@ impl RunPlan {
             (Algorithm::Sparse, CodecKind::Sparse) => sparse_lr,
         };
         best.optimizer = best.best_optimizer(&self.model);
+        if self.fine_tuning.is_some() {
+            best.optimizer.weight_decay = 0.0;
+        }
         best
     }
 

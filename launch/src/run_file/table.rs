@@ -128,6 +128,14 @@ pub(super) fn default(table: &mut Table, inside: &str, key: &str, value: Value) 
     }
 }
 
+/// Returns whether the table `[training]` of a run file has a setting, such as `compression.beta`.
+pub(super) fn names(given: &Table, setting: &str) -> bool {
+    match setting.split_once('.') {
+        Some((table, key)) => given.get(table).is_some_and(|table| table.get(key).is_some()),
+        None => given.contains_key(setting),
+    }
+}
+
 pub(super) fn number(table: &Table, key: &str) -> Option<f64> {
     let value = table.get(key)?;
     value

@@ -377,6 +377,11 @@ impl Archive {
 
     /// Reads the values of a tensor in the file's order.
     pub(crate) fn read(&self, name: &str) -> Result<Vec<f32>, ImportError> {
+        self.read_start(name, usize::MAX)
+    }
+
+    /// Reads the first values of a tensor: as many whole blocks as `most` values fill.
+    pub(crate) fn read_start(&self, name: &str, most: usize) -> Result<Vec<f32>, ImportError> {
         let absent = || {
             unexpected(
                 &self.path,
@@ -388,7 +393,7 @@ impl Archive {
         let stored = self.tensors.get(name).ok_or_else(absent)?;
         let encoding = stored.encoding.ok_or_else(absent)?;
         let (path, file) = &self.files[stored.file];
-        let count: usize = stored.shape.iter().product();
+        let count = most.min(stored.shape.iter().product());
         let (values, bytes) = encoding.block();
         let mut left = count / values * bytes;
         let mut file = file;
