@@ -28,7 +28,10 @@ pub const MOST_WORKERS: usize = 256;
 pub struct Setting {
     /// A preset of [`ModelConfig`], or `tiny`: 0.12M parameters, to try many arms quickly.
     pub model: String,
-    /// `bytes` if left out, or `gpt2`. The model's embedding has a row for each token.
+    /// Changes to that preset, as under `[model]` in a run file.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shape: Table,
+    /// `bytes` if left out, `gpt2`, or the path of a `tokenizer.json`. The model's embedding has a row for each token.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tokenizer: Option<String>,
     pub workers: usize,
@@ -66,12 +69,14 @@ impl Setting {
 
     pub fn vocabulary(&self) -> Result<Vocabulary, ConfigError> {
         let name = self.tokenizer.as_deref().unwrap_or("bytes");
-        Vocabulary::named(name).ok_or_else(|| ConfigError {
-            field: "series.setting.tokenizer",
-            found: name.to_owned(),
-            bound: "bytes or gpt2".to_owned(),
-            fix: "leave it out for bytes",
-        })
+        Vocabulary::named(name)
+            .or_else(|| Vocabulary::open(name.as_ref()).ok())
+            .ok_or_else(|| ConfigError {
+                field: "series.setting.tokenizer",
+                found: name.to_owned(),
+                bound: "bytes or gpt2, or a tokenizer.json that can be read".to_owned(),
+                fix: "leave it out for bytes",
+            })
     }
 
     pub fn model(&self) -> Result<ModelConfig, ConfigError> {
@@ -91,9 +96,17 @@ impl Setting {
                 fix: "see `murmur new --help`",
             })?,
         };
+        let wrong = |error: &dyn Display| ConfigError {
+            field: "series.setting.shape",
+            found: error.to_string(),
+            bound: "settings of a model".to_owned(),
+            fix: "write them as under [model] in a run file",
+        };
+        let mut all = Table::try_from(shape).map_err(|error| wrong(&error))?;
+        all.extend(self.shape.clone());
         Ok(ModelConfig {
             vocab_size: self.vocabulary()?.size(),
-            ..shape
+            ..all.try_into().map_err(|error| wrong(&error))?
         })
     }
 
@@ -490,6 +503,7 @@ fn setting(model: &str, workers: usize, rounds: u64) -> Setting {
         seed: 1,
         momentum: Some(0.8),
         linear_decay: None,
+        shape: Table::new(),
     }
 }
 

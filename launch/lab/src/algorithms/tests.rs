@@ -59,6 +59,7 @@ fn setting() -> Setting {
         seed: 1,
         momentum: None,
         linear_decay: None,
+        shape: toml::Table::new(),
     }
 }
 
