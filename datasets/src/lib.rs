@@ -62,7 +62,7 @@ mod warnings;
 pub use dataset::{
     BlockError, Dataset, InstallError, OpenError, Verified, install_list, install_manifest, list_path, manifest_path,
 };
-pub use estimate::estimate;
+pub use estimate::{Survey, estimate};
 pub use manifest::{Manifest, ManifestError, NO_LOSS, Part};
 pub use order::Order;
 pub use prepare::{

@@ -7,6 +7,7 @@ mod doctor;
 pub mod eval;
 pub mod generate;
 mod graph;
+mod init;
 pub mod member;
 mod plan;
 mod propose;
@@ -122,6 +123,13 @@ pub enum AnyCommand {
         after_help = "Example:\n  murmur plan run.toml --members 64 --line 100/20 --tokens-per-sec 3000\n  murmur plan small --members 4,16,64 --set model=135m --json"
     )]
     Plan(plan::PlanArgs),
+    /// Writes a run file that suits a model, a text and the members, with a reason for each value.
+    ///
+    /// It prints the file. A model on the Hub is downloaded, because its weights decide the learning rate.
+    #[command(
+        after_help = "Example:\n  murmur init --model hf://HuggingFaceTB/SmolLM2-135M-Instruct --text chats.jsonl --lora > run.toml\n  murmur init --model 1b --text ./corpus --tokens 350B --members 128 --line 100/20 --card rtx4090 > run.toml"
+    )]
+    Init(init::InitArgs),
     /// The steps of `murmur.capture` in Python.
     #[command(subcommand, hide = true)]
     Graph(graph::GraphCommand),
@@ -135,6 +143,7 @@ impl AnyCommand {
             Self::Steer(Steer::Vote(args)) => vote::run(&args),
             Self::Steer(Steer::Invite(args)) => observer::commands::invite::run(&args),
             Self::Plan(args) => plan::run(&args),
+            Self::Init(args) => init::run(&args),
             Self::Graph(command) => graph::run(command),
         }
     }

@@ -10,9 +10,12 @@
 //! receives and sends all sums once.
 
 pub mod advice;
+pub mod card;
 mod line;
+pub mod rounds;
 #[cfg(test)]
 mod tests;
+pub mod text;
 
 use anyhow::Result;
 use coordinatorless::chain::audits::OPENED_LEAVES;
@@ -21,12 +24,14 @@ use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::chain::weights::MAX_VOTERS;
 use coordinatorless::config::RunConfig;
 use coordinatorless::protocol::longest_round_secs;
-use observer::output::count;
+use datasets::manifest::token_bytes;
+use observer::output::{count, thousands};
 use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 use trainer::config::ScheduleShape;
 
+use self::card::Pace;
 pub use self::line::Line;
 use crate::peer::capacity::disk_with;
 use crate::peer::settings::Settings;
@@ -51,7 +56,8 @@ const MESSAGE_BYTES: f64 = 1200.0;
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Machine {
     pub line: Line,
-    pub tokens_per_sec: f64,
+    #[serde(skip)]
+    pub pace: Pace,
     /// CPU cores, which encode and add contributions.
     pub cores: u32,
 }
@@ -80,7 +86,15 @@ pub struct Forecast {
     /// Contributions, messages, and the accumulators for audits. Text is not included.
     pub down_bytes: u64,
     pub up_bytes: u64,
+    /// The text that a member trains on, and has to fetch once. Conversations take up to twice as much.
+    pub text_bytes: u64,
     pub train_secs: f64,
+    /// The part of `train_secs` that Muon takes; 0 if the user has measured the speed.
+    pub muon_secs: f64,
+    /// The mean time for repeating the work of others. It comes on top of `round_secs`.
+    pub audit_secs: f64,
+    /// The outer learning rate of the first round.
+    pub outer_lr: f64,
     /// Includes the agreement.
     pub exchange_secs: f64,
     /// Time to encode the own contribution, and for the outer step.
@@ -103,6 +117,7 @@ pub struct Forecast {
 /// The settings of a round that follow the number of members.
 struct Scaled {
     batches: u64,
+    outer_lr: f64,
     codec: AnyCodec,
     slices: Option<Slices>,
 }
@@ -112,6 +127,7 @@ impl Scaled {
         let settings = Settings::with_members(config, members as u64)?;
         Ok(Self {
             batches: settings.config.membership.round_batches,
+            outer_lr: settings.training.outer_lr * settings.outer_factor(&vec![1; members]),
             codec: settings.codec,
             slices: settings.slices,
         })
@@ -131,18 +147,23 @@ impl Forecast {
     pub fn of(plan: &RunPlan, members: usize, machine: &Machine) -> Result<Self> {
         let config = plan.draft()?;
         let scaled = Scaled::of(&config, members)?;
-        let (sums, Scaled { batches, codec, .. }) = (scaled.sums()?, scaled);
-        let step_secs = plan.training.tokens_per_step() as f64 / machine.tokens_per_sec;
+        let (
+            sums,
+            Scaled {
+                batches,
+                codec,
+                outer_lr,
+                ..
+            },
+        ) = (scaled.sums()?, scaled);
+        let step_secs = machine.pace.step_secs(plan.training.tokens_per_step());
         let (steps, steps_limited_by) = steps(&config, batches, members, step_secs);
         let train_secs = steps as f64 * step_secs;
 
         let contribution_bytes = contribution_bytes(&codec)?;
         let exchange = Exchange::of(members, contribution_bytes, sums);
         let exchange_secs = exchange.secs(machine.line);
-        // A summer adds its slice of all contributions. Sums take as long as contributions of their length.
-        let sliced = |(slices, bytes)| members as f64 / slices as f64 + bytes as f64 / contribution_bytes as f64;
-        let (encode_secs, outer_secs) = core_secs(&codec, sums.map_or(members as f64, sliced));
-        let compute_secs = (encode_secs + outer_secs) / f64::from(machine.cores);
+        let compute_secs = compute_secs(&codec, members, contribution_bytes, sums) / f64::from(machine.cores);
         let round_secs = train_secs + exchange_secs + compute_secs;
 
         let audits = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
@@ -163,7 +184,11 @@ impl Forecast {
             slices: sums.map(|(slices, _)| slices),
             down_bytes: bytes as u64,
             up_bytes: bytes as u64,
+            text_bytes: round_tokens / members as u64 * token_bytes(plan.tokenizer.size(), false) as u64,
             train_secs,
+            muon_secs: steps as f64 * machine.pace.muon_secs,
+            audit_secs: audits * train_secs,
+            outer_lr,
             exchange_secs,
             compute_secs,
             round_secs,
@@ -230,6 +255,14 @@ fn core_secs(codec: &AnyCodec, added: f64) -> (f64, f64) {
     };
     let params = codec.params() as f64;
     (params * ENCODE_SECS, params * per_param * added)
+}
+
+/// Returns the seconds that one core needs for a round's encoding and outer step, with contributions of so many `bytes`.
+fn compute_secs(codec: &AnyCodec, members: usize, bytes: u64, sums: Option<(usize, u64)>) -> f64 {
+    // A summer adds its slice of all contributions. Sums take as long as contributions of their length.
+    let sliced = |(slices, of_sums)| members as f64 / slices as f64 + of_sums as f64 / bytes as f64;
+    let (encode_secs, outer_secs) = core_secs(codec, sums.map_or(members as f64, sliced));
+    encode_secs + outer_secs
 }
 
 /// Returns the bytes that an auditor fetches: the accumulators before and after the round, or samples of them.
@@ -315,4 +348,18 @@ pub fn fit_in_words(plan: &RunPlan) -> Result<String> {
         Line::HOME.up_mbit,
         smaller.unwrap_or_default()
     ))
+}
+
+/// Returns a duration in the unit that suits it.
+pub fn time(secs: f64) -> String {
+    let (value, unit) = match secs {
+        ..120.0 => (secs, "s"),
+        ..7200.0 => (secs / 60.0, "min"),
+        ..172_800.0 => (secs / 3600.0, "hours"),
+        _ => (secs / 86_400.0, "days"),
+    };
+    match value < 9.95 {
+        true => format!("{value:.1} {unit}"),
+        false => format!("{} {unit}", thousands(value.round() as u64)),
+    }
 }

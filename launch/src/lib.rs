@@ -11,6 +11,7 @@
 //! - [`model_source`]: any model on disk, with its vocabulary.
 //! - [`peer`]: one running peer from start to end.
 //! - [`forecast`]: what a run will cost each member.
+//! - [`recipe`]: the settings that suit a model, a text and its members.
 //! - [`commands`]: one file for each command, with its arguments.
 //! - [`demo`]: several peers on one machine, one of which may cheat.
 
@@ -26,6 +27,7 @@ pub mod hub;
 pub mod model_source;
 pub mod peer;
 pub mod peer_files;
+mod recipe;
 pub mod run_file;
 mod trainer_config;
 mod vocabulary;

@@ -12,7 +12,7 @@ use observer::output;
 use observer::spinning::short_spin;
 
 /// The commands of `murmur-compute`, for `murmur --help`. `tests/cli.rs` compares the lists of both programs.
-const COMPUTING: [(&str, &str); 16] = [
+const COMPUTING: [(&str, &str); 17] = [
     (
         "demo",
         "Shows a whole run on this machine: peers train together, one is killed and restarted, one joins late",
@@ -58,6 +58,10 @@ const COMPUTING: [(&str, &str); 16] = [
     (
         "plan",
         "Tells what a run would cost its members: traffic, time and disk, and the settings that would help",
+    ),
+    (
+        "init",
+        "Writes a run file that suits a model, a text and the members, with a reason for each value",
     ),
 ];
 /// Number of commands in [`COMPUTING`] that `murmur --help` lists first. Then come the commands that this program runs

@@ -63,6 +63,7 @@ fn every_command_has_help_with_an_example() {
         "completions",
         "man",
         "plan",
+        "init",
     ] {
         assert!(
             help.contains(&format!("\n  {name} ")),

@@ -12,6 +12,7 @@ mod gpu;
 mod graph;
 mod hardships;
 mod hub;
+mod init;
 mod internet;
 mod large_model;
 mod meet;

@@ -10,15 +10,14 @@ use observer::output::{Bytes, Progress, count, print_json, thousands, usage};
 use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
-use crate::forecast::{Forecast, Limit, Line, Machine, planned_tokens};
-use crate::run_file::{RunPlan, Variants};
+use crate::forecast::card::{Card, CardMemory, Pace};
+use crate::forecast::rounds::Sizing;
+use crate::forecast::text::{MOST_EPOCHS, is_remote, survey};
+use crate::forecast::{Forecast, Limit, Line, Machine, planned_tokens, time};
+use crate::run_file::{PlannedSets, RunPlan, Text, Variants, two_digits};
 
 /// Members are assumed to have a GPU for models with at least this many parameters.
 const GPU_PARAMS: usize = 100_000_000;
-/// Assumed operations a second. One core with AVX2 reaches 0.04e12, and an H100 in bf16 350e12
-/// (`launch/lab/results/trainer-speed.md`).
-const CPU_FLOPS: f64 = 0.1e12;
-const GPU_FLOPS: f64 = 20e12;
 
 #[derive(Debug, Args)]
 pub struct PlanArgs {
@@ -30,18 +29,40 @@ pub struct PlanArgs {
     /// Number of members. Several, such as 4,16,64, give a table, and advice for the largest.
     #[arg(long, value_name = "N", default_value = "4,16,64", value_parser = members)]
     members: Vec<Counts>,
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// One JSON object on stdout.
+    #[arg(long)]
+    json: bool,
+}
+
+// The computer and the line of each member. A doc comment here would replace the command's.
+#[derive(Debug, Args)]
+pub(super) struct MachineArgs {
+    /// Each member's card, such as rtx3060, rtx4090 or h100, or cpu [default: cpu for a small run, else rtx3090].
+    #[arg(long, value_name = "NAME")]
+    pub card: Option<Card>,
     /// Each member's line in Mbit/s, down and up. One number holds for both. Units are possible: 1G/100M (bits), 12MB/s.
     #[arg(long, value_name = "DOWN/UP", default_value = "100/20")]
-    line: Line,
-    /// Tokens that one member trains in a second; `murmur train` prints the tokens and seconds of each round [default: a guess from the model's size].
+    pub line: Line,
+    /// Tokens that one member trains in a second; `murmur train` prints the tokens and seconds of each round [default: an estimate for the card].
     #[arg(long, value_name = "TOKENS")]
     tokens_per_sec: Option<f64>,
     /// Each member's CPU cores, which encode and add up the updates.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=4096))]
-    cores: u32,
-    /// One JSON object on stdout.
-    #[arg(long)]
-    json: bool,
+    pub cores: u32,
+}
+
+impl MachineArgs {
+    /// Returns the tokens a second, if the user has given them.
+    pub fn measured(&self) -> Result<Option<f64>> {
+        match self.tokens_per_sec {
+            Some(speed) if !(0.01..=1e9).contains(&speed) => Err(usage(format!(
+                "--tokens-per-sec {speed}: expected 0.01 to 1e9; `murmur train RUN --rounds 3` measures it"
+            ))),
+            speed => Ok(speed),
+        }
+    }
 }
 
 /// The numbers in one `--members`.
@@ -69,7 +90,16 @@ struct Report {
     tokens: Option<u64>,
     /// Whether the run stops then.
     ends: bool,
-    machine: Machine,
+    /// How often the run reads its text, if that is known.
+    epochs: Option<f64>,
+    machine: ShownMachine,
+    /// The batch, the precision and the rates, in words.
+    training: String,
+    card_memory: CardMemory,
+    /// The card with the least memory that holds the whole model.
+    smallest_card: Option<&'static str>,
+    /// The most members that a run of this length can keep busy; `None` without a length.
+    useful_members: Option<usize>,
     /// The computer that was assumed without `--tokens-per-sec`.
     assumed: Option<String>,
     /// Sorted by members. Warnings and advice are for the last.
@@ -78,12 +108,14 @@ struct Report {
     advice: Vec<Advice>,
 }
 
+#[derive(Serialize)]
+struct ShownMachine {
+    #[serde(flatten)]
+    machine: Machine,
+    tokens_per_sec: f64,
+}
+
 pub fn run(args: &PlanArgs) -> Result<()> {
-    if let Some(speed) = args.tokens_per_sec.filter(|speed| !(0.01..=1e9).contains(speed)) {
-        return Err(usage(format!(
-            "--tokens-per-sec {speed}: expected 0.01 to 1e9; `murmur train RUN --rounds 3` measures it"
-        )));
-    }
     let report = report(args)?;
     if args.json {
         return print_json(&report);
@@ -94,12 +126,18 @@ pub fn run(args: &PlanArgs) -> Result<()> {
 
 fn report(args: &PlanArgs) -> Result<Report> {
     let (variants, plan) = Variants::load(&args.run, &args.sets)?;
-    let (guess, computer) = guess_speed(&plan);
+    let is_large = plan.architecture().param_count() >= GPU_PARAMS;
+    let card = args
+        .machine
+        .card
+        .unwrap_or(if is_large { Card::USUAL } else { Card::CPU });
+    let (measured, step) = (args.machine.measured()?, plan.training.tokens_per_step());
     let machine = Machine {
-        line: args.line,
-        tokens_per_sec: args.tokens_per_sec.unwrap_or(guess),
-        cores: args.cores,
+        line: args.machine.line,
+        pace: measured.map_or_else(|| card.pace(&plan), Pace::measured),
+        cores: args.machine.cores,
     };
+    let tokens_per_sec = measured.unwrap_or_else(|| two_digits(step as f64 / machine.pace.step_secs(step)));
     let mut counts: Vec<usize> = args.members.iter().flat_map(|counts| counts.0.clone()).collect();
     counts.sort_unstable();
     counts.dedup();
@@ -107,27 +145,62 @@ fn report(args: &PlanArgs) -> Result<Report> {
     let forecasts = forecasts.collect::<Result<Vec<_>>>()?;
     let largest = forecasts.last().ok_or_else(|| usage("--members: name a number"))?;
     let (adviser, config) = (Adviser::new(&variants, &plan, &machine, largest)?, plan.draft()?);
+    let (tokens, card_memory) = (planned_tokens(&plan, &config), CardMemory::of(&plan));
+    let useful_members = tokens.map(|tokens| Sizing::new(&plan, &machine, 1, tokens).useful_members());
+    let epochs = tokens
+        .zip(text_tokens(&plan))
+        .map(|(run, text)| run as f64 / text as f64);
+    let mut warnings = adviser.warnings();
+    warnings.extend(epochs.filter(|epochs| *epochs > MOST_EPOCHS as f64).map(|epochs| {
+        format!("The run reads its text about {epochs:.1} times, and learns little after {MOST_EPOCHS}. Add text, or plan fewer tokens.")
+    }));
+    warnings.extend(card_memory.warning(card));
     Ok(Report {
         parameters: plan.architecture().param_count(),
-        tokens: planned_tokens(&plan, &config),
+        tokens,
         ends: config.end_tokens().is_some(),
-        machine,
-        assumed: args.tokens_per_sec.is_none().then_some(computer),
-        warnings: adviser.warnings(),
+        epochs,
+        machine: ShownMachine {
+            machine,
+            tokens_per_sec,
+        },
+        assumed: measured.is_none().then(|| card.in_words()),
+        training: training_in_words(&plan, card),
+        card_memory,
+        smallest_card: Card::smallest_for(card_memory.whole_bytes).map(|card| card.name),
+        useful_members: useful_members.transpose()?,
+        warnings,
         advice: adviser.advice(),
         forecasts,
     })
 }
 
-/// Returns the tokens a second of a usual computer for this model, and the computer in words.
-fn guess_speed(plan: &RunPlan) -> (f64, String) {
-    let (flops, computer) = match plan.architecture().param_count() < GPU_PARAMS {
-        true => (CPU_FLOPS, "a home computer without a GPU"),
-        false => (GPU_FLOPS, "a GPU for games"),
-    };
-    let speed = flops / plan.architecture().flops_per_token_at(plan.training.seq_len) as f64;
-    let words = format!("{computer}, with {} trillion operations a second", flops / 1e12);
-    (speed.round().max(1.0), words)
+/// Estimates the tokens of the run's text, if it has only one, and that is on this machine.
+fn text_tokens(plan: &RunPlan) -> Option<u64> {
+    match &plan.text {
+        Text::Paths(paths) if !is_remote(paths) && *plan.further() == PlannedSets::default() => {
+            Some(survey(paths, &plan.prepare_options()).ok()??.tokens).filter(|tokens| *tokens > 0)
+        }
+        _ => None,
+    }
+}
+
+/// Describes a step, and what the other precision would change on this card.
+fn training_in_words(plan: &RunPlan, card: Card) -> String {
+    let (training, optimizer) = (&plan.training, &plan.training.optimizer);
+    let step = format!(
+        "A step has {} of {} tokens in {}. {:?} has a learning rate of {} and a weight decay of {}.",
+        count(training.batch_sequences as u64, "sequence"),
+        thousands(training.seq_len as u64),
+        training.precision.name(),
+        optimizer.kind,
+        optimizer.lr,
+        optimizer.weight_decay
+    );
+    match card.is_cpu() {
+        true => step,
+        false => format!("{step}\n{}", card.price_of_fp32(plan)),
+    }
 }
 
 impl Report {
@@ -137,7 +210,7 @@ impl Report {
             Some(tokens) => format!("is planned for {tokens}"),
             None => "has no planned end".to_owned(),
         };
-        let Machine { line, cores, .. } = self.machine;
+        let Machine { line, cores, .. } = self.machine.machine;
         let speed = self.machine.tokens_per_sec;
         let speed = if speed < 100.0 {
             speed.to_string()
@@ -156,11 +229,24 @@ impl Report {
         ];
         lines.extend(self.assumed.iter().map(|computer| {
             format!(
-                "This speed is a guess: {computer}.\nMeasure yours with `murmur train`, and give it with --tokens-per-sec."
+                "This speed is a guess: {computer}.\nName another with --card, or measure the speed with `murmur train` and give it with --tokens-per-sec."
             )
         }));
+        lines.push(self.training.clone());
+        lines.push(format!(
+            "A card needs {} for the whole model (smallest: {}), and {} to take part at all.",
+            Bytes(self.card_memory.whole_bytes),
+            self.smallest_card.unwrap_or("none that Murmur knows"),
+            Bytes(self.card_memory.least_bytes)
+        ));
         lines.push(String::new());
         lines.extend(table(&self.forecasts));
+        lines.extend(self.useful_members.map(|members| {
+            format!(
+                "\nWith rounds that suit them, this run has work for about {}. More would wait over a fifth of the time, or get a worse model.",
+                count(members as u64, "member")
+            )
+        }));
         lines.extend(self.warnings.iter().map(|warning| format!("\nWarning: {warning}")));
         if let Some(base) = self.forecasts.last().filter(|_| !self.advice.is_empty()) {
             let members = count(base.members as u64, "member");
@@ -174,7 +260,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 16] {
+fn rows(of: &Forecast) -> [(&'static str, String, bool); 21] {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -197,16 +283,29 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 16] {
             or_none(of.slices.map(|slices| slices.to_string())),
             false,
         ),
+        ("first outer rate", format!("{:.1}", of.outer_lr), false),
+        ("text in a round", Bytes(of.text_bytes).to_string(), false),
         ("download in a round", Bytes(of.down_bytes).to_string(), false),
         ("upload in a round", Bytes(of.up_bytes).to_string(), true),
         ("length of a round", time(of.round_secs), false),
         ("  training", time(of.train_secs), false),
+        (
+            "    of that, Muon",
+            or_none((of.muon_secs > 0.0).then(|| time(of.muon_secs))),
+            false,
+        ),
         ("  exchange", time(of.exchange_secs), false),
         ("  encoding, outer step", time(of.compute_secs), false),
+        ("audits, on top", time(of.audit_secs), false),
         (
             "time spent training",
             format!("{:.0}%", 100.0 * of.training_share),
             true,
+        ),
+        (
+            "  with audits counted",
+            format!("{:.0}%", 100.0 * of.train_secs / (of.round_secs + of.audit_secs)),
+            false,
         ),
         ("rounds", or_none(of.rounds.map(thousands)), true),
         ("time until the end", or_none(end), true),
@@ -244,18 +343,4 @@ fn as_toml(advice: &Advice, base: &Forecast) -> Vec<String> {
             .map(|(table, values)| format!("[{table}]\n{}", values.join("\n"))),
     );
     lines
-}
-
-/// Returns a duration in the unit that suits it.
-fn time(secs: f64) -> String {
-    let (value, unit) = match secs {
-        ..120.0 => (secs, "s"),
-        ..7200.0 => (secs / 60.0, "min"),
-        ..172_800.0 => (secs / 3600.0, "hours"),
-        _ => (secs / 86_400.0, "days"),
-    };
-    match value < 9.95 {
-        true => format!("{value:.1} {unit}"),
-        false => format!("{} {unit}", thousands(value.round() as u64)),
-    }
 }

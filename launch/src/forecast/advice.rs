@@ -9,23 +9,17 @@ use coordinatorless::config::RunConfig;
 use observer::output::{count, thousands};
 use serde::Serialize;
 
-use super::{Forecast, Limit, Machine, planned_tokens};
+use super::rounds::{GOOD_SHARE, LEAST_K, MOST_STEPS, Sizing, TOKENS_PER_PARAMETER, Work, fewest_rounds};
+use super::{Forecast, Machine, planned_tokens};
 use crate::run_file::{RunPlan, Variants};
 
 /// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
 /// of 1.64 where 60 reach 1.56.
 const FEW_ROUNDS: u64 = 100;
-/// A run gets advice on its time if members train for less than this share of it.
-const GOOD_SHARE: f64 = 0.8;
-/// Advice lets members train this many times as long as the rest of the round takes.
-const TRAINING_PER_REST: f64 = 6.0;
-/// Audits of longer rounds need wider bounds, so advice goes on with larger batches.
-const MOST_STEPS: u64 = 60;
-/// The smallest k that `[training.scale]` chooses, too.
-const LEAST_K: u64 = 16;
-/// k gets a warning if it falls by this factor. With 16, 64 members learned as fast as four (`launch/lab/results/learning.md`).
-const MUCH_SMALLER: usize = 12;
-const SMALLER: &str = "Smaller updates, from which a model learns less in each round";
+/// The founder gets a warning if serving the text takes more than this share of its upload.
+const TEXT_SHARE: f64 = 0.2;
+const LONGER: &str = "Longer rounds or smaller updates, within the limits in which they cost little loss";
+const SLICED: &str = "Sums by slice, which need less traffic, but let a lying member steer a part of the model";
 
 /// Values by their dotted names in the run file.
 type Changes = BTreeMap<&'static str, u64>;
@@ -62,7 +56,8 @@ impl<'a> Adviser<'a> {
     }
 
     pub fn warnings(&self) -> Vec<String> {
-        let (base, mut all) = (self.base, Vec::new());
+        let (base, mut all) = (self.base, Vec::from_iter(self.plan.toy_warning()));
+        let few = self.few_rounds();
         let members = count(base.members as u64, "member");
         if let Err(error) = self.plan.check_economics(false) {
             all.push(format!("`murmur new` refuses this run file: {error}."));
@@ -78,9 +73,9 @@ impl<'a> Adviser<'a> {
                 "With {members}, a round takes longer than members wait, so no work would count. The run needs longer rounds, smaller updates or fewer members."
             ));
         }
-        if let Some(rounds) = base.rounds.filter(|rounds| *rounds < FEW_ROUNDS) {
+        if let Some(rounds) = base.rounds.filter(|rounds| *rounds < few) {
             all.push(format!(
-                "With {members}, the run has only {} of {} tokens. With fewer than {FEW_ROUNDS} rounds, a model learns less from the same text. Plan more tokens, or fewer steps in a round.",
+                "With {members}, the run has only {} of {} tokens. With fewer than {few} rounds, a model learns less from the same text. Plan more tokens, or fewer steps in a round.",
                 count(rounds, "round"),
                 thousands(base.round_tokens)
             ));
@@ -93,12 +88,19 @@ impl<'a> Adviser<'a> {
             ));
         }
         let planned_k = self.plan.training.compression.k;
-        if let Some(k) = base
-            .k
-            .filter(|k| k * MUCH_SMALLER <= planned_k && base.slices.is_none())
-        {
+        if let Some(k) = base.k.filter(|k| *k < LEAST_K.min(planned_k) && base.slices.is_none()) {
             all.push(format!(
                 "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster, or sum by slice (training.scale.slices_from)."
+            ));
+        }
+        let is_fixed = self.variants.names("training.outer_lr") && self.config.scale().line_mbit == 0.0;
+        if is_fixed && base.k.is_some() && base.members > 4 && base.training_share < GOOD_SHARE {
+            all.push("The run file names training.outer_lr, so neither k nor that rate follows the number of members, and they wait for large updates. Leave the setting out.".to_owned());
+        }
+        let text_mbit = (base.members - 1) as f64 * base.text_bytes as f64 / base.round_secs / 125_000.0;
+        if self.plan.mirrors.is_empty() && text_mbit > TEXT_SHARE * self.machine.line.up_mbit {
+            all.push(format!(
+                "With {members}, the founder must send {text_mbit:.1} Mbit/s of text besides its updates, so members may wait for it. Put the prepared text on a web server, and name it in `mirrors`."
             ));
         }
         if self.plan.training.compression.k_last.is_some() {
@@ -110,15 +112,19 @@ impl<'a> Adviser<'a> {
     pub fn advice(&self) -> Vec<Advice> {
         let all = [
             self.more_tokens(),
-            self.longer_rounds(),
-            self.other_line().or_else(|| self.smaller_updates()),
+            self.other_rounds(),
+            self.other_line(),
             self.less_disk(),
         ];
         all.into_iter().flatten().collect()
     }
 
     fn step_secs(&self) -> f64 {
-        self.plan.training.tokens_per_step() as f64 / self.machine.tokens_per_sec
+        self.machine.pace.step_secs(self.plan.training.tokens_per_step())
+    }
+
+    fn few_rounds(&self) -> u64 {
+        FEW_ROUNDS.min(fewest_rounds(self.plan))
     }
 
     /// Returns the effect of some changes, unless `murmur new` would refuse them or warn of a further way to cheat.
@@ -134,8 +140,8 @@ impl<'a> Adviser<'a> {
     }
 
     fn more_tokens(&self) -> Option<Advice> {
-        self.base.rounds.filter(|rounds| *rounds < FEW_ROUNDS)?;
-        let tokens = self.base.round_tokens.checked_mul(FEW_ROUNDS)?;
+        self.base.rounds.filter(|rounds| *rounds < self.few_rounds())?;
+        let tokens = self.base.round_tokens.checked_mul(self.few_rounds())?;
         let total = tokens.max(self.plan.training.schedule.total_tokens);
         let mut changes = Changes::from([("training.schedule.total_tokens", total)]);
         if self.variants.names("training.end_tokens") && self.config.end_tokens().is_some() {
@@ -144,94 +150,85 @@ impl<'a> Adviser<'a> {
         self.tried("More tokens, if there is enough text", changes)
     }
 
-    /// Lets members train for longer between two exchanges, as far as the run keeps enough rounds.
-    fn longer_rounds(&self) -> Option<Advice> {
-        let base = self.base;
-        if base.training_share >= GOOD_SHARE && base.meets_deadline {
+    /// Fits the rounds to the line, if members wait much or their updates are too small.
+    fn other_rounds(&self) -> Option<Advice> {
+        let (base, allowed) = (self.base, self.config.membership.max_quota);
+        let is_starved = |of: &Forecast| of.k.is_some_and(|k| k < LEAST_K);
+        if base.training_share >= GOOD_SHARE && base.meets_deadline && !is_starved(base) {
             return None;
         }
-        let wanted = (TRAINING_PER_REST * (base.round_secs - base.train_secs) / self.step_secs()).ceil() as u64;
-        let per_step = base.round_tokens / base.steps;
-        let room = planned_tokens(self.plan, &self.config).map_or(u64::MAX, |tokens| tokens / FEW_ROUNDS / per_step);
-        let in_a_day = (80_000.0 / self.step_secs()) as u64;
-        let (work, allowed) = (wanted.min(room).min(in_a_day), self.config.membership.max_quota);
-        let mut tries = [allowed.max(MOST_STEPS), allowed].into_iter();
-        let advice = tries.find_map(|most| self.rounds_of(work.max(base.steps), most))?;
-        self.is_faster(&advice).then_some(advice)
+        let advice = [allowed.max(MOST_STEPS), allowed]
+            .into_iter()
+            .find_map(|most| self.rounds_of(most))?;
+        (!is_starved(&advice.forecast) && (is_starved(base) || self.is_faster(&advice))).then_some(advice)
     }
 
-    /// Gives each member about `work` batches of the present size, in at most `most` steps.
-    fn rounds_of(&self, work: u64, most: u64) -> Option<Advice> {
-        let (training, timing) = (&self.plan.training, &self.config.timing);
-        let (factor, mut changes) = (work.div_ceil(most), Changes::new());
-        let steps = work / factor;
-        let mut raise = |key, value: u64, present: u64| changes.extend((value > present).then_some((key, value)));
-        raise("training.max_inner_steps", steps, training.max_inner_steps.into());
-        if self.variants.names("membership.max_quota") {
-            raise("membership.max_quota", steps, self.config.membership.max_quota);
+    /// Returns the rounds that suit the line, with at most so many steps.
+    fn rounds_of(&self, most_steps: u64) -> Option<Advice> {
+        let (training, timing, scale) = (&self.plan.training, &self.config.timing, self.config.scale());
+        let usual_tokens = TOKENS_PER_PARAMETER * self.plan.architecture().param_count() as u64;
+        let tokens = planned_tokens(self.plan, &self.config).unwrap_or(usual_tokens);
+        let mut sizing = Sizing::new(self.plan, self.machine, self.base.members, tokens);
+        sizing.most_steps = most_steps;
+        if self.plan.graph().is_none() {
+            sizing.micro_batch = training.micro_batch.unwrap_or(training.batch_sequences) as u64;
         }
-        let secs = round_up((steps * factor) as f64 * self.step_secs());
-        raise("timing.train_secs", secs, timing.train_secs.ceil() as u64);
-        if self.variants.names("timing.collect_secs") {
-            raise(
-                "timing.collect_secs",
-                secs + secs / 4,
-                timing.collect_secs.ceil() as u64,
-            );
-        }
-        // Longer rounds would otherwise bring larger updates than this line can carry.
-        changes.extend(
-            self.line_change()
-                .filter(|(_, mbit)| (*mbit as f64) < self.config.scale().line_mbit),
-        );
-        let what = "Longer and fewer rounds, from which a model may learn less for each token";
-        if factor > 1 {
-            let sequences = training.batch_sequences as u64;
-            changes.insert("training.batch_sequences", sequences * factor);
-            changes.extend(
-                training
-                    .micro_batch
-                    .is_none()
-                    .then_some(("training.micro_batch", sequences)),
-            );
-        }
-        let mut advice = self.tried(what, changes)?;
-        let lacks_batches = matches!(
-            advice.forecast.steps_limited_by,
-            Limit::RoundBatches | Limit::MemberBatches
-        );
-        if lacks_batches && advice.forecast.steps < steps {
-            advice.settings.insert("training.scale.member_batches", steps);
-            return self.tried(what, advice.settings);
-        }
-        Some(advice)
-    }
-
-    /// Returns the setting that fits k to the members' line, if the run fits k to a line at all.
-    fn line_change(&self) -> Option<(&'static str, u64)> {
-        let mbit = (self.machine.line.slower_mbit() as u64).max(1);
-        (self.config.scale().line_mbit > 0.0).then_some(("training.scale.line_mbit", mbit))
-    }
-
-    fn other_line(&self) -> Option<Advice> {
-        let (key, mbit) = self.line_change().filter(|_| self.base.slices.is_none())?;
-        let what = match mbit as f64 > self.config.scale().line_mbit {
-            true => "Larger updates, which this line can carry, and from which a model learns more in each round",
-            false => SMALLER,
+        let present = Work {
+            sequences: training.batch_sequences as u64,
+            steps: self.base.steps,
         };
-        let advice = self.tried(what, Changes::from([(key, mbit)]))?;
-        let learns_more = advice.forecast.k? > self.base.k? / 4 * 5;
-        (learns_more || self.is_faster(&advice)).then_some(advice)
+        let rounds = sizing.fit(present).ok()?;
+        let (Work { sequences, steps }, secs, mut changes) = (rounds.work, rounds.train_secs(), Changes::new());
+        let mut set = |key, value: u64, present: u64| changes.extend((value != present).then_some((key, value)));
+        set("training.max_inner_steps", steps, training.max_inner_steps.into());
+        if self.variants.names("membership.max_quota") {
+            set("membership.max_quota", steps, self.config.membership.max_quota);
+        }
+        if self.variants.names("membership.round_batches") || self.variants.names("training.scale.member_batches") {
+            set("training.scale.member_batches", steps, scale.member_batches);
+        }
+        set("timing.train_secs", secs, timing.train_secs as u64);
+        if self.variants.names("timing.collect_secs") {
+            set("timing.collect_secs", secs + secs / 4, timing.collect_secs as u64);
+        }
+        if sequences > present.sequences {
+            set("training.batch_sequences", sequences, present.sequences);
+            set(
+                "training.micro_batch",
+                sizing.micro_batch,
+                training.micro_batch.unwrap_or(0) as u64,
+            );
+        }
+        if let warmup @ 1.. = training.schedule.warmup_tokens {
+            set(
+                "training.schedule.warmup_tokens",
+                rounds.warmup_tokens(tokens).max(warmup),
+                warmup,
+            );
+        }
+        if let Some(k) = rounds.way.k {
+            set("training.compression.k", k as u64, training.compression.k as u64);
+            set(
+                "training.scale.slices_from",
+                rounds.way.slices_from.unwrap_or(0) as u64,
+                scale.slices_from,
+            );
+            changes.insert("training.scale.line_mbit", self.machine.line.setting());
+        }
+        self.tried(rounds.way.slices_from.map_or(LONGER, |_| SLICED), changes)
     }
 
-    fn smaller_updates(&self) -> Option<Advice> {
-        let k = self.base.k? as u64;
-        if self.base.training_share >= GOOD_SHARE || k <= LEAST_K {
-            return None;
-        }
-        let changes = Changes::from([("training.compression.k", (k / 4).max(LEAST_K))]);
-        let advice = self.tried(SMALLER, changes)?;
-        self.is_faster(&advice).then_some(advice)
+    /// Lets k follow the members' line, if the run fits k to another one.
+    fn other_line(&self) -> Option<Advice> {
+        let (mbit, present) = (self.machine.line.setting(), self.config.scale().line_mbit);
+        let what = match mbit as f64 > present {
+            _ if present == 0.0 || self.base.slices.is_some() => return None,
+            true => "Larger updates, which this line can carry, and from which a model learns more in each round",
+            false => "Smaller updates, from which a model learns a little less in each round",
+        };
+        let advice = self.tried(what, Changes::from([("training.scale.line_mbit", mbit)]))?;
+        let k = advice.forecast.k?;
+        (k > self.base.k? / 4 * 5 || (k >= LEAST_K && self.is_faster(&advice))).then_some(advice)
     }
 
     /// Peers keep the contributions of two snapshot intervals. An interval must still cover the time for an audit.
@@ -248,10 +245,4 @@ impl<'a> Adviser<'a> {
         let (base, changed) = (self.base, &advice.forecast);
         changed.meets_deadline && (!base.meets_deadline || changed.training_share >= 1.1 * base.training_share)
     }
-}
-
-/// Rounds up to a whole number with at most two digits that are not zero.
-fn round_up(value: f64) -> u64 {
-    let value = (value.ceil() as u64).max(1);
-    value.next_multiple_of(10_u64.pow(value.ilog10().saturating_sub(1)))
 }

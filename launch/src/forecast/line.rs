@@ -18,6 +18,11 @@ impl Line {
         up_mbit: 20.0,
     };
 
+    /// Returns the value of `training.scale.line_mbit` for this line.
+    pub fn setting(self) -> u64 {
+        (self.slower_mbit() as u64).max(1)
+    }
+
     pub fn slower_mbit(self) -> f64 {
         self.down_mbit.min(self.up_mbit)
     }

@@ -1,4 +1,4 @@
-use std::cmp::Ordering::{Greater, Less};
+use std::cmp::Ordering::Greater;
 use std::path::Path;
 
 use coordinatorless::sim::{self, Conditions, Lines, Scenario};
@@ -7,7 +7,7 @@ use super::advice::{Advice, Adviser};
 use super::*;
 use crate::run_file::Variants;
 
-const LARGE: &str = "model = '1b'\n[training]\nseq_len = 1024\nschedule.total_tokens = 20e9\n";
+const LARGE: &str = "model = '1b'\ntokenizer = 'bytes'\n[training]\nseq_len = 1024\nschedule.total_tokens = 20e9\n";
 
 fn load(text: &str, sets: &[&str]) -> (Variants, RunPlan) {
     let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
@@ -17,7 +17,7 @@ fn load(text: &str, sets: &[&str]) -> (Variants, RunPlan) {
 fn machine(line: &str, tokens_per_sec: f64) -> Machine {
     Machine {
         line: line.parse().unwrap(),
-        tokens_per_sec,
+        pace: Pace::measured(tokens_per_sec),
         cores: 8,
     }
 }
@@ -84,6 +84,9 @@ fn warnings_name_what_would_spoil_a_run() {
         crowded.contains("admits no more") && crowded.contains("from 256 to 16"),
         "{crowded}"
     );
+    assert!(warned(LARGE, &["training.outer_lr=4.6"], "100/20", 3000.0).contains("names training.outer_lr"));
+    assert!(warned("model = '1b'", &[], "100/20", 3000.0).contains("murmur init"));
+    assert!(warned("training.batch_sequences = 4096", &[], "100/20", 1e6).contains("`mirrors`"));
     assert!(warned(LARGE, &[], "100/0.5", 3000.0).contains("no work would count"));
     assert!(warned(LARGE, &[], "100/20", 30.0).contains("One step takes 274 s"));
     assert!(warned(LARGE, &["rewards.vesting_rounds=32"], "100/20", 3000.0).contains("refuses"));
@@ -123,20 +126,21 @@ fn advice_leaves_a_run_enough_rounds_and_a_good_run_alone() {
         machine("20", 3000.0),
     );
     assert!(advice[0].settings.contains_key("timing.train_secs"), "{advice:?}");
-    assert!((100..110).contains(&advice[0].forecast.rounds.unwrap()), "{advice:?}");
+    assert!((200..220).contains(&advice[0].forecast.rounds.unwrap()), "{advice:?}");
+    assert_eq!(advice[0].forecast.k, Some(64), "members rather wait than send less");
     let (.., advice) = advised(LARGE, &[], 2, machine("1G", 3000.0));
     assert!(advice.is_empty(), "{advice:?}");
 }
 
 #[test]
-fn k_is_advised_to_follow_a_slower_or_faster_line() {
+fn k_is_advised_to_follow_the_line_but_never_to_fall_below_64() {
     let k_for = |line| {
         let (base, _, advice) = advised(LARGE, &["timing.train_secs=600"], 16, machine(line, 200.0));
         let mut advice = advice.into_iter();
         let advice = advice.find(|one| one.settings.keys().eq(&["training.scale.line_mbit"]));
         advice.map(|advice| advice.forecast.k.cmp(&base.k))
     };
-    assert_eq!(["5", "20", "100"].map(k_for), [Some(Less), None, Some(Greater)]);
+    assert_eq!(["5", "20", "100"].map(k_for), [None, None, Some(Greater)]);
 }
 
 /// Plays two rounds of a run in the simulator, which gets the size of a contribution and the times of computing.
@@ -155,7 +159,7 @@ fn simulated(plan: &RunPlan, forecast: &Forecast, machine: &Machine) -> sim::Lin
     let mut scenario = Scenario {
         peers: members,
         rounds: 2,
-        batch_secs: plan.training.tokens_per_step() as f64 / machine.tokens_per_sec,
+        batch_secs: machine.pace.step_secs(plan.training.tokens_per_step()),
         timing: config.timing,
         membership: config.membership,
         verification: config.verification,

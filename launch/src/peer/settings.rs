@@ -92,8 +92,12 @@ impl Settings {
     /// # Errors
     /// The outer rate is out of bounds.
     pub fn outer_step(&self, tokens: &[u64]) -> Result<OuterStep, ApplyError> {
-        let factor = outer_factor(&self.planned, &self.codec, tokens, self.config.scale().outer_noise);
-        Ok(OuterStep::new(&self.training, self.training_round)?.times(factor))
+        Ok(OuterStep::new(&self.training, self.training_round)?.times(self.outer_factor(tokens)))
+    }
+
+    /// Returns the factor on the outer rate for contributions of so many tokens each.
+    pub(crate) fn outer_factor(&self, tokens: &[u64]) -> f64 {
+        outer_factor(&self.planned, &self.codec, tokens, self.config.scale().outer_noise)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tells a founder when the steps of a run are too small for their optimizer.
+//! Tells what a step costs, and when the steps of a run are too small for their optimizer.
 //!
 //! Muon's cost does not depend on the batch, so a larger batch wastes less. But fewer and larger steps learn less from the
 //! same tokens (`launch/lab/results/learning.md`), so the founder decides.
@@ -16,18 +16,34 @@ const WASTEFUL: f64 = 0.3;
 const ADVISED: f64 = 0.15;
 
 impl RunPlan {
-    /// Returns the advice to take a larger batch, if Muon needs a large share of each step.
-    pub(crate) fn batch_advice(&self) -> Option<String> {
+    /// Returns the model's width. A captured model is taken to be as wide as a usual decoder of its size.
+    pub(crate) fn width(&self) -> f64 {
+        self.graph().map_or(self.model.dim as f64, |graph| {
+            1.5 * (graph.outline().param_count() as f64).cbrt()
+        })
+    }
+
+    /// Returns the operations that Muon adds to each step; 0 with another optimizer.
+    pub(crate) fn muon_operations(&self) -> f64 {
         let (model, training) = (self.architecture(), &self.training);
+        if training.optimizer.kind != OptimizerKind::Muon {
+            return 0.0;
+        }
         let layout = self
             .graph()
             .map_or_else(|| model.trained_layout(training), |graph| Layout::of_graph(graph));
-        let muon = muon_operations(&layout, training.precision);
+        muon_operations(&layout, training.precision)
+    }
+
+    /// Returns the advice to take a larger batch, if Muon needs a large share of each step.
+    pub(crate) fn batch_advice(&self) -> Option<String> {
+        let (model, training) = (self.architecture(), &self.training);
+        let muon = self.muon_operations();
         let sequence = model.flops_per_token_at(training.seq_len) as f64 * training.seq_len as f64;
         let share = muon / (muon + sequence * training.batch_sequences as f64);
         // A batch must stay a multiple of the micro-batch and of the number of devices.
         let factor = (muon * (1.0 / ADVISED - 1.0) / sequence / training.batch_sequences as f64).ceil();
-        (training.optimizer.kind == OptimizerKind::Muon && share > WASTEFUL).then(|| {
+        (share > WASTEFUL).then(|| {
             format!(
                 "Muon takes about {:.0}% of the operations in a step of {} tokens. With training.batch_sequences = {} it takes about {:.0}%, \
                  but larger steps can learn less from the same text.",

@@ -15,7 +15,7 @@ const HOME_LINE: f64 = 20.0;
 /// See `launch/lab/results/learning.md`.
 const OUTER_NOISE: f64 = 0.6;
 /// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
-const EXCHANGE_SHARE: f64 = 0.2;
+pub const EXCHANGE_SHARE: f64 = 0.2;
 /// A model with so many blocks (8.4M parameters) gets the settings of slices, so that an amendment can turn them on.
 const FEWEST_BLOCKS: usize = 32;
 

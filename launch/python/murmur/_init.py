@@ -1,0 +1,29 @@
+"""Writes run files."""
+
+from __future__ import annotations
+
+import subprocess
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ._binary import binary
+from ._run import AnyPath, Failed, _words
+
+
+def init(model: AnyPath, text: AnyPath | Sequence[AnyPath], out: AnyPath | None = None, **options: Any) -> str:
+    """Returns the text of a run file that suits a model and a text, and writes it to `out` if given: `murmur init`.
+
+    Options are those of the command, with underscores: `lora=True`, `tokens="350B"`, `members=8`, `card="rtx4090"`.
+    The command's warnings become Python's. Raises `Failed` if the run could not work."""
+    words = _words({"model": model, "text": text, **options})
+    done = subprocess.run([binary(), "init", *words], capture_output=True, encoding="utf-8")
+    if done.returncode:
+        raise Failed(done.returncode, done.stderr)
+    for line in done.stderr.splitlines():
+        if line.startswith("Warning: "):
+            warnings.warn(line.removeprefix("Warning: "), stacklevel=2)
+    if out is not None:
+        Path(out).expanduser().write_text(done.stdout, encoding="utf-8")
+    return done.stdout

@@ -1,0 +1,98 @@
+//! `murmur init`: prints the run file of a [`crate::recipe`].
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use clap::Args;
+use coordinatorless::chain::members::MAX_MEMBERS;
+use observer::output::{Progress, count, usage};
+
+use super::plan::MachineArgs;
+use crate::forecast::advice::Adviser;
+use crate::forecast::card::CardMemory;
+use crate::forecast::{Forecast, time};
+use crate::recipe::{Length, Recipe, Wish};
+use crate::run_file::Variants;
+
+#[derive(Debug, Args)]
+pub struct InitArgs {
+    /// A preset for a new model, such as 16m, 135m or 1b. Or a model to go on from: hf://ORG/NAME, a folder or a GGUF file.
+    #[arg(long, value_name = "MODEL")]
+    model: PathBuf,
+    /// Files, folders or URLs with the text, such as hf://datasets/ORG/NAME; demo for Shakespeare's plays.
+    #[arg(long, value_name = "TEXT", required = true, num_args = 1..)]
+    text: Vec<PathBuf>,
+    /// Train only adapters (LoRA), which need far less memory and traffic.
+    #[arg(long)]
+    lora: bool,
+    /// Length of the run, such as 350B [default: 20 for each parameter of a new model, or two epochs for a trained one].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1000..=1 << 50))]
+    tokens: Option<u64>,
+    /// Length of the run in days, instead of --tokens.
+    #[arg(long, value_name = "DAYS", conflicts_with = "tokens")]
+    days: Option<f64>,
+    /// Number of members that you expect.
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MAX_MEMBERS as u64))]
+    members: u64,
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// bytes, gpt2, hf://ORG/NAME or a path [default: the model's own, or one that suits the preset].
+    #[arg(long, value_name = "NAME")]
+    tokenizer: Option<PathBuf>,
+    /// Field of each row or JSON object that has the text, if it has no usual name.
+    #[arg(long, value_name = "NAME")]
+    column: Option<String>,
+}
+
+impl InitArgs {
+    fn wish(&self) -> Result<Wish> {
+        let name = |path: &PathBuf| path.to_string_lossy().into_owned();
+        let length = match (self.tokens, self.days) {
+            (Some(tokens), _) => Length::Tokens(tokens),
+            (_, Some(days)) if (0.001..=700.0).contains(&days) => Length::Days(days),
+            (_, Some(days)) => return Err(usage(format!("--days {days}: expected 0.001 to 700"))),
+            (None, None) => Length::Usual,
+        };
+        Ok(Wish {
+            model: name(&self.model),
+            text: self.text.iter().map(name).collect(),
+            tokenizer: self.tokenizer.as_ref().map(name),
+            column: self.column.clone(),
+            lora: self.lora,
+            length,
+            members: self.members as usize,
+            line: self.machine.line,
+            card: self.machine.card,
+            tokens_per_sec: self.machine.measured()?,
+            cores: self.machine.cores,
+        })
+    }
+}
+
+pub fn run(args: &InitArgs) -> Result<()> {
+    let wish = args.wish()?;
+    let has_gpu = wish.card.is_none() && crate::device::device(None)?.is_cuda();
+    let recipe = Recipe::new(&wish, has_gpu)?;
+    let text = recipe.to_run_file();
+    // The figures are those of the written file, which has to pass the checks of `murmur new`.
+    let (variants, plan) = Variants::parse(text.clone(), &[], Path::new("."))?;
+    let forecast = Forecast::of(&plan, wish.members, &recipe.machine)?;
+    let mut warnings = recipe.warnings();
+    warnings.extend(Adviser::new(&variants, &plan, &recipe.machine, &forecast)?.warnings());
+    warnings.extend(CardMemory::of(&plan).warning(recipe.card));
+    print!("{text}");
+    let stderr = Progress::new(true);
+    stderr.line(&format!(
+        "The run is for {}, each with {} and {}.\nIt has {} and takes about {}; members train for {:.0}% of a round. Create it with `murmur new FILE`.",
+        count(args.members, "member"),
+        recipe.card.in_words(),
+        wish.line,
+        count(forecast.rounds.unwrap_or(0), "round"),
+        time(forecast.days.unwrap_or(0.0) * 86_400.0),
+        100.0 * forecast.training_share
+    ));
+    warnings
+        .iter()
+        .for_each(|warning| stderr.line(&format!("Warning: {warning}")));
+    Ok(())
+}

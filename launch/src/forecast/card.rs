@@ -1,0 +1,226 @@
+//! The cards that members may have, and the speed and the memory with which they train a model.
+//!
+//! A step multiplies matrices, and passes over memory between the products. The products grow with the square of the
+//! model's width, and the passes only with the width, so narrow models reach less of a card's peak. The formula has two
+//! constants, which fit the six speeds of an H100 in `launch/lab/results/trainer-speed.md`. No other card was measured.
+
+use std::str::FromStr;
+
+use observer::output::Bytes;
+use serde::Serialize;
+use tch::Device;
+use trainer::config::Precision;
+use trainer::placement::Placement;
+
+use crate::device::GPU_RESERVE;
+use crate::run_file::RunPlan;
+
+/// The share of the peak that matrix products reach.
+const PEAK_SHARE: f64 = 0.73;
+/// Numbers that a step moves through memory for each operation, times the model's width.
+const TRAFFIC: f64 = 4.8;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Card {
+    pub name: &'static str,
+    /// Memory in GiB; 0 for a CPU.
+    gib: u64,
+    /// Peak in 10^12 operations a second, in fp32, TF32 and bf16. Products are dense, and sum in fp32.
+    peaks: [f64; 3],
+    /// Bandwidth of the memory in 10^12 bytes a second.
+    bandwidth: f64,
+}
+
+const fn card(name: &'static str, gib: u64, peaks: [f64; 3], bandwidth: f64) -> Card {
+    Card {
+        name,
+        gib,
+        peaks,
+        bandwidth,
+    }
+}
+
+/// The makers' figures, rounded.
+const CARDS: [Card; 10] = [
+    Card::CPU,
+    card("rtx3060", 12, [13.0, 13.0, 25.0], 0.36),
+    Card::USUAL,
+    card("rtx4060", 8, [15.0, 15.0, 30.0], 0.27),
+    card("rtx4070", 12, [29.0, 29.0, 58.0], 0.5),
+    card("rtx4080", 16, [49.0, 49.0, 97.0], 0.72),
+    card("rtx4090", 24, [83.0, 83.0, 165.0], 1.01),
+    card("rtx5090", 32, [105.0, 105.0, 210.0], 1.79),
+    card("a100", 40, [19.5, 156.0, 312.0], 1.56),
+    card("h100", 80, [67.0, 495.0, 989.0], 3.35),
+];
+
+impl Card {
+    /// About two cores with AVX2.
+    pub const CPU: Self = card("cpu", 0, [0.14; 3], 0.1);
+    /// The GPU that Murmur assumes if the user names none.
+    pub const USUAL: Self = card("rtx3090", 24, [36.0, 36.0, 71.0], 0.94);
+
+    pub fn is_cpu(self) -> bool {
+        self == Self::CPU
+    }
+
+    /// Returns whether so many bytes fit. A CPU has no limit of its own.
+    pub fn holds(self, bytes: u64) -> bool {
+        self.is_cpu() || bytes <= self.gib << 30
+    }
+
+    /// Returns the GPU with the least memory that holds so many bytes.
+    pub fn smallest_for(bytes: u64) -> Option<Self> {
+        CARDS
+            .into_iter()
+            .filter(|card| !card.is_cpu() && card.holds(bytes))
+            .min_by_key(|card| card.gib)
+    }
+
+    pub fn in_words(self) -> String {
+        match self.is_cpu() {
+            true => "a home computer without a GPU".to_owned(),
+            false => format!("an {}", self.name.to_uppercase().replace("RTX", "RTX ")),
+        }
+    }
+
+    /// Says what a founder gains and loses by bf16.
+    pub fn price_of_fp32(self, plan: &RunPlan) -> String {
+        let [slow, fast] = [Precision::Fp32, Precision::Bf16].map(|precision| {
+            let mut plan = plan.clone();
+            plan.training.precision = precision;
+            self.pace(&plan).token_secs
+        });
+        format!(
+            "On {}, bf16 is about {:.1} times as fast as fp32, but audits can miss a member that saves part of its work.",
+            self.in_words(),
+            slow / fast
+        )
+    }
+
+    /// Estimates the time of a step. It leaves out the time for streaming a model that the card cannot hold.
+    pub fn pace(self, plan: &RunPlan) -> Pace {
+        let (model, training) = (plan.architecture(), &plan.training);
+        let (peak, bytes) = match training.precision {
+            Precision::Fp32 => (self.peaks[0], 4.0),
+            Precision::Tf32 => (self.peaks[1], 4.0),
+            Precision::Bf16 => (self.peaks[2], 2.0),
+        };
+        let secs = (1.0 / (PEAK_SHARE * peak) + TRAFFIC * bytes / (plan.width() * self.bandwidth)) / 1e12;
+        // LoRA runs the blocks twice, too, but saves the gradients of their weights.
+        let recomputes =
+            training.lora.is_none() && (training.recompute || !self.holds(on_card(plan, GPU.into(), false)));
+        let passes = if recomputes { 4.0 / 3.0 } else { 1.0 };
+        Pace {
+            token_secs: passes * secs * model.flops_per_token_at(training.seq_len) as f64,
+            muon_secs: secs * plan.muon_operations(),
+        }
+    }
+}
+
+impl FromStr for Card {
+    type Err = String;
+
+    /// Reads names such as `rtx4090`, `4090` and `NVIDIA GeForce RTX 4090`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let plain = |name: &str| {
+            let needless = ["nvidia", "geforce", "rtx", " ", "-", "_"];
+            needless
+                .iter()
+                .fold(name.to_lowercase(), |name, part| name.replace(part, ""))
+        };
+        CARDS.into_iter().find(|card| plain(card.name) == plain(text)).ok_or_else(|| {
+            format!(
+                "Murmur knows these cards: {}. Name the nearest one, and give your card's speed with --tokens-per-sec",
+                CARDS.map(|card| card.name).join(", ")
+            )
+        })
+    }
+}
+
+/// The time that a member needs for training.
+#[derive(Clone, Copy, Debug)]
+pub struct Pace {
+    pub token_secs: f64,
+    /// Muon's time in each step, whatever the batch.
+    pub muon_secs: f64,
+}
+
+impl Pace {
+    /// Takes a speed that the user has measured, and that therefore includes the optimizer.
+    pub fn measured(tokens_per_sec: f64) -> Self {
+        Self {
+            token_secs: 1.0 / tokens_per_sec,
+            muon_secs: 0.0,
+        }
+    }
+
+    pub fn step_secs(self, tokens: u64) -> f64 {
+        self.muon_secs + tokens as f64 * self.token_secs
+    }
+}
+
+/// The least memory that a GPU needs for a run.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct CardMemory {
+    /// With the whole model on the card.
+    pub whole_bytes: u64,
+    /// With the model streamed from main memory, if it can be.
+    pub least_bytes: u64,
+}
+
+impl CardMemory {
+    pub fn of(plan: &RunPlan) -> Self {
+        let whole_bytes = on_card(plan, GPU.into(), true);
+        Self {
+            whole_bytes,
+            least_bytes: whole_bytes.min(on_card(plan, Placement::streamed(&[GPU]), true)),
+        }
+    }
+
+    /// Returns a warning if the card cannot hold the whole model.
+    pub fn warning(self, card: Card) -> Option<String> {
+        let effect = match card.holds(self.least_bytes) {
+            true => "Members would stream it from main memory, which is slower than planned here",
+            false => "Members could not train on it",
+        };
+        (!card.holds(self.whole_bytes)).then(|| {
+            format!(
+                "The model needs {} on the card, more than {} has. {effect}. Choose a larger card or a smaller model.",
+                Bytes(self.whole_bytes),
+                card.in_words()
+            )
+        })
+    }
+}
+
+const GPU: Device = Device::Cuda(0);
+
+/// Returns the bytes that a GPU needs for one sequence at a time.
+fn on_card(plan: &RunPlan, placement: Placement, recompute: bool) -> u64 {
+    let tensors = plan
+        .architecture()
+        .on_gpu(&plan.training, &placement.with_limits(1, recompute));
+    tensors.saturating_add(GPU_RESERVE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_formula_gives_the_measured_speeds_of_an_h100_within_a_quarter() {
+        let small = "model = { preset = '135m', vocab_size = 49152 }\ntraining.seq_len = 1024";
+        let large = "model = { dim = 2048, layers = 22, heads = 32, kv_heads = 4, ffn = 5632, vocab_size = 32000 }\ntraining.seq_len = 2048";
+        for (file, speeds) in [
+            (small, [172_110.0, 83_669.0, 37_701.0]),
+            (large, [53_630.0, 22_234.0, 6725.0]),
+        ] {
+            for (precision, speed) in ["bf16", "tf32", "fp32"].into_iter().zip(speeds) {
+                let plan = RunPlan::parse(file, &[format!("training.precision={precision}")], ".".as_ref()).unwrap();
+                let ratio = speed * "NVIDIA H100".parse::<Card>().unwrap().pace(&plan).token_secs;
+                assert!((0.8..1.25).contains(&ratio), "{precision}, {speed}: {ratio}");
+            }
+        }
+    }
+}

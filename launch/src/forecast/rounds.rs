@@ -1,0 +1,274 @@
+//! Chooses the batch, the steps and the exchange of a round, for `murmur init` and for the advice of `murmur plan`.
+//!
+//! Members should train four fifths of the time. Longer rounds and smaller updates get them there, but each costs loss.
+//! So both have limits, and members rather wait than pass one: see the constants.
+
+use anyhow::{Context, Result};
+use coordinatorless::chain::max_members;
+use coordinatorless::chain::members::MAX_MEMBERS;
+use coordinatorless::chain::scale::{FIRST_SIZE, size_for};
+use coordinatorless::config::scale::ScaleConfig;
+use trainer::codec::{AnyCodec, Codec};
+use trainer::scale::SLICES;
+
+use super::{Exchange, Machine, compute_secs, sparse_k};
+use crate::run_file::scale::{EXCHANGE_SHARE, slices_for};
+use crate::run_file::{RunPlan, codec_of};
+
+/// The usual length of a run (arXiv 2203.15556).
+pub const TOKENS_PER_PARAMETER: u64 = 20;
+/// Members should train for this share of a round.
+pub const GOOD_SHARE: f64 = 0.8;
+/// With k = 32, SparseLoCo's loss was 3% above that with 128 (arXiv 2508.15706).
+pub const LEAST_K: usize = 64;
+/// Audits of longer rounds see too little.
+pub const MOST_STEPS: u64 = 60;
+/// The steps of a usual round, of one in a short run, and of one in a run that is too short for that.
+const STEPS: [u64; 3] = [30, 15, 5];
+/// From so many members on, sums by slice need less traffic than whole updates with [`LEAST_K`].
+const SLICES_FROM: usize = 13;
+/// A run that ends within so many seconds keeps its largest updates, even if members wait for them.
+const SHORT_RUN: f64 = 3600.0;
+/// Rounds may take at least so many seconds, so that a short delay costs no member its work.
+const LEAST_TRAIN_SECS: f64 = 20.0;
+
+/// Returns the fewest rounds that a run should have. A trained model has less far to go.
+pub fn fewest_rounds(plan: &RunPlan) -> u64 {
+    if plan.fine_tuning.is_some() { 30 } else { 200 }
+}
+
+/// A member's work in a round.
+#[derive(Clone, Copy, Debug)]
+pub struct Work {
+    /// Sequences in a step.
+    pub sequences: u64,
+    pub steps: u64,
+}
+
+/// A way to exchange the updates.
+#[derive(Clone, Copy, Debug)]
+pub struct Way {
+    /// `training.compression.k`, if the codec is sparse.
+    pub k: Option<usize>,
+    /// `training.scale.slices_from`, if the members sum by slice.
+    pub slices_from: Option<usize>,
+    /// The time of a round in which members do not train.
+    idle_secs: f64,
+    /// With a lower `timing.train_secs`, the run would lower k.
+    least_train_secs: f64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Rounds {
+    pub work: Work,
+    pub way: Way,
+    /// The number of rounds.
+    pub count: u64,
+    /// The time of a member's steps.
+    pub busy_secs: f64,
+}
+
+impl Rounds {
+    pub fn training_share(&self) -> f64 {
+        self.busy_secs / (self.busy_secs + self.way.idle_secs)
+    }
+
+    /// Returns the time of the whole run, in which auditors repeat a tenth of the work.
+    pub fn run_secs(&self) -> f64 {
+        self.count as f64 * (1.1 * self.busy_secs + self.way.idle_secs)
+    }
+
+    /// Returns the warm-up of a new model in a run of so many tokens: 2%, or five rounds if that is more, up to a tenth.
+    pub fn warmup_tokens(&self, tokens: u64) -> u64 {
+        (tokens / self.count).saturating_mul(5).clamp(tokens / 50, tokens / 10)
+    }
+
+    /// Returns `timing.train_secs`. It is only a limit: a round ends when the steps are done.
+    pub fn train_secs(&self) -> u64 {
+        let round = (self.busy_secs / GOOD_SHARE).max(self.busy_secs + self.way.idle_secs);
+        let secs = round
+            .max(self.way.least_train_secs)
+            .clamp(LEAST_TRAIN_SECS, 1e15)
+            .ceil() as u64;
+        secs.next_multiple_of(10_u64.pow(secs.ilog10() - 1))
+    }
+}
+
+/// A run whose rounds are to be chosen.
+#[derive(Clone, Copy)]
+pub struct Sizing<'a> {
+    pub plan: &'a RunPlan,
+    pub machine: &'a Machine,
+    pub members: usize,
+    pub tokens: u64,
+    pub most_steps: u64,
+    /// The batch is a multiple of so many sequences.
+    pub micro_batch: u64,
+}
+
+impl<'a> Sizing<'a> {
+    pub fn new(plan: &'a RunPlan, machine: &'a Machine, members: usize, tokens: u64) -> Self {
+        let micro_batch = plan.graph().map_or(1, |graph| graph.outline().micro_batch as u64);
+        Self {
+            plan,
+            machine,
+            members,
+            tokens,
+            most_steps: MOST_STEPS,
+            micro_batch,
+        }
+    }
+
+    /// Returns the work that suits the model best, whatever the line.
+    pub fn usual_work(&self) -> Work {
+        let [usual, short, fewest] = STEPS;
+        let sequences = self.whole_batch(self.suitable_sequences().min(self.room() / short));
+        Work {
+            sequences,
+            steps: (self.room() / sequences).clamp(fewest, usual),
+        }
+    }
+
+    /// Returns the rounds with at least this work that keep members busy at the least cost in loss. If no rounds within
+    /// the limits do, returns those in which members wait least.
+    ///
+    /// # Errors
+    /// The codec refuses the model (exit code 2).
+    pub fn fit(&self, least: Work) -> Result<Rounds> {
+        let all = self.candidates(least)?;
+        let good = all.iter().find(|one| one.training_share() >= GOOD_SHARE);
+        let short = all.first().filter(|one| one.run_secs() < SHORT_RUN);
+        let fastest = all.iter().min_by(|a, b| a.run_secs().total_cmp(&b.run_secs()));
+        short
+            .or(good)
+            .or(fastest)
+            .copied()
+            .context("the updates of so many members fit into no record")
+    }
+
+    /// Returns the most members that can train four fifths of the time within the limits.
+    ///
+    /// # Errors
+    /// See [`Self::fit`].
+    pub fn useful_members(&self) -> Result<usize> {
+        let (mut useful, mut too_many) = (1, MAX_MEMBERS + 1);
+        while too_many - useful > 1 {
+            let members = useful.midpoint(too_many);
+            let sizing = Self { members, ..*self };
+            let is_good = |one: &Rounds| one.training_share() >= GOOD_SHARE && one.count >= fewest_rounds(self.plan);
+            match sizing.candidates(sizing.usual_work())?.iter().any(is_good) {
+                true => useful = members,
+                false => too_many = members,
+            }
+        }
+        Ok(useful)
+    }
+
+    /// Lists rounds in the order of their cost: k falls first, then the batch doubles, then members sum by slice.
+    fn candidates(&self, least: Work) -> Result<Vec<Rounds>> {
+        let (whole, suitable) = (self.whole_ways()?, self.suitable_sequences());
+        let first = whole.iter().map(|way| self.stretched(least, *way, suitable));
+        let last = whole.last().copied().into_iter().chain(self.sliced_way()?);
+        Ok(first
+            .chain(last.map(|way| self.stretched(least, way, 2 * suitable)))
+            .collect())
+    }
+
+    /// Lengthens a round until members wait little: first by steps, which cost less loss, then by the batch.
+    fn stretched(&self, least: Work, way: Way, most_sequences: u64) -> Rounds {
+        let (pace, seq_len) = (self.machine.pace, self.plan.training.seq_len as u64);
+        let wanted = way.idle_secs * GOOD_SHARE / (1.0 - GOOD_SHARE);
+        let needed = (wanted / self.most_steps as f64 - pace.muon_secs) / pace.token_secs / seq_len as f64;
+        let needed = (needed.ceil() as u64)
+            .min(self.room().div_ceil(self.most_steps))
+            .next_multiple_of(self.micro_batch);
+        let sequences = self.whole_batch(needed.min(most_sequences)).max(least.sequences);
+        let step_secs = pace.step_secs(sequences * seq_len);
+        let most = self.most_steps.min(self.room() / sequences);
+        let steps = ((wanted / step_secs).ceil() as u64).min(most).max(least.steps);
+        Rounds {
+            work: Work { sequences, steps },
+            way,
+            count: self.tokens.div_ceil(self.members as u64 * steps * sequences * seq_len),
+            busy_secs: steps as f64 * step_secs,
+        }
+    }
+
+    /// Returns a member's share of the batch up to which larger steps cost little loss. That batch grows with the tokens
+    /// (nanochat's fit) and with the members (arXiv 2503.09799). Muon takes at most a fifth of such a step.
+    fn suitable_sequences(&self) -> u64 {
+        let (members, seq_len) = (self.members as f64, self.plan.training.seq_len);
+        let of_all = 524_288.0 * (self.tokens as f64 / 1.3e9).powf(0.383) * (members / 8.0).max(1.0).powf(0.34);
+        let of_muon = 4.0 * self.plan.muon_operations() / self.plan.architecture().flops_per_token_at(seq_len) as f64;
+        ((of_all / members).max(of_muon) / seq_len as f64).min(32_768.0) as u64
+    }
+
+    /// Returns the most sequences that a member can train in a round, if the run is to have enough rounds.
+    fn room(&self) -> u64 {
+        self.tokens / fewest_rounds(self.plan) / self.members as u64 / self.plan.training.seq_len as u64
+    }
+
+    fn whole_batch(&self, sequences: u64) -> u64 {
+        (sequences / self.micro_batch).max(1) * self.micro_batch
+    }
+
+    fn codec(&self, k: usize) -> Result<AnyCodec> {
+        let mut training = self.plan.training.clone();
+        training.compression.k = k.min(training.compression.chunk);
+        codec_of(&self.plan.architecture(), &training)
+    }
+
+    /// Lists the ways in which every member gets every update, from the run's own k down.
+    fn whole_ways(&self) -> Result<Vec<Way>> {
+        let (planned, size) = (
+            self.plan.training.compression.k.max(LEAST_K),
+            size_for(self.members as u64),
+        );
+        let mut ways = Vec::new();
+        for k in [planned]
+            .into_iter()
+            .chain([192, 128, 96, LEAST_K].into_iter().filter(|k| *k < planned))
+        {
+            let codec = self.codec(k)?;
+            let fitted = if size > FIRST_SIZE && sparse_k(&codec).is_some() {
+                (size - 1) * codec.max_total_bytes()
+            } else {
+                0
+            };
+            ways.extend((self.members <= max_members(codec.max_total_bytes())).then(|| Way {
+                k: sparse_k(&codec),
+                slices_from: None,
+                idle_secs: self.idle_secs(&codec, None),
+                least_train_secs: fitted as f64 / (self.machine.line.setting() as f64 * 125_000.0 * EXCHANGE_SHARE),
+            }));
+        }
+        Ok(ways)
+    }
+
+    fn sliced_way(&self) -> Result<Option<Way>> {
+        let (planned, mut scale) = (
+            self.codec(self.plan.training.compression.k.max(LEAST_K))?,
+            ScaleConfig::default(),
+        );
+        (scale.line_mbit, scale.slices) = (self.machine.line.slower_mbit(), SLICES as u64);
+        let slices = slices_for(&planned, &scale, size_for(self.members as u64), 1);
+        Ok(slices
+            .filter(|slices| self.members >= SLICES_FROM && slices.whole().k() >= LEAST_K)
+            .map(|slices| {
+                let sums = (SLICES, slices.sums().iter().map(Codec::max_total_bytes).sum());
+                Way {
+                    k: sparse_k(&planned),
+                    slices_from: Some(SLICES_FROM),
+                    idle_secs: self.idle_secs(&AnyCodec::Sparse(slices.whole().clone()), Some(sums)),
+                    least_train_secs: 0.0,
+                }
+            }))
+    }
+
+    /// Takes the longest contribution, so that a run is no slower than planned.
+    fn idle_secs(&self, codec: &AnyCodec, sums: Option<(usize, u64)>) -> f64 {
+        let bytes = codec.max_total_bytes();
+        Exchange::of(self.members, bytes, sums).secs(self.machine.line)
+            + compute_secs(codec, self.members, bytes, sums) / f64::from(self.machine.cores)
+    }
+}

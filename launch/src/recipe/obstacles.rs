@@ -1,0 +1,163 @@
+//! Refuses a recipe that cannot work, and finds the nearest ones that can.
+
+use anyhow::Result;
+use observer::output::{Bytes, count, thousands, usage};
+use trainer::config::ModelConfig;
+
+use super::subject::Subject;
+use super::{Length, Recipe, Wish};
+use crate::forecast::card::{Card, CardMemory};
+use crate::forecast::text::MOST_EPOCHS;
+use crate::forecast::{Line, time};
+use crate::run_file::two_digits;
+
+const DAY: f64 = 86_400.0;
+/// The most seconds for sending the model to a newcomer, for a round, and for a run.
+const LONGEST_JOIN: f64 = DAY / 2.0;
+const LONGEST_ROUND: f64 = DAY;
+const LONGEST_RUN: f64 = 750.0 * DAY;
+/// In a run of more than a day, members must train for this share of the time.
+const LEAST_SHARE: f64 = 0.25;
+
+/// The options that a founder would change, and the wish with them.
+type Change = (String, Wish);
+
+impl Recipe {
+    /// # Errors
+    /// The run could not work (exit code 2).
+    pub(super) fn must_work(&self) -> Result<()> {
+        let Some(obstacle) = self.obstacle() else { return Ok(()) };
+        let nearest: Vec<String> = self
+            .changes()
+            .into_iter()
+            .filter_map(|kind| self.first_that_works(kind))
+            .collect();
+        Err(usage(match nearest.is_empty() {
+            true => format!(
+                "this run cannot work: {obstacle}. No single change helps; begin with a smaller --model, and leave --tokens out"
+            ),
+            false => format!(
+                "this run cannot work: {obstacle}. The nearest that can has {}",
+                nearest.join(", or ")
+            ),
+        }))
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        let (wish, rounds) = (&self.wish, &self.rounds);
+        let model_bytes = 4 * self.plan.architecture().param_count() as u64;
+        let join_secs = model_bytes as f64 / (wish.line.slower_mbit() * 125_000.0);
+        let memory = CardMemory::of(&self.plan).least_bytes;
+        let short_text = self
+            .subject
+            .text_tokens
+            .filter(|text| self.tokens() > text.saturating_mul(MOST_EPOCHS));
+        Some(if let Some(text) = short_text {
+            format!(
+                "the text has about {}, so {} are more than {MOST_EPOCHS} epochs, after which a model learns it by heart",
+                count(text, "token"),
+                thousands(self.tokens())
+            )
+        } else if wish.members > 1 && join_secs > LONGEST_JOIN {
+            format!(
+                "sending the model's {} to one newcomer takes {} with {}",
+                Bytes(model_bytes),
+                time(join_secs),
+                wish.line
+            )
+        } else if !self.card.holds(memory) {
+            format!(
+                "it needs {} on the card, more than {} has",
+                Bytes(memory),
+                self.card.in_words()
+            )
+        } else if rounds.run_secs() > LONGEST_RUN {
+            format!(
+                "it takes {} if each member has {}",
+                time(rounds.run_secs()),
+                self.card.in_words()
+            )
+        } else if rounds.train_secs() as f64 > LONGEST_ROUND {
+            format!("a round takes {}", time(rounds.train_secs() as f64))
+        } else if rounds.run_secs() > DAY && rounds.training_share() < LEAST_SHARE {
+            format!(
+                "members would train only {:.0}% of its {}, and wait for updates otherwise",
+                100.0 * rounds.training_share(),
+                time(rounds.run_secs())
+            )
+        } else {
+            return None;
+        })
+    }
+
+    /// Lists the changes of each option, the nearest first.
+    fn changes(&self) -> [Vec<Change>; 6] {
+        let wish = &self.wish;
+        let with = |option: String, change: &dyn Fn(&mut Wish)| {
+            let mut changed = wish.clone();
+            change(&mut changed);
+            (option, changed)
+        };
+        let most = self
+            .subject
+            .text_tokens
+            .map_or(u64::MAX, |text| text.saturating_mul(MOST_EPOCHS))
+            .min(self.tokens());
+        let halved = (1..7).map(|times| two_digits((most >> times) as f64) as u64);
+        let tokens = [most].into_iter().chain(halved).map(|tokens| {
+            with(format!("--tokens {tokens}"), &|wish| {
+                wish.length = Length::Tokens(tokens)
+            })
+        });
+        let lines = [5.0, 10.0, 20.0, 50.0, 100.0, 1000.0].map(|mbit| {
+            let line = Line {
+                down_mbit: wish.line.down_mbit.max(mbit),
+                up_mbit: wish.line.up_mbit.max(mbit),
+            };
+            with(format!("--line {}/{}", line.down_mbit, line.up_mbit), &|wish| {
+                wish.line = line
+            })
+        });
+        let mut members = [2_usize, 4, 8, 16, 32, 64, 128, 256];
+        members.sort_by_key(|members| members.abs_diff(wish.members));
+        let members = members.map(|members| with(format!("--members {members}"), &|wish| wish.members = members));
+        let cards = [
+            Some(Card::USUAL),
+            Card::smallest_for(CardMemory::of(&self.plan).whole_bytes),
+        ]
+        .into_iter()
+        .flatten();
+        let cards = cards.map(|card| with(format!("--card {}", card.name), &|wish| wish.card = Some(card)));
+        let is_preset = self.plan.from.is_none();
+        let smaller =
+            ModelConfig::presets().take_while(|(name, _)| is_preset && !name.eq_ignore_ascii_case(&wish.model));
+        let mut models: Vec<Change> = smaller
+            .map(|(name, _)| with(format!("--model {name}"), &|wish| wish.model = name.to_owned()))
+            .collect();
+        models.reverse();
+        let lora = (!is_preset).then(|| with("--lora".to_owned(), &|wish| wish.lora = true));
+        // A smaller model does not make up for a short text.
+        models.retain(|_| most == self.tokens());
+        [
+            tokens.collect(),
+            lines.into(),
+            members.into(),
+            cards.collect(),
+            models,
+            Vec::from_iter(lora),
+        ]
+    }
+
+    fn first_that_works(&self, changes: Vec<Change>) -> Option<String> {
+        changes.into_iter().find_map(|(option, wish)| {
+            let subject = match wish.model == self.wish.model && wish.lora == self.wish.lora {
+                true => self.subject.clone(),
+                false => Subject::open(&wish).ok()?,
+            };
+            let recipe = Self::choose(&wish, &subject)
+                .ok()
+                .filter(|recipe| recipe.obstacle().is_none())?;
+            Some(format!("{option} ({})", time(recipe.rounds.run_secs())))
+        })
+    }
+}
