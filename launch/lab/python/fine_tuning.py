@@ -64,8 +64,8 @@ def with_torch(args: argparse.Namespace, rate: float, length: int, batch: int) -
     report(args, model, arm="torch", rate=rate)
 
 
-def with_murmur(args: argparse.Namespace, folder: Path) -> None:
-    local: dict[str, Any] = {"relay": "none", "bind": "127.0.0.1:0", "device": "cpu"}
+def with_murmur(args: argparse.Namespace, folder: Path, rounds: int) -> None:
+    local: dict[str, Any] = {"relay": "none", "bind": "127.0.0.1:0", "device": "cpu", "rounds": rounds}
     # The peers share this machine, so they get the time for all their steps.
     sets = ["timing.train_secs=600", *args.set]
     with ExitStack() as stack:
@@ -73,11 +73,12 @@ def with_murmur(args: argparse.Namespace, folder: Path) -> None:
         ticket = peers[0].ticket(timeout=600)
         for number in range(1, PEERS):
             peers.append(stack.enter_context(murmur.join(ticket, folder / str(number), threads=1, **local)))
-        status = [peer.wait("ended") for peer in peers][0]
+        for peer in peers:
+            peer.finish()
     events = [json.loads(line) for line in (folder / "0/events.jsonl").read_text().splitlines()]
     audits = Counter(event["verdict"] for event in events if event["ev"] == "audit")
     subprocess.run([binary(), "export", "--dir", folder / "0", folder / "model"], check=True, capture_output=True)
-    tokens = [member["tokens"] for member in status["members"]]
+    tokens = [event["tokens"] for event in events if event["ev"] == "round_decided"]
     report(args, load(folder / "model"), arm="murmur", set=args.set, tokens=tokens, audits=audits)
 
 
@@ -95,6 +96,7 @@ def main() -> None:
     torch.set_num_threads(1)
     file = murmur.init(f"hf://{args.model}", args.text, lora=args.lora, tokens=args.tokens, members=PEERS, card="cpu")
     values = dict(re.findall(r"^(\w+) = (\S+)", file, re.MULTILINE))
+    length, batch = int(values["seq_len"]), PEERS * int(values["batch_sequences"])
     if "start" in args.arms:
         report(args, load(args.model), arm="start")
     if "murmur" in args.arms:
@@ -102,10 +104,11 @@ def main() -> None:
             folder = args.dir or Path(temporary, "run")
             folder.mkdir(parents=True)
             (folder / "run.toml").write_text(file)
-            with_murmur(args, folder)
+            # The founder trains the first round alone, so the run needs one more.
+            with_murmur(args, folder, args.tokens // (length * batch * int(values["max_inner_steps"])) + 1)
     if "torch" in args.arms:
         for rate in [3e-4, 1e-3, 3e-3] if args.lora else [3e-5, 1e-4, 3e-4]:
-            with_torch(args, rate, int(values["seq_len"]), PEERS * int(values["batch_sequences"]))
+            with_torch(args, rate, length, batch)
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ use trainer::config::{Precision, ScheduleShape};
 use super::{Length, Recipe};
 use crate::forecast::rounds::fewest_rounds;
 use crate::forecast::time;
+use crate::run_file::two_digits;
 
 /// The run holds out so many sequences if it can.
 const HELD_OUT: u64 = 200;
@@ -220,7 +221,7 @@ impl Recipe {
         let epochs = self
             .subject
             .text_tokens
-            .map(|text| format!("{:.1} epochs", tokens / text as f64));
+            .map(|text| format!("{} epochs", two_digits(tokens / text as f64)));
         let each = self.plan.fine_tuning.is_none().then(|| {
             format!(
                 "{:.1} for each parameter",

@@ -85,10 +85,13 @@ mod tests {
     use crate::run_file::RunPlan;
     use crate::run_file::tests::parse;
 
-    /// Plans a run from a model whose weights are `scale` times the initial ones. All rows share a part of size `shared`.
+    /// Plans a run from a model whose matrices are `scale` times the initial ones. All rows share a part of size `shared`.
     fn plan(scale: f32, shared: f32, sets: &[&str]) -> RunPlan {
         let (folder, config) = (tempfile::tempdir().unwrap(), ModelConfig::demo());
-        let weight = |(at, initial): (usize, &f32)| scale * (initial + shared * (at % 2) as f32);
+        let weight = |(at, initial): (usize, &f32)| match *initial {
+            1.0 => 1.0,
+            initial => scale * (initial + shared * (at % 2) as f32),
+        };
         let params: Vec<f32> = init_flat(&config, 1).iter().enumerate().map(weight).collect();
         let path = folder.path().join("model");
         export_hf(

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::gguf::Gguf;
 use super::safetensors::open_folder;
-use super::tensors::{ImportError, Stored};
+use super::tensors::{Archive, ImportError, Stored};
 use crate::cpu::lane_sum;
 
 /// The most matrices that are read, and the most rows of each.
@@ -22,7 +22,7 @@ const DEVIATIONS: f64 = 4.0;
 pub struct WeightSample {
     /// The root mean square of the median matrix.
     pub rms: f64,
-    /// Whether a third of the matrices or more are not random.
+    /// Whether a norm has moved, or a third of the matrices are not random.
     pub is_trained: bool,
 }
 
@@ -48,7 +48,7 @@ impl WeightSample {
             }
         }
         found.sort_by(|a, b| a.rms.total_cmp(&b.rms));
-        let is_trained = 3 * found.iter().filter(|one| one.is_trained).count() >= found.len();
+        let is_trained = has_trained_norm(&archive)? || 3 * found.iter().filter(|one| one.is_trained).count() >= found.len();
         Ok(found
             .get(found.len().saturating_sub(1) / 2)
             .map(|median| Self { is_trained, ..*median }))
@@ -76,4 +76,13 @@ impl WeightSample {
         let is_trained = sum / pairs * (columns - 1) as f64 > 1.0 + DEVIATIONS * (2.0 / pairs).sqrt();
         (pairs > 0.0).then_some(Self { rms, is_trained })
     }
+}
+
+/// Returns whether the weights of the first norm differ from each other. They show even a few steps of training.
+fn has_trained_norm(archive: &Archive) -> Result<bool, ImportError> {
+    let is_norm = |name: &str| name.ends_with("norm.weight") || name.ends_with("ln_f.weight");
+    let Some(name) = archive.tensors.keys().find(|name| is_norm(name)) else {
+        return Ok(false);
+    };
+    Ok(archive.read_start(name, 256)?.windows(2).any(|pair| pair[0] != pair[1]))
 }
