@@ -32,6 +32,8 @@ pub struct Survey {
     pub token_bytes: usize,
     /// The tokens of each conversation that was read, also of those that are too long.
     pub conversations: Vec<usize>,
+    /// Whether other documents than conversations were read.
+    pub has_plain_text: bool,
     /// Why a document could not be read.
     pub fault: Option<String>,
 }
@@ -99,6 +101,7 @@ impl Survey {
         };
         for (document, tokens) in tokens(sample, &options.tokenizer).ok()? {
             self.conversations.extend(document.is_chat().then_some(tokens.len()));
+            self.has_plain_text |= !document.is_chat();
             let Ok(()) = layout.push(&tokens, document.hash, document.is_packed(), &mut sink);
         }
         let Ok(()) = layout.end_file(&mut sink);

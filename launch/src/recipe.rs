@@ -16,13 +16,13 @@ use crate::forecast::text::MOST_EPOCHS;
 use crate::forecast::{Line, Machine};
 use crate::run_file::{LARGE_MODEL, RunPlan, memory_of, two_digits};
 
-/// Fine-tuning reads its text so many times.
+/// Fine-tuning reads its text this many times.
 const TUNING_EPOCHS: u64 = 2;
-/// Without `--card`, a founder who has no GPU gets a run for CPUs if that ends within so many seconds.
+/// Without `--card`, a founder who has no GPU gets a run for CPUs if that ends within this many seconds.
 const WEEK: f64 = 7.0 * 86_400.0;
 /// A CPU runs the blocks twice if that keeps it from needing more memory than this.
 const HOME_MEMORY: u64 = 6 << 30;
-/// The outer step moves the model about so many times as far as a member's steps do.
+/// The outer step moves the model about this many times as far as a member's steps do.
 const OUTER_GAIN: f64 = 2.5;
 
 /// What the founder has asked for.
@@ -80,7 +80,9 @@ impl Recipe {
         let recipe = match wish.card {
             Some(card) => on(card)?,
             None => match on(Card::CPU) {
-                Ok(recipe) if !has_gpu && recipe.rounds.run_secs() < WEEK && recipe.is_for_home_computers() => recipe,
+                Ok(recipe) if !has_gpu && recipe.rounds.run_secs() < WEEK && recipe.memory_on_cpu() <= HOME_MEMORY => {
+                    recipe
+                }
                 _ => on(Card::USUAL)?,
             },
         };
@@ -88,8 +90,8 @@ impl Recipe {
         Ok(recipe)
     }
 
-    fn is_for_home_computers(&self) -> bool {
-        memory_of(&self.plan.architecture(), &self.plan.training) <= HOME_MEMORY
+    fn memory_on_cpu(&self) -> u64 {
+        memory_of(&self.plan.architecture(), &self.plan.training)
     }
 
     fn choose(wish: &Wish, subject: &Subject) -> Result<Self> {
@@ -142,6 +144,7 @@ impl Recipe {
         let rounds = sizing.fit(sizing.usual_work())?;
         plan.training.micro_batch = Some(sizing.micro_batch as usize);
         plan.training.batch_sequences = rounds.work.sequences as usize;
+        plan.training.max_inner_steps = rounds.work.steps as u32;
         plan.training.schedule.total_tokens = tokens;
         let mut recipe = Self {
             wish: wish.clone(),
@@ -189,7 +192,7 @@ impl Recipe {
             )
         });
         let sliced = self.rounds.way.slices_from.map(|_| {
-            "So many members must sum by slice, which lets a lying member steer a part of the model. Invite only people that you trust, or plan for fewer members or faster lines.".to_owned()
+            "This many members must sum by slice, which lets a lying member steer a part of the model. Invite only people that you trust, or plan for fewer members or faster lines.".to_owned()
         });
         [self.subject.warning.clone(), short, sliced]
             .into_iter()

@@ -105,6 +105,7 @@ fn a_run_that_cannot_work_is_refused_with_the_nearest_that_can() {
         ),
         ("--model org/name --text text.txt", &["hf://ORG/NAME", "135m"]),
         ("--model 1m --text text.txt --lora", &["trained model"]),
+        ("--model 8b --text text.txt --card cpu", &["of main memory"]),
         ("--model 1m --text absent.txt", &["absent.txt"]),
         ("--model 1m --text short.txt", &["more text"]),
         ("--model 1m --text text.txt --days 0", &["--days 0"]),
@@ -175,5 +176,15 @@ fn fine_tuning_improves_a_model_and_the_run_says_so_or_says_that_it_does_harm() 
         home,
         &format!("train init.toml --dir harm --rounds 2 {patient} --set training.optimizer.lr=1"),
     );
-    assert!(said.contains("after round 2, worse than"), "{said}");
+    assert!(
+        said.contains("may spoil") && said.contains("after round 2, worse than"),
+        "{said}"
+    );
+    fs::remove_file(home.join("base/model.safetensors")).unwrap();
+    refused(
+        home,
+        &["init", "--model", "base", "--text", "text.txt"],
+        2,
+        &["safetensors"],
+    );
 }

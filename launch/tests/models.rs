@@ -357,8 +357,7 @@ fn the_models_asked_for_are_kept_and_speak() {
     let home = home.path();
     tiny_run(home);
     let keep = ["--keep-every", "5", "--keep-last", "1", "--keep-best"];
-    // These rounds take milliseconds, and a peer leaves out a model while two others wait for the disk. So each start
-    // has only one round whose model is measured and kept.
+    // The second start must remember the best model of the first.
     for rounds in ["5", "10"] {
         let args = [&["train", "run.toml", "--rounds", rounds], &keep[..]].concat();
         let mut peer = up(home, "peer", &args);
@@ -372,7 +371,12 @@ fn the_models_asked_for_are_kept_and_speak() {
     names.sort();
     assert_eq!(names, ["best", "round-10"], "{}", said(home, "peer"));
     let about: Value = serde_json::from_slice(&fs::read(kept("best/murmur.json")).unwrap()).unwrap();
-    assert!([5, 10].contains(&about["round"].as_u64().unwrap()), "{about}");
+    let loss = |eval: &Value| eval["val_loss"].as_f64().unwrap();
+    let trained = crate::common::events(home, "peer", "eval").into_iter().skip(1);
+    assert_eq!(
+        about["round"],
+        trained.min_by(|a, b| loss(a).total_cmp(&loss(b))).unwrap()["round"]
+    );
     let best = kept("best");
     let read = report(
         home,

@@ -285,13 +285,40 @@ fn the_package_proposes_amendments_and_votes() {
     fs::write(home.join("steward"), "07".repeat(32)).unwrap();
     let peer = up(home, "a", &["new", "run.toml"]);
     wait(home, "a", &["round>=1"]);
-    let output = Command::new("python3")
-        .args(["-B", "-c", STEER, &Keys::new([7; 32], Scheme::Ed25519).id().to_string()])
+    let output = python(home, &[STEER, &Keys::new([7; 32], Scheme::Ed25519).id().to_string()]);
+    assert!(output.status.success(), "{}{}", stderr(&output), said(home, "a"));
+    leave(home, "a", peer);
+}
+
+#[test]
+fn the_package_writes_a_run_file_and_passes_its_warnings_on() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let output = python(
+        home,
+        &["import murmur; murmur.init('1m', ['text.txt'], 'mine.toml', tokens='500k', card='cpu')"],
+    );
+    assert!(
+        output.status.success() && stderr(&output).contains("UserWarning: A new model"),
+        "{}",
+        stderr(&output)
+    );
+    assert!(
+        fs::read_to_string(home.join("mine.toml"))
+            .unwrap()
+            .contains("total_tokens = 500_000")
+    );
+}
+
+/// Runs a script with its arguments.
+fn python(home: &Path, args: &[&str]) -> std::process::Output {
+    Command::new("python3")
+        .args(["-B", "-c"])
+        .args(args)
         .current_dir(home)
         .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("python"))
         .env("MURMUR_BINARY", env!("CARGO_BIN_EXE_murmur"))
         .output()
-        .unwrap();
-    assert!(output.status.success(), "{}{}", stderr(&output), said(home, "a"));
-    leave(home, "a", peer);
+        .unwrap()
 }

@@ -49,7 +49,7 @@ fn a_planned_stage_changes_the_text_and_each_set_has_its_loss_and_epochs() {
     let a = up(home, "a", &["new", "run.toml", "--set", "held_out_permille=200"]);
     let is_named = |health: &Value| health["text"].as_str().unwrap().contains("has read its text short");
     until(home, "the short text repeats, and has a loss", 300, || {
-        events(home, "a", "health").iter().any(is_named) && events(home, "a", "set_eval").len() >= 2
+        events(home, "a", "health").iter().any(is_named) && events(home, "a", "set_eval").len() >= 4
     });
     leave(home, "a", a);
 

@@ -178,7 +178,7 @@ pub enum Event {
     Health(Health),
     /// A member signed two votes in one round, as two processes with one key do. Its votes do not count until it has worked again.
     DoubleVote { member: PeerId, round: u64 },
-    /// Loss on held-out text.
+    /// Loss on held-out text. Round 0 is the model that the run starts from.
     Eval {
         round: u64,
         val_loss: f64,

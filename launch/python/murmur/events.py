@@ -185,7 +185,7 @@ class DoubleVote(TypedDict):
 
 
 class Eval(TypedDict):
-    """Loss on held-out text."""
+    """Loss on held-out text. Round 0 is the model that the run starts from."""
 
     t: float
     ev: Literal["eval"]

@@ -80,10 +80,14 @@ pub fn run(args: &InitArgs) -> Result<()> {
     let mut warnings = recipe.warnings();
     warnings.extend(Adviser::new(&variants, &plan, &recipe.machine, &forecast)?.warnings());
     warnings.extend(CardMemory::of(&plan).warning(recipe.card));
+    warnings.extend(
+        plan.batch_advice()
+            .filter(|_| 2.0 * forecast.muon_secs > forecast.train_secs),
+    );
     print!("{text}");
     let stderr = Progress::new(true);
     stderr.line(&format!(
-        "The run is for {}, each with {} and {}.\nIt has {} and takes about {}; members train for {:.0}% of a round. Create it with `murmur new FILE`.",
+        "The run is for {} with {} and {}.\nIt has {} and takes about {}; members train for {:.0}% of a round. Create it with `murmur new FILE`.",
         count(args.members, "member"),
         recipe.card.in_words(),
         wish.line,

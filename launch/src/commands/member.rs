@@ -189,7 +189,7 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
 
 /// Describes the model of a new run, and warns of settings that do not suit it.
 fn introduce(plan: &RunPlan, progress: Progress) {
-    let warning = plan.toy_warning().map(|warning| format!("Warning: {warning}"));
+    let warning = plan.warning_of_settings().map(|warning| format!("Warning: {warning}"));
     let lines = [
         Some(plan.size()),
         plan.start_in_words(),

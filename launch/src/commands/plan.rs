@@ -147,9 +147,13 @@ fn report(args: &PlanArgs) -> Result<Report> {
     let (adviser, config) = (Adviser::new(&variants, &plan, &machine, largest)?, plan.draft()?);
     let (tokens, card_memory) = (planned_tokens(&plan, &config), CardMemory::of(&plan));
     let useful_members = tokens.map(|tokens| Sizing::new(&plan, &machine, 1, tokens).useful_members());
-    let epochs = tokens
-        .zip(text_tokens(&plan))
-        .map(|(run, text)| run as f64 / text as f64);
+    let text_tokens = text_tokens(&plan);
+    let epochs = tokens.zip(text_tokens).map(|(run, text)| run as f64 / text as f64);
+    let (mut advice, most) = (
+        adviser.advice(),
+        text_tokens.map_or(u64::MAX, |text| text.saturating_mul(MOST_EPOCHS)),
+    );
+    advice.retain(|one| one.settings.get("training.schedule.total_tokens") <= Some(&most));
     let mut warnings = adviser.warnings();
     warnings.extend(epochs.filter(|epochs| *epochs > MOST_EPOCHS as f64).map(|epochs| {
         format!("The run reads its text about {epochs:.1} times, and learns little after {MOST_EPOCHS}. Add text, or plan fewer tokens.")
@@ -170,7 +174,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
         smallest_card: Card::smallest_for(card_memory.whole_bytes).map(|card| card.name),
         useful_members: useful_members.transpose()?,
         warnings,
-        advice: adviser.advice(),
+        advice,
         forecasts,
     })
 }

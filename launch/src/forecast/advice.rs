@@ -19,6 +19,7 @@ const FEW_ROUNDS: u64 = 100;
 /// The founder gets a warning if serving the text takes more than this share of its upload.
 const TEXT_SHARE: f64 = 0.2;
 const LONGER: &str = "Longer rounds or smaller updates, within the limits in which they cost little loss";
+const LARGER: &str = "Larger updates, for which members may wait, but from which a model learns more";
 const SLICED: &str = "Sums by slice, which need less traffic, but let a lying member steer a part of the model";
 
 /// Values by their dotted names in the run file.
@@ -56,7 +57,7 @@ impl<'a> Adviser<'a> {
     }
 
     pub fn warnings(&self) -> Vec<String> {
-        let (base, mut all) = (self.base, Vec::from_iter(self.plan.toy_warning()));
+        let (base, mut all) = (self.base, Vec::from_iter(self.plan.warning_of_settings()));
         let few = self.few_rounds();
         let members = count(base.members as u64, "member");
         if let Err(error) = self.plan.check_economics(false) {
@@ -213,9 +214,11 @@ impl<'a> Adviser<'a> {
                 rounds.way.slices_from.unwrap_or(0) as u64,
                 scale.slices_from,
             );
+            // A run file that names k has no default line.
             changes.insert("training.scale.line_mbit", self.machine.line.setting());
         }
-        self.tried(rounds.way.slices_from.map_or(LONGER, |_| SLICED), changes)
+        let what = if rounds.way.k > self.base.k { LARGER } else { LONGER };
+        self.tried(rounds.way.slices_from.map_or(what, |_| SLICED), changes)
     }
 
     /// Lets k follow the members' line, if the run fits k to another one.

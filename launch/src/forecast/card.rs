@@ -64,12 +64,12 @@ impl Card {
         self == Self::CPU
     }
 
-    /// Returns whether so many bytes fit. A CPU has no limit of its own.
+    /// Returns whether this many bytes fit. A CPU has no limit of its own.
     pub fn holds(self, bytes: u64) -> bool {
         self.is_cpu() || bytes <= self.gib << 30
     }
 
-    /// Returns the GPU with the least memory that holds so many bytes.
+    /// Returns the GPU with the least memory that holds this many bytes.
     pub fn smallest_for(bytes: u64) -> Option<Self> {
         CARDS
             .into_iter()

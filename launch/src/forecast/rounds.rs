@@ -25,11 +25,11 @@ pub const LEAST_K: usize = 64;
 pub const MOST_STEPS: u64 = 60;
 /// The steps of a usual round, of one in a short run, and of one in a run that is too short for that.
 const STEPS: [u64; 3] = [30, 15, 5];
-/// From so many members on, sums by slice need less traffic than whole updates with [`LEAST_K`].
+/// From this many members on, sums by slice need less traffic than whole updates with [`LEAST_K`].
 const SLICES_FROM: usize = 13;
-/// A run that ends within so many seconds keeps its largest updates, even if members wait for them.
+/// A run that ends within this many seconds keeps its largest updates, even if members wait for them.
 const SHORT_RUN: f64 = 3600.0;
-/// Rounds may take at least so many seconds, so that a short delay costs no member its work.
+/// Rounds may take at least this many seconds, so that a short delay costs no member its work.
 const LEAST_TRAIN_SECS: f64 = 20.0;
 
 /// Returns the fewest rounds that a run should have. A trained model has less far to go.
@@ -78,7 +78,7 @@ impl Rounds {
         self.count as f64 * (1.1 * self.busy_secs + self.way.idle_secs)
     }
 
-    /// Returns the warm-up of a new model in a run of so many tokens: 2%, or five rounds if that is more, up to a tenth.
+    /// Returns the warm-up of a new model in a run of this many tokens: 2%, or five rounds if that is more, up to a tenth.
     pub fn warmup_tokens(&self, tokens: u64) -> u64 {
         (tokens / self.count).saturating_mul(5).clamp(tokens / 50, tokens / 10)
     }
@@ -102,7 +102,7 @@ pub struct Sizing<'a> {
     pub members: usize,
     pub tokens: u64,
     pub most_steps: u64,
-    /// The batch is a multiple of so many sequences.
+    /// The batch is a multiple of this many sequences.
     pub micro_batch: u64,
 }
 
@@ -143,7 +143,7 @@ impl<'a> Sizing<'a> {
             .or(good)
             .or(fastest)
             .copied()
-            .context("the updates of so many members fit into no record")
+            .context("the updates of this many members fit into no record")
     }
 
     /// Returns the most members that can train four fifths of the time within the limits.

@@ -8,7 +8,7 @@ use observer::output::usage;
 
 /// Up to this many passes, repeated text is almost as good as new text (arXiv 2305.16264).
 pub const MOST_EPOCHS: u64 = 4;
-/// A survey reads so many bytes, which takes about a second.
+/// A survey reads this many bytes, which takes about a second.
 const SURVEYED: usize = 4 << 20;
 
 /// Returns the manifest if `sources` is one folder that `murmur data prepare` has written.
@@ -36,8 +36,7 @@ pub fn survey(sources: &[PathBuf], options: &PrepareOptions) -> Result<Option<Su
     let files = datasets::source::list(sources).map_err(usage)?.files;
     let survey = Survey::of(&files, options, SURVEYED);
     match &survey.fault {
-        // The preparation leaves out those files of a folder that are no text.
-        Some(fault) if files.len() <= sources.len() => Err(usage(fault)),
-        _ => Ok(files.iter().all(|file| file.bytes.is_some()).then_some(survey)),
+        Some(fault) => Err(usage(format!("the text cannot be used: {fault}"))),
+        None => Ok(files.iter().all(|file| file.bytes.is_some()).then_some(survey)),
     }
 }

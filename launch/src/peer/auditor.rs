@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
@@ -77,8 +77,8 @@ impl Task {
     }
 }
 
-/// Counts the copies of the model that this thread uses or that wait for it. They take much memory, so there are at
-/// most [`Backlog::MOST`].
+/// Counts the copies of the model that this thread uses or that wait for it. They take much memory, so their
+/// number is limited.
 #[derive(Clone, Debug, Default)]
 pub struct Backlog(Arc<AtomicUsize>);
 
@@ -86,10 +86,19 @@ impl Backlog {
     /// Maximum number of copies of the model: one that is being evaluated or saved, and one that waits.
     const MOST: usize = 2;
 
-    /// Reserves a place for another model. Returns `false` if no place is free. A model that `stays` as it is needs no
-    /// copy, so it always gets a place.
-    pub fn enter(&self, stays: bool) -> bool {
-        let entered = |waiting| (stays || waiting < Self::MOST).then_some(waiting + 1);
+    /// The same for a model of up to [`Self::SMALL`] parameters, whose rounds may be shorter than an evaluation.
+    const MOST_SMALL: usize = 8;
+    const SMALL: usize = 1 << 20;
+
+    /// Reserves a place for a model of this many parameters. Returns `false` if no place is free. The last model
+    /// never changes, so it needs no copy and always gets a place.
+    pub fn enter(&self, params: usize, is_last: bool) -> bool {
+        let most = if params <= Self::SMALL {
+            Self::MOST_SMALL
+        } else {
+            Self::MOST
+        };
+        let entered = |waiting| (is_last || waiting < most).then_some(waiting + 1);
         self.0
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, entered)
             .is_ok()
@@ -215,22 +224,19 @@ impl Setup {
     }
 
     fn evaluate_start(&mut self) -> Result<()> {
-        let agreed = self.context.genesis()?;
-        let evaluation = self
-            .evaluator
-            .evaluate(&self.model, 0, self.context.parameters(&agreed))?;
+        let evaluation = self.evaluator.evaluate(&self.model, 0, None)?;
         let _ = self.evals.blocking_send(evaluation);
         Ok(())
     }
 
     /// Evaluates a trained model. Makes up for the start's evaluation if that has failed.
     fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
-        let evaluation = self.evaluator.evaluate(&self.model, round, params)?;
+        let evaluation = self.evaluator.evaluate(&self.model, round, Some(params))?;
         log_error(self.checkpoints.consider(round, evaluation.found, params));
         let _ = self.evals.blocking_send(evaluation);
         match self.evaluator.knows_start() {
             true => Ok(()),
-            false => self.evaluate_start(),
+            false => self.evaluate_start().context("of the model that the run starts from"),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Measures the loss of the agreed model on the held-out text of each data set.
 //!
 //! Every peer measures three models: the run's first, the first with work of its own, and the last. The sample is so
-//! small that these take at most 2% of a member's work. Further evaluations happen as far as the [`Budget`] allows.
+//! small that these take 2% of a member's work in a run of thirty rounds.
+//! Further evaluations happen as far as the [`Budget`] allows.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ const MOST_SEQUENCES: u64 = 200;
 const MOST_TOKENS_IN_TURN: u64 = 32_768;
 /// A smaller sample could not tell a better model from a worse one.
 const FEWEST_TOKENS: u64 = 1024;
-/// An evaluation of so many operations takes about a second on one core, which every run can afford.
+/// An evaluation of this many operations takes about a second on one core, which every run can afford.
 const CHEAP: u64 = 60_000_000_000;
 /// A further set is measured on this many times fewer sequences than the first one, since there may be fifteen.
 const FEWER: u64 = 4;
@@ -76,6 +77,8 @@ pub struct Evaluator {
     dir: PeerDir,
     losses: HeldOutLosses,
     budget: Budget,
+    /// Whether this peer had measured a trained model when it started.
+    pub has_measured: bool,
 }
 
 impl Evaluator {
@@ -91,6 +94,7 @@ impl Evaluator {
             dir,
             losses,
             budget,
+            has_measured,
         }
     }
 
@@ -99,16 +103,15 @@ impl Evaluator {
         self.losses.main().is_some_and(|course| course.first.round == 0)
     }
 
-    /// Returns whether this peer has measured a model that the run has trained.
-    pub fn knows_progress(&self) -> bool {
-        self.losses.main().is_some_and(|course| course.latest.round > 0)
-    }
-
+    /// Evaluates `params`, or else the model that the run starts from.
+    ///
     /// # Errors
     /// The first set's text does not arrive, or the device fails.
-    pub fn evaluate(&mut self, model: &Turns<Placed>, round: u64, params: &[f32]) -> Result<Evaluation> {
+    pub fn evaluate(&mut self, model: &Turns<Placed>, round: u64, params: Option<&[f32]>) -> Result<Evaluation> {
         // The text comes first, since training may wait for the model.
         let (context, texts) = (&self.context, self.texts()?);
+        let start = params.map_or_else(|| context.genesis(), |_| Ok(Vec::new()))?;
+        let params = params.unwrap_or_else(|| context.parameters(&start));
         let (mut sets, sample) = model.take().run(|replicas| {
             let (began, mut sets) = (Instant::now(), Vec::new());
             for (name, sequences) in &texts {
@@ -173,13 +176,16 @@ fn run_tokens(context: &RunContext) -> u64 {
     end.saturating_sub(context.config.inherited_tokens())
 }
 
-/// Returns the sequences of an evaluation, for a run of so many tokens. The number does not depend on this machine, so
+/// Returns the sequences of an evaluation, for a run of this many tokens. The number does not depend on this machine, so
 /// that all members measure the same text.
 fn sample_size(context: &RunContext, run_tokens: Option<u64>) -> u64 {
     let (model, training) = (context.architecture(), &context.training);
     let cheap = 3 * CHEAP / model.flops_per_token_at(training.seq_len).max(1);
-    // A token takes a third of the operations of training. So three evaluations take 2% of one of four members' work.
-    let mut tokens = run_tokens.map_or(u64::MAX, |tokens| (tokens / 200).max(cheap).max(FEWEST_TOKENS));
+    // A token takes a third of the operations of training. So three evaluations take 2% of the work of one of four
+    // members, and one evaluation takes a fifth of a round.
+    let of_round = u64::from(training.max_inner_steps) * training.tokens_per_step() * 3 / 5;
+    let affordable = |tokens: u64| (tokens / 200).min(of_round).max(cheap).max(FEWEST_TOKENS);
+    let mut tokens = run_tokens.map_or(u64::MAX, affordable);
     if takes_turns(model, training, None) {
         tokens = tokens.min(MOST_TOKENS_IN_TURN);
     }

@@ -278,7 +278,7 @@ impl AgreedModel {
     /// Hands the model to the auditor's thread, unless too many models wait there. In that case, logs a
     /// warning, which ends with `what`: "evaluated" or "kept".
     fn aside(&self, round: u64, is_last: bool, what: &str, task: impl FnOnce(u64, Arc<Vec<f32>>) -> auditor::Task) {
-        if !self.setup.backlog.enter(is_last) {
+        if !self.setup.backlog.enter(self.agreed.len(), is_last) {
             tracing::warn!(
                 "evaluating and keeping models takes longer than training them: that of round {round} is not {what}"
             );

@@ -182,7 +182,7 @@ impl Reporter {
         match round {
             // Scripts take the log's last evaluation for the latest.
             0 if self.val_loss.is_some() => return,
-            // The run may be far beyond its start.
+            // `val_loss` stays unset, since a newcomer may measure the start of a run that is far beyond it.
             0 => {}
             _ => self.val_loss = Some(found.loss),
         }

@@ -113,11 +113,11 @@ impl Threads {
         let (tasks_sender, tasks) = std_mpsc::channel();
         let budget = Budget::default();
         let evaluator = Evaluator::open(context.clone(), dir.clone(), budget.clone());
-        if !evaluator.knows_start() && backlog.enter(false) {
+        if !evaluator.knows_start() && backlog.enter(context.agreed.total, false) {
             // Sending cannot fail, since the receiver is still here.
             let _ = audits_sender.send(auditor::Task::EvaluateStart);
         }
-        let knows_progress = evaluator.knows_progress();
+        let knows_progress = evaluator.has_measured;
         let auditor = auditor::Setup {
             evaluator,
             context: context.clone(),
@@ -170,8 +170,12 @@ impl Threads {
     /// user wants to stop.
     pub async fn finish_models(&self, is_leaving: impl Fn() -> bool) {
         let deadline = Instant::now() + EVALUATION_PATIENCE;
+        let mut tell_at = Some(Instant::now() + Duration::from_secs(3));
         let auditor_runs = || self.0.last().is_some_and(|auditor| !auditor.is_finished());
         while !self.1.is_empty() && auditor_runs() && !is_leaving() && Instant::now() < deadline {
+            if tell_at.take_if(|at| *at <= Instant::now()).is_some() {
+                Progress::new(false).note("this peer waits until it has measured the model's held-out loss");
+            }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

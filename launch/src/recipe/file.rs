@@ -11,7 +11,7 @@ use crate::forecast::rounds::fewest_rounds;
 use crate::forecast::time;
 use crate::run_file::two_digits;
 
-/// The run holds out so many sequences if it can.
+/// The run holds out this many sequences if it can.
 const HELD_OUT: u64 = 200;
 
 #[derive(Default)]
@@ -127,10 +127,14 @@ impl Recipe {
         file.set(
             "batch_sequences",
             training.batch_sequences,
-            format!("{step} in a member's step; larger steps learn less from each."),
+            format!("{step} in a member's step; larger steps learn less from the same text."),
         );
         if let Some(micro) = training.micro_batch.filter(|micro| *micro < training.batch_sequences) {
-            file.set("micro_batch", micro, "So many sequences at once, to save memory.");
+            file.set(
+                "micro_batch",
+                micro,
+                "Sequences that are computed at once, to save memory.",
+            );
         }
         if training.recompute {
             file.set("recompute", true, "Saves memory, for a third more time.");
@@ -161,7 +165,7 @@ impl Recipe {
                 "lr",
                 optimizer.lr,
                 format!(
-                    "Follows the batch, and the size of the model's weights ({:.3}).",
+                    "Follows the batch, the steps, and the size of the model's weights ({:.3}).",
                     tuning.rms
                 ),
             );
@@ -262,7 +266,7 @@ impl Recipe {
             Some(from) => file.set(
                 "slices_from",
                 from,
-                "From so many members on, whole updates do not fit the lines. Liars can falsify sums.",
+                "From this many members on, whole updates do not fit the lines. Others then trust the sums of a few.",
             ),
             None => file.set(
                 "slices_from",
@@ -279,7 +283,7 @@ impl Recipe {
         file.set(
             "round_batches",
             4 * rounds.work.steps,
-            "The first four members get all their steps at once.",
+            "A round has at least the steps of four members.",
         );
         file.table("timing");
         file.set(

@@ -16,6 +16,8 @@ const DAY: f64 = 86_400.0;
 const LONGEST_JOIN: f64 = DAY / 2.0;
 const LONGEST_ROUND: f64 = DAY;
 const LONGEST_RUN: f64 = 750.0 * DAY;
+/// The main memory of a large home computer.
+const MOST_MEMORY: u64 = 64 << 30;
 /// In a run of more than a day, members must train for this share of the time.
 const LEAST_SHARE: f64 = 0.25;
 
@@ -70,6 +72,11 @@ impl Recipe {
                 "it needs {} on the card, more than {} has",
                 Bytes(memory),
                 self.card.in_words()
+            )
+        } else if self.card.is_cpu() && self.memory_on_cpu() > MOST_MEMORY {
+            format!(
+                "it needs {} of main memory on each computer",
+                Bytes(self.memory_on_cpu())
             )
         } else if rounds.run_secs() > LONGEST_RUN {
             format!(

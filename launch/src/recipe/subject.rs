@@ -7,6 +7,7 @@ use datasets::{Manifest, Vocabulary};
 use observer::folders::cache_home;
 use observer::output::{count, describe, usage};
 use toml::{Table, Value};
+use trainer::checkpoint::sample::WeightSample;
 use trainer::config::{Family, ModelConfig};
 
 use super::Wish;
@@ -18,7 +19,7 @@ use crate::run_file::{LARGE_MODEL, RunPlan, Text, vocabulary};
 const CONTEXTS: [usize; 3] = [2048, 256, 128];
 /// Conversations get at most this context.
 const LONGEST_CONTEXT: usize = 8192;
-/// A text must fill so many sequences, so that one of them is held out.
+/// A text must fill this many sequences, so that one of them is held out.
 const FEWEST_SEQUENCES: u64 = 16;
 /// Tensor cores multiply fastest if the sides of a matrix are multiples of this.
 const PADDING: usize = 128;
@@ -55,6 +56,10 @@ impl Subject {
             sets.push("training.seq_len=2".to_owned());
         }
         let plan = RunPlan::parse(&named.to_string(), &sets, Path::new("."))?;
+        if let Some(from) = &plan.from {
+            // Without the weights, the learning rate would be a guess.
+            WeightSample::read(from).map_err(|error| usage(format!("--model: {error}")))?;
+        }
         let captured = plan
             .graph()
             .map(|graph| (graph.outline().seq_len, "The model was captured with this context."));
@@ -103,7 +108,8 @@ impl Subject {
         found.conversations.sort_unstable();
         let most = found.conversations.get(found.conversations.len() * 99 / 100);
         if let Some(&tokens) = most.filter(|_| self.fixed_context.is_none()) {
-            options.seq_len = tokens.next_multiple_of(CONTEXTS[2]).min(longest);
+            let for_text = usize::from(found.has_plain_text) * CONTEXTS[0] / 2;
+            options.seq_len = tokens.next_multiple_of(CONTEXTS[2]).max(for_text).min(longest);
             let why = match tokens <= longest {
                 true => "99% of the first conversations fit; longer ones are left out.",
                 false => "The longest context for this model; longer conversations are left out.",

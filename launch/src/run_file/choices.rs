@@ -1,13 +1,13 @@
 //! Tells the training settings that a run file names from those that Murmur chooses, and describes the result.
 
 use observer::output::{count, thousands};
-use trainer::config::{ScheduleShape, TrainingConfig};
+use trainer::config::{OptimizerKind, ScheduleShape, TrainingConfig};
 
 use super::RunPlan;
 use super::table::names;
 use crate::trainer_config::after_rounds;
 
-/// From so many parameters on, a model needs a real tokenizer, a long context and much text.
+/// From this many parameters on, a model needs a real tokenizer, a long context and much text.
 pub(crate) const LARGE_MODEL: usize = 50_000_000;
 
 impl RunPlan {
@@ -52,8 +52,22 @@ impl RunPlan {
         ))
     }
 
+    /// Returns a warning if the settings are far from those that suit the model.
+    pub(crate) fn warning_of_settings(&self) -> Option<String> {
+        let Some(fine_tuning) = self.fine_tuning else {
+            return self.toy_warning();
+        };
+        let (optimizer, suitable) = (&self.training.optimizer, fine_tuning.rate(&self.training));
+        (optimizer.kind != OptimizerKind::Sgd && optimizer.lr > 5.0 * suitable).then(|| {
+            format!(
+                "training.optimizer.lr = {} may spoil this trained model. Leave the setting out to get {suitable}.",
+                optimizer.lr
+            )
+        })
+    }
+
     /// Returns a warning if a large new model has defaults that suit only the demo.
-    pub(crate) fn toy_warning(&self) -> Option<String> {
+    fn toy_warning(&self) -> Option<String> {
         let (tokens, has_length) = (self.training.schedule.total_tokens, self.names("schedule.total_tokens"));
         let faults = [
             (!self.names_tokenizer).then(|| "reads single bytes".to_owned()),

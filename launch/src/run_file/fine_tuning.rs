@@ -1,7 +1,8 @@
 //! The defaults of a run that starts from a trained model. `launch/lab/results/recipes.md` has the measurements.
 //!
 //! AdamW moves each weight by about the learning rate, whatever the weight's size. The matrices of published models
-//! differ tenfold in size, so the rate is a share of that size. Small batches are noisier, and get a lower rate.
+//! differ tenfold in size, so the rate is a share of that size. Small batches are noisier, and get a lower rate. So
+//! do long rounds, because the outer step multiplies all that a round has moved.
 
 use std::path::Path;
 
@@ -11,15 +12,16 @@ use trainer::config::{OptimizerKind, TrainingConfig};
 
 use super::table::names;
 
-/// The rate as a share of the matrices' root mean square, for steps of [`FULL_BATCH`] tokens or more.
-const RATE: f64 = 0.003;
-const FULL_BATCH: f64 = 131_072.0;
-/// Adapters with `alpha = 16` take so many times the rate, up to [`MOST_RATE`].
-const LORA_FACTOR: f64 = 20.0;
-const MOST_RATE: f64 = 2e-3;
+/// The rate as a share of the matrices' root mean square, for rounds of 15 steps with the larger of [`BATCHES`].
+const RATE: f64 = 0.002;
+/// Between these tokens in a step, the rate grows with their square root.
+const BATCHES: [f64; 2] = [1024.0, 131_072.0];
+/// Adapters with `alpha = 16` take this many times the rate, up to [`MOST_RATE`].
+const LORA_FACTOR: f64 = 30.0;
+const MOST_RATE: f64 = 1.2e-3;
 /// The size of Llama's and Qwen's matrices. `murmur plan` assumes it for a folder without weights.
 const USUAL_RMS: f64 = 0.02;
-/// If the run file names no length, the rate falls over at least so many steps of all members: thirty usual rounds.
+/// If the run file names no length, the rate falls over at least this many steps of all members: thirty usual rounds.
 const FEWEST_STEPS: u64 = 1800;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -39,14 +41,16 @@ impl FineTuning {
         Some(Self { rms: sample.rms })
     }
 
-    /// Returns the peak learning rate that suits the batch and the adapters of `training`.
+    /// Returns the peak learning rate that suits the batch, the steps and the adapters of `training`.
     pub fn rate(self, training: &TrainingConfig) -> f64 {
-        let batch = (training.seq_len as f64 * training.batch_sequences as f64 / FULL_BATCH).min(1.0);
+        let batch =
+            (training.seq_len as f64 * training.batch_sequences as f64).clamp(BATCHES[0], BATCHES[1]) / BATCHES[1];
+        let steps = f64::from(training.max_inner_steps.max(5)) / 15.0;
         let adapters = training
             .lora
             .map_or(1.0, |lora| LORA_FACTOR * (16.0 / f64::from(lora.alpha)).sqrt());
         // Outer momentum applies each update many times.
-        let rate = RATE * self.rms * batch.sqrt() * adapters * (1.0 - training.outer_momentum);
+        let rate = RATE * self.rms * (batch / steps).sqrt() * adapters * (1.0 - training.outer_momentum);
         two_digits(if rate > 0.0 { rate.min(MOST_RATE) } else { MOST_RATE })
     }
 
@@ -114,11 +118,12 @@ mod tests {
             (optimizer.kind, optimizer.weight_decay, schedule.warmup_tokens),
             (OptimizerKind::AdamW, 0.0, 0)
         );
-        assert!((2e-5..1e-4).contains(&optimizer.lr), "{optimizer:?}");
+        assert!((2e-5..5e-5).contains(&optimizer.lr), "{optimizer:?}");
         for (scale, set, factor) in [
             (1.0, "name=small", 0.1),
             (10.0, "training.batch_sequences=32", 2.0),
-            (10.0, "training.lora.rank=8", LORA_FACTOR),
+            (10.0, "training.max_inner_steps=60", 0.5),
+            (1.0, "training.lora.rank=8", 3.0),
         ] {
             let rate = plan(scale, 0.01, &[set]).training.optimizer.lr;
             assert!((rate / optimizer.lr / factor - 1.0).abs() < 0.1, "{set}: {rate}");

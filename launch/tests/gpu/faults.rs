@@ -172,7 +172,9 @@ fn the_auditor_outlasts_an_evaluation_without_memory() {
         said(home, "p").contains(&format!("no evaluation: {FULL}"))
     });
     leave_free(home, MEMORY);
-    until(home, "an evaluation", 120, || !events(home, "p", "eval").is_empty());
+    until(home, "an evaluation", 120, || {
+        events(home, "p", "eval").iter().any(|eval| eval["round"] != 0)
+    });
     leave(home, "p", peer);
     has_no_words_of_libtorch(&said(home, "p"));
 }

@@ -15,7 +15,7 @@ use crate::cpu::lane_sum;
 /// The most matrices that are read, and the most rows of each.
 const MATRICES: usize = 15;
 const ROWS: usize = 128;
-/// A matrix counts as trained if its correlation is so many standard deviations above that of random rows.
+/// A matrix counts as trained if its correlation is this many standard deviations above that of random rows.
 const DEVIATIONS: f64 = 4.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -35,7 +35,7 @@ impl WeightSample {
         };
         let is_matrix = |one: &Stored| matches!(one.shape[..], [(8..), 8..=131_072]) && one.encoding.is_some();
         let mut matrices: Vec<_> = archive.tensors.iter().filter(|(_, one)| is_matrix(one)).collect();
-        // Even steps could hit the same matrix of each block.
+        // Evenly spaced picks could hit the same matrix of each block.
         matrices.sort_by_cached_key(|(name, _)| *blake3::hash(name.as_bytes()).as_bytes());
         let mut found = Vec::new();
         for (name, one) in matrices {
@@ -48,7 +48,8 @@ impl WeightSample {
             }
         }
         found.sort_by(|a, b| a.rms.total_cmp(&b.rms));
-        let is_trained = has_trained_norm(&archive)? || 3 * found.iter().filter(|one| one.is_trained).count() >= found.len();
+        let is_trained =
+            has_trained_norm(&archive)? || 3 * found.iter().filter(|one| one.is_trained).count() >= found.len();
         Ok(found
             .get(found.len().saturating_sub(1) / 2)
             .map(|median| Self { is_trained, ..*median }))

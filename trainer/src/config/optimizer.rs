@@ -33,13 +33,14 @@ settings! {
     pub struct OptimizerConfig in "training.optimizer" {
         /// Or `adamw`, `sgd`.
         /// Muon learns more per round than AdamW if the optimizer's state is reset each round.
-        pub kind: OptimizerKind = OptimizerKind::Muon;
+        pub kind: OptimizerKind = OptimizerKind::Muon, chosen "`muon`; `adamw` for a trained model";
         /// Peak learning rate.
         ///
         /// The same rates suit Muon and AdamW, because Muon's update is multiplied by `0.2 * sqrt(max(rows, columns))`. It
         /// then has the root mean square of an AdamW step (Moonlight, arXiv 2502.16982, section 2.2). The default is
         /// cautious: the demo's small model learns more with 8e-3.
-        pub lr: f64 = 3e-3, within positive(1.0), fix "3e-3 suits small models", amended Followed;
+        pub lr: f64 = 3e-3, within positive(1.0), fix "3e-3 suits small models",
+            chosen "0.003; for a trained model, by its weights", amended Followed;
         /// Decoupled weight decay.
         /// Each step reduces the parameters by this share times the learning rate. Norms and biases have none. SGD adds the
         /// decay to the gradient instead, as in PyTorch.
@@ -117,10 +118,11 @@ settings! {
         /// Length of the linear warm-up.
         pub warmup_tokens: u64 = 61_440,
             must total_tokens == 0 || warmup_tokens <= total_tokens => format!("0 to total_tokens ({total_tokens})"),
-            fix "shorten the warm-up", amended Followed;
+            fix "shorten the warm-up", chosen "61440; 0 for a trained model", amended Followed;
         /// Tokens until the rate is lowest.
         /// Within the bounds, an `f64` holds every whole number.
-        pub total_tokens: u64 = 1_843_200, within 1..=1 << 53, fix "give the run's tokens", amended Followed;
+        pub total_tokens: u64 = 1_843_200, within 1..=1 << 53, fix "give the run's tokens",
+            chosen "1843200; for a trained model, at least 1,800 steps", amended Followed;
         /// Lowest rate, relative to the peak.
         pub min_ratio: f64 = 0.1, within 0.0..=1.0, amended Followed;
     }

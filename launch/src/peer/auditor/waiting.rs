@@ -10,7 +10,7 @@ pub enum Urgency {
     Selected(u64),
     /// An audit in a dispute: another auditor has accused the member, and now all voters check its work.
     Dispute(Reverse<u64>),
-    /// An evaluation or a save of a whole model. There are at most two of these tasks at a time, because each holds a
+    /// An evaluation or a save of a whole model. There are only a few of these tasks at a time, because each holds a
     /// model in memory. After each of them comes an audit, if any waits.
     Model(Reverse<u64>),
 }
