@@ -22,8 +22,11 @@ const TUNING_EPOCHS: u64 = 2;
 const WEEK: f64 = 7.0 * 86_400.0;
 /// A CPU runs the blocks twice if that keeps it from needing more memory than this.
 const HOME_MEMORY: u64 = 6 << 30;
-/// The outer step moves the model about this many times as far as a member's steps do.
-const OUTER_GAIN: f64 = 2.5;
+/// The published weight decay is divided by this. The outer step applies it about 2.5 times, and the ladder needs a
+/// third of the rest.
+const LESS_DECAY: f64 = 7.5;
+/// With the outer step, this is the usual decay of 0.1.
+const MOST_DECAY: f64 = 0.04;
 
 /// What the founder has asked for.
 #[derive(Clone, Debug)]
@@ -170,7 +173,7 @@ impl Recipe {
         let share = 1.084 * (tokens as f64 / params as f64).powf(-0.527);
         let steps = (self.rounds.count * self.rounds.work.steps) as f64;
         training.optimizer.lr = lr;
-        training.optimizer.weight_decay = two_digits((1.0 / (OUTER_GAIN * lr * share * steps)).min(0.3));
+        training.optimizer.weight_decay = two_digits((1.0 / (LESS_DECAY * lr * share * steps)).min(MOST_DECAY));
         let schedule = &mut training.schedule;
         (schedule.shape, schedule.decay_tokens, schedule.min_ratio) = (ScheduleShape::Wsd, tokens / 2, 0.05);
         schedule.warmup_tokens = self.rounds.warmup_tokens(tokens);
