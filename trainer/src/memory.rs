@@ -8,7 +8,7 @@
 //! [`on_gpu`] is the estimate for a GPU.
 
 use crate::config::{ModelConfig, OptimizerKind, Precision, TrainingConfig};
-use crate::cpu::{Bf16, has_fast_bf16};
+use crate::cpu::{Bf16, WIDENED_AT_ONCE, has_fast_bf16};
 use crate::gradient::{CpuBackward, Head, LOGITS_ON_GPU, LOGITS_ON_HOST, streamed_together};
 use crate::model::Layout;
 use crate::optimizer::muon_temporary_bytes;
@@ -104,12 +104,13 @@ impl MemoryEstimate {
 
 /// Returns the bytes of temporary memory that bf16 matrix products take on processors without instructions for
 /// them, where the factors are converted to fp32. Returns 0 on other processors. The result is the size of
-/// the largest product's matrices in fp32, plus half, because the allocator returns only part of what is freed.
+/// the largest product's pieces in fp32, plus half, because the allocator returns only part of what is freed.
 fn widened_product(model: &ModelConfig, rows: usize) -> u128 {
     if has_fast_bf16() {
         return 0;
     }
     let (dim, up, vocab) = (model.dim as u128, 2 * model.ffn as u128, model.vocab_size as u128);
+    let rows = rows.min(WIDENED_AT_ONCE as usize);
     let feed_forward = 4 * (rows as u128 * (dim + up) + dim * up);
     let head = 2 * Head::<Bf16>::bytes(rows, model.vocab_size) + 4 * dim * vocab;
     feed_forward.max(head) * 3 / 2

@@ -204,18 +204,7 @@ unsafe extern "C" {
 pub(crate) fn product(out: &Tensor, a: &Tensor, b: &Tensor, add: bool) -> Result<(), TchError> {
     let batched = check_shapes(out, a, b)?;
     if is_widened(out) {
-        let (a, b) = (widened(a), widened(b));
-        let sum = if add {
-            let out = widened(out);
-            if batched {
-                out.f_baddbmm(&a, &b, 1.0, 1.0)?
-            } else {
-                out.f_addmm(&a, &b)?
-            }
-        } else {
-            a.f_matmul(&b)?
-        };
-        return out.shallow_clone().f_copy_(&sum);
+        return widened_product(out, a, b, add);
     }
     if out.device() == Device::Cpu && out.numel() > 0 && has_onednn() && by_onednn(out, a, b, add) {
         return Ok(());
@@ -227,6 +216,34 @@ pub(crate) fn product(out: &Tensor, a: &Tensor, b: &Tensor, add: bool) -> Result
         (true, true) => out.f_baddbmm_out(out, a, b),
     }
     .map(drop)
+}
+
+/// A product converts this many rows or columns of its first factor to fp32 at once. With whole matrices, the allocator
+/// would keep several times their size.
+pub(crate) const WIDENED_AT_ONCE: i64 = 512;
+
+/// Computes a [`product`] of bf16 in fp32, and rounds it once. It divides the longer side of `a`.
+fn widened_product(out: &Tensor, a: &Tensor, b: &Tensor, add: bool) -> Result<(), TchError> {
+    let wide = |factor: &Tensor| factor.f_to_kind(Kind::Float);
+    let start = |out: &Tensor| match add {
+        true => wide(out),
+        false => Tensor::f_zeros(out.size(), (Kind::Float, Device::Cpu)),
+    };
+    let pieces = |tensor: &Tensor, side| tensor.f_split(WIDENED_AT_ONCE, side);
+    if matches!(a.size()[..], [.., rows, columns] if rows < columns) {
+        let sum = start(out)?;
+        for (a, b) in pieces(a, -1)?.iter().zip(pieces(b, -2)?) {
+            product(&sum, &wide(a)?, &wide(&b)?, true)?;
+        }
+        return out.shallow_clone().f_copy_(&sum);
+    }
+    let b = wide(b)?;
+    for (a, mut out) in pieces(a, -2)?.iter().zip(pieces(out, -2)?) {
+        let sum = start(&out)?;
+        product(&sum, &wide(a)?, &b, true)?;
+        out.f_copy_(&sum)?;
+    }
+    Ok(())
 }
 
 /// Returns a tensor as a factor for libtorch's products: converted to fp32 if it is bf16 on a processor without fast
@@ -367,6 +384,17 @@ mod tests {
         if !has_instructions || std::env::var("ONEDNN_MAX_CPU_ISA").as_deref() == Ok("AVX512_CORE") {
             let factor = whole(&[4, 4], 1).to_kind(Kind::BFloat16);
             assert_eq!(widened(&factor).kind(), Kind::Float);
+        }
+    }
+
+    #[test]
+    fn a_product_in_pieces_is_rounded_once() {
+        for (rows, inner, add) in [(1100, 7, false), (1100, 7, true), (7, 1100, false), (7, 1100, true)] {
+            let [a, b, out] = [[rows, inner], [inner, 5], [rows, 5]].map(|shape| whole(&shape, 3));
+            let expected = (a.matmul(&b) + &out * i64::from(add)).to_kind(Kind::BFloat16);
+            let [a, b, out] = [a, b, out].map(|tensor| tensor.to_kind(Kind::BFloat16));
+            widened_product(&out, &a, &b, add).unwrap();
+            assert!(out.equal(&expected), "{rows} x {inner}, {add}");
         }
     }
 
