@@ -61,7 +61,8 @@ pub fn validation_loss(model: &mut Model, params: &[f32], sequences: &[Vec<u32>]
     let columns = sequences[0].len();
     let rows = BATCH_TOKENS.min(BATCH_LOGITS / model.config().vocab_size).max(1);
     let (mut sum, _guard) = (0.0, tch::no_grad_guard());
-    for batch in sequences.chunks((rows / columns).max(1)) {
+    let room = model.placement().most_on_gpu().unwrap_or(usize::MAX);
+    for batch in sequences.chunks((rows / columns).clamp(1, room)) {
         let (inputs, targets) = inputs_and_targets(&token_tensor(batch, columns, model.device()));
         let (hidden, head) = model.final_hidden(&inputs, Precision::Fp32)?;
         // Even a single sequence may have more logits than the device can hold.

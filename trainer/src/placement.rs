@@ -80,6 +80,11 @@ impl Placement {
         }
     }
 
+    /// Returns the most sequences for which the GPU has room at once.
+    pub(crate) fn most_on_gpu(&self) -> Option<usize> {
+        self.micro_batch.filter(|_| self.device().is_cuda())
+    }
+
     pub fn is_streamed(&self) -> bool {
         self.is_streamed
     }

@@ -18,7 +18,12 @@ const FULL: &str = "the GPU has too little free memory";
 
 fn tiny_home() -> TempDir {
     let home = tempfile::tempdir().unwrap();
-    gpu_run(home.path());
+    let file = gpu_run(home.path());
+    fs::write(
+        &file,
+        format!("held_out_permille = 1\n{}", fs::read_to_string(&file).unwrap()),
+    )
+    .unwrap();
     home
 }
 
@@ -58,11 +63,20 @@ fn counted_rounds(home: &Path, name: &str) -> usize {
     rounds.filter(|round| round["tokens"].as_u64() > Some(0)).count()
 }
 
-/// Returns a counter of the simulated GPU after a peer has trained one round.
-fn after_one_round(home: &Path, counter: &str) -> u64 {
+/// Returns about how far a counter of the simulated GPU has come when a peer's first round begins, and when it ends. The
+/// peer evaluates its model first.
+fn around_first_round(home: &Path, counter: &str) -> (u64, u64) {
     let gpu = Gpu::simulated().with("REPORT", "counters.json");
     assert_eq!(train(&gpu, home, "undisturbed", &["--rounds=1"]).0, 0);
-    counters(&home.join("counters.json"))[counter].as_u64().unwrap()
+    let count = |command: &[&str]| {
+        gpu.succeeds(home, &[command, &["--dir=undisturbed", "--device=cuda"]].concat());
+        counters(&home.join("counters.json"))[counter].as_u64().unwrap()
+    };
+    let status = json(&murmur(home, &["status", "--dir=undisturbed", "--json"]));
+    let round = count(&["audit", "--round=1", "--member", status["me"]["id"].as_str().unwrap()]);
+    // The run takes two of its six held-out sequences at a time.
+    let evaluation = 3 * count(&["eval", "--sequences=2"]);
+    (evaluation, evaluation + round)
 }
 
 fn passes_an_audit_on_the_cpu(home: &Path, name: &str) {
@@ -110,7 +124,7 @@ fn a_peer_names_its_card_and_takes_the_placement_for_which_there_is_room() {
 fn a_round_counts_whichever_allocation_fails() {
     let home = tiny_home();
     let home = home.path();
-    let allocations = after_one_round(home, "allocations");
+    let (_, allocations) = around_first_round(home, "allocations");
     for part in 0..7 {
         // The first allocations belong to the check of the card, and to the model.
         let refused = 4 + (allocations - 8) * part / 6;
@@ -128,7 +142,8 @@ fn a_round_counts_whichever_allocation_fails() {
 fn a_round_on_two_gpus_counts_if_both_run_out_of_memory() {
     let home = tiny_home();
     let home = home.path();
-    for refused in [60, 400] {
+    let (begin, _) = around_first_round(home, "allocations");
+    for refused in [begin + 60, begin + 400] {
         let gpu = Gpu::simulated().with("COUNT", 2).with("REFUSE_FROM", refused);
         let (name, options) = (format!("p{refused}"), ["--rounds=1", "--device=cuda:all"]);
         let (code, said) = train(&gpu.with("REFUSE_COUNT", 2), home, &name, &options);
@@ -161,19 +176,19 @@ fn a_peer_outlasts_a_game_and_is_as_fast_as_before_afterwards() {
     has_no_words_of_libtorch(&said(home, "p"));
 }
 
-/// An evaluation of this model needs more memory than its training.
 #[test]
 fn the_auditor_outlasts_an_evaluation_without_memory() {
     let home = tiny_home();
     let home = home.path();
-    leave_free(home, 6.5e6);
-    let peer = shared_gpu().up(home, "p", &["train", "run.toml"]);
+    leave_free(home, 0.0);
+    let peer = shared_gpu().up(home, "p", &["train", "run.toml", "--set=timing.train_secs=0.5"]);
     until(home, "a failed evaluation", 120, || {
         said(home, "p").contains(&format!("no evaluation: {FULL}"))
     });
     leave_free(home, MEMORY);
-    until(home, "an evaluation", 120, || {
-        events(home, "p", "eval").iter().any(|eval| eval["round"] != 0)
+    until(home, "evaluations of the first model and of a later one", 120, || {
+        let evals = events(home, "p", "eval");
+        evals.len() > 1 && evals.iter().any(|eval| eval["round"] == 0)
     });
     leave(home, "p", peer);
     has_no_words_of_libtorch(&said(home, "p"));
@@ -225,9 +240,9 @@ fn in_a_swarm_an_audit_waits_for_memory_and_accuses_nobody() {
 fn a_lost_gpu_ends_the_peer_wherever_it_is_noticed() {
     let home = tiny_home();
     let home = home.path();
-    let kernels = after_one_round(home, "kernels");
-    // The check of the card, the forward pass, the optimizer, the download, and the evaluation after round 5.
-    for lost in [1, 20, kernels - 30, kernels, 5 * kernels + 30] {
+    let (begin, end) = around_first_round(home, "kernels");
+    // The check of the card, the first evaluation, the forward pass, the round's end, and the evaluation and sample after it.
+    for lost in [1, 20, begin + 20, end - 30, end, end + begin / 2, 2 * end] {
         let (name, gpu) = (format!("p{lost}"), Gpu::simulated().with("LOST_AFTER", lost));
         let (code, said) = train(&gpu, home, &name, &["--rounds=9", "--set=timing.train_secs=1"]);
         let last = said.lines().last().unwrap();
