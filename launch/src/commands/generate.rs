@@ -211,7 +211,7 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
 }
 
 /// Writes `contributors.csv`, which lists the members with points after `round`, and a model card (`README.md`) that
-/// links to this list. Writes neither if nobody has points.
+/// links to this list. Writes only the card if nobody has points.
 fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> {
     let (counted, mut ledger) = match ledger::balances_after(dir, Some(round)) {
         Ok(balances) => balances,
@@ -224,9 +224,6 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
     let earlier = carried.map_or("", |()| ", and their final points in the runs that this one continues");
     // Provisional points count, too: it takes many rounds until the first points are final.
     let shares = payout::shares(&ledger, |account| account.provisional_points() + account.vested);
-    if shares.is_empty() {
-        return Ok(());
-    }
     let name = match dir.protocol_8() {
         Some(settings) => settings.name,
         None => dir.run_config()?.name,
@@ -234,21 +231,27 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
     let name = plain::markdown(&name);
     let mut card = format!(
         "# {name}\n\n\
-        This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n\n\
-        [contributors.csv](contributors.csv) says who built it: each member's points, its share of all points, and its \
-        payout address. It counts all points that the members held after round {counted}, final or not{earlier}. One point stands for \
-        a billion operations of training.\n"
+        This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n"
     );
+    if !shares.is_empty() {
+        write_whole(
+            &folder.join("contributors.csv"),
+            payout::to_csv(counted, &shares)?.as_bytes(),
+        )?;
+        println!("README.md and contributors.csv say who built it, with payout addresses.");
+        card += &format!(
+            "\n[contributors.csv](contributors.csv) says who built it: each member's points, its share of all points, and its \
+            payout address. It counts all points that the members held after round {counted}, final or not{earlier}. One point stands for \
+            a billion operations of training.\n"
+        );
+    }
     if let Some(losses) = HeldOutLosses::read(dir.path()) {
         card += "\nThe exporting member measured this loss, in nats per token, on a sample of text that the run did not train on:\n\n";
         for (set, course) in &losses.sets {
             card += &format!("- Text {}: {course}.\n", plain::markdown(set));
         }
     }
-    let table = payout::to_csv(counted, &shares)?;
-    write_whole(&folder.join("contributors.csv"), table.as_bytes())?;
     write_whole(&folder.join("README.md"), card.as_bytes())?;
-    println!("README.md and contributors.csv say who built it, with payout addresses.");
     Ok(())
 }
 
