@@ -4,16 +4,18 @@
 mod file;
 mod obstacles;
 mod subject;
+mod wish;
 
 use anyhow::Result;
 use observer::output::{count, thousands, usage};
 use trainer::config::{Precision, ScheduleShape};
 
 use self::subject::Subject;
+pub use self::wish::{Length, Wish};
+use crate::forecast::Machine;
 use crate::forecast::card::{Card, Pace};
 use crate::forecast::rounds::{Rounds, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::MOST_EPOCHS;
-use crate::forecast::{Line, Machine};
 use crate::run_file::{LARGE_MODEL, RunPlan, memory_of, two_digits};
 
 /// Fine-tuning reads its text this many times.
@@ -27,31 +29,6 @@ const HOME_MEMORY: u64 = 6 << 30;
 const LESS_DECAY: f64 = 7.5;
 /// With the outer step, this is the usual decay of 0.1.
 const MOST_DECAY: f64 = 0.04;
-
-/// What the founder has asked for.
-#[derive(Clone, Debug)]
-pub struct Wish {
-    /// A preset, or the place of a model.
-    pub model: String,
-    pub text: Vec<String>,
-    pub tokenizer: Option<String>,
-    pub column: Option<String>,
-    pub lora: bool,
-    pub length: Length,
-    pub members: usize,
-    pub line: Line,
-    pub card: Option<Card>,
-    pub tokens_per_sec: Option<f64>,
-    pub cores: u32,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub enum Length {
-    /// As long as suits the model and the text.
-    Usual,
-    Tokens(u64),
-    Days(f64),
-}
 
 /// The settings for a wish.
 pub struct Recipe {

@@ -10,7 +10,7 @@ use toml::{Table, Value};
 use trainer::checkpoint::sample::WeightSample;
 use trainer::config::{Family, ModelConfig};
 
-use super::Wish;
+use super::wish::Wish;
 use crate::forecast::rounds::fewest_rounds;
 use crate::forecast::text::{is_remote, manifest_in, survey};
 use crate::run_file::{LARGE_MODEL, RunPlan, Text, vocabulary};

@@ -13,11 +13,11 @@ use trainer::config::{OptimizerKind, TrainingConfig};
 use super::table::names;
 
 /// The rate as a share of the matrices' root mean square, for rounds of 15 steps with the larger of [`BATCHES`].
-const RATE: f64 = 0.002;
+const RATE: f64 = 0.0024;
 /// Between these tokens in a step, the rate grows with their square root.
 const BATCHES: [f64; 2] = [1024.0, 131_072.0];
 /// Adapters with `alpha = 16` take this many times the rate, up to [`MOST_RATE`].
-const LORA_FACTOR: f64 = 30.0;
+const LORA_FACTOR: f64 = 25.0;
 const MOST_RATE: f64 = 1.2e-3;
 /// The size of Llama's and Qwen's matrices. `murmur plan` assumes it for a folder without weights.
 const USUAL_RMS: f64 = 0.02;
