@@ -187,8 +187,7 @@ fn the_auditor_outlasts_an_evaluation_without_memory() {
     });
     leave_free(home, MEMORY);
     until(home, "evaluations of the first model and of a later one", 120, || {
-        let evals = events(home, "p", "eval");
-        evals.len() > 1 && evals.iter().any(|eval| eval["round"] == 0)
+        events(home, "p", "eval").iter().any(|eval| eval["round"] != 0) && said(home, "p").contains(" at the start")
     });
     leave(home, "p", peer);
     has_no_words_of_libtorch(&said(home, "p"));

@@ -218,30 +218,57 @@ pub(crate) fn product(out: &Tensor, a: &Tensor, b: &Tensor, add: bool) -> Result
     .map(drop)
 }
 
-/// A product converts this many rows or columns of its first factor to fp32 at once. With whole matrices, the allocator
-/// would keep several times their size.
+/// A product converts this many rows or columns of its first factor to fp32 at once.
 pub(crate) const WIDENED_AT_ONCE: i64 = 512;
+
+/// A copy of a matrix in fp32. libtorch asks for aligned blocks, which glibc seldom uses again once they are freed, so the
+/// process would grow by many times their size. The memory of a `Vec` is used again.
+struct Wide {
+    tensor: Tensor,
+    _memory: Vec<f32>,
+}
+
+impl Wide {
+    fn zeros_like(narrow: &Tensor) -> Result<Self, TchError> {
+        // The order of a product's sums may depend on the alignment.
+        let mut memory = vec![0.0_f32; narrow.numel() + 16];
+        let skipped = memory.as_ptr().align_offset(64);
+        let (data, len) = (memory[skipped..].as_mut_ptr().cast_const(), narrow.numel() as i64);
+        // SAFETY: at most 15 values are skipped, so `len` remain. The tensor is dropped before the memory, which never moves.
+        let flat = unsafe { Tensor::f_from_blob(data.cast(), &[len], &[1], Kind::Float, Device::Cpu) }?;
+        let tensor = match narrow.stride().last() {
+            Some(1) => flat.f_view_as(narrow)?,
+            _ => flat.f_view_as(&narrow.f_transpose(-1, -2)?)?.f_transpose(-1, -2)?,
+        };
+        Ok(Self {
+            tensor,
+            _memory: memory,
+        })
+    }
+
+    fn of(narrow: &Tensor) -> Result<Self, TchError> {
+        let mut wide = Self::zeros_like(narrow)?;
+        wide.tensor.f_copy_(narrow)?;
+        Ok(wide)
+    }
+}
 
 /// Computes a [`product`] of bf16 in fp32, and rounds it once. It divides the longer side of `a`.
 fn widened_product(out: &Tensor, a: &Tensor, b: &Tensor, add: bool) -> Result<(), TchError> {
-    let wide = |factor: &Tensor| factor.f_to_kind(Kind::Float);
-    let start = |out: &Tensor| match add {
-        true => wide(out),
-        false => Tensor::f_zeros(out.size(), (Kind::Float, Device::Cpu)),
-    };
+    let start = if add { Wide::of } else { Wide::zeros_like };
     let pieces = |tensor: &Tensor, side| tensor.f_split(WIDENED_AT_ONCE, side);
     if matches!(a.size()[..], [.., rows, columns] if rows < columns) {
         let sum = start(out)?;
         for (a, b) in pieces(a, -1)?.iter().zip(pieces(b, -2)?) {
-            product(&sum, &wide(a)?, &wide(&b)?, true)?;
+            product(&sum.tensor, &Wide::of(a)?.tensor, &Wide::of(&b)?.tensor, true)?;
         }
-        return out.shallow_clone().f_copy_(&sum);
+        return out.shallow_clone().f_copy_(&sum.tensor);
     }
-    let b = wide(b)?;
+    let b = Wide::of(b)?;
     for (a, mut out) in pieces(a, -2)?.iter().zip(pieces(out, -2)?) {
         let sum = start(&out)?;
-        product(&sum, &wide(a)?, &b, true)?;
-        out.f_copy_(&sum)?;
+        product(&sum.tensor, &Wide::of(a)?.tensor, &b.tensor, true)?;
+        out.f_copy_(&sum.tensor)?;
     }
     Ok(())
 }
