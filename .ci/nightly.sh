@@ -25,7 +25,7 @@ check_wheel_with_transformers() {
 # nightly [--from STEP] [DIR]: runs all steps, or those from STEP on, whatever fails, and returns 1 if anything did. DIR is the
 # folder for their output [target/nightly].
 nightly() {
-  local scenario cheat newest
+  local scenario cheat newest protocol
   if [[ "${1:-}" == --from && -n "${2:-}" ]]; then
     from_step=$2
     shift 2
@@ -72,6 +72,10 @@ nightly() {
   done
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
+  for protocol in $(seq 16 "$newest"); do
+    once "storm-$protocol" sim coordinatorless/scenarios/storm.toml --seeds 10000 --protocol "$protocol"
+    once "storm-of-liars-$protocol" sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000 --protocol "$protocol"
+  done
   once rounds rounds
   once trainer trainer
   once codec codec --params 16777216 --trained

@@ -2,6 +2,7 @@
 //! program, and kept in `expected/` what that program said.
 
 mod protocol_15;
+mod protocol_16;
 mod protocol_8;
 
 use std::collections::BTreeMap;
@@ -126,4 +127,22 @@ fn assert_opens(home: &Path) {
     let signed = report(home, "generate --dir a line --max-tokens 2 --prove new.proof");
     assert_eq!(signed["proof"]["signer"], *signer, "the key is another");
     assert_eq!(stored(), before);
+}
+
+/// Tells a peer the address at which peer `a` runs now. The stored port of `a` may be in use on this machine.
+fn introduce(home: &Path, name: &str) {
+    let status = report(home, "status --dir a");
+    let path = home.join(name).join("peer.toml");
+    fs::create_dir_all(home.join(name)).unwrap();
+    let known = format!(
+        "[[known]]\nid = {}\naddresses = {}\n",
+        status["me"]["id"], status["addresses"]
+    );
+    fs::write(&path, fs::read_to_string(&path).unwrap_or_default() + &known).unwrap();
+}
+
+/// Waits until the peer has started again. Until then, its status is that of the stopped peer.
+fn wait_for_start(home: &Path, name: &str, pid: u32) {
+    let is_new = || report(home, &format!("status --dir {name}"))["pid"] == pid;
+    crate::common::until(home, "the peer starts", 150, is_new);
 }

@@ -10,7 +10,9 @@ use observer::peer_dir::PeerDir;
 use serde_json::Value;
 use trainer::config::*;
 
-use super::{assert_opens, assert_same_file, assert_says, expected, report, succeeds, unpack, words};
+use super::{
+    assert_opens, assert_same_file, assert_says, expected, introduce, report, succeeds, unpack, wait_for_start, words,
+};
 use crate::common::{decided, ends_within, leave, refused, said, tiny_run, up, wait};
 
 #[test]
@@ -171,24 +173,6 @@ fn stored_settings_keep_their_meaning() {
         lora: None,
     };
     assert_eq!(training, expected);
-}
-
-/// Tells a peer the address at which peer `a` runs now. The stored port of `a` may be in use on this machine.
-fn introduce(home: &Path, name: &str) {
-    let status = report(home, "status --dir a");
-    let path = home.join(name).join("peer.toml");
-    fs::create_dir_all(home.join(name)).unwrap();
-    let known = format!(
-        "[[known]]\nid = {}\naddresses = {}\n",
-        status["me"]["id"], status["addresses"]
-    );
-    fs::write(&path, fs::read_to_string(&path).unwrap_or_default() + &known).unwrap();
-}
-
-/// Waits until the peer has started again. Until then, its status is that of the stopped peer.
-fn wait_for_start(home: &Path, name: &str, pid: u32) {
-    let is_new = || report(home, &format!("status --dir {name}"))["pid"] == pid;
-    crate::common::until(home, "the peer starts", 150, is_new);
 }
 
 #[test]

@@ -5,6 +5,8 @@
 # killed again while a and b stop in good order. The archive (.tar.xz) holds their folders, an export, proofs, prepared
 # text, a ticket, and in expected/ what the program said of them. Each OPTION goes to `murmur new`. The keys are for
 # tests only.
+#
+# From protocol 16 on, the run is private and sums by slice. One amendment passes, and one stays open with the ballot of b.
 set -euo pipefail
 murmur=$(readlink -f "$1") archive=$(readlink -f "$2")
 shift 2
@@ -56,12 +58,23 @@ rounds() { await a "round>=$(($(status 'it["round"]') + $1))"; }
 # say NAME ARGS...: keeps what a command reports.
 say() { "$murmur" "${@:2}" --json >"expected/$1.json"; }
 
+is_steered=false
+if "$murmur" propose --help &>/dev/null; then
+  is_steered=true
+  set -- --private --name first --set training.scale.slices_from=1 "$@"
+fi
+
 peer a new run.toml --unsafe-economics "$@"
 a=$!
 # The release of protocol 8 cannot wait for a peer that has not started.
 while [[ ! -e a/status.json ]] && kill -0 "$a"; do sleep 0.1; done
 await a 'round>=1'
-"$murmur" ticket --dir a >ticket.txt
+if "$is_steered"; then
+  "$murmur" propose --dir a --set training.optimizer.lr=0.002 --reason passes --yes
+  "$murmur" invite --dir a --seats 2 --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["ticket"])' >ticket.txt
+else
+  "$murmur" ticket --dir a >ticket.txt
+fi
 peer b join "$(cat ticket.txt)"
 b=$!
 peer c join "$(cat ticket.txt)" --payout-address 0x70997970C51812dc3A010C7d01b50e0d17dc79C8
@@ -79,6 +92,7 @@ peer c join
 c=$!
 await a 'members>=3'
 rounds 8
+if "$is_steered"; then say proposed propose --dir b --set training.grad_clip=0.5 --reason "stays open" --yes; fi
 kill -9 "$c"
 kill -TERM "$a" "$b"
 wait "$a" "$b"
@@ -87,6 +101,7 @@ for dir in a b c; do
   say "$dir-verify" ledger verify --dir "$dir"
   say "$dir-ledger" ledger show --dir "$dir"
 done
+say status status --dir b
 "$murmur" export --dir a model >/dev/null
 say generate generate --dir a "line 7" --max-tokens 20 --prove signed.proof
 say generate-export generate --model model "line 7" --max-tokens 20 --prove export.proof

@@ -1,4 +1,4 @@
-//! Every scenario still runs as it did: `scenarios/digests.txt` holds two digests for each scenario and seed, one over
+//! Every scenario still runs as it did: `scenarios/digests` holds two digests for each protocol, scenario and seed, one over
 //! decided records and the root hashes of models, one over every message sent. Moving code changes neither; changing
 //! what peers do changes at least the second.
 //!
@@ -12,56 +12,71 @@ use std::sync::Mutex;
 
 use super::scenarios::affordable;
 use super::*;
+use crate::config::{OLDEST_PROTOCOL, PROTOCOL};
 
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
-/// The number of seeds for each scenario, from the scenario's own seed on. Scenarios with more than `LARGE` peers run
-/// with one seed only.
-const SEEDS: u64 = 5;
+/// Scenarios with more peers run with one seed only.
 const LARGE: usize = 12;
-/// The environment variable that makes the test write `digests.txt` anew.
+/// Scenarios with more peers are measurements, and have no digests.
+const LARGEST: usize = 20;
+/// The environment variable that makes the test write the digests anew.
 const RENEW: &str = "MURMUR_RENEW_DIGESTS";
 
 /// Digests of records and messages, by scenario file and seed.
 type Digests = BTreeMap<(String, u64), (String, String)>;
 
-/// All scenario files, by name.
-fn shipped() -> BTreeMap<String, Scenario> {
-    let folders = [SCENARIOS.to_owned(), format!("{SCENARIOS}/regressions")];
-    let files = folders
-        .iter()
-        .flat_map(|folder| fs::read_dir(folder).unwrap())
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "toml"));
-    let read = |path: &Path| affordable(&fs::read_to_string(path).unwrap());
-    files
-        .map(|path| (path.file_stem().unwrap().to_string_lossy().into_owned(), read(&path)))
-        .collect()
+/// Returns all scenarios that can run under a protocol, by name.
+fn shipped(protocol: u16) -> Vec<(String, Conditions, Scenario)> {
+    let mut all = Vec::new();
+    for folder in ["", "regressions/", "end/", "lines/", "slices/", "steering/"] {
+        let files = fs::read_dir(Path::new(SCENARIOS).join(folder)).unwrap();
+        for path in files.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
+            let stem = path.file_stem().unwrap().to_string_lossy();
+            let mut file: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
+            let conditions = Conditions::take(&mut file).unwrap();
+            let scenario = affordable(&file.to_string());
+            // `upgrade` plays two protocols.
+            if conditions.protocol <= protocol && (scenario.peers <= LARGEST || folder.is_empty()) && stem != "upgrade"
+            {
+                let name = format!("{}{stem}", folder.trim_start_matches("regressions/"));
+                all.push((name, Conditions { protocol, ..conditions }, scenario));
+            }
+        }
+    }
+    all
 }
 
-/// Runs all scenarios, on all cores.
-fn run_all() -> Digests {
-    let jobs: Vec<(String, Scenario)> = shipped()
-        .into_iter()
-        .flat_map(|(name, scenario)| {
-            let seeds = if scenario.peers > LARGE { 1 } else { SEEDS };
-            (0..seeds).map(move |at| {
-                let seed = scenario.seed + at;
-                (
-                    name.clone(),
-                    Scenario {
-                        seed,
-                        ..scenario.clone()
-                    },
-                )
-            })
-        })
-        .collect();
+/// Returns the number of seeds for a scenario, from its own on.
+fn seeds(protocol: u16, scenario: &Scenario) -> u64 {
+    match protocol {
+        _ if scenario.peers > LARGE => 1,
+        OLDEST_PROTOCOL => 5,
+        _ if scenario.rounds > 200 => 1,
+        _ => 2,
+    }
+}
+
+/// Runs all scenarios, on all cores. Each must keep every promise.
+fn run_all(protocol: u16) -> Digests {
+    let all = shipped(protocol);
+    let jobs = all
+        .iter()
+        .flat_map(|one| (0..seeds(protocol, &one.2)).map(move |at| (one, at)));
     let (jobs, digests) = (Mutex::new(jobs), Mutex::new(Digests::new()));
     let worker = || {
-        while let Some((name, scenario)) = { jobs.lock().unwrap().pop() } {
-            let report = run(&scenario);
+        while let Some(((name, conditions, scenario), at)) = { jobs.lock().unwrap().next() } {
+            let seed = scenario.seed + at;
+            let report = measure(
+                conditions,
+                &Scenario {
+                    seed,
+                    ..scenario.clone()
+                },
+            )
+            .report;
+            assert!(report.ok, "{name} seed {seed}: {:#?}", report.violations);
             let found = (report.digest.short(), report.messages_digest.short());
-            digests.lock().unwrap().insert((name, scenario.seed), found);
+            digests.lock().unwrap().insert((name.clone(), seed), found);
         }
     };
     std::thread::scope(|scope| {
@@ -77,7 +92,7 @@ fn read(text: &str) -> Digests {
         .map(|line| {
             let words: Vec<&str> = line.split_whitespace().collect();
             let [name, seed, records, messages] = words[..] else {
-                panic!("digests.txt: expected four words, found {line:?}");
+                panic!("expected four words, found {line:?}");
             };
             let digests = (records.to_owned(), messages.to_owned());
             ((name.to_owned(), seed.parse().unwrap()), digests)
@@ -95,29 +110,36 @@ fn write(digests: &Digests) -> String {
 }
 
 /// Checks that every scenario of a release decides the records that it decided in this release.
-fn assert_released_records(found: &Digests) {
-    let files: Vec<_> = fs::read_dir(format!("{SCENARIOS}/released")).unwrap().collect();
-    assert!(!files.is_empty(), "no release has digests on file");
-    for file in files {
-        let path = file.unwrap().path();
-        let released = read(&fs::read_to_string(&path).unwrap());
-        let differs: Vec<_> = released
-            .iter()
-            .filter(|(key, (records, _))| found.get(key).is_none_or(|(found, _)| found != records))
-            .map(|(key, _)| key)
-            .collect();
-        assert!(
-            !released.is_empty() && differs.is_empty(),
-            "these scenarios and seeds decide other records than {} says: {differs:?}\nRuns of a release must keep their rules. Make the new behaviour a setting that is off unless a scenario names it.",
-            path.display()
-        );
-    }
+fn assert_released_records(path: &str, found: &Digests) {
+    let released = read(&fs::read_to_string(path).unwrap());
+    let differs: Vec<_> = released
+        .iter()
+        .filter(|(key, (records, _))| found.get(key).is_none_or(|(found, _)| found != records))
+        .map(|(key, _)| key)
+        .collect();
+    assert!(
+        !released.is_empty() && differs.is_empty(),
+        "these scenarios and seeds decide other records than {path} says: {differs:?}\nRuns of a release must keep their rules. Give the new behaviour a switch in config/protocol.rs."
+    );
 }
 
 #[test]
-fn every_scenario_has_the_digests_on_file() {
-    let (path, found) = (format!("{SCENARIOS}/digests.txt"), run_all());
-    assert_released_records(&found);
+fn earlier_protocols_have_the_digests_on_file() {
+    (OLDEST_PROTOCOL..PROTOCOL).for_each(assert_on_file);
+}
+
+#[test]
+fn the_newest_protocol_has_the_digests_on_file() {
+    assert_on_file(PROTOCOL);
+}
+
+fn assert_on_file(protocol: u16) {
+    let [path, released] =
+        ["digests", "released"].map(|folder| format!("{SCENARIOS}/{folder}/protocol-{protocol}.txt"));
+    let found = run_all(protocol);
+    if protocol < PROTOCOL || Path::new(&released).exists() {
+        assert_released_records(&released, &found);
+    }
     if std::env::var_os(RENEW).is_some() {
         fs::write(&path, write(&found)).unwrap();
     }

@@ -1,6 +1,7 @@
 //! The shipped scenarios: with random seeds, with random faults, and with bugs that they must find.
 
 use super::*;
+use crate::config::{OLDEST_PROTOCOL, PROTOCOL};
 use crate::sim::world::World;
 use crate::types::{PeerId, Round};
 
@@ -53,14 +54,21 @@ pub(super) fn affordable(text: &str) -> Scenario {
 }
 
 #[track_caller]
-fn all_hold(scenario: &Scenario, seeds: u64) {
-    let Seeds { passed, failed, .. } = run_seeds(scenario, seeds);
+fn all_hold(protocol: u16, scenario: &Scenario, seeds: u64) {
+    let conditions = &Conditions {
+        protocol,
+        ..Conditions::default()
+    };
+    let Seeds { passed, failed, .. } = run_seeds_under(conditions, scenario, seeds);
     if let Some(report) = failed {
-        let short = shrink(&Scenario {
-            seed: report.seed,
-            ..scenario.clone()
-        });
-        let text = short.map(|(short, _)| short.to_toml().unwrap());
+        let short = shrink_under(
+            conditions,
+            &Scenario {
+                seed: report.seed,
+                ..scenario.clone()
+            },
+        );
+        let text = short.map(|(short, _)| conditions.to_toml(&short).unwrap());
         panic!(
             "{} seed {}: {:#?}\nthe shortest form found:\n{}",
             scenario.name,
@@ -80,30 +88,36 @@ fn each_scenario_keeps_every_promise_with_five_random_seeds() {
     for scenario in seven() {
         let seed = since.as_nanos() as u64 >> 8;
         println!("{}: seeds {seed} to {}", scenario.name, seed + 4);
-        all_hold(&Scenario { seed, ..scenario }, 5);
+        all_hold(OLDEST_PROTOCOL, &Scenario { seed, ..scenario }, 5);
     }
 }
 
 #[test]
 fn forty_storms_break_no_promise() {
-    all_hold(
-        &Scenario::from_toml(include_str!("../../../scenarios/storm.toml")).unwrap(),
-        40,
-    );
+    for protocol in [OLDEST_PROTOCOL, PROTOCOL] {
+        all_hold(
+            protocol,
+            &Scenario::from_toml(include_str!("../../../scenarios/storm.toml")).unwrap(),
+            40,
+        );
+    }
 }
 
 #[test]
 fn thirty_storms_of_liars_break_no_promise() {
-    all_hold(
-        &Scenario::from_toml(include_str!("../../../scenarios/storm_of_liars.toml")).unwrap(),
-        30,
-    );
+    for protocol in [OLDEST_PROTOCOL, PROTOCOL] {
+        all_hold(
+            protocol,
+            &Scenario::from_toml(include_str!("../../../scenarios/storm_of_liars.toml")).unwrap(),
+            30,
+        );
+    }
 }
 
 #[test]
 fn clocks_that_jump_by_hours_cause_no_evictions_and_no_regroup() {
     let scenario = Scenario::from_toml(include_str!("../../../scenarios/clocks.toml")).unwrap();
-    all_hold(&scenario, 20);
+    all_hold(OLDEST_PROTOCOL, &scenario, 20);
     for seed in 1..=5 {
         let scenario = Scenario {
             seed,
