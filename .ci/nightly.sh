@@ -56,12 +56,12 @@ nightly() {
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100
   done
   # Accidents of whole computers and networks, under the oldest rules and under those of new runs.
-  newest=$(sed -n 's/^pub const PROTOCOL: u16 = \(.*\);$/\1/p' "$root/coordinatorless/src/config.rs")
+  newest=$(sed -n 's/^pub const PROTOCOL: u16 = \(.*\);$/\1/p' "$root/coordinatorless/src/config/protocol.rs")
   for scenario in twins evening long_cut moved; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000
     once "$scenario-$newest" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000 --protocol "$newest"
   done
-  for scenario in storm storm_of_liars partition dispute diverged pause stolen_key end upgrade; do
+  for scenario in storm storm_of_liars partition dispute diverged pause stolen_key end upgrade batch; do
     once "steering-$scenario" sim "coordinatorless/scenarios/steering/$scenario.toml" --seeds 1000
   done
   for scenario in home_lines shrinking; do

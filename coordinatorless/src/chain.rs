@@ -6,7 +6,6 @@
 //! state after the record.
 
 pub mod amendments;
-pub mod annex;
 pub mod assignment;
 pub mod audits;
 pub mod beacon;
@@ -24,7 +23,6 @@ pub mod rules;
 pub mod scale;
 pub(crate) mod seats;
 pub mod sets;
-pub mod signatures;
 pub mod slices;
 pub mod speed_tests;
 pub mod statements;
@@ -33,15 +31,23 @@ pub mod trace_proof;
 pub mod verify;
 pub mod weights;
 
+mod amended;
 mod apply;
+mod batches;
+pub(crate) mod border;
 mod cache;
+mod open_audits;
+mod open_tests;
+mod signing;
 mod state;
+mod violation;
 
 pub use apply::{Draft, subject};
+pub use border::{annex, signatures};
 pub use cache::{NextState, StateCache};
 pub use limits::max_members;
-pub use rules::RuleViolation;
 pub use state::{Agreed, ChainState, Contested, TrainingTask};
+pub use violation::RuleViolation;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -7,11 +7,12 @@
 //!
 //! A key that a stored file lacks means the behaviour from before that key existed. So the default of a new [`setting`]
 //! is the old behaviour, and `murmur new` writes the value that it chooses for new runs. A rule that nobody would turn
-//! off has no key, and follows from the run's `protocol`.
+//! off has no key, and follows from the protocol in force (`protocol.rs`).
 
 mod agreed;
 pub mod mix;
 mod predecessor;
+pub(crate) mod protocol;
 pub mod scale;
 pub mod setting;
 pub mod steering;
@@ -26,17 +27,18 @@ use crate::types::{Hash, MAX_STEPS, PeerId, RunId};
 
 pub use agreed::AgreedConfig;
 pub use predecessor::{PREDECESSOR, Predecessor};
+pub use protocol::{OLDEST_PROTOCOL, PROTOCOL, is_continued};
+pub(crate) use protocol::{Rules, other_protocol};
 
-/// Version of the protocol that this program speaks to other peers, and gives to new runs. A release raises it by one
-/// at most.
-pub const PROTOCOL: u16 = 16;
-/// The oldest protocol whose runs and tickets this program continues. [`crate::released`] reads older runs.
-pub const OLDEST_PROTOCOL: u16 = 15;
 /// Largest configuration accepted from a peer, in bytes.
 pub const MAX_CONFIG: usize = 256 << 10;
 
 /// The key in a run's `[training]` table for [`RunConfig::end_tokens`]. Without the key, a run never ends.
 pub const END_TOKENS: &str = "end_tokens";
+pub(crate) const SKETCHED_STEPS: &str = "sketched_steps";
+
+/// The settings that the oldest protocol lacks, each with its first protocol. All lie within `[training]`.
+const SINCE: &str = include_str!("config/since.txt");
 
 /// A run's configuration, the same for all its members.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -100,7 +102,7 @@ settings! {
         /// Seconds of training in a round.
         pub train_secs: f64 = 60.0, within 0.1..=86_400.0, amended Followed;
         /// Seconds until a record is proposed without missing members.
-        /// If [`RunConfig::adapts_deadline`], a slow exchange moves this time.
+        /// From protocol 16 on, a slow exchange moves this time.
         pub collect_secs: f64 = 75.0, within train_secs..=172_800.0, chosen "1.25 `train_secs`", amended Followed;
         /// More seconds until a second member proposes.
         /// Members fetch missing contributions in this time; then the first view (attempt to agree on the record) ends.
@@ -279,22 +281,6 @@ fn is_public_url(url: &str) -> bool {
     is_name && !is_private && rest.bytes().all(|byte| (b'!'..=b'~').contains(&byte) && byte != b'@')
 }
 
-/// Returns whether this program continues runs of a protocol.
-pub fn is_continued(protocol: u16) -> bool {
-    (OLDEST_PROTOCOL..=PROTOCOL).contains(&protocol)
-}
-
-/// Names a protocol whose runs this program cannot continue, and says what to do.
-pub(crate) fn other_protocol(found: u16) -> String {
-    let advice = match found > PROTOCOL {
-        true => "install a newer version of Murmur",
-        false => {
-            "it cannot train in such an old run. A member can start a successor run: `murmur join --dir DIR` on its directory says how"
-        }
-    };
-    format!("protocol {found}, but this program speaks protocol {PROTOCOL}; {advice}")
-}
-
 /// Why a configuration is refused.
 #[derive(Debug, thiserror::Error, PartialEq)]
 pub enum ConfigError {
@@ -349,37 +335,12 @@ fn one_line(error: &toml::de::Error) -> String {
 }
 
 impl RunConfig {
-    /// Whether a round's deadline waits for a slow exchange of contributions (R10).
-    pub fn adapts_deadline(&self) -> bool {
-        self.protocol >= 16
-    }
-
-    /// Whether the limits of a record follow the number of members, and voters pass large proposals on (R7, R10).
-    pub(crate) fn scales_records(&self) -> bool {
-        self.protocol >= 16
-    }
-
-    /// Whether members pass the shards of contributions on (R9). Otherwise the authors send nearly all copies.
-    pub(crate) fn spreads_blobs(&self) -> bool {
-        self.protocol >= 16
-    }
-
-    /// Whether signers that leave hand over first (R30).
-    pub fn hands_over(&self) -> bool {
-        self.protocol >= 16
-    }
-
-    /// Whether fractions of points add up over the rounds (R29). Otherwise each round's are dropped.
-    pub fn carries_fractions(&self) -> bool {
-        self.protocol >= 16
-    }
-
     /// The number of counted tokens at which training ends (R31); at least 1.
     pub fn end_tokens(&self) -> Option<u64> {
         let tokens = self.training.get(END_TOKENS)?.as_integer()?;
         u64::try_from(tokens)
             .ok()
-            .filter(|tokens| *tokens > 0 && self.protocol >= 16)
+            .filter(|tokens| *tokens > 0 && Rules::of(self.protocol).can_end())
     }
 
     /// The run's data sets and their weights. [`Self::validate`] refuses settings from which they cannot be read.
@@ -393,11 +354,52 @@ impl RunConfig {
     }
 
     fn checked_mix(&self) -> Result<mix::Mix, String> {
-        match self.training.get(mix::DATA) {
-            None => Ok(self.single_set()),
-            Some(_) if self.protocol < 16 => Err("a run of protocol 15 has one set".to_owned()),
-            Some(table) => self.single_set().with(table),
+        let mut mix = self.single_set();
+        if let Some(table) = self.training.get(mix::BATCHES) {
+            mix = mix.resized(table, self.data.seq_len)?;
         }
+        match self.training.get(mix::DATA) {
+            None => Ok(mix),
+            Some(table) => mix.with(table),
+        }
+    }
+
+    /// Returns the trainer's part of `[training]`. The rest are this crate's settings for which `RunConfig` has no field.
+    #[doc(hidden)]
+    pub fn trainer_table(&self) -> toml::Table {
+        let own = [
+            END_TOKENS,
+            SKETCHED_STEPS,
+            steering::STEERING,
+            scale::SCALE,
+            mix::DATA,
+            mix::BATCHES,
+        ];
+        let mut table = self.training.clone();
+        // A predecessor that cannot be read stays, and is refused as an unknown setting.
+        table.retain(|key, _| !own.contains(&key) && (key != PREDECESSOR || self.predecessor().is_none()));
+        table
+    }
+
+    /// Refuses the settings that came with a later protocol than this run's.
+    fn check_ages(&self) -> Result<(), ConfigError> {
+        for (key, since) in SINCE.lines().filter_map(|line| line.split_once(" since ")) {
+            let mut names = key.split('.').skip(1);
+            let first = names.next().and_then(|name| self.training.get(name));
+            if let Some(found) = first.and_then(|first| names.try_fold(first, |table, name| table.get(name)))
+                && since.parse().is_ok_and(|since: u16| since > self.protocol)
+            {
+                let bound = format!("left out, in a run of protocol {}", self.protocol);
+                let fix = "remove it, or take a later protocol";
+                return Err(ConfigError::out_of_bounds(
+                    key,
+                    printable(&found.to_string()),
+                    bound,
+                    fix,
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Writes the configuration in canonical form: the text of `run.toml` for a new run.
@@ -456,6 +458,7 @@ impl RunConfig {
                 "let `murmur new` write this setting",
             )?;
         }
+        self.check_ages()?;
         self.check_steering()?;
         self.check_scale()?;
         let mirrors = &self.data.mirrors;

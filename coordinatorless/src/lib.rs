@@ -9,11 +9,14 @@
 //! network. [`released`] reads what earlier releases stored, and [`names`] has the members' names. `spread` chooses who
 //! fetches contributions from whom, for both [`sim`] and [`node`].
 
+// Tests also call the deprecated functions, which must keep working.
+#![cfg_attr(test, allow(deprecated))]
 // Items whose names explain them need no comment.
 #![allow(missing_docs)]
 
 pub mod agreement;
 pub mod chain;
+mod compat;
 pub mod config;
 pub mod economics;
 pub mod evm;
@@ -32,3 +35,9 @@ pub mod ticket;
 pub mod types;
 pub mod voters;
 pub mod wire;
+
+/// What only Murmur's other crates need. Like all hidden items, it may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::config::protocol::Rules;
+}

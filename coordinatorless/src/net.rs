@@ -49,10 +49,10 @@ use iroh_mainline_address_lookup::DhtAddressLookup;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::PROTOCOL;
 use crate::notice::printable;
 use crate::pass::{Credential, Guest, Refusal};
 use crate::types::{Hash, PeerId, RunId};
+use crate::wire::WIRE;
 use crate::wire::{Keys, Scheme};
 
 mod bandwidth;
@@ -252,14 +252,6 @@ impl Net {
     ///
     /// # Errors
     /// [`NetError::PortTaken`], [`NetError::BadRelay`], [`NetError::Bind`], [`NetError::Blobs`].
-    pub fn start(config: NetConfig) -> BoxFuture<'static, Result<(Self, mpsc::Receiver<NetEvent>), NetError>> {
-        Self::start_with(config, Admission::default())
-    }
-
-    /// Does the same as [`Net::start`] in a run that may be private.
-    ///
-    /// # Errors
-    /// Those of [`Net::start`].
     pub fn start_with(
         config: NetConfig,
         admission: Admission,
@@ -822,7 +814,7 @@ impl Visitor {
 /// Returns the name of a protocol for the TLS handshake (ALPN). The name contains the protocol version and the run's
 /// id, so messages on a link can omit both.
 fn alpn(protocol: &str, run: RunId) -> Vec<u8> {
-    format!("murmur/{protocol}/{PROTOCOL}/{run}").into_bytes()
+    format!("murmur/{protocol}/{WIRE}/{run}").into_bytes()
 }
 
 /// Returns an error's text without control characters. The text may quote what another peer sent when it closed a

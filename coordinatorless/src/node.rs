@@ -2,7 +2,7 @@
 //! its work.
 //!
 //! One task, the *driver*, owns the protocol's state. It waits for the next event (a message, a timer, an answer of the
-//! trainer, a finished background task, a user's command), hands it to [`crate::protocol::State::handle`], and carries
+//! trainer, a finished background task, a user's command), hands it to [`crate::protocol::State`], and carries
 //! out, in order, the effects that it returns. It waits for the disk only to store votes and records, which agreement
 //! needs before this peer sends anything. Background tasks do all other reading and writing.
 //!
@@ -65,7 +65,7 @@ mod sums;
 mod trainer;
 
 pub use context::{NodeConfig, NodeError};
-pub use driver::{Command, Node, NodeStatus, run, run_steered, run_streaming};
+pub use driver::{Command, Node, NodeBuilder, NodeStatus};
 pub use fetch::transfer_timeout;
 pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, model_source, read_record};
 pub use naming::Naming;
@@ -77,4 +77,6 @@ pub use storage::ACCUMULATOR_BRANCHES;
 pub use summer::{SumError, Summer};
 pub use trainer::*;
 
+#[allow(deprecated)]
+pub use crate::compat::node::{run, run_steered, run_streaming};
 pub use crate::spread::MAX_SHARD;

@@ -1,4 +1,4 @@
-//! The protocol of one peer, as a state machine without sockets, clocks or disks: [`State::handle`] takes an event and
+//! The protocol of one peer, as a state machine without sockets, clocks or disks: `State::step` takes an event and
 //! returns what to do. The same code runs in the simulator ([`crate::sim`]) and on the network ([`crate::node`]).
 //!
 //! [`State`] consists of parts with private fields. A part reads the context (agreed state, keys, time) and some other
@@ -112,6 +112,7 @@ mod proposals;
 mod queries;
 mod regroup;
 mod speed_tests;
+pub(crate) mod step;
 mod sum_checks;
 mod sum_reports;
 mod summing;
@@ -124,9 +125,9 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::beacon::VrfKeys;
+use crate::chain::border::{Message, sums_entry};
 use crate::chain::slices::SignedSum;
-use crate::chain::sum_audits::SignedReport;
-use crate::chain::{ChainState, Draft, StateCache, annex, signatures, slices, subject};
+use crate::chain::{ChainState, Draft, StateCache, subject};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::types::*;
 use crate::wire::{Body, Keys, Signed};
@@ -137,13 +138,14 @@ use context::{Context, Outbox, Topology};
 use contributions::{Contributions, Training};
 use deadline::Deadline;
 use event::{Effect, Event, Timer};
-use jobs::{Done, Job};
+use jobs::Done;
 use leaving::Leaving;
 use peers::Peers;
 use pool::Pool;
 use proposals::Proposals;
 use regroup::Regrouping;
 use speed_tests::{NewClaim, SpeedTests};
+use step::{Heard, Input, Outputs};
 use sum_checks::SumChecks;
 use sum_reports::SumReports;
 use summing::Summing;
@@ -297,9 +299,23 @@ impl State {
         self.ctx.newest_protocol = protocol;
     }
 
-    /// Begins the round after the last decided record.
-    pub fn start(&mut self, now: Micros) -> Vec<Effect> {
+    /// Takes one input, and returns what to do about it.
+    pub(crate) fn step(&mut self, now: Micros, input: Input<'_>) -> Outputs {
+        if self.is_key_in_use() {
+            return Outputs::default(); // the other process with this key continues
+        }
         self.ctx.now = now;
+        match input {
+            Input::Start => self.on_start(),
+            Input::Event(event) => self.on_event(event),
+            Input::Submitted(message) => self.on_submitted(message),
+            Input::Done(done) => self.on_done(done),
+        }
+        self.out.take()
+    }
+
+    fn on_start(&mut self) {
+        let now = self.ctx.now;
         self.out.push(Effect::SetTimer(Timer::Tick, now + TICK));
         self.connect(&self.ctx.chain.clone());
         // A peer that is the only voter may vote without its log: no other voter could receive two different votes from
@@ -317,15 +333,9 @@ impl State {
         if votes {
             self.order_audits();
         }
-        self.out.take()
     }
 
-    /// Takes one event and returns what to do about it.
-    pub fn handle(&mut self, now: Micros, event: Event) -> Vec<Effect> {
-        if self.is_key_in_use() {
-            return Vec::new(); // the other process with this key continues
-        }
-        self.ctx.now = now;
+    fn on_event(&mut self, event: Event) {
         match event {
             Event::Message { from, message } => self.on_message(from, &message),
             Event::Timer(Timer::Tick) => self.tick(),
@@ -372,75 +382,89 @@ impl State {
             Event::Leave => self.leave(),
         }
         self.proposals.forward(&self.ctx, &self.peers, &mut self.out);
-        self.out.take()
     }
 
     /// Takes an amendment or a ballot from this peer's user, and sends it to the others for as long as the amendment is
     /// open. Does nothing if this peer has the message already, or if it is of no use now.
-    pub fn submit(&mut self, now: Micros, message: &Signed) -> Vec<Effect> {
-        self.ctx.now = now;
-        if message.body.slot().run == self.ctx.chain.agreed.run && message.verify(self.ctx.scheme).is_ok() {
-            self.amendments.on_message(&self.ctx, message, true, &mut self.out);
+    fn on_submitted(&mut self, signed: &Signed) {
+        let (ctx, out) = (&self.ctx, &mut self.out);
+        if signed.body.slot().run == ctx.chain.agreed.run && signed.verify(ctx.scheme).is_ok() {
+            match Message::read(signed, ctx.rules()) {
+                Ok(Message::Amendment(amendment)) => self.amendments.on_amendment(ctx, signed, amendment, true, out),
+                Ok(Message::Ballot(ballot)) => self.amendments.on_ballot(ctx, signed, ballot, true, out),
+                _ => {}
+            }
         }
-        self.out.take()
-    }
-
-    /// Whether a message has the layout of a request to join, but another content.
-    pub(crate) fn is_annex(&self, body: &Body) -> bool {
-        let is_other = |join| annex::is_annex(join) && annex::kind(join) != Some(annex::Kind::Guest);
-        matches!(body, Body::Join(join) if is_other(join)) && self.ctx.config.has_amendments()
     }
 
     /// Takes a message whose signature was verified.
-    fn on_message(&mut self, from: PeerId, message: &Signed) {
-        let (signer, slot) = (message.signer, message.body.slot());
-        if signer == self.ctx.me() {
-            return self.on_own_message(message);
+    fn on_message(&mut self, from: PeerId, signed: &Arc<Signed>) {
+        let (signer, slot) = (signed.signer, signed.body.slot());
+        let message = match Message::read(signed, self.ctx.rules()) {
+            Ok(message) => message,
+            Err(error) => return self.out.reject(signer, "message", error.to_string()),
+        };
+        if let Message::Join(join) = message {
+            self.out
+                .pass_up(Heard::Joiner(signed.clone(), join.clone(), from == signer));
         }
-        if slot.run != self.ctx.chain.agreed.run {
-            return self.out.reject(signer, message.body.name(), "for another run");
-        }
-        if slot.view > MAX_VIEW {
-            let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
-            return self.out.reject(signer, message.body.name(), reason);
-        }
-        if self.is_annex(&message.body) {
-            if let Some(wanted) = forwarding::requested(&message.body).filter(|_| from == signer) {
-                return self.proposals.on_request(&self.ctx, signer, wanted);
+        match message {
+            Message::Name(version, text) => self.out.pass_up(Heard::Name(signed.clone(), version, text)),
+            _ if signer == self.ctx.me() => self.on_own_message(signed),
+            _ if slot.run != self.ctx.chain.agreed.run => {
+                self.out.reject(signer, signed.body.name(), "for another run")
             }
-            if self.on_message_about_sums(message) {
-                return;
+            _ if slot.view > MAX_VIEW => {
+                let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
+                self.out.reject(signer, signed.body.name(), reason);
             }
-            return self.amendments.on_message(&self.ctx, message, false, &mut self.out);
+            // These may come from stewards and former members, so each part checks the signer itself.
+            Message::Amendment(one) => self
+                .amendments
+                .on_amendment(&self.ctx, signed, one, false, &mut self.out),
+            Message::Ballot(one) => self.amendments.on_ballot(&self.ctx, signed, one, false, &mut self.out),
+            Message::Signature(signature) => self.leaving.on_signature(&self.ctx, signer, signature),
+            Message::Report(report) => self.sum_reports.on_report(&self.ctx, report, &mut self.out),
+            Message::Request(slot, record) if from == signer => {
+                self.proposals.on_request(&self.ctx, signer, (slot, record))
+            }
+            Message::Sum(sum) if self.ctx.is_member(&signer) => {
+                self.on_sum(sum);
+                self.on_news_of_sums();
+            }
+            Message::Request(..) | Message::Sum(_) | Message::Unknown => {}
+            _ if !self.hear_signer(from, signed) => {}
+            Message::Heartbeat => self.on_heartbeat(from, signed),
+            Message::Commit => self.on_commit(signed),
+            Message::Proposal | Message::Vote => self.on_ballot(signed),
+            Message::Join(_) | Message::Leave => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
+            Message::Verdict => self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out),
+            Message::Evidence => self.pool.on_evidence(&self.ctx, Signed::clone(signed), &mut self.out),
+            Message::Speed => self.on_speed_claim(Signed::clone(signed)),
+            Message::Regroup(statement) => self.on_regroup_statement(signed, statement),
         }
-        // The signer of a statement may be no member any more.
-        if let Some(signature) = signatures::in_message(&self.ctx.config, &message.body) {
-            return self.leaving.on_signature(&self.ctx, signer, signature);
-        }
+    }
+
+    /// Takes note of a message's signer, and returns whether the message counts.
+    fn hear_signer(&mut self, from: PeerId, message: &Signed) -> bool {
+        let signer = message.signer;
         // Anybody can create any number of keys. So this peer ignores messages of strangers (peers that are not
         // members) that others pass on, except requests to join.
         let is_stranger = !self.ctx.is_member(&signer) && !matches!(message.body, Body::Join(_));
         if is_stranger && from != signer {
-            return;
+            return false;
         }
         if is_stranger && !matches!(message.body, Body::Heartbeat(_)) {
             // The signer may be a member on another branch, or may have joined in a record that this peer lacks. This
             // peer ignores the message, but asks the signer for records.
-            return self.sync.request_records(&self.ctx, signer, slot, &mut self.out);
+            self.sync
+                .request_records(&self.ctx, signer, message.body.slot(), &mut self.out);
+            return false;
         }
         if from == signer && self.ctx.is_member(&signer) {
             self.peers.on_direct_message(&self.ctx, signer);
         }
-        match &message.body {
-            Body::Heartbeat(_) => self.on_heartbeat(from, message),
-            Body::Commit(_) => self.on_commit(message),
-            Body::Proposal(_) | Body::Vote(_) => self.on_ballot(message),
-            Body::Join(_) | Body::Leave(_) => self.pool.on_request(&self.ctx, message.clone(), &mut self.out),
-            Body::Verdict(_) => self.pool.on_verdict(&self.ctx, message.clone(), &mut self.out),
-            Body::Evidence(_) => self.pool.on_evidence(&self.ctx, message.clone(), &mut self.out),
-            Body::Speed(_) => self.on_speed_claim(message.clone()),
-            Body::Regroup(statement) => self.on_regroup_statement(message, statement),
-        }
+        true
     }
 
     /// Sets the pass with which this peer asks to join a private run.
@@ -476,8 +500,8 @@ impl State {
         let Some(heartbeat) = self.peers.check_heartbeat(&self.ctx, from, message, &mut self.out) else {
             return;
         };
-        // A branch that begins before the first record knows no other founder. Runs of protocol 15 keep their messages.
-        let is_founder = || self.ctx.config.protocol >= 16 && self.ctx.is_founder(&signer);
+        // A branch that begins before the first record knows no other founder.
+        let is_founder = || self.ctx.rules().remembers_founders() && self.ctx.is_founder(&signer);
         if self.ctx.has_worked(&signer) || self.ctx.is_outside() || is_founder() {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
         }
@@ -602,8 +626,6 @@ impl State {
     /// Sends heartbeats, and repeats messages that may have been lost, once a second.
     fn tick(&mut self) {
         self.out.push(Effect::SetTimer(Timer::Tick, self.ctx.now + TICK));
-        // Jobs must not pile up under a driver that takes none.
-        self.take_jobs();
         self.pool.ask_to_join(&self.ctx, &mut self.out);
         self.send_heartbeat();
         self.peers.contact_absent_peer(&self.ctx, &mut self.out);
@@ -641,7 +663,7 @@ impl State {
     fn leave(&mut self) {
         self.ctx.leaving = true;
         self.ask_to_leave();
-        if self.ctx.config.hands_over() {
+        if self.ctx.rules().hands_over() {
             let leavers = self.pool.leavers();
             self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
         }
@@ -652,7 +674,7 @@ impl State {
             let slot = self.ctx.slot();
             let request = self.ctx.sign_and_send(Body::Leave(Leave { slot }), &mut self.out);
             // This peer may stay for long enough to propose the record with its own request.
-            if self.ctx.config.hands_over() {
+            if self.ctx.rules().hands_over() {
                 self.pool.on_request(&self.ctx, request, &mut self.out);
             }
         }
@@ -660,7 +682,7 @@ impl State {
 
     /// Takes the next step of a hand-over, if one is needed (R30).
     fn hand_over(&mut self) {
-        if !self.ctx.config.hands_over() {
+        if !self.ctx.rules().hands_over() {
             return;
         }
         if self.ctx.leaving {
@@ -823,7 +845,7 @@ impl State {
         };
         let mut changes = self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted));
         changes.extend(self.amendments.enactment(ctx));
-        changes.extend(slices::to_change(ctx.slot().run, &sums));
+        changes.extend(sums_entry(ctx.slot().run, &sums));
         changes.extend(self.sum_reports.entry(ctx));
         changes.sort_by_key(subject);
         let draft = Draft {
@@ -927,7 +949,7 @@ impl State {
 
     /// Checks pending proposals again that may have come too early: before the deadline (R12, R31), or a summer's turn (R36).
     fn vote_on_early_proposals(&mut self) {
-        if self.ctx.is_idle() || self.ctx.config.adapts_deadline() {
+        if self.ctx.is_idle() || self.ctx.rules().adapts_deadline() {
             self.vote_on_ready_proposals();
         }
     }
@@ -947,17 +969,8 @@ impl State {
 
 /// Sums by slice (R35 to R37).
 impl State {
-    /// Returns the jobs that the last call has ordered.
-    pub(crate) fn take_jobs(&mut self) -> Vec<Job> {
-        self.out.take_jobs()
-    }
-
-    /// Takes the result of a job, and returns what to do about it.
-    pub(crate) fn on_done(&mut self, now: Micros, done: Done) -> Vec<Effect> {
-        if self.is_key_in_use() {
-            return Vec::new();
-        }
-        self.ctx.now = now;
+    /// Takes the result of a job.
+    fn on_done(&mut self, done: Done) {
         match done {
             Done::Fetched(one, pieces) if self.contributions.commit_of(&one.member) == Some(&one) => {
                 self.summing.on_fetched(&self.ctx, one.member, &pieces, &mut self.out);
@@ -983,7 +996,6 @@ impl State {
             }
             Done::Fetched(..) | Done::Summed(_) => {}
         }
-        self.out.take()
     }
 
     fn start_slices(&mut self) {
@@ -991,22 +1003,6 @@ impl State {
         self.looked = None;
         self.sum_reports.start_round(&self.ctx);
         self.sum_checks.start_round(&self.ctx, &self.sum_reports.audits);
-    }
-
-    /// Takes a message if it is about sums, and returns whether it is.
-    fn on_message_about_sums(&mut self, message: &Signed) -> bool {
-        if let Some(signed) = SignedSum::of(message) {
-            // Strangers get no line in the event log.
-            if self.ctx.is_member(&signed.summer) {
-                self.on_sum(signed);
-                self.on_news_of_sums();
-            }
-        } else if let Some(signed) = SignedReport::of(message) {
-            self.sum_reports.on_report(&self.ctx, signed, &mut self.out);
-        } else {
-            return false;
-        }
-        true
     }
 
     fn on_sum(&mut self, signed: SignedSum) {

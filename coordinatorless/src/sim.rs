@@ -16,13 +16,15 @@ mod shrink;
 mod slices;
 mod world;
 
+#[allow(deprecated)]
+pub use crate::compat::sim::{run, run_and_save, run_seeds, run_under, shrink};
 pub use adversary::{LiarKind, Liars};
 pub use check::{Invariant, Violation};
 pub use conditions::{Conditions, Lines};
 pub use fault::{Chaos, Fault, FaultKind};
 pub use scenario::{Link, Scenario, ScenarioError};
 pub use script::{Planned, Script};
-pub use shrink::{shrink, shrink_under};
+pub use shrink::shrink_under;
 pub use slices::{SliceLiars, SliceLie, SliceTrouble, Vanishing};
 pub use world::LineUsage;
 
@@ -86,24 +88,6 @@ pub struct Report {
     pub peak_mem_bytes: u64,
 }
 
-/// Runs a scenario to its end.
-pub fn run(scenario: &Scenario) -> Report {
-    run_and_save(scenario).0
-}
-
-/// Like [`run`]. Also returns the run's configuration, and the records that the first peer had stored at the end.
-pub fn run_and_save(scenario: &Scenario) -> (Report, Arc<RunConfig>, Vec<Arc<CertifiedRecord>>) {
-    run_under(&Conditions::default(), scenario)
-}
-
-/// Like [`run_and_save`], under these conditions.
-pub fn run_under(conditions: &Conditions, scenario: &Scenario) -> (Report, Arc<RunConfig>, Vec<Arc<CertifiedRecord>>) {
-    let mut world = world::World::under(conditions, scenario);
-    let report = play(&mut world, scenario);
-    let (config, records) = world.saved();
-    (report, config, records)
-}
-
 /// The results of [`measure`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -116,7 +100,7 @@ pub struct Measured {
     pub records: Vec<Arc<CertifiedRecord>>,
 }
 
-/// Like [`run_under`]. Also measures the share of the time spent training, and the uploads.
+/// Runs a scenario to its end. With lines, it measures the share of the time spent training, and the uploads.
 pub fn measure(conditions: &Conditions, scenario: &Scenario) -> Measured {
     let mut world = world::World::under(conditions, scenario);
     let report = play(&mut world, scenario);
@@ -184,11 +168,6 @@ pub struct Seeds {
 }
 
 /// Runs `count` seeds, beginning with the scenario's own, on all cores. Starts no further run once one has failed.
-pub fn run_seeds(scenario: &Scenario, count: u64) -> Seeds {
-    run_seeds_under(&Conditions::default(), scenario, count)
-}
-
-/// Like [`run_seeds`], under these conditions.
 pub fn run_seeds_under(conditions: &Conditions, scenario: &Scenario, count: u64) -> Seeds {
     let next = AtomicU64::new(0);
     let (passed, beyond) = (AtomicU64::new(0), AtomicU64::new(0));
@@ -205,7 +184,7 @@ pub fn run_seeds_under(conditions: &Conditions, scenario: &Scenario, count: u64)
                 seed,
                 ..scenario.clone()
             };
-            let (report, ..) = run_under(conditions, &seeded);
+            let report = measure(conditions, &seeded).report;
             if report.ok {
                 passed.fetch_add(1, Ordering::Relaxed);
                 beyond.fetch_add(u64::from(report.beyond_model), Ordering::Relaxed);

@@ -17,9 +17,10 @@ use std::str::FromStr;
 use iroh_base::{EndpointAddr, PublicKey, RelayUrl};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::config::{PROTOCOL, is_continued, other_protocol};
+use crate::config::{is_continued, other_protocol};
 use crate::pass::Invitation;
 use crate::types::{Branch, Hash, PeerId, Round, RunId};
+use crate::wire::WIRE;
 use crate::wire::{Canonical, WireError};
 
 /// First characters of a ticket, before its version.
@@ -192,7 +193,7 @@ impl Ticket {
         let (branch, round, record) = self.checkpoint;
         let peers = self.peers.iter().take(MAX_PEERS).map(WireAddr::from).collect();
         Body {
-            protocol: PROTOCOL,
+            protocol: WIRE,
             run: self.run,
             branch,
             round,
@@ -370,6 +371,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::config::PROTOCOL;
 
     fn peer(seed: u8, direct: Vec<SocketAddr>, relay: Option<&str>) -> PeerAddr {
         let id = PeerId(*iroh_base::SecretKey::from_bytes(&[seed; 32]).public().as_bytes());
@@ -501,7 +503,8 @@ mod tests {
         let text = ticket().to_string();
         let mut body =
             Body::from_canonical(unbase32(&text[7..]).unwrap().split_last_chunk::<CHECKSUM>().unwrap().0).unwrap();
-        body.protocol += 1;
+        assert_eq!(body.protocol, 16, "the release of protocol 16 must take this ticket");
+        body.protocol = PROTOCOL + 1;
         let mut bytes = body.to_canonical();
         let checksum = blake3::hash(&bytes);
         bytes.extend_from_slice(&checksum.as_bytes()[..CHECKSUM]);

@@ -17,7 +17,7 @@
 //! the short form leaves out protocol version, signer and run, which saves 66 of a heartbeat's 225 bytes. The receiver
 //! restores the payload and checks it as strictly as a frame; the signature covers the whole payload. Forwarded
 //! messages travel as whole frames, and so do kinds of message in which the run has no fixed place. The first byte
-//! tells the two forms apart: a frame begins with [`PROTOCOL`], which is below 128.
+//! tells the two forms apart: a frame begins with its version, which is below 128.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,8 +26,12 @@ use std::mem::{offset_of, size_of};
 use ed25519_dalek::VerifyingKey;
 use rkyv::{Archive, Deserialize, Serialize, rancor, util::AlignedVec};
 
-use crate::config::PROTOCOL;
 use crate::types::*;
+
+/// The version of frames, connections and tickets. It does not follow the protocol: with another number, updated peers could
+/// neither reach the others nor read their own stored ballots.
+#[doc(hidden)]
+pub const WIRE: u16 = 16;
 
 /// Length of a frame's header, in bytes.
 pub const HEADER: usize = 2 + 1 + 32 + 64;
@@ -49,7 +53,7 @@ pub enum WireError {
     /// Longer than its kind allows.
     #[error("message too long: expected at most {expected} bytes, found {found}")]
     Long { expected: usize, found: usize },
-    #[error("message of another version: expected protocol {PROTOCOL}, found {found}")]
+    #[error("message of another version: expected protocol {WIRE}, found {found}")]
     Version { found: u16 },
     #[error("unknown kind of message: {found}")]
     Kind { found: u8 },
@@ -326,7 +330,7 @@ impl Signed {
     pub fn to_frame(&self) -> Vec<u8> {
         let payload = self.body.payload();
         let mut frame = Vec::with_capacity(HEADER + payload.len());
-        frame.extend_from_slice(&PROTOCOL.to_le_bytes());
+        frame.extend_from_slice(&WIRE.to_le_bytes());
         frame.push(self.body.kind());
         frame.extend_from_slice(&self.signer.0);
         frame.extend_from_slice(&self.signature.0);
@@ -342,7 +346,7 @@ impl Signed {
         };
         let (header, payload) = frame.split_at_checked(HEADER).ok_or(short)?;
         let version = u16::from_le_bytes([header[0], header[1]]);
-        if version != PROTOCOL {
+        if version != WIRE {
             return Err(WireError::Version { found: version });
         }
         let mut signer = [0; 32];
@@ -481,7 +485,7 @@ const SHORT: u8 = 0x80;
 /// Length of the header of a message in the short form, in bytes.
 const SHORT_HEADER: usize = 1 + 64;
 
-const _: () = assert!(PROTOCOL < SHORT as u16);
+const _: () = assert!(WIRE < SHORT as u16);
 
 impl Signed {
     /// Encodes the message for a link of peer `me` in this run, in the short form if possible.

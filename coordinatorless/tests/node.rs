@@ -1,6 +1,6 @@
 //! One node over a real store and a real endpoint, with a trainer that has no model and only reports what it was asked
 //! for.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 #[path = "node/newcomers.rs"]
 mod newcomers;

@@ -26,6 +26,8 @@
 //!
 //! 8. [`speed`]: a peer shows how many operations per second its machine can do.
 
+// Tests also call the deprecated functions, which must keep working.
+#![cfg_attr(test, allow(deprecated))]
 #![allow(missing_docs)] // Items with clear names need no doc comment.
 
 mod bytes;

@@ -1,5 +1,5 @@
 //! Whole audits on a tiny model. Honest rounds match, every cheat is found, and hostile bytes accuse nobody.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use coordinatorless::chain::TrainingTask;
 use coordinatorless::chain::audits::AuditTask;

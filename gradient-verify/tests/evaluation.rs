@@ -1,5 +1,5 @@
 //! Proofs of evaluations on tiny models. Honest machines pass, and every false proof is refused.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use coordinatorless::types::Hash;
 use coordinatorless::wire::{Keys, Scheme};

@@ -3,7 +3,7 @@
 //!
 //! The files in `tests/proofs` were written by the first version of the format. If a test fails, either restore the
 //! format or introduce a new version beside the old one.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
 //! Proofs of inferences on tiny models. Honest machines pass, every cheat is refused, and so are hostile bytes.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use coordinatorless::types::Hash;
 use coordinatorless::wire::{Keys, Scheme};

@@ -16,7 +16,7 @@ use observer::peer_dir::{DirArg, PeerDir, write_whole};
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::checkpoint::gguf::Gguf;
-use trainer::checkpoint::{self, Dtype, ImportError, import_folder, import_gguf, is_captured, model_root};
+use trainer::checkpoint::{self, Dtype, ImportError, import_folder, import_gguf, is_captured, model_root_with};
 use trainer::config::ModelConfig;
 use trainer::model::{Layout, Model, merge_adapters};
 use trainer::outer_step::agreed_layout;
@@ -95,7 +95,7 @@ impl LoadedModel {
         // This model root covers only the parameters. The model root in a run's records may also cover the outer momentum, which an exported model
         // does not have.
         Identity {
-            model_root: Hash(model_root(&Layout::new(&self.config), &self.params)),
+            model_root: Hash(model_root_with(&Layout::new(&self.config), &self.params, 1)),
             shape: shape_of(&self.config),
             tokenizer: self.vocabulary.hash(),
             round: self.version.map(|version| (version.branch, version.round)),
@@ -205,7 +205,7 @@ pub(crate) fn save_start_model(plan: &RunPlan, dir: &PeerDir, params: &[f32]) ->
     if let Some(graph) = plan.graph() {
         write_whole(&dir.start_graph(), graph.bytes())?;
     }
-    Ok(Hash(model_root(&layout, params)))
+    Ok(Hash(model_root_with(&layout, params, 1)))
 }
 
 /// Checks that the model was trained with the run's tokenizer. A model without a tokenizer passes.
@@ -235,7 +235,7 @@ fn must_read_alike(plan: &RunPlan, path: &Path, theirs: &Vocabulary) -> Result<(
 pub fn load_start_model(path: &Path, layout: &Layout, root: Hash) -> Result<Vec<f32>> {
     let problem = "the model that the run starts from cannot be used; join again in a new directory to fetch it";
     let params = checkpoint::load(path, layout).context(problem)?;
-    let found = Hash(model_root(layout, &params));
+    let found = Hash(model_root_with(layout, &params, 1));
     if found != root {
         bail!("{problem}: {} has the root {found}, expected {root}", path.display());
     }

@@ -48,13 +48,13 @@ use anyhow::{Context, Result, anyhow};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Command, Naming, Node, NodeConfig, Steering, Stop, TrainerHandle, run_steered};
+use coordinatorless::node::{Command, Naming, Node, NodeBuilder, NodeConfig, Steering, Stop, TrainerHandle};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
 use datasets::vocabulary::vocabulary_path;
 use observer::end::RunEnded;
-use observer::events::{Event, EventLog, Status};
+use observer::events::{Entry, Event, EventLog, Status};
 use observer::output::{complain, describe, exit};
 use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir, PeerFile};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -144,10 +144,10 @@ async fn take_part(start: Start) -> Result<()> {
     // The peer may change to a branch that has not ended.
     RunEnded::remove(dir.path())?;
     let mut log = EventLog::open(dir.path())?;
-    log.write(Event::Started {
+    log.log(Entry::Event(Event::Started {
         peer: keys.id(),
         pid: std::process::id(),
-    })?;
+    }))?;
 
     let is_sole_founder = config.genesis.iter().all(|founder| founder.id == keys.id());
     let is_founding = is_sole_founder && Status::read(dir.path()).is_none();
@@ -195,8 +195,7 @@ async fn take_part(start: Start) -> Result<()> {
 
     // The voter takes this peer's part in amendments.
     let (store, steering) = (Arc::new(store), Steering::new(context.charters().clone()));
-    steering.set_naming(naming);
-    steering.set_summer(Arc::new(slices::Summing(context.clone())));
+    let summer = Arc::new(slices::Summing(context.clone()));
     let voter = Voter::new(steering::Setup {
         context: context.clone(),
         dir: dir.clone(),
@@ -243,7 +242,12 @@ async fn take_part(start: Start) -> Result<()> {
     if is_founding {
         computing.finish_models(|| is_leaving.load(Ordering::Relaxed)).await;
     }
-    let outcome = run_steered(node, steering).await;
+    let outcome = NodeBuilder::new(node)
+        .steering(steering)
+        .naming(naming)
+        .summer(summer)
+        .run()
+        .await;
 
     // The node has closed its channels, so the threads save the model and end.
     if outcome.is_ok() {
@@ -281,14 +285,14 @@ async fn take_part(start: Start) -> Result<()> {
         });
     if let Some(end) = &end {
         end.write(dir.path())?;
-        log.write_end(end)?;
+        log.log(Entry::RunEnded(end.clone()))?;
     }
     let reason = match &outcome {
         Err(error) => describe(error),
         Ok(()) if end.is_some() => "the run has ended".to_owned(),
         Ok(()) => "left in good order".to_owned(),
     };
-    log.write(Event::Stopped { reason })?;
+    log.log(Entry::Event(Event::Stopped { reason }))?;
     outcome
 }
 

@@ -53,10 +53,9 @@ pub fn held_out_sample(dir: &PeerDir, count: u64) -> Result<Vec<Vec<u32>>> {
 /// Its file is missing or damaged.
 pub fn vocabulary(dir: &PeerDir, config: &RunConfig) -> Result<Vocabulary> {
     // The model of an earlier run has learned the ids that its release gave.
-    let rules = if config.protocol <= 15 {
-        Rules::First
-    } else {
-        Rules::CURRENT
+    let rules = match coordinatorless::internal::Rules::of(config.protocol).has_present_tokenizers() {
+        true => Rules::CURRENT,
+        false => Rules::First,
     };
     Vocabulary::of_dataset(&dir.data(), &config.data.tokenizer)
         .and_then(|vocabulary| vocabulary.by_rules(rules))
@@ -218,7 +217,7 @@ pub fn load_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVers
     })?;
     let params = checkpoint::load(&model, layout)
         .context("the model file is damaged; the peer writes it again in its next round")?;
-    let model_root = Hash(checkpoint::model_root(layout, &params));
+    let model_root = Hash(checkpoint::model_root_with(layout, &params, 1));
     // A running peer replaces the model first, and then `current.json`. If it was between the two, the model is newer
     // than the version read above. So this reads the version again.
     let version = if model_root == version.model_root {
@@ -323,7 +322,7 @@ mod tests {
         let version = ModelVersion {
             branch: 0,
             round: 3,
-            model_root: Hash(checkpoint::model_root(&layout, &params)),
+            model_root: Hash(checkpoint::model_root_with(&layout, &params, 1)),
         };
         save_model(&dir, &layout, &params, version).unwrap();
         assert_eq!(load_model(&dir, &layout).unwrap(), (params, version));

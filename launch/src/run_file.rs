@@ -59,6 +59,12 @@ use self::stewards::Stewards;
 use self::table::{DEMO, lay_over, path_in, take_end, take_scale};
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_value;
+#[allow(deprecated)]
+pub use crate::compat::codec;
+#[allow(deprecated)]
+pub use crate::compat::memory_on_cpu;
+#[allow(deprecated)]
+pub use crate::compat::samples_accumulators;
 use crate::trainer_config::{START_KEY, must_have_base, plain, planned_trainer_of, stored_tables};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +74,9 @@ pub enum Text {
     /// Files and folders.
     Paths(Vec<PathBuf>),
 }
+
+/// The oldest protocol that a new run can have.
+const OLDEST_CREATED: u16 = 16;
 
 /// A checked run file with all defaults. Only the settings that follow from the prepared text are missing.
 #[derive(Clone, Debug, PartialEq)]
@@ -89,6 +98,7 @@ pub struct RunPlan {
     /// `None` if the run starts from random parameters, or from a predecessor, whose settings it keeps.
     pub(crate) fine_tuning: Option<FineTuning>,
     names_tokenizer: bool,
+    protocol: u16,
     pub training: TrainingConfig,
     /// Whether the founders are inviters, which makes the run private.
     pub is_private: bool,
@@ -125,6 +135,7 @@ struct Shared {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RunFile {
+    protocol: Option<u16>,
     #[serde(default = "default_name")]
     name: String,
     #[serde(default = "default_text")]
@@ -293,6 +304,12 @@ impl RunPlan {
         }
         architecture.validate(&file.training).map_err(usage)?;
         must_have_base(&file.training, from.is_some() || inherited.is_some())?;
+        let protocol = file.protocol.unwrap_or(PROTOCOL);
+        if !(OLDEST_CREATED..=PROTOCOL).contains(&protocol) {
+            return Err(usage(format!(
+                "protocol = {protocol}: {OLDEST_CREATED} to {PROTOCOL}; leave it out, unless members with an earlier release must join"
+            )));
+        }
         if !(1..=500).contains(&file.held_out_permille) {
             let found = file.held_out_permille;
             return Err(usage(format!(
@@ -314,6 +331,7 @@ impl RunPlan {
         let tables = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
         let mut plan = Self {
             shared: tables.clone().try_into().map_err(|error| usage(plain(&error)))?,
+            protocol,
             name: file.name,
             text: text_of(file.text, folder)?,
             tokenizer,
@@ -433,7 +451,7 @@ impl RunPlan {
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
         let mut config = RunConfig {
-            protocol: PROTOCOL,
+            protocol: self.protocol,
             name: self.name.clone(),
             nonce: Hash(rand::random()).short(),
             data: DataConfig {
@@ -565,12 +583,7 @@ impl RunPlan {
 /// Returns whether audits check only a sample of each accumulator (what a member has learned but not sent yet).
 ///
 /// # Errors
-/// See [`codec`].
-pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
-    has_sampled_audits(&model.into(), training)
-}
-
-/// Does the same as [`samples_accumulators`] for any model.
+/// See [`codec_of`].
 pub(crate) fn has_sampled_audits(model: &Architecture, training: &TrainingConfig) -> Result<bool> {
     let has_leaves = matches!(codec_of(model, training)?, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF);
     let params = model.trained_layout(training).total;
@@ -590,14 +603,6 @@ fn steps_to_sketch(training: &TrainingConfig, verification: &VerificationConfig)
 ///
 /// # Errors
 /// The codec refuses the settings (exit code 2).
-pub fn codec(model: &ModelConfig, training: &TrainingConfig) -> Result<AnyCodec> {
-    codec_of(&model.into(), training)
-}
-
-/// Does the same as [`codec`] for any model.
-///
-/// # Errors
-/// See [`codec`].
 pub fn codec_of(model: &Architecture, training: &TrainingConfig) -> Result<AnyCodec> {
     AnyCodec::new(model.trained_layout(training).total, &training.compression).map_err(|error| {
         usage(format!(
@@ -607,11 +612,6 @@ pub fn codec_of(model: &Architecture, training: &TrainingConfig) -> Result<AnyCo
 }
 
 /// Returns the bytes of memory that a peer needs if it trains on a CPU: the agreed state and one local round.
-pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
-    memory_of(&model.into(), training)
-}
-
-/// Does the same as [`memory_on_cpu`] for any model.
 pub fn memory_of(model: &Architecture, training: &TrainingConfig) -> u64 {
     let agreed = 4 * model.agreed_layout(training).total as u64;
     let round = model.memory(training);

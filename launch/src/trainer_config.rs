@@ -62,14 +62,8 @@ pub fn after_rounds(training: &TrainingConfig, rounds: u64) -> TrainingConfig {
 /// See [`trainer_of`].
 pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingConfig)> {
     let model = architecture_of(&config.model)?;
-    let mut training = fill_absent("training", &config.training);
-    training.remove(END_TOKENS);
-    training.remove(STEERING);
-    training.remove(SCALE);
-    training.remove(DATA);
-    let sketched = training.remove(SKETCHED_STEPS);
-    // An entry that cannot be read stays, and is refused as an unknown setting.
-    training.retain(|key, _| key != PREDECESSOR || config.predecessor().is_none());
+    let training = fill_absent("training", &config.trainer_table());
+    let sketched = config.training.get(SKETCHED_STEPS);
     let training: TrainingConfig = training.try_into().map_err(|error| unknown("training", &error))?;
     // The optimizer's state would lie where auditors look for the sketches.
     let is_valid = sketched_steps(config) > 0 && training.optimizer.state == InnerState::Reset;
@@ -79,7 +73,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingC
         )));
     }
     model.validate(&training).map_err(usage)?;
-    let (seq, batch) = (config.data.seq_len as usize, config.data.batch_sequences as usize);
+    let (seq, batch) = (config.data.seq_len as usize, config.mix().batch_sequences() as usize);
     if (training.seq_len, training.batch_sequences) != (seq, batch) {
         return Err(usage(format!(
             "the run's settings are contradictory: [training] has batches of {} x {} tokens, [data] has {batch} x {seq}; this run cannot be joined",

@@ -113,7 +113,11 @@ fn events(source: &str) -> Vec<Kind> {
         } else if line == "Health(Health)," {
             begin(
                 "Health",
-                vec![field("state: String", false), field("text: String", false)],
+                vec![
+                    field("state: String", false),
+                    field("cause: String", true),
+                    field("text: String", false),
+                ],
             );
         }
     }

@@ -8,10 +8,10 @@
 //! accumulators (what they have learned but not sent yet) and traces (loss and gradient norm of each step).
 
 use trainer::aggregate::Weighted;
-use trainer::checkpoint::model_root;
+use trainer::checkpoint::model_root_with;
 use trainer::codec::{AnyCodec, Codec};
 use trainer::config::{Algorithm, Family, InnerState, ModelConfig, OptimizerKind, Precision, TrainingConfig};
-use trainer::local_round::{RoundInputs, local_round, set_threads};
+use trainer::local_round::{RoundInputs, set_threads, sketched_round};
 use trainer::model::{Model, init_flat};
 use trainer::outer_step::{OuterStep, agreed_layout};
 
@@ -90,7 +90,7 @@ fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<()
         let mut contributions = Vec::with_capacity(MEMBERS);
         let mut hashes = [(); 3].map(|()| blake3::Hasher::new());
         for member in 0..MEMBERS {
-            let trained = local_round(
+            let trained = sketched_round(
                 &mut model,
                 training,
                 RoundInputs {
@@ -101,7 +101,9 @@ fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<()
                     keep_going: &mut |_| true,
                     observe: &mut |_, _| (),
                 },
-            )?;
+                None,
+            )?
+            .0;
             let encoded = codec.encode_with(&accumulators[member], &trained.pseudo_gradient, 2)?;
             for shard in &encoded.shards {
                 hashes[0].update(shard);
@@ -121,9 +123,9 @@ fn run(name: &str, config: &ModelConfig, training: &TrainingConfig) -> Result<()
                 shards,
             })
             .collect();
-        outer_step.advance(&mut agreed, &codec, &weighted, training.rule, 2)?;
+        outer_step.advance_with(&mut agreed, &codec, &weighted, training.rule.into(), 2)?;
         tokens += contributions.iter().map(|(tokens, _)| tokens).sum::<u64>();
-        let root = blake3::Hash::from(model_root(&layout, &agreed)).to_hex();
+        let root = blake3::Hash::from(model_root_with(&layout, &agreed, 1)).to_hex();
         let [bytes, kept, traces] = hashes.map(|hash| hash.finalize().to_hex()[..12].to_owned());
         println!("{name:<18} round {round}  {}  {bytes} {kept} {traces}", &root[..32]);
     }

@@ -52,6 +52,8 @@ mod pairs;
 use std::ops::Range;
 
 use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, Rotation, VALUE_BITS, weighted_median};
+#[allow(deprecated)]
+pub use crate::compat::aggregate;
 use crate::config::AggregationRule;
 use crate::parallel::{run, split};
 use cosines::Cosines;
@@ -203,16 +205,6 @@ impl Update {
     pub fn shares(&self) -> &[Share] {
         &self.shares
     }
-}
-
-/// Sums contributions as a run of protocol 15 does. See [`aggregate_with`].
-pub fn aggregate<C: Codec, S: AsRef<[u8]> + Sync>(
-    codec: &C,
-    contributions: &[Weighted<'_, S>],
-    rule: AggregationRule,
-    threads: usize,
-) -> Result<Update, AggregateError> {
-    aggregate_with(codec, contributions, rule.into(), threads)
 }
 
 /// Sums contributions on at most `threads` threads. The result is the same for any number of threads.

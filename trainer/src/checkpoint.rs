@@ -22,6 +22,8 @@ use std::path::{Path, PathBuf};
 
 use tch::{Kind, Tensor};
 
+#[allow(deprecated)]
+pub use crate::compat::model_root;
 use crate::cpu::host_vec;
 use crate::hashing::hash_parts;
 use crate::model::{Entry, Layout};
@@ -221,11 +223,6 @@ fn check_finite(layout: &Layout, params: &[f32]) -> Result<(), CheckpointError> 
 
 /// Returns the BLAKE3 hash of the snapshot without building it. It is the same on every machine and with any number of
 /// threads.
-pub fn model_root(layout: &Layout, params: &[f32]) -> [u8; 32] {
-    model_root_with(layout, params, 1)
-}
-
-/// Does the same as [`model_root`] on several threads.
 pub fn model_root_with(layout: &Layout, params: &[f32], threads: usize) -> [u8; 32] {
     debug_assert_eq!(params.len(), layout.total);
     hash_parts(&[&snapshot_header(layout), bytemuck::cast_slice(params)], threads)

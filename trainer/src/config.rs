@@ -16,7 +16,6 @@ mod model;
 mod optimizer;
 mod presets;
 mod ramp;
-#[path = "../../coordinatorless/src/config/setting.rs"]
 pub mod setting;
 mod tuning;
 
@@ -168,14 +167,14 @@ settings! {
         /// `max_seq_len`.
         pub seq_len: usize = 128, within 1..=1 << 20;
         /// Sequences in a step.
-        pub batch_sequences: usize = 8, within 1..=65_536;
+        pub batch_sequences: usize = 8, within 1..=65_536, amended Followed since 17;
         /// Sequences computed at once.
         /// By default these are all sequences of a step. Smaller pieces need less memory and give the same step, within
         /// rounding.
         #[serde(skip_serializing_if = "is_default")]
         pub micro_batch: Option<usize> = None,
             must micro_batch.is_none_or(|micro| batch_sequences.is_multiple_of(micro)) => "a divisor of batch_sequences",
-            chosen "all";
+            chosen "all", amended Followed since 17;
         /// Saves memory, for a third more time.
         /// Blocks run again in the backward pass, so only one block's activations are kept. The step is the same, within
         /// rounding.

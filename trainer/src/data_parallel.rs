@@ -78,15 +78,7 @@ impl Replicas {
     }
 
     /// Runs [`local_round`](crate::local_round::local_round) on all devices.
-    pub fn local_round(
-        &mut self,
-        training: &TrainingConfig,
-        inputs: RoundInputs<'_>,
-    ) -> Result<LocalRound, LocalError> {
-        Ok(self.sketched_round(training, inputs)?.0)
-    }
-
-    /// Does the same as [`Self::local_round`], and also returns the sketch of each step.
+    /// It also returns the sketch of each step.
     pub fn sketched_round(
         &mut self,
         training: &TrainingConfig,

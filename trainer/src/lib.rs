@@ -17,6 +17,8 @@
 //! [`data_parallel`] and [`collective`] (several devices of one peer), [`exact_matmul`] (matrix
 //! products for tests of a peer's speed).
 
+// Tests also call the deprecated functions, which must keep working.
+#![cfg_attr(test, allow(deprecated))]
 // Most items need no doc comment, because their name says what they do.
 #![allow(missing_docs)]
 
@@ -25,6 +27,7 @@ pub mod architecture;
 pub mod checkpoint;
 pub mod codec;
 pub mod collective;
+mod compat;
 pub mod config;
 mod cpu;
 pub mod data_parallel;

@@ -27,6 +27,8 @@
 
 use tch::{Device, TchError, Tensor};
 
+#[allow(deprecated)]
+pub use crate::compat::local_round;
 use crate::config::{ConfigError, InnerState, TrainingConfig};
 use crate::gradient::{Gradients, has_cpu_backward, targets_of};
 use crate::memory::MemoryEstimate;
@@ -49,17 +51,9 @@ pub fn set_threads(threads: usize) {
 }
 
 /// Trains for up to `max_inner_steps` steps, starting from the agreed parameters, and returns the pseudo-gradient.
+/// It also returns the sketch of each step. Only auditors add `jitter`.
 ///
 /// After an error, the model's parameters are useless. The next round replaces them.
-pub fn local_round(
-    model: &mut Model,
-    training: &TrainingConfig,
-    inputs: RoundInputs<'_>,
-) -> Result<LocalRound, LocalError> {
-    Ok(sketched_round(model, training, inputs, None)?.0)
-}
-
-/// Does the same as [`local_round`], and also returns the sketch of each step. Only auditors add `jitter`.
 pub fn sketched_round(
     model: &mut Model,
     training: &TrainingConfig,

@@ -21,7 +21,7 @@
 
 use crate::aggregate::{AggregateError, Filter, Round, Update, Weighted, total_weight};
 use crate::codec::{Codec, FRACTION_BITS, Rotation};
-use crate::config::{AggregationRule, ModelConfig, TrainingConfig};
+use crate::config::{ModelConfig, TrainingConfig};
 use crate::cpu::vectorised;
 use crate::model::Layout;
 
@@ -98,18 +98,6 @@ impl OuterStep {
         let units = (f64::from(self.rate.0) * factor).round() as u32;
         let rate = OuterRate(units.clamp(1, (OuterRate::MAX as u32) << RATE_BITS));
         Self { rate, ..self }
-    }
-
-    /// Moves the agreed state as a run of protocol 15 does. See [`Self::advance_with`].
-    pub fn advance<C: Codec, S: AsRef<[u8]> + Sync>(
-        &self,
-        agreed: &mut [f32],
-        codec: &C,
-        contributions: &[Weighted<'_, S>],
-        rule: AggregationRule,
-        threads: usize,
-    ) -> Result<(), ApplyError> {
-        self.advance_with(agreed, codec, contributions, rule.into(), threads)
     }
 
     /// Moves the agreed state by the sum of a round's contributions, one block at a time. The result is the same for

@@ -1,6 +1,6 @@
 //! The aggregation rule `agreement` leaves out contributions that point against the rest, and keeps all others.
 //! The tests here use the filter of protocol 15.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 #[path = "agreement/pairs.rs"]
 mod pairs;

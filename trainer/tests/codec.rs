@@ -1,6 +1,6 @@
 //! The sparse codec, the integer sum and the outer step together: what honest peers publish, what attackers may send,
 //! and the model on which all peers agree.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use proptest::prelude::*;
 use trainer::aggregate::{AggregateError, Update, Weighted, aggregate};

@@ -1,6 +1,6 @@
 //! The dense codec: all values are whole units of the integer sums, decoding is strict, and a round with a single peer
 //! gives the model with which its training steps ended.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use proptest::prelude::*;
 use trainer::aggregate::{Weighted, aggregate};

@@ -1,7 +1,7 @@
 //! On a CUDA device, gradients, rounds and sums equal those of the CPU, within the limits of each precision.
 //!
 //! The tests use the machine's own GPUs if it has enough, and else simulated ones.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 mod simulated_gpu;
 

@@ -1,6 +1,6 @@
 //! Importing model files: good ones are read in every form; bad ones give an error that names what was expected and
 //! found.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 mod common;
 

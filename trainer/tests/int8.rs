@@ -1,5 +1,5 @@
 //! The int8 codec: limits of its rounding, strict decoding, and sums that equal what was sent.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use proptest::prelude::*;
 use trainer::aggregate::{Weighted, aggregate};

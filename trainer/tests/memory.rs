@@ -1,6 +1,6 @@
 //! Compares the predicted memory of a local round with the measured one, on the CPU and on the simulated GPU. Each case
 //! runs in its own process, because memory that one case leaves behind would count for the next.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use tch::Device;
 use trainer::config::{Family, LoraConfig, ModelConfig, OptimizerKind, Precision, TrainingConfig};

@@ -1,6 +1,6 @@
 //! Compares the inner optimizers with PyTorch over a hundred steps. `launch/lab/python/optimizer_fixture.py` makes the
 //! fixture and explains what it leaves out of PyTorch's Muon (a cast to bfloat16).
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use serde::Deserialize;
 use tch::{Device, Tensor};

@@ -1,6 +1,6 @@
 //! The outer step gives all peers the same model, and contributions get smaller in later rounds if the run sets
 //! `k_last`.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use trainer::aggregate::{Weighted, aggregate};
 use trainer::checkpoint::{from_safetensors, model_root, to_safetensors};

@@ -1,6 +1,6 @@
 //! Compares logits with those of `transformers`, without needing it: weights follow from a formula, and fixtures hold
 //! the logits that `transformers` computed (`launch/lab/python/parity.py --fixtures` renews them).
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 mod common;
 

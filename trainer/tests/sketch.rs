@@ -1,5 +1,5 @@
 //! Every way to compute a step gives the same sketch, and no other batch does.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use datasets::NO_LOSS;
 use tch::Device;

@@ -1,6 +1,6 @@
 //! A streamed model trains like a resident one, and its device memory does not grow with its depth. The CPU stands in
 //! for the device. This file has a single test, because the count of device memory covers the whole process.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use tch::{Device, Tensor};
 use trainer::config::{Family, LoraConfig, ModelConfig, OptimizerKind, Precision, TrainingConfig};

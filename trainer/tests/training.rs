@@ -1,6 +1,6 @@
 //! The local round: it learns, repeats itself bit for bit, stops when time or batches run out, and refuses what it
 //! cannot use.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 use tch::{Device, Tensor};
 use trainer::config::{

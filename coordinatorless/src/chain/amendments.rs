@@ -16,16 +16,14 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::annex::{self, Kind, Part};
 use super::charter::{Passed, Restore};
 use super::scale::size_for;
-use super::{ChainState, RuleViolation, limits, sets};
-use crate::config::steering::{amendable_keys, keys, needs_vote_by_hand};
+use super::{ChainState, RuleViolation, batches, limits, sets};
+use crate::config::steering::{check_amendable, keys, needs_vote_by_hand};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::fault_injection::{Bug, planted};
-use crate::notice::printable;
 use crate::types::*;
-use crate::wire::{Body, Canonical, Keys, Scheme, Signed};
+use crate::wire::{Canonical, Keys, Scheme, Signed};
 
 /// The most bytes of an amendment.
 pub const MAX_AMENDMENT: usize = 8 << 10;
@@ -100,18 +98,6 @@ impl Amendment {
         Hash::derive("murmur/v1/amendment", &self.to_canonical())
     }
 
-    /// Returns the message that proposes this amendment. `keys` must be the author's.
-    pub fn sign(&self, keys: &Keys) -> Signed {
-        keys.sign(&Body::Join(annex::wrap(self.run, Kind::Amendment, self)))
-    }
-
-    /// Returns the amendment in a message of its author.
-    pub fn of(message: &Signed) -> Option<Self> {
-        let Body::Join(join) = &message.body else { return None };
-        let amendment: Self = annex::open(join, Kind::Amendment)?;
-        (amendment.author == message.signer && amendment.run == join.slot.run).then_some(amendment)
-    }
-
     /// Whether no peer votes for this amendment by following stewards.
     pub fn needs_votes_by_hand(&self) -> bool {
         self.set.iter().any(|(key, _)| needs_vote_by_hand(key))
@@ -131,8 +117,8 @@ impl Amendment {
         self.set.iter().any(|(other, _)| other == key)
     }
 
-    /// Checks everything that does not depend on the run.
-    fn check_form(&self) -> Result<(), String> {
+    /// Checks everything that depends only on the protocol.
+    fn check_form(&self, protocol: u16) -> Result<(), String> {
         if self.to_canonical().len() > MAX_AMENDMENT {
             return Err(format!("it is longer than {MAX_AMENDMENT} bytes"));
         }
@@ -148,8 +134,8 @@ impl Amendment {
             return Err("its settings are not sorted, or repeated".to_owned());
         }
         for (key, value) in &self.set {
-            if !amendable_keys().any(|amendable| amendable == key) && !sets::is_data_key(key) {
-                return Err(format!("no amendment can change {}", printable(key)));
+            if !sets::is_data_key(key) {
+                check_amendable(key, protocol)?;
             }
             if value.is_empty() && !OPTIONAL.contains(&key.as_str()) {
                 return Err(format!("{key} needs a value"));
@@ -171,43 +157,9 @@ impl Ballot {
     pub fn sign(&self, run: RunId, keys: &Keys) -> Signed {
         keys.sign(&self.body(run))
     }
-
-    pub fn of(message: &Signed) -> Option<Self> {
-        let Body::Join(join) = &message.body else { return None };
-        annex::open(join, Kind::Ballot)
-    }
-
-    pub(crate) fn body(&self, run: RunId) -> Body {
-        Body::Join(annex::wrap(run, Kind::Ballot, self))
-    }
-}
-
-impl Enactment {
-    /// Returns the entry of a record. The ballots prove it, so it has no signature of its own.
-    pub fn to_change(&self) -> Change {
-        let join = annex::wrap(self.amendment.run, Kind::Enactment, self);
-        Change::Join(join, Part::Charter.id(), Signature([0; 64]))
-    }
-
-    pub fn of(change: &Change) -> Option<Self> {
-        let Change::Join(join, ..) = change else { return None };
-        annex::open(join, Kind::Enactment)
-    }
-}
-
-/// Whether an entry of a record claims to be an amendment.
-pub(super) fn is_enactment(config: &RunConfig, change: &Change) -> bool {
-    let is_marked = matches!(change, Change::Join(join, ..) if annex::kind(join) == Some(Kind::Enactment));
-    is_marked && config.has_amendments()
 }
 
 impl Record {
-    /// The amendment that this record passes.
-    pub fn amendment(&self) -> Option<Amendment> {
-        // A request to join a run of protocol 15 may have any view, but it is too short for an amendment.
-        self.changes.iter().find_map(Enactment::of).map(|one| one.amendment)
-    }
-
     /// The earlier model that replaces the result of this record's round (R33).
     pub fn restore(&self) -> Option<Restore> {
         self.amendment()?.restore
@@ -236,10 +188,10 @@ impl ChainState {
     /// The reason why it cannot pass, in words for users.
     pub fn check_amendment(&self, first: &RunConfig, amendment: &Amendment) -> Result<RunConfig, String> {
         let (charter, next) = (self.charter(), self.agreed.round.next());
-        if !first.has_amendments() {
+        if !self.rules(first).has_amendments() {
             return Err(format!("a run of protocol {} has no amendments", first.protocol));
         }
-        amendment.check_form()?;
+        amendment.check_form(self.protocol(first))?;
         if amendment.run != self.agreed.run {
             return Err("it is for another run".to_owned());
         }
@@ -259,7 +211,10 @@ impl ChainState {
         if amendment.only_pauses() && self.is_paused() {
             return Err("the run is paused already".to_owned());
         }
-        let is_full = charter.to_canonical().len() + amendment.to_canonical().len() > MAX_CHARTER;
+        let present = self.settings(first);
+        let following = batches::consequences(&present, self.agreed.next_batch, &amendment.set)?;
+        let added: usize = following.iter().map(|setting| setting.to_canonical().len()).sum();
+        let is_full = charter.to_canonical().len() + amendment.to_canonical().len() + added > MAX_CHARTER;
         if is_full && !(self.is_paused() && amendment.only_sets_paused(false)) {
             return Err("the run has had as many amendments as its state can hold".to_owned());
         }
@@ -267,9 +222,8 @@ impl ChainState {
         if !amendment.restore.is_none_or(is_earlier) {
             return Err("it goes back to a round that is not over yet".to_owned());
         }
-        let present = self.settings(first);
         sets::check(&present, self.agreed.next_batch, &amendment.set)?;
-        let amended = present.with(&amendment.set)?;
+        let amended = present.with(amendment.set.iter().chain(&following))?;
         if amendment.sets(keys::PROTOCOL) && present.protocol.checked_add(1) != Some(amended.protocol) {
             return Err(format!(
                 "protocol {} does not follow protocol {}",
@@ -350,29 +304,27 @@ impl ChainState {
         passes.then(|| voters.into_iter().map(|(id, _)| id).collect())
     }
 
-    /// Checks an entry of the next record for which [`is_enactment`] holds.
+    /// Checks that the next record may pass this amendment.
     pub(super) fn check_enactment(
         &self,
         first: &RunConfig,
-        change: &Change,
+        Enactment { amendment, ballots }: &Enactment,
         scheme: Scheme,
     ) -> Result<(), RuleViolation> {
-        let enactment = Enactment::of(change).filter(|read| read.to_change() == *change);
-        let Enactment { amendment, ballots } = enactment.ok_or(RuleViolation::Shape("its amendment cannot be read"))?;
-        self.check_amendment(first, &amendment)
+        self.check_amendment(first, amendment)
             .map_err(|found| RuleViolation::Differs {
                 what: "amendment",
                 expected: "an open one".to_owned(),
                 found,
             })?;
         let signers: Vec<PeerId> = ballots.iter().map(|(id, _)| *id).collect();
-        if self.passing_voters(first, &amendment, |id| signers.contains(id)) != Some(signers) {
+        if self.passing_voters(first, amendment, |id| signers.contains(id)) != Some(signers) {
             return Err(RuleViolation::Shape(
                 "its amendment comes too early, lacks weight, or has ballots that do not count",
             ));
         }
         let body = Ballot::new(amendment.id(), true).body(amendment.run);
-        for (signer, signature) in ballots {
+        for &(signer, signature) in ballots {
             let body = body.clone();
             if (Signed {
                 signer,
@@ -406,21 +358,26 @@ impl ChainState {
         let discarded = amendment
             .restore
             .map(|old| self.agreed.tokens.saturating_sub(old.tokens));
+        let following = batches::consequences(&self.settings(first), self.agreed.next_batch, &amendment.set)
+            .unwrap_or_else(|reason| unreachable!("an amendment passes only with a valid size: {reason}"));
+        if !following.is_empty() {
+            self.agreed.retry_queue.clear();
+        }
         let mut passed = Passed {
             id: amendment.id(),
             round,
             author: amendment.author,
             reason: amendment.reason,
-            set: sets::dated(amendment.set, self.agreed.next_batch),
+            set: [sets::dated(amendment.set, self.agreed.next_batch), following].concat(),
             restore: amendment.restore,
             discarded_tokens: discarded.unwrap_or(charter.discarded_tokens(round)),
             idle_rounds: round.0 - charter.training_round(round),
         };
-        self.ledger.set_annex(Part::Charter, &charter.with(passed.clone()));
+        self.ledger.set_charter(&charter.with(passed.clone()));
         if let Some(since) = idle_after.filter(|_| !self.is_idle(first)) {
-            self.ledger.set_annex(Part::Weights, &frozen);
+            self.ledger.set_frozen_weights(&frozen);
             passed.idle_rounds += round.0.saturating_sub(since.0);
-            self.ledger.set_annex(Part::Charter, &charter.with(passed));
+            self.ledger.set_charter(&charter.with(passed));
         }
         if amendment.restore.is_some() {
             self.agreed.retry_queue.clear();

@@ -2,9 +2,10 @@
 //! [`ChainState::apply`] checks a record against every rule and returns the state after it.
 
 use super::assignment;
+use super::border::Entries;
 use super::ledger::REQUIRED_PROOFS;
 use super::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
-use super::{ChainState, RuleViolation, audits, beacon, guests, limits, signatures, speed_tests};
+use super::{ChainState, RuleViolation, audits, beacon, guests, limits, speed_tests};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -46,7 +47,8 @@ impl ChainState {
     pub fn draft(&self, config: &RunConfig, draft: Draft) -> Record {
         let base = self.assignment_base(draft.recovered.as_ref());
         let assignment = base.assignment(config);
-        let (requeued, dropped) = assignment.unfinished_batches(done_batches(config, &draft.contributions));
+        let (requeued, dropped) =
+            assignment.unfinished_batches(done_batches(base.batch_tokens(config), &draft.contributions));
         let mut record = Record {
             slot: self.next_slot(),
             parent: self.agreed.record,
@@ -64,7 +66,7 @@ impl ChainState {
             beacon: draft.beacon,
             recovered: draft.recovered,
         };
-        if config.scales_records() {
+        if self.rules(config).scales_records() {
             limits::shorten(&mut record);
         }
         record
@@ -78,12 +80,12 @@ impl ChainState {
         record: &Record,
         scheme: Scheme,
     ) -> Result<(Self, Vec<Notice>), RuleViolation> {
-        self.check_record(config, record, scheme)?;
-        Ok(self.advance(config, record))
+        let entries = self.check_record(config, record, scheme)?;
+        Ok(self.advance(config, record, entries))
     }
 
     /// Returns the state after `record`, and notices for users. The record must follow every rule.
-    pub(super) fn advance(&self, config: &RunConfig, record: &Record) -> (Self, Vec<Notice>) {
+    pub(super) fn advance(&self, config: &RunConfig, record: &Record, entries: Entries<'_>) -> (Self, Vec<Notice>) {
         let (mut next, mut notices) = (self.clone(), Vec::new());
         next.fork = None;
         let round = record.slot.round;
@@ -99,9 +101,7 @@ impl ChainState {
         let seed = beacon::next_seed(&self.agreed.seed, &record.beacon.output);
         next.disarm_double_voters(record, &mut notices);
         audits::apply_verdicts(&mut next, config, record, &mut notices);
-        if config.has_amendments() {
-            next.audit_sums(config, record, &mut notices);
-        }
+        next.audit_sums(config, record.slot, &entries.sums, entries.reports, &mut notices);
         let base = self.assignment_base(record.recovered.as_ref());
         let was_idle = self.is_idle(config);
         match was_idle {
@@ -109,13 +109,13 @@ impl ChainState {
             false => next.count_work(config, record, base),
         }
         next.update_retry_queue(config, record, base);
-        next.change_members(record, config, &mut notices);
+        next.change_members(round, &entries.membership, config, &mut notices);
 
         next.agreed.round = round;
         next.agreed.record = record.hash();
         next.agreed.seed = seed;
-        if let Some(amendment) = record.amendment() {
-            next.enact(config, amendment);
+        if let Some(enactment) = entries.enactment {
+            next.enact(config, enactment.amendment);
         }
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
         // valid only on their own branch (R1), so this work cannot be audited here.
@@ -235,7 +235,7 @@ impl ChainState {
     /// their accumulators (what they have learned but not sent yet; R7, R13, R29).
     fn count_work(&mut self, config: &RunConfig, record: &Record, base: &Self) {
         let assignment = base.assignment(config);
-        let (round, batch) = (record.slot.round, config.data.batch_tokens());
+        let (round, batch) = (record.slot.round, base.batch_tokens(config));
         let horizon = remembered_rounds(config);
         for (id, _) in &assignment.members {
             let counted = contribution_of(&record.contributions, id);
@@ -255,7 +255,7 @@ impl ChainState {
                 member.accumulator = contribution.commit.accumulator_after;
                 // A member that this record bans is not paid, though its contribution is in the model.
                 if member.status != MemberStatus::Banned {
-                    self.ledger.grant_by(config.into(), *id, round, tokens, lives);
+                    self.ledger.grant_by(base.pay(config), *id, round, tokens, lives);
                 }
                 self.agreed.tokens = self.agreed.tokens.saturating_add(tokens);
             }
@@ -272,10 +272,9 @@ impl ChainState {
         }
     }
 
-    fn change_members(&mut self, record: &Record, config: &RunConfig, notices: &mut Vec<Notice>) {
-        let round = record.slot.round;
-        let stays = self.last_member(config, record);
-        for change in signatures::membership_changes(config, record) {
+    fn change_members(&mut self, round: Round, changes: &[&Change], config: &RunConfig, notices: &mut Vec<Notice>) {
+        let (stays, rules) = (self.last_member(changes), self.rules(config));
+        for change in changes {
             match change {
                 Change::Join(join, id, _) => {
                     let account = self.ledger.open(*id);
@@ -292,7 +291,7 @@ impl ChainState {
                 }
                 Change::Leave(_, id, _) => {
                     self.deactivate(id);
-                    if let Some(member) = self.member_mut(id).filter(|_| config.hands_over()) {
+                    if let Some(member) = self.member_mut(id).filter(|_| rules.hands_over()) {
                         member.missed_rounds = HAS_LEFT;
                     }
                     notices.push(Notice::Left(*id, round));
@@ -308,8 +307,8 @@ impl ChainState {
 
     /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight
     /// among those that asked to leave. Otherwise the run would have no members, or belong to keys that cost nothing.
-    fn last_member(&self, config: &RunConfig, record: &Record) -> Option<PeerId> {
-        let changes = || signatures::membership_changes(config, record);
+    fn last_member(&self, changes: &[&Change]) -> Option<PeerId> {
+        let changes = || changes.iter().copied();
         let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
         let anybody_has_worked = self.active().any(|id| has_worked(&id));
         let can_continue = |id: &PeerId| self.is_active(id) && (has_worked(id) || !anybody_has_worked);
@@ -398,9 +397,8 @@ fn remembered_rounds(config: &RunConfig) -> u64 {
     weighs.max(config.verification.verdict_rounds + 1)
 }
 
-/// Returns a function that gives the number of batches counted for a member.
-pub(super) fn done_batches<'a>(config: &RunConfig, contributions: &'a [Contribution]) -> impl Fn(&PeerId) -> u64 + 'a {
-    let batch = config.data.batch_tokens();
+/// Returns a function that gives the number of batches counted for a member. A batch has `batch` tokens.
+pub(super) fn done_batches(batch: u64, contributions: &[Contribution]) -> impl Fn(&PeerId) -> u64 {
     move |id| contribution_of(contributions, id).map_or(0, |one| one.commit.tokens / batch)
 }
 

@@ -65,6 +65,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::limits::Limits;
 pub use super::limits::{MAX_REPLAYED, MAX_VERDICTS};
 use super::members::{Member, MemberStatus};
+pub use super::open_audits::*;
 use super::{ChainState, TrainingTask};
 use crate::config::{RunConfig, VerificationConfig};
 use crate::notice::Notice;
@@ -87,139 +88,6 @@ pub fn trace_request_deadline(verification: &VerificationConfig, round: Round) -
     Round(round.0.saturating_add(rounds))
 }
 
-/// A round that can still be audited, with the data that verdicts on it are checked against.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct AuditableRound {
-    pub round: Round,
-    /// The seed (random bytes) that follows from this round's record. It determines who audits the round.
-    pub seed: [u8; 32],
-    /// The voting weights for this round's record, sorted by voter.
-    pub weights: Vec<(PeerId, u64)>,
-    /// Pairs of audited member and auditor, sorted: one for each selected auditor's verdict that a record already
-    /// contains.
-    pub audited_by: Vec<(PeerId, PeerId)>,
-    /// The work that this round's record counts, sorted by member.
-    pub work: Vec<Claim>,
-    /// Members whose dispute over this round is settled. It cannot be reopened.
-    pub settled: Vec<PeerId>,
-    /// Members whose trace a mismatch verdict has published. Auditors could copy it, so later matching verdicts earn no
-    /// bounty.
-    pub trace_published: Vec<PeerId>,
-}
-
-/// The part of a member's commit (its signed description of its work) that verdicts are checked against.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Claim {
-    pub member: PeerId,
-    /// Merkle root of the member's trace (loss and gradient norm of each training step).
-    pub trace_root: Hash,
-    /// Number of the member's tokens that the record counts.
-    pub tokens: u64,
-}
-
-impl AuditableRound {
-    /// Whether the auditor's VRF value `value` selects `auditor` to audit `member`. The products fit into `u128`:
-    /// `value` has 64 bits, the factor for thousandths 10, and the sum of weights at most 48.
-    pub fn selects(&self, verification: &VerificationConfig, auditor: &PeerId, member: &PeerId, value: u64) -> bool {
-        let weight_of = |id: &PeerId| {
-            let at = self.weights.binary_search_by_key(id, |(other, _)| *other);
-            at.map_or(0, |at| u128::from(self.weights[at].1))
-        };
-        let total: u128 = self.weights.iter().map(|(_, weight)| u128::from(*weight)).sum();
-        let others = total.saturating_sub(weight_of(member));
-        let chance = u128::from(verification.audit_permille).saturating_mul(weight_of(auditor));
-        // value / 2^64 < permille/1000 * weight/others, without dividing.
-        auditor != member && (u128::from(value) * 1000).saturating_mul(others) < chance << 64
-    }
-
-    /// The counted work of this member.
-    pub fn claim(&self, member: &PeerId) -> Option<&Claim> {
-        let at = self.work.binary_search_by_key(member, |claim| claim.member);
-        at.ok().map(|at| &self.work[at])
-    }
-
-    /// Whether `auditor` can be selected to audit this round at all: it had weight when the round's record was decided.
-    pub fn can_select(&self, auditor: &PeerId) -> bool {
-        self.weights.binary_search_by_key(auditor, |(id, _)| *id).is_ok()
-    }
-
-    /// Whether a record has this auditor's verdict on the member.
-    pub fn is_audited_by(&self, member: PeerId, auditor: PeerId) -> bool {
-        self.audited_by.binary_search(&(member, auditor)).is_ok()
-    }
-
-    fn add_auditor(&mut self, member: PeerId, auditor: PeerId) {
-        if let Err(at) = self.audited_by.binary_search(&(member, auditor)) {
-            self.audited_by.insert(at, (member, auditor));
-        }
-    }
-}
-
-/// A dispute over a member's round. A bad verdict starts it, and all voters then vote on the finding.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Dispute {
-    /// The audited round.
-    pub round: Round,
-    /// The accused member.
-    pub member: PeerId,
-    /// The accuser's finding.
-    pub finding: Finding,
-    pub accuser: PeerId,
-    /// Whether the accuser's verdict contains both the member's trace and the accuser's. If so, voters must replay the
-    /// round as well.
-    pub has_replay_proof: bool,
-    /// The member's counted work in that round.
-    pub claim: Claim,
-    /// The round whose record contains the accusation.
-    pub since: Round,
-    /// Findings of voters, the accuser included, sorted by voter.
-    pub votes: Vec<(PeerId, Finding)>,
-}
-
-impl Dispute {
-    /// Whether this voter has yet to report its finding.
-    pub fn awaits_vote_of(&self, voter: &PeerId) -> bool {
-        *voter != self.member && self.votes.binary_search_by_key(voter, |(id, _)| *id).is_err()
-    }
-
-    fn add_vote(&mut self, voter: PeerId, finding: Finding) {
-        if let Err(at) = self.votes.binary_search_by_key(&voter, |(id, _)| *id) {
-            self.votes.insert(at, (voter, finding));
-        }
-    }
-
-    /// Returns the finding that more than a third of the weight, and at least two voters, have reported. `None` if
-    /// there is none yet.
-    fn outcome(&self, voters: &Voters) -> Option<Finding> {
-        let is_decided = |finding: &Finding| {
-            let agreeing = self.votes.iter().filter(|(_, found)| found == finding);
-            let weight = agreeing.clone().map(|(id, _)| voters.weight_of(id)).sum();
-            agreeing.count() > 1 && voters.honest(weight)
-        };
-        let findings = [
-            Finding::Mismatch,
-            Finding::Match,
-            Finding::TraceWithheld,
-            Finding::NotOpened,
-        ];
-        findings.into_iter().find(is_decided)
-    }
-
-    /// Returns the accusation as part of a voter's audit task.
-    pub fn accusation(&self) -> Accusation {
-        Accusation {
-            finding: self.finding,
-            accuser: self.accuser,
-            replay: self.finding != Finding::TraceWithheld || self.has_replay_proof,
-        }
-    }
-
-    /// Whether the accuser had to replay the round. If so, the accusation took as much computation as the work itself.
-    fn required_replay(&self) -> bool {
-        self.finding == Finding::Mismatch || self.has_replay_proof
-    }
-}
-
 /// An audit of a member's round, as a task for this peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditTask {
@@ -236,18 +104,6 @@ pub struct AuditTask {
     /// The random bytes that determine which leaves (parts) of the member's accumulators are checked
     /// ([`leaf_seed`]). They follow from a later record, so the node sets them before the audit begins.
     pub leaf_seed: [u8; 32],
-}
-
-/// An accusation that voters are to confirm or to clear.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Accusation {
-    /// The accuser's finding.
-    pub finding: Finding,
-    /// The accuser. Voters may also get the member's opened accumulators from it.
-    pub accuser: PeerId,
-    /// Whether voters must replay the round. If not, the member is accused only of sending no trace, and voters ask it
-    /// for the trace.
-    pub replay: bool,
 }
 
 impl AuditTask {
@@ -294,7 +150,7 @@ pub fn opened_leaves(seed: &[u8; 32], count: u64) -> Option<Vec<u64>> {
 
 /// The key in a run's `[training]` table for the number of sketches that members store behind each accumulator. A sketch
 /// shows that a training step had its backward pass (`trainer::sketch`). Without the key, a run has no sketches.
-pub const SKETCHED_STEPS: &str = "sketched_steps";
+pub const SKETCHED_STEPS: &str = crate::config::SKETCHED_STEPS;
 /// The length of a sketch.
 pub const SKETCH_BYTES: u64 = 512;
 
@@ -328,13 +184,8 @@ impl ChainState {
         self.agreed.disputes.iter().find(about)
     }
 
-    /// Selects the verdicts that the next record of a small run has room for, and keeps their order. An accusation
+    /// Selects the verdicts that the next record has room for, and keeps their order. An accusation
     /// without a replay costs the accuser nothing but makes all voters send requests, so only a few such disputes may be open at a time.
-    pub fn select_verdicts<'a>(&self, verdicts: impl IntoIterator<Item = &'a SignedVerdict>) -> Vec<&'a SignedVerdict> {
-        self.verdicts_within(Limits::LEAST, verdicts)
-    }
-
-    /// Does the same as [`Self::select_verdicts`], with these limits.
     pub(crate) fn verdicts_within<'a>(
         &self,
         limits: Limits,
@@ -472,7 +323,7 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
     // A match pays its auditor, unless there is a dispute over the member's round.
     let matches = is_audit && verdict.finding == Finding::Match && state.dispute(verdict).is_none();
     if let Some(claim) = claim.filter(|_| matches && !is_published) {
-        state.ledger.bounty_by(config.into(), auditor, now, claim.tokens);
+        state.ledger.bounty_by(state.pay(config), auditor, now, claim.tokens);
         state.ledger.prove(member);
         // Members on probation could otherwise confirm each other's invented work.
         if !state.is_on_probation(&auditor)
@@ -515,7 +366,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
         if is_right && !state.member(&open.accuser).is_some_and(is_banned) {
             state
                 .ledger
-                .bounty_by(config.into(), open.accuser, now, open.claim.tokens);
+                .bounty_by(state.pay(config), open.accuser, now, open.claim.tokens);
         }
         match outcome {
             Finding::Mismatch => {
@@ -535,7 +386,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
                 let points = match outcome {
                     Finding::NotOpened => {
                         let (tokens, times) = (open.claim.tokens, config.verification.unopened_costs());
-                        state.ledger.fail_by(config.into(), member, round, tokens, times)
+                        state.ledger.fail_by(state.pay(config), member, round, tokens, times)
                     }
                     _ => state.ledger.void(member, round),
                 };

@@ -5,18 +5,16 @@
 //! [`ChainState`] take these first settings, and consult the charter themselves.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
-use std::sync::Arc;
+use std::sync::OnceLock;
 
 use rkyv::{Archive, Deserialize, Serialize};
-use toml::Value;
 
 use super::ChainState;
-use super::annex::{self, Part};
+use super::amended::Amended;
+use super::ledger::Pay;
 use super::scale::{FIRST_SIZE, size_for};
-use crate::config::RunConfig;
 use crate::config::scale::{ScaleConfig, Slicing};
-use crate::config::steering::{keys, read_value};
+use crate::config::{Rules, RunConfig};
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
 
@@ -71,7 +69,21 @@ pub struct Charter {
     passed: Vec<Passed>,
     /// Each size (R34) with its first round, oldest first.
     sizes: Vec<(Round, u64)>,
+    #[rkyv(with = rkyv::with::Skip)]
+    parsed: Parsed,
 }
+
+/// The settings before the first amendment of a charter, and after each. They are parsed once, and never stored.
+#[derive(Clone, Debug, Default)]
+struct Parsed(OnceLock<Option<Vec<Amended>>>);
+
+impl PartialEq for Parsed {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Parsed {}
 
 impl Charter {
     /// All amendments, oldest first.
@@ -131,17 +143,18 @@ impl Charter {
 
     /// The most bytes of a contribution to `round`.
     pub fn max_contribution_bytes(&self, first: &RunConfig, round: Round) -> u64 {
-        let amended = self.amended(keys::MAX_CONTRIBUTION, round).flatten();
-        let amended = amended.and_then(|bytes| bytes.try_into().ok());
+        let amended = self.amended(round).max_contribution_bytes;
         amended.unwrap_or(first.storage.max_contribution_bytes)
     }
 
-    /// Returns the table `[training.scale]` of `round`. This is faster than [`Self::settings`].
+    /// Returns the table `[training.scale]` of `round`, as far as the chain reads it.
     pub(super) fn scale(&self, first: &RunConfig, round: Round) -> ScaleConfig {
-        let mut all = self.in_force(round).iter().flat_map(|one| &one.set);
-        match all.any(|(key, _)| key.starts_with("training.scale.")) {
-            true => self.settings(first, round).scale(),
-            false => first.scale(),
+        let (first, amended) = (first.scale(), self.amended(round));
+        ScaleConfig {
+            member_batches: amended.member_batches.unwrap_or(first.member_batches),
+            line_mbit: amended.line_mbit.unwrap_or(first.line_mbit),
+            slices_from: amended.slices_from.unwrap_or(first.slices_from),
+            ..first
         }
     }
 
@@ -153,11 +166,8 @@ impl Charter {
 
     /// The slices of `round`, if the run is large enough to sum by slice (R35).
     pub fn slicing(&self, first: &RunConfig, round: Round) -> Option<Slicing> {
-        let scale = first.scale();
-        let amended = self.amended(keys::SLICES_FROM, round).flatten();
-        let from = amended
-            .and_then(|from| from.try_into().ok())
-            .unwrap_or(scale.slices_from);
+        let scale = self.scale(first, round);
+        let from = scale.slices_from;
         (from > 0 && scale.slices > 0 && self.size(round) >= size_for(from)).then_some(Slicing {
             count: scale.slices as usize,
             sum_bytes: scale.sum_bytes,
@@ -182,14 +192,44 @@ impl Charter {
         Self {
             passed: self.passed.clone(),
             sizes: [kept, &[(round, size)]].concat(),
+            parsed: self.parsed.clone(),
         }
     }
 
-    /// Returns the value that amendments have given to a setting before `round`. `Some(None)`: they have removed it.
-    pub(super) fn amended(&self, key: &str, round: Round) -> Option<Option<Value>> {
-        let mut all = self.in_force(round).iter().flat_map(|one| &one.set);
-        let (_, text) = all.rfind(|(other, _)| other == key)?;
-        read_value(text).ok()
+    fn parsed(&self) -> Option<&[Amended]> {
+        let parse = || {
+            let mut all = vec![Amended::default()];
+            for passed in &self.passed {
+                all.push(all.last()?.clone().with(&passed.set)?);
+            }
+            Some(all)
+        };
+        self.parsed.0.get_or_init(parse).as_deref()
+    }
+
+    /// Whether every setting that the chain reads has its type.
+    pub(super) fn is_readable(&self) -> bool {
+        self.parsed().is_some()
+    }
+
+    /// Returns what amendments have changed before `round`.
+    pub(super) fn amended(&self, round: Round) -> &Amended {
+        let all = self.parsed();
+        &all.unwrap_or_else(|| unreachable!("amendments and stored states are checked"))[self.in_force(round).len()]
+    }
+
+    /// The rules of `round`.
+    pub(crate) fn rules(&self, first: &RunConfig, round: Round) -> Rules {
+        Rules::of(self.amended(round).protocol.unwrap_or(first.protocol))
+    }
+
+    /// The tokens in a batch of `round`.
+    pub(crate) fn batch_tokens(&self, first: &RunConfig, round: Round) -> u64 {
+        let sequences = self
+            .amended(round)
+            .batch_sequences
+            .unwrap_or(first.data.batch_sequences);
+        u64::from(sequences) * u64::from(first.data.seq_len)
     }
 
     pub(super) fn with(&self, passed: Passed) -> Self {
@@ -197,26 +237,12 @@ impl Charter {
         Self {
             passed,
             sizes: self.sizes.clone(),
+            parsed: Parsed::default(),
         }
     }
 }
 
-thread_local! {
-    /// The charter that this thread has decoded last, with its text. Many rules read the charter, and it seldom changes.
-    static DECODED: RefCell<(String, Arc<Charter>)> = RefCell::default();
-}
-
 impl ChainState {
-    pub fn charter(&self) -> Arc<Charter> {
-        let text = self.ledger.get(&Part::Charter.id()).map_or("", |one| &one.address);
-        DECODED.with_borrow_mut(|(known, charter)| {
-            if known != text {
-                (*known, *charter) = (text.to_owned(), Arc::new(annex::decode(text).unwrap_or_default()));
-            }
-            charter.clone()
-        })
-    }
-
     /// Returns the settings of the next round. `first` are those of `run.toml`.
     pub fn settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
         let charter = self.charter();
@@ -234,55 +260,61 @@ impl ChainState {
 
     /// The protocol of the next round.
     pub fn protocol(&self, first: &RunConfig) -> u16 {
-        let amended = self.amended_integer(keys::PROTOCOL);
-        amended
-            .and_then(|number| number.try_into().ok())
-            .unwrap_or(first.protocol)
+        self.amended(|amended| amended.protocol).unwrap_or(first.protocol)
+    }
+
+    /// The rules of the next round.
+    pub(crate) fn rules(&self, first: &RunConfig) -> Rules {
+        Rules::of(self.protocol(first))
+    }
+
+    /// What work earns in the next round.
+    #[doc(hidden)]
+    pub fn pay<'a>(&self, first: &'a RunConfig) -> Pay<'a> {
+        Pay::new(&first.rewards, self.rules(first))
+    }
+
+    /// The tokens in a batch of the next round.
+    pub(crate) fn batch_tokens(&self, first: &RunConfig) -> u64 {
+        self.charter().batch_tokens(first, self.agreed.round.next())
+    }
+
+    /// Reads one of the next round's amended settings.
+    pub(super) fn amended<T>(&self, read: impl FnOnce(&Amended) -> T) -> T {
+        read(self.charter().amended(self.agreed.round.next()))
     }
 
     /// The number of tokens in the model at which training ends (R31).
     pub fn end_tokens(&self, first: &RunConfig) -> Option<u64> {
-        match self.amended(keys::END_TOKENS) {
-            Some(_) => self.amended_integer(keys::END_TOKENS),
-            None => first.end_tokens(),
-        }
+        self.amended(|amended| amended.end_tokens)
+            .unwrap_or_else(|| first.end_tokens())
     }
 
     /// Whether an amendment has paused the run.
     pub fn is_paused(&self) -> bool {
-        self.amended(keys::PAUSED) == Some(Some(Value::Boolean(true)))
+        self.amended(|amended| amended.paused)
     }
 
     /// The keys that an amendment has barred from the run.
     pub fn barred(&self) -> Vec<PeerId> {
-        let barred = self.amended(keys::BARRED).flatten();
-        barred.and_then(|ids| ids.try_into().ok()).unwrap_or_default()
+        self.amended(|amended| amended.barred.clone())
     }
 
     /// The bound on the traces of an audit of `round`.
     pub fn trace_bound(&self, first: &RunConfig, round: Round) -> f64 {
-        let amended = self.charter().amended(keys::TRACE_BOUND, round).flatten();
-        let amended = amended.and_then(|bound| bound.try_into().ok());
+        let amended = self.charter().amended(round).trace_bound;
         amended.unwrap_or(first.verification.trace_bound)
     }
 
     /// Returns `first` with the next round's sizes of quotas. This is faster than [`Self::settings`].
     pub(super) fn quota_settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
         let mut config = Cow::Borrowed(first);
-        if let Some(batches) = self.amended_integer(keys::ROUND_BATCHES) {
+        if let Some(batches) = self.amended(|amended| amended.round_batches) {
             config.to_mut().membership.round_batches = batches;
         }
-        if let Some(quota) = self.amended_integer(keys::MAX_QUOTA) {
+        if let Some(quota) = self.amended(|amended| amended.max_quota) {
             config.to_mut().membership.max_quota = quota;
         }
         config
-    }
-
-    fn amended(&self, key: &str) -> Option<Option<Value>> {
-        self.charter().amended(key, self.agreed.round.next())
-    }
-
-    fn amended_integer(&self, key: &str) -> Option<u64> {
-        self.amended(key)??.as_integer()?.try_into().ok()
     }
 }

@@ -1,6 +1,6 @@
 //! Private runs: a newcomer needs a pass ([`crate::pass`]) while `training.steering.inviters` is not empty.
 //!
-//! Its request to join carries the pass in an annex. The record that admits it gives it one of the pass's seats, for
+//! Its request to join carries the pass. The record that admits it gives it one of the pass's seats, for
 //! ever. Members and former members need no pass. A barred pass, or one of a former inviter, admits nobody any more;
 //! its earlier guests stay.
 //!
@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use toml::Table;
 
-use super::annex::{self, Kind, Part};
 use super::members::MemberStatus;
 use super::{ChainState, RuleViolation};
 use crate::config::RunConfig;
@@ -30,13 +29,6 @@ use crate::wire::Scheme;
 pub const INVITERS: &str = "training.steering.inviters";
 /// Maximum number of guests in the life of a run. Each takes 128 bytes of the ledger.
 pub const MAX_GUESTS: usize = 4096;
-
-/// The annex of a guest's request to join.
-#[derive(Archive, Serialize, Deserialize)]
-struct Request {
-    guest: Guest,
-    payout_address: String,
-}
 
 /// The taken seats, oldest first: each guest with the key of its pass.
 type Seats = Vec<(PeerId, PeerId)>;
@@ -99,7 +91,7 @@ impl GuestList {
     /// Takes the seat that a change needs, if any. Returns `false` if none is left.
     fn seat(&mut self, change: &Change) -> bool {
         let Change::Join(join, ..) = change else { return true };
-        let Some(Request { guest, .. }) = request(join) else {
+        let Some(guest) = join.visit().map(|visit| visit.guest) else {
             return true;
         };
         let is_free = self.check_pass(&guest.pass).is_ok();
@@ -111,29 +103,15 @@ impl GuestList {
     }
 }
 
-fn request(join: &Join) -> Option<Request> {
-    let text = (annex::kind(join) == Some(Kind::Guest)).then_some(&join.payout_address)?;
-    annex::decode(text)
-}
-
 /// Returns the payout address in a request to join, with or without a pass.
 pub fn payout_address(join: &Join) -> String {
-    request(join).map_or_else(|| join.payout_address.clone(), |request| request.payout_address)
+    join.visit()
+        .map_or_else(|| join.payout_address.clone(), |visit| visit.payout_address)
 }
 
-/// Adds a pass to a request to join. Unlike other annexes, it keeps the request's round and keys.
+/// Adds a pass to a request to join.
 pub fn with_pass(join: Join, guest: Guest) -> Join {
-    let Join {
-        slot, payout_address, ..
-    } = join;
-    Join {
-        slot: Slot {
-            view: Kind::Guest as View,
-            ..slot
-        },
-        payout_address: annex::encode(&Request { guest, payout_address }),
-        ..join
-    }
+    join.of_guest(guest)
 }
 
 impl RunConfig {
@@ -153,10 +131,8 @@ impl RunConfig {
 impl ChainState {
     /// The guest list for the next round; `None` in a public run.
     pub fn guest_list(&self, config: &RunConfig) -> Option<GuestList> {
-        let inviters: BTreeSet<PeerId> = match self.charter().amended(INVITERS, self.agreed.round.next()) {
-            Some(amended) => amended.and_then(|ids| ids.try_into().ok()).unwrap_or_default(),
-            None => config.steering().inviters.into_iter().collect(),
-        };
+        let amended = self.amended(|amended| amended.inviters.clone());
+        let inviters = BTreeSet::from_iter(amended.unwrap_or_else(|| config.steering().inviters));
         if inviters.is_empty() {
             return None;
         }
@@ -182,7 +158,7 @@ impl ChainState {
     }
 
     fn seats(&self) -> Seats {
-        self.ledger.annex(Part::Guests).unwrap_or_default()
+        self.ledger.guests().unwrap_or_default()
     }
 
     /// Whether the peer `id` can join only with a pass.
@@ -201,11 +177,11 @@ impl ChainState {
     ) -> Result<(), &'static str> {
         let list = self.guest_list(config);
         let list = list.filter(|list| list.check_peer(&id) == Err(Refusal::NoPass));
-        match (list, request(join)) {
+        match (list, join.visit().map(|visit| visit.guest)) {
             (None, None) => Ok(()),
             (None, Some(_)) => Err("has a pass, but needs none"),
             (Some(_), None) => Err(Refusal::NoPass.reason()),
-            (Some(list), Some(Request { guest, .. })) => match guest.is_signed(self.agreed.run, id, scheme) {
+            (Some(list), Some(guest)) => match guest.is_signed(self.agreed.run, id, scheme) {
                 true => list.check_pass(&guest.pass).map_err(Refusal::reason),
                 false => Err(Refusal::Invalid.reason()),
             },
@@ -220,7 +196,7 @@ impl ChainState {
     }
 
     /// Checks that the guests of one record fit into their passes together.
-    pub(super) fn check_seats(&self, config: &RunConfig, changes: &[Change]) -> Result<(), RuleViolation> {
+    pub(super) fn check_seats(&self, config: &RunConfig, changes: &[&Change]) -> Result<(), RuleViolation> {
         let list = (!changes.is_empty()).then(|| self.guest_list(config)).flatten();
         match list.is_none_or(|mut list| changes.iter().all(|change| list.seat(change))) {
             true => Ok(()),
@@ -230,10 +206,10 @@ impl ChainState {
 
     /// Gives a new member its seat, if it came with a pass.
     pub(super) fn take_seat(&mut self, join: &Join, id: PeerId) {
-        if let Some(Request { guest, .. }) = request(join) {
+        if let Some(guest) = join.visit().map(|visit| visit.guest) {
             let mut seats = self.seats();
             seats.push((id, guest.pass.key));
-            self.ledger.set_annex(Part::Guests, &seats);
+            self.ledger.set_guests(&seats);
         }
     }
 }

@@ -61,7 +61,7 @@ impl ChainState {
 
     /// Whether this branch makes hand-overs.
     fn hands_over(&self, config: &RunConfig) -> bool {
-        config.hands_over() && self.agreed.contested.is_none()
+        self.rules(config).hands_over() && self.agreed.contested.is_none()
     }
 
     /// Whether the run's end has let all points vest (R31). They then pay for recent work too, so no hand-over states them.

@@ -329,21 +329,6 @@ impl Ledger {
         points
     }
 
-    /// [`Ledger::grant_by`] in a run that drops fractions of points.
-    pub fn grant(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64, lives: bool) {
-        self.grant_by(rewards.into(), id, round, tokens, lives);
-    }
-
-    /// [`Ledger::bounty_by`] in a run that drops fractions of points.
-    pub fn bounty(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64) {
-        self.bounty_by(rewards.into(), id, round, tokens);
-    }
-
-    /// [`Ledger::fail_by`] in a run that drops fractions of points.
-    pub fn fail(&mut self, rewards: &RewardConfig, id: PeerId, round: Round, tokens: u64, times: u64) -> u128 {
-        self.fail_by(rewards.into(), id, round, tokens, times)
-    }
-
     /// Adds a strike (a failure that is no proof of cheating) at round `now`, and returns the number of strikes.
     /// Earlier strikes expire if the last one is older than `vesting_rounds`, so that an honest member's rare failures
     /// do not add up.

@@ -16,9 +16,8 @@
 //! about 200 steps.
 
 use super::ChainState;
-use super::annex::{self, Kind};
 use super::members::{MAX_MEMBERS, MemberStatus};
-use crate::config::RunConfig;
+use crate::config::{Rules, RunConfig};
 use crate::evm::EvmSignature;
 use crate::types::*;
 use crate::wire::{Canonical, MAX_RECORD};
@@ -70,7 +69,7 @@ impl ChainState {
     /// Members that missed their last round count against that, so keys that join and do nothing soon come in as slowly
     /// as in a small run.
     pub(crate) fn limits(&self, config: &RunConfig) -> Limits {
-        if !config.scales_records() {
+        if !self.rules(config).scales_records() {
             return Limits::LEAST;
         }
         let members = self.agreed.members.iter();
@@ -94,7 +93,7 @@ impl ChainState {
 
     /// The most shards that a commit to the next round may list.
     pub(super) fn max_shards(&self, config: &RunConfig) -> usize {
-        match config.scales_records() {
+        match self.rules(config).scales_records() {
             true => max_shards(self.longest_contribution(config)),
             false => MAX_SHARDS,
         }
@@ -107,7 +106,7 @@ impl ChainState {
 
     /// The number of active members at which the next record admits nobody.
     pub(super) fn max_members(&self, config: &RunConfig) -> usize {
-        match config.scales_records() {
+        match self.rules(config).scales_records() {
             true => max_members(self.longest_contribution(config)),
             false => MAX_MEMBERS,
         }
@@ -182,7 +181,7 @@ pub(super) fn shorten(record: &mut Record) {
     }
     let verdicts = std::mem::take(&mut record.verdicts);
     if room(record).is_none() {
-        record.changes.retain(|change| annex::is_entry(change, Kind::Sums));
+        record.changes.retain(Change::counts_sums);
         (record.evidence, record.speeds) = Default::default();
     }
     let mut left = room(record).unwrap_or(0);
@@ -198,20 +197,20 @@ pub(super) fn shorten(record: &mut Record) {
 
 /// Returns the bytes with which the first record of a branch carries the record `old` (R20). They leave out the lists
 /// that both records have in common.
-pub(crate) fn to_recovered(config: &RunConfig, old: &Record) -> Vec<u8> {
+pub(crate) fn to_recovered(rules: Rules, old: &Record) -> Vec<u8> {
     let mut old = old.clone();
-    if config.scales_records() {
+    if rules.scales_records() {
         (old.contributions, old.requeued, old.dropped) = Default::default();
     }
     old.to_canonical()
 }
 
 /// Reads the bytes of [`to_recovered`] that `record` carries.
-pub(super) fn from_recovered(config: &RunConfig, bytes: &[u8], record: &Record) -> Option<Record> {
+pub(super) fn from_recovered(rules: Rules, bytes: &[u8], record: &Record) -> Option<Record> {
     let mut old = Record::from_canonical(bytes).ok()?;
-    if config.scales_records() {
+    if rules.scales_records() {
         old.contributions.clone_from(&record.contributions);
         (old.requeued, old.dropped) = (record.requeued.clone(), record.dropped.clone());
     }
-    (to_recovered(config, &old) == bytes).then_some(old)
+    (to_recovered(rules, &old) == bytes).then_some(old)
 }

@@ -48,7 +48,7 @@ impl Note {
             (open.statement.clone(), agreed.voters.clone(), leaves)
         };
         let new = agreed.open.as_ref().filter(|open| open.statement.round == round);
-        let signatures: Vec<_> = signatures::in_record(config, record).collect();
+        let signatures: Vec<_> = signatures::counted(after.charter().rules(config, round), record).collect();
         let spacing = config.storage.snapshot_rounds.saturating_mul(NOTED_SNAPSHOTS);
         let model = round.previous().0.is_multiple_of(spacing).then(|| {
             let counted = record.work().map(|one| one.commit.tokens).sum();

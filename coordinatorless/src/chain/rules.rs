@@ -1,17 +1,18 @@
 //! The rules for a record that follow from the chain alone, one function for each part of a record.
 
-use super::amendments::is_enactment;
-use super::annex::is_about_sums;
 use super::apply::{done_batches, subject};
 use super::assignment::Assignment;
+use super::border::{Entries, Entry};
 use super::members::{Member, MemberStatus};
-use super::{ChainState, audits, beacon, guests, limits, signatures, speed_tests, trace_proof};
+use super::{ChainState, audits, beacon, guests, limits, speed_tests, trace_proof};
 use crate::agreement::Agreement;
 use crate::config::{RunConfig, is_payout_address};
+use crate::evm::EvmSignature;
 use crate::types::*;
 use crate::wire::{Body, MAX_RECORD, Scheme, Signed};
 
 pub use super::limits::MAX_CHANGES;
+pub use super::violation::RuleViolation;
 
 /// Maximum number of pieces of evidence (proofs of double votes) in a record.
 pub const MAX_EVIDENCE: usize = 8;
@@ -28,33 +29,6 @@ pub const JOIN_ROUNDS: u64 = 16;
 /// late. They stop after these views, because some voters may then be locked on such a record (vote for no other). If
 /// the others went on rejecting it, no record could be decided.
 pub const CENSORSHIP_VIEWS: View = 2;
-
-/// The rule that a record breaks.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RuleViolation {
-    /// A value differs from the one that follows from the chain.
-    #[error("{what}: expected {expected}, found {found}")]
-    Differs {
-        /// The name of the value.
-        what: &'static str,
-        /// The value that follows from the chain.
-        expected: String,
-        /// The value in the record.
-        found: String,
-    },
-    /// A part of the record is not allowed.
-    #[error("{what} of {member}: {why}")]
-    Refused {
-        /// The kind of part, such as a commit or a verdict.
-        what: &'static str,
-        /// The member that signed the part, or that the part is about.
-        member: PeerId,
-        why: &'static str,
-    },
-    /// Any other violation, such as a list that is too long or not sorted.
-    #[error("{0}")]
-    Shape(&'static str),
-}
 
 impl ChainState {
     /// Checks whether the next record may count this contribution.
@@ -92,7 +66,13 @@ impl ChainState {
                 Err("longer than the run allows")
             }
             false if commit.shards.len() > self.max_shards(config) => Err("more shards than the run allows"),
-            false => check_work(config, known, assignment.quota(member), commit),
+            false => check_work(
+                config,
+                known,
+                assignment.quota(member),
+                self.batch_tokens(config),
+                commit,
+            ),
         };
         if let Err(why) = checked {
             return refuse(why);
@@ -126,21 +106,26 @@ impl ChainState {
     /// Checks a change of membership for the next record. Does not check whether an evicted member was silent, since
     /// each voter judges that by what it heard itself (R15).
     pub fn check_change(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
+        match Entry::read(change, self.next_slot(), self.rules(config))? {
+            Entry::Membership(change) => self.check_membership(config, change, scheme),
+            Entry::Signature(member, signature) => self.check_signature(config, &(member, signature), scheme),
+            Entry::Enactment(enactment) => self.check_enactment(config, &enactment, scheme),
+            Entry::Sums(_) | Entry::Reports(_) => Err(RuleViolation::Shape("sums are checked with their record")),
+        }
+    }
+
+    fn check_signature(
+        &self,
+        config: &RunConfig,
+        (member, signature): &(PeerId, EvmSignature),
+        scheme: Scheme,
+    ) -> Result<(), RuleViolation> {
+        let is_awaited = self.is_awaited(config, member, signature, scheme);
+        is_awaited.then_some(()).ok_or(RuleViolation::of_signature(*member))
+    }
+
+    fn check_membership(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
         let slot = self.next_slot();
-        if is_enactment(config, change) {
-            return self.check_enactment(config, change, scheme);
-        }
-        if let Some((member, signature)) = signatures::in_change(config, change) {
-            let is_for_this_record = *change == signatures::to_change(slot, member, &signature);
-            if is_for_this_record && self.is_awaited(config, &member, &signature, scheme) {
-                return Ok(());
-            }
-            return Err(RuleViolation::Refused {
-                what: "signature of the ledger's statement",
-                member,
-                why: "wrong, or not awaited",
-            });
-        }
         match change {
             Change::Join(join, id, signature) => {
                 let refuse = |why| {
@@ -236,12 +221,13 @@ impl ChainState {
         }
     }
 
-    pub(super) fn check_record(
+    /// Checks the next record, and returns its entries.
+    pub(super) fn check_record<'a>(
         &self,
         config: &RunConfig,
-        record: &Record,
+        record: &'a Record,
         scheme: Scheme,
-    ) -> Result<(), RuleViolation> {
+    ) -> Result<Entries<'a>, RuleViolation> {
         if self.has_ended(config) {
             return Err(RuleViolation::Shape("the run has ended, so no record follows"));
         }
@@ -252,11 +238,11 @@ impl ChainState {
         if let Some(root) = self.restored_root() {
             equal("model_root after a rollback", &root, &record.model_root)?;
         }
-        if config.scales_records() && limits::room(record).is_none() {
+        if self.rules(config).scales_records() && limits::room(record).is_none() {
             return Err(RuleViolation::Shape("longer than a record may be"));
         }
-        let most = self.limits(config);
-        if signatures::membership_changes(config, record).count() > most.changes
+        let (most, entries) = (self.limits(config), Entries::of(record, self.rules(config))?);
+        if entries.membership.len() > most.changes
             || self.verdicts_within(most, &record.verdicts).len() < record.verdicts.len()
             || record.evidence.len() > MAX_EVIDENCE
             || record.speeds.len() > speed_tests::MAX_TESTS
@@ -294,18 +280,23 @@ impl ChainState {
             )?;
             base.check_commit(config, &assignment, contribution, scheme)?;
         }
-        let (requeued, dropped) = assignment.unfinished_batches(done_batches(config, &record.contributions));
+        let (requeued, dropped) =
+            assignment.unfinished_batches(done_batches(base.batch_tokens(config), &record.contributions));
         equal("requeued", &requeued, &record.requeued)?;
         equal("dropped", &dropped, &record.dropped)?;
-        for change in record.changes.iter().filter(|one| !is_about_sums(config, one)) {
-            self.check_change(config, change, scheme)?;
+        for change in &entries.membership {
+            self.check_membership(config, change, scheme)?;
         }
-        if config.has_amendments() {
-            self.check_sums(config, record, scheme)?;
-            self.check_reports(record, scheme)?;
+        for signed in &entries.signatures {
+            self.check_signature(config, signed, scheme)?;
         }
+        if let Some(enactment) = &entries.enactment {
+            self.check_enactment(config, enactment, scheme)?;
+        }
+        self.check_sums(config, record, &entries.sums, scheme)?;
+        self.check_reports(&entries.reports, scheme)?;
         self.check_evicted_weight(&record.changes)?;
-        self.check_seats(config, &record.changes)?;
+        self.check_seats(config, &entries.membership)?;
         for verdict in &record.verdicts {
             self.check_verdict(config, verdict, scheme)?;
         }
@@ -321,7 +312,8 @@ impl ChainState {
         for step in &record.speeds {
             self.check_speed(step, scheme)?;
         }
-        self.check_beacon(record, scheme)
+        self.check_beacon(record, scheme)?;
+        Ok(entries)
     }
 
     /// Checks the old record that the first record of a branch recovers (lock carry-over, R20). The old record must be
@@ -335,10 +327,10 @@ impl ChainState {
         let Some(fork) = self.fork.as_deref() else {
             return Err(RuleViolation::Shape("recovers a record, but does not begin a branch"));
         };
-        if !config.scales_records() && recovered.record.len() > MAX_RECOVERED {
+        if !self.rules(config).scales_records() && recovered.record.len() > MAX_RECOVERED {
             return Err(RuleViolation::Shape("the recovered record is too long"));
         }
-        let old = limits::from_recovered(config, &recovered.record, record)
+        let old = limits::from_recovered(self.rules(config), &recovered.record, record)
             .ok_or(RuleViolation::Shape("the recovered record cannot be read"))?;
         equal("recovered record", &recovered.polka.record, &old.hash())?;
         Agreement::polka_valid(&fork.voters(), fork.next_slot(), &recovered.polka, scheme)
@@ -492,9 +484,8 @@ impl ChainState {
     }
 }
 
-/// Checks the work that a member's commit describes. `quota` is the number of its batches.
-fn check_work(config: &RunConfig, known: &Member, quota: u64, commit: &Commit) -> Result<(), &'static str> {
-    let batch = config.data.batch_tokens();
+/// Checks the work that a member's commit describes. `quota` is the number of its batches, each of `batch` tokens.
+fn check_work(config: &RunConfig, known: &Member, quota: u64, batch: u64, commit: &Commit) -> Result<(), &'static str> {
     // A member trains whole batches, in the assigned order, and at most its quota (R4).
     if commit.tokens == 0 || !commit.tokens.is_multiple_of(batch) || commit.tokens / batch > quota {
         return Err("tokens are not a prefix of its batches");

@@ -5,8 +5,7 @@
 //! once, because a line that is too full stops the run. It falls only when half of the members are gone.
 
 use super::ChainState;
-use super::annex::Part;
-use super::assignment::quotas;
+use super::assignment::{Assignment, quotas};
 use super::members::{Member, MemberStatus};
 use crate::config::RunConfig;
 use crate::types::{PeerId, Round};
@@ -26,6 +25,21 @@ pub fn size_for(members: u64) -> u64 {
 }
 
 impl ChainState {
+    /// The batches of every member in the next round (data assignment, R7).
+    pub fn assignment(&self, config: &RunConfig) -> Assignment {
+        let agreed = &self.agreed;
+        let mut quotas = match self.is_idle(config) {
+            true => self.active().map(|id| (id, 0)).collect(),
+            false => self.scaled_quotas(config),
+        };
+        if self.rules(config).scales_records() {
+            // Only a run that a library has given more founders can exceed this number.
+            quotas.truncate(self.max_commits(config));
+            super::limits::limit_ranges(&mut quotas, &agreed.retry_queue);
+        }
+        Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
+    }
+
     /// The active members with recent work, each with the tokens of its largest recent round.
     fn working(&self) -> impl Iterator<Item = (&Member, u64)> {
         let active = self.agreed.members.iter();
@@ -45,7 +59,7 @@ impl ChainState {
     fn added_batches(&self, first: &RunConfig, most: u64) -> Vec<(PeerId, u64)> {
         let trusted = self.working().filter(|(one, _)| !self.is_on_probation(&one.id));
         let added = |delivered: u64| most.min(delivered.saturating_add(delivered / 4 + 1));
-        let batch = first.data.batch_tokens();
+        let batch = self.batch_tokens(first);
         trusted.map(|(one, tokens)| (one.id, added(tokens / batch))).collect()
     }
 
@@ -54,7 +68,7 @@ impl ChainState {
     /// Members on probation get a quarter of all batches, so they add at most a third to those of the others. Invented work
     /// thus cannot outgrow real work, however large `member_batches` is. Every other member gets at least the batches that
     /// it adds: its relative speed cannot recover from missed rounds while all members finish their quotas.
-    pub(super) fn scaled_quotas(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
+    fn scaled_quotas(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
         let (mut config, next) = (self.quota_settings(first), self.agreed.round.next());
         let most = self.charter().scale(first, next).member_batches;
         let added = self.added_batches(first, most.min(config.membership.max_quota));
@@ -84,7 +98,7 @@ impl ChainState {
         let (members, size) = (self.working().count() as u64, charter.size(next));
         if members > size || (members > 0 && size_for(2 * members) <= size && size > FIRST_SIZE) {
             let charter = charter.resized(next, size_for(members), oldest_needed(first, next));
-            self.ledger.set_annex(Part::Charter, &charter);
+            self.ledger.set_charter(&charter);
         }
     }
 }

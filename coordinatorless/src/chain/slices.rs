@@ -20,14 +20,14 @@ use std::borrow::Cow;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::annex::{self, Kind, Part};
 pub use super::seats::SUMMERS;
 use super::seats::Seats;
+use super::violation::require;
 use super::{ChainState, RuleViolation, limits};
 use crate::config::RunConfig;
 use crate::config::scale::Slicing;
 use crate::types::*;
-use crate::wire::{Body, Canonical, Keys, Scheme, Signed};
+use crate::wire::{Canonical, Keys, Scheme, Signed};
 
 /// A summer's description of one slice's sum.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -66,10 +66,6 @@ impl Sum {
         }
     }
 
-    fn body(&self) -> Body {
-        Body::Join(annex::wrap(self.slot.run, Kind::Sum, self))
-    }
-
     /// Returns the name under which peers fetch this sum of `summer`. It covers the slice, because bytes that decode for one
     /// slice may not decode for another.
     pub(crate) fn blob(&self, summer: &PeerId) -> Hash {
@@ -82,13 +78,6 @@ impl SignedSum {
         self.sum.slice as usize
     }
 
-    pub(crate) fn of(message: &Signed) -> Option<Self> {
-        let Body::Join(join) = &message.body else { return None };
-        let sum = annex::open(join, Kind::Sum).filter(|sum: &Sum| sum.slot.run == join.slot.run)?;
-        let (summer, signature) = (message.signer, message.signature);
-        Some(Self { summer, sum, signature })
-    }
-
     pub(crate) fn to_message(&self) -> Signed {
         Signed {
             signer: self.summer,
@@ -96,52 +85,9 @@ impl SignedSum {
             signature: self.signature,
         }
     }
-
-    /// Describes this sum as a contribution of its summer, so that it is fetched, spread and stored like one. The view names the
-    /// slice ([`Commit::summed_slice`]), and the tokens are the number of members.
-    pub(crate) fn to_contribution(&self) -> Contribution {
-        let (sum, none) = (&self.sum, Hash::default());
-        let commit = Commit {
-            slot: Slot {
-                view: sum.slice.saturating_add(1),
-                ..sum.slot
-            },
-            parent: none,
-            model_root: sum.model_root,
-            blob: sum.blob(&self.summer),
-            shards: sum.shards.clone(),
-            len: sum.len,
-            tokens: sum.members.iter().count() as u64,
-            loss_micros: 0,
-            trace_root: none,
-            accumulator_before: none,
-            accumulator_after: none,
-            statement_signature: None,
-        };
-        Contribution {
-            member: self.summer,
-            commit,
-            signature: self.signature,
-        }
-    }
-}
-
-impl Commit {
-    /// The slice, if this commit of [`Record::update`] stands for a sum.
-    pub fn summed_slice(&self) -> Option<usize> {
-        (self.slot.view as usize).checked_sub(1)
-    }
 }
 
 impl Record {
-    /// The sums that this record counts, sorted by slice. If it recovers a record (R20), they are those of that record.
-    pub fn sums(&self) -> Vec<SignedSum> {
-        match &self.recovered {
-            Some(old) => Self::from_canonical(&old.record).map_or(Vec::new(), |old| annex::in_entry(&old, Kind::Sums)),
-            None => annex::in_entry(self, Kind::Sums),
-        }
-    }
-
     /// The blobs by which this record moves the model: its sums, or else its contributions.
     pub fn update(&self) -> Cow<'_, [Contribution]> {
         match &self.sums()[..] {
@@ -149,11 +95,6 @@ impl Record {
             sums => sums.iter().map(SignedSum::to_contribution).collect(),
         }
     }
-}
-
-/// Returns the entry of a record that counts these sums.
-pub(crate) fn to_change(run: RunId, sums: &Vec<SignedSum>) -> Option<Change> {
-    annex::to_entry(run, (Kind::Sums, Part::Summers), sums)
 }
 
 /// Returns the index of a contribution with these pieces.
@@ -243,11 +184,13 @@ impl ChainState {
     }
 
     /// Checks a record's sums, and that they list exactly its contributions.
-    pub(super) fn check_sums(&self, config: &RunConfig, record: &Record, scheme: Scheme) -> Result<(), RuleViolation> {
-        let sums: Vec<SignedSum> = annex::in_entry(record, Kind::Sums);
-        if !annex::has_entry(record, Kind::Sums, to_change(record.slot.run, &sums)) {
-            return Err(RuleViolation::Shape("its sums cannot be read"));
-        }
+    pub(super) fn check_sums(
+        &self,
+        config: &RunConfig,
+        record: &Record,
+        sums: &[SignedSum],
+        scheme: Scheme,
+    ) -> Result<(), RuleViolation> {
         let slicing = self.slicing(config).filter(|_| record.recovered.is_none());
         let Some(slicing) = slicing.filter(|_| !record.contributions.is_empty()) else {
             return require(sums.is_empty(), "it has sums, but may have none");
@@ -258,7 +201,7 @@ impl ChainState {
         let seats = self.summers(config);
         let tokens = Tokens::of(self, |id| record.commit_of(id));
         let is_wide = tokens.is_wide_among(sums.iter().map(|one| &one.sum));
-        for signed in &sums {
+        for signed in sums {
             let checked = match self.check_sum(config, &seats, signed) {
                 Ok(_) if signed.sum.model_root != record.model_root => Err("for another model"),
                 Ok(_) if !is_wide(&signed.sum) => Err("it lists at most half of the counted tokens"),
@@ -296,8 +239,4 @@ impl ChainState {
         };
         (self.listed(sum).eq(inputs.iter().map(|one| one.member)) && inputs.iter().all(is_valid)).then_some(inputs)
     }
-}
-
-pub(super) fn require(holds: bool, otherwise: &'static str) -> Result<(), RuleViolation> {
-    holds.then_some(()).ok_or(RuleViolation::Shape(otherwise))
 }

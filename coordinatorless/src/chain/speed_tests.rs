@@ -49,9 +49,8 @@
 //! But from its second round on, a member's quota follows what it delivers. A test uses only the first device of a
 //! peer, and a busy machine shows less than it has.
 
-use rkyv::{Archive, Deserialize, Serialize};
-
 use super::members::{MEAN_SPEED, Member, MemberStatus};
+pub use super::open_tests::*;
 use super::{ChainState, RuleViolation};
 use crate::config::RunConfig;
 use crate::notice::Notice;
@@ -84,40 +83,6 @@ pub const MAX_ROW: u64 = 1 << 24;
 const MAX_FIRST_SPEED: u64 = 8;
 /// A new member's first speed follows from its test only if at least this many other members have passed one.
 const MIN_MEASURED: usize = 3;
-
-/// A speed test in progress.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct SpeedTest {
-    /// The tested member.
-    pub member: PeerId,
-    /// The round whose record began the test.
-    pub requested_in: Round,
-    /// Determines the computation. Derived from the record that began the test, and the seed after it.
-    pub seed: [u8; 32],
-    /// The member's claim, once a record contains it.
-    pub claim: Option<AcceptedClaim>,
-    /// The seed that selects the results that the member must open (show with a proof). Set one record after the claim.
-    pub opening: Option<OpeningChallenge>,
-}
-
-/// A member's claim that a record contains.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct AcceptedClaim {
-    /// The round of the record that contains the claim.
-    pub since: Round,
-    /// The matrix products that the member computed.
-    pub chains: Vec<SpeedChain>,
-    /// The Merkle root over the results of these products.
-    pub root: Hash,
-}
-
-/// Selects the matrix rows that a member must open.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OpeningChallenge {
-    /// The round whose record gave this seed.
-    pub since: Round,
-    pub seed: [u8; 32],
-}
 
 /// Identifies a test on any branch (a separate continuation of the run after a split): the tested member, and the seed
 /// of its computation.

@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::annex::Part;
-use super::assignment::Assignment;
-use super::audits::{AuditableRound, Dispute};
 use super::ledger::Ledger;
 use super::members::{MEAN_SPEED, Member, MemberStatus};
-use super::speed_tests::SpeedTest;
+use super::open_audits::{AuditableRound, Dispute};
+use super::open_tests::SpeedTest;
 use super::statements::Statements;
 use super::weights::{MAX_VOTERS, weights};
 use crate::config::RunConfig;
@@ -190,9 +188,11 @@ impl ChainState {
     /// Decodes a state from its two parts. A record names the hash of `agreed` as `state_root`, and that of `ledger` as
     /// `ledger_root`.
     pub fn from_blobs(agreed: &[u8], ledger: &[u8]) -> Result<Self, crate::wire::WireError> {
+        let ledger = Ledger::from_canonical(ledger)?;
+        ledger.check_parts()?;
         Ok(Self {
             agreed: Agreed::from_canonical(agreed)?,
-            ledger: Ledger::from_canonical(ledger)?,
+            ledger,
             fork: None,
         })
     }
@@ -308,21 +308,6 @@ impl ChainState {
         self.member(id).map(missed).is_some_and(|missed| missed <= 1)
     }
 
-    /// The batches of every member in the next round (data assignment, R7).
-    pub fn assignment(&self, config: &RunConfig) -> Assignment {
-        let agreed = &self.agreed;
-        let mut quotas = match self.is_idle(config) {
-            true => self.active().map(|id| (id, 0)).collect(),
-            false => self.scaled_quotas(config),
-        };
-        if config.scales_records() {
-            // Only a run that a library has given more founders can exceed this number.
-            quotas.truncate(self.max_commits(config));
-            super::limits::limit_ranges(&mut quotas, &agreed.retry_queue);
-        }
-        Assignment::new(&quotas, self.agreed.next_batch, &self.agreed.retry_queue)
-    }
-
     /// A member's work in the next round. `until` is the time at which training stops.
     pub fn training_task(&self, config: &RunConfig, member: &PeerId, until: Micros) -> TrainingTask {
         let zero = config.verification.accumulator_zero;
@@ -361,7 +346,7 @@ impl ChainState {
         let has_just_resumed = self.charter().resumed_in().is_some_and(is_recent) && !self.is_idle(config);
         if has_just_resumed {
             // A member that restarts meanwhile gets its weight back.
-            self.agreed.weights = self.ledger.annex(Part::Weights).unwrap_or_default();
+            self.agreed.weights = self.ledger.frozen_weights().unwrap_or_default();
         }
         if fresh.voters.is_empty() || has_just_resumed {
             // There is too little recent work: the last weights stay (R5), except those of members that left.

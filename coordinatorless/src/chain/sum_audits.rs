@@ -23,16 +23,16 @@ use std::collections::BTreeMap;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::annex::{self, Kind, Part};
 use super::audits::strike;
 use super::members::MemberStatus;
-use super::slices::{SignedSum, require};
+use super::slices::SignedSum;
+use super::violation::require;
 use super::{ChainState, RuleViolation};
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
 use crate::voters::Voters;
-use crate::wire::{Body, Keys, Scheme, Signed};
+use crate::wire::{Keys, Scheme, Signed};
 
 /// The most disputes that a record starts.
 pub const MAX_ACCUSATIONS: usize = 4;
@@ -86,26 +86,12 @@ impl Report {
             report: self,
         }
     }
-
-    fn body(&self) -> Body {
-        Body::Join(annex::wrap(self.matter().0.run, Kind::Report, self))
-    }
 }
 
 impl SignedReport {
     /// Orders the reports of a record.
     pub fn key(&self) -> (Matter, PeerId) {
         (self.report.matter(), self.voter)
-    }
-
-    pub fn of(message: &Signed) -> Option<Self> {
-        let Body::Join(join) = &message.body else { return None };
-        let report = annex::open(join, Kind::Report).filter(|one: &Report| one.matter().0.run == join.slot.run)?;
-        Some(Self {
-            voter: message.signer,
-            report,
-            signature: message.signature,
-        })
     }
 
     pub fn to_message(&self) -> Signed {
@@ -129,11 +115,6 @@ impl SignedReport {
         };
         self.to_message().verify(scheme).is_ok() && !matches!(&self.report, Report::Double(both) if !is_double(both))
     }
-}
-
-/// Returns the entry of a record with these reports.
-pub fn to_change(run: RunId, reports: &Vec<SignedReport>) -> Option<Change> {
-    annex::to_entry(run, (Kind::Reports, Part::SumDisputes), reports)
 }
 
 /// A round whose sums can still be accused.
@@ -244,8 +225,8 @@ impl SumAudits {
 impl ChainState {
     /// Returns the open audits of sums. Those of another branch have ended with it, and those of a summer with its ban.
     pub(crate) fn sum_audits(&self) -> SumAudits {
-        let mut rounds: Vec<SummedRound> = self.ledger.annex(Part::Summers).unwrap_or_default();
-        let mut disputes: Vec<SumDispute> = self.ledger.annex(Part::SumDisputes).unwrap_or_default();
+        let mut rounds: Vec<SummedRound> = self.ledger.summed_rounds().unwrap_or_default();
+        let mut disputes: Vec<SumDispute> = self.ledger.sum_disputes().unwrap_or_default();
         rounds.retain(|one| one.slot.branch == self.agreed.branch);
         for round in &mut rounds {
             round.summers.retain(|(_, id)| !self.is_banned(id));
@@ -259,16 +240,14 @@ impl ChainState {
     }
 
     /// Checks the reports of a record.
-    pub(super) fn check_reports(&self, record: &Record, scheme: Scheme) -> Result<(), RuleViolation> {
-        let reports: Vec<SignedReport> = annex::in_entry(record, Kind::Reports);
-        let is_exact = annex::has_entry(record, Kind::Reports, to_change(record.slot.run, &reports));
+    pub(super) fn check_reports(&self, reports: &[SignedReport], scheme: Scheme) -> Result<(), RuleViolation> {
         let is_sorted = reports.windows(2).all(|pair| pair[0].key() < pair[1].key());
         require(
-            is_exact && is_sorted && reports.len() <= MAX_REPORTS,
-            "its reports on sums cannot be read, are not sorted, or are too many",
+            is_sorted && reports.len() <= MAX_REPORTS,
+            "its reports on sums are not sorted, or are too many",
         )?;
         let (audits, mut is_proven) = (self.sum_audits(), BTreeMap::new());
-        for signed in &reports {
+        for signed in reports {
             if !audits.awaits(self, &signed.voter, &signed.report) || !signed.is_proven(scheme) {
                 return Err(RuleViolation::Refused {
                     what: "report on a sum",
@@ -288,14 +267,20 @@ impl ChainState {
     }
 
     /// Carries out the reports of a record, ends the disputes that are over, and opens the record's own sums for audits.
-    pub(super) fn audit_sums(&mut self, config: &RunConfig, record: &Record, notices: &mut Vec<Notice>) {
-        // The sums of a recovered record were signed on the old branch, so they cannot be audited here.
-        let sums: Vec<SignedSum> = annex::in_entry(record, Kind::Sums);
-        if sums.is_empty() && self.ledger.get(&Part::Summers.id()).is_none() {
+    /// The sums of a recovered record were signed on the old branch, so they cannot be audited here.
+    pub(super) fn audit_sums(
+        &mut self,
+        config: &RunConfig,
+        slot: Slot,
+        sums: &[SignedSum],
+        reports: Vec<SignedReport>,
+        notices: &mut Vec<Notice>,
+    ) {
+        if sums.is_empty() && self.ledger.summed_rounds().is_none() {
             return;
         }
-        let (mut audits, now) = (self.sum_audits(), record.slot.round);
-        for signed in annex::in_entry::<SignedReport>(record, Kind::Reports) {
+        let (mut audits, now) = (self.sum_audits(), slot.round);
+        for signed in reports {
             match signed.report {
                 Report::Verdict { slot, slice, finding } => audits.add_vote(signed.voter, (slot, slice), finding, now),
                 Report::Double(both) if audits.add_double(both.0.commit.slot, both.0.member) => {
@@ -307,12 +292,12 @@ impl ChainState {
         audits.disputes.retain(|open| !self.settle(config, open, now, notices));
         audits.rounds.retain(|one| !is_over(config, one.slot.round, now));
         audits.rounds.extend((!sums.is_empty()).then(|| SummedRound {
-            slot: record.slot,
+            slot,
             summers: sums.iter().map(|one| (one.sum.slice, one.summer)).collect(),
             doubled: Vec::new(),
         }));
-        self.ledger.set_annex(Part::Summers, &audits.rounds);
-        self.ledger.set_annex(Part::SumDisputes, &audits.disputes);
+        self.ledger.set_summed_rounds(&audits.rounds);
+        self.ledger.set_sum_disputes(&audits.disputes);
     }
 
     fn punish_double(&mut self, config: &RunConfig, one: &Contribution, now: Round, notices: &mut Vec<Notice>) {

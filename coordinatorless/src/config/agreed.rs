@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
+use super::mix::BATCHES;
 use super::{ConfigError, MAX_CONFIG, RunConfig, is_continued};
 use crate::types::RunId;
 
@@ -42,6 +43,11 @@ impl AgreedConfig {
         }
         let settings: RunConfig = toml::from_str(text).map_err(|error| ConfigError::Parse(error.to_string()))?;
         settings.validate()?;
+        if settings.training.contains_key(BATCHES) {
+            return Err(ConfigError::Parse(format!(
+                "only amendments can set training.{BATCHES}"
+            )));
+        }
         Ok(Self {
             settings,
             text: text.into(),

@@ -22,6 +22,8 @@ use crate::types::{BatchIndex, Hash};
 
 /// The key in a run's `[training]` table for its [`Mix`].
 pub const DATA: &str = "data";
+/// The key in `[training]` for the sizes that amendments have given to batches, each under its first batch.
+pub(crate) const BATCHES: &str = "batches";
 /// The name of a run's first set.
 pub const MAIN: &str = "main";
 /// The start of a stage in an amendment that has not passed yet. No batch lies in such a stage.
@@ -65,7 +67,17 @@ pub struct Mix {
     sets: BTreeMap<String, DataSet>,
     /// Sorted by their start. The first one starts at batch 0.
     stages: Vec<Stage>,
-    batch_sequences: u64,
+    /// Sorted by their start. The first one starts at batch 0.
+    sizes: Vec<Size>,
+}
+
+/// The number of sequences in each batch, from one batch on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Size {
+    from: BatchIndex,
+    /// The position at which the batch `from` begins.
+    position: u64,
+    sequences: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,8 +124,40 @@ impl Mix {
                 weights: Weights::from([(MAIN.to_owned(), 1)]),
                 before: BTreeMap::new(),
             }],
-            batch_sequences: batch_sequences.into(),
+            sizes: vec![Size {
+                from: 0,
+                position: 0,
+                sequences: batch_sequences.into(),
+            }],
         }
+    }
+
+    /// Adds the sizes of the table `training.batches` to the mix of a run with one set.
+    pub(super) fn resized(mut self, table: &Value, seq_len: u32) -> Result<Self, String> {
+        let mut sizes = BTreeMap::new();
+        for (start, size) in table.as_table().ok_or("the sizes of batches are no table")? {
+            let from = batch_of(start).ok_or("a size of batches must start at a batch")?;
+            sizes.insert(from, batch_size(size, seq_len)?);
+        }
+        for (from, sequences) in sizes {
+            let position = self.start_of(from);
+            self.sizes.push(Size {
+                from,
+                position,
+                sequences,
+            });
+        }
+        Ok(self)
+    }
+
+    fn size_at(&self, batch: BatchIndex) -> Size {
+        self.sizes[self.sizes.partition_point(|size| size.from <= batch) - 1]
+    }
+
+    /// Returns the number of sequences in the batches that are assigned under these settings.
+    #[doc(hidden)]
+    pub fn batch_sequences(&self) -> u64 {
+        self.size_at(BatchIndex::MAX).sequences
     }
 
     /// Adds the sets and stages of the table `training.data` to the mix of a run with one set.
@@ -197,8 +241,11 @@ impl Mix {
 
     /// Returns each sequence of a batch as the name of its set and its position in that set, counted over all epochs.
     pub fn batch(&self, batch: BatchIndex) -> impl Iterator<Item = (&str, u64)> {
-        let first = batch.wrapping_mul(self.batch_sequences);
-        (0..self.batch_sequences).map(move |i| {
+        let size = self.size_at(batch);
+        let first = size
+            .position
+            .wrapping_add((batch - size.from).wrapping_mul(size.sequences));
+        (0..size.sequences).map(move |i| {
             let (stage, count) = self.stage_at(first.wrapping_add(i));
             // The last set with a weight takes every position that is left, so one is found.
             let (name, taken, _) = stage.deal(count).find(|dealt| dealt.2).unwrap_or((MAIN, 0, true));
@@ -212,8 +259,12 @@ impl Mix {
         stage.given(count)
     }
 
-    fn start_of(&self, batch: BatchIndex) -> u64 {
-        batch.saturating_mul(self.batch_sequences)
+    /// Returns the number of sequences in all batches before this one.
+    #[doc(hidden)]
+    pub fn start_of(&self, batch: BatchIndex) -> u64 {
+        let size = self.size_at(batch);
+        size.position
+            .saturating_add((batch - size.from).saturating_mul(size.sequences))
     }
 
     /// Returns the stage of a position, and the number of the stage's positions before it.
@@ -222,6 +273,14 @@ impl Mix {
         let stage = &self.stages[self.stages.partition_point(has_begun) - 1];
         (stage, position - self.start_of(stage.from))
     }
+}
+
+/// Reads the number of sequences that an amendment gives to a batch.
+pub(crate) fn batch_size(value: &Value, seq_len: u32) -> Result<u64, String> {
+    let most = i64::from(u32::MAX / seq_len.max(1)).min(65_536);
+    let size = value.as_integer().filter(|size| (1..=most).contains(size));
+    size.map(i64::unsigned_abs)
+        .ok_or_else(|| format!("a batch has 1 to {most} sequences"))
 }
 
 /// Reads the key of a stage. Each batch has only one spelling.

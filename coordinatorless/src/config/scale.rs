@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::setting::{is_default, settings};
 use super::{ConfigError, RunConfig, read_table};
-use crate::notice::printable;
 use crate::types::MAX_STEPS;
 
 /// The key of [`ScaleConfig`] in a run's `[training]` table.
@@ -21,25 +20,25 @@ settings! {
     pub struct ScaleConfig in "training.scale" {
         /// Most steps that each member adds to a round.
         /// A member adds a quarter more than it has delivered lately. A round has at least `membership.round_batches`.
-        pub member_batches: u64 = 0, within 0..=MAX_STEPS, chosen "`max_quota`; 0 with `round_batches`", amended Followed;
+        pub member_batches: u64 = 0, within 0..=MAX_STEPS, chosen "`max_quota`; 0 with `round_batches`", since 16, amended Followed;
         /// Upload of members; from five on, k falls to fit it.
         /// k falls, to 16 at least, until the exchange takes a fifth of `timing.train_secs`.
-        pub line_mbit: f64 = 0.0, within 0.0..=1e6, chosen "20; 0 with `k` or `outer_lr`", amended Followed;
+        pub line_mbit: f64 = 0.0, within 0.0..=1e6, chosen "20; 0 with `k` or `outer_lr`", since 16, amended Followed;
         /// How much the outer rate rises above four contributions.
         /// It stands for the noise of a contribution.
-        pub outer_noise: f64 = 0.0, within 0.0..=4.0, chosen "0.6; 0 with `outer_lr`", amended Followed;
+        pub outer_noise: f64 = 0.0, within 0.0..=4.0, chosen "0.6; 0 with `outer_lr`", since 16, amended Followed;
         /// Members from which the run sums by slice; 0 for never.
         /// It counts working members in the steps of the run's size: 1, 5, 7, 9, 13, 17, 25, 33, 49 and so on, rounded down
         /// (R35).
         #[serde(skip_serializing_if = "is_default")]
-        pub slices_from: u64 = 0, within 0..=1_000_000, amended Followed;
+        pub slices_from: u64 = 0, within 0..=1_000_000, since 16, amended Followed;
         /// Number of slices.
         /// Each needs a chunk of the model.
         #[serde(skip_serializing_if = "is_default")]
-        pub slices: u64 = 0, within 0..=MAX_SLICES, chosen "32 with `slices_from`, or from 8.4M parameters";
+        pub slices: u64 = 0, within 0..=MAX_SLICES, chosen "32 with `slices_from`, or from 8.4M parameters", since 16;
         /// Most bytes of a slice's sum.
         #[serde(skip_serializing_if = "is_default")]
-        pub sum_bytes: u64 = 0, within 0..=MAX_SUM_BYTES, chosen "the longest";
+        pub sum_bytes: u64 = 0, within 0..=MAX_SUM_BYTES, chosen "the longest", since 16;
     }
 }
 
@@ -78,12 +77,6 @@ impl RunConfig {
 
     pub(super) fn check_scale(&self) -> Result<(), ConfigError> {
         match self.training.get(SCALE) {
-            Some(table) if !self.has_amendments() => Err(ConfigError::Value {
-                field: "training.scale",
-                found: printable(&table.to_string()),
-                bound: "left out, in a run of protocol 15".to_owned(),
-                fix: "let `murmur new` write this setting",
-            }),
             Some(table) => match ScaleConfig::read(table)? {
                 scale if scale.slices_from > 0 && (scale.slices == 0 || scale.sum_bytes == 0) => {
                     Err(ConfigError::Value {

@@ -20,17 +20,17 @@ settings! {
     pub struct SteeringConfig in "training.steering" {
         /// Keys that may propose amendments, and whose votes a peer follows unless its user names others.
         /// They have no weight.
-        pub stewards: Vec<PeerId> = Vec::new(), must are_few(&stewards) => few(), amended Followed;
+        pub stewards: Vec<PeerId> = Vec::new(), must are_few(&stewards) => few(), since 16, amended Followed;
         /// Seconds for which a peer lets its user object before it follows these votes; at most a week.
-        pub wait_secs: f64 = 3600.0, within 0.0..=604_800.0, amended ByHand;
+        pub wait_secs: f64 = 3600.0, within 0.0..=604_800.0, since 16, amended ByHand;
         /// Whether nobody trains.
-        pub paused: bool = false, amended Followed;
+        pub paused: bool = false, since 16, amended Followed;
         /// Members that the others have removed.
         /// They keep their points.
-        pub barred: Vec<PeerId> = Vec::new(), amended ByHand;
+        pub barred: Vec<PeerId> = Vec::new(), since 16, amended ByHand;
         /// Keys that may invite guests.
         /// Anybody may join if there are none.
-        pub inviters: Vec<PeerId> = Vec::new(), must are_few(&inviters) => few(), amended Followed;
+        pub inviters: Vec<PeerId> = Vec::new(), must are_few(&inviters) => few(), since 16, amended Followed;
     }
 }
 
@@ -52,24 +52,44 @@ pub mod keys {
     pub const MAX_QUOTA: &str = "membership.max_quota";
     pub const MAX_CONTRIBUTION: &str = "storage.max_contribution_bytes";
     pub const SLICES_FROM: &str = "training.scale.slices_from";
+    #[doc(hidden)]
+    pub const BATCH_SEQUENCES: &str = "training.batch_sequences";
     pub const TRACE_BOUND: &str = "verification.trace_bound";
 }
 
 /// The settings that an amendment may change, one on each line. This crate cannot see the definitions of the trainer's
 /// settings, so `launch/src/run_file/reference.rs` writes the file from the definitions of both crates.
 const AMENDABLE: &str = include_str!("amendable.txt");
-/// The end of a line whose setting only votes by hand may change.
-const BY_HAND: &str = " by hand";
 
-/// Returns the keys of all settings that an amendment may change.
+/// Reads the lines of [`AMENDABLE`]: the key, whether only votes by hand may change it, and from which protocol on.
+fn amendable() -> impl Iterator<Item = (&'static str, bool, u16)> {
+    AMENDABLE.lines().filter_map(|line| {
+        let (line, since) = line.split_once(" since ")?;
+        let key = line.trim_end_matches(" by hand");
+        Some((key, key != line, since.parse().ok()?))
+    })
+}
+
+/// Returns the keys of all settings that an amendment may change under the newest protocol.
 pub fn amendable_keys() -> impl Iterator<Item = &'static str> {
-    let lines = AMENDABLE.lines().filter(|line| !line.starts_with('#'));
-    lines.map(|line| line.trim_end_matches(BY_HAND))
+    amendable().map(|(key, ..)| key)
 }
 
 /// Whether only a vote by hand may change this setting.
 pub fn needs_vote_by_hand(key: &str) -> bool {
-    AMENDABLE.lines().any(|line| line.strip_suffix(BY_HAND) == Some(key))
+    amendable().any(|(other, by_hand, _)| other == key && by_hand)
+}
+
+/// Checks that an amendment may change a setting under this protocol.
+pub(crate) fn check_amendable(key: &str, protocol: u16) -> Result<(), String> {
+    match amendable().find(|(other, ..)| *other == key) {
+        None => Err(format!("no amendment can change {}", printable(key))),
+        Some((.., since)) if since > protocol => Err(format!(
+            "{key} can change from protocol {since} on, and this run has protocol {protocol}. Once the members have updated Murmur, propose --set protocol={}",
+            protocol + 1
+        )),
+        Some(_) => Ok(()),
+    }
 }
 
 /// Reads a value of an amendment. An empty text removes its setting, and gives `None`.
@@ -82,11 +102,6 @@ pub fn read_value(text: &str) -> Result<Option<Value>, String> {
 }
 
 impl RunConfig {
-    /// Whether members can change this run's settings (R32).
-    pub fn has_amendments(&self) -> bool {
-        self.protocol >= 16
-    }
-
     pub fn steering(&self) -> SteeringConfig {
         let table = self.training.get(STEERING).cloned();
         table.and_then(|table| table.try_into().ok()).unwrap_or_default()
@@ -130,16 +145,6 @@ impl RunConfig {
         let Some(table) = self.training.get(STEERING) else {
             return Ok(());
         };
-        let field = "training.steering";
-        if !self.has_amendments() {
-            let (found, bound) = (printable(&table.to_string()), "left out, in a run of protocol 15");
-            return Err(ConfigError::out_of_bounds(
-                field,
-                found,
-                bound.to_owned(),
-                "let `murmur new` write this setting",
-            ));
-        }
-        read_table::<SteeringConfig>(field, table)?.check_bounds()
+        read_table::<SteeringConfig>("training.steering", table)?.check_bounds()
     }
 }

@@ -12,6 +12,7 @@ use super::pieces::Pieces;
 use super::providers::connected_first;
 use super::spreading::Spreading;
 use super::steering::Steering;
+use super::summer::Summer;
 use super::trainer::{AccumulatorShape, TrainerCommand, leaf_count};
 use crate::chain::audits::is_sampled;
 use crate::config::RunConfig;
@@ -100,6 +101,7 @@ pub(super) struct Context {
     /// Set if the trainer reads the contributions of a model's source from the blob store.
     pub loans: Option<Loans>,
     pub steering: Steering,
+    pub summer: Option<Arc<dyn Summer>>,
     pub spreading: Spreading,
     pub pieces: Pieces,
 }

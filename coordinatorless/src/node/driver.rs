@@ -33,6 +33,7 @@ use super::speed_tests::{SpeedOutcome, SpeedTests};
 use super::spreading::Spreading;
 use super::steering::Steering;
 use super::storage::{NewSnapshot, SnapshotOutcome, Storage, own_files};
+use super::summer::Summer;
 use super::sums::{JobOutcome, Jobs};
 use super::trainer::{TrainedRound, TrainerCommand, TrainerEvent, TrainerHandle};
 use crate::chain::ChainState;
@@ -43,13 +44,14 @@ use crate::net::{Net, NetEvent, Request, Response};
 use crate::notice::Notice;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Effect, Event, Timer};
+use crate::protocol::step::{Heard, Input, Outputs};
 use crate::protocol::{Setup, State, first_sequence, history_window};
 use crate::spread::Spread;
 use crate::store::Store;
 use crate::types::*;
-use crate::wire::{Body, Keys, Scheme, Signed, WireError};
+use crate::wire::{Keys, Scheme, Signed, WireError};
 
-/// Everything that [`run`] needs.
+/// Everything that a node needs. [`NodeBuilder`] runs it.
 pub struct Node {
     pub config: NodeConfig,
     pub store: Arc<Store>,
@@ -165,36 +167,62 @@ struct Driver {
     shutdown: Shutdown,
 }
 
-/// Runs a node until its user stops it, its last round is done, its run has ended or lacks the members to end, or an error
-/// ends it.
-pub fn run(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-    drive(node, None, Steering::default())
+/// Runs a [`Node`], with the parts that not every owner needs.
+///
+/// The trainer gets each [`ModelSource`](super::ModelSource) without shards, which may be more than the memory holds. It gets
+/// those of one record at a time from [`read_record`](super::read_record). They stay in the blob store for as long as the
+/// trainer has the record.
+#[must_use]
+pub struct NodeBuilder {
+    node: Node,
+    steering: Steering,
+    naming: Naming,
+    summer: Option<Arc<dyn Summer>>,
+    /// If not, each source comes with all its shards.
+    pub(crate) lends_shards: bool,
 }
 
-/// Does the same as [`run`], but gives the trainer each [`ModelSource`](super::ModelSource) without shards, which may
-/// be more than the memory holds. The trainer gets those of one record at a time from
-/// [`read_record`](super::read_record). They stay in the blob store for as long as the trainer has the record.
-pub fn run_streaming(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-    run_steered(node, Steering::default())
-}
-
-/// Does the same as [`run_streaming`], and lets the caller take part in amendments. The trainer must take the settings
-/// of each round from [`Steering::charters`]. The node also stops if the run changes to a protocol that it does not know.
-pub fn run_steered(node: Node, steering: Steering) -> BoxFuture<'static, Result<(), NodeError>> {
-    drive(node, Some(Loans::default()), steering)
-}
-
-fn drive(node: Node, loans: Option<Loans>, steering: Steering) -> BoxFuture<'static, Result<(), NodeError>> {
-    async move {
-        let mut driver = Driver::new(node, loans, steering).await?;
-        let result = driver.run().await;
-        driver.trainer.stop.up_to(u64::MAX);
-        driver.tasks.abort_all();
-        driver.naming.close().await;
-        driver.context.net.shutdown().await;
-        result
+impl NodeBuilder {
+    pub fn new(node: Node) -> Self {
+        Self {
+            node,
+            steering: Steering::default(),
+            naming: Naming::default(),
+            summer: None,
+            lends_shards: true,
+        }
     }
-    .boxed()
+
+    /// Lets the caller take part in amendments. The trainer must take each round's settings from [`Steering::charters`].
+    pub fn steering(self, steering: Steering) -> Self {
+        Self { steering, ..self }
+    }
+
+    /// Sets this peer's name, and the names that it has heard.
+    pub fn naming(self, naming: Naming) -> Self {
+        Self { naming, ..self }
+    }
+
+    /// Sets the computations for sums by slice.
+    pub fn summer(mut self, summer: Arc<dyn Summer>) -> Self {
+        self.summer = Some(summer);
+        self
+    }
+
+    /// Runs the node until its user stops it, its last round is done, or an error ends it. It also stops if its run has ended,
+    /// lacks the members to end, or changes to a protocol that this program does not know.
+    pub fn run(self) -> BoxFuture<'static, Result<(), NodeError>> {
+        async move {
+            let mut driver = Driver::new(self).await?;
+            let result = driver.run().await;
+            driver.trainer.stop.up_to(u64::MAX);
+            driver.tasks.abort_all();
+            driver.naming.close().await;
+            driver.context.net.shutdown().await;
+            result
+        }
+        .boxed()
+    }
 }
 
 /// Chooses the number of the first heartbeat after this start, and stores it before the peer sends any heartbeat.
@@ -208,7 +236,7 @@ fn next_sequence(store: &Store) -> Result<u64, NodeError> {
 }
 
 impl Driver {
-    async fn new(node: Node, loans: Option<Loans>, steering: Steering) -> Result<Self, NodeError> {
+    async fn new(builder: NodeBuilder) -> Result<Self, NodeError> {
         let Node {
             config,
             store,
@@ -218,11 +246,11 @@ impl Driver {
             commands,
             notices,
             status,
-        } = node;
+        } = builder.node;
         let keys = Keys::new(config.secret, Scheme::Ed25519);
         let agreed = agreed_config(&config.run, &store)?;
         let (chain, history) = read_chain(&agreed, &store)?;
-        steering.charters().note(&chain);
+        builder.steering.charters().note(&chain);
         let (branch, round) = (chain.agreed.branch, chain.agreed.round);
         // A member that has lost its write-ahead log observes for one round: it signs nothing (restart, R19). A new
         // peer, and every peer of a new run, has signed nothing yet and need not observe.
@@ -261,7 +289,7 @@ impl Driver {
             fetcher: Fetcher::new(trainer.check.clone()),
             jobs: Jobs::new(decided.subscribe()),
             fork_search: ForkSearch::default(),
-            naming: steering.take_naming(),
+            naming: builder.naming,
             sync: ModelSync::new(),
             storage,
             context: Context {
@@ -272,8 +300,9 @@ impl Driver {
                 spreading: Spreading::new(net.clone()),
                 net,
                 members: Vec::new(),
-                loans,
-                steering,
+                loans: builder.lends_shards.then(Loans::default),
+                steering: builder.steering,
+                summer: builder.summer,
             },
             state,
             trainer,
@@ -299,8 +328,7 @@ impl Driver {
             linger,
             shutdown: Shutdown::default(),
         };
-        let effects = driver.state.start(driver.now());
-        driver.carry_out(effects)?;
+        driver.step(Input::Start)?;
         let load = driver.sync.load(&driver.context, (branch, round));
         driver.follow([load], TaskOutcome::Sync)?;
         Ok(driver)
@@ -361,17 +389,21 @@ impl Driver {
         }
     }
 
-    /// Hands an event to the protocol and carries out the effects that it returns.
     fn handle(&mut self, event: Event) -> Result<(), NodeError> {
-        let effects = self.state.handle(self.now(), event);
+        self.step(Input::Event(event))
+    }
+
+    /// Hands an input to the protocol, and carries out what it returns.
+    fn step(&mut self, input: Input<'_>) -> Result<(), NodeError> {
+        let Outputs { heard, effects, jobs } = self.state.step(self.now(), input);
         if self.state.is_key_in_use() {
             return Err(NodeError::KeyInUse);
         }
-        self.carry_out(effects)
-    }
-
-    fn carry_out(&mut self, effects: Vec<Effect>) -> Result<(), NodeError> {
-        let jobs = self.state.take_jobs();
+        match heard {
+            Some(Heard::Name(message, version, text)) => self.naming.hear(self.state.chain(), &message, version, &text),
+            Some(Heard::Joiner(message, join, is_direct)) => self.hear_joiner(&message, join, is_direct),
+            None => {}
+        }
         for effect in effects {
             self.effect(effect)?;
         }
@@ -674,28 +706,20 @@ impl Driver {
                 return Ok(());
             }
         };
-        if self.naming.hear(self.state.chain(), &message) {
-            return Ok(());
-        }
-        if let Body::Join(join) = &message.body
-            && !self.state.is_annex(&message.body)
-        {
-            self.hear_joiner(from, &message, join);
-        }
         self.handle(Event::Message { from, message })
     }
 
     /// Handles a request to join. If it is valid, keeps a link to the peer that wants to join. Also passes the peer's
     /// first request on to the other members, which the peer may be unable to reach.
-    fn hear_joiner(&mut self, from: PeerId, message: &Signed, join: &Join) {
+    fn hear_joiner(&mut self, message: &Signed, join: Join, is_direct: bool) {
         let (config, chain) = (&self.context.config.run, self.state.chain());
-        let change = Change::Join(join.clone(), message.signer, message.signature);
+        let change = Change::Join(join, message.signer, message.signature);
         if chain.check_change(config, &change, Scheme::Ed25519).is_err() {
             return;
         }
         let before = self.joiners.ids();
         let is_new = self.joiners.heard(message.signer, Instant::now());
-        if is_new && from == message.signer {
+        if is_new && is_direct {
             self.context.net.announce(message.to_frame().into());
         }
         // Peers repeat their requests, and liars may do so hundreds of times a second.
@@ -867,12 +891,12 @@ impl Driver {
             }
             TaskOutcome::Job((key, outcome)) => {
                 self.jobs.finish(key);
-                let effects = match outcome {
-                    Ok(Some(done)) => self.state.on_done(self.now(), done),
-                    Ok(None) => return Ok(()),
-                    Err(warning) => vec![Effect::Notice(Notice::Warning(warning))],
-                };
-                self.carry_out(effects)
+                match outcome {
+                    Ok(Some(done)) => self.step(Input::Done(done))?,
+                    Ok(None) => {}
+                    Err(warning) => self.notice(Notice::Warning(warning)),
+                }
+                Ok(())
             }
             TaskOutcome::Nothing => Ok(()),
         }
@@ -922,8 +946,7 @@ impl Driver {
         let is_banned = me.is_some_and(|me| me.status == MemberStatus::Banned);
         self.shutdown.check_ban(Instant::now(), is_banned)?;
         for message in self.context.steering.take_submitted() {
-            let effects = self.state.submit(self.now(), &message);
-            self.carry_out(effects)?;
+            self.step(Input::Submitted(&message))?;
         }
         self.publish_status();
         Ok(())

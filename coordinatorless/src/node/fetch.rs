@@ -90,7 +90,7 @@ impl Fetcher {
         let (known, providers) = watch::channel(providers);
         self.running.insert(commit.blob, (round, known));
         let checks = self.checks.clone();
-        let check = match (commit.summed_slice(), context.steering.summer()) {
+        let check = match (commit.summed_slice(), context.summer.clone()) {
             (None, _) => self.check.clone(),
             (Some(slice), summer) => Arc::new(move |commit: &Commit, shards: &[Bytes]| {
                 let summer = summer.as_ref().ok_or("this program cannot read sums by slice")?;

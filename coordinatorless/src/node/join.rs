@@ -23,6 +23,8 @@ use super::snapshots::set_snapshots;
 use crate::chain::ChainState;
 use crate::chain::branches::fork_share;
 use crate::chain::verify::{InvalidRecord, RECORDS_AT_ONCE, verify_many};
+#[allow(deprecated)]
+pub use crate::compat::node::chain;
 use crate::config::{AgreedConfig, ConfigError, RunConfig};
 use crate::net::{DialError, Net, NetError, Request, Response};
 use crate::protocol::history_window;
@@ -152,17 +154,6 @@ fn floor(store: &Store, ticket: &Ticket) -> Result<Round, StoreError> {
 
 /// Fetches the chain, checks it, and stores it with the list of snapshots that peers offer. Returns the last
 /// round.
-pub fn chain<'a>(
-    net: &'a Net,
-    store: &'a Store,
-    config: &'a RunConfig,
-    ticket: &'a Ticket,
-    peers: &'a [PeerId],
-) -> BoxFuture<'a, Result<Round, JoinError>> {
-    async move { chain_with_progress(net, store, config, ticket, peers, &mut |_, _| ()).await }.boxed()
-}
-
-/// Does the same as [`chain`], and reports its progress.
 pub fn chain_with_progress<'a>(
     net: &'a Net,
     store: &'a Store,

@@ -13,11 +13,11 @@ use rand::seq::SliceRandom;
 use tokio::task::JoinHandle;
 
 use crate::chain::ChainState;
-use crate::chain::annex::{self, Kind};
+use crate::chain::border::name_message;
 use crate::names::{Name, Names, SignedName};
 use crate::net::Net;
 use crate::types::{Hash, PeerId, Round, RunId, Signature};
-use crate::wire::{Body, Keys, Scheme, Signed};
+use crate::wire::{Keys, Scheme, Signed};
 
 const REPEAT_EVERY: Duration = Duration::from_secs(600);
 /// The shortest time between two writes of the file, however often a member changes its name.
@@ -57,25 +57,19 @@ impl Naming {
             let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let next = former.map_or(0, |former| former.version.saturating_add(1));
             let version = next.max(u64::try_from(wall.as_millis()).unwrap_or(0));
-            naming.keep(&keys.sign(&body(run, version, &name)), version, name);
+            naming.keep(&keys.sign(&name_message(run, version, &name)), version, name);
         }
         naming
     }
 
-    /// Takes note of a message with a valid signature, if it is the newest name of a present or former member. Returns
-    /// whether the message is about a name.
-    pub(super) fn hear(&mut self, chain: &ChainState, message: &Signed) -> bool {
-        let Body::Join(join) = &message.body else { return false };
-        if annex::kind(join) != Some(Kind::Name) {
-            return false;
-        }
+    /// Takes note of a message with a valid signature, if it is the newest name of a present or former member.
+    pub(super) fn hear(&mut self, chain: &ChainState, message: &Signed, version: u64, text: &str) {
         let known = self.names.0.get(&message.signer).map(|known| known.version);
         if standing(chain, &message.signer) > (false, 0)
-            && let Some((version, text)) = annex::open::<(u64, String)>(join, Kind::Name)
             && Some(version) > known
-            && let Ok(name) = text.parse()
+            && let Ok(name) = text.parse::<Name>()
             // This also refuses a name from another run.
-            && message.body == body(chain.agreed.run, version, &name)
+            && message.body == name_message(chain.agreed.run, version, &name)
         {
             self.keep(message, version, name);
             if self.names.0.len() > MOST_NAMES
@@ -84,7 +78,6 @@ impl Naming {
                 self.names.0.remove(&least);
             }
         }
-        true
     }
 
     fn keep(&mut self, message: &Signed, version: u64, name: Name) {
@@ -145,7 +138,7 @@ impl Naming {
         let frame = |(id, one): (&PeerId, &SignedName)| {
             let message = Signed {
                 signer: *id,
-                body: body(run, one.version, &one.name),
+                body: name_message(run, one.version, &one.name),
                 signature: Signature(std::array::from_fn(|i| one.signature[i / 32].0[i % 32])),
             };
             // The file may be damaged, and others count a wrong signature against the sender.
@@ -188,10 +181,6 @@ impl Naming {
     }
 }
 
-fn body(run: RunId, version: u64, name: &Name) -> Body {
-    Body::Join(annex::wrap(run, Kind::Name, &(version, name.to_string())))
-}
-
 /// Returns whether a peer is a member, and its counted tokens. A stranger has neither.
 fn standing(chain: &ChainState, id: &PeerId) -> (bool, u64) {
     (
@@ -203,10 +192,19 @@ fn standing(chain: &ChainState, id: &PeerId) -> (bool, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::chain::border::Message;
     use crate::chain::tests::Run;
+    use crate::config::Rules;
 
     fn signed(keys: &Keys, run: RunId, version: u64, text: &str) -> Signed {
-        keys.sign(&Body::Join(annex::wrap(run, Kind::Name, &(version, text.to_owned()))))
+        keys.sign(&name_message(run, version, &text))
+    }
+
+    fn hear(naming: &mut Naming, chain: &ChainState, signed: &Signed) {
+        let Ok(Message::Name(version, text)) = Message::read(signed, Rules::of(15)) else {
+            panic!("no name")
+        };
+        naming.hear(chain, signed, version, &text);
     }
 
     fn name_of(naming: &Naming, keys: &Keys) -> Option<String> {
@@ -228,7 +226,7 @@ mod tests {
             (member, run, 7, "", None),
             (member, run, 6, "cellar", None),
         ] {
-            assert!(naming.hear(&chain, &signed(keys, run, version, text)));
+            hear(&mut naming, &chain, &signed(keys, run, version, text));
             assert_eq!(name_of(&naming, keys).as_deref(), expected, "{text}");
         }
     }
@@ -241,13 +239,17 @@ mod tests {
         let mut newcomer = Naming::default();
         let mut pass_on = |naming: &Naming| {
             for frame in naming.frames(run, keys[0].id(), &[keys[0].id(), keys[2].id()].into()) {
-                newcomer.hear(&chain, &Signed::from_frame(&frame, Scheme::Ed25519).unwrap());
+                hear(
+                    &mut newcomer,
+                    &chain,
+                    &Signed::from_frame(&frame, Scheme::Ed25519).unwrap(),
+                );
             }
         };
         let mut first = open("attic");
         pass_on(&first);
-        first.hear(&chain, &signed(&keys[1], run, 1, "absent"));
-        first.hear(&chain, &signed(&keys[2], run, 1, "present"));
+        hear(&mut first, &chain, &signed(&keys[1], run, 1, "absent"));
+        hear(&mut first, &chain, &signed(&keys[2], run, 1, "present"));
         first.close().await;
         pass_on(&open("cellar"));
         let heard = [0, 1, 2].map(|i| name_of(&newcomer, &keys[i]));

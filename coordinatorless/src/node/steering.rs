@@ -49,6 +49,7 @@ impl Charters {
 pub struct Steering {
     charters: Charters,
     shared: Arc<Mutex<Shared>>,
+    attached: Arc<Mutex<Attached>>,
 }
 
 #[derive(Debug, Default)]
@@ -56,15 +57,20 @@ struct Shared {
     submitted: Vec<Signed>,
     open: Vec<OpenAmendment>,
     models: HashSet<Hash>,
-    naming: Naming,
-    summer: Option<Arc<dyn Summer>>,
+}
+
+/// What the deprecated setters of [`Steering`] keep for the node.
+#[derive(Debug, Default)]
+pub(crate) struct Attached {
+    pub naming: Naming,
+    pub summer: Option<Arc<dyn Summer>>,
 }
 
 impl Steering {
     pub fn new(charters: Charters) -> Self {
         Self {
             charters,
-            shared: Arc::default(),
+            ..Self::default()
         }
     }
 
@@ -87,22 +93,8 @@ impl Steering {
         lock(&self.shared).models = roots;
     }
 
-    /// Gives a node that has not started yet this peer's name, and the names that the peer has heard.
-    pub fn set_naming(&self, naming: Naming) {
-        lock(&self.shared).naming = naming;
-    }
-
-    /// Gives a node that has not started yet the computations for sums by slice.
-    pub fn set_summer(&self, summer: Arc<dyn Summer>) {
-        lock(&self.shared).summer = Some(summer);
-    }
-
-    pub(super) fn summer(&self) -> Option<Arc<dyn Summer>> {
-        lock(&self.shared).summer.clone()
-    }
-
-    pub(super) fn take_naming(&self) -> Naming {
-        std::mem::take(&mut lock(&self.shared).naming)
+    pub(crate) fn attached(&self) -> MutexGuard<'_, Attached> {
+        lock(&self.attached)
     }
 
     pub(super) fn kept_models(&self) -> HashSet<Hash> {

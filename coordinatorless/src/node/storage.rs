@@ -17,6 +17,7 @@ use super::retention::{add_snapshot, blobs_of, snapshot_file};
 use super::snapshots::{SnapshotEntry, snapshots};
 use super::steering::Steering;
 use crate::chain::ChainState;
+use crate::config::Rules;
 use crate::config::RunConfig;
 use crate::net::Net;
 use crate::store::Store;
@@ -249,7 +250,7 @@ async fn list(
     };
     on_disk(move || {
         let mut models = steering.kept_models();
-        if config.has_amendments() {
+        if Rules::of(config.protocol).has_amendments() {
             let old = old_snapshots::add(&store, &net.id(), config.storage.snapshot_rounds, entry)?;
             models.extend(old.iter().map(|entry| entry.model_root));
         }

@@ -58,7 +58,7 @@ impl Jobs {
                 .charters()
                 .of(slot.branch)
                 .slicing(&config, slot.round)?,
-            summer: context.steering.summer()?,
+            summer: context.summer.clone()?,
             pieces: context.pieces.clone(),
             spreading: context.spreading.clone(),
             net: context.net.clone(),

@@ -157,7 +157,7 @@ pub struct ModelSource {
     pub snapshot: Option<Bytes>,
     /// The snapshot's round (0: genesis).
     pub round: Round,
-    /// The records since, oldest first. They have no shards if the node [streams](super::run_streaming).
+    /// The records since, oldest first. They have no shards if the node [streams](super::NodeBuilder).
     pub records: Vec<RecordWithShards>,
 }
 

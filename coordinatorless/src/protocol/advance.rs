@@ -63,7 +63,7 @@ impl State {
 
     /// Lets the round's deadline follow what this peer still waits for (R10).
     pub(super) fn move_deadline(&mut self) {
-        if !self.ctx.config.adapts_deadline() {
+        if !self.ctx.rules().adapts_deadline() {
             return;
         }
         if self.ctx.is_sliced() {
@@ -161,7 +161,7 @@ impl State {
         let is_counted = record.contributions.iter().any(|one| one.member == self.ctx.me());
         // A hand-over ends the round before anybody has finished. That is no fault of this peer.
         let has_leave = record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
-        let is_cut_short = self.ctx.config.hands_over() && has_leave && record.contributions.is_empty();
+        let is_cut_short = self.ctx.rules().hands_over() && has_leave && record.contributions.is_empty();
         Timing {
             train: ended.zip(began).map_or(0, |(end, began)| end - began),
             exchange: sent.map_or(0, |sent| self.contributions.last_blob().saturating_sub(sent)),

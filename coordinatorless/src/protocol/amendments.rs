@@ -78,18 +78,26 @@ impl Amendments {
         });
     }
 
-    /// Takes an amendment or a ballot. Drops others without a report: their sender may be a record ahead or behind.
-    pub fn on_message(&mut self, ctx: &Context, message: &Signed, is_own: bool, out: &mut Outbox) {
-        if let Some(ballot) = Ballot::of(message) {
-            if let Some(open) = self.open.get_mut(&ballot.amendment)
-                && (is_own || may_vote(ctx, &message.signer))
-            {
-                let new = || (ballot.yes, Kept::new(ctx, message, is_own, out));
-                open.ballots.entry(message.signer).or_insert_with(new).1.is_own |= is_own;
-            }
-        } else if may_propose(ctx, &message.signer)
-            && let Some(amendment) = Amendment::of(message)
+    /// Takes a ballot on an open amendment. Drops others without a report: their sender may be a record ahead or behind.
+    pub fn on_ballot(&mut self, ctx: &Context, message: &Signed, ballot: Ballot, is_own: bool, out: &mut Outbox) {
+        if let Some(open) = self.open.get_mut(&ballot.amendment)
+            && (is_own || may_vote(ctx, &message.signer))
         {
+            let new = || (ballot.yes, Kept::new(ctx, message, is_own, out));
+            open.ballots.entry(message.signer).or_insert_with(new).1.is_own |= is_own;
+        }
+    }
+
+    /// Takes an amendment that can still pass, and drops others.
+    pub fn on_amendment(
+        &mut self,
+        ctx: &Context,
+        message: &Signed,
+        amendment: Amendment,
+        is_own: bool,
+        out: &mut Outbox,
+    ) {
+        if may_propose(ctx, &message.signer) {
             let id = amendment.id();
             if let Some(open) = self.open.get_mut(&id) {
                 open.proposed.is_own |= is_own;

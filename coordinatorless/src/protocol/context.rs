@@ -21,14 +21,14 @@ use std::sync::Arc;
 use super::deadline::Deadline;
 use super::event::Effect;
 use super::jobs::Job;
-use crate::chain::annex::{self, Kind};
+use super::step::{Heard, Outputs};
 use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
 use crate::chain::seats::{SUMMERS, Seats};
 use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
 use crate::config::steering::SteeringConfig;
-use crate::config::{RunConfig, TimingConfig};
+use crate::config::{Rules, RunConfig, TimingConfig};
 use crate::notice::Notice;
 use crate::spread::Neighbours;
 use crate::types::*;
@@ -102,6 +102,11 @@ impl Context {
             let settings = self.chain.settings(&self.config);
             (self.timing, self.steering) = (settings.timing.clone(), settings.steering());
         }
+    }
+
+    /// The rules of the round in progress.
+    pub fn rules(&self) -> Rules {
+        self.chain.rules(&self.config)
     }
 
     pub fn is_outdated(&self) -> bool {
@@ -220,7 +225,7 @@ impl Context {
     /// In a large run, sends a new commit or sum to this peer's clients without a vote. Its signer sends it only to the voters.
     pub fn tell_clients(&self, message: &Signed, out: &mut Outbox) {
         let mesh = self.topology.partial.as_ref();
-        if let Some(mesh) = mesh.filter(|_| self.config.spreads_blobs() && !self.is_idle()) {
+        if let Some(mesh) = mesh.filter(|_| self.rules().spreads_blobs() && !self.is_idle()) {
             let (to, message) = (mesh.clients.clone(), message.clone());
             out.push(Effect::Multicast { to, message });
         }
@@ -248,19 +253,19 @@ impl Context {
 
 /// The effects and the jobs of the event in progress, in order.
 #[derive(Default)]
-pub(super) struct Outbox(Vec<Effect>, Vec<Job>);
+pub(super) struct Outbox(Outputs);
 
 impl Outbox {
     pub fn push(&mut self, effect: Effect) {
-        self.0.push(effect);
+        self.0.effects.push(effect);
     }
 
     pub fn order(&mut self, job: Job) {
-        self.1.push(job);
+        self.0.jobs.push(job);
     }
 
-    pub fn take_jobs(&mut self) -> Vec<Job> {
-        std::mem::take(&mut self.1)
+    pub fn pass_up(&mut self, heard: Heard) {
+        self.0.heard = Some(heard);
     }
 
     pub fn notice(&mut self, notice: Notice) {
@@ -282,7 +287,7 @@ impl Outbox {
         });
     }
 
-    pub fn take(&mut self) -> Vec<Effect> {
+    pub fn take(&mut self) -> Outputs {
         std::mem::take(&mut self.0)
     }
 }
@@ -364,7 +369,7 @@ impl Topology {
             // A lost quorum concerns all members: any of them may be a survivor.
             Body::Regroup(_) => None,
             // A steward may use the peer of any member.
-            Body::Join(join) if matches!(annex::kind(join), Some(Kind::Amendment | Kind::Ballot)) => None,
+            _ if body.steers() => None,
             _ => Some(mesh.voters.clone()),
         }
     }

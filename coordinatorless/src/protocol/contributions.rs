@@ -645,7 +645,7 @@ pub(super) fn complete_at(
 pub(super) fn is_repeat_due(ctx: &Context, arrived: Micros) -> bool {
     let age = ctx.now.saturating_sub(arrived);
     let pause = (age / SECOND / 8).clamp(1, LONGEST_PAUSE);
-    age >= REPEAT_AFTER && (!ctx.config.adapts_deadline() || (age / SECOND).is_multiple_of(pause))
+    age >= REPEAT_AFTER && (!ctx.rules().adapts_deadline() || (age / SECOND).is_multiple_of(pause))
 }
 
 #[cfg(test)]

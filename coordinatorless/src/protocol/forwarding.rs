@@ -20,7 +20,7 @@ use super::context::{Context, FULL_MESH_LIMIT, Outbox};
 use super::event::Effect;
 use super::peers::Peers;
 use crate::agreement::Agreement;
-use crate::chain::annex::{self, Kind};
+use crate::chain::border::request_message;
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
@@ -68,19 +68,6 @@ pub(super) struct Forwarding {
     next_answer: Micros,
 }
 
-/// Returns the message that asks for the proposal of this slot and record.
-pub(crate) fn request(slot: Slot, record: Hash) -> Body {
-    Body::Join(annex::wrap(slot.run, Kind::Request, &(slot, record)))
-}
-
-/// Reads a message of [`request`].
-pub(crate) fn requested(body: &Body) -> Option<(Slot, Hash)> {
-    match body {
-        Body::Join(join) => annex::open(join, Kind::Request),
-        _ => None,
-    }
-}
-
 /// Returns the receivers of another voter's precommit; `None` if the message goes to all.
 ///
 /// A voter that enters a view sends the precommits that ended the last one, and does so again while it waits. For all of 128
@@ -88,7 +75,7 @@ pub(crate) fn requested(body: &Body) -> Option<(Slot, Hash)> {
 pub(super) fn drawn_receivers(ctx: &Context, message: &Signed) -> Option<Arc<[PeerId]>> {
     let (me, voters) = (ctx.me(), ctx.voters.len());
     let is_precommit = matches!(&message.body, Body::Vote(vote) if vote.kind == VoteKind::Precommit);
-    (ctx.config.scales_records() && is_precommit && message.signer != me && voters > 2 * DRAWN_RECEIVERS).then(|| {
+    (ctx.rules().scales_records() && is_precommit && message.signer != me && voters > 2 * DRAWN_RECEIVERS).then(|| {
         let first = number(&[&me.0[..], &ctx.now.to_le_bytes()].concat()) % voters as u64;
         let ring = ctx.voters.iter().chain(ctx.voters.iter()).skip(first as usize);
         let others = ring.map(|(id, _)| id).filter(|id| *id != me);
@@ -100,7 +87,7 @@ impl Forwarding {
     /// Whether a message is a proposal that travels along the tree.
     pub fn carries(&self, ctx: &Context, message: &Signed) -> bool {
         let all_copies = || message.body.payload().len() * self.order(ctx).len().saturating_sub(1);
-        ctx.config.scales_records() && matches!(message.body, Body::Proposal(_)) && all_copies() > BURST_BYTES
+        ctx.rules().scales_records() && matches!(message.body, Body::Proposal(_)) && all_copies() > BURST_BYTES
     }
 
     fn order(&self, ctx: &Context) -> &[PeerId] {
@@ -144,7 +131,7 @@ impl Forwarding {
     /// Notes that a voter has the proposal for which it votes.
     pub fn on_vote(&mut self, ctx: &Context, voter: PeerId, vote: &Vote) {
         let is_current = Slot { view: 0, ..vote.slot } == ctx.slot();
-        let counts = ctx.config.scales_records() && is_current && ctx.voters.weight_of(&voter) > 0;
+        let counts = ctx.rules().scales_records() && is_current && ctx.voters.weight_of(&voter) > 0;
         let Some(record) = vote.record.filter(|_| counts && voter != ctx.me()) else {
             return;
         };
@@ -175,7 +162,7 @@ impl Forwarding {
     /// Passes on new proposals, and sends the request and the answer that are due. Heartbeats and votes arrive so often
     /// that this needs no timer.
     pub fn proceed(&mut self, ctx: &Context, peers: &Peers, agreement: &Agreement, out: &mut Outbox) {
-        if !ctx.config.scales_records() {
+        if !ctx.rules().scales_records() {
             return;
         }
         for (view, record) in agreement.received_proposals() {
@@ -205,7 +192,7 @@ impl Forwarding {
         if let Some((id, holder)) = next.filter(|_| ctx.is_member(&ctx.me())) {
             holder.asked += 1;
             let (view, record) = holder.proposal;
-            let message = ctx.keys.sign(&request(Slot { view, ..ctx.slot() }, record));
+            let message = ctx.keys.sign(&request_message(Slot { view, ..ctx.slot() }, record));
             out.push(Effect::Send(*id, message));
         }
     }

@@ -1,6 +1,4 @@
-//! The work that sums by slice need of a driver. [`Effect`](super::event::Effect) and [`Event`](super::event::Event) cannot
-//! grow, so a driver calls [`State::take_jobs`](super::State::take_jobs) after every other call, and gives the results to
-//! [`State::on_done`](super::State::on_done).
+//! The work that sums by slice need of a driver.
 
 use std::sync::Arc;
 

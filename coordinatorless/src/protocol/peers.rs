@@ -136,7 +136,7 @@ impl Peers {
         let fits = |bits: &MemberSet, more_bytes: usize, len: usize| {
             bits.bytes() <= MAX_BITMAP + more_bytes && (!is_current || bits.is_valid_for(len))
         };
-        let sum_bytes = usize::from(ctx.config.has_amendments()) * (SUMMERS * MAX_SLICES as usize).div_ceil(8);
+        let sum_bytes = usize::from(ctx.rules().has_sums()) * (SUMMERS * MAX_SLICES as usize).div_ceil(8);
         let members_fit = |bits: &MemberSet| fits(bits, 0, ctx.topology.len());
         if !(fits(&heartbeat.held, sum_bytes, ctx.held_bits())
             && members_fit(&heartbeat.alive)
@@ -392,7 +392,7 @@ impl Peers {
             member.is_some_and(|member| u64::from(member.missed_rounds) >= rounds)
         };
         // If the model has diverged, no voter can deliver. All must keep their votes, for a rollback.
-        let is_stuck = || ctx.config.has_amendments() && ctx.voters.iter().all(|(id, _)| has_missed(&id, 1));
+        let is_stuck = || ctx.rules().has_amendments() && ctx.voters.iter().all(|(id, _)| has_missed(&id, 1));
         has_missed(id, rounds) && !(ctx.voters.weight_of(id) > 0 && is_stuck())
     }
 

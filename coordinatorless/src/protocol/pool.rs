@@ -203,7 +203,7 @@ impl Pool {
                 body: Body::Verdict(signed.verdict.clone()),
                 signature: signed.signature,
             };
-            if ctx.config.scales_records() && ctx.voters.len() > REMINDED_VOTERS {
+            if ctx.rules().scales_records() && ctx.voters.len() > REMINDED_VOTERS {
                 let first = ctx.voters.proposers(ctx.height().1).take(REMINDED_VOTERS);
                 let to = first.map(|voter| voter.id).filter(|id| *id != ctx.me()).collect();
                 out.push(Effect::Multicast { to, message });

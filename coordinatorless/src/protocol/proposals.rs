@@ -217,7 +217,7 @@ impl Proposals {
                     Some(one.arrived)
                 } else if ctx.is_idle() && one.view == 0 {
                     idle::judged_at(ctx, peers, contributions, &one.record, one.arrived)
-                } else if !ctx.is_idle() && ctx.config.adapts_deadline() && is_rushed(ctx, &one.record) {
+                } else if !ctx.is_idle() && ctx.rules().adapts_deadline() && is_rushed(ctx, &one.record) {
                     (ctx.now >= ctx.deadline.at()).then_some(one.arrived.max(ctx.deadline.at()))
                 } else {
                     Some(one.arrived)

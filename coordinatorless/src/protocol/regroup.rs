@@ -183,7 +183,7 @@ impl Regrouping {
     /// The old record that this peer recovers when it proposes the branch's first record, with the polka.
     pub fn recovered_proposal(&self, ctx: &Context) -> Option<RecoveredProposal> {
         let (polka, record) = self.recovered.clone()?;
-        let record = limits::to_recovered(&ctx.config, &record);
+        let record = limits::to_recovered(ctx.rules(), &record);
         Some(RecoveredProposal { polka, record })
     }
 
@@ -363,7 +363,7 @@ impl Regrouping {
 
 /// Whether a record is short enough to be recovered inside the first record of a branch.
 fn is_recoverable(ctx: &Context, record: &Record) -> bool {
-    ctx.config.scales_records() || record.to_canonical().len() <= MAX_RECOVERED
+    ctx.rules().scales_records() || record.to_canonical().len() <= MAX_RECOVERED
 }
 
 /// Statements of other members, by attempt and signer. If a member signs several for one attempt, the map keeps the

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::{Context, Outbox};
 use super::event::Effect;
-use crate::chain::sum_audits::{
-    MAX_ACCUSATIONS, MAX_REPORTS, MAX_UNPROVEN, Matter, Report, SignedReport, SumAudits, to_change,
-};
+use crate::chain::border::reports_entry;
+use crate::chain::sum_audits::{MAX_ACCUSATIONS, MAX_REPORTS, MAX_UNPROVEN, Matter, Report, SignedReport, SumAudits};
 use crate::types::*;
 
 /// This peer keeps so many reports of each voter and of each [`Sort`].
@@ -115,7 +114,7 @@ impl SumReports {
         reports.extend(votes);
         reports.truncate(MAX_REPORTS);
         reports.sort_by_key(|one| one.key());
-        to_change(ctx.slot().run, &reports.into_iter().cloned().collect())
+        reports_entry(ctx.slot().run, &reports.into_iter().cloned().collect())
     }
 
     /// The size of the collections that grow with messages from other peers.

@@ -350,7 +350,7 @@ impl Checker {
         self.add_violation(CHAIN_KEPT, round.0, vec![peer], warning.to_owned());
     }
 
-    /// Checks that every assigned batch was counted once, dropped, or waits to be assigned again. A rollback gives up
+    /// Checks that every assigned batch was counted once, dropped, or waits to be assigned again. A rollback or a new size gives up
     /// the waiting ones, so `records` begin after the last, when the stream was at `first_batch`.
     pub fn check_batches(
         &mut self,

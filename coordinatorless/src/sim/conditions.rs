@@ -6,7 +6,7 @@ use super::scenario::{Scenario, ScenarioError};
 use super::script::Script;
 use super::slices::SliceTrouble;
 use crate::config::scale::ScaleConfig;
-use crate::config::{OLDEST_PROTOCOL, is_continued};
+use crate::config::{OLDEST_PROTOCOL, Rules, is_continued};
 use crate::spread::MAX_SHARD;
 
 /// The conditions under which a scenario runs.
@@ -92,20 +92,18 @@ impl Conditions {
             let found = conditions.protocol.to_string();
             return refuse("protocol", found, "a protocol whose runs this program continues");
         }
-        if let Some(end) = conditions
-            .end_tokens
-            .filter(|end| *end == 0 || conditions.protocol < 16)
-        {
+        let rules = Rules::of(conditions.protocol);
+        if let Some(end) = conditions.end_tokens.filter(|end| *end == 0 || !rules.can_end()) {
             return refuse("end_tokens", end.to_string(), "at least 1, with protocol = 16 or later");
         }
         if let Some(script) = &conditions.steering
-            && (conditions.protocol < 16 || !script.is_valid())
+            && (!rules.has_amendments() || !script.is_valid())
         {
             let expected =
                 "protocol = 16 or later, at most 16 stewards, no more votes of stewards, and no negative time";
             return refuse("steering", format!("{script:?}"), expected);
         }
-        if let Some(scale) = conditions.scale.filter(|_| conditions.protocol < 16) {
+        if let Some(scale) = conditions.scale.filter(|_| !rules.has_sums()) {
             return refuse("scale", format!("{scale:?}"), "protocol = 16 or later");
         }
         let is_usable = |scale: &ScaleConfig| {

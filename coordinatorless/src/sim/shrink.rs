@@ -2,20 +2,15 @@
 //! stay, because a run without them may make no progress even if the protocol is correct. The result is small enough to
 //! read, and becomes a regression scenario.
 
-use super::{Conditions, Report, Scenario, run_under};
+use super::{Conditions, Report, Scenario, measure};
 
 /// Maximum number of shorter scenarios that are tried.
 const MAX_RUNS: usize = 200;
 
 /// Returns a shorter scenario in which the same invariant fails, with its report; `None` if no invariant fails in
 /// `scenario`.
-pub fn shrink(scenario: &Scenario) -> Option<(Scenario, Report)> {
-    shrink_under(&Conditions::default(), scenario)
-}
-
-/// Like [`shrink`], under these conditions.
 pub fn shrink_under(conditions: &Conditions, scenario: &Scenario) -> Option<(Scenario, Report)> {
-    let run = |scenario: &Scenario| run_under(conditions, scenario).0;
+    let run = |scenario: &Scenario| measure(conditions, scenario).report;
     let mut best = scenario.expanded();
     let mut report = run(&best);
     let broken = report.violations.first()?.invariant;

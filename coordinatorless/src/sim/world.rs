@@ -55,17 +55,21 @@ use super::conditions::{Conditions, Lines};
 use super::scenario::Scenario;
 use super::slices::Vanishing;
 use crate::chain::TrainingTask;
+use crate::chain::amendments::Amendment;
 use crate::chain::audits::AuditTask;
 use crate::chain::speed_tests::Key;
 use crate::chain::trace_proof::{OpeningWindow, Traces};
 use crate::chain::{ChainState, StateCache};
+use crate::config::Rules;
 use crate::config::scale::SCALE;
 use crate::config::steering::STEERING;
+use crate::config::steering::keys;
 use crate::config::{END_TOKENS, RunConfig};
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
 use crate::protocol::jobs::JobKey;
+use crate::protocol::step::Input;
 use crate::spread::MAX_SHARD;
 use crate::spread::{Note, Spread};
 use crate::types::*;
@@ -323,7 +327,7 @@ impl World {
             training: end.into_iter().chain(steering).chain(scale).collect(),
             ..scenario.config()
         };
-        if conditions.protocol >= 16 {
+        if Rules::of(conditions.protocol).scales_records() {
             // This setting limits the number of members.
             let lines = conditions.lines.as_ref();
             config.storage.max_contribution_bytes = lines.map_or(MAX_SHARD, Lines::max_contribution_bytes);
@@ -360,7 +364,7 @@ impl World {
             stopwatch: Stopwatch::default(),
             checker: Checker::default(),
             liars: AllLiars::new(scenario, &trouble.liars),
-            users: Users::new(script, stewards),
+            users: Users::new(script, stewards, conditions.protocol),
             duplicates: BTreeMap::new(),
             refused: BTreeMap::new(),
             noticed: BTreeMap::new(),
@@ -450,7 +454,6 @@ impl World {
     }
 
     pub fn finish(&mut self) -> (Hash, Vec<Violation>) {
-        let batch = self.config.data.batch_tokens();
         for at in 0..self.peers.len() {
             let peer = &self.peers[at];
             if let Some(state) = &peer.state {
@@ -469,8 +472,12 @@ impl World {
                 }
                 if peer.disk.records.len() as u64 == round.0 {
                     let mut records = peer.disk.records.clone();
-                    let restored = records.iter().rfind(|(_, one)| one.record.restore().is_some());
-                    let from = restored.map_or(Round(0), |(round, _)| *round);
+                    let batch = state.chain().batch_tokens(&self.config);
+                    let gives_up = |one: Amendment| one.restore.is_some() || one.sets(keys::BATCH_SEQUENCES);
+                    let last = records
+                        .iter()
+                        .rfind(|(_, one)| one.record.amendment().is_some_and(gives_up));
+                    let from = last.map_or(Round(0), |(round, _)| *round);
                     let first = peer.disk.states.get(&from).map_or(0, |state| state.agreed.next_batch);
                     let since = records.split_off(&from.next());
                     self.checker.check_batches(at, state.chain(), &since, (first, batch));
@@ -648,11 +655,11 @@ impl World {
         else {
             return;
         };
-        let effects = state.handle(clock.read(raw), event);
+        let outputs = state.step(clock.read(raw), Input::Event(event));
         if state.is_key_in_use() {
             return self.stop_duplicate(peer);
         }
         self.checker.check_size(peer, state);
-        self.carry_out(peer, effects);
+        self.carry_out(peer, outputs);
     }
 }

@@ -263,7 +263,7 @@ fn keys(scheme: Scheme) -> Keys {
 /// A frame around any payload, signed as if it were a message of this kind.
 fn forged(kind: u8, name: &str, payload: &[u8]) -> Vec<u8> {
     let id = keys(Scheme::KeyedHash).id();
-    let mut frame = PROTOCOL.to_le_bytes().to_vec();
+    let mut frame = WIRE.to_le_bytes().to_vec();
     frame.push(kind);
     frame.extend_from_slice(&id.0);
     frame.extend_from_slice(&keyed(&id, &digest(name, payload)).0);

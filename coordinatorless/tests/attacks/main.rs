@@ -10,7 +10,7 @@
 //! | `idle.rs` | the pace of rounds |
 //! | `slow_author.rs` | the pace of rounds, by a slow line |
 //! | `flood.rs` | everything at once |
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 mod connections;
 mod flood;

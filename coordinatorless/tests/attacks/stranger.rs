@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use coordinatorless::config::PROTOCOL;
 use coordinatorless::net::Request;
 use coordinatorless::types::{PeerId, RunId, Signature};
+use coordinatorless::wire::WIRE;
 use coordinatorless::wire::{Body, Canonical, Keys, Scheme};
 use iroh::endpoint::{Connection, QuicTransportConfig, RecvStream, SendStream, presets};
 use iroh::{Endpoint, EndpointAddr, RelayMode, SecretKey};
@@ -57,7 +57,7 @@ impl Stranger {
 
     /// Connects to one of Murmur's own protocols: `link`, `sync` or `data`.
     pub async fn connect(&self, to: &EndpointAddr, protocol: &str) -> Option<Connection> {
-        let alpn = format!("murmur/{protocol}/{PROTOCOL}/{}", self.run);
+        let alpn = format!("murmur/{protocol}/{WIRE}/{}", self.run);
         self.connect_to(to, alpn.as_bytes()).await
     }
 

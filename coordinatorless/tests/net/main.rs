@@ -6,7 +6,7 @@
 //! | `private.rs` | whom a private run serves |
 //! | `slow.rs` | transfers that are slow or drip |
 //! | `transfers.rs` | what they send: frames, requests, blobs and blocks, and the limits on these |
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 mod connections;
 mod private;

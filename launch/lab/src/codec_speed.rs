@@ -242,7 +242,7 @@ fn row(source: &'static str, accumulator: &[f32], delta: &[f32], k: usize, threa
         AggregationRule::MedianNorm,
     );
     let mut decode = |contributions: &[Weighted<'_, Vec<u8>>]| {
-        best_time(|| Ok(outer_step.advance(&mut buffer, &codec, contributions, rule, threads)?))
+        best_time(|| Ok(outer_step.advance_with(&mut buffer, &codec, contributions, rule.into(), threads)?))
     };
     let (alone, together) = (decode(&contributions[..1])?, decode(&contributions)?);
     let some = params.min(REFERENCE_PARAMS);

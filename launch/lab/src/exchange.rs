@@ -318,17 +318,20 @@ impl Node {
             .finalize()
             .as_bytes();
         let bind = if args.everywhere { "0.0.0.0:0" } else { "127.0.0.1:0" };
-        let (net, events) = Net::start(NetConfig {
-            secret,
-            run: RunId([7; 32]),
-            bind: Some(bind.parse()?),
-            relay: Relay::None,
-            dht: None,
-            dir: folder.to_owned(),
-            max_upload: None,
-            max_download: None,
-            known: Vec::new(),
-        })
+        let (net, events) = Net::start_with(
+            NetConfig {
+                secret,
+                run: RunId([7; 32]),
+                bind: Some(bind.parse()?),
+                relay: Relay::None,
+                dht: None,
+                dir: folder.to_owned(),
+                max_upload: None,
+                max_download: None,
+                known: Vec::new(),
+            },
+            Default::default(),
+        )
         .await?;
         Ok(Self {
             net,

@@ -14,7 +14,7 @@ use trainer::architecture::Architecture;
 use trainer::checkpoint::{import_graph, import_parameters};
 use trainer::config::{OptimizerKind, TrainingConfig};
 use trainer::graph::Sandbox;
-use trainer::local_round::{RoundInputs, local_round};
+use trainer::local_round::{RoundInputs, sketched_round};
 use trainer::model::Model;
 
 /// Arguments of `murmur-lab graph`.
@@ -60,7 +60,7 @@ pub fn run(args: &GraphArgs) -> Result<()> {
         keep_going: &mut |_| true,
         observe: &mut |_, _| secs.push(std::mem::replace(&mut last, Instant::now()).elapsed().as_secs_f64()),
     };
-    local_round(&mut model, &training, inputs)?;
+    sketched_round(&mut model, &training, inputs, None)?;
     let estimate = Architecture::Graph(outline.clone()).memory(&training).total();
     print_json(&json!({"secs": secs, "flops_per_token": outline.flops_per_token, "estimated_bytes": estimate}))
 }

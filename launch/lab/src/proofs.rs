@@ -24,7 +24,7 @@ use serde_json::json;
 use trainer::config::{OptimizerKind, TrainingConfig};
 use trainer::device::instruction_sets;
 use trainer::generate::GenerateOptions;
-use trainer::local_round::{RoundInputs, local_round, set_threads};
+use trainer::local_round::{RoundInputs, set_threads, sketched_round};
 use trainer::model::{Model, init_flat};
 
 /// Instruction sets for libtorch's own kernels, MKL and oneDNN: values of `ATEN_CPU_CAPABILITY`, `MKL_CBWR` and
@@ -147,7 +147,8 @@ fn others(model: &mut Model, loaded: &LoadedModel, prompt: &[u32]) -> Result<Vec
             keep_going: &mut |_| true,
             observe: &mut |_, _| (),
         };
-        let delta = local_round(model, &training, inputs)
+        let delta = sketched_round(model, &training, inputs, None)
+            .map(|(round, _)| round)
             .context("a step of training failed")?
             .pseudo_gradient;
         let moved = loaded

@@ -3,7 +3,7 @@
 use clap::Args;
 use clap::builder::RangedI64ValueParser;
 use coordinatorless::config::{OLDEST_PROTOCOL, PROTOCOL};
-use coordinatorless::sim::{Conditions, Report, Scenario, run_under};
+use coordinatorless::sim::{Conditions, Report, Scenario, measure};
 
 /// Accepts the protocols whose runs this program continues.
 pub fn continued() -> RangedI64ValueParser<u16> {
@@ -22,6 +22,6 @@ impl Rules {
     pub fn simulate(self, scenario: &Scenario) -> Report {
         let mut conditions = Conditions::default();
         conditions.protocol = self.protocol;
-        run_under(&conditions, scenario).0
+        measure(&conditions, scenario).report
     }
 }

@@ -20,10 +20,14 @@ use coordinatorless::types::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+#[doc(hidden)]
+pub use self::status::Diagnosed;
 pub use self::status::{Doing, MemberStatus, OwnStatus, Stage, Status, StatusFile, TextStatus};
+use crate::amendments::AmendmentEvent;
 use crate::end::RunEnded;
-use crate::health::Health;
+use crate::health::{Diagnosis, Health};
 use crate::peer_dir::write_whole;
+use crate::sets::SetEval;
 
 const EVENTS: &str = "events.jsonl";
 /// Size of the event log, in bytes, at which the peer shortens it to half: some ten thousand rounds of a small run.
@@ -195,6 +199,18 @@ pub enum Event {
     Other,
 }
 
+/// Every kind of event that a peer logs. [`Event`] cannot grow, so [`Tail`] reads the later kinds as [`Event::Other`].
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Entry {
+    Event(Event),
+    Amendment(AmendmentEvent),
+    SetEval(SetEval),
+    RunEnded(RunEnded),
+    #[doc(hidden)]
+    Health(Diagnosis),
+}
+
 /// Returns the time in Unix seconds.
 pub fn now() -> f64 {
     SystemTime::now()
@@ -234,23 +250,22 @@ impl EventLog {
 
     /// # Errors
     /// The disk fails or is full.
-    pub fn write(&mut self, event: Event) -> Result<()> {
-        self.append(&Line { t: now(), event }.with_former_names()?)
+    pub fn log(&mut self, entry: Entry) -> Result<()> {
+        match entry {
+            Entry::Event(event) => self.append(&Line { t: now(), event }.with_former_names()?),
+            Entry::Amendment(event) => self.append_now(&event),
+            Entry::SetEval(event) => self.append_now(&event),
+            Entry::RunEnded(event) => self.append_now(&event),
+            Entry::Health(diagnosis) => {
+                let mut event = serde_json::to_value(diagnosis)?;
+                event["ev"] = json!("health");
+                self.append_now(&event)
+            }
+        }
     }
 
-    /// Logs the event `run_ended`. [`Tail`] reads it as [`Event::Other`].
-    ///
-    /// # Errors
-    /// The disk fails or is full.
-    pub fn write_end(&mut self, end: &RunEnded) -> Result<()> {
-        self.write_other(end)
-    }
-
-    /// Logs an event that names its own `ev`. [`Tail`] reads it as [`Event::Other`].
-    ///
-    /// # Errors
-    /// The disk fails or is full.
-    pub fn write_other(&mut self, event: &impl Serialize) -> Result<()> {
+    /// Appends an event that names its own `ev`.
+    pub(crate) fn append_now(&mut self, event: &impl Serialize) -> Result<()> {
         let mut line = serde_json::to_value(event)?;
         line["t"] = json!(now());
         self.append(&format!("{line}\n"))

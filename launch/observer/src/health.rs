@@ -48,6 +48,70 @@ pub struct Health {
     pub text: String,
 }
 
+/// Why a peer is in its [`State`], which cannot grow. Scripts read it as `cause`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    Healthy,
+    Starting,
+    Alone,
+    NotCounted,
+    DiskFull,
+    LossExploded,
+    WorseThanStart,
+    /// No round has ended for long.
+    Stalled,
+    /// The members have barred this peer.
+    Removed,
+    /// Only another release knows the cause.
+    #[serde(other)]
+    Other,
+}
+
+/// A peer's health with its cause. In JSON, it also has the `state` of [`Health`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Diagnosis {
+    pub cause: Cause,
+    pub text: String,
+}
+
+impl Diagnosis {
+    pub fn of(Health { state, text }: Health) -> Self {
+        let cause = match state {
+            State::Healthy => Cause::Healthy,
+            State::Starting => Cause::Starting,
+            State::Alone => Cause::Alone,
+            State::NotCounted => Cause::NotCounted,
+            State::DiskFull => Cause::DiskFull,
+            State::Other => Cause::Other,
+        };
+        Self { cause, text }
+    }
+
+    pub fn health(&self) -> Health {
+        let state = match self.cause {
+            Cause::Healthy => State::Healthy,
+            Cause::Starting => State::Starting,
+            Cause::Alone => State::Alone,
+            Cause::NotCounted => State::NotCounted,
+            Cause::DiskFull => State::DiskFull,
+            Cause::LossExploded | Cause::WorseThanStart | Cause::Stalled | Cause::Removed | Cause::Other => {
+                State::Other
+            }
+        };
+        let text = self.text.clone();
+        Health { state, text }
+    }
+}
+
+impl Serialize for Diagnosis {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serde_json::json!({"state": self.health().state, "cause": self.cause, "text": self.text}).serialize(serializer)
+    }
+}
+
 /// Why a round did not count a peer's work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {

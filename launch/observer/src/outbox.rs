@@ -84,6 +84,13 @@ impl Outbox {
             return Ok(yes);
         }
         let name = format!("{}.{}.ballot", ballot.amendment, keys.id());
+        // A second ballot could contradict the first, which other members may hold.
+        let file = self.0.join(&name);
+        anyhow::ensure!(
+            !file.exists(),
+            "this key has voted, but its ballot {} is damaged; delete the file, and vote as before",
+            file.display()
+        );
         self.write(&name, &ballot.sign(run, keys).to_frame())?;
         Ok(ballot.yes)
     }

@@ -172,6 +172,7 @@ class Health(TypedDict):
     t: float
     ev: Literal["health"]
     state: str
+    cause: NotRequired[str]
     text: str
 
 

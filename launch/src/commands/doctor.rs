@@ -34,7 +34,7 @@ use self::device::{check_device, check_gpu, is_wsl};
 use self::rounds::{Rounds, precisions};
 use crate::device::{ComputeArgs, threads};
 use crate::peer::{memory, network, place};
-use crate::run_file::memory_on_cpu;
+use crate::run_file::memory_of;
 
 /// How long to wait for a relay's answer.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -160,7 +160,7 @@ fn check_memory(is_wsl: bool) -> Check {
     let found = format!("{} {whose}", Bytes(free.bytes));
     let training = TrainingConfig::default();
     let fits = |name: &str| {
-        let needed = ModelConfig::preset(name).map(|model| memory_on_cpu(&model, &training));
+        let needed = ModelConfig::preset(name).map(|model| memory_of(&(&model).into(), &training));
         needed.is_some_and(|needed| needed <= free.bytes)
     };
     let more = match is_wsl {

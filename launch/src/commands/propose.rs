@@ -143,6 +143,17 @@ fn consequences(signer: &Signer, amendment: &Amendment, old: &RunConfig, new: &R
             "so the outer rate, with training.late, goes from {old_outer:.3} to {outer:.3} now"
         ));
     }
+    let [old_batch, batch] = [old, new].map(|config| config.mix().batch_sequences());
+    if old_batch != batch {
+        lines.push(format!(
+            "so a step takes about {:.2} times as long; members take as many steps as fit into timing.train_secs = {}",
+            batch as f64 / old_batch as f64,
+            new.timing.train_secs
+        ));
+    }
+    if new.protocol > old.protocol {
+        lines.push("so members that have not updated Murmur stop until they have; they keep their points".to_owned());
+    }
     if new.end_tokens().is_some_and(|end| end <= tokens) {
         lines.push("so the run ends at once, and for good".to_owned());
     }

@@ -9,6 +9,7 @@ use clap::{Args, ValueEnum};
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Ballot;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Rules;
 use coordinatorless::notice::printable;
 use coordinatorless::store::Store;
 use coordinatorless::types::{Hash, PeerId, Round};
@@ -75,7 +76,7 @@ impl Signer {
     pub fn open(args: &SignerArgs) -> Result<Self> {
         let dir = args.dir.find()?;
         let agreed = dir.agreed_config()?;
-        if !agreed.settings.has_amendments() {
+        if !Rules::of(agreed.settings.protocol).has_amendments() {
             return Err(usage(format!(
                 "a run of protocol {} has no amendments; to change its settings, start a successor: murmur new RUN --continue {}",
                 agreed.settings.protocol,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result};
 use coordinatorless::types::{Hash, PeerId};
 use observer::commands::ledger::{self, Verified};
-use observer::events::{self, Event, EventLog, Line};
+use observer::events::{self, Entry, Event, EventLog, Line};
 use observer::output::{Bytes, Progress, thousands};
 use observer::peer_dir::PeerDir;
 use serde::Serialize;
@@ -81,11 +81,11 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
     let found = evaluate(&source.dir, &mut speaker)?;
     let val_loss = found.loss;
     let round = speaker.version.map_or(0, |version| version.round);
-    EventLog::open(source.dir.path())?.write(Event::Eval {
+    EventLog::open(source.dir.path())?.log(Entry::Event(Event::Eval {
         round,
         val_loss: found.loss,
         bits_per_byte: found.bits_per_byte,
-    })?;
+    }))?;
     let logs: Vec<(PeerId, Vec<Line>)> = swarm
         .peers
         .iter()

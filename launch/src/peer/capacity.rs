@@ -19,6 +19,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Rules;
 use coordinatorless::node::max_old_snapshots;
 use datasets::Manifest;
 use observer::output::{Bytes, usage};
@@ -74,7 +75,7 @@ pub(crate) fn disk_with(config: &RunConfig, data: u64, round_bytes: u64) -> Resu
     let agreed = model.agreed_layout(&training).total as u64;
     let kept = (model.trained_layout(&training).total + model.carried(&training)) as u64;
     let start = start_root(config)?.map_or(0, |_| model.param_count() as u64);
-    let old = max_old_snapshots(4 * agreed) * u64::from(config.has_amendments());
+    let old = max_old_snapshots(4 * agreed) * u64::from(Rules::of(config.protocol).has_amendments());
     let models = 4 * (agreed * (MODELS + old) + start) + model.outline().map_or(0, |outline| outline.bytes);
     let rounds = kept_accumulators(config) as u64;
     let accumulators = match has_sampled_audits(&model, &training)? {

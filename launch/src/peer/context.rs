@@ -290,17 +290,10 @@ impl RunContext {
     }
 
     /// Returns the agreed state from a snapshot and the records since.
+    /// `read` gives the shards of one record at a time.
     ///
     /// # Errors
     /// The bytes are no snapshot of this model, or a contribution does not decode.
-    pub fn rebuild(&self, source: ModelSource) -> Result<Vec<f32>> {
-        self.rebuild_streaming(source, &|step| Ok(step.clone()))
-    }
-
-    /// Does the same as [`Self::rebuild`] for a source without shards. Holds those of one record at a time.
-    ///
-    /// # Errors
-    /// See [`Self::rebuild`]; or `read` fails.
     pub fn rebuild_streaming(&self, source: ModelSource, read: ReadShards<'_>) -> Result<Vec<f32>> {
         let mut agreed = match source.snapshot {
             Some(bytes) => checkpoint::from_safetensors(&self.agreed, &bytes).context("the snapshot cannot be read")?,

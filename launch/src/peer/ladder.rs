@@ -19,7 +19,7 @@ use trainer::placement::Placement;
 
 use super::memory;
 use crate::device::GPU_RESERVE;
-use crate::run_file::{memory_of, memory_on_cpu};
+use crate::run_file::memory_of;
 
 /// The most jobs for which a peer stays on a lower rung although a higher one seems to fit.
 const LONGEST_PAUSE: u32 = 64;
@@ -257,7 +257,7 @@ fn on_host(model: &ModelConfig, training: &TrainingConfig, devices: &[Device], i
     let start = training.lora.map_or(0, |_| 4 * model.param_count() as u64);
     let arena = || MemoryEstimate::of_streaming(model, training, devices.len()).total();
     match (is_streamed, devices.contains(&Device::Cpu)) {
-        (false, true) => memory_on_cpu(model, training),
+        (false, true) => memory_of(&model.into(), training),
         (false, false) => {
             // A round ends with a download of the parameters, and holds the old and the new carried state then.
             let downloaded = Layout::trained(model, training).total + 2 * training.carried(model);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use coordinatorless::chain::charter::Charter;
 use coordinatorless::types::Round;
-use observer::health::{Health, State};
+use observer::health::{Cause, Diagnosis};
 use observer::held_out::HeldOutLosses;
 use observer::peer_dir::{PeerDir, write_whole};
 use observer::sets::SetStatus;
@@ -163,7 +163,7 @@ impl Learning {
     ///
     /// Only an exploded loss and a model that is worse than at its start end the state "healthy". With the other troubles,
     /// the run may be as its creator wants it. So may a successor, whose loss goes up for a while if it raises the rate.
-    pub fn judge(&self, tokens: u64, health: &mut Health) -> Vec<Trouble> {
+    pub fn judge(&self, tokens: u64, health: &mut Diagnosis) -> Vec<Trouble> {
         let of_loss = self.of_loss();
         let troubles = [
             self.of_start()
@@ -174,13 +174,13 @@ impl Learning {
         ];
         let mut found = Vec::new();
         for (trouble, text) in troubles.into_iter().flatten() {
-            let is_grave =
-                trouble == Trouble::Exploded || (trouble == Trouble::WorseThanStart && self.inherited_tokens == 0);
-            if is_grave && health.state == State::Healthy {
-                *health = Health {
-                    state: State::Other,
-                    text,
-                };
+            let grave = match trouble {
+                Trouble::Exploded => Some(Cause::LossExploded),
+                Trouble::WorseThanStart if self.inherited_tokens == 0 => Some(Cause::WorseThanStart),
+                _ => None,
+            };
+            if let Some(cause) = grave.filter(|_| health.cause == Cause::Healthy) {
+                *health = Diagnosis { cause, text };
             } else {
                 health.text = format!("{} {text}", health.text);
             }
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     /// Judges a healthy peer of a run with 256 kinds of token, a text of 1,000 tokens and a schedule of 8,000.
-    fn after(tokens: u64, evaluations: &[(u64, f64, f64)]) -> (Vec<Trouble>, Health) {
+    fn after(tokens: u64, evaluations: &[(u64, f64, f64)]) -> (Vec<Trouble>, Diagnosis) {
         let mut learning = Learning {
             guess: 256_f64.ln(),
             text_tokens: 1000,
@@ -276,8 +276,8 @@ mod tests {
         for &(round, held_out, training) in evaluations {
             learning.evaluated(round, held_out, Some(training));
         }
-        let mut health = Health {
-            state: State::Healthy,
+        let mut health = Diagnosis {
+            cause: Cause::Healthy,
             text: "Healthy.".to_owned(),
         };
         (learning.judge(tokens, &mut health), health)
@@ -287,7 +287,7 @@ mod tests {
     fn an_exploded_loss_is_not_healthy_until_it_has_fallen_again() {
         for loss in [150.0, f64::INFINITY, f64::NAN] {
             let (troubles, health) = after(0, &[(1, 3.0, 3.0), (2, loss, 3.0)]);
-            assert_eq!((troubles, health.state), (vec![Trouble::Exploded], State::Other));
+            assert_eq!((troubles, health.cause), (vec![Trouble::Exploded], Cause::LossExploded));
             assert!(health.text.starts_with("The model's loss has exploded"), "{health:?}");
             assert_eq!(after(0, &[(1, loss, 3.0), (2, 3.0, 3.0)]).0, []);
         }
@@ -309,7 +309,7 @@ mod tests {
             ]
         };
         let (troubles, health) = after(0, &rise(1.0));
-        assert_eq!((troubles, health.state), (vec![Trouble::Overfits], State::Healthy));
+        assert_eq!((troubles, health.cause), (vec![Trouble::Overfits], Cause::Healthy));
         assert!(health.text.contains("from 2.00 in round 1 to 2.40"), "{health:?}");
         assert_eq!(after(0, &rise(2.5)).0, [Trouble::Rises]);
         assert_eq!(after(0, &rise(1.0)[..3]).0, []);
@@ -330,7 +330,7 @@ mod tests {
         let mut health = after(0, &[]).1;
         assert_eq!(with(3.85).judge(0, &mut health), []);
         assert_eq!(with(3.93).judge(0, &mut health), [Trouble::WorseThanStart]);
-        assert!(health.state == State::Other && health.text.contains("3.9300 after round 2, and was 3.8400"));
+        assert!(health.cause == Cause::WorseThanStart && health.text.contains("3.9300 after round 2, and was 3.8400"));
         assert_eq!(
             Learning {
                 restored: 3,

@@ -11,8 +11,8 @@ use coordinatorless::notice::Notice;
 use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
-use observer::events::{Event, EventLog, OwnStatus, Stage, Status, StatusFile, now};
-use observer::health::Health;
+use observer::events::{Diagnosed, Entry, Event, EventLog, OwnStatus, Stage, Status, StatusFile, now};
+use observer::health::Diagnosis;
 use observer::news::event_line;
 use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
@@ -135,7 +135,7 @@ impl Reporter {
                     None => break,
                 },
                 Some(evaluation) = evals.recv() => self.evaluated(evaluation),
-                Some(event) = amendments.recv() => self.amendment(&event),
+                Some(event) = amendments.recv() => self.amendment(event),
                 Ok(()) = status.changed() => {
                     let node = status.borrow_and_update().clone();
                     if let Some(node) = node && written.elapsed() >= Duration::from_millis(400) {
@@ -207,7 +207,11 @@ impl Reporter {
     }
 
     fn write(&mut self, event: Event) {
-        if let Err(error) = self.log.write(event) {
+        self.log(Entry::Event(event));
+    }
+
+    fn log(&mut self, entry: Entry) {
+        if let Err(error) = self.log.log(entry) {
             tracing::error!("{error:#}");
         }
     }
@@ -216,9 +220,7 @@ impl Reporter {
     fn sets_evaluated(&mut self, round: u64, of_main: f64, sets: &[(String, HeldOut)]) {
         for (name, found) in sets {
             let event = SetEval::new(round, name, found.loss, found.bits_per_byte);
-            if let Err(error) = self.log.write_other(&event) {
-                tracing::error!("{error:#}");
-            }
+            self.log(Entry::SetEval(event));
         }
         let losses = sets.iter().map(|(name, found)| (name.clone(), found.loss));
         if round > 0
@@ -229,11 +231,9 @@ impl Reporter {
         }
     }
 
-    fn amendment(&mut self, event: &AmendmentEvent) {
+    fn amendment(&mut self, event: AmendmentEvent) {
         self.progress.note(&event.in_words(self.dir.path(), now()));
-        if let Err(error) = self.log.write_other(event) {
-            tracing::error!("{error:#}");
-        }
+        self.log(Entry::Amendment(event));
     }
 
     /// Lets health follow the settings of the round after `chain`, and reports another k.
@@ -369,17 +369,20 @@ impl Reporter {
     }
 
     /// Judges this peer's health, and tells the user if it has changed or has been bad for a while.
-    fn judge_health(&mut self, node: &NodeStatus) -> Health {
+    fn judge_health(&mut self, node: &NodeStatus) -> Diagnosis {
         let (mut health, telling) = self.checkup.judge(node, &mut self.learning);
         match telling {
-            Telling::Ending { is_news: true } => self.tell(Event::Health(health.clone())),
+            Telling::Ending { is_news: true } => {
+                self.progress.note(&health.text);
+                self.log(Entry::Health(health.clone()));
+            }
             Telling::Ending { is_news: false } => {}
             Telling::Training { is_printed, is_logged } => {
                 if is_printed {
                     self.progress.note(&health.text);
                 }
                 if is_logged {
-                    self.write(Event::Health(health.clone()));
+                    self.log(Entry::Health(health.clone()));
                 }
                 if let Some((text, is_news)) = self.flow.detour(&self.net) {
                     health.text = format!("{} {text}", health.text);
@@ -477,11 +480,14 @@ impl Reporter {
             ticket,
             pid: std::process::id(),
             addresses: addr.direct.iter().map(ToString::to_string).collect(),
-            health: Some(health),
+            health: None,
             stage,
             updated: now(),
         };
-        if let Err(error) = self.status_file.write(self.dir.path(), status) {
+        if let Err(error) = self
+            .status_file
+            .update(self.dir.path(), Diagnosed::new(status, Some(health)))
+        {
             tracing::error!("{error:#}");
         }
         self.watch_disk(node.disk);

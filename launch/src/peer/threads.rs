@@ -6,6 +6,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
+use coordinatorless::internal::Rules;
 use coordinatorless::node::{Command, Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
 use observer::events::Stage;
@@ -136,7 +137,7 @@ impl Threads {
             model: trained,
             device: devices[0],
             threads,
-            can_roll_back: context.config.has_amendments() && !local.alone,
+            can_roll_back: Rules::of(context.config.protocol).has_amendments() && !local.alone,
             stop,
             done: channels.events.clone(),
             stage: channels.stage,

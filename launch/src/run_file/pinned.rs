@@ -39,8 +39,13 @@ model=5m training.precision=bf16 training.max_inner_steps=60
 model=1b tokenizer=gpt2 timing.train_secs=600";
 
 fn without_nonce(config: RunConfig) -> RunConfig {
-    let nonce = String::new();
-    RunConfig { nonce, ..config }
+    // The ids do not follow the protocol, so that a new one hides no other change.
+    let (nonce, protocol) = (String::new(), 16);
+    RunConfig {
+        protocol,
+        nonce,
+        ..config
+    }
 }
 
 fn must_be_on_file(name: &str, wanted: &str) {

@@ -1,10 +1,12 @@
-//! Checks the two files that follow from the definitions of settings: the table in `launch/README.md`, and the list of the
-//! settings that members may amend. With `MURMUR_RENEW_SETTINGS=1`, the tests write both again.
+//! Checks the files that follow from the definitions of settings: the table in `launch/README.md`, and the lists of the
+//! settings that each protocol has, and lets members amend. With `MURMUR_RENEW_SETTINGS=1`, the tests write them again.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use coordinatorless::config::scale::ScaleConfig;
+use coordinatorless::config::setting::{Amended, Setting};
 use coordinatorless::config::steering::{SteeringConfig, keys};
 use coordinatorless::config::{self, MembershipConfig, RewardConfig, StorageConfig, TimingConfig, VerificationConfig};
 use coordinatorless::economics::Assumptions;
@@ -28,56 +30,38 @@ const UNLISTED: [&str; 8] = [
     "storage.max_contribution_bytes",
 ];
 
-/// A setting of either crate.
-struct Row {
-    key: &'static str,
-    meaning: &'static str,
-    default: Value,
-    bounds: Vec<String>,
-    chosen: Option<&'static str>,
-    /// Whether only votes by hand count, if members may amend the setting.
-    by_hand: Option<bool>,
-}
+const HEAD: &str = "# Written by launch/src/run_file/reference.rs. The lines of a released protocol never change: they are part of its rules.\n";
+/// The first protocol with amendments.
+const FIRST_AMENDED: u16 = 16;
 
-fn rows() -> Vec<Row> {
-    let mut rows = Vec::new();
-    macro_rules! add {
-        ($by_hand:path: $($table:ident),*) => {$(
-            rows.extend($table::default().describe().into_iter().map(|setting| Row {
-                key: setting.key,
-                meaning: setting.meaning,
-                default: setting.value,
-                bounds: setting.bounds,
-                chosen: setting.chosen,
-                by_hand: setting.amended.map(|amended| amended == $by_hand),
-            }));
-        )*};
+fn rows() -> Vec<Setting> {
+    macro_rules! all {
+        ($($table:ident),*) => { [$($table::default().describe()),*].concat() };
     }
-    add!(trainer::config::setting::Amended::ByHand: ModelConfig, TrainingConfig, OptimizerConfig, RampConfig,
-        ScheduleConfig, CompressionConfig, LateConfig, LoraConfig);
-    add!(config::setting::Amended::ByHand: ScaleConfig, SteeringConfig, TimingConfig, MembershipConfig,
-        VerificationConfig, RewardConfig, StorageConfig, Assumptions);
-    rows
+    all! {
+        ModelConfig, TrainingConfig, OptimizerConfig, RampConfig, ScheduleConfig, CompressionConfig, LateConfig, LoraConfig,
+        ScaleConfig, SteeringConfig, TimingConfig, MembershipConfig, VerificationConfig, RewardConfig, StorageConfig, Assumptions
+    }
 }
 
 fn table() -> String {
     let mut text = "| setting | default | bounds | meaning |\n|---|---|---|---|\n".to_owned();
     let mut heading = "";
     for row in rows() {
-        if row.default.is_object() || UNLISTED.iter().any(|start| row.key.starts_with(start)) {
+        if row.value.is_object() || UNLISTED.iter().any(|start| row.key.starts_with(start)) {
             continue;
         }
         let (table, name) = row.key.rsplit_once('.').unwrap();
         if std::mem::replace(&mut heading, table) != table {
             text += &format!("| **`[{table}]`** ||||\n");
         }
-        let default = match (row.chosen, &row.default) {
+        let default = match (row.chosen, &row.value) {
             (Some(words), _) => words.to_owned(),
             (None, Value::Null) => "none".to_owned(),
             (None, Value::String(word)) => format!("`{word}`"),
             (None, value) => config::setting::text(value),
         };
-        let star = if row.by_hand.is_some() { "*" } else { "" };
+        let star = if row.amended.is_some() { "*" } else { "" };
         let bounds: Vec<String> = row.bounds.iter().map(|words| shortened(words)).collect();
         let (bounds, meaning) = (bounds.join(", "), row.meaning.trim_end_matches('.'));
         text += &format!("| `{name}`{star} | {default} | {bounds} | {meaning} |\n");
@@ -119,15 +103,32 @@ fn the_reference_has_the_settings_as_they_are_defined() {
 
 #[test]
 fn members_may_amend_the_settings_whose_definitions_say_so() {
-    let defined = rows().into_iter().filter_map(|row| Some((row.by_hand?, row.key)));
+    let defined = rows().into_iter();
+    let defined = defined.filter_map(|row| Some((row.amended_since.unwrap_or(FIRST_AMENDED), row.amended?, row.key)));
     // These two stand in no table of settings.
-    let mut all: Vec<_> = defined
-        .chain([(false, keys::PROTOCOL), (false, keys::END_TOKENS)])
-        .collect();
-    all.sort_unstable();
-    let mut wanted = "# Written by launch/src/run_file/reference.rs. All members of a run must have the same list: it is part of the protocol.\n".to_owned();
-    for (by_hand, key) in all {
-        wanted += &format!("{key}{}\n", if by_hand { " by hand" } else { "" });
+    let others = [keys::PROTOCOL, keys::END_TOKENS].map(|key| (FIRST_AMENDED, Amended::Followed, key));
+    let (mut wanted, mut released) = (HEAD.to_owned(), 0);
+    for (since, how, key) in BTreeSet::from_iter(defined.chain(others)) {
+        wanted += &format!(
+            "{key}{} since {since}\n",
+            if how == Amended::ByHand { " by hand" } else { "" }
+        );
+        released += usize::from(since == FIRST_AMENDED);
     }
+    assert_eq!(
+        released, 46,
+        "a new amendable setting needs `since` with the newest protocol"
+    );
     must_be_current("coordinatorless/src/config/amendable.txt", &wanted);
+}
+
+#[test]
+fn runs_know_the_first_protocol_of_each_setting() {
+    let defined = rows().into_iter().filter_map(|row| Some((row.since?, row.key)));
+    let mut wanted = HEAD.to_owned();
+    for (since, key) in BTreeSet::from_iter(defined.chain([(16, "training.data"), (17, "training.batches")])) {
+        assert!(key.starts_with("training."), "{key}: the other tables cannot grow");
+        wanted += &format!("{key} since {since}\n");
+    }
+    must_be_current("coordinatorless/src/config/since.txt", &wanted);
 }

@@ -37,7 +37,9 @@ fn members_continue_the_run_and_its_stored_ballot_counts() {
     let yes = |name: &str| report(home, &format!("status --dir {name}"))["amendments"]["open"][0]["yes"].as_f64();
     let goal = expected(home, "a-ledger")["round"].as_u64().unwrap() + 10;
     wait(home, "a", &[&format!("round>={goal}"), "members>=3"]);
-    until(home, "the stored ballot", 150, || yes("a").min(yes("b")) > Some(0.0));
+    until(home, "the stored ballot", 150, || {
+        yes("a") > Some(0.0) && yes("b") > Some(0.0)
+    });
     refused(
         home,
         &words(&format!("vote {id} no --dir b")),

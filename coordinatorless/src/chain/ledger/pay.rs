@@ -1,6 +1,7 @@
 //! The worth of work in whole points (R29).
 
-use crate::config::{RewardConfig, RunConfig};
+use crate::config::RewardConfig;
+use crate::config::Rules;
 
 const MILLION: u128 = 1_000_000;
 
@@ -14,22 +15,10 @@ pub struct Pay<'a> {
     carries: bool,
 }
 
-impl<'a> From<&'a RunConfig> for Pay<'a> {
-    fn from(config: &'a RunConfig) -> Self {
-        Self {
-            rewards: &config.rewards,
-            carries: config.carries_fractions(),
-        }
-    }
-}
-
-impl<'a> From<&'a RewardConfig> for Pay<'a> {
-    /// The rule that drops fractions.
-    fn from(rewards: &'a RewardConfig) -> Self {
-        Self {
-            rewards,
-            carries: false,
-        }
+impl<'a> Pay<'a> {
+    pub(crate) fn new(rewards: &'a RewardConfig, rules: Rules) -> Self {
+        let carries = rules.carries_fractions();
+        Self { rewards, carries }
     }
 }
 

@@ -67,7 +67,8 @@ impl Run {
 
     fn go_on(&mut self, draft: Draft) -> Record {
         let record = self.chain.draft(&self.config, draft);
-        self.chain = self.chain.advance(&self.config, &record).0;
+        let entries = border::Entries::of(&record, self.chain.rules(&self.config)).unwrap();
+        self.chain = self.chain.advance(&self.config, &record, entries).0;
         record
     }
 
@@ -141,7 +142,7 @@ fn the_fullest_record_of_any_model_can_be_proposed_and_recovered() {
             record: old.hash(),
             prevotes: vec![(id(0), UNSIGNED); weights::MAX_VOTERS],
         };
-        let record = limits::to_recovered(&run.config, &old);
+        let record = limits::to_recovered(run.chain.rules(&run.config), &old);
         draft.recovered = Some(RecoveredProposal {
             polka,
             record: record.clone(),
@@ -149,8 +150,8 @@ fn the_fullest_record_of_any_model_can_be_proposed_and_recovered() {
         draft.changes = vec![run.request(&run.keys[0]); 1000];
         let new = run.chain.draft(&run.config, draft);
         assert!(proposal_bytes(&new) <= MAX_RECORD, "{bytes}");
-        assert!(limits::from_recovered(&run.config, &record, &new) == Some(old.clone()));
-        assert!(limits::from_recovered(&run.config, &old.to_canonical(), &new).is_none());
+        assert!(limits::from_recovered(run.chain.rules(&run.config), &record, &new) == Some(old.clone()));
+        assert!(limits::from_recovered(run.chain.rules(&run.config), &old.to_canonical(), &new).is_none());
     }
 }
 

@@ -101,3 +101,38 @@ fn a_run_with_the_most_stages_takes_no_more() {
         .check_amendment(&run.config, &run.data_amendment(&[stage("now", "main = 1")]));
     assert!(refusal.unwrap_err().contains("at most 256 stages"));
 }
+
+fn batch_of(size: &str) -> (String, String) {
+    ("training.batch_sequences".to_owned(), size.to_owned())
+}
+
+#[test]
+fn the_batch_changes_only_once_the_members_have_voted_for_protocol_17() {
+    let mut run = Run::new();
+    run.config.protocol = 16;
+    let check = |run: &Run, set: &[_]| run.chain.check_amendment(&run.config, &run.data_amendment(set));
+    assert!(check(&run, &[batch_of("5")]).unwrap_err().contains("--set protocol=17"));
+    run.pass_data(run.data_amendment(&[("protocol".to_owned(), "17".to_owned())]));
+    assert_eq!(check(&run, &[batch_of("5")]).unwrap().mix().batch_sequences(), 5);
+    for size in ["0", "-1", "65537", "2.0", "'2'", ""] {
+        assert!(check(&run, &[batch_of(size)]).is_err(), "{size}");
+    }
+    assert!(check(&run, &[batch_of("5"), stage("now", "main = 1")]).is_err());
+    assert!(check(&run, &[("training.batches.0".to_owned(), "5".to_owned())]).is_err());
+}
+
+#[test]
+fn a_new_size_keeps_assigned_batches_and_planned_stages_and_skips_no_sequence() {
+    let mut run = Run::new();
+    run.pass_data(run.data_amendment(&[new_set("code", "a"), stage(5000, "code = 1")]));
+    run.pass_data(run.data_amendment(&[batch_of("5")]));
+    let (next, mix) = (run.chain.agreed.next_batch, run.chain.settings(&run.config).mix());
+    assert_eq!([next - 1, next].map(|batch| mix.batch(batch).count()), [2, 5]);
+    let all = (0..9000).flat_map(|batch| mix.batch(batch));
+    let main: Vec<u64> = all.filter(|(name, _)| *name == MAIN).map(|(_, at)| at).collect();
+    assert!((10_000..10_005).contains(&main.len()) && main.iter().copied().eq(0..main.len() as u64));
+    assert_eq!(
+        run.chain.batch_tokens(&run.config),
+        5 * u64::from(run.config.data.seq_len)
+    );
+}

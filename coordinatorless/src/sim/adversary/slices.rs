@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{Adversary, LiarContext, ProposalSwap, own_message};
-use crate::chain::annex::{self, Kind};
-use crate::chain::slices::{self, SignedSum, are_enough};
+use crate::chain::border::{Message, sums_entry};
+use crate::chain::slices::{SignedSum, are_enough};
 use crate::chain::subject;
 use crate::chain::sum_audits::Report;
 use crate::protocol::event::{Effect, Event, Timer};
@@ -58,9 +58,8 @@ fn choose(ctx: &LiarContext<'_>, record: &Record) -> Record {
         sums.remove(at);
     }
     let mut record = record.clone();
-    let is_sums = |change: &Change| matches!(change, Change::Join(join, ..) if annex::kind(join) == Some(Kind::Sums));
-    record.changes.retain(|change| !is_sums(change));
-    record.changes.extend(slices::to_change(record.slot.run, &sums));
+    record.changes.retain(|change| !change.counts_sums());
+    record.changes.extend(sums_entry(record.slot.run, &sums));
     record.changes.sort_by_key(subject);
     let listed: BTreeSet<PeerId> = sums.iter().flat_map(|one| ctx.chain().listed(&one.sum)).collect();
     let counted = record.contributions.iter().filter(|one| listed.contains(&one.member));
@@ -123,10 +122,13 @@ impl Adversary for SliceLiar {
     }
 
     fn on_effect(&mut self, ctx: &mut LiarContext<'_>, effect: Effect) -> Vec<Effect> {
-        let own = own_message(ctx, &effect);
-        match (self.lie, own.map(|message| (&message.body, SignedSum::of(message)))) {
+        let (own, rules) = (own_message(ctx, &effect), ctx.chain().rules(ctx.config));
+        match (
+            self.lie,
+            own.map(|message| (&message.body, Message::read(message, rules))),
+        ) {
             (SliceLie::ChoosyProposer, _) => self.swap.on_effect(ctx, effect, |ctx, record| choose(ctx, record)),
-            (SliceLie::TwoSums, Some((right, Some(SignedSum { mut sum, .. })))) => {
+            (SliceLie::TwoSums, Some((right, Ok(Message::Sum(SignedSum { mut sum, .. }))))) => {
                 sum.shards = spoilt(&sum.shards);
                 split(ctx, right, &sum.sign(ctx.keys).to_message().body)
             }

@@ -475,7 +475,11 @@ impl Bench {
             Body::Proposal(_) => 0,
             Body::Vote(vote) if vote.kind == VoteKind::Prevote => 1,
             Body::Vote(_) => 2,
-            Body::Commit(_) if signatures::in_message(&self.config, &message.body).is_some() => return,
+            Body::Commit(_)
+                if signatures::in_message(crate::config::Rules::of(self.config.protocol), &message.body).is_some() =>
+            {
+                return;
+            }
             Body::Commit(_) => 3,
             Body::Regroup(_) => 4,
             _ => return,

@@ -1,6 +1,7 @@
 //! Large proposals on home lines: voters pass them on, and liars cannot stop that.
 
 use super::*;
+use crate::chain::border::request_message;
 use crate::config::{PROTOCOL, TimingConfig};
 use crate::protocol::event::{Effect, Event, Timer};
 use crate::protocol::forwarding;
@@ -106,7 +107,7 @@ impl Adversary for Saboteur {
             }
         }
         let wanted = self.prevoted.filter(|_| is_new);
-        let requests = wanted.map(|(slot, record)| ctx.send_to(&ctx.others(), &forwarding::request(slot, record)));
+        let requests = wanted.map(|(slot, record)| ctx.send_to(&ctx.others(), &request_message(slot, record)));
         requests.into_iter().flatten().chain([effect]).collect()
     }
 }
@@ -200,7 +201,7 @@ fn a_flood_of_requests_takes_half_of_a_line_at_most() {
 
         fn on_effects(&mut self, ctx: &mut LiarContext<'_>, mut effects: Vec<Effect>) -> Vec<Effect> {
             if let Some((slot, record)) = self.0.take() {
-                let requests = ctx.send_to(&ctx.others(), &forwarding::request(slot, record));
+                let requests = ctx.send_to(&ctx.others(), &request_message(slot, record));
                 effects.extend(std::iter::repeat_n(requests, 100).flatten());
             }
             effects

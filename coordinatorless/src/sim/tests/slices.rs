@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::chain::ChainState;
+use crate::chain::border::{reports_entry, sums_entry};
 use crate::chain::branches::branch_base;
 use crate::chain::members::MemberStatus;
 use crate::chain::slices::{self, SignedSum};
@@ -246,7 +247,7 @@ fn a_record_with_false_sums_or_reports_is_refused() {
         let mut sums = record.sums();
         change(&mut sums);
         let sums = sums.into_iter().map(|one| one.sum.sign(&keys(one.summer))).collect();
-        refusal(&played, 1, slices::to_change(run, &sums)).unwrap_or_default()
+        refusal(&played, 1, sums_entry(run, &sums)).unwrap_or_default()
     };
     let seats = played.states[1].summers(&played.run.config);
     let outsider = (0..10)
@@ -267,7 +268,7 @@ fn a_record_with_false_sums_or_reports_is_refused() {
     let mut forged = record.sums();
     forged[0].sum.inputs = Hash::default();
     assert!(
-        refusal(&played, 1, slices::to_change(run, &forged))
+        refusal(&played, 1, sums_entry(run, &forged))
             .unwrap()
             .contains("signature")
     );
@@ -282,10 +283,7 @@ fn a_record_with_false_sums_or_reports_is_refused() {
         earlier.sums().iter().take(count).map(accusation).collect()
     };
     let with_reports = |reports: Vec<SignedReport>| {
-        let entries = [
-            slices::to_change(run, &record.sums()),
-            sum_audits::to_change(run, &reports),
-        ];
+        let entries = [sums_entry(run, &record.sums()), reports_entry(run, &reports)];
         refusal(&played, 1, entries.into_iter().flatten()).unwrap_or_default()
     };
     assert_eq!(with_reports(accuse(Finding::Mismatch, MAX_ACCUSATIONS)), "");

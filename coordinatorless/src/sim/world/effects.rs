@@ -5,21 +5,20 @@ use std::sync::Arc;
 use super::{Item, World};
 use crate::chain::sum_audits::DOUBLED;
 use crate::notice::Notice;
-use crate::protocol::State;
 use crate::protocol::event::Effect;
+use crate::protocol::step::Outputs;
 use crate::types::*;
 
 impl World {
-    pub(super) fn carry_out(&mut self, peer: usize, effects: Vec<Effect>) {
+    pub(super) fn carry_out(&mut self, peer: usize, Outputs { effects, jobs, .. }: Outputs) {
         self.peers[peer].faults.disk_delay = 0;
-        let jobs = self.peers[peer].state.as_mut().map(State::take_jobs);
         for effect in effects {
             if matches!(effect, Effect::Persist(_)) && self.loses_power(peer) {
                 return;
             }
             self.effect(peer, effect);
         }
-        self.start_jobs(peer, jobs.unwrap_or_default());
+        self.start_jobs(peer, jobs);
     }
 
     pub(super) fn effect(&mut self, at: usize, effect: Effect) {

@@ -9,6 +9,7 @@ use super::{Item, World};
 use crate::notice::Notice;
 use crate::protocol::event::Event;
 use crate::protocol::jobs::{Done, Job};
+use crate::protocol::step::{Input, Outputs};
 use crate::sim::adversary::slices::SliceLiar;
 use crate::sim::adversary::{Adversary, LiarContext};
 use crate::sim::scenario::Scenario;
@@ -127,13 +128,14 @@ impl World {
                 }
             };
         }
-        let mut effects = Vec::new();
+        let mut outputs = Outputs::default();
         for event in liar.attack.on_event(ctx!(), event) {
-            let said = state.handle(now, event);
-            effects.extend(liar.attack.on_effects(ctx!(), said));
+            let said = state.step(now, Input::Event(event));
+            outputs.effects.extend(liar.attack.on_effects(ctx!(), said.effects));
+            outputs.jobs.extend(said.jobs);
         }
         let frames = liar.attack.frames(ctx!());
-        self.carry_out(at, effects);
+        self.carry_out(at, outputs);
         for (to, frame) in frames {
             if let Some(to) = self.index.get(&to).copied().map(|to| self.receiving_process(to)) {
                 self.hash_message(at, to, &Hash::of(&frame));
@@ -171,11 +173,11 @@ impl World {
     pub(super) fn give_done(&mut self, at: usize, done: Done) {
         let now = self.local(at);
         let Some(state) = &mut self.peers[at].state else { return };
-        let mut effects = state.on_done(now, done);
+        let mut outputs = state.step(now, Input::Done(done));
         self.attack(at, |attack, ctx| {
-            effects = attack.on_effects(ctx, std::mem::take(&mut effects))
+            outputs.effects = attack.on_effects(ctx, std::mem::take(&mut outputs.effects))
         });
-        self.carry_out(at, effects);
+        self.carry_out(at, outputs);
     }
 
     /// Returns the records that peer `at` sends to a peer that asked for `records`. An honest peer sends exactly these;

@@ -7,6 +7,7 @@ use rand::RngExt;
 use super::World;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::Event;
+use crate::protocol::step::Input;
 use crate::protocol::{Setup, State, first_sequence, history_window};
 use crate::types::*;
 
@@ -55,7 +56,7 @@ impl World {
         };
         let mut state = State::new(setup);
         state.know_protocol(self.users.protocol_of(at));
-        let effects = state.start(self.now);
+        let outputs = state.step(self.now, Input::Start);
         peer.state = Some(state);
         peer.applying = peer
             .disk
@@ -66,7 +67,7 @@ impl World {
         let (branch, round) = (chain.agreed.branch, chain.agreed.round);
         let life = peer.life;
         self.start_spreading(at);
-        self.carry_out(at, effects);
+        self.carry_out(at, outputs);
         let model_root = self.model(at, round);
         self.event(
             at,

@@ -8,7 +8,7 @@ use crate::chain::ChainState;
 use crate::chain::amendments::{Amendment, Ballot};
 use crate::chain::branches::branch_base;
 use crate::chain::charter::Restore;
-use crate::config::PROTOCOL;
+use crate::protocol::step::Input;
 use crate::protocol::{Consent, OpenAmendment};
 use crate::sim::script::{Planned, Script};
 use crate::types::*;
@@ -21,6 +21,8 @@ const UPDATE_TIME: Micros = 60 * SECOND;
 pub(super) struct Users {
     pub script: Script,
     pub stewards: Vec<Keys>,
+    /// The protocol with which the run was created. Stragglers know no later one.
+    first_protocol: u16,
     /// For each planned amendment, the version that its author has signed last.
     proposed: BTreeMap<usize, (Amendment, Signed)>,
     /// Every ballot that a peer or a steward has signed, with the time of signing.
@@ -34,8 +36,9 @@ pub(super) struct Users {
 }
 
 impl Users {
-    pub fn new(script: Script, stewards: Vec<Keys>) -> Self {
+    pub fn new(script: Script, stewards: Vec<Keys>, first_protocol: u16) -> Self {
         Self {
+            first_protocol,
             script,
             stewards,
             ..Self::default()
@@ -44,7 +47,7 @@ impl Users {
 
     /// The newest protocol that a peer's program knows.
     pub fn protocol_of(&self, peer: usize) -> u16 {
-        PROTOCOL + u16::from(!self.script.stragglers.contains(&peer) || self.stopped.contains_key(&peer))
+        self.first_protocol + u16::from(!self.script.stragglers.contains(&peer) || self.stopped.contains_key(&peer))
     }
 
     /// Whether some peers may be unable to work for long.
@@ -161,7 +164,7 @@ impl World {
             let Some(planned) = self.users.script.amendments.get(number) else {
                 continue;
             };
-            let is_ready = !one.amendment.sets("protocol") || self.users.protocol_of(at) > PROTOCOL;
+            let is_ready = !one.amendment.sets("protocol") || self.users.protocol_of(at) > self.config.protocol;
             if planned.no.contains(&at) {
                 self.cast(at, &keys, one.id, false);
             } else if is_ready && (planned.yes.contains(&at) || planned.author == Some(at)) {
@@ -193,8 +196,11 @@ impl World {
     fn submit(&mut self, at: usize, message: &Signed) {
         let peer = &mut self.peers[at];
         let now = peer.clock.read(peer.faults.local(self.now));
-        let effects = peer.state.as_mut().map(|state| state.submit(now, message));
-        self.carry_out(at, effects.unwrap_or_default());
+        let outputs = peer
+            .state
+            .as_mut()
+            .map(|state| state.step(now, Input::Submitted(message)));
+        self.carry_out(at, outputs.unwrap_or_default());
     }
 
     /// Whether a peer's training of this round ends in NaN.

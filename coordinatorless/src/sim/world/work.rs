@@ -52,6 +52,11 @@ impl World {
         self.event(at, life, Event::Trained { branch, round, update });
     }
 
+    fn batch_tokens(&self, at: usize, round: Round) -> u64 {
+        let charter = self.chain(at).map(|chain| chain.charter()).unwrap_or_default();
+        charter.batch_tokens(&self.config, round)
+    }
+
     /// Makes the simulated contribution of one peer to a round. It has no data: its hashes follow from the peer and the
     /// task.
     fn encode(&mut self, at: usize, task: TrainingTask, done: u64) -> EncodedUpdate {
@@ -76,7 +81,7 @@ impl World {
         let update = EncodedUpdate {
             shards,
             len,
-            tokens: done * self.config.data.batch_tokens(),
+            tokens: done * self.batch_tokens(at, task.round),
             loss_micros: 2_000_000,
             trace_root,
             accumulator_before: task.accumulator,
@@ -157,7 +162,7 @@ impl World {
             true => expected,
             false => Finding::Mismatch,
         };
-        let steps = task.contribution.commit.tokens / self.config.data.batch_tokens();
+        let steps = task.contribution.commit.tokens / self.batch_tokens(at, slot.round);
         // An auditor that skipped the replay can only guess the trace (loss and gradient norm of each training step).
         let trace = match lazy {
             true => invented_trace(steps),

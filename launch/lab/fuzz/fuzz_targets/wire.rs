@@ -5,9 +5,9 @@
 //! by a keyed hash, which the fuzzer can compute.
 #![no_main]
 
-use coordinatorless::config::PROTOCOL;
 use coordinatorless::ticket::Ticket;
 use coordinatorless::types::RunId;
+use coordinatorless::wire::WIRE;
 use coordinatorless::wire::{Keys, Scheme, Signed};
 use libfuzzer_sys::fuzz_target;
 
@@ -57,7 +57,7 @@ fn framed(kind: u8, name: &str, payload: &[u8]) -> Vec<u8> {
         .update(&digest)
         .finalize_xof()
         .fill(&mut signature);
-    let mut frame = PROTOCOL.to_le_bytes().to_vec();
+    let mut frame = WIRE.to_le_bytes().to_vec();
     frame.push(kind);
     frame.extend_from_slice(&id.0);
     frame.extend_from_slice(&signature);

@@ -12,7 +12,7 @@ use trainer::codec::{AnyCodec, Codec, CodecError, DenseCodec};
 use trainer::config::TrainingConfig;
 use trainer::eval::validation_loss;
 use trainer::gradient::Gradients;
-use trainer::local_round::{LocalError, RoundInputs, local_round};
+use trainer::local_round::{LocalError, RoundInputs, sketched_round};
 use trainer::model::{Model, init_flat};
 
 use super::algorithm::{Algorithm, algorithm};
@@ -428,7 +428,7 @@ impl<'a> Run<'a> {
             keep_going: &mut |_| true,
             observe: &mut |_, _| (),
         };
-        let local = local_round(&mut self.model, &self.training, inputs)?;
+        let local = sketched_round(&mut self.model, &self.training, inputs, None)?.0;
         let vector = self.algorithm.vector(local.pseudo_gradient);
         self.worked += began.elapsed();
         Ok(Found {

@@ -13,7 +13,7 @@ use observer::output::usage;
 use observer::peer_dir::{PeerDir, write_whole};
 use tch::Device;
 use trainer::config::Precision;
-use trainer::local_round::{LocalRound, RoundInputs, local_round, set_threads};
+use trainer::local_round::{LocalRound, RoundInputs, set_threads, sketched_round};
 use trainer::placement::Placement;
 
 /// A cheat that trains on other data takes the batch this many places after the assigned one.
@@ -251,7 +251,7 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
             pseudo_gradient: delta,
             numbers,
             ..
-        } = local_round(&mut model, &training, inputs)?;
+        } = sketched_round(&mut model, &training, inputs, None)?.0;
         let trace = trace_file(&args.folder, &args.name, &args.precision, round);
         write_whole(&trace, Trace::of(numbers).0.as_flattened())?;
         write(&delta_file(&args.folder, &args.name, &args.precision, round), &delta)?;

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::amendments::Amendments;
 use crate::end::RunEnded;
-use crate::events::{MemberStatus, Status, now};
+use crate::events::{Diagnosed, MemberStatus, Status, now};
 use crate::health::{State, disk_health};
 use crate::held_out::HeldOutLosses;
 use crate::names::NameColumn;
@@ -51,7 +51,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
         #[derive(Serialize)]
         struct Both {
             #[serde(flatten)]
-            status: Status,
+            status: Diagnosed,
             #[serde(skip_serializing_if = "BTreeMap::is_empty")]
             names: BTreeMap<PeerId, Name>,
             #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,7 +63,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             amendments: Amendments,
         }
         return print_json(&Both {
-            status,
+            status: Diagnosed::of(status, dir.path()),
             names: names.all(),
             ended,
             sets,

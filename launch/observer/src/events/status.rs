@@ -7,7 +7,7 @@ use coordinatorless::notice::printable;
 use coordinatorless::types::{Hash, PeerId, RunId};
 use serde::{Deserialize, Serialize};
 
-use crate::health::Health;
+use crate::health::{Diagnosis, Health};
 use crate::output::usage;
 use crate::peer_dir::{PeerDir, is_in_use, write_whole};
 
@@ -52,6 +52,39 @@ pub struct Status {
     pub stage: Option<Stage>,
     /// Time of writing, in Unix seconds. The peer writes no new status while nothing changes.
     pub updated: f64,
+}
+
+/// A status whose health names its cause, as `status.json` has it.
+#[doc(hidden)]
+#[derive(Debug, Serialize)]
+pub struct Diagnosed {
+    #[serde(flatten)]
+    rest: Status,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    health: Option<Diagnosis>,
+}
+
+impl Diagnosed {
+    /// `health` replaces that of `status`.
+    pub fn new(status: Status, health: Option<Diagnosis>) -> Self {
+        let rest = Status { health: None, ..status };
+        Self { rest, health }
+    }
+
+    /// Adds the cause from the file in `dir`, if the file still has the health of `status`.
+    pub(crate) fn of(mut status: Status, dir: &Path) -> Self {
+        #[derive(Deserialize)]
+        struct Stored {
+            health: Diagnosis,
+        }
+        let stored = std::fs::read(dir.join(STATUS)).ok();
+        let stored = stored.and_then(|bytes| serde_json::from_slice::<Stored>(&bytes).ok());
+        let health = status.health.take().map(|Health { state, text }| match stored {
+            Some(Stored { health }) if health.health().state == state => Diagnosis { text, ..health },
+            _ => Diagnosis::of(Health { state, text }),
+        });
+        Self::new(status, health)
+    }
 }
 
 /// A part of a round, as one peer goes through it.
@@ -131,14 +164,16 @@ pub struct OwnStatus {
 /// Writes a peer's status when it has changed.
 #[derive(Default)]
 pub struct StatusFile {
-    written: Option<Status>,
+    written: Option<Diagnosed>,
 }
 
 impl StatusFile {
     /// # Errors
     /// The disk fails.
-    pub fn write(&mut self, dir: &Path, status: Status) -> Result<()> {
-        if self.written.as_ref().is_some_and(|written| !status.is_news(written)) {
+    #[doc(hidden)]
+    pub fn update(&mut self, dir: &Path, status: Diagnosed) -> Result<()> {
+        let is_same = |written: &Diagnosed| status.health == written.health && !status.rest.is_news(&written.rest);
+        if self.written.as_ref().is_some_and(is_same) {
             return Ok(());
         }
         let text = serde_json::to_string(&status).context("a status cannot be written as JSON")?;

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{DataSet, Mix};
+use coordinatorless::internal::Rules;
 use coordinatorless::store::StoreError;
 use coordinatorless::types::{Hash, Round};
 use datasets::{Dataset, Manifest};
@@ -19,7 +20,10 @@ use crate::peer::text::SETS;
 
 /// Returns the mix after the last record of a peer. `first` are the settings of its `run.toml`.
 pub(super) fn present_mix(dir: &PeerDir, first: &RunConfig) -> Result<Mix> {
-    let stored = match first.has_amendments().then(|| open_records(dir.path())) {
+    let stored = match Rules::of(first.protocol)
+        .has_amendments()
+        .then(|| open_records(dir.path()))
+    {
         None => None,
         Some(Err(error)) if matches!(error.downcast_ref(), Some(StoreError::Missing { .. })) => None,
         Some(records) => records?.store.state_at_or_below(Round(u64::MAX))?,

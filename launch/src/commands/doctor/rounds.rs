@@ -11,7 +11,7 @@ use serde::Serialize;
 use tch::Device;
 use trainer::config::{Precision, TrainingConfig};
 use trainer::device::{gpu_info, release_gpu_cache};
-use trainer::local_round::{LocalError, LocalRound, RoundInputs, local_round};
+use trainer::local_round::{LocalError, LocalRound, RoundInputs, sketched_round};
 use trainer::model::{Model, init_flat};
 
 use super::check::{Check, State};
@@ -160,7 +160,7 @@ fn round(
         keep_going: &mut |_| true,
         observe: &mut |_, _| (),
     };
-    local_round(model, training, inputs)
+    sketched_round(model, training, inputs, None).map(|(round, _)| round)
 }
 
 /// Returns `len` bytes of English as tokens. The round, the step and the row decide where they begin.

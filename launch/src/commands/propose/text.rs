@@ -152,6 +152,6 @@ fn next_stage(config: &RunConfig, mix: &Mix, from: BatchIndex) -> Option<String>
     Some(format!(
         "the planned stage with {} still begins after {} tokens; to replace it, propose --mix with --from-batch {start}",
         shares(weights),
-        thousands(start.saturating_mul(config.data.batch_tokens()))
+        thousands(mix.start_of(start).saturating_mul(config.data.seq_len.into()))
     ))
 }

@@ -17,6 +17,7 @@ use crate::trainer_config::trainer_of;
 
 const TOTAL_TOKENS: &str = "training.schedule.total_tokens";
 const MAX_INNER_STEPS: &str = "training.max_inner_steps";
+const MICRO_BATCH: &str = "training.micro_batch";
 const TRAIN_SECS: &str = "timing.train_secs";
 
 /// Keys with their values in TOML. An empty value removes its setting.
@@ -113,8 +114,20 @@ fn add_consequences(all: &mut Set, present: &RunConfig) {
         let collect = Value::from((collect * 1e3).ceil() / 1e3).to_string();
         all.entry("timing.collect_secs".to_owned()).or_insert(collect);
     }
+    // Members compute no more sequences at once than before, so they need no more memory.
+    if let Some(batch) = all
+        .get(keys::BATCH_SEQUENCES)
+        .and_then(|text| text.parse::<usize>().ok())
+        && let Ok((model, training)) = trainer_of(present)
+        && model.outline().is_none()
+        && let Some(micro) =
+            (1..=training.micro_batch.unwrap_or(training.batch_sequences)).rfind(|micro| batch.is_multiple_of(*micro))
+    {
+        all.entry(MICRO_BATCH.to_owned()).or_insert(micro.to_string());
+    }
     let longest = || {
-        let set: Vec<_> = all.clone().into_iter().collect();
+        let mut set: Vec<_> = all.clone().into_iter().collect();
+        set.retain(|(key, _)| key.starts_with("training.compression."));
         let (model, training) = trainer_of(&present.with(&set).ok()?).ok()?;
         Some(codec_of(&model, &training).ok()?.max_total_bytes())
     };

@@ -9,7 +9,7 @@ use coordinatorless::net::{Net, stored_addresses};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::notice::Missed;
 use coordinatorless::types::PeerId;
-use observer::health::{Facts, Health, Reason, State, disk_health, explain_missed};
+use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain_missed};
 use observer::peer_dir::{PeerDir, PeerFile};
 
 use super::ending;
@@ -49,7 +49,7 @@ pub struct Checkup {
     /// The model's troubles at the last check.
     troubles: Vec<Trouble>,
     /// This peer's health at the last check.
-    last: Option<Health>,
+    last: Option<Diagnosis>,
     /// When this peer last printed a message about its health.
     told_at: Option<Instant>,
 }
@@ -111,7 +111,7 @@ impl Checkup {
     }
 
     /// Returns this peer's health, and how to tell it.
-    pub fn judge(&mut self, node: &NodeStatus, learning: &mut Learning) -> (Health, Telling) {
+    pub fn judge(&mut self, node: &NodeStatus, learning: &mut Learning) -> (Diagnosis, Telling) {
         let others = |ids: &mut dyn Iterator<Item = PeerId>| ids.filter(|id| *id != self.me).collect::<BTreeSet<_>>();
         let heard = others(&mut node.alive.iter().copied());
         if !heard.is_empty() {
@@ -125,7 +125,7 @@ impl Checkup {
             return self.keep_ending(health);
         }
         if let Some(health) = ending::health(node, &self.context.config, self.pace.lacks_votes(moment)) {
-            return self.keep_ending(disk_health(&self.dir).unwrap_or(health));
+            return self.keep_ending(disk_health(&self.dir).map_or(health, Diagnosis::of));
         }
         let failures = self.net.failures().into_iter().filter(|(id, _)| company.contains(id));
         let facts = Facts {
@@ -139,7 +139,7 @@ impl Checkup {
             reason: self.reason.clone(),
             disk: disk_health(&self.dir),
         };
-        let mut health = facts.verdict();
+        let mut health = Diagnosis::of(facts.verdict());
         self.pace.judge(signs, moment, &mut health);
         let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
         let mut troubles = learning.judge(agreed.tokens, &mut health);
@@ -152,12 +152,12 @@ impl Checkup {
         self.keep_training(health, troubles)
     }
 
-    fn keep_training(&mut self, health: Health, troubles: Vec<Trouble>) -> (Health, Telling) {
+    fn keep_training(&mut self, health: Diagnosis, troubles: Vec<Trouble>) -> (Diagnosis, Telling) {
         let has_new_trouble = troubles.iter().any(|trouble| !self.troubles.contains(trouble));
         self.troubles = troubles;
-        let is_bad = |health: &Health| !matches!(health.state, State::Healthy | State::Starting);
+        let is_bad = |health: &Diagnosis| !matches!(health.cause, Cause::Healthy | Cause::Starting);
         let was_bad = self.last.as_ref().is_some_and(is_bad);
-        let is_news = self.last.as_ref().map(|last| last.state) != Some(health.state);
+        let is_news = self.last.as_ref().map(|last| last.cause) != Some(health.cause);
         let is_due = self.told_at.is_none_or(|at| at.elapsed() >= REMIND);
         let is_printed = (is_bad(&health) && (is_news || is_due)) || (was_bad && is_news) || has_new_trouble;
         if is_printed {
@@ -170,8 +170,8 @@ impl Checkup {
         )
     }
 
-    fn keep_ending(&mut self, health: Health) -> (Health, Telling) {
-        let is_same = |last: &Health| *last == health || [last.state, health.state] == [State::DiskFull; 2];
+    fn keep_ending(&mut self, health: Diagnosis) -> (Diagnosis, Telling) {
+        let is_same = |last: &Diagnosis| *last == health || [last.cause, health.cause] == [Cause::DiskFull; 2];
         let is_news = !self.last.as_ref().is_some_and(is_same);
         (self.last.insert(health).clone(), Telling::Ending { is_news })
     }

@@ -4,18 +4,18 @@ use coordinatorless::chain::ending::Phase;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
-use observer::health::{Health, State, time};
+use observer::health::{Cause, Diagnosis, time};
 
 /// The advice for the user if too few members are left to end the run.
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";
 
 /// Returns the peer's health, or `None` while the run trains. `lacks_votes`: too few members answer to decide a record.
-pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Option<Health> {
+pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Option<Diagnosis> {
     let doing = match node.chain.phase(config) {
         Phase::Training => return None,
         Phase::Paused if lacks_votes => {
-            return Some(Health {
-                state: State::Alone,
+            return Some(Diagnosis {
+                cause: Cause::Alone,
                 text: "The run is paused, and too few members answer to vote. Ask the others to start their peers."
                     .to_owned(),
             });
@@ -29,8 +29,8 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Optio
             return Some(healthy(text));
         }
         _ if lacks_votes => {
-            return Some(Health {
-                state: State::Alone,
+            return Some(Diagnosis {
+                cause: Cause::Alone,
                 text: format!(
                     "Training is complete, but too few members answer to make the points final. {ASK_THE_OTHERS}"
                 ),
@@ -49,16 +49,16 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Optio
 }
 
 /// Returns the health of the peer `me` if an amendment has removed it.
-pub fn of_removed(node: &NodeStatus, me: &PeerId) -> Option<Health> {
-    node.chain.barred().contains(me).then(|| Health {
-        state: State::Other,
+pub fn of_removed(node: &NodeStatus, me: &PeerId) -> Option<Diagnosis> {
+    node.chain.barred().contains(me).then(|| Diagnosis {
+        cause: Cause::Removed,
         text: "The members have removed this peer from the run by vote. It keeps its points, but trains and earns no more, so you can stop it.".to_owned(),
     })
 }
 
-fn healthy(text: String) -> Health {
-    Health {
-        state: State::Healthy,
+fn healthy(text: String) -> Diagnosis {
+    Diagnosis {
+        cause: Cause::Healthy,
         text,
     }
 }

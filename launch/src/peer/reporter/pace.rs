@@ -6,7 +6,7 @@ use std::time::Instant;
 use coordinatorless::config::TimingConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::{Hash, Round};
-use observer::health::{Health, State, time};
+use observer::health::{Cause, Diagnosis, time};
 
 /// Members wait for a slow exchange for up to this many planned rounds.
 const SLOW_ROUNDS: f64 = 8.0;
@@ -94,10 +94,10 @@ impl Pace {
     }
 
     /// Says in `health` that the round takes long, or that the run has stalled. Another problem of the peer comes first.
-    pub fn judge(&self, signs: Signs, now: Instant, health: &mut Health) {
+    pub fn judge(&self, signs: Signs, now: Instant, health: &mut Diagnosis) {
         let since = |at: Instant| (now - at).as_secs_f64();
         let (waited, still) = (since(self.advanced_at), since(self.moved_at.max(self.advanced_at)));
-        if waited < self.planned_secs + GRACE_SECS || !matches!(health.state, State::Healthy | State::Starting) {
+        if waited < self.planned_secs + GRACE_SECS || !matches!(health.cause, Cause::Healthy | Cause::Starting) {
             return;
         }
         let cause = if still < GRACE_SECS {
@@ -109,8 +109,8 @@ impl Pace {
                 100.0 * signs.votes
             )
         } else if self.model.is_none() {
-            *health = Health {
-                state: State::Starting,
+            *health = Diagnosis {
+                cause: Cause::Starting,
                 text: "Starting: this peer builds the run's current model.".to_owned(),
             };
             return;
@@ -120,8 +120,8 @@ impl Pace {
         } else {
             return;
         };
-        *health = Health {
-            state: State::Other,
+        *health = Diagnosis {
+            cause: Cause::Stalled,
             text: format!("The run has stalled: no round has ended for {}. {cause}", time(waited)),
         };
     }
@@ -134,13 +134,13 @@ mod tests {
     use super::*;
 
     /// Judges a healthy peer of a run with rounds of 93 seconds, which sees these signs in each second.
-    fn after(secs: u64, signs_at: impl Fn(u64) -> Signs) -> Health {
+    fn after(secs: u64, signs_at: impl Fn(u64) -> Signs) -> Diagnosis {
         let began = Instant::now();
         let at = |second| began + Duration::from_secs(second);
         let mut pace = Pace::new(&TimingConfig::default(), began);
         (0..=secs).for_each(|second| pace.observe(signs_at(second), at(second)));
-        let mut health = Health {
-            state: State::Healthy,
+        let mut health = Diagnosis {
+            cause: Cause::Healthy,
             text: "Healthy.".to_owned(),
         };
         pace.judge(signs_at(secs), at(secs), &mut health);
@@ -155,13 +155,13 @@ mod tests {
     #[test]
     fn a_run_without_rounds_has_stalled_and_missing_votes_are_named() {
         let halted = after(130, |_| signs(1, (0, 0), 2.0 / 3.0));
-        assert_eq!(halted.state, State::Other);
+        assert_eq!(halted.cause, Cause::Stalled);
         assert!(
             halted.text.contains("for 2 minutes") && halted.text.contains("67%"),
             "{halted:?}"
         );
         let stuck = |_| signs(1, (0, 0), 1.0);
-        assert_eq!(after(700, stuck).state, State::Healthy, "others may still exchange");
+        assert_eq!(after(700, stuck).cause, Cause::Healthy, "others may still exchange");
         assert!(after(800, stuck).text.starts_with("The run has stalled"));
         assert_eq!(after(9000, |second| signs(second / 90, (0, 0), 1.0)).text, "Healthy.");
     }
@@ -170,7 +170,7 @@ mod tests {
     fn a_long_exchange_is_no_stall_even_if_heartbeats_are_lost() {
         for (up, down) in [(1, 0), (0, 1)] {
             let health = after(9000, |second| signs(1, (up * second, down * second), 0.25));
-            assert_eq!(health.state, State::Healthy);
+            assert_eq!(health.cause, Cause::Healthy);
             assert!(health.text.contains("data still move"), "{health:?}");
         }
     }
@@ -181,6 +181,6 @@ mod tests {
             model: None,
             ..signs(0, (0, 0), 1.0)
         };
-        assert_eq!(after(9000, loading).state, State::Starting);
+        assert_eq!(after(9000, loading).cause, Cause::Starting);
     }
 }

@@ -136,7 +136,7 @@ impl History {
             (false, false) => None,
         };
         let ledgers = [&before.ledger, &after.ledger];
-        self.add_points(config.into(), round, ledgers, notices, unchecked);
+        self.add_points(before.pay(config), round, ledgers, notices, unchecked);
         let is_told = notices.iter().filter_map(event).any(|(member, ..)| member == id);
         if before.is_active(&id) && !after.is_active(&id) && !is_told {
             let cut_off = "was cut off; the others went on without it, on a new branch";

@@ -1,15 +1,15 @@
 //! Signatures of statements that travel without work (R30).
 //!
-//! A signature usually travels in its signer's next commit. A hand-over ([`super::handover`]) cannot wait for that, and
+//! A signature usually travels in its signer's next commit. A hand-over ([`crate::chain::handover`]) cannot wait for that, and
 //! a signer that has left makes no more commits. Messages and records have fixed layouts, so two of their parts carry
 //! such a signature:
 //! - Between peers, it is in a commit without a parent. No record can count such a commit.
 //! - In a record, it is a [`Change::Leave`] that changes no membership. Its signature is the first 64 bytes, and its
 //!   view is 256 plus the last byte.
 
-use super::amendments::is_enactment;
-use super::annex::is_about_sums;
-use crate::config::RunConfig;
+#[allow(deprecated)]
+pub use crate::compat::in_record;
+use crate::config::Rules;
 use crate::evm::EvmSignature;
 use crate::types::*;
 use crate::wire::Body;
@@ -37,10 +37,10 @@ pub(crate) fn to_message(slot: Slot, signature: Box<EvmSignature>) -> Body {
 }
 
 /// Returns the signature in a message of [`to_message`]; `None` for other messages.
-pub(crate) fn in_message(config: &RunConfig, body: &Body) -> Option<EvmSignature> {
+pub(crate) fn in_message(rules: Rules, body: &Body) -> Option<EvmSignature> {
     let Body::Commit(commit) = body else { return None };
     let signature = commit.statement_signature.as_deref().copied();
-    signature.filter(|_| config.hands_over() && commit.parent == Hash::default())
+    signature.filter(|_| rules.hands_over() && commit.parent == Hash::default())
 }
 
 /// Returns the change that carries a member's signature in the record of `slot`.
@@ -52,25 +52,19 @@ pub(crate) fn to_change(slot: Slot, member: PeerId, signature: &EvmSignature) ->
 }
 
 /// Returns the member and the signature in a change of [`to_change`]; `None` for a change of membership.
-pub(crate) fn in_change(config: &RunConfig, change: &Change) -> Option<(PeerId, EvmSignature)> {
+pub(super) fn in_change(rules: Rules, change: &Change) -> Option<(PeerId, EvmSignature)> {
     let Change::Leave(leave, member, first) = change else {
         return None;
     };
     let last = u8::try_from(leave.slot.view.checked_sub(FIRST_VIEW)?).ok()?;
     let mut bytes = [last; 65];
     bytes[..64].copy_from_slice(&first.0);
-    config.hands_over().then_some((*member, EvmSignature(bytes)))
-}
-
-/// Returns the changes of a record that change the membership.
-pub(super) fn membership_changes<'a>(config: &'a RunConfig, record: &'a Record) -> impl Iterator<Item = &'a Change> {
-    let changes = record.changes.iter().filter(|one| !is_enactment(config, one));
-    changes.filter(|one| in_change(config, one).is_none() && !is_about_sums(config, one))
+    rules.hands_over().then_some((*member, EvmSignature(bytes)))
 }
 
 /// Returns all signatures of the open statement that a record contains, each with its signer.
-pub fn in_record<'a>(config: &'a RunConfig, record: &'a Record) -> impl Iterator<Item = (PeerId, EvmSignature)> {
+pub(crate) fn counted(rules: Rules, record: &Record) -> impl Iterator<Item = (PeerId, EvmSignature)> {
     let in_commit = |one: &Contribution| Some((one.member, *one.commit.statement_signature.as_deref()?));
-    let without_work = record.changes.iter().filter_map(|one| in_change(config, one));
+    let without_work = record.changes.iter().filter_map(move |one| in_change(rules, one));
     record.contributions.iter().filter_map(in_commit).chain(without_work)
 }

@@ -8,8 +8,7 @@
 //!
 //! So a run that uses no annex has the bytes and the hashes of protocol 15, and no store needs a migration.
 
-use super::ledger::{Account, Ledger};
-use crate::config::RunConfig;
+use crate::chain::ledger::{Account, Ledger};
 use crate::types::*;
 use crate::wire::Canonical;
 
@@ -109,45 +108,11 @@ pub fn open<T: Canonical>(join: &Join, kind: Kind) -> Option<T> {
     decode(text).filter(|value| wrap(join.slot.run, kind, value) == *join)
 }
 
-/// Returns the entry of a record that holds a list, under the id of `part`; `None` for an empty list.
-pub(super) fn to_entry<T>(run: RunId, (kind, part): (Kind, Part), list: &Vec<T>) -> Option<Change>
-where
-    Vec<T>: Canonical,
-{
-    (!list.is_empty()).then(|| Change::Join(wrap(run, kind, list), part.id(), Signature([0; 64])))
-}
-
-/// Whether a change claims to be an entry of this kind.
-pub(super) fn is_entry(change: &Change, of: Kind) -> bool {
-    matches!(change, Change::Join(join, ..) if kind(join) == Some(of))
-}
-
-/// Returns the list in a record's first entry of this kind. It is empty if there is none, or if it cannot be read.
-pub(super) fn in_entry<T>(record: &Record, kind: Kind) -> Vec<T>
-where
-    Vec<T>: Canonical,
-{
-    match record.changes.iter().find(|change| is_entry(change, kind)) {
-        Some(Change::Join(join, ..)) => decode(&join.payout_address).unwrap_or_default(),
-        _ => Vec::new(),
-    }
-}
-
-/// Whether a record's entries of this kind are exactly `expected`.
-pub(super) fn has_entry(record: &Record, kind: Kind, expected: Option<Change>) -> bool {
-    record.changes.iter().filter(|one| is_entry(one, kind)).eq(&expected)
-}
-
-/// Whether a change is an entry about sums, and no change of membership.
-pub(super) fn is_about_sums(config: &RunConfig, change: &Change) -> bool {
-    config.has_amendments() && (is_entry(change, Kind::Sums) || is_entry(change, Kind::Reports))
-}
-
 pub(super) fn encode(value: &impl Canonical) -> String {
     hex::encode(value.to_canonical())
 }
 
-pub(super) fn decode<T: Canonical>(text: &str) -> Option<T> {
+pub(crate) fn decode<T: Canonical>(text: &str) -> Option<T> {
     T::from_canonical(&hex::decode(text).ok()?).ok()
 }
 
@@ -162,14 +127,5 @@ impl Ledger {
     /// The accounts of peers, sorted by id.
     pub fn members(&self) -> impl Iterator<Item = &Account> {
         self.accounts.iter().filter(|account| !account.is_reserved())
-    }
-
-    /// Returns a part of the agreed state, if the run has it.
-    pub fn annex<T: Canonical>(&self, part: Part) -> Option<T> {
-        decode(&self.get(&part.id())?.address)
-    }
-
-    pub(super) fn set_annex(&mut self, part: Part, value: &impl Canonical) {
-        self.open(part.id()).address = encode(value);
     }
 }

@@ -1,0 +1,179 @@
+//! Reads and writes the entries of a record, which all lie in its list of changes.
+
+use super::annex::{self, Kind, Part};
+use super::signatures;
+use crate::chain::amendments::{Amendment, Enactment};
+use crate::chain::slices::SignedSum;
+use crate::chain::sum_audits::SignedReport;
+use crate::chain::violation::RuleViolation;
+use crate::config::Rules;
+use crate::evm::EvmSignature;
+use crate::types::*;
+use crate::wire::Canonical;
+
+pub(crate) enum Entry<'a> {
+    /// A member joins, leaves or is evicted.
+    Membership(&'a Change),
+    /// A member signs the ledger's open statement without work.
+    Signature(PeerId, EvmSignature),
+    Enactment(Enactment),
+    Sums(Vec<SignedSum>),
+    Reports(Vec<SignedReport>),
+}
+
+impl<'a> Entry<'a> {
+    /// Reads an entry of the record of `slot`. It must be exactly what this file writes for its content.
+    pub fn read(change: &'a Change, slot: Slot, rules: Rules) -> Result<Self, RuleViolation> {
+        if let Some((member, signature)) = signatures::in_change(rules, change) {
+            return match *change == signatures::to_change(slot, member, &signature) {
+                true => Ok(Self::Signature(member, signature)),
+                false => Err(RuleViolation::of_signature(member)),
+            };
+        }
+        let is_exact = |written: Option<Change>| written.as_ref() == Some(change);
+        let read = match kind(change) {
+            Some(kind @ Kind::Enactment) if rules.has_amendments() => content(change, kind)
+                .filter(|one: &Enactment| one.to_change() == *change)
+                .map(Self::Enactment)
+                .ok_or("its amendment cannot be read"),
+            Some(kind @ Kind::Sums) if rules.has_sums() => content(change, kind)
+                .filter(|sums| is_exact(sums_entry(slot.run, sums)))
+                .map(Self::Sums)
+                .ok_or("its sums cannot be read"),
+            Some(kind @ Kind::Reports) if rules.has_sums() => content(change, kind)
+                .filter(|reports| is_exact(reports_entry(slot.run, reports)))
+                .map(Self::Reports)
+                .ok_or("its reports on sums cannot be read"),
+            _ => Ok(Self::Membership(change)),
+        };
+        read.map_err(RuleViolation::Shape)
+    }
+}
+
+/// The entries of a record, by kind. Each of the last three kinds has an id of its own, and no id comes twice in a valid record.
+#[derive(Default)]
+pub(crate) struct Entries<'a> {
+    pub membership: Vec<&'a Change>,
+    pub signatures: Vec<(PeerId, EvmSignature)>,
+    pub enactment: Option<Enactment>,
+    /// Without the sums of a record that this one recovers.
+    pub sums: Vec<SignedSum>,
+    pub reports: Vec<SignedReport>,
+}
+
+impl<'a> Entries<'a> {
+    pub fn of(record: &'a Record, rules: Rules) -> Result<Self, RuleViolation> {
+        let mut all = Self::default();
+        for change in &record.changes {
+            match Entry::read(change, record.slot, rules)? {
+                Entry::Membership(change) => all.membership.push(change),
+                Entry::Signature(member, signature) => all.signatures.push((member, signature)),
+                Entry::Enactment(enactment) => all.enactment = Some(enactment),
+                Entry::Sums(sums) => all.sums = sums,
+                Entry::Reports(reports) => all.reports = reports,
+            }
+        }
+        Ok(all)
+    }
+}
+
+fn kind(change: &Change) -> Option<Kind> {
+    let Change::Join(join, ..) = change else { return None };
+    annex::kind(join)
+}
+
+/// Returns the content of an entry of this kind.
+fn content<T: Canonical>(change: &Change, of: Kind) -> Option<T> {
+    match change {
+        Change::Join(join, ..) if annex::kind(join) == Some(of) => annex::decode(&join.payout_address),
+        _ => None,
+    }
+}
+
+/// The signatures within such an entry prove it, so it has none of its own.
+fn entry(run: RunId, kind: Kind, id: Part, content: &impl Canonical) -> Change {
+    Change::Join(annex::wrap(run, kind, content), id.id(), Signature([0; 64]))
+}
+
+/// Returns the entry that counts these sums, if there are any.
+pub(crate) fn sums_entry(run: RunId, sums: &Vec<SignedSum>) -> Option<Change> {
+    (!sums.is_empty()).then(|| entry(run, Kind::Sums, Part::Summers, sums))
+}
+
+/// Returns the entry with these reports, if there are any.
+pub(crate) fn reports_entry(run: RunId, reports: &Vec<SignedReport>) -> Option<Change> {
+    (!reports.is_empty()).then(|| entry(run, Kind::Reports, Part::SumDisputes, reports))
+}
+
+impl Enactment {
+    pub fn to_change(&self) -> Change {
+        entry(self.amendment.run, Kind::Enactment, Part::Charter, self)
+    }
+}
+
+impl Change {
+    pub(crate) fn counts_sums(&self) -> bool {
+        kind(self) == Some(Kind::Sums)
+    }
+}
+
+/// These functions are for records that have been checked.
+impl Record {
+    /// The amendment that this record passes.
+    pub fn amendment(&self) -> Option<Amendment> {
+        self.find(Kind::Enactment).map(|one: Enactment| one.amendment)
+    }
+
+    /// The sums that this record counts, sorted by slice. If it recovers a record (R20), they are those of that record.
+    pub fn sums(&self) -> Vec<SignedSum> {
+        let sums = match &self.recovered {
+            Some(old) => Self::from_canonical(&old.record)
+                .ok()
+                .and_then(|old| old.find(Kind::Sums)),
+            None => self.find(Kind::Sums),
+        };
+        sums.unwrap_or_default()
+    }
+
+    /// A request to join a run of protocol 15 may name any kind, but it is too short for an amendment or a sum.
+    fn find<T: Canonical>(&self, kind: Kind) -> Option<T> {
+        self.changes.iter().find_map(|change| content(change, kind))
+    }
+}
+
+impl SignedSum {
+    /// Describes this sum as a contribution of its summer, so that it is fetched, spread and stored like one. The view names the
+    /// slice ([`Commit::summed_slice`]), and the tokens are the number of members.
+    pub(crate) fn to_contribution(&self) -> Contribution {
+        let (sum, none) = (&self.sum, Hash::default());
+        let commit = Commit {
+            slot: Slot {
+                view: sum.slice.saturating_add(1),
+                ..sum.slot
+            },
+            parent: none,
+            model_root: sum.model_root,
+            blob: sum.blob(&self.summer),
+            shards: sum.shards.clone(),
+            len: sum.len,
+            tokens: sum.members.iter().count() as u64,
+            loss_micros: 0,
+            trace_root: none,
+            accumulator_before: none,
+            accumulator_after: none,
+            statement_signature: None,
+        };
+        Contribution {
+            member: self.summer,
+            commit,
+            signature: self.signature,
+        }
+    }
+}
+
+impl Commit {
+    /// The slice, if this commit of [`Record::update`] stands for a sum.
+    pub fn summed_slice(&self) -> Option<usize> {
+        (self.slot.view as usize).checked_sub(1)
+    }
+}

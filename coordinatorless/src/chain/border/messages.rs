@@ -1,0 +1,168 @@
+//! Reads and writes the kinds of message that [`Body`] has no variant for.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::annex::{self, Kind};
+use super::signatures;
+use crate::chain::amendments::{Amendment, Ballot};
+use crate::chain::slices::{SignedSum, Sum};
+use crate::chain::sum_audits::{Report, SignedReport};
+use crate::config::Rules;
+use crate::evm::EvmSignature;
+use crate::pass::Guest;
+use crate::types::*;
+use crate::wire::{Body, Keys, Signed, WireError};
+
+/// What a signed message says. A variant without content is the [`Body`] of the same name.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Message<'a> {
+    Commit,
+    Heartbeat,
+    Proposal,
+    Vote,
+    /// A request to join, with or without a pass.
+    Join(&'a Join),
+    Leave,
+    Verdict,
+    Regroup(&'a Regroup),
+    Evidence,
+    Speed,
+    /// A signature of the ledger's open statement.
+    Signature(EvmSignature),
+    Amendment(Amendment),
+    Ballot(Ballot),
+    /// The name that the signer has given itself, after its version.
+    Name(u64, String),
+    /// Asks a voter for the proposal of this slot and record.
+    Request(Slot, Hash),
+    Sum(SignedSum),
+    Report(SignedReport),
+    /// A kind of a later release.
+    Unknown,
+}
+
+impl<'a> Message<'a> {
+    /// # Errors
+    /// The content does not fit the kind that the message names.
+    pub fn read(signed: &'a Signed, rules: Rules) -> Result<Self, WireError> {
+        Ok(match &signed.body {
+            Body::Commit(_) => signatures::in_message(rules, &signed.body).map_or(Self::Commit, Self::Signature),
+            Body::Heartbeat(_) => Self::Heartbeat,
+            Body::Proposal(_) => Self::Proposal,
+            Body::Vote(_) => Self::Vote,
+            Body::Join(join) => Self::in_join(signed, join, rules).ok_or(WireError::Invalid)?,
+            Body::Leave(_) => Self::Leave,
+            Body::Verdict(_) => Self::Verdict,
+            Body::Regroup(statement) => Self::Regroup(statement),
+            Body::Evidence(_) => Self::Evidence,
+            Body::Speed(_) => Self::Speed,
+        })
+    }
+
+    fn in_join(signed: &Signed, join: &'a Join, rules: Rules) -> Option<Self> {
+        let (signer, signature, run) = (signed.signer, signed.signature, join.slot.run);
+        match annex::kind(join) {
+            Some(kind @ Kind::Name) => annex::open(join, kind).map(|(version, text)| Self::Name(version, text)),
+            // A request to join a run of protocol 15 may have any view.
+            _ if !annex::is_annex(join) || !rules.has_amendments() => Some(Self::Join(join)),
+            Some(Kind::Guest) => Some(Self::Join(join)),
+            Some(Kind::Amendment) => Amendment::of(signed).map(Self::Amendment),
+            Some(Kind::Ballot) => Ballot::of(signed).map(Self::Ballot),
+            Some(kind @ Kind::Request) => annex::open(join, kind).map(|(slot, record)| Self::Request(slot, record)),
+            Some(kind @ Kind::Sum) => {
+                let sum = annex::open(join, kind).filter(|sum: &Sum| sum.slot.run == run)?;
+                Some(Self::Sum(SignedSum {
+                    summer: signer,
+                    sum,
+                    signature,
+                }))
+            }
+            Some(kind @ Kind::Report) => {
+                let report = annex::open(join, kind).filter(|one: &Report| one.matter().0.run == run)?;
+                Some(Self::Report(SignedReport {
+                    voter: signer,
+                    report,
+                    signature,
+                }))
+            }
+            Some(Kind::Enactment | Kind::Sums | Kind::Reports) => None,
+            None => Some(Self::Unknown),
+        }
+    }
+}
+
+impl Body {
+    /// Whether this is an amendment or a ballot.
+    pub(crate) fn steers(&self) -> bool {
+        matches!(self, Self::Join(join) if matches!(annex::kind(join), Some(Kind::Amendment | Kind::Ballot)))
+    }
+}
+
+/// Writes a [`Message::Name`].
+pub(crate) fn name_message(run: RunId, version: u64, name: &impl ToString) -> Body {
+    Body::Join(annex::wrap(run, Kind::Name, &(version, name.to_string())))
+}
+
+/// Writes a [`Message::Request`].
+pub(crate) fn request_message(slot: Slot, record: Hash) -> Body {
+    Body::Join(annex::wrap(slot.run, Kind::Request, &(slot, record)))
+}
+
+impl Amendment {
+    /// Returns the message that proposes this amendment. `keys` must be the author's.
+    pub fn sign(&self, keys: &Keys) -> Signed {
+        keys.sign(&Body::Join(annex::wrap(self.run, Kind::Amendment, self)))
+    }
+
+    /// Returns the amendment in a message of its author.
+    pub fn of(message: &Signed) -> Option<Self> {
+        let Body::Join(join) = &message.body else { return None };
+        let amendment: Self = annex::open(join, Kind::Amendment)?;
+        (amendment.author == message.signer && amendment.run == join.slot.run).then_some(amendment)
+    }
+}
+
+impl Ballot {
+    pub fn of(message: &Signed) -> Option<Self> {
+        let Body::Join(join) = &message.body else { return None };
+        annex::open(join, Kind::Ballot)
+    }
+
+    pub(crate) fn body(&self, run: RunId) -> Body {
+        Body::Join(annex::wrap(run, Kind::Ballot, self))
+    }
+}
+
+impl Sum {
+    pub(crate) fn body(&self) -> Body {
+        Body::Join(annex::wrap(self.slot.run, Kind::Sum, self))
+    }
+}
+
+impl Report {
+    pub(crate) fn body(&self) -> Body {
+        Body::Join(annex::wrap(self.matter().0.run, Kind::Report, self))
+    }
+}
+
+/// What a guest adds to its request to join.
+#[derive(Archive, Serialize, Deserialize)]
+pub(crate) struct Visit {
+    pub guest: Guest,
+    pub payout_address: String,
+}
+
+impl Join {
+    /// Returns the pass and the payout address of a guest. By the rules, a request without a readable pass is a plain one.
+    pub(crate) fn visit(&self) -> Option<Visit> {
+        annex::decode((annex::kind(self) == Some(Kind::Guest)).then_some(&self.payout_address)?)
+    }
+
+    /// Adds a pass. Unlike other annexes, it keeps the request's round and keys.
+    pub(crate) fn of_guest(mut self, guest: Guest) -> Self {
+        let payout_address = self.payout_address;
+        self.payout_address = annex::encode(&Visit { guest, payout_address });
+        self.slot.view = Kind::Guest as View;
+        self
+    }
+}

@@ -1,0 +1,72 @@
+//! The protocols, and the rules by which they differ.
+//!
+//! A protocol is a set of rules. A run begins with one, and its members may vote for the next. The format of messages has a
+//! version of its own, which stays the same, so members can update their programs one by one.
+
+/// The newest protocol whose rules this program knows, and gives to new runs. A release raises it by one at most.
+pub const PROTOCOL: u16 = 17;
+/// The oldest protocol whose runs and tickets this program continues. [`crate::released`] reads older runs.
+pub const OLDEST_PROTOCOL: u16 = 15;
+
+/// The rules of one protocol. Those of a round come from `ChainState::rules`, because an amendment may have raised the
+/// protocol of `run.toml`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules(u16);
+
+macro_rules! switches {
+    ($($(#[$doc:meta])* $name:ident since $protocol:literal;)*) => {
+        impl Rules {$(
+            $(#[$doc])*
+            pub fn $name(self) -> bool {
+                self.0 >= $protocol
+            }
+        )*}
+    };
+}
+
+switches! {
+    /// A round's deadline waits for a slow exchange of contributions (R10).
+    adapts_deadline since 16;
+    /// The limits of a record follow the number of members, and voters pass large proposals on (R7, R10).
+    scales_records since 16;
+    /// Members pass the shards of contributions on (R9). Otherwise the authors send nearly all copies.
+    spreads_blobs since 16;
+    /// Peers may join from a certified state, and so may lack old records (R18).
+    joins_from_states since 16;
+    /// A peer compares its records with a founder's even if its branch has forgotten that founder (R21).
+    remembers_founders since 16;
+    /// Fractions of points add up over the rounds (R29). Otherwise each round's are dropped.
+    carries_fractions since 16;
+    /// Signers that leave hand over first (R30).
+    hands_over since 16;
+    /// A run can end (R31), and can continue an earlier one.
+    can_end since 16;
+    /// Members can change the run's settings (R32).
+    has_amendments since 16;
+    /// A run can follow the number of its members, and sum by slice (R34 to R37).
+    has_sums since 16;
+    /// Text gets the tokens that `transformers` gives it.
+    has_present_tokenizers since 16;
+}
+
+impl Rules {
+    pub fn of(protocol: u16) -> Self {
+        Self(protocol)
+    }
+}
+
+/// Returns whether this program continues runs of a protocol.
+pub fn is_continued(protocol: u16) -> bool {
+    (OLDEST_PROTOCOL..=PROTOCOL).contains(&protocol)
+}
+
+/// Names a protocol whose runs this program cannot continue, and says what to do.
+pub(crate) fn other_protocol(found: u16) -> String {
+    let advice = match found > PROTOCOL {
+        true => "install a newer version of Murmur",
+        false => {
+            "it cannot train in such an old run. A member can start a successor run: `murmur join --dir DIR` on its directory says how"
+        }
+    };
+    format!("protocol {found}, but this program speaks protocol {PROTOCOL}; {advice}")
+}

@@ -1,0 +1,35 @@
+//! Everything that goes into the state machine, and everything that comes out. [`Event`] and [`Effect`] are released, so they
+//! cannot grow.
+
+use std::sync::Arc;
+
+use super::event::{Effect, Event};
+use super::jobs::{Done, Job};
+use crate::types::Join;
+use crate::wire::Signed;
+
+#[allow(clippy::large_enum_variant)] // made once, handled at once, never stored
+pub(crate) enum Input<'a> {
+    /// Begins the round after the last decided record.
+    Start,
+    Event(Event),
+    /// An amendment or a ballot of this peer's user.
+    Submitted(&'a Signed),
+    Done(Done),
+}
+
+/// The results of one input. A driver takes them in the order of the fields.
+#[derive(Default)]
+pub(crate) struct Outputs {
+    pub heard: Option<Heard>,
+    pub effects: Vec<Effect>,
+    pub jobs: Vec<Job>,
+}
+
+/// A message that concerns the driver itself.
+pub(crate) enum Heard {
+    /// A name, after its version.
+    Name(Arc<Signed>, u64, String),
+    /// A request to join, and whether its signer has delivered it.
+    Joiner(Arc<Signed>, Join, bool),
+}

@@ -1,0 +1,37 @@
+//! Released functions that Murmur itself does not call. Each keeps its path, and passes its work on.
+#![allow(deprecated)]
+
+use std::path::Path;
+
+use anyhow::Result;
+use coordinatorless::config::RunConfig;
+use coordinatorless::node::ModelSource;
+use observer::output::Progress;
+use observer::peer_dir::{PeerDir, PeerFile};
+use trainer::codec::AnyCodec;
+use trainer::config::{ModelConfig, TrainingConfig};
+
+use crate::peer::context::RunContext;
+use crate::run_file::{RunPlan, codec_of, has_sampled_audits, memory_of};
+
+#[deprecated(note = "knows no captured models")]
+pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
+    has_sampled_audits(&model.into(), training)
+}
+
+#[deprecated(note = "use `codec_of`")]
+pub fn codec(model: &ModelConfig, training: &TrainingConfig) -> Result<AnyCodec> {
+    codec_of(&model.into(), training)
+}
+
+#[deprecated(note = "use `memory_of`")]
+pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
+    memory_of(&model.into(), training)
+}
+
+impl RunContext {
+    #[deprecated(note = "use `rebuild_streaming`")]
+    pub fn rebuild(&self, source: ModelSource) -> Result<Vec<f32>> {
+        self.rebuild_streaming(source, &|step| Ok(step.clone()))
+    }
+}
