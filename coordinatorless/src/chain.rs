@@ -5,48 +5,31 @@
 //! Read [`ChainState`] first, then [`ChainState::apply`], which checks a record against every rule and returns the
 //! state after the record.
 
-pub mod amendments;
-pub mod assignment;
-pub mod audits;
-pub mod beacon;
-pub mod branches;
-pub mod charter;
-pub mod ending;
-pub mod forks;
-pub mod guests;
-pub mod handover;
-pub mod ledger;
 pub(crate) mod limits;
-pub mod members;
-pub mod notes;
 pub mod rules;
-pub mod scale;
-pub(crate) mod seats;
-pub mod sets;
-pub mod slices;
-pub mod speed_tests;
-pub mod statements;
-pub(crate) mod sum_audits;
-pub mod trace_proof;
-pub mod verify;
-pub mod weights;
 
-mod amended;
 mod apply;
-mod batches;
 pub(crate) mod border;
-mod cache;
-mod open_audits;
-mod open_tests;
-mod signing;
+mod checks;
+mod history;
+mod membership;
+mod money;
 mod state;
+mod steering;
+pub(crate) mod sums;
 mod violation;
 
 pub use apply::{Draft, subject};
 pub use border::{annex, signatures};
-pub use cache::{NextState, StateCache};
+pub use checks::{audits, beacon, speed_tests, trace_proof};
+pub use history::cache::{NextState, StateCache};
+pub use history::{branches, forks, notes, verify};
 pub use limits::max_members;
+pub use membership::{assignment, guests, members, scale, weights};
+pub use money::{ending, handover, ledger, statements};
 pub use state::{Agreed, ChainState, Contested, TrainingTask};
+pub use steering::{amendments, charter, sets};
+pub use sums::slices;
 pub use violation::RuleViolation;
 
 #[cfg(test)]

@@ -99,6 +99,13 @@ impl ChainState {
     }
 }
 
+impl Trace {
+    #[deprecated(note = "use `first_difference_by`")]
+    pub fn first_difference(&self, other: &Self, bound: f64) -> Option<usize> {
+        self.first_difference_by(other, |_| bound)
+    }
+}
+
 impl Net {
     #[deprecated(note = "use `start_with`")]
     pub fn start(config: NetConfig) -> BoxFuture<'static, Result<(Self, mpsc::Receiver<NetEvent>), NetError>> {

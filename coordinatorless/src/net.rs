@@ -21,6 +21,9 @@
 //! | `requests.rs` | a request to one peer, and its response |
 //! | `blobs.rs` | contributions and snapshots, addressed by hash |
 //! | `data.rs` | blocks (parts) of the data set that the run trains on |
+//! | `transfers.rs` | the methods for both |
+//! | `moves.rs` | announces new addresses |
+//! | `visitor.rs` | asks peers without taking part in their run |
 //! | `bandwidth.rs` | bandwidth limits; bytes sent and received |
 //! | `shutdown.rs` | closes the network within a time limit |
 //! | `relay.rs` | a relay server for peers that cannot be dialled |
@@ -34,26 +37,24 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use iroh::address_lookup::{AddressLookup, MemoryLookup};
+use iroh::address_lookup::MemoryLookup;
 use iroh::protocol::Router;
 use iroh::{Endpoint, EndpointAddr, Watcher};
 use iroh_gossip::net::Gossip;
-use iroh_mainline_address_lookup::DhtAddressLookup;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::notice::printable;
-use crate::pass::{Credential, Guest, Refusal};
-use crate::types::{Hash, PeerId, RunId};
+use crate::pass::{Guest, Refusal};
+use crate::types::{PeerId, RunId};
 use crate::wire::WIRE;
-use crate::wire::{Keys, Scheme};
 
 mod bandwidth;
 mod blobs;
@@ -67,6 +68,7 @@ mod gossip;
 mod https;
 mod links;
 mod lookup;
+mod moves;
 mod nearby;
 mod pace;
 mod pool;
@@ -76,6 +78,8 @@ mod requests;
 mod scope;
 mod shutdown;
 mod stale;
+mod transfers;
+mod visitor;
 
 pub use blobs::{BlobsAtRest, FetchCounters, FetchError, HashedFile};
 pub use book::stored_addresses;
@@ -87,6 +91,7 @@ pub use https::{authorities, proxy_for};
 pub use pace::Pace;
 pub use relay::{RelayCertificate, RelayServer};
 pub use requests::{Request, Response, SnapshotInfo, StatusInfo};
+pub use visitor::Visitor;
 
 use bandwidth::{Meter, Rate, Upload};
 use blobs::Blobs;
@@ -311,7 +316,7 @@ impl Net {
                 stop.clone(),
             );
             tokio::spawn(stop.clone().run_until_cancelled_owned(book.clone().keep()));
-            let moves = announce_moves(endpoint.clone(), book.clone(), links.clone(), announcer.clone(), dht);
+            let moves = moves::announce_moves(endpoint.clone(), book.clone(), links.clone(), announcer.clone(), dht);
             tokio::spawn(stop.clone().run_until_cancelled_owned(moves));
             if nearby::is_used(&config) {
                 let calls = nearby::call(endpoint.clone(), config.run, links.clone());
@@ -500,177 +505,6 @@ impl Net {
         self.inner.past.serve(answer);
     }
 
-    /// Serves blocks of the run's data set to other peers from now on.
-    pub fn serve_blocks(&self, read: ReadBlock) {
-        self.inner.data.serve(read);
-    }
-
-    /// Fetches a block of the run's data set, of at most `max_len` bytes, from one peer. Returns `None` if the peer
-    /// does not have it. The caller checks its hash.
-    ///
-    /// # Errors
-    /// [`NetError::Timeout`], [`NetError::Dial`], [`NetError::Unreachable`], [`NetError::BadAnswer`].
-    pub fn fetch_block(
-        &self,
-        from: PeerId,
-        block: u32,
-        max_len: u64,
-    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, NetError>> {
-        async move {
-            let download = self.inner.download.as_deref();
-            data::fetch(&self.inner.data_pool, from, (None, block), max_len, download).await
-        }
-        .boxed()
-    }
-
-    /// Serves blocks of the run's further data sets to other peers from now on.
-    pub fn serve_set_blocks(&self, read: ReadSetBlock) {
-        self.inner.data.serve_sets(read);
-    }
-
-    /// Does the same as [`Self::fetch_block`] for the further data set whose manifest has the hash `set`.
-    ///
-    /// # Errors
-    /// See [`Self::fetch_block`].
-    pub fn fetch_set_block(
-        &self,
-        from: PeerId,
-        set: Hash,
-        block: u32,
-        max_len: u64,
-    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, NetError>> {
-        let download = self.inner.download.as_deref();
-        data::fetch(&self.inner.data_pool, from, (Some(set), block), max_len, download).boxed()
-    }
-
-    /// Stores bytes as a blob, which other peers can then fetch. Returns their BLAKE3 hash.
-    pub fn put(&self, bytes: Bytes) -> BoxFuture<'_, Result<Hash, NetError>> {
-        self.inner.blobs.put(bytes).boxed()
-    }
-
-    /// Stores a file as a blob, which other peers can then fetch. A large file is referenced, not copied, so it must
-    /// not change while [`Net::retain`] names it.
-    pub fn put_file<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, Result<Hash, NetError>> {
-        self.inner.blobs.put_file(path).boxed()
-    }
-
-    /// Checks and stores a [`HashedFile::excerpt`]. Other peers can then fetch it with [`Net::fetch_ranges`].
-    pub fn put_excerpt<'a>(
-        &'a self,
-        hash: Hash,
-        ranges: &'a [std::ops::Range<u64>],
-        excerpt: Vec<u8>,
-    ) -> BoxFuture<'a, Result<(), NetError>> {
-        self.inner.blobs.put_excerpt(hash, ranges, excerpt).boxed()
-    }
-
-    /// Waits until all blobs stored so far would survive a crash of this process. Call it before telling other peers
-    /// that this peer has a blob.
-    pub fn flush_blobs(&self) -> BoxFuture<'_, Result<(), NetError>> {
-        self.inner.blobs.flush().boxed()
-    }
-
-    /// The bytes of a blob, if this peer holds all of it.
-    pub fn get(&self, hash: Hash) -> BoxFuture<'_, Result<Option<Bytes>, NetError>> {
-        self.inner.blobs.get(hash).boxed()
-    }
-
-    /// Returns whether this peer holds all of a blob.
-    pub fn has(&self, hash: Hash) -> BoxFuture<'_, bool> {
-        self.inner.blobs.has(hash).boxed()
-    }
-
-    /// Returns how many verified bytes of a blob this peer has. After an interrupted transfer, that may be a part of
-    /// the blob.
-    pub fn held(&self, hash: Hash) -> BoxFuture<'_, u64> {
-        self.inner.blobs.held(hash).boxed()
-    }
-
-    /// Fetches a blob of at most `max_len` bytes. A blob longer than 4 MiB comes from up to eight providers at once, a
-    /// shorter one from the first that delivers it. Parts that earlier attempts delivered are not fetched again.
-    ///
-    /// # Errors
-    /// See [`FetchError`]. A blob that is too long is refused before its contents are fetched.
-    pub fn fetch(
-        &self,
-        hash: Hash,
-        max_len: u64,
-        providers: Vec<PeerId>,
-        deadline: Duration,
-    ) -> BoxFuture<'_, Result<(), FetchError>> {
-        async move {
-            let others: Vec<PeerId> = providers.into_iter().filter(|&peer| peer != self.id()).collect();
-            self.inner.blobs.fetch(hash, max_len, &others, Some(deadline)).await
-        }
-        .boxed()
-    }
-
-    /// Fetches a blob as [`Net::fetch`] does, but for as long as one provider keeps up the [`Pace`].
-    ///
-    /// # Errors
-    /// See [`FetchError`].
-    pub fn fetch_steadily<'a>(
-        &'a self,
-        hash: Hash,
-        max_len: u64,
-        providers: &'a [PeerId],
-    ) -> BoxFuture<'a, Result<(), FetchError>> {
-        async move {
-            let others: Vec<PeerId> = providers.iter().copied().filter(|&peer| peer != self.id()).collect();
-            self.inner.blobs.fetch(hash, max_len, &others, None).await
-        }
-        .boxed()
-    }
-
-    /// The maximum length and the hash of the longest blob above 4 MiB that is being fetched.
-    pub fn longest_download(&self) -> Option<(u64, Hash)> {
-        self.inner.blobs.longest_download()
-    }
-
-    /// Fetches ranges of chunks (1024 bytes each) of a blob of `len` bytes, from the first provider that delivers them.
-    /// Returns the chunks with the hashes that prove them, as a BLAKE3 verified stream. This peer keeps the chunks and
-    /// serves them to others.
-    ///
-    /// # Errors
-    /// See [`FetchError`]. A blob of another length is refused.
-    pub fn fetch_ranges<'a>(
-        &'a self,
-        hash: Hash,
-        len: u64,
-        ranges: &'a [std::ops::Range<u64>],
-        providers: &'a [PeerId],
-        deadline: Duration,
-    ) -> BoxFuture<'a, Result<Bytes, FetchError>> {
-        async move {
-            let others: Vec<PeerId> = providers.iter().copied().filter(|&peer| peer != self.id()).collect();
-            self.inner
-                .blobs
-                .fetch_ranges(hash, len, ranges, &others, deadline)
-                .await
-        }
-        .boxed()
-    }
-
-    /// Keeps these blobs. All others are deleted within a minute, except those that arrived in the last 30 seconds.
-    pub fn retain(&self, keep: HashSet<Hash>) {
-        self.inner.blobs.retain(&keep);
-    }
-
-    pub fn blobs_folder(&self) -> &Path {
-        self.inner.blobs.folder()
-    }
-
-    /// Bytes that blobs take on disk.
-    pub fn disk_bytes(&self) -> BoxFuture<'_, u64> {
-        self.inner.blobs.disk_bytes().boxed()
-    }
-
-    /// Bytes that blobs took on disk some seconds ago, or minutes in a large store; 0 until the first measurement.
-    /// This call does not wait for the disk.
-    pub fn recent_disk_bytes(&self) -> u64 {
-        self.inner.blobs.recent_disk_bytes()
-    }
-
     /// Bytes sent and received over all connections since the start.
     pub fn traffic(&self) -> (u64, u64) {
         self.inner.meter.totals()
@@ -698,116 +532,6 @@ impl Net {
     /// closing then goes on in the background.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         shutdown::run(self.inner.clone()).boxed()
-    }
-}
-
-/// How long this peer waits after a change of its addresses before it announces them, since several may change one
-/// after the other.
-const SETTLED: Duration = Duration::from_secs(2);
-
-/// How often this peer sends its address over its links even if the address has not changed. Another process with the
-/// same key, started from a copy of the peer's directory, may have sent a different address before it stopped.
-const RENEWAL: Duration = Duration::from_secs(10);
-
-/// Announces this peer's addresses whenever they change, for example when a laptop moves to another network. The
-/// modules `links` and `gossip` send them to peers with a new link and to new gossip neighbours.
-async fn announce_moves(
-    endpoint: Endpoint,
-    book: Arc<Book>,
-    links: Links,
-    announcer: Announcer,
-    dht: Option<DhtAddressLookup>,
-) {
-    let mut changes = endpoint.watch_addr().stream();
-    let mut announced = None;
-    loop {
-        match tokio::time::timeout(RENEWAL, changes.next()).await {
-            Ok(Some(_)) => tokio::time::sleep(SETTLED).await,
-            Ok(None) => return,
-            Err(_) => {}
-        }
-        let addr = endpoint::address(&endpoint).await;
-        let card = Bytes::from(book.own_card(&addr));
-        links.send_card(&card);
-        if announced.as_ref() == Some(&addr) {
-            continue;
-        }
-        announcer.announce_card(card);
-        if let Some(dht) = &dht {
-            dht.publish(&addr.clone().into());
-        }
-        announced = Some(addr);
-    }
-}
-
-/// Sends requests to the members of a run without taking part in the run. A visitor has a random key and accepts no
-/// connections.
-#[derive(Debug)]
-pub struct Visitor {
-    endpoint: Endpoint,
-    questions: Pool,
-    run: RunId,
-    credential: Credential,
-}
-
-impl Visitor {
-    /// Opens a socket on any free port. Takes relay and known addresses from `config`. In a private run, the visitor may
-    /// read as much as the peer with the key in `config`.
-    ///
-    /// # Errors
-    /// [`NetError::BadRelay`], [`NetError::Bind`].
-    pub fn start(config: NetConfig) -> BoxFuture<'static, Result<Self, NetError>> {
-        async move {
-            let member = Keys::new(config.secret, Scheme::Ed25519);
-            let config = NetConfig {
-                secret: rand::random(),
-                ..config
-            };
-            let endpoint = endpoint::bind_outgoing(&config).await?;
-            let questions = Pool::new(endpoint.clone(), alpn("sync", config.run));
-            let credential = Credential::visitor(config.run, &member, endpoint::peer_id(endpoint.id()));
-            Ok(Self {
-                endpoint,
-                questions,
-                run: config.run,
-                credential,
-            })
-        }
-        .boxed()
-    }
-
-    /// Sends a request to one peer and waits for the response, as [`Net::request`] does.
-    ///
-    /// # Errors
-    /// Those of [`Net::request`].
-    pub fn request(
-        &self,
-        to: PeerId,
-        request: Request,
-        deadline: Duration,
-    ) -> BoxFuture<'_, Result<Response, NetError>> {
-        async move {
-            match requests::ask(&self.questions, to, &request, deadline).await {
-                // The member of a private run closes the connection of a visitor that has not knocked.
-                Err(
-                    NetError::Unreachable { .. }
-                    | NetError::Dial {
-                        error: DialError::Refused(_),
-                        ..
-                    },
-                ) => {
-                    door::knock(&self.endpoint, self.run, endpoint::public_key(to)?, &self.credential).await;
-                    requests::ask(&self.questions, to, &request, deadline).await
-                }
-                outcome => outcome,
-            }
-        }
-        .boxed()
-    }
-
-    /// Closes all connections.
-    pub fn close(self) -> BoxFuture<'static, ()> {
-        async move { self.endpoint.close().await }.boxed()
     }
 }
 

@@ -29,52 +29,32 @@
 //! - [`past`]: joining from a certified state, and pruning.
 //! - [`join`]: fetches and checks the chain before a new peer starts (joining, rule R18 in the README).
 
-mod audits;
-mod bootstrap;
-mod catch_up;
+mod checks;
 mod context;
+mod disk;
 mod driver;
-mod fetch;
-mod forks;
-pub mod join;
-mod joiners;
-pub mod key_use;
+mod exchange;
+mod joining;
 mod linger;
-mod loans;
 mod model_sync;
 mod naming;
-mod old_snapshots;
-mod openings;
-pub mod past;
-mod pieces;
-mod providers;
-mod refusals;
-mod repeats;
-mod restore;
-mod retention;
-mod retry;
-mod serve;
 mod shutdown;
-mod snapshots;
-mod speed_tests;
-mod spreading;
+mod slices;
 mod steering;
-mod storage;
-mod summer;
-mod sums;
 mod trainer;
 
+pub use checks::openings::read_sample;
 pub use context::{NodeConfig, NodeError};
+pub use disk::old_snapshots::{max_old_snapshots, old_snapshots};
+pub use disk::snapshots::snapshots;
+pub use disk::storage::ACCUMULATOR_BRANCHES;
 pub use driver::{Command, Node, NodeBuilder, NodeStatus};
-pub use fetch::transfer_timeout;
+pub use exchange::fetch::transfer_timeout;
+pub use joining::{join, key_use, past};
 pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, model_source, read_record};
 pub use naming::Naming;
-pub use old_snapshots::{max_old_snapshots, old_snapshots};
-pub use openings::read_sample;
-pub use snapshots::snapshots;
+pub use slices::summer::{SumError, Summer};
 pub use steering::{Charters, Steering};
-pub use storage::ACCUMULATOR_BRANCHES;
-pub use summer::{SumError, Summer};
 pub use trainer::*;
 
 #[allow(deprecated)]

@@ -35,10 +35,12 @@
 //! # }
 //! ```
 
+#![cfg_attr(test, allow(deprecated))] // Tests also call the deprecated functions, which must keep working.
 #![allow(missing_docs)] // Items with clear names need no doc comment.
 
 pub mod cache;
 pub mod chat;
+mod compat;
 pub mod dataset;
 pub mod demo;
 mod estimate;

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 pub use self::pieces::{Piece, Pieces};
+#[allow(deprecated)]
+pub use crate::compat::check;
 use crate::layout::Layout;
 use crate::manifest::{Manifest, Part};
 use crate::order::Permutation;
@@ -239,24 +241,10 @@ pub type ReadSequence<'a> = &'a mut dyn FnMut(Part, u64) -> Result<Vec<u32>, Str
 /// Checks that the data set has the tokens of source file number `file`. `path` is where that file lies now, and `read`
 /// returns sequences of the data set. Compares up to `most` of the file's sequences in each part, spread evenly, and
 /// returns how many it compared.
+/// `vocabulary` must have the data set's [rules](Provenance::rules).
 ///
 /// # Panics
 /// If there is no such file.
-pub fn check(
-    manifest: &Manifest,
-    list: &Provenance,
-    file: usize,
-    path: &Path,
-    vocabulary: &Vocabulary,
-    most: u64,
-    read: ReadSequence<'_>,
-) -> Result<u64, CheckError> {
-    let vocabulary = vocabulary.by_rules(list.rules(manifest))?;
-    check_by_rules(manifest, list, file, path, &vocabulary, most, read)
-}
-
-/// Does the same as [`check`], with a vocabulary that has the [rules](Provenance::rules) of the data set already. This
-/// saves finding them again for each file.
 pub fn check_by_rules(
     manifest: &Manifest,
     list: &Provenance,

@@ -2,7 +2,7 @@
 
 /// The rules by which a data set was made from its files.
 ///
-/// New data sets follow [`Rules::CURRENT`]. Earlier rules remain so that [`check`](crate::provenance::check) can
+/// New data sets follow [`Rules::CURRENT`]. Earlier rules remain so that [`check`](crate::provenance::check_by_rules) can
 /// reproduce earlier data sets. They matter only for inputs from which they made tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]

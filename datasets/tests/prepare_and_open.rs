@@ -1,5 +1,5 @@
 //! Whole data sets: from text on disk to verified sequences, with every error on the way.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, deprecated)]
 
 mod conversations;
 mod pieces;

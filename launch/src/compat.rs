@@ -11,8 +11,9 @@ use observer::peer_dir::{PeerDir, PeerFile};
 use trainer::codec::AnyCodec;
 use trainer::config::{ModelConfig, TrainingConfig};
 
+use crate::commands::member::create_telling;
 use crate::peer::context::RunContext;
-use crate::run_file::{RunPlan, codec_of, has_sampled_audits, memory_of};
+use crate::run_file::{codec_of, has_sampled_audits, memory_of};
 
 #[deprecated(note = "knows no captured models")]
 pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
@@ -34,4 +35,9 @@ impl RunContext {
     pub fn rebuild(&self, source: ModelSource) -> Result<Vec<f32>> {
         self.rebuild_streaming(source, &|step| Ok(step.clone()))
     }
+}
+
+#[deprecated(note = "use `create_telling`")]
+pub fn create(plan: &RunPlan, dir: Option<&Path>, local: &PeerFile) -> Result<(PeerDir, RunConfig)> {
+    create_telling(plan, dir, local, Progress::new(false))
 }

@@ -33,7 +33,7 @@ use trainer::config::ScheduleShape;
 
 use self::card::Pace;
 pub use self::line::Line;
-use crate::peer::capacity::disk_with;
+use crate::peer::resources::capacity::disk_with;
 use crate::peer::settings::Settings;
 use crate::run_file::{RunPlan, has_sampled_audits};
 

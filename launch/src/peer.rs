@@ -11,34 +11,15 @@
 //!   auditor (and evaluations)  --evals-->   reporter: events.jsonl, status.json, a line a round
 //! ```
 
-pub(crate) mod accumulators;
-pub(crate) mod admission;
-pub(crate) mod auditor;
-pub(crate) mod batches;
-pub(crate) mod capacity;
-pub(crate) mod checkpoints;
+pub(crate) mod compute;
 pub mod context;
-mod contributions;
-mod download;
-mod evaluation;
-mod ladder;
+pub(crate) mod data;
+pub(crate) mod joining;
 mod learning;
-pub(crate) mod memory;
-pub mod mirrors;
-mod model;
-pub(crate) mod network;
-pub(crate) mod place;
-mod placed;
 mod reporter;
-pub(crate) mod sets;
+pub(crate) mod resources;
 pub mod settings;
-pub(crate) mod slices;
-pub mod speed_test;
 pub(crate) mod steering;
-pub mod text;
-mod threads;
-pub(crate) mod training;
-mod turns;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -61,12 +42,17 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
+use self::compute::contributions::Contributions;
+pub use self::compute::speed_test;
+use self::compute::threads::{Channels, Threads};
+use self::compute::{accumulators, slices, training};
 use self::context::RunContext;
-use self::contributions::Contributions;
+use self::data::text::Sources;
+pub use self::data::{mirrors, text};
+use self::joining::admission;
 use self::reporter::{ASK_THE_OTHERS, Reporter};
+use self::resources::capacity;
 use self::steering::Voter;
-use self::text::Sources;
-use self::threads::{Channels, Threads};
 use crate::device::threads;
 
 /// Everything that [`run`] needs to start a peer. The peer's directory already holds the run's configuration and data.

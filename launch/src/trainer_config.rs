@@ -2,10 +2,7 @@
 
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
-use coordinatorless::config::mix::DATA;
-use coordinatorless::config::scale::SCALE;
-use coordinatorless::config::steering::STEERING;
-use coordinatorless::config::{END_TOKENS, PREDECESSOR, RunConfig};
+use coordinatorless::config::RunConfig;
 use coordinatorless::released::fill_absent;
 use coordinatorless::types::{Hash, MAX_STEPS};
 use observer::output::usage;

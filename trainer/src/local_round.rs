@@ -47,6 +47,8 @@ use steps::{check_batch, must_be_finite};
 /// threads, which determines the order of partial sums. Call this on the training thread before any computation: OpenMP
 /// keeps one number per thread and ignores later changes.
 pub fn set_threads(threads: usize) {
+    // At a thread's first call, libtorch gives it the number that any thread has set last. That must not come later.
+    tch::get_num_threads();
     tch::set_num_threads(i32::try_from(threads.max(1)).unwrap_or(i32::MAX));
 }
 

@@ -1,11 +1,15 @@
 //! The step from one agreed state to the next. [`ChainState::draft`] writes the record for this step.
 //! [`ChainState::apply`] checks a record against every rule and returns the state after it.
 
-use super::assignment;
 use super::border::Entries;
-use super::ledger::REQUIRED_PROOFS;
-use super::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
-use super::{ChainState, RuleViolation, audits, beacon, guests, limits, speed_tests};
+use super::checks::{audits, beacon, speed_tests};
+use super::limits;
+use super::membership::assignment;
+use super::membership::guests;
+use super::membership::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
+use super::money::ledger::REQUIRED_PROOFS;
+use super::state::ChainState;
+use super::violation::RuleViolation;
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;

@@ -15,8 +15,8 @@
 //! A record has 1 MiB. With 1,000 members, the verdicts on a tenth of the work fall behind if rounds have more than
 //! about 200 steps.
 
-use super::ChainState;
-use super::members::{MAX_MEMBERS, MemberStatus};
+use super::membership::members::{MAX_MEMBERS, MemberStatus};
+use super::state::ChainState;
 use crate::config::{Rules, RunConfig};
 use crate::evm::EvmSignature;
 use crate::types::*;

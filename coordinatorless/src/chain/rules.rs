@@ -1,10 +1,13 @@
 //! The rules for a record that follow from the chain alone, one function for each part of a record.
 
 use super::apply::{done_batches, subject};
-use super::assignment::Assignment;
 use super::border::{Entries, Entry};
-use super::members::{Member, MemberStatus};
-use super::{ChainState, audits, beacon, guests, limits, speed_tests, trace_proof};
+use super::checks::{audits, beacon, speed_tests, trace_proof};
+use super::limits;
+use super::membership::assignment::Assignment;
+use super::membership::guests;
+use super::membership::members::{Member, MemberStatus};
+use super::state::ChainState;
 use crate::agreement::Agreement;
 use crate::config::{RunConfig, is_payout_address};
 use crate::evm::EvmSignature;

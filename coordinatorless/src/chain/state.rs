@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::ledger::Ledger;
-use super::members::{MEAN_SPEED, Member, MemberStatus};
-use super::open_audits::{AuditableRound, Dispute};
-use super::open_tests::SpeedTest;
-use super::statements::Statements;
-use super::weights::{MAX_VOTERS, weights};
+use super::checks::open_audits::{AuditableRound, Dispute};
+use super::checks::open_tests::SpeedTest;
+use super::membership::members::{MEAN_SPEED, Member, MemberStatus};
+use super::membership::weights::{MAX_VOTERS, weights};
+use super::money::ledger::Ledger;
+use super::money::statements::Statements;
 use crate::config::RunConfig;
 use crate::types::*;
 use crate::voters::Voters;

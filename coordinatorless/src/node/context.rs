@@ -7,12 +7,12 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
 
-use super::loans::Loans;
-use super::pieces::Pieces;
-use super::providers::connected_first;
-use super::spreading::Spreading;
+use super::disk::loans::Loans;
+use super::exchange::providers::connected_first;
+use super::exchange::spreading::Spreading;
+use super::slices::pieces::Pieces;
+use super::slices::summer::Summer;
 use super::steering::Steering;
-use super::summer::Summer;
 use super::trainer::{AccumulatorShape, TrainerCommand, leaf_count};
 use crate::chain::audits::is_sampled;
 use crate::config::RunConfig;

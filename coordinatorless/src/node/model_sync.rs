@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 
 use super::context::{Context, Next};
-use super::fetch::{fetch_record, fetch_records, transfer_timeout};
-use super::providers::connected_first;
-use super::snapshots::{SnapshotEntry, is_certified, snapshots};
+use super::disk::snapshots::{SnapshotEntry, is_certified, snapshots};
+use super::exchange::fetch::{fetch_record, fetch_records, transfer_timeout};
+use super::exchange::providers::connected_first;
 use super::trainer::{ModelSource, RecordWithShards, TrainerCommand};
 use crate::chain::charter::Restore;
 use crate::net::{Net, Request, Response, SnapshotInfo};

@@ -4,7 +4,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::naming::Naming;
-use super::summer::Summer;
+use super::slices::summer::Summer;
 use crate::chain::ChainState;
 use crate::chain::charter::Charter;
 use crate::protocol::OpenAmendment;

@@ -18,14 +18,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::deadline::Deadline;
 use super::event::Effect;
-use super::jobs::Job;
+use super::round::deadline::Deadline;
+use super::slices::jobs::Job;
 use super::step::{Heard, Outputs};
 use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
-use crate::chain::seats::{SUMMERS, Seats};
+use crate::chain::sums::seats::{SUMMERS, Seats};
 use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
 use crate::config::steering::SteeringConfig;
 use crate::config::{Rules, RunConfig, TimingConfig};

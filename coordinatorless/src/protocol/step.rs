@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::event::{Effect, Event};
-use super::jobs::{Done, Job};
+use super::slices::jobs::{Done, Job};
 use crate::types::Join;
 use crate::wire::Signed;
 

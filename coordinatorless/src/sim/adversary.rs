@@ -24,7 +24,7 @@ use crate::chain::{ChainState, Draft};
 use crate::config::RunConfig;
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Event};
-use crate::protocol::jobs::{Done, Job};
+use crate::protocol::slices::jobs::{Done, Job};
 use crate::types::*;
 use crate::wire::{Body, Keys, Signed};
 

@@ -68,7 +68,7 @@ use crate::config::{END_TOKENS, RunConfig};
 use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
-use crate::protocol::jobs::JobKey;
+use crate::protocol::slices::jobs::JobKey;
 use crate::protocol::step::Input;
 use crate::spread::MAX_SHARD;
 use crate::spread::{Note, Spread};

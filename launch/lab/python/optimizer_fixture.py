@@ -3,7 +3,7 @@ results with this output.
 
 usage: optimizer_fixture.py > trainer/tests/fixtures/optimizers.json        (torch 2.13.0)
 
-The initial values and gradients come from formulas that give exact results in fp32. trainer/tests/optimizers.rs uses
+The initial values and gradients come from formulas that give exact results in fp32. trainer/tests/models/optimizers.rs uses
 the same formulas. The output has every third parameter. As in Murmur, norms have no weight decay, and Muon updates only
 the matrices, while AdamW updates the rest.
 

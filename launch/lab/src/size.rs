@@ -239,7 +239,7 @@ impl Peer {
         command
             .env(
                 "MURMUR_LOG",
-                "murmur=warn,murmur::peer::auditor=info,murmur::peer::training=debug",
+                "murmur=warn,murmur::peer::compute::auditor=info,murmur::peer::compute::training=debug",
             )
             .env(ENDS_WITH_STDIN, "1");
         command

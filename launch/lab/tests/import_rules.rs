@@ -1,7 +1,8 @@
 //! Import rules for crates, modules and files. The rules are the tables below; edit them when crates or modules change.
 //!
 //! The test reads the sources as text. It knows `use` declarations, grouped imports and paths within code, and ignores
-//! comments, strings and test modules. A module may re-export its own submodules (`pub use`); that is no import.
+//! comments, strings and test modules. A module may re-export its own submodules, and its released
+//! functions in `compat` (`pub use`); that is no import.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,8 +13,9 @@ use std::path::{Path, PathBuf};
 /// may import all listed crates, and none may import it.
 const CRATES: &[(&str, &[&str])] = &[
     ("datasets", &[]),
-    ("coordinatorless", &[]),
-    ("trainer", &["datasets"]),
+    ("murmur-settings", &[]),
+    ("coordinatorless", &["murmur-settings"]),
+    ("trainer", &["datasets", "murmur-settings"]),
     ("gradient-verify", &["trainer", "datasets", "coordinatorless"]),
     ("observer", &["coordinatorless"]),
     (
@@ -49,6 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "net",
             "node",
             "sim",
+            "compat",
         ],
     ),
     (
@@ -80,6 +83,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "eval",
             "generate",
             "exact_matmul",
+            "compat",
         ],
     ),
     (
@@ -133,6 +137,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "commands::service",
             // The module `commands` itself lists all commands, so it comes after them.
             "commands",
+            "compat",
         ],
     ),
     (
@@ -164,6 +169,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "commands::propose",
             "demo",
             "commands",
+            "compat",
         ],
     ),
 ];
@@ -177,6 +183,7 @@ const NO_CIRCLES: &[(&str, &str)] = &[
     ("trainer", ""),
     ("gradient-verify", ""),
     ("coordinatorless", "agreement"),
+    ("coordinatorless", "chain"),
     ("coordinatorless", "node"),
     ("launch", ""),
     ("launch/observer", ""),
@@ -186,16 +193,56 @@ const NO_CIRCLES: &[(&str, &str)] = &[
 /// Each entry has a folder, the types that combine its parts, and the only files of the folder that may name these
 /// types. All other files are parts: each keeps its own state and does not use the types that combine them.
 const WHOLES: &[(&str, &[&str], &[&str])] = &[
-    ("coordinatorless/src/node", &["Driver", "State"], &["driver.rs"]),
     (
-        "coordinatorless/src/protocol",
-        &["State"],
-        &["advance.rs", "queries.rs"],
+        "coordinatorless/src/node",
+        &["Driver", "State"],
+        &["driver.rs", "driver"],
     ),
+    ("coordinatorless/src/protocol", &["State"], &["state"]),
 ];
 
 /// Modules that a crate must not use. Audits get all data as bytes from their caller, so they need no network.
 const NEVER: &[(&str, &[&str])] = &[("gradient-verify", &["coordinatorless::net", "coordinatorless::node"])];
+
+/// Each entry has some code, the folders in which it is forbidden, and the exceptions. Tests do not count.
+const CONFINED: &[(&str, &[&str], &[&str])] = &[
+    // Only the border knows how later kinds travel in released layouts.
+    (
+        "annex",
+        &[
+            "coordinatorless/src",
+            "gradient-verify/src",
+            "launch/src",
+            "launch/observer/src",
+        ],
+        &["chain/border", "chain.rs", "compat.rs"],
+    ),
+    // The rules of a round come from the chain, and never from `run.toml` alone.
+    (
+        "Rules::of",
+        &["coordinatorless/src/chain", "coordinatorless/src/protocol"],
+        &["charter.rs"],
+    ),
+    // A path through the parent would hide a circle.
+    ("crate::chain::ChainState", &["coordinatorless/src/chain"], &[]),
+];
+
+#[test]
+fn confined_code_stays_in_its_place() {
+    for (code, folders, exceptions) in CONFINED {
+        let wanted = tokens(code);
+        for file in folders.iter().flat_map(|folder| rust_files(&root().join(folder))) {
+            let name = file.strip_prefix(root()).unwrap().to_str().unwrap();
+            let source = fs::read_to_string(&file).unwrap();
+            let found = tokens(source.split("\nmod tests {").next().unwrap());
+            let is_allowed = exceptions.iter().chain(&["/tests"]).any(|part| name.contains(part));
+            assert!(
+                is_allowed || !found.windows(wanted.len()).any(|some| some == wanted),
+                "{name} has {code}"
+            );
+        }
+    }
+}
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -284,7 +331,10 @@ fn parts_never_name_the_whole() {
     for (folder, wholes, allowed) in WHOLES {
         let mut parts = 0;
         for file in rust_files(&root().join(folder)) {
-            if allowed.iter().any(|allowed| file.ends_with(allowed)) {
+            if allowed
+                .iter()
+                .any(|allowed| file.starts_with(root().join(folder).join(allowed)))
+            {
                 continue;
             }
             parts += 1;
@@ -481,12 +531,14 @@ impl Code {
                 let end = 2 + item_len(&rest[2..]);
                 self.scan(&rest[3..end - 1], &join(module, rest[1]));
                 end
+            } else if rest.starts_with(&["pub", "(", "in"]) {
+                rest.iter().position(|token| *token == ")").unwrap()
             } else if rest[0] == "use" {
                 let end = rest.iter().position(|token| *token == ";").unwrap();
                 let exports = at > 0 && matches!(tokens[at - 1], "pub" | ")");
                 for path in use_paths(&rest[1..end]) {
                     let is_child = matches!(path[0], "self") || children.contains(&path[0]);
-                    if !(exports && is_child) {
+                    if !(exports && (is_child || path.contains(&"compat"))) {
                         self.add(&path, module, &children);
                     }
                 }

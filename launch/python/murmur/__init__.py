@@ -16,8 +16,9 @@ also follow a peer that somebody else started: `murmur.open(directory)`. `murmur
 """
 
 from . import data
+from ._command import Failed
 from ._init import init
-from ._run import Failed, Run, capture, join, new, open, train
+from ._run import Run, capture, join, new, open, train
 from .events import Event
 
 __all__ = ["Event", "Failed", "Run", "capture", "data", "init", "join", "new", "open", "train"]

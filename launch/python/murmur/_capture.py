@@ -16,8 +16,8 @@ from typing import Any
 import torch
 
 from . import _tensors
+from ._command import AnyPath, Failed, _call
 from ._graph import WRITES, Program, Refused
-from ._run import AnyPath, Failed, _call
 
 Function = Callable[..., torch.Tensor]
 

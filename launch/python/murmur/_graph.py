@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from ._run import Failed
+from ._command import Failed
 
 # Memory that nobody has written differs between peers, so `empty` becomes `zeros`.
 RENAMED = {

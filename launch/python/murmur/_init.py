@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ._binary import binary
-from ._run import AnyPath, Failed, _words
+from ._command import AnyPath, Failed, _words
 
 
 def init(model: AnyPath, text: AnyPath | Sequence[AnyPath], out: AnyPath | None = None, **options: Any) -> str:

@@ -15,38 +15,11 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Union, cast
+from typing import Any, cast
 
 from ._binary import binary
+from ._command import AnyPath, Failed, _call, _words
 from .events import Event
-
-AnyPath = Union[str, "os.PathLike[str]"]
-
-
-class Failed(RuntimeError):
-    """`murmur` failed. The text is its own message. `code` is 2 for wrong usage or input, else 1."""
-
-    def __init__(self, code: int, message: str) -> None:
-        super().__init__(message.strip().removeprefix("murmur: ") or f"murmur ended with exit code {code}")
-        self.code = code
-
-
-def _call(*args: str) -> str:
-    done = subprocess.run([binary(), *args], capture_output=True, text=True)
-    if done.returncode:
-        raise Failed(done.returncode, done.stderr)
-    return done.stdout
-
-
-def _words(options: Mapping[str, Any]) -> Iterator[str]:
-    """Writes keyword arguments as options of a command. A list or a mapping repeats its option."""
-    for name, value in options.items():
-        option = f"--{name.replace('_', '-')}"
-        if isinstance(value, Mapping):
-            value = [f"{key}={json.dumps(new, default=os.fspath, ensure_ascii=False)}" for key, new in value.items()]
-        for one in value if isinstance(value, (list, tuple)) else [value]:
-            if one is not None and one is not False:
-                yield option if one is True else f"{option}={one}"
 
 
 class Run:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from ._run import AnyPath, _call, _words
+from ._command import AnyPath, _call, _words
 
 __all__ = ["batches", "check", "inspect", "prepare"]
 

@@ -1,6 +1,6 @@
 """What happened to a peer: the lines of `events.jsonl`. `ev` is the kind, by which type checkers know the other fields.
 
-Written from `launch/observer/src/events.rs` by `launch/tests/python.rs`.
+Written from `launch/observer/src/events.rs` by `launch/tests/commands/python.rs`.
 """
 
 from __future__ import annotations

@@ -33,7 +33,8 @@ use self::check::{Check, State};
 use self::device::{check_device, check_gpu, is_wsl};
 use self::rounds::{Rounds, precisions};
 use crate::device::{ComputeArgs, threads};
-use crate::peer::{memory, network, place};
+use crate::peer::joining::network;
+use crate::peer::resources::{memory, place};
 use crate::run_file::memory_of;
 
 /// How long to wait for a relay's answer.

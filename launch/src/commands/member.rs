@@ -19,14 +19,17 @@ use observer::passes::keep_pass;
 use observer::peer_dir::{PeerDir, PeerFile};
 
 use self::create::create_from;
-pub use self::create::{create, create_telling};
+pub use self::create::create_telling;
 use self::meet::Meeting;
 pub use self::options::PeerOptions;
 use self::options::{MachineOptions, UnusedOptions, check, payout_address, replace};
 pub use self::start::resume;
 use self::start::{in_runtime, join_first_time, open_store, restore_run_file, resume_as};
 use self::successor::Source;
-use crate::peer::{RunOptions, place};
+#[allow(deprecated)]
+pub use crate::compat::create;
+use crate::peer::RunOptions;
+use crate::peer::resources::place;
 use crate::run_file::{RunPlan, run_text};
 
 #[derive(Debug, Args)]

@@ -25,10 +25,10 @@ use trainer::model::{Layout, Model, init_adapters, init_flat};
 use trainer::placement::Placement;
 use trainer::sketch::SKETCH_VALUES;
 
-use super::batches::Batches;
-use super::sets::Sets;
+use super::data::batches::Batches;
+use super::data::sets::Sets;
+use super::data::text::{Sources, Text};
 use super::settings::Settings;
-use super::text::{Sources, Text};
 use crate::captured::{read_graph, sandboxed};
 use crate::model_source;
 use crate::peer_files::{dataset, vocabulary};

@@ -34,8 +34,8 @@ pub(super) use self::ending::ASK_THE_OTHERS;
 use self::sets::SetReport;
 use self::status::{Averages, gflops, members, points, share, ticket};
 use self::traffic::Traffic;
+use super::compute::evaluation::Evaluation;
 use super::context::RunContext;
-use super::evaluation::Evaluation;
 use super::learning::Learning;
 use crate::run_file::StepBounds;
 

@@ -40,7 +40,7 @@ impl StepBounds<'_> {
     #[must_use]
     pub fn first_difference(&self, replayed: &Trace, claimed: &Trace, matches: bool) -> Option<usize> {
         if matches {
-            replayed.first_difference(claimed, self.trace_bound)?;
+            replayed.first_difference_by(claimed, |_| self.trace_bound)?;
         }
         let bound = |step: usize| {
             audit_bounds(self.training, self.params, step as f64 + 1.0)

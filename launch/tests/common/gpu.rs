@@ -9,8 +9,18 @@ use serde_json::Value;
 
 use super::{Running, away, spawn_peer, stderr, text};
 
-#[path = "../../../trainer/tests/simulated_gpu/mod.rs"]
-mod simulated_gpu;
+/// Returns the script that builds the simulated GPU, and runs its arguments on it.
+fn simulation() -> Command {
+    let mut script = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../trainer/tests/simulated_gpu/run.sh"
+    ));
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
+    script.env_clear();
+    script.envs(std::env::vars().filter(|(name, _)| !name.starts_with("SIMULATED_GPU_")));
+    script.env("CARGO_TARGET_DIR", target).env("LIBTORCH", env!("LIBTORCH"));
+    script
+}
 
 /// The GPUs on which a test runs the program.
 #[derive(Clone, Debug)]
@@ -23,7 +33,7 @@ impl Gpu {
     /// Returns one simulated GPU with the default settings.
     pub fn simulated() -> Self {
         // The first build must not count against a test's deadlines.
-        simulated_gpu::folder();
+        assert!(simulation().status().unwrap().success());
         Self {
             settings: Some(Vec::new()),
         }
@@ -49,7 +59,8 @@ impl Gpu {
         let Some(settings) = &self.settings else {
             return Command::new(murmur);
         };
-        let mut command = simulated_gpu::command(murmur);
+        let mut command = simulation();
+        command.arg(murmur);
         command.envs(settings.iter().cloned());
         command
     }

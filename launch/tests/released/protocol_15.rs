@@ -58,7 +58,7 @@ fn a_successor_takes_over_once_the_last_model_is_saved() {
         &format!("{remedy} --relay none --bind 127.0.0.1:0 --threads 1 --device cpu"),
     );
     succeeds(home, &format!("{} --set rewards.vesting_rounds=1500", train("c")));
-    let next = crate::successor::assert_succeeds(home, "after-c", "a");
+    let next = crate::swarms::successor::assert_succeeds(home, "after-c", "a");
     let predecessor = next.config.predecessor().unwrap();
     assert_eq!((predecessor.tokens, predecessor.trained_rounds), (25_088, 73));
     assert_eq!(next.training.late.map(|late| late.round), Some(240 - 73));

@@ -148,7 +148,7 @@ fn join_names_the_way_to_a_successor_and_this_way_works() {
     // A model with random parameters begins with a loss of 5.5.
     let loss = decided(home, "next")[0]["loss"].as_f64().unwrap();
     assert!(loss < expected(home, "eval")["loss"].as_f64().unwrap() + 0.5, "{loss}");
-    let next = crate::successor::assert_succeeds(home, "next", "a");
+    let next = crate::swarms::successor::assert_succeeds(home, "next", "a");
     let predecessor = next.config.predecessor().unwrap();
     assert_eq!((predecessor.tokens, predecessor.trained_rounds), (11_648, 109));
     assert!(next.training.outer_lr < 2.5, "{}", next.training.outer_lr);

@@ -1,4 +1,4 @@
-//! Starts programs on the simulated GPU, for the tests of `trainer` and `launch`.
+//! Starts programs on the simulated GPU.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

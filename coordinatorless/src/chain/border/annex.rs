@@ -8,7 +8,7 @@
 //!
 //! So a run that uses no annex has the bytes and the hashes of protocol 15, and no store needs a migration.
 
-use crate::chain::ledger::{Account, Ledger};
+use crate::chain::money::ledger::{Account, Ledger};
 use crate::types::*;
 use crate::wire::Canonical;
 
@@ -16,9 +16,9 @@ use crate::wire::Canonical;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Kind {
-    /// A message with a proposed [`Amendment`](super::amendments::Amendment).
+    /// A message with a proposed [`Amendment`](crate::chain::amendments::Amendment).
     Amendment = 1,
-    /// A message with a [`Ballot`](super::amendments::Ballot).
+    /// A message with a [`Ballot`](crate::chain::amendments::Ballot).
     Ballot = 2,
     /// An entry of a record: an amendment with the ballots that pass it.
     Enactment = 3,
@@ -28,7 +28,7 @@ pub enum Kind {
     Name = 5,
     /// A message that asks a voter for a proposal.
     Request = 6,
-    /// A message with the [`Sum`](super::slices::Sum) of a slice.
+    /// A message with the [`Sum`](crate::chain::slices::Sum) of a slice.
     Sum = 7,
     /// An entry of a record: the sums that it counts.
     Sums = 8,

@@ -2,9 +2,9 @@
 
 use super::annex::{self, Kind, Part};
 use super::signatures;
-use crate::chain::amendments::{Amendment, Enactment};
-use crate::chain::slices::SignedSum;
-use crate::chain::sum_audits::SignedReport;
+use crate::chain::steering::amendments::{Amendment, Enactment};
+use crate::chain::sums::slices::SignedSum;
+use crate::chain::sums::sum_audits::SignedReport;
 use crate::chain::violation::RuleViolation;
 use crate::config::Rules;
 use crate::evm::EvmSignature;

@@ -4,9 +4,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind};
 use super::signatures;
-use crate::chain::amendments::{Amendment, Ballot};
-use crate::chain::slices::{SignedSum, Sum};
-use crate::chain::sum_audits::{Report, SignedReport};
+use crate::chain::steering::amendments::{Amendment, Ballot};
+use crate::chain::sums::slices::{SignedSum, Sum};
+use crate::chain::sums::sum_audits::{Report, SignedReport};
 use crate::config::Rules;
 use crate::evm::EvmSignature;
 use crate::pass::Guest;

@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use super::annex::{self, Part};
-use crate::chain::charter::Charter;
-use crate::chain::ledger::Ledger;
+use crate::chain::money::ledger::Ledger;
 use crate::chain::state::ChainState;
-use crate::chain::sum_audits::{SumDispute, SummedRound};
+use crate::chain::steering::charter::Charter;
+use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
 use crate::types::PeerId;
 use crate::wire::{Canonical, WireError};
 

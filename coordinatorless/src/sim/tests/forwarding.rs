@@ -4,7 +4,6 @@ use super::*;
 use crate::chain::border::request_message;
 use crate::config::{PROTOCOL, TimingConfig};
 use crate::protocol::event::{Effect, Event, Timer};
-use crate::protocol::forwarding;
 use crate::sim::adversary::{Adversary, LiarContext};
 use crate::sim::world::World;
 use crate::types::*;

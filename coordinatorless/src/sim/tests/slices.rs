@@ -5,8 +5,8 @@ use crate::chain::ChainState;
 use crate::chain::border::{reports_entry, sums_entry};
 use crate::chain::branches::branch_base;
 use crate::chain::members::MemberStatus;
-use crate::chain::slices::{self, SignedSum};
-use crate::chain::sum_audits::{self, MAX_ACCUSATIONS, Report as SumReport, SignedReport};
+use crate::chain::slices::SignedSum;
+use crate::chain::sums::sum_audits::{MAX_ACCUSATIONS, Report as SumReport, SignedReport};
 use crate::types::*;
 use crate::wire::Scheme;
 

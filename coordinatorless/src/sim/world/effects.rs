@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Item, World};
-use crate::chain::sum_audits::DOUBLED;
+use crate::chain::sums::sum_audits::DOUBLED;
 use crate::notice::Notice;
 use crate::protocol::event::Effect;
 use crate::protocol::step::Outputs;

@@ -8,7 +8,7 @@ use rand_chacha::ChaCha12Rng;
 use super::{Item, World};
 use crate::notice::Notice;
 use crate::protocol::event::Event;
-use crate::protocol::jobs::{Done, Job};
+use crate::protocol::slices::jobs::{Done, Job};
 use crate::protocol::step::{Input, Outputs};
 use crate::sim::adversary::slices::SliceLiar;
 use crate::sim::adversary::{Adversary, LiarContext};

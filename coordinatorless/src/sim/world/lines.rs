@@ -1,6 +1,6 @@
 //! Shared lines: each peer's messages go out one after another, and its transfers share the rest of the line equally.
 
-use crate::protocol::jobs::JobKey;
+use crate::protocol::slices::jobs::JobKey;
 use crate::sim::conditions::Lines;
 use crate::spread::MAX_SHARD;
 use crate::types::*;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::lines::{Cargo, Flow};
 use super::{Item, World};
 use crate::chain::slices::Sum;
-use crate::protocol::jobs::{Check, Done, Job, JobKey};
+use crate::protocol::slices::jobs::{Check, Done, Job, JobKey};
 use crate::sim::adversary::slices::spoilt;
 use crate::spread::MAX_SHARD;
 use crate::types::*;

@@ -33,9 +33,9 @@ use serde_json::json;
 
 use self::data::RoundData;
 use crate::device::{ComputeArgs, threads};
-use crate::peer::auditor::{Evidence, blames_member, examined};
-use crate::peer::capacity::placements;
+use crate::peer::compute::auditor::{Evidence, blames_member, examined};
 use crate::peer::context::RunContext;
+use crate::peer::resources::capacity::placements;
 use crate::run_file::StepBounds;
 
 #[derive(Debug, Args)]

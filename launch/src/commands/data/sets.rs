@@ -15,7 +15,7 @@ use observer::commands::ledger::open_records;
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
 
-use crate::peer::sets::folder;
+use crate::peer::data::sets::folder;
 use crate::peer::text::SETS;
 
 /// Returns the mix after the last record of a peer. `first` are the settings of its `run.toml`.

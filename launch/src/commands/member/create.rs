@@ -17,7 +17,7 @@ use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, is_in_use};
 use super::successor::Source;
 use crate::commands::data;
 use crate::model_source;
-use crate::peer::{capacity, place};
+use crate::peer::resources::{capacity, place};
 use crate::run_file::{RunPlan, Text};
 
 /// Files and folders of a new peer, besides `run.toml`.
@@ -32,6 +32,7 @@ const PARTS: [&str; 7] = [
 ];
 
 /// Creates a run whose only member is this peer.
+/// Its lines about the text go through `progress`.
 ///
 /// The files are prepared in the folder [`UNFINISHED`] and then moved, because the path of the default directory
 /// contains the run's id, which is known only at the end. `run.toml` comes last. A directory without it is unfinished,
@@ -40,14 +41,6 @@ const PARTS: [&str; 7] = [
 /// # Errors
 /// The text cannot be used, or this machine cannot hold the run (exit code 2), or the disk fails. Nothing is left behind but text whose
 /// preparation can continue.
-pub fn create(plan: &RunPlan, dir: Option<&Path>, local: &PeerFile) -> Result<(PeerDir, RunConfig)> {
-    create_telling(plan, dir, local, Progress::new(false))
-}
-
-/// Does the same as [`create`], and prints its lines about the text through `progress`.
-///
-/// # Errors
-/// See [`create`].
 pub fn create_telling(
     plan: &RunPlan,
     dir: Option<&Path>,

@@ -36,7 +36,8 @@ use self::keeper::Keeper;
 use self::slots::{Holds, Slot};
 use self::tickets::Left;
 use super::create::must_be_free;
-use crate::peer::{self, Start, place};
+use crate::peer::resources::place;
+use crate::peer::{self, Start};
 
 /// Time between two looks for the run, while another task creates it.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -11,7 +11,7 @@ use observer::output::Bytes;
 use observer::peer_dir::{Follow, PeerDir, PeerFile, is_in_use};
 
 use crate::device::{devices, threads};
-use crate::peer::network;
+use crate::peer::joining::network;
 
 /// Settings of a peer in a network. An option overrides its environment variable, which overrides `peer.toml`.
 #[derive(Debug, Args)]

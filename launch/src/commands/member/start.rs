@@ -20,7 +20,9 @@ use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
 
 use super::create;
 use super::meet::Meeting;
-use crate::peer::{self, RunOptions, Start, admission, capacity, network, place};
+use crate::peer::joining::{admission, network};
+use crate::peer::resources::{capacity, place};
+use crate::peer::{self, RunOptions, Start};
 use crate::peer_files::{delete_damaged, delete_unfinished};
 
 /// Restores a lost `run.toml` from the copy in the peer's database.

@@ -15,7 +15,7 @@ use toml::Value;
 
 use crate::commands::data::prepare_set;
 use crate::commands::vote::{Signer, SignerArgs};
-use crate::peer::sets::folder;
+use crate::peer::data::sets::folder;
 use crate::peer_files::vocabulary;
 
 #[derive(Debug, Args)]

@@ -5,7 +5,7 @@ use coordinatorless::types::Hash;
 use observer::output::{Progress, count};
 use observer::relay_limit;
 
-use crate::peer::download::Meter;
+use crate::peer::joining::download::Meter;
 
 #[derive(Default)]
 pub struct Traffic {

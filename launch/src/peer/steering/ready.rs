@@ -18,7 +18,7 @@ use observer::output::usage;
 use observer::peer_dir::PeerDir;
 use trainer::codec::Codec;
 
-use crate::peer::capacity::{must_fit_more, must_have_room};
+use crate::peer::resources::capacity::{must_fit_more, must_have_room};
 use crate::run_file::{audit_bounds, codec_of};
 use crate::trainer_config::trainer_of;
 

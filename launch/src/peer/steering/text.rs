@@ -6,8 +6,8 @@ use coordinatorless::chain::sets::SET;
 use coordinatorless::config::RunConfig;
 use observer::peer_dir::PeerDir;
 
-use crate::peer::capacity::{must_fit_on_disk, text_on_disk};
 use crate::peer::context::RunContext;
+use crate::peer::resources::capacity::{must_fit_on_disk, text_on_disk};
 
 /// Fetches the description and a block of each new set. `amended` are the settings that the amendment gives.
 ///

@@ -23,9 +23,9 @@ use observer::output::count;
 use observer::peer_dir::PeerDir;
 use tempfile::TempDir;
 
-use crate::peer::accumulators::find_accumulator;
+use crate::peer::compute::accumulators::find_accumulator;
 use crate::peer::context::RunContext;
-use crate::peer::network;
+use crate::peer::joining::network;
 use crate::peer::text::Sources;
 
 /// Maximum number of peers to download from.

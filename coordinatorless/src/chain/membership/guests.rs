@@ -1,0 +1,215 @@
+//! Private runs: a newcomer needs a pass ([`crate::pass`]) while `training.steering.inviters` is not empty.
+//!
+//! Its request to join carries the pass. The record that admits it gives it one of the pass's seats, for
+//! ever. Members and former members need no pass. A barred pass, or one of a former inviter, admits nobody any more;
+//! its earlier guests stay.
+//!
+//! **Limits.**
+//! - A removed member keeps what it has, and a peer that lacks the removing record still serves it.
+//! - A pass expires by each member's clock. The chain checks only a round, about ten times as far away; until then, a
+//!   dishonest member can bring the pass in.
+//! - A peer that returns may know no present member. If their passes have expired, it needs a new ticket from one of
+//!   them.
+//! - A run has at most 4,096 guests in its life.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use toml::Table;
+
+use super::members::MemberStatus;
+use crate::chain::state::ChainState;
+use crate::chain::violation::RuleViolation;
+use crate::config::RunConfig;
+use crate::config::steering::STEERING;
+use crate::pass::{Guest, Pass, Refusal};
+use crate::types::*;
+use crate::wire::Scheme;
+
+/// The setting that makes a run private.
+pub const INVITERS: &str = "training.steering.inviters";
+/// Maximum number of guests in the life of a run. Each takes 128 bytes of the ledger.
+pub const MAX_GUESTS: usize = 4096;
+
+/// The taken seats, oldest first: each guest with the key of its pass.
+type Seats = Vec<(PeerId, PeerId)>;
+
+/// The peers and passes that a private run admits after a record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GuestList {
+    /// The next round.
+    round: Round,
+    inviters: BTreeSet<PeerId>,
+    /// Barred peers and passes, and banned members.
+    barred: BTreeSet<PeerId>,
+    /// Peers that need no pass.
+    known: BTreeSet<PeerId>,
+    /// Number of taken seats, by pass.
+    taken: BTreeMap<PeerId, u32>,
+    /// Number of further guests that the run can have.
+    room: usize,
+}
+
+impl GuestList {
+    pub fn is_inviter(&self, id: &PeerId) -> bool {
+        self.inviters.contains(id) && !self.barred.contains(id)
+    }
+
+    pub fn inviters(&self) -> impl Iterator<Item = PeerId> {
+        self.inviters.iter().copied().filter(|id| self.is_inviter(id))
+    }
+
+    /// Number of further guests that the run can have.
+    pub fn room(&self) -> usize {
+        self.room
+    }
+
+    /// Checks whether a peer is admitted without a pass.
+    pub fn check_peer(&self, id: &PeerId) -> Result<(), Refusal> {
+        match (self.barred.contains(id), self.known.contains(id)) {
+            (true, _) => Err(Refusal::Removed),
+            (false, true) => Ok(()),
+            (false, false) => Err(Refusal::NoPass),
+        }
+    }
+
+    /// Checks whether a pass admits one more guest. The caller checks the signatures and the clock.
+    pub fn check_pass(&self, pass: &Pass) -> Result<(), Refusal> {
+        let taken = self.taken.get(&pass.key).copied().unwrap_or(0);
+        if !self.is_inviter(&pass.inviter) {
+            Err(Refusal::Invalid)
+        } else if self.barred.contains(&pass.key) {
+            Err(Refusal::Withdrawn)
+        } else if self.round > pass.terms.last_round {
+            Err(Refusal::Expired)
+        } else if taken >= pass.terms.seats || self.room == 0 {
+            Err(Refusal::UsedUp)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Takes the seat that a change needs, if any. Returns `false` if none is left.
+    fn seat(&mut self, change: &Change) -> bool {
+        let Change::Join(join, ..) = change else { return true };
+        let Some(guest) = join.visit().map(|visit| visit.guest) else {
+            return true;
+        };
+        let is_free = self.check_pass(&guest.pass).is_ok();
+        if is_free {
+            *self.taken.entry(guest.pass.key).or_default() += 1;
+            self.room -= 1;
+        }
+        is_free
+    }
+}
+
+/// Returns the payout address in a request to join, with or without a pass.
+pub fn payout_address(join: &Join) -> String {
+    join.visit()
+        .map_or_else(|| join.payout_address.clone(), |visit| visit.payout_address)
+}
+
+/// Adds a pass to a request to join.
+pub fn with_pass(join: Join, guest: Guest) -> Join {
+    join.of_guest(guest)
+}
+
+impl RunConfig {
+    /// Makes a new run private, with its founders as the inviters, unless it names inviters already.
+    pub fn invite_by_founders(&mut self) {
+        if !self.steering().inviters.is_empty() {
+            return;
+        }
+        let steering = self.training.entry(STEERING).or_insert_with(|| Table::new().into());
+        if let Some(steering) = steering.as_table_mut() {
+            let ids: Vec<String> = self.genesis.iter().map(|founder| founder.id.to_string()).collect();
+            steering.insert("inviters".to_owned(), ids.into());
+        }
+    }
+}
+
+impl ChainState {
+    /// The guest list for the next round; `None` in a public run.
+    pub fn guest_list(&self, config: &RunConfig) -> Option<GuestList> {
+        let amended = self.amended(|amended| amended.inviters.clone());
+        let inviters = BTreeSet::from_iter(amended.unwrap_or_else(|| config.steering().inviters));
+        if inviters.is_empty() {
+            return None;
+        }
+        let (seats, members) = (self.seats(), &self.agreed.members);
+        let mut taken = BTreeMap::new();
+        for (_, pass) in &seats {
+            *taken.entry(*pass).or_default() += 1;
+        }
+        let banned = members.iter().filter(|member| member.status == MemberStatus::Banned);
+        // The chain forgets a former member that has earned nothing, but not its seat.
+        let known = (self.ledger.members().map(|account| account.id))
+            .chain(config.genesis.iter().map(|founder| founder.id))
+            .chain(seats.iter().map(|(guest, _)| *guest))
+            .chain(inviters.iter().copied());
+        Some(GuestList {
+            round: self.agreed.round.next(),
+            known: known.collect(),
+            inviters,
+            barred: banned.map(|member| member.id).chain(self.barred()).collect(),
+            taken,
+            room: MAX_GUESTS.saturating_sub(seats.len()),
+        })
+    }
+
+    fn seats(&self) -> Seats {
+        self.ledger.guests().unwrap_or_default()
+    }
+
+    /// Whether the peer `id` can join only with a pass.
+    pub fn needs_pass(&self, config: &RunConfig, id: &PeerId) -> bool {
+        let list = self.guest_list(config);
+        list.is_some_and(|list| list.check_peer(id) == Err(Refusal::NoPass))
+    }
+
+    /// Checks that a request to join has a valid pass if it needs one, and none otherwise.
+    pub(in crate::chain) fn check_guest(
+        &self,
+        config: &RunConfig,
+        join: &Join,
+        id: PeerId,
+        scheme: Scheme,
+    ) -> Result<(), &'static str> {
+        let list = self.guest_list(config);
+        let list = list.filter(|list| list.check_peer(&id) == Err(Refusal::NoPass));
+        match (list, join.visit().map(|visit| visit.guest)) {
+            (None, None) => Ok(()),
+            (None, Some(_)) => Err("has a pass, but needs none"),
+            (Some(_), None) => Err(Refusal::NoPass.reason()),
+            (Some(list), Some(guest)) => match guest.is_signed(self.agreed.run, id, scheme) {
+                true => list.check_pass(&guest.pass).map_err(Refusal::reason),
+                false => Err(Refusal::Invalid.reason()),
+            },
+        }
+    }
+
+    /// Drops those of the valid `changes` for which earlier ones leave no seat.
+    pub fn keep_seated(&self, config: &RunConfig, changes: &mut Vec<Change>) {
+        if let Some(mut list) = self.guest_list(config) {
+            changes.retain(|change| list.seat(change));
+        }
+    }
+
+    /// Checks that the guests of one record fit into their passes together.
+    pub(in crate::chain) fn check_seats(&self, config: &RunConfig, changes: &[&Change]) -> Result<(), RuleViolation> {
+        let list = (!changes.is_empty()).then(|| self.guest_list(config)).flatten();
+        match list.is_none_or(|mut list| changes.iter().all(|change| list.seat(change))) {
+            true => Ok(()),
+            false => Err(RuleViolation::Shape("admits more guests than a pass has seats")),
+        }
+    }
+
+    /// Gives a new member its seat, if it came with a pass.
+    pub(in crate::chain) fn take_seat(&mut self, join: &Join, id: PeerId) {
+        if let Some(guest) = join.visit().map(|visit| visit.guest) {
+            let mut seats = self.seats();
+            seats.push((id, guest.pass.key));
+            self.ledger.set_guests(&seats);
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Points, and the signed statements by which contracts pay them.
+
+pub mod ending;
+pub mod handover;
+pub mod ledger;
+pub(super) mod signing;
+pub mod statements;

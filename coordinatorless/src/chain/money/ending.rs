@@ -1,0 +1,199 @@
+//! The end of a run (R31), and pauses.
+//!
+//! A run is *idle* while an amendment pauses it, and once its model has `training.end_tokens` tokens. Nobody gets batches or speed tests then. Records go
+//! on: members send empty commits, which show that they are present and carry their signatures of statements. Recent
+//! work does not age in an idle run, so the weights stay, and a member that returns gets its weight back.
+//!
+//! ```text
+//! record L                      The last one with work. The model is final.
+//! until L + 2 verdict_rounds    Audits and disputes finish. Then the points of proven members vest.
+//! then                          The last statement opens, as soon as no earlier one waits for signatures.
+//! finality_rounds later         The voters sign it. No record follows the one that accepts it.
+//! ```
+//!
+//! **Absent signers** get [`ChainState::waiting_rounds`] for a statement, about an hour. Then more than half of the
+//! weight is enough. Without that, the present voters sign instead, which no contract can follow. A contested branch
+//! waits as long for the majority, and then ends without a last statement.
+//!
+//! The state has no field for any of this. `L` is the last round with work or an amendment, and an ended run has no voters
+//! for a next statement.
+//!
+//! **Limits.**
+//! - The wait for absent signers is a tenth of a shorter run's rounds, and at least four. If only half of the weight
+//!   has signed then, contracts pay a week later.
+//! - Idle rounds are short, so branches become final in minutes. Liars that serve both sides of a partition can then
+//!   give a run two ends. Contracts take the one with two thirds of the signers' weight at once.
+//! - A minority cannot end a run whose training was complete at the fork. It waits as long, and exits with code 1.
+
+use super::statements::{OpenStatement, Signer};
+use crate::chain::apply::contribution_of;
+use crate::chain::state::ChainState;
+use crate::config::RunConfig;
+use crate::types::*;
+
+/// Seconds for which an ending run waits for absent members.
+const WAIT_SECS: u64 = 3600;
+/// A short run waits at most for this fraction of its rounds.
+const WAIT_SHARE: u64 = 10;
+/// The least number of rounds in a wait. A member that returns needs one to join again, and one to sign.
+const MIN_WAIT_ROUNDS: u64 = 4;
+
+/// The purpose of a run's next round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Phase {
+    Training,
+    /// An amendment has paused the run. Rounds go on, so that members can vote.
+    Paused,
+    /// The last work can still be audited, or a dispute is open.
+    Auditing,
+    /// Rounds pass until points vest, or until a statement is old enough to be signed.
+    Closing,
+    /// The run waits for signatures or, on a contested branch, for the majority.
+    Waiting,
+    /// No round follows.
+    Ended,
+}
+
+impl ChainState {
+    /// Whether the next round has no training.
+    pub fn is_idle(&self, config: &RunConfig) -> bool {
+        self.is_paused() || self.is_trained(config)
+    }
+
+    /// Whether the model has all its tokens.
+    pub fn is_trained(&self, config: &RunConfig) -> bool {
+        self.end_tokens(config).is_some_and(|end| self.model_tokens() >= end)
+    }
+
+    /// The last round with counted work, if the run is idle. If that is long past, the round since which the run is idle.
+    pub fn idle_after(&self, config: &RunConfig) -> Option<Round> {
+        let members = self.is_idle(config).then_some(&self.agreed.members)?;
+        let worked = members.iter().filter_map(|member| Some(member.work.last()?.0)).max();
+        worked.or_else(|| self.last_amended())
+    }
+
+    fn last_amended(&self) -> Option<Round> {
+        self.charter().passed().last().map(|last| last.round)
+    }
+
+    /// Whether no record follows this state.
+    pub fn has_ended(&self, config: &RunConfig) -> bool {
+        self.agreed.statements.voters.is_empty() && self.is_trained(config)
+    }
+
+    /// Whether the run has ended with an accepted last statement. No other branch replaces such an end.
+    pub fn has_ended_for_good(&self, config: &RunConfig) -> bool {
+        self.has_ended(config) && self.agreed.contested.is_none()
+    }
+
+    pub fn phase(&self, config: &RunConfig) -> Phase {
+        let agreed = &self.agreed;
+        if !self.is_idle(config) {
+            Phase::Training
+        } else if !self.is_trained(config) {
+            Phase::Paused
+        } else if self.has_ended(config) {
+            Phase::Ended
+        } else if !agreed.auditable_rounds.is_empty() || !agreed.disputes.is_empty() {
+            Phase::Auditing
+        } else if self.waits_after(config).is_some_and(|after| agreed.round >= after) {
+            Phase::Waiting
+        } else {
+            Phase::Closing
+        }
+    }
+
+    /// The round whose record lets the points of proven members vest, if training is over. Every dispute is over by then.
+    pub fn settles_in(&self, config: &RunConfig) -> Option<Round> {
+        let rounds = config.verification.verdict_rounds.saturating_mul(2);
+        let last = self.idle_after(config).filter(|_| self.is_trained(config))?;
+        let last = last.max(self.last_amended().unwrap_or_default());
+        Some(Round(last.0.saturating_add(rounds)))
+    }
+
+    /// The number of rounds for which an ending run waits for absent members.
+    pub fn waiting_rounds(&self, config: &RunConfig) -> u64 {
+        let trained = self.idle_after(config).unwrap_or(self.agreed.round).0;
+        let rounds = WAIT_SECS.div_ceil(config.rewards.nominal_round_secs);
+        rounds.min(trained / WAIT_SHARE).max(MIN_WAIT_ROUNDS)
+    }
+
+    /// The round after which the run waits for absent members: the open statement can be signed, or the contested
+    /// branch can become final.
+    fn waits_after(&self, config: &RunConfig) -> Option<Round> {
+        let since = match &self.agreed.contested {
+            Some(contested) => contested.since,
+            None => self.agreed.statements.open.as_ref()?.statement.round,
+        };
+        let old_enough = Round(since.0.saturating_add(config.membership.finality_rounds));
+        Some(old_enough.max(self.settles_in(config)?))
+    }
+
+    /// Whether a record with these commits ends the wait of [`Phase::Waiting`]. They must be sorted by member.
+    pub fn ends_wait(&self, commits: &[Contribution]) -> bool {
+        let commit = |id: &PeerId| contribution_of(commits, id).map(|one| &one.commit);
+        if let Some(contested) = &self.agreed.contested {
+            return contested.has_majority(|id| commit(id).is_some());
+        }
+        let mut statements = self.agreed.statements.clone();
+        if let Some(open) = &mut statements.open {
+            for (voter, has_signed) in statements.voters.iter().zip(&mut open.signed) {
+                *has_signed |= commit(&voter.member).is_some_and(|one| one.statement_signature.is_some());
+            }
+        }
+        statements.accept(self.agreed.round.next(), false);
+        statements.open.is_none()
+    }
+
+    /// The commit with which a member shows in an idle round that it is present. It has no signature of a statement yet.
+    pub fn empty_commit(&self, model_root: Hash) -> Commit {
+        Commit {
+            slot: self.next_slot(),
+            parent: self.agreed.record,
+            model_root,
+            blob: Hash::of(&[]),
+            shards: Vec::new(),
+            len: 0,
+            tokens: 0,
+            loss_micros: 0,
+            trace_root: Hash::default(),
+            accumulator_before: Hash::default(),
+            accumulator_after: Hash::default(),
+            statement_signature: None,
+        }
+    }
+
+    /// Opens the last statement, gives up on absent signers, or ends the run, if that is due. `before` is the state
+    /// before the record. Called after everything else in the state has changed.
+    pub(in crate::chain) fn approach_end(&mut self, config: &RunConfig, before: &Self) {
+        let now = self.agreed.round;
+        let Some(settled) = self.settles_in(config).filter(|settled| now >= *settled) else {
+            return;
+        };
+        let waited = |after: Round| now.0.saturating_sub(after.0) >= self.waiting_rounds(config);
+        let is_late = self.waits_after(config).is_some_and(waited);
+        let is_last = |open: &OpenStatement| open.statement.round >= settled;
+        let was_last = before.agreed.statements.open.as_ref().is_some_and(is_last);
+        let (is_contested, statements) = (self.agreed.contested.is_some(), &mut self.agreed.statements);
+        statements.accept(now, is_late);
+        if (was_last && statements.open.is_none()) || (is_contested && is_late) {
+            (statements.voters, statements.open) = (Vec::new(), None);
+        } else if statements.open.is_some() && is_late {
+            (self.agreed.statements.voters, self.agreed.statements.accepted) = (self.signers(), now);
+            self.open_last_statement();
+        } else if statements.open.is_none() && statements.accepted < now && !is_contested {
+            // A statement that opens in the round of an acceptance would look like one of new voters.
+            self.open_last_statement();
+        }
+    }
+
+    fn open_last_statement(&mut self) {
+        let voters: Vec<Signer> = self.signers();
+        self.agreed.statements.open = Some(OpenStatement {
+            statement: self.describe_ledger(&voters),
+            next_voters: voters,
+            signed: vec![false; self.agreed.statements.voters.len()],
+        });
+    }
+}

@@ -1,0 +1,320 @@
+//! The charter: the amendments that have passed on a branch, and the settings that follow from them (R32).
+//!
+//! The settings of a round are those of `run.toml`, with all amendments of earlier records laid over them. `run.toml`
+//! never changes, so the run keeps its id, and tickets, signatures and contracts stay valid. The functions of
+//! [`ChainState`] take these first settings, and consult the charter themselves.
+
+use std::borrow::Cow;
+use std::sync::OnceLock;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::amended::Amended;
+use crate::chain::membership::scale::{FIRST_SIZE, size_for};
+use crate::chain::money::ledger::Pay;
+use crate::chain::state::ChainState;
+use crate::config::scale::{ScaleConfig, Slicing};
+use crate::config::{Rules, RunConfig};
+use crate::fault_injection::{Bug, planted};
+use crate::types::*;
+
+/// The number of past sizes that a charter keeps even if no peer needs them, so that users can audit old rounds.
+const KEPT_SIZES: usize = 64;
+
+/// An earlier model to which a run goes back (R33).
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Restore {
+    /// The round after which the run had this model. 0 stands for the model with which it began.
+    pub round: Round,
+    pub model_root: Hash,
+    /// Length of the model's snapshot in bytes.
+    pub model_len: u64,
+    /// The tokens from which this model has learned.
+    pub tokens: u64,
+}
+
+impl Restore {
+    pub fn new(round: Round, model_root: Hash, model_len: u64, tokens: u64) -> Self {
+        Self {
+            round,
+            model_root,
+            model_len,
+            tokens,
+        }
+    }
+}
+
+/// An amendment that has passed.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Passed {
+    pub id: Hash,
+    /// The round of the record that contains the amendment. It is in force from the next round on.
+    pub round: Round,
+    pub author: PeerId,
+    pub reason: String,
+    /// Keys of settings, with their values in TOML.
+    pub set: Vec<(String, String)>,
+    pub restore: Option<Restore>,
+    /// Counted tokens that are not in the model, after all rollbacks up to this record.
+    pub discarded_tokens: u64,
+    /// The rounds of all pauses that have ended up to this record.
+    pub idle_rounds: u64,
+}
+
+/// The amendments that have passed on a branch, and the sizes that the run has had on it.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Charter {
+    passed: Vec<Passed>,
+    /// Each size (R34) with its first round, oldest first.
+    sizes: Vec<(Round, u64)>,
+    #[rkyv(with = rkyv::with::Skip)]
+    parsed: Parsed,
+}
+
+/// The settings before the first amendment of a charter, and after each. They are parsed once, and never stored.
+#[derive(Clone, Debug, Default)]
+struct Parsed(OnceLock<Option<Vec<Amended>>>);
+
+impl PartialEq for Parsed {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Parsed {}
+
+impl Charter {
+    /// All amendments, oldest first.
+    pub fn passed(&self) -> &[Passed] {
+        &self.passed
+    }
+
+    /// The amendments that are in force in `round`, oldest first.
+    pub fn in_force(&self, round: Round) -> &[Passed] {
+        if planted(Bug::AuditWithCurrentSettings) {
+            return &self.passed;
+        }
+        &self.passed[..self.passed.partition_point(|one| one.round < round)]
+    }
+
+    /// The id of the last amendment; zeros if there is none.
+    pub fn last_id(&self) -> Hash {
+        self.passed.last().map_or(Hash::default(), |last| last.id)
+    }
+
+    /// Returns the settings of `round`. `first` are those of `run.toml`.
+    pub fn settings(&self, first: &RunConfig, round: Round) -> RunConfig {
+        match self.in_force(round) {
+            [] => first.clone(),
+            passed => first
+                .with(passed.iter().flat_map(|one| &one.set))
+                .unwrap_or_else(|reason| {
+                    unreachable!("an amendment passes only if its settings can be read: {reason}")
+                }),
+        }
+    }
+
+    /// Returns the number that `round` would have in a run without pauses. Settings that change from round to round
+    /// follow this number.
+    pub fn training_round(&self, round: Round) -> u64 {
+        let idle = self.in_force(round).last().map_or(0, |last| last.idle_rounds);
+        round.0.saturating_sub(idle)
+    }
+
+    /// Returns the round of the record that has ended the last pause.
+    pub(in crate::chain) fn resumed_in(&self) -> Option<Round> {
+        let idle_rounds = self
+            .passed
+            .last()
+            .map(|last| last.idle_rounds)
+            .filter(|rounds| *rounds > 0)?;
+        self.passed
+            .iter()
+            .find(|one| one.idle_rounds == idle_rounds)
+            .map(|one| one.round)
+    }
+
+    /// Returns the counted tokens that are not in the model with which `round` begins.
+    pub fn discarded_tokens(&self, round: Round) -> u64 {
+        self.in_force(round).last().map_or(0, |last| last.discarded_tokens)
+    }
+
+    /// The most bytes of a contribution to `round`.
+    pub fn max_contribution_bytes(&self, first: &RunConfig, round: Round) -> u64 {
+        let amended = self.amended(round).max_contribution_bytes;
+        amended.unwrap_or(first.storage.max_contribution_bytes)
+    }
+
+    /// Returns the table `[training.scale]` of `round`, as far as the chain reads it.
+    pub(in crate::chain) fn scale(&self, first: &RunConfig, round: Round) -> ScaleConfig {
+        let (first, amended) = (first.scale(), self.amended(round));
+        ScaleConfig {
+            member_batches: amended.member_batches.unwrap_or(first.member_batches),
+            line_mbit: amended.line_mbit.unwrap_or(first.line_mbit),
+            slices_from: amended.slices_from.unwrap_or(first.slices_from),
+            ..first
+        }
+    }
+
+    /// The number of members for which the contributions to `round` are made ([`crate::chain::scale`]).
+    pub fn size(&self, round: Round) -> u64 {
+        let in_force = self.sizes.iter().rfind(|(from, _)| *from <= round);
+        in_force.map_or(FIRST_SIZE, |(_, size)| *size)
+    }
+
+    /// The slices of `round`, if the run is large enough to sum by slice (R35).
+    pub fn slicing(&self, first: &RunConfig, round: Round) -> Option<Slicing> {
+        let scale = self.scale(first, round);
+        let from = scale.slices_from;
+        (from > 0 && scale.slices > 0 && self.size(round) >= size_for(from)).then_some(Slicing {
+            count: scale.slices as usize,
+            sum_bytes: scale.sum_bytes,
+        })
+    }
+
+    /// The most bytes of a blob that all peers fetch in `round`: a sum, or else a contribution.
+    pub(crate) fn max_blob_bytes(&self, first: &RunConfig, round: Round) -> u64 {
+        match self.slicing(first, round) {
+            Some(slicing) => slicing.sum_bytes,
+            None => self.max_contribution_bytes(first, round),
+        }
+    }
+
+    /// Returns this charter with another size from `round` on. It may forget the sizes of rounds before `needed`.
+    pub(in crate::chain) fn resized(&self, round: Round, size: u64, needed: Round) -> Self {
+        let outdated = self
+            .sizes
+            .partition_point(|(from, _)| *from <= needed)
+            .saturating_sub(1);
+        let kept = &self.sizes[outdated.min(self.sizes.len().saturating_sub(KEPT_SIZES))..];
+        Self {
+            passed: self.passed.clone(),
+            sizes: [kept, &[(round, size)]].concat(),
+            parsed: self.parsed.clone(),
+        }
+    }
+
+    fn parsed(&self) -> Option<&[Amended]> {
+        let parse = || {
+            let mut all = vec![Amended::default()];
+            for passed in &self.passed {
+                all.push(all.last()?.clone().with(&passed.set)?);
+            }
+            Some(all)
+        };
+        self.parsed.0.get_or_init(parse).as_deref()
+    }
+
+    /// Whether every setting that the chain reads has its type.
+    pub(in crate::chain) fn is_readable(&self) -> bool {
+        self.parsed().is_some()
+    }
+
+    /// Returns what amendments have changed before `round`.
+    pub(in crate::chain) fn amended(&self, round: Round) -> &Amended {
+        let all = self.parsed();
+        &all.unwrap_or_else(|| unreachable!("amendments and stored states are checked"))[self.in_force(round).len()]
+    }
+
+    /// The rules of `round`.
+    pub(crate) fn rules(&self, first: &RunConfig, round: Round) -> Rules {
+        Rules::of(self.amended(round).protocol.unwrap_or(first.protocol))
+    }
+
+    /// The tokens in a batch of `round`.
+    pub(crate) fn batch_tokens(&self, first: &RunConfig, round: Round) -> u64 {
+        let sequences = self
+            .amended(round)
+            .batch_sequences
+            .unwrap_or(first.data.batch_sequences);
+        u64::from(sequences) * u64::from(first.data.seq_len)
+    }
+
+    pub(in crate::chain) fn with(&self, passed: Passed) -> Self {
+        let passed = self.passed.iter().cloned().chain([passed]).collect();
+        Self {
+            passed,
+            sizes: self.sizes.clone(),
+            parsed: Parsed::default(),
+        }
+    }
+}
+
+impl ChainState {
+    /// Returns the settings of the next round. `first` are those of `run.toml`.
+    pub fn settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
+        let charter = self.charter();
+        match charter.passed.is_empty() {
+            true => Cow::Borrowed(first),
+            false => Cow::Owned(charter.settings(first, self.agreed.round.next())),
+        }
+    }
+
+    /// The tokens from which the model has learned: all that were counted, without those that rollbacks have discarded.
+    pub fn model_tokens(&self) -> u64 {
+        let discarded = self.charter().discarded_tokens(self.agreed.round.next());
+        self.agreed.tokens.saturating_sub(discarded)
+    }
+
+    /// The protocol of the next round.
+    pub fn protocol(&self, first: &RunConfig) -> u16 {
+        self.amended(|amended| amended.protocol).unwrap_or(first.protocol)
+    }
+
+    /// The rules of the next round.
+    pub(crate) fn rules(&self, first: &RunConfig) -> Rules {
+        Rules::of(self.protocol(first))
+    }
+
+    /// What work earns in the next round.
+    #[doc(hidden)]
+    pub fn pay<'a>(&self, first: &'a RunConfig) -> Pay<'a> {
+        Pay::new(&first.rewards, self.rules(first))
+    }
+
+    /// The tokens in a batch of the next round.
+    pub(crate) fn batch_tokens(&self, first: &RunConfig) -> u64 {
+        self.charter().batch_tokens(first, self.agreed.round.next())
+    }
+
+    /// Reads one of the next round's amended settings.
+    pub(in crate::chain) fn amended<T>(&self, read: impl FnOnce(&Amended) -> T) -> T {
+        read(self.charter().amended(self.agreed.round.next()))
+    }
+
+    /// The number of tokens in the model at which training ends (R31).
+    pub fn end_tokens(&self, first: &RunConfig) -> Option<u64> {
+        self.amended(|amended| amended.end_tokens)
+            .unwrap_or_else(|| first.end_tokens())
+    }
+
+    /// Whether an amendment has paused the run.
+    pub fn is_paused(&self) -> bool {
+        self.amended(|amended| amended.paused)
+    }
+
+    /// The keys that an amendment has barred from the run.
+    pub fn barred(&self) -> Vec<PeerId> {
+        self.amended(|amended| amended.barred.clone())
+    }
+
+    /// The bound on the traces of an audit of `round`.
+    pub fn trace_bound(&self, first: &RunConfig, round: Round) -> f64 {
+        let amended = self.charter().amended(round).trace_bound;
+        amended.unwrap_or(first.verification.trace_bound)
+    }
+
+    /// Returns `first` with the next round's sizes of quotas. This is faster than [`Self::settings`].
+    pub(in crate::chain) fn quota_settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
+        let mut config = Cow::Borrowed(first);
+        if let Some(batches) = self.amended(|amended| amended.round_batches) {
+            config.to_mut().membership.round_batches = batches;
+        }
+        if let Some(quota) = self.amended(|amended| amended.max_quota) {
+            config.to_mut().membership.max_quota = quota;
+        }
+        config
+    }
+}

@@ -1,0 +1,62 @@
+//! The rule for amendments to a run's data: **a batch never changes its meaning** (R32). So audits and second attempts
+//! read the same sequences under all later settings.
+//!
+//! An amendment may add a set (`training.data.sets.NAME`), and add or replace a stage that has not begun
+//! (`training.data.stages.BATCH`). It cannot change or remove a set. A stage from `now` begins with the first batch that
+//! is not assigned when the amendment passes.
+//!
+//! Each set costs every member at least one block of 1 MiB in a round.
+
+use crate::config::RunConfig;
+use crate::config::mix::{MAX_STAGES, NOW, batch_of, check_name};
+use crate::notice::printable;
+use crate::types::BatchIndex;
+
+/// The beginnings of the keys of a set and of a stage.
+pub const SET: &str = "training.data.sets.";
+pub const STAGE: &str = "training.data.stages.";
+
+/// Whether a key of an amendment names a set or a stage.
+pub fn is_data_key(key: &str) -> bool {
+    key.starts_with(SET) || key.starts_with(STAGE)
+}
+
+/// Checks the keys of an amendment against the `present` settings. [`RunConfig::validate`] checks their values.
+pub(in crate::chain) fn check(
+    present: &RunConfig,
+    next_batch: BatchIndex,
+    set: &[(String, String)],
+) -> Result<(), String> {
+    let mix = present.mix();
+    for name in set.iter().filter_map(|(key, _)| key.strip_prefix(SET)) {
+        check_name(name)?;
+        if mix.set(name).is_some() {
+            return Err(format!("the run has a set {name} already, and sets never change"));
+        }
+    }
+    let starts = set.iter().filter_map(|(key, _)| key.strip_prefix(STAGE));
+    for (added, start) in starts.enumerate() {
+        // Each counts as a new stage, since it may begin later than its key says.
+        if mix.stages().count() + added >= MAX_STAGES {
+            return Err(format!("a run has at most {MAX_STAGES} stages"));
+        }
+        if start != NOW && batch_of(start).is_none_or(|batch| batch < next_batch) {
+            return Err(format!(
+                "a stage cannot begin at {}: it begins {NOW}, or at batch {next_batch} or later",
+                printable(start)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the settings of a passing amendment, with the first batch of each stage. `next_batch` is the first batch that
+/// its record has not assigned; no stage begins before it.
+pub(in crate::chain) fn dated(mut set: Vec<(String, String)>, next_batch: BatchIndex) -> Vec<(String, String)> {
+    for (key, _) in &mut set {
+        if let Some(start) = key.strip_prefix(STAGE) {
+            *key = format!("{STAGE}{}", batch_of(start).unwrap_or(0).max(next_batch));
+        }
+    }
+    set
+}

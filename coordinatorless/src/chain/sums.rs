@@ -1,0 +1,5 @@
+//! Sums by slice, and their audits.
+
+pub(crate) mod seats;
+pub mod slices;
+pub(crate) mod sum_audits;

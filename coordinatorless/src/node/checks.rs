@@ -1,0 +1,6 @@
+//! The data of audits and speed tests.
+
+pub(super) mod audits;
+pub(super) mod openings;
+pub(super) mod retry;
+pub(super) mod speed_tests;

@@ -1,0 +1,606 @@
+//! Requests between auditors and audited members. An auditor repeats a member's training round (a replay). Before the
+//! replay it fetches the member's accumulators (what the member has learned but not sent yet), and after the replay the
+//! member's trace (loss and gradient norm of each training step).
+//!
+//! A member that does not answer is asked again, until its silence counts as a refusal or there is hardly time left for
+//! a record to contain the verdict (see `retry`). Silence is a refusal only if the member was able to answer. It was
+//! able if it was online and reported that it has the audited record. It was also able, whatever it reports, if at
+//! least [`MAX_UNANSWERED`] records since the first request have counted its work.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::{oneshot, watch};
+
+use super::retry::{FIRST_PAUSE, RetryDecision, RetryState, opening_timeout};
+use crate::chain::ChainState;
+use crate::chain::audits::{AuditTask, leaf_seed};
+use crate::chain::trace_proof::{
+    self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest,
+    TraceResponse, Traces, request_deadline,
+};
+use crate::config::scale::Slicing;
+use crate::net::{Net, Request, Response};
+use crate::node::context::{Context, Next, NodeError, on_disk};
+use crate::node::exchange::fetch::{fetch_contribution, transfer_timeout};
+use crate::node::model_sync::source_for_trainer;
+use crate::node::slices::pieces::Pieces;
+use crate::node::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerCommand, leaf_ranges};
+use crate::protocol::event::Event;
+use crate::store::Store;
+use crate::types::*;
+use crate::wire::Scheme;
+
+/// Time limit for the last request for accumulators. It begins when the auditor can wait no longer, because only a few
+/// more records can contain its verdict.
+const FINAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member may take to answer a request for its trace. After a mismatch, no request begins later than this.
+const TRACE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit of each request for a trace after a mismatch, which the auditor can report without the trace. It is
+/// short, so that a member cannot delay the accusation much beyond the deadline for these requests.
+const MISMATCH_TRACE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of peers that are asked for an accumulator.
+const MAX_PROVIDERS: usize = 16;
+
+/// The audits that this peer does, and its own traces, for which its auditors ask.
+pub(in crate::node) struct Audits {
+    /// This peer's traces, each with the auditors that asked for it.
+    traces: Arc<Mutex<Traces>>,
+    /// Held while the traces are written, so that older ones never replace newer ones.
+    writing: Arc<tokio::sync::Mutex<()>>,
+    /// The last decided round. Background tasks can wait until it reaches some round.
+    decided: watch::Receiver<Round>,
+}
+
+/// A function that returns whether a member is online and has the record of a slot (branch and round).
+pub(in crate::node) type IsReady<'a> = &'a dyn Fn(&PeerId, &Slot) -> bool;
+
+/// The outcome of a request to an audited member.
+pub(in crate::node) enum AuditOutcome {
+    /// The record that selects the leaves of this audit is decided, so the first request can be sent. `None`:
+    /// this peer has left the record's branch.
+    Due(Result<Option<Box<AuditTask>>, NodeError>),
+    /// The member opened its accumulators (sent them to the auditor), or did not.
+    Opening(Box<OpenAudit>),
+    /// The member sent its trace, or did not.
+    Trace(Box<TraceQuery>, Option<TraceResponse>),
+}
+
+/// An audit before its replay.
+pub(in crate::node) struct OpenAudit {
+    task: AuditTask,
+    /// The input of the replay. It is dropped while the member is offline, since a model takes much memory.
+    input: Option<ReplayInput>,
+    opened: Option<Opened>,
+    /// Peers that may have the accumulators.
+    providers: Vec<PeerId>,
+    window: OpeningWindow,
+    retry: RetryState,
+}
+
+/// The member's answer.
+struct Opened {
+    accumulators: AccumulatorOpening,
+    /// Its contribution, if the round sums by slice. No other peer holds all of it then, so the member must show it too.
+    pieces: Option<Vec<Bytes>>,
+}
+
+/// The input of a replay: the model, and the member's contribution.
+struct ReplayInput {
+    source: Result<ModelSource, String>,
+    shards: Vec<Bytes>,
+}
+
+/// A request for a member's trace.
+pub(in crate::node) struct TraceQuery {
+    verdict: Verdict,
+    commitment: ReplayCommitment,
+    /// Whether the first request came early enough that the member had to answer it.
+    in_time: bool,
+    /// The round after which the auditor stops asking.
+    until: Round,
+    retry: RetryState,
+}
+
+impl Audits {
+    pub fn new(traces: Traces, decided: watch::Receiver<Round>) -> Self {
+        Self {
+            traces: Arc::new(Mutex::new(traces)),
+            writing: Arc::default(),
+            decided,
+        }
+    }
+
+    /// Keeps the trace of a round that this peer trained, for its auditors. The returned task stores it.
+    pub fn keep_trace(
+        &self,
+        context: &Context,
+        (branch, round): (Branch, Round),
+        trace: Trace,
+    ) -> impl Future<Output = Result<(), NodeError>> + use<> {
+        locked(&self.traces).insert(&context.config.run, branch, round, trace);
+        self.store_traces(context)
+    }
+
+    fn store_traces(&self, context: &Context) -> impl Future<Output = Result<(), NodeError>> + use<> {
+        let (store, traces, writing) = (context.store.clone(), self.traces.clone(), self.writing.clone());
+        async move {
+            let _turn = writing.lock().await;
+            let newest = locked(&traces).clone();
+            on_disk(move || store.keep_traces(&newest)).await
+        }
+    }
+
+    /// Answers an auditor's request for this peer's trace (verdicts, R25). Each selected auditor gets one answer, which
+    /// is repeated if the auditor asks again. So the returned task notes on disk which auditor this peer answers before
+    /// it sends the answer.
+    pub fn respond(
+        &self,
+        context: &Context,
+        chain: &ChainState,
+        auditor: PeerId,
+        ask: &TraceRequest,
+        reply: oneshot::Sender<Response>,
+    ) -> impl Future<Output = ()> + use<> {
+        let answer = locked(&self.traces).respond(chain, &context.config.run, &context.keys, auditor, ask);
+        let answer = answer.inspect_err(|why| {
+            tracing::debug!(auditor = %auditor.short(), round = %ask.slot.round, why, "no trace for an auditor");
+        });
+        let (mut answer, stored) = (answer.ok(), self.store_traces(context));
+        async move {
+            if answer.is_some()
+                && let Err(error) = stored.await
+            {
+                tracing::warn!(%error, "no trace for an auditor");
+                answer = None;
+            }
+            let _gone = reply.send(answer.map_or(Response::Unknown, Response::Trace));
+        }
+    }
+
+    /// Begins an audit: asks the member to open its accumulators. If another auditor accuses the member only of
+    /// withholding its trace, asks for the trace instead.
+    pub fn begin(&self, context: &Context, chain: &ChainState, mut task: AuditTask) -> Next<AuditOutcome> {
+        if task.accusation.is_some_and(|accused| !accused.replay) {
+            let verdict = trace_proof::matching(&task);
+            return query_trace(context, chain, verdict, Trace::default());
+        }
+        if !context.config.samples_accumulators() {
+            return self.request_opening(context, chain, task);
+        }
+        let (round, mut decided, store) = (task.work.round.next(), self.decided.clone(), context.store.clone());
+        Next::spawn(async move {
+            // Fails only when the node stops.
+            let _ = decided.wait_for(|decided| *decided >= round).await;
+            AuditOutcome::Due(on_disk(move || store.record(round)).await.map(|next| {
+                task.leaf_seed = leaf_seed(&next?.record, &task.contribution.member);
+                Some(Box::new(task))
+            }))
+        })
+    }
+
+    fn request_opening(&self, context: &Context, chain: &ChainState, task: AuditTask) -> Next<AuditOutcome> {
+        let member = task.contribution.member;
+        // The accuser may have fetched the accumulators from the member. In a dispute (after an accusation) all voters
+        // fetch them, so other voters may have them as well, and the member need not serve everyone.
+        let others = context.others();
+        let also = task
+            .accusation
+            .map(|accused| accused.accuser)
+            .into_iter()
+            .chain(others.into_iter().filter(|_| task.draw > 0));
+        let providers: Vec<PeerId> = std::iter::once(member)
+            .chain(also.filter(|id| *id != member))
+            .take(MAX_PROVIDERS)
+            .collect();
+        let mut audit = Box::new(OpenAudit {
+            retry: RetryState::new(Instant::now(), chain.agreed.round),
+            window: trace_proof::opening_window(&context.config.run, chain, &task),
+            task,
+            input: None,
+            opened: None,
+            providers,
+        });
+        let (basis, opener) = (basis(context, &audit.task), self.opener(context, &audit.task));
+        Next::spawn(async move {
+            let (basis, opened) = tokio::join!(basis, opener.open(&audit, Duration::ZERO));
+            (audit.input, audit.opened) = (Some(basis), opened);
+            AuditOutcome::Opening(audit)
+        })
+    }
+
+    /// Reports the verdict of a replay. If the verdict needs or can use the member's trace, asks for it first.
+    pub fn replayed(
+        &self,
+        context: &Context,
+        chain: &ChainState,
+        verdict: Verdict,
+        trace: Option<Trace>,
+    ) -> Next<AuditOutcome> {
+        let accused = chain.dispute(&verdict).map(|open| open.finding);
+        let about_trace = accused == Some(Finding::TraceWithheld) && verdict.finding == Finding::Match;
+        // After the deadline the member need not answer. A mismatch is valid without the member's trace, and is then
+        // reported at once.
+        let late = chain.agreed.round >= request_deadline(&context.config.run, chain, &verdict);
+        let bare = verdict.finding == Finding::Mismatch && late;
+        match trace.filter(|_| (verdict.draw == 0 && !bare) || about_trace) {
+            Some(trace) => query_trace(context, chain, verdict, trace),
+            None => report(verdict),
+        }
+    }
+
+    /// Continues an audit after a request to the member, whether the member answered or not.
+    pub fn finish(
+        &self,
+        context: &Context,
+        chain: &ChainState,
+        is_ready: IsReady<'_>,
+        outcome: AuditOutcome,
+    ) -> Vec<Next<AuditOutcome>> {
+        match outcome {
+            AuditOutcome::Due(Ok(Some(task))) if task.work.branch == chain.agreed.branch => {
+                vec![self.request_opening(context, chain, *task)]
+            }
+            // Audits end with their branch.
+            AuditOutcome::Due(Ok(_)) => Vec::new(),
+            AuditOutcome::Due(Err(error)) => vec![Next::warn(format!("an audit could not be done: {error}"))],
+            AuditOutcome::Opening(audit) => vec![self.on_opening(context, chain, is_ready, audit)],
+            AuditOutcome::Trace(query, answer) => on_trace(context, chain, is_ready, *query, answer),
+        }
+    }
+
+    /// Continues an audit after the request for the accumulators. If they arrived, hands the audit to the trainer; if
+    /// the input of the replay was dropped meanwhile, fetches it again first. If they did not arrive, `on_not_opened`
+    /// decides what to do.
+    fn on_opening(
+        &self,
+        context: &Context,
+        chain: &ChainState,
+        is_ready: IsReady<'_>,
+        mut audit: Box<OpenAudit>,
+    ) -> Next<AuditOutcome> {
+        let Some(opened) = audit.opened.take() else {
+            return self.on_not_opened(context, chain, is_ready, audit);
+        };
+        let Some(found) = audit.input.take() else {
+            let basis = basis(context, &audit.task);
+            return Next::spawn(async move {
+                (audit.input, audit.opened) = (Some(basis.await), Some(opened));
+                AuditOutcome::Opening(audit)
+            });
+        };
+        match found.source {
+            Ok(source) => Next::Trainer(TrainerCommand::Audit {
+                task: audit.task,
+                source,
+                shards: opened.pieces.unwrap_or(found.shards),
+                accumulators: opened.accumulators,
+            }),
+            Err(reason) => Next::warn(format!("an audit could not be done: {reason}")),
+        }
+    }
+
+    /// Decides about a member that did not open its accumulators: asks again, accuses the member, or drops the audit.
+    fn on_not_opened(
+        &self,
+        context: &Context,
+        chain: &ChainState,
+        is_ready: IsReady<'_>,
+        mut audit: Box<OpenAudit>,
+    ) -> Next<AuditOutcome> {
+        let (member, slot) = (audit.task.contribution.member, audit.task.contribution.commit.slot);
+        // A member learns only from the next record which leaves it must open.
+        let needed = match context.config.samples_accumulators() {
+            true => Slot {
+                round: slot.round.next(),
+                ..slot
+            },
+            false => slot,
+        };
+        let (able, now) = (
+            could_respond(chain, is_ready, &member, &needed, &audit.retry),
+            Instant::now(),
+        );
+        audit.retry.failed(able, now);
+        match audit.retry.decide(now, chain.agreed.round, &audit.window) {
+            RetryDecision::Ask(pause) => {
+                audit.retry.ask_at(now + pause);
+                if !able {
+                    audit.input = None;
+                }
+                let opener = self.opener(context, &audit.task);
+                Next::spawn(async move {
+                    audit.opened = opener.open(&audit, pause).await;
+                    AuditOutcome::Opening(audit)
+                })
+            }
+            // Reports the accusation at once, without waiting for other audits, since rounds may be short.
+            RetryDecision::Accuse => report(trace_proof::not_opened(&audit.task)),
+            RetryDecision::Drop => Next::warn(format!(
+                "rounds are too short to tell whether {} is offline: its contribution to round {} was not audited",
+                member.short(),
+                slot.round
+            )),
+        }
+    }
+
+    fn opener(&self, context: &Context, task: &AuditTask) -> Opener {
+        Opener {
+            net: context.net.clone(),
+            pieces: context.pieces.clone(),
+            store: context.store.clone(),
+            slicing: slicing(context, task),
+            zero: context.config.run.verification.accumulator_zero,
+            shape: context.config.accumulator_shape(),
+            by_leaf: context.config.opens_leaves,
+            decided: self.decided.clone(),
+        }
+    }
+}
+
+fn locked(traces: &Mutex<Traces>) -> MutexGuard<'_, Traces> {
+    traces.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn report(verdict: Verdict) -> Next<AuditOutcome> {
+    Next::Protocol(Event::Audited(verdict))
+}
+
+fn slicing(context: &Context, task: &AuditTask) -> Option<Slicing> {
+    let charter = context.steering.charters().of(task.work.branch);
+    charter.slicing(&context.config.run, task.work.round)
+}
+
+/// Fetches the input of a replay.
+fn basis(context: &Context, task: &AuditTask) -> impl Future<Output = ReplayInput> + Send + 'static {
+    let (net, others, commit) = (context.net.clone(), context.others(), task.contribution.commit.clone());
+    let source = source_for_trainer(context, task.work.round.previous());
+    let is_sliced = slicing(context, task).is_some();
+    async move {
+        let source = source.await;
+        let shards = match is_sliced {
+            true => Ok(Vec::new()),
+            false => fetch_contribution(&net, &commit, &others, u64::MAX).await,
+        };
+        ReplayInput {
+            source,
+            shards: shards.unwrap_or_default(),
+        }
+    }
+}
+
+/// Asks an audited member for its trace. The request contains a hash of this peer's own trace, but not the trace
+/// itself. The hash proves later that this peer did the replay before it saw the member's trace (verdicts, R25). If the
+/// member is only accused of withholding its trace, there was no replay, and `trace` is empty.
+fn query_trace(context: &Context, chain: &ChainState, verdict: Verdict, trace: Trace) -> Next<AuditOutcome> {
+    let question = ReplayCommitment::new(&context.keys, verdict.slot, verdict.member, trace);
+    let until = request_deadline(&context.config.run, chain, &verdict);
+    let query = TraceQuery {
+        in_time: chain.agreed.round < until,
+        verdict,
+        commitment: question,
+        until,
+        retry: RetryState::new(Instant::now(), chain.agreed.round),
+    };
+    send_query(context, query, Duration::ZERO)
+}
+
+/// Sends the request for a trace after a pause.
+fn send_query(context: &Context, query: TraceQuery, pause: Duration) -> Next<AuditOutcome> {
+    let ask = query.commitment.request(query.verdict.selection.clone());
+    let (net, member) = (context.net.clone(), query.verdict.member);
+    let timeout = match query.verdict.finding {
+        Finding::Mismatch => MISMATCH_TRACE_TIMEOUT,
+        _ => TRACE_RESPONSE_TIMEOUT,
+    };
+    Next::spawn(async move {
+        tokio::time::sleep(pause).await;
+        let answer = match net.request(member, Request::Trace(ask), timeout).await {
+            Ok(Response::Trace(answer)) => Some(answer),
+            _ => None,
+        };
+        AuditOutcome::Trace(Box::new(query), answer)
+    })
+}
+
+/// Returns whether this member was able to answer the last request about the round of this slot.
+fn could_respond(chain: &ChainState, is_ready: IsReady<'_>, member: &PeerId, slot: &Slot, retry: &RetryState) -> bool {
+    // A counted contribution names the record before it, so its author has that record. One or two such contributions
+    // may have been sent before the first request, so they prove nothing.
+    let counted = chain.member(member).is_some_and(|one| {
+        let since = one.work.iter().filter(|(round, _)| *round > retry.record());
+        slot.branch == chain.agreed.branch && one.missed_rounds == 0 && since.count() >= MAX_UNANSWERED as usize
+    });
+    counted || is_ready(member, slot)
+}
+
+/// Continues after a request for a trace, whether the member answered or not: asks again, or reports the verdict. Drops
+/// a verdict that is not valid without the trace.
+fn on_trace(
+    context: &Context,
+    chain: &ChainState,
+    is_ready: IsReady<'_>,
+    mut query: TraceQuery,
+    answer: Option<TraceResponse>,
+) -> Vec<Next<AuditOutcome>> {
+    let (slot, member) = (query.verdict.slot, query.verdict.member);
+    if answer.is_none() {
+        let able = could_respond(chain, is_ready, &member, &slot, &query.retry);
+        query.retry.failed(able, Instant::now());
+        let retry = &query.retry;
+        let (waits, pause) = match query.verdict.finding {
+            // A mismatch is valid without the member's trace, though it proves more with the trace.
+            Finding::Mismatch => (retry.elapsed() < TRACE_RESPONSE_TIMEOUT, FIRST_PAUSE),
+            _ => (retry.elapsed() < TRACE_TIMEOUT || !retry.has_refused(), retry.pause()),
+        };
+        if waits && chain.agreed.round < query.until {
+            query.retry.ask_at(Instant::now() + pause);
+            return vec![send_query(context, query, pause)];
+        }
+    }
+    let refused = query.in_time && query.retry.has_refused();
+    let TraceQuery {
+        mut verdict,
+        commitment: question,
+        ..
+    } = query;
+    let bound = chain.trace_bound(&context.config.run, slot.round);
+    let limits = TraceLimits::new(&context.config.run.verification, &verdict);
+    if verdict.draw > 0 {
+        let Some(claim) = chain.dispute(&verdict).map(|open| open.claim) else {
+            return Vec::new();
+        };
+        verdict.finding = match answer {
+            Some(answer) => {
+                let finding = |limit| question.finding(&claim, &answer, limit, Scheme::Ed25519);
+                match [limits.clear, limits.convict].map(finding) {
+                    [strict, mild] if strict == mild => strict,
+                    _ => return Vec::new(),
+                }
+            }
+            None if refused => Finding::TraceWithheld,
+            None => return Vec::new(),
+        };
+        return vec![report(verdict)];
+    }
+    let claim = chain.auditable(slot.round).and_then(|open| open.claim(&member));
+    let Some(claim) = claim.filter(|_| slot.branch == chain.agreed.branch) else {
+        return Vec::new();
+    };
+    let responded = answer.is_some();
+    let heard = answer.map_or(TraceCheck::Invalid, |answer| {
+        question.check(claim, answer, bound, Scheme::Ed25519)
+    });
+    let agrees = verdict.finding == Finding::Match;
+    match heard {
+        TraceCheck::Differs(_, shown) if agrees && shown.first_difference(limits.accuse).is_none() => {
+            let (member, round) = (member.short(), slot.round);
+            vec![Next::warn(format!(
+                "{member} did its work of round {round}, but rounding moved the losses beyond verification.trace_bound, so this audit is not paid and confirms nobody"
+            ))]
+        }
+        TraceCheck::Differs(step, shown) => {
+            let (member, round, steps) = (member.short(), slot.round, trace_proof::describe_difference(step));
+            let warning = match agrees {
+                true => format!("{member} did its work of round {round}, but committed to another trace: {steps}"),
+                false => format!("{member} did not do its work of round {round} as assigned: {steps}"),
+            };
+            if agrees {
+                verdict.finding = Finding::TraceWithheld;
+            }
+            verdict.replay_proof = Some(*shown);
+            vec![Next::warn(warning), report(verdict)]
+        }
+        TraceCheck::Invalid | TraceCheck::OtherCommitment if !agrees => vec![report(verdict)],
+        TraceCheck::Proven(shown) => {
+            verdict.replay_proof = Some(*shown);
+            vec![report(verdict)]
+        }
+        TraceCheck::Invalid if refused || responded => {
+            verdict.finding = Finding::TraceWithheld;
+            vec![report(verdict)]
+        }
+        TraceCheck::Invalid | TraceCheck::OtherCommitment => Vec::new(),
+    }
+}
+
+/// Asks a member to open its accumulators.
+struct Opener {
+    net: Net,
+    pieces: Pieces,
+    store: Arc<Store>,
+    slicing: Option<Slicing>,
+    /// The root hash of an accumulator of zeros.
+    zero: Hash,
+    shape: AccumulatorShape,
+    /// Whether auditors can check single leaves (parts of 16 KiB) of an accumulator.
+    by_leaf: bool,
+    /// The last decided round.
+    decided: watch::Receiver<Round>,
+}
+
+impl Opener {
+    /// Asks the member once to open its accumulators, after a pause. When the record of round `audit.window.end` is
+    /// decided, the pause ends, and the member has only [`FINAL_TIMEOUT`] left.
+    async fn open(self, audit: &OpenAudit, pause: Duration) -> Option<Opened> {
+        let end = audit.window.end;
+        if *self.decided.borrow() >= end {
+            return self.ask(audit).await;
+        }
+        let (mut pausing, mut asking) = (self.decided.clone(), self.decided.clone());
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            _ = pausing.wait_for(|round| *round >= end) => {}
+        }
+        // Once the record of round `end` is decided, the member has only this time left to complete its answer.
+        let over = async {
+            let _ = asking.wait_for(|round| *round >= end).await;
+            tokio::time::sleep(FINAL_TIMEOUT).await;
+        };
+        tokio::select! {
+            opened = self.ask(audit) => opened,
+            () = over => None,
+        }
+    }
+
+    async fn ask(&self, audit: &OpenAudit) -> Option<Opened> {
+        let timeout = opening_timeout(self.net.members().len()) * if audit.task.draw > 0 { 4 } else { 1 };
+        let accumulators = self.accumulators(audit, timeout).await?;
+        let pieces = match self.slicing {
+            Some(slicing) => Some(self.contribution(audit, slicing, timeout).await?),
+            None => None,
+        };
+        Some(Opened { accumulators, pieces })
+    }
+
+    /// Fetches the pieces of the audited contribution. They may take `timeout` longer than on a slow line.
+    async fn contribution(&self, audit: &OpenAudit, slicing: Slicing, timeout: Duration) -> Option<Vec<Bytes>> {
+        let (one, store) = (&audit.task.contribution, self.store.clone());
+        let round = one.commit.slot.round;
+        let decided = on_disk(move || store.record(round)).await.ok()??;
+        let pieces = self.pieces.whole(one, slicing, &decided.record, &audit.providers);
+        let timeout = timeout + transfer_timeout(one.commit.len);
+        tokio::time::timeout(timeout, pieces).await.ok()?
+    }
+
+    async fn accumulators(&self, audit: &OpenAudit, timeout: Duration) -> Option<AccumulatorOpening> {
+        let commit = &audit.task.contribution.commit;
+        let leaves = self.shape.opened_leaves(&audit.task.leaf_seed).filter(|_| self.by_leaf);
+        let ranges = leaves.map(|leaves| leaf_ranges(&leaves, self.shape.bytes()));
+        let mut found = Vec::new();
+        for root in [commit.accumulator_before, commit.accumulator_after] {
+            found.push(self.fetch(root, ranges.as_deref(), &audit.providers, timeout).await?);
+        }
+        let (after, before) = (found.pop()?, found.pop()?);
+        Some(match ranges {
+            Some(_) => AccumulatorOpening::Leaves(before, after),
+            None => AccumulatorOpening::Whole(before, after),
+        })
+    }
+
+    /// Fetches one accumulator. Without `ranges`, fetches all of it, unless it is too long. With `ranges`, fetches only
+    /// these chunks and the hashes that prove them, and the accumulator must have exactly the run's length.
+    async fn fetch(
+        &self,
+        root: Hash,
+        ranges: Option<&[std::ops::Range<u64>]>,
+        providers: &[PeerId],
+        timeout: Duration,
+    ) -> Option<Bytes> {
+        let net = &self.net;
+        if root == self.zero {
+            // An accumulator of zeros need not be sent, since the trainer knows its length.
+            return Some(Bytes::new());
+        }
+        if let Some(ranges) = ranges {
+            let proof = net.fetch_ranges(root, self.shape.bytes(), ranges, providers, timeout);
+            return proof.await.ok();
+        }
+        if !net.has(root).await {
+            let fetched = net.fetch(root, self.shape.bytes(), providers.to_vec(), timeout);
+            fetched.await.ok()?;
+        }
+        net.get(root).await.ok()?
+    }
+}

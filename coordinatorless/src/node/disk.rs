@@ -1,0 +1,8 @@
+//! What a peer keeps, and for how long.
+
+pub(super) mod loans;
+pub(super) mod old_snapshots;
+pub(super) mod restore;
+pub(super) mod retention;
+pub(super) mod snapshots;
+pub(super) mod storage;

@@ -1,0 +1,72 @@
+//! Decides when the event loop ends.
+
+use std::time::Instant;
+
+use super::Driver;
+use crate::chain::members::MemberStatus;
+use crate::node::context::NodeError;
+use crate::notice::Notice;
+use crate::protocol::event::Event;
+
+impl Driver {
+    pub(super) fn is_over(&mut self) -> bool {
+        let wall = Instant::now();
+        if let Some(text) = self.shutdown.hand_over(wall, self.state.is_handing_over()) {
+            self.notice(Notice::Warning(text));
+        }
+        let (state, now, round) = (&self.state, self.now(), self.tip().1);
+        let finished = state.is_finished() && self.has_last_model();
+        let is_settled = || {
+            let alive = state.alive(now);
+            let others_have_it = state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id));
+            others_have_it && self.sync.is_at(round) && self.storage.is_idle()
+        };
+        let is_due = self.shutdown.is_due(wall, finished, is_settled);
+        if is_due && self.state.deserts_signers() {
+            let text =
+                "the other members have too few votes to sign payouts without this peer; start it again to resume them";
+            self.notice(Notice::Warning(text.to_owned()));
+        }
+        is_due
+    }
+
+    /// Whether this peer has the model of its last round, or the final model if the run has ended. The newest model is not
+    /// needed, because the others may decide records faster than this peer applies them.
+    fn has_last_model(&self) -> bool {
+        let (config, tip) = (&self.context.config, self.tip().1);
+        let last = match self.state.chain().has_ended(&config.run) {
+            true => tip,
+            false => config.last_round.unwrap_or(tip),
+        };
+        self.sync.has_reached(last) && self.storage.has_listed(last)
+    }
+
+    /// Whether the run has ended and nobody needs this peer any more, or the members that could end it stay away (R31).
+    pub(super) fn is_past_the_end(&mut self) -> bool {
+        let (state, chain, round) = (&self.state, self.state.chain(), self.tip().1);
+        let is_done = (self.sync.is_at(round) && self.storage.is_idle()) || self.linger.lacks_model;
+        if !is_done || !chain.has_ended(&self.context.config.run) {
+            self.linger.reset();
+            return is_done && state.is_stranded(self.now());
+        }
+        let all_have_it = || {
+            let members = chain
+                .agreed
+                .members
+                .iter()
+                .filter(|one| one.status != MemberStatus::Banned);
+            state.tips().filter(|(_, tip)| *tip >= round).count() >= members.count()
+        };
+        let traffic = self.context.net.blob_traffic();
+        self.linger.is_due(Instant::now(), traffic, all_have_it)
+    }
+
+    /// Tells the other members that this peer leaves, and stops once they can do without it.
+    pub(super) fn leave(&mut self) -> Result<(), NodeError> {
+        if !self.shutdown.leave(Instant::now()) {
+            return Ok(());
+        }
+        self.trainer.stop.up_to(self.training.0);
+        self.handle(Event::Leave)
+    }
+}

@@ -1,0 +1,136 @@
+//! Takes messages and requests from the network, and chooses the links to keep.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use tokio::sync::oneshot;
+
+use super::{Driver, TaskOutcome};
+use crate::net::{NetEvent, Request, Response};
+use crate::node::context::NodeError;
+use crate::node::exchange::refusals::Refusals;
+use crate::node::slices::summer::Summer;
+use crate::notice::Notice;
+use crate::protocol::event::Event;
+use crate::types::*;
+use crate::wire::{Scheme, Signed, WireError};
+
+/// A stranger's link is closed after this many invalid messages. An honest peer sends none.
+const MAX_INVALID: u64 = 8;
+
+impl Driver {
+    pub(super) fn on_net_event(&mut self, event: NetEvent) -> Result<(), NodeError> {
+        match event {
+            NetEvent::Frame { from, bytes } => self.on_frame(from, bytes),
+            NetEvent::Connected(_) | NetEvent::Disconnected(_) => Ok(()),
+            NetEvent::Request { from, request, reply } => {
+                self.linger.on_request(Instant::now());
+                self.answer(from, request, reply);
+                Ok(())
+            }
+            NetEvent::Rejected { from, kind, reason } => {
+                self.reject(from, kind, reason);
+                Ok(())
+            }
+        }
+    }
+
+    fn answer(&mut self, from: PeerId, request: Request, reply: oneshot::Sender<Response>) {
+        let chain = self.state.chain();
+        let response = match request {
+            // Only members audit, so all other peers get no answer.
+            Request::Trace(_) | Request::Speed { .. } if !chain.is_active(&from) => Response::Unknown,
+            Request::Heartbeat(member) => match self.state.newest_heartbeat(self.now(), &member) {
+                Some(heartbeat) => Response::Heartbeat(heartbeat.to_frame()),
+                None => Response::Unknown,
+            },
+            Request::Trace(ask) => {
+                let answered = self.audits.respond(&self.context, chain, from, &ask, reply);
+                return drop(self.tasks.spawn(answered.map(|()| TaskOutcome::Nothing)));
+            }
+            Request::Speed {
+                branch,
+                requested_in,
+                member,
+            } => self.speed_tests.answer(chain, branch, requested_in, member),
+            request => return self.reader.answer(&self.context, chain, from, request, reply),
+        };
+        let _gone = reply.send(response);
+    }
+
+    /// Counts a refusal of something that `from` sent, and reports it now and then. Returns the count for this sender
+    /// and kind.
+    pub(super) fn reject(&mut self, from: PeerId, kind: &'static str, reason: String) -> u64 {
+        let is_member = self.state.chain().is_active(&from);
+        let (from, count) = self.refusals.count(from, kind, is_member);
+        if Refusals::is_reported(count) {
+            self.send_notice(Notice::Rejected {
+                from,
+                kind,
+                reason,
+                count,
+            });
+        }
+        count
+    }
+
+    fn on_frame(&mut self, from: PeerId, bytes: Bytes) -> Result<(), NodeError> {
+        if self.context.spreading.hear(from, &bytes) {
+            return Ok(());
+        }
+        let run = self.state.chain().agreed.run;
+        let message = match self.repeats.open(&bytes, from, run) {
+            Ok(message) => message,
+            // A later release of the same protocol may send further kinds of message.
+            Err(WireError::Kind { .. }) => return Ok(()),
+            Err(error) => {
+                if self.reject(from, "message", error.to_string()) >= MAX_INVALID {
+                    self.context.net.turn_away(from);
+                }
+                return Ok(());
+            }
+        };
+        self.handle(Event::Message { from, message })
+    }
+
+    /// Handles a request to join. If it is valid, keeps a link to the peer that wants to join. Also passes the peer's
+    /// first request on to the other members, which the peer may be unable to reach.
+    pub(super) fn hear_joiner(&mut self, message: &Signed, join: Join, is_direct: bool) {
+        let (config, chain) = (&self.context.config.run, self.state.chain());
+        let change = Change::Join(join, message.signer, message.signature);
+        if chain.check_change(config, &change, Scheme::Ed25519).is_err() {
+            return;
+        }
+        let before = self.joiners.ids();
+        let is_new = self.joiners.heard(message.signer, Instant::now());
+        if is_new && is_direct {
+            self.context.net.announce(message.to_frame().into());
+        }
+        // Peers repeat their requests, and liars may do so hundreds of times a second.
+        if self.joiners.ids() != before {
+            self.keep_connections();
+        }
+    }
+
+    /// Keeps links to the members that the protocol named last, to peers that want to join, and to bootstrap peers.
+    pub(super) fn keep_connections(&mut self) {
+        self.joiners.forget_silent(Instant::now());
+        let guests = self.state.chain().guest_list(&self.context.config.run);
+        self.context.net.set_access(guests.into());
+        let members: Vec<PeerId> = self.state.chain().active().collect();
+        let others = [self.joiners.ids(), self.bootstrap_peers()].concat();
+        self.context.net.set_peers(&members, &self.context.members, &others);
+        let established = members.into_iter().filter(|id| self.state.chain().is_established(id));
+        self.context.net.set_established(established.collect());
+    }
+
+    /// Returns the bootstrap peers. There are none while this peer and its links reach a quorum.
+    fn bootstrap_peers(&mut self) -> Vec<PeerId> {
+        let (net, neighbors, voters) = (&self.context.net, &self.context.members, self.state.voters());
+        let linked = net.connected().into_iter().chain([net.id()]);
+        let has_quorum = voters.quorum(linked.map(|id| voters.weight_of(&id)).sum());
+        let candidates = || net.trusted().filter(|id| !neighbors.contains(id)).collect();
+        self.bootstrap.update(Instant::now(), has_quorum, candidates).to_vec()
+    }
+}

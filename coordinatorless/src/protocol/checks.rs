@@ -1,0 +1,4 @@
+//! The parts that audit and test other members.
+
+pub(super) mod audits;
+pub(super) mod speed_tests;

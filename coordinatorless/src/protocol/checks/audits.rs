@@ -1,0 +1,164 @@
+//! The audits that this peer must do (R24, R27), and its verdicts that it has not sent yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::chain::audits::{self, AuditTask, Dispute, Key};
+use crate::protocol::context::{Context, Outbox};
+use crate::protocol::event::Effect;
+use crate::types::*;
+use crate::wire::{Body, Signed};
+
+#[derive(Default)]
+pub(in crate::protocol) struct Audits {
+    /// Verdicts of this peer that it has not sent yet. Some must wait, because they contain the audited member's trace
+    /// (loss and gradient norm of each training step), and other auditors must replay the round before they see it
+    /// (R25).
+    withheld: Vec<Verdict>,
+    /// Audits that this peer has already started.
+    started: BTreeSet<Key>,
+    /// The started audits that have come to a verdict.
+    done: BTreeSet<Key>,
+    /// The members that sortition (a private random draw) selected this peer to audit, by branch and round. No other
+    /// peer can compute this selection.
+    selected: BTreeMap<(Branch, Round), Vec<(PeerId, SortitionProof)>>,
+}
+
+impl Audits {
+    /// Keeps the verdict of a finished audit until it may be sent.
+    pub fn on_verdict(&mut self, verdict: Verdict) {
+        let about = (verdict.slot.round, verdict.member, verdict.draw);
+        let started = self.started.iter();
+        self.done.extend(started.filter(|key| (key.0, key.1, key.2) == about));
+        self.withheld.push(verdict);
+    }
+
+    /// Whether an audit of this peer has no verdict yet.
+    pub fn is_busy(&self) -> bool {
+        self.done.len() < self.started.len()
+    }
+
+    /// Signs and returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
+    /// audited.
+    pub fn take_due(&mut self, ctx: &Context) -> Vec<Signed> {
+        let chain = &ctx.chain;
+        let must_be_withheld = |verdict: &Verdict| chain.must_be_withheld(&ctx.config.verification, verdict);
+        let (mut early, due): (Vec<_>, Vec<_>) = std::mem::take(&mut self.withheld)
+            .into_iter()
+            .partition(must_be_withheld);
+        early.retain(|verdict| {
+            verdict.slot.branch == chain.agreed.branch && chain.auditable(verdict.slot.round).is_some()
+        });
+        self.withheld = early;
+        due.into_iter()
+            .map(|verdict| ctx.keys.sign(&Body::Verdict(verdict)))
+            .collect()
+    }
+
+    /// Starts the audits that this peer has not started yet: those for which sortition selected it, and disputes,
+    /// which all voters audit.
+    pub fn start_new(&mut self, ctx: &Context, out: &mut Outbox) {
+        self.draw(ctx);
+        let wanted: Vec<(Key, AuditTask)> = self.selected_audits(ctx).chain(disputes(ctx)).collect();
+        let keys: BTreeSet<Key> = wanted.iter().map(|(key, _)| *key).collect();
+        self.started.retain(|key| keys.contains(key));
+        self.done.retain(|key| keys.contains(key));
+        for (key, task) in wanted {
+            if self.started.insert(key) {
+                out.push(Effect::Audit(task));
+            }
+        }
+    }
+
+    /// Computes which members sortition selects this peer to audit, once for each round that can still be audited.
+    fn draw(&mut self, ctx: &Context) {
+        let (chain, branch, me) = (&ctx.chain, ctx.chain.agreed.branch, ctx.me());
+        self.selected
+            .retain(|(of, round), _| *of == branch && chain.auditable(*round).is_some());
+        for auditable in &chain.agreed.auditable_rounds {
+            let round = auditable.round;
+            let is_drawn = self.selected.contains_key(&(branch, round));
+            let Some((_, decided)) = ctx.history.get(&round).filter(|_| !is_drawn) else {
+                continue;
+            };
+            let was_member = chain.member(&me).is_some_and(|member| member.joined <= round);
+            let mut selected = Vec::new();
+            if was_member && auditable.can_select(&me) {
+                for member in decided.record.contributions.iter().map(|one| one.member) {
+                    let is_selected = |lot| auditable.selects(&ctx.config.verification, &me, &member, lot);
+                    let lot = ctx.vrf.prove_selection(&auditable.seed, round, &member, is_selected);
+                    selected.extend(lot.map(|lot| (member, lot)));
+                }
+            }
+            self.selected.insert((branch, round), selected);
+        }
+    }
+
+    /// The audits for which sortition selected this peer, without those whose verdict is already in a record. Disputed
+    /// work is left out, because all voters audit it.
+    fn selected_audits(&self, ctx: &Context) -> impl Iterator<Item = (Key, AuditTask)> {
+        let (chain, me) = (&ctx.chain, ctx.me());
+        let is_disputed = move |round: Round, member: PeerId| {
+            let about = |open: &Dispute| (open.round, open.member) == (round, member);
+            chain.agreed.disputes.iter().any(about)
+        };
+        self.selected.iter().flat_map(move |((_, round), selected)| {
+            let auditable = chain.auditable(*round);
+            let open = selected.iter().filter(move |(member, _)| {
+                auditable.is_some_and(|one| !one.is_audited_by(*member, me)) && !is_disputed(*round, *member)
+            });
+            open.filter_map(move |(member, lot)| {
+                let task = audit_task(ctx, *round, member)?;
+                let task = AuditTask {
+                    selection: Some(lot.clone()),
+                    ..task
+                };
+                Some(((*round, *member, 0, me), task))
+            })
+        })
+    }
+
+    /// The size of the collections that grow with messages from other peers. The simulator checks that it stays
+    /// bounded.
+    pub fn load(&self) -> usize {
+        self.withheld.len()
+    }
+}
+
+/// The disputed rounds that this peer, as a voter, still has to audit.
+fn disputes(ctx: &Context) -> impl Iterator<Item = (Key, AuditTask)> {
+    let (chain, me) = (&ctx.chain, ctx.me());
+    let votes = chain.agreed.weights.binary_search_by_key(&me, |(id, _)| *id).is_ok();
+    let open = chain.agreed.disputes.iter();
+    let open = open
+        .filter(move |open| votes && open.awaits_vote_of(&me))
+        .filter(move |open| {
+            // In a dispute about a withheld trace, voters ask the member for the trace. Until this deadline, the member
+            // sends it only to auditors that sortition selected.
+            let is_private = chain.agreed.round <= audits::trace_request_deadline(&ctx.config.verification, open.round);
+            !(open.finding == Finding::TraceWithheld && is_private)
+        });
+    open.filter_map(move |open| {
+        let task = audit_task(ctx, open.round, &open.member)?;
+        let task = AuditTask {
+            draw: 1,
+            accusation: Some(open.accusation()),
+            ..task
+        };
+        Some(((open.round, open.member, 1, me), task))
+    })
+}
+
+/// Returns the task to replay a member's round. `None` if the round is no longer in memory, or if its record does not
+/// count the member's work.
+fn audit_task(ctx: &Context, round: Round, member: &PeerId) -> Option<AuditTask> {
+    let (before, decided) = ctx.history.get(&round)?;
+    let mut contributions = decided.record.contributions.iter();
+    Some(AuditTask {
+        work: before.training_task(&ctx.config, member, 0),
+        contribution: contributions.find(|one| one.member == *member)?.clone(),
+        draw: 0,
+        leaf_seed: [0; 32],
+        selection: None,
+        accusation: None,
+    })
+}

@@ -1,0 +1,10 @@
+//! The parts that lead from training to a decided record.
+
+pub(super) mod contributions;
+pub(super) mod deadline;
+pub(crate) mod forwarding;
+pub(super) mod idle;
+pub(super) mod leaving;
+pub(super) mod peers;
+pub(super) mod pool;
+pub(super) mod proposals;

@@ -1,0 +1,125 @@
+//! Leaving in good order: a member stays until the others can vote and sign statements without it (R30).
+//!
+//! Most members just send their request and stop. If the others need the leavers ([`crate::chain::handover`]), two
+//! records follow at once: the first has the requests and opens a hand-over, the second has its signatures. Neither waits
+//! for training, because a round may take ten minutes and a service manager gives a minute. So a hand-over costs the
+//! unfinished work of one round. Without it, the others would have to regroup, or statements would stop.
+
+use std::collections::BTreeMap;
+
+use super::peers::Peers;
+use crate::chain::{signatures, subject};
+use crate::evm::EvmSignature;
+use crate::protocol::context::{Context, Outbox};
+use crate::types::*;
+
+/// In a hurried round, voters wait for the first proposer this much longer than for later ones. It may have left.
+const PROPOSER_GRACE: Micros = 2 * SECOND;
+/// A leaver stops waiting if the living voters have had no quorum for this long.
+const QUORUM_GRACE: Micros = 5 * SECOND;
+
+/// The most rounds in a row that a peer hurries, if that is at most half of those whose work gives weight. Otherwise liars
+/// could cut every round short by leaving and joining, until the others had no weight.
+const MAX_HURRIED: u64 = 8;
+/// After this many other rounds, a peer may hurry one more.
+const ROUNDS_PER_HURRY: u64 = 8;
+
+#[derive(Default)]
+pub(in crate::protocol) struct Leaving {
+    /// Signatures of the open statement that wait for a record, by signer.
+    signatures: BTreeMap<PeerId, EvmSignature>,
+    /// The time since which the round in progress should end at once.
+    hurried_since: Option<Micros>,
+    /// The number of rounds that must pass to make up for the hurried ones.
+    owed_rounds: u64,
+    /// The last time at which this peer was leaving, and the living voters had a quorum.
+    quorum_at: Option<Micros>,
+}
+
+impl Leaving {
+    /// Drops the signatures that the chain does not wait for any more.
+    pub fn start_round(&mut self, ctx: &Context) {
+        self.owed_rounds = match self.hurried_since.take() {
+            Some(_) => self.owed_rounds + ROUNDS_PER_HURRY,
+            None => self.owed_rounds.saturating_sub(1),
+        };
+        self.signatures
+            .retain(|member, signature| ctx.chain.is_awaited(&ctx.config, member, signature, ctx.scheme));
+    }
+
+    /// Keeps a signature if the chain waits for it. Its sender may be a record ahead or behind, so others are no offence.
+    pub fn on_signature(&mut self, ctx: &Context, member: PeerId, signature: EvmSignature) {
+        if !self.signatures.contains_key(&member) && ctx.chain.is_awaited(&ctx.config, &member, &signature, ctx.scheme)
+        {
+            self.signatures.insert(member, signature);
+        }
+    }
+
+    /// Sends this peer's signature if it cannot wait for a commit, and decides whether the round should end at once.
+    /// `leavers` are the members whose requests to leave wait for a record.
+    pub fn update(&mut self, ctx: &Context, peers: &Peers, leavers: &[PeerId], out: &mut Outbox) {
+        let (chain, config) = (&ctx.chain, &ctx.config);
+        let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
+        let is_urgent = chain.is_statement_urgent(config, is_alive);
+        if (is_urgent || ctx.leaving)
+            && let Some(signature) = chain.sign_statement(config, &ctx.keys)
+        {
+            self.signatures.insert(ctx.me(), *signature);
+            ctx.sign_and_send(signatures::to_message(ctx.slot(), signature), out);
+        }
+        let is_signed = is_urgent && chain.would_accept(|id| self.signatures.contains_key(id));
+        // One hand-over needs two records.
+        let most = (config.membership.weight_window / 2).clamp(2, MAX_HURRIED);
+        let may_hurry = ctx.model.is_some() && self.owed_rounds + ROUNDS_PER_HURRY <= most * ROUNDS_PER_HURRY;
+        let is_hurried = may_hurry && (is_signed || chain.needs_leavers(config, leavers, is_alive));
+        self.hurried_since = is_hurried.then(|| self.hurried_since.unwrap_or(ctx.now));
+        if ctx.leaving {
+            let alive = peers.alive(ctx, ctx.now);
+            let weight = alive.iter().map(|id| ctx.voters.weight_of(id)).sum();
+            if ctx.voters.quorum(weight) {
+                self.quorum_at = Some(ctx.now);
+            }
+        }
+    }
+
+    /// Whether the first proposer should propose without waiting for contributions.
+    pub fn is_hurried(&self) -> bool {
+        self.hurried_since.is_some()
+    }
+
+    /// Whether the first proposer of a hurried round has had enough time.
+    pub fn is_proposal_overdue(&self, ctx: &Context) -> bool {
+        let patience = micros(ctx.timing.view_timeout_secs) + PROPOSER_GRACE;
+        self.hurried_since.is_some_and(|since| ctx.now >= since + patience)
+    }
+
+    /// Whether this peer is leaving, and the others still need it.
+    pub fn must_stay(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> bool {
+        let (chain, config, me) = (&ctx.chain, &ctx.config, ctx.me());
+        let can_decide = self.quorum_at.is_some_and(|at| ctx.now < at + QUORUM_GRACE) && !ctx.is_finished();
+        if !can_decide || !chain.agreed.statements.is_signer(&me) && ctx.voters.weight_of(&me) == 0 {
+            return false;
+        }
+        let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
+        let is_awaited =
+            chain.has_left(&me) && chain.is_statement_urgent(config, is_alive) && chain.has_heirs(config, leavers);
+        is_awaited || chain.needs_leavers(config, leavers, is_alive)
+    }
+
+    /// Adds the waiting signatures to the changes of a record. A record has one change of a member at most, so the
+    /// signature of a member that joins or leaves waits for the next.
+    pub fn add_signatures(&self, ctx: &Context, mut changes: Vec<Change>) -> Vec<Change> {
+        for (member, signature) in &self.signatures {
+            if let Err(at) = changes.binary_search_by_key(member, subject) {
+                changes.insert(at, signatures::to_change(ctx.slot(), *member, signature));
+            }
+        }
+        changes
+    }
+
+    /// The size of the collections that grow with messages from other peers. The simulator checks that it stays
+    /// bounded.
+    pub fn load(&self) -> usize {
+        self.signatures.len()
+    }
+}

@@ -1,0 +1,273 @@
+//! Everything that waits to enter a record: join and leave requests, verdicts of auditors, evidence of double votes
+//! (R18, R22, R25).
+//!
+//! # Evidence
+//! - Two contradicting votes of one voter for one slot (branch, round and view) are evidence. An honest process never
+//!   signs two, not even after a restart, because it logs each vote before sending it (R19). A second *commit* proves
+//!   nothing, because a peer that restarts in the middle of a round trains it again, with less time left. A second
+//!   *proposal* is not used as evidence: the record would have to contain both proposals, and one alone can fill it.
+//!   Proposing twice gains nothing without voting twice.
+//! - If two processes vote with one key, the key loses its voting weight like any other double voter, unless one of
+//!   them has stopped before ([`peers`](super::peers)).
+//! - A peer that sees the second vote signs the evidence and sends it once. Others pass it on once, and repeat it each
+//!   second until a record has it. One piece for each culprit is kept, so the pool stays small.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use crate::chain::members::MemberStatus;
+use crate::chain::rules::MAX_EVIDENCE;
+use crate::chain::statements::signing_address;
+use crate::chain::{audits, guests, limits, subject};
+use crate::pass::Guest;
+use crate::protocol::context::{Context, Outbox};
+use crate::protocol::event::Effect;
+use crate::types::*;
+use crate::wire::{Body, Signed};
+
+/// The number of kept requests from which on this peer refuses new requests to join. The same limit applies to pieces of evidence.
+/// This peer keeps as many verdicts, or four records' worth.
+const MAX_WAITING: usize = 256;
+/// Maximum number of pieces of evidence that this peer sends again in a second.
+const REPEATED_EVIDENCE: usize = 4;
+/// Maximum number of own audit verdicts that this peer sends again in a second.
+const REPEATED_VERDICTS: usize = 4;
+/// With more voters than this, an auditor repeats its verdicts only to this many, the first proposers of the round. A
+/// verdict waits for a whole round, and its copies for 128 voters could fill a home line.
+const REMINDED_VOTERS: usize = 8;
+
+pub(in crate::protocol) struct Pool {
+    /// The payout address with which this peer asks to join whenever it is not a member. `None`: it never asks to join.
+    join: Option<String>,
+    /// This peer's pass for a private run.
+    pub guest: Option<Guest>,
+    /// Join and leave requests, by the peer that made them.
+    requests: BTreeMap<PeerId, Change>,
+    verdicts: BTreeMap<audits::Key, SignedVerdict>,
+    /// Proofs of double votes, by culprit.
+    evidence: BTreeMap<PeerId, Evidence>,
+}
+
+/// Whether evidence comes too late to change anything: the culprit is no member any more, or has already lost its
+/// weight for these votes.
+fn is_settled(ctx: &Context, culprit: &PeerId, evidence: &Evidence) -> bool {
+    let member = ctx.chain.member(culprit).filter(|_| ctx.is_member(culprit));
+    member.is_none_or(|member| evidence.first.0.slot.round <= member.weightless_until)
+}
+
+impl Pool {
+    pub fn new(join: Option<String>) -> Self {
+        Self {
+            join,
+            guest: None,
+            requests: BTreeMap::new(),
+            verdicts: BTreeMap::new(),
+            evidence: BTreeMap::new(),
+        }
+    }
+
+    /// Drops everything that the last record contains, or that can no longer enter a record.
+    pub fn start_round(&mut self, ctx: &Context) {
+        let (chain, scheme) = (&ctx.chain, ctx.scheme);
+        self.requests
+            .retain(|_, change| chain.check_change(&ctx.config, change, scheme).is_ok());
+        self.verdicts.retain(|_, verdict| chain.awaits(verdict));
+        self.evidence
+            .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
+    }
+
+    /// Asks to join the run if this peer wants to be a member but is not (R18).
+    pub fn ask_to_join(&self, ctx: &Context, out: &mut Outbox) {
+        let Some(payout_address) = self
+            .join
+            .clone()
+            .filter(|_| !ctx.leaving && !ctx.chain.has_ended(&ctx.config) && !ctx.is_outdated())
+        else {
+            return;
+        };
+        let may_join = |standing| standing == MemberStatus::Inactive;
+        if ctx.chain.member(&ctx.me()).is_some_and(|me| !may_join(me.status)) {
+            return;
+        }
+        let slot = Slot {
+            round: ctx.chain.agreed.round,
+            ..ctx.slot()
+        };
+        let vrf_key = ctx.vrf.public();
+        let join = Join {
+            slot,
+            vrf_key,
+            signer: signing_address(&ctx.keys),
+            payout_address,
+        };
+        let guest = self
+            .guest
+            .iter()
+            .filter(|_| ctx.chain.needs_pass(&ctx.config, &ctx.me()));
+        ctx.sign_and_send(Body::Join(guest.cloned().fold(join, guests::with_pass)), out);
+    }
+
+    /// Keeps a join or leave request for the next record that this peer proposes.
+    pub fn on_request(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
+        let id = message.signer;
+        let change = match message.body.clone() {
+            Body::Join(join) => Change::Join(join, id, message.signature),
+            Body::Leave(leave) => Change::Leave(leave, id, message.signature),
+            _ => return,
+        };
+        // Peers repeat their requests, so this one may already be granted or have expired. That is no fault of its
+        // sender, so it is dropped without a report.
+        if ctx.chain.check_change(&ctx.config, &change, ctx.scheme).is_err() {
+            return;
+        }
+        let is_new = !self.requests.contains_key(&id);
+        // Members that leave or come back need no limit, since anybody else can only ask to join.
+        let is_stranger = matches!(change, Change::Join(..)) && !ctx.has_worked(&id);
+        if is_new && is_stranger && self.requests.len() >= MAX_WAITING {
+            return out.reject(id, "join", "too many requests are waiting");
+        }
+        self.requests.insert(id, change);
+        if is_new {
+            ctx.relay(message, out);
+        }
+    }
+
+    /// The members whose requests to leave wait for a record.
+    pub fn leavers(&self) -> Vec<PeerId> {
+        let leaves = self.requests.values().filter(|one| matches!(one, Change::Leave(..)));
+        leaves.map(subject).collect()
+    }
+
+    /// Keeps a verdict that the chain awaits. Refuses a verdict if its auditor was not selected.
+    pub fn on_verdict(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
+        let Body::Verdict(verdict) = message.body.clone() else {
+            return;
+        };
+        let signed = SignedVerdict {
+            auditor: message.signer,
+            verdict,
+            signature: message.signature,
+        };
+        let key = audits::key(&signed);
+        // If a verdict comes too early, this peer is probably a record behind the auditor. It ignores the verdict, and
+        // the auditor repeats it.
+        if ctx.chain.must_be_withheld(&ctx.config.verification, &signed.verdict) {
+            return;
+        }
+        let is_full = || self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts);
+        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits(&signed) {
+            return;
+        }
+        match ctx.chain.check_verdict(&ctx.config, &signed, ctx.scheme) {
+            Ok(()) => {
+                self.verdicts.insert(key, signed);
+                ctx.relay(message, out);
+            }
+            Err(violation) => out.reject(message.signer, "verdict", violation.to_string()),
+        }
+    }
+
+    /// Signs and sends evidence of a double vote that this peer's agreement engine found.
+    pub fn report_equivocation(&mut self, ctx: &Context, evidence: Evidence, out: &mut Outbox) {
+        let message = ctx.keys.sign(&Body::Evidence(evidence));
+        self.on_evidence(ctx, message, out);
+    }
+
+    /// Keeps evidence for the next record and passes it on once.
+    pub fn on_evidence(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
+        let Body::Evidence(evidence) = &message.body else {
+            return;
+        };
+        let culprit = evidence.culprit;
+        if self.evidence.contains_key(&culprit) || self.evidence.len() >= MAX_WAITING {
+            return;
+        }
+        match ctx.chain.check_evidence(evidence, ctx.scheme) {
+            Ok(()) => {
+                self.evidence.insert(culprit, evidence.clone());
+                out.push(Effect::Broadcast(message));
+            }
+            // The evidence is late: its culprit has left, or has already lost its weight. That is no fault of the
+            // sender.
+            Err(_) if is_settled(ctx, &culprit, evidence) => {}
+            Err(violation) => out.reject(message.signer, "evidence", violation.to_string()),
+        }
+    }
+
+    /// Sends those of this peer's own verdicts again that no record contains yet.
+    pub fn repeat_verdicts(&self, ctx: &Context, out: &mut Outbox) {
+        let own = self.verdicts.values().filter(|one| one.auditor == ctx.me());
+        for signed in own.take(REPEATED_VERDICTS) {
+            let message = Signed {
+                signer: signed.auditor,
+                body: Body::Verdict(signed.verdict.clone()),
+                signature: signed.signature,
+            };
+            if ctx.rules().scales_records() && ctx.voters.len() > REMINDED_VOTERS {
+                let first = ctx.voters.proposers(ctx.height().1).take(REMINDED_VOTERS);
+                let to = first.map(|voter| voter.id).filter(|id| *id != ctx.me()).collect();
+                out.push(Effect::Multicast { to, message });
+            } else {
+                ctx.send(message, out);
+            }
+        }
+    }
+
+    /// Sends evidence again that no record contains yet.
+    pub fn repeat_evidence(&self, ctx: &Context, out: &mut Outbox) {
+        for evidence in self.evidence.values().take(REPEATED_EVIDENCE) {
+            ctx.sign_and_send(Body::Evidence(evidence.clone()), out);
+        }
+    }
+
+    /// The changes of membership for the next record: the waiting requests, and the eviction of `evicted`.
+    ///
+    /// Keys cost nothing, so anybody can flood a run with requests to join. These come after all other changes, so that
+    /// members can still leave, be evicted and come back. Nobody else can know their order, so nobody can choose keys
+    /// that come first.
+    pub fn changes(&self, ctx: &Context, evicted: Vec<PeerId>) -> Vec<Change> {
+        let evicted = evicted.into_iter().filter(|id| !self.requests.contains_key(id));
+        let requested = self.requests.values().cloned();
+        let mut changes: Vec<Change> = requested.chain(evicted.map(Change::Evict)).collect();
+        ctx.chain.keep_seated(&ctx.config, &mut changes);
+        let most = ctx.chain.limits(&ctx.config).changes;
+        if changes.len() > most {
+            let (secret, record) = (ctx.keys.secret(), ctx.chain.agreed.record.0);
+            changes.sort_by_cached_key(|change| match change {
+                Change::Evict(_) => (0, Hash([0; 32])),
+                Change::Leave(..) => (1, Hash([0; 32])),
+                Change::Join(_, id, _) if ctx.has_worked(id) => (2, Hash([0; 32])),
+                Change::Join(_, id, _) => (3, Hash::of(&[secret, record, id.0].concat())),
+            });
+            changes.truncate(most);
+        }
+        changes.sort_by_key(subject);
+        changes
+    }
+
+    /// Selects verdicts for the next record. Accusations and votes in disputes come first, because matches from
+    /// ordinary audits can wait.
+    pub fn verdicts(&self, ctx: &Context) -> Vec<SignedVerdict> {
+        let mut verdicts: Vec<&SignedVerdict> = self.verdicts.values().collect();
+        // The sort is stable: within each kind, verdicts stay sorted by key.
+        verdicts.sort_by_key(|one| limits::is_routine(one));
+        let mut verdicts = ctx.chain.verdicts_within(ctx.chain.limits(&ctx.config), verdicts);
+        verdicts.sort_by_key(|signed| audits::key(signed));
+        verdicts.into_iter().cloned().collect()
+    }
+
+    /// Selects evidence for the next record: that against the culprits with the most weight, sorted by culprit.
+    pub fn evidence(&self, ctx: &Context) -> Vec<Evidence> {
+        let mut evidence: Vec<(&PeerId, &Evidence)> = self.evidence.iter().collect();
+        evidence.sort_by_key(|(culprit, _)| Reverse(ctx.voters.weight_of(culprit)));
+        evidence.truncate(MAX_EVIDENCE);
+        evidence.sort_by_key(|(culprit, _)| **culprit);
+        evidence.into_iter().map(|(_, evidence)| evidence.clone()).collect()
+    }
+
+    /// The size of the collections that grow with messages from other peers. The simulator checks that it stays
+    /// bounded.
+    pub fn load(&self) -> usize {
+        self.requests.len() + self.verdicts.len() + self.evidence.len()
+    }
+}

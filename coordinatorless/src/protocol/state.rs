@@ -1,0 +1,8 @@
+//! The functions that pass the results of one part to the others.
+
+pub(super) mod advance;
+mod inbox;
+mod own_work;
+mod queries;
+mod slicing;
+mod voting;

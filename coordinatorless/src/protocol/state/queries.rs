@@ -1,0 +1,130 @@
+//! The functions with which a driver reads a peer's state.
+
+use std::sync::Arc;
+
+use crate::chain::ChainState;
+use crate::protocol::State;
+use crate::protocol::round::idle;
+use crate::protocol::steering::amendments::OpenAmendment;
+use crate::types::*;
+use crate::voters::Voters;
+use crate::wire::Signed;
+
+impl State {
+    /// The state after the last decided record.
+    pub fn chain(&self) -> &Arc<ChainState> {
+        &self.ctx.chain
+    }
+
+    /// The root of the model after the last decided record. `None` until this peer has applied the record.
+    pub fn model_root(&self) -> Option<Hash> {
+        self.ctx.model
+    }
+
+    /// This peer's id.
+    pub fn id(&self) -> PeerId {
+        self.ctx.me()
+    }
+
+    /// The voters of the round in progress, with their weights.
+    pub fn voters(&self) -> &Voters {
+        &self.ctx.voters
+    }
+
+    /// The members that are alive, this peer included.
+    pub fn alive(&self, now: Micros) -> Vec<PeerId> {
+        self.peers.alive(&self.ctx, now)
+    }
+
+    pub(crate) fn is_alive(&self, now: Micros, id: &PeerId) -> bool {
+        self.peers.is_alive(&self.ctx, now, id)
+    }
+
+    /// The newest heartbeat of a member that is alive, with the member's signature.
+    pub fn newest_heartbeat(&self, now: Micros, id: &PeerId) -> Option<Signed> {
+        self.peers
+            .is_alive(&self.ctx, now, id)
+            .then(|| self.peers.signed_heartbeat(id))?
+    }
+
+    /// For each member, the last round that it has decided, according to its heartbeat.
+    pub fn tips(&self) -> impl Iterator<Item = (PeerId, Round)> {
+        let heartbeats = self.peers.heartbeats();
+        heartbeats.map(|(id, heartbeat)| (id, heartbeat.tip_round))
+    }
+
+    /// Whether a member reports that it has decided the round of `slot`, on the same branch. Only then can the member
+    /// answer auditors' requests about this round.
+    pub fn has_decided(&self, member: &PeerId, slot: &Slot) -> bool {
+        let heartbeat = self.peers.heartbeat(member);
+        heartbeat.is_some_and(|one| one.slot.branch == slot.branch && one.tip_round >= slot.round)
+    }
+
+    /// Shards of all contributions that the round in progress may count.
+    pub fn current_shards(&self) -> impl Iterator<Item = Hash> {
+        let recovered = self.regrouping.recovered_update();
+        let sums = self.sums.blobs(&self.ctx).map(|(_, one)| one);
+        let named = self.proposals.contributions().chain(recovered).chain(sums);
+        let named = named.flat_map(|one| one.commit.shards.iter().copied());
+        self.contributions.shards().chain(named)
+    }
+
+    /// Whether this peer has done all rounds that it was started for.
+    pub fn is_finished(&self) -> bool {
+        self.ctx.has_done_last_round()
+    }
+
+    /// The amendments that may still pass, sorted by id.
+    pub fn open_amendments(&self) -> Vec<OpenAmendment> {
+        self.amendments.open()
+    }
+
+    /// Whether the run has changed to a protocol that this program does not know. This peer should stop.
+    pub fn is_outdated(&self) -> bool {
+        self.ctx.is_outdated()
+    }
+
+    /// Whether this peer has waited in vain for enough members to end its idle run (R31). It should stop.
+    pub fn is_stranded(&self, now: Micros) -> bool {
+        idle::is_stranded(&self.ctx, &self.peers, now)
+    }
+
+    /// Whether this peer is leaving, but should go on until the others can vote and sign statements without it (R30).
+    pub fn is_handing_over(&self) -> bool {
+        self.ctx.leaving && self.leaving.must_stay(&self.ctx, &self.peers, &self.pool.leavers())
+    }
+
+    /// Whether this peer is leaving without a hand-over, although the members that stay need its signature (R30).
+    pub(crate) fn deserts_signers(&self) -> bool {
+        let (ctx, leavers) = (&self.ctx, self.pool.leavers());
+        let stays = |id: &PeerId| ctx.is_member(id) && !leavers.contains(id);
+        leavers.contains(&ctx.me())
+            && !ctx.is_finished()
+            && ctx.chain.active().any(|id| stays(&id))
+            && ctx.chain.agreed.statements.is_signer(&ctx.me())
+            && !ctx.chain.would_accept(stays)
+    }
+
+    /// Whether another process uses this peer's key. If so, this process signs nothing any more and should stop.
+    pub fn is_key_in_use(&self) -> bool {
+        self.peers.is_key_in_use()
+    }
+
+    /// The number of entries in all collections that grow with messages from other peers. The simulator checks that it
+    /// stays bounded.
+    pub fn load(&self) -> usize {
+        self.peers.load()
+            + self.contributions.load()
+            + self.proposals.load()
+            + self.pool.load()
+            + self.amendments.load()
+            + self.leaving.load()
+            + self.audits.load()
+            + self.speed_tests.load()
+            + self.regrouping.load()
+            + self.sync.load()
+            + self.sums.load()
+            + self.summing.load()
+            + self.sum_reports.load()
+    }
+}

@@ -1,0 +1,113 @@
+//! Formats that must never change: proof files on users' disks, and what members and auditors send each other (opened
+//! accumulators, speed tests).
+//!
+//! The files in `tests/proofs` were written by the first version of the format. If a test fails, either restore the
+//! format or introduce a new version beside the old one.
+
+use std::path::Path;
+
+use coordinatorless::types::{Hash, PeerId};
+use coordinatorless::wire::{Keys, Scheme};
+use gradient_verify::accumulator_bytes;
+use gradient_verify::openings::prove_leaves;
+use gradient_verify::proof::evaluation::Tolerance;
+use gradient_verify::proof::inference::Bounds;
+use gradient_verify::proof::{Identity, Proof, Statement, encode, shape_of};
+use gradient_verify::speed::{ChainSpec, Challenge, answer, verify};
+use tch::Device;
+use trainer::config::{Family, ModelConfig, Precision};
+use trainer::model::{Model, init_flat};
+
+fn config() -> ModelConfig {
+    ModelConfig {
+        family: Family::Llama,
+        vocab_size: 64,
+        dim: 64,
+        layers: 2,
+        heads: 4,
+        kv_heads: 2,
+        ffn: 128,
+        max_seq_len: 96,
+        ..ModelConfig::demo()
+    }
+}
+
+#[test]
+fn proof_files_of_the_first_version_are_accepted() {
+    let config = config();
+    let mut model = Model::new(&config, Device::Cpu).unwrap();
+    let params: Vec<f32> = init_flat(&config, 1).iter().map(|value| value * 3.0).collect();
+    model.load_flat(&params).unwrap();
+    let identity = Identity {
+        model_root: Hash([1; 32]),
+        shape: shape_of(&config),
+        tokenizer: Hash([2; 32]),
+        round: Some((3, 12)),
+    };
+    let keys = Keys::new([9; 32], Scheme::Ed25519);
+    for (name, signed) in [
+        ("inference", true),
+        ("texts", false),
+        ("texts-opened", true),
+        ("questions", false),
+        ("questions-opened", true),
+    ] {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/proofs/{name}.proof"));
+        let bytes = std::fs::read(file).unwrap();
+        let proof = Proof::decode(&bytes).unwrap();
+        assert_eq!(proof.signer, signed.then(|| keys.id()), "{name}");
+        assert_eq!(identity.differs_from(&proof.model), None, "{name}");
+        let again = encode(&proof.model, &proof.statement, signed.then_some(&keys));
+        assert_eq!(again, bytes, "{name}: the same proof has other bytes today");
+        match proof.statement {
+            Statement::Inference(inference) => {
+                let report = inference.check(&model, &Bounds::default()).unwrap();
+                assert!(report.holds(), "{name}: {}", report.explain());
+            }
+            Statement::Evaluation(evaluation) => {
+                let report = evaluation.check(&model, usize::MAX, b"", None, &Tolerance::default());
+                assert!(report.holds(), "{name}: {}", report.explain(evaluation.count));
+            }
+        }
+    }
+}
+
+#[test]
+fn speed_tests_give_the_same_numbers_on_every_machine() {
+    let start = |x: &[f32], b: &[f32], side: usize, m: u32, precision: Precision| {
+        trainer::exact_matmul::Chain::new(x, b, side, m, precision, Device::Cpu).map_err(|error| error.to_string())
+    };
+    for (precision, depth, root, opening) in [
+        (
+            Precision::Fp32,
+            1,
+            "39f8347d059f603aa26b5b291fe8660066a3a09957fe652cb530dfe64e3c2ccb",
+            "116c029f2812649ed99d7450fbf59bebf14fe2de90ea44602f5e15466adc6503",
+        ),
+        (
+            Precision::Bf16,
+            2,
+            "4eba52e11f8027a85e6fbeddd69890f80fb6868958aedb3c9fd6695364d8c333",
+            "d86e0402a41f4969c19e3de0748b34c56364c72ed600a6b85e7c2d3a891fda68",
+        ),
+    ] {
+        let chain = |side, products| ChainSpec { side, products, depth };
+        let chains = [chain(64, 6), chain(96, 4)];
+        let challenge = Challenge::new(PeerId([1; 32]), &[7; 32], precision, &chains).unwrap();
+        let answer = answer(&challenge, &start).unwrap();
+        assert_eq!(answer.root().to_string(), root, "{precision:?}");
+        let bytes = answer.open(&[8; 32], 5, &start).unwrap();
+        assert_eq!(Hash::of(&bytes).to_string(), opening, "{precision:?}");
+        assert!(verify(&challenge, &answer.root(), &[8; 32], 5, &bytes).is_ok());
+    }
+}
+
+#[test]
+fn openings_of_accumulators_keep_their_bytes() {
+    let values: Vec<f32> = (0..50_000).map(|i| i as f32 / 7.0).collect();
+    let opening = prove_leaves(&accumulator_bytes(&values), &[0, 5, 12]).unwrap();
+    assert_eq!(
+        Hash::of(&opening).to_string(),
+        "f38b1d47ec51b051a680c89af863aee4ddf9d46fa499dd5896ada39c50e40dcc"
+    );
+}

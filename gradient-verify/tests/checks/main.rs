@@ -1,0 +1,7 @@
+//! Audits and proofs.
+#![allow(clippy::unwrap_used, deprecated)]
+
+mod audit;
+mod evaluation;
+mod formats;
+mod inference;

@@ -1,0 +1,64 @@
+//! Locks, free space, and files that appear whole.
+
+use std::fs::{self, File, TryLockError};
+use std::io::Write;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+/// Returns whether a process uses a peer's directory.
+pub fn is_in_use(dir: &Path) -> bool {
+    File::open(dir.join("lock")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Returns the bytes that this user can still write to the disk of a folder, which need not exist yet.
+pub fn free_disk(folder: &Path) -> Result<u64> {
+    let folder = std::path::absolute(folder)?;
+    let there = folder.ancestors().find(|folder| folder.exists()).unwrap_or(&folder);
+    let disk =
+        rustix::fs::statvfs(there).with_context(|| format!("cannot read the free space of {}", there.display()))?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Writes a file under a temporary name, then renames it, so that readers never see half a file.
+///
+/// # Errors
+/// The disk fails.
+pub fn write_whole(path: &Path, bytes: &[u8]) -> Result<()> {
+    write_in_parts(path, &[bytes])
+}
+
+/// Does the same as [`write_whole`] for bytes that lie in several places.
+///
+/// # Errors
+/// The disk fails.
+pub fn write_in_parts(path: &Path, parts: &[&[u8]]) -> Result<()> {
+    let aside = path.with_extension("new");
+    let write = || -> std::io::Result<()> {
+        let mut file = fs::File::create(&aside)?;
+        parts.iter().try_for_each(|part| file.write_all(part))?;
+        file.sync_all()?;
+        fs::rename(&aside, path)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Sets the permissions of a file or folder to `mode`, so that other users of this machine cannot read it. Only logs a warning if this user may not
+/// change them, as on many mounted volumes.
+pub(super) fn make_private(path: &Path, mode: u32) -> std::io::Result<()> {
+    let found = fs::metadata(path)?.permissions().mode() & 0o777;
+    if found == mode {
+        return Ok(());
+    }
+    match fs::set_permissions(path, fs::Permissions::from_mode(mode)) {
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            tracing::warn!(
+                "other users of this machine may be able to read {}, and you are not allowed to change that",
+                path.display()
+            );
+            Ok(())
+        }
+        changed => changed,
+    }
+}

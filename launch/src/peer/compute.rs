@@ -1,0 +1,13 @@
+//! The threads that train, audit and evaluate, and what they store.
+
+pub(crate) mod accumulators;
+pub(crate) mod auditor;
+pub(crate) mod checkpoints;
+pub(super) mod contributions;
+pub(super) mod evaluation;
+pub(super) mod model;
+pub(crate) mod slices;
+pub mod speed_test;
+pub(super) mod threads;
+pub(crate) mod training;
+pub(super) mod turns;

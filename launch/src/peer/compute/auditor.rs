@@ -1,0 +1,261 @@
+//! The thread that audits: it repeats the training of other members, to check their work. It also evaluates the model
+//! on held-out text, and saves models for the user. It has its own copy of a small model, so that rounds never wait for
+//! this thread. With a large model it takes turns with training ([`super::turns`]).
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use coordinatorless::chain::audits::AuditTask;
+use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
+use gradient_verify::noise::NoiseMemory;
+use observer::output::describe;
+use trainer::local_round::set_threads;
+
+mod audit;
+mod waiting;
+
+use self::audit::audit;
+pub use self::audit::{Evidence, blames_member, examined};
+use self::waiting::{Urgency, Waiting};
+use super::checkpoints::CheckpointStore;
+use super::contributions::Contributions;
+use super::evaluation::{Evaluation, Evaluator};
+use super::turns::Turns;
+use crate::device::fault::{Fault, peer_stops};
+use crate::peer::context::RunContext;
+use crate::peer::resources::placed::Placed;
+
+/// The first and the longest pause before the next attempt of an audit that had too little memory. Each pause is twice
+/// as long as the last.
+const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+
+/// A task for the auditor's thread. Tasks may wait, because no round needs their results to go on.
+pub enum Task {
+    /// Check a member's work in one round by repeating its training.
+    Audit {
+        /// The assigned work, and the member's commit: the signed description of its update.
+        order: Box<AuditTask>,
+        /// The model before the round.
+        source: ModelSource,
+        /// The update that the member sent, in parts (shards).
+        shards: Vec<Bytes>,
+        /// The member's accumulators (what it had learned but not sent yet) before and after the round, or parts of
+        /// them.
+        accumulators: AccumulatorOpening,
+    },
+    /// Evaluate the model that the run starts from.
+    EvaluateStart,
+    /// Evaluate a model.
+    Evaluate {
+        /// The round after which the model had the parameters in `agreed`.
+        round: u64,
+        /// The agreed state.
+        agreed: Arc<Vec<f32>>,
+    },
+    /// Save a model for the user.
+    Keep {
+        /// The round after which the model had the parameters in `agreed`.
+        round: u64,
+        /// The agreed state.
+        agreed: Arc<Vec<f32>>,
+    },
+}
+
+impl Task {
+    fn urgency(&self) -> Urgency {
+        match self {
+            Self::EvaluateStart => Urgency::Model(Reverse(0)),
+            Self::Evaluate { round, .. } | Self::Keep { round, .. } => Urgency::Model(Reverse(*round)),
+            Self::Audit { order, .. } if order.draw > 0 => Urgency::Dispute(Reverse(order.work.round.0)),
+            Self::Audit { order, .. } => Urgency::Selected(order.work.round.0),
+        }
+    }
+}
+
+/// Counts the copies of the model that this thread uses or that wait for it. They take much memory, so their
+/// number is limited.
+#[derive(Clone, Debug, Default)]
+pub struct Backlog(Arc<AtomicUsize>);
+
+impl Backlog {
+    /// Maximum number of copies of the model: one that is being evaluated or saved, and one that waits.
+    const MOST: usize = 2;
+
+    /// The same for a model of up to [`Self::SMALL`] parameters, whose rounds may be shorter than an evaluation.
+    const MOST_SMALL: usize = 8;
+    const SMALL: usize = 1 << 20;
+
+    /// Reserves a place for a model of this many parameters. Returns `false` if no place is free. The last model
+    /// never changes, so it needs no copy and always gets a place.
+    pub fn enter(&self, params: usize, is_last: bool) -> bool {
+        let most = if params <= Self::SMALL {
+            Self::MOST_SMALL
+        } else {
+            Self::MOST
+        };
+        let entered = |waiting| (is_last || waiting < most).then_some(waiting + 1);
+        self.0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, entered)
+            .is_ok()
+    }
+
+    /// Returns whether no model is being evaluated or saved, and none waits.
+    pub fn is_empty(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
+
+    fn leave(&self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Everything that the thread needs from the start.
+pub struct Setup {
+    /// The run's settings and data.
+    pub context: Arc<RunContext>,
+    /// Reads the contributions since the last snapshot.
+    pub contributions: Contributions,
+    /// The model for replays and evaluations.
+    pub model: Arc<Turns<Placed>>,
+    /// The number of CPU threads, as for training. If the audited member uses as many, an honest replay gives the same
+    /// bits.
+    pub threads: usize,
+    /// Counts the models that wait for this thread.
+    pub backlog: Backlog,
+    /// Measures held-out losses.
+    pub evaluator: Evaluator,
+    /// Saves models for the user.
+    pub checkpoints: CheckpointStore,
+    /// Sends the results of audits (verdicts) to the node, which runs the protocol.
+    pub done: tokio::sync::mpsc::Sender<TrainerEvent>,
+    /// Sends evaluations to the reporter, which writes the event log.
+    pub evals: tokio::sync::mpsc::Sender<Evaluation>,
+}
+
+/// Carries out tasks until all senders are gone.
+///
+/// # Errors
+/// The GPU failed.
+pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
+    set_threads(setup.threads);
+    let mut waiting = Waiting::new(setup.context.config.verification.verdict_rounds);
+    let mut noise = NoiseMemory::default();
+    let mut pause = PAUSES[0];
+    while let Some(task) = next(tasks, &mut waiting) {
+        let Err(error) = setup.carry_out(&task, &mut noise) else {
+            pause = PAUSES[0];
+            continue;
+        };
+        match (Fault::of(&error), &task) {
+            (Some(Fault::Broken(reason)), _) => return Err(peer_stops(&reason)),
+            (Some(Fault::Full), Task::Audit { order, .. }) => {
+                if pause == PAUSES[0] {
+                    let (member, round) = (order.contribution.member.short(), order.work.round);
+                    tracing::warn!("the audit of {member} in round {round} waits, because {}", Fault::Full);
+                }
+                waiting.put_back(task.urgency(), task);
+                match tasks.recv_timeout(pause) {
+                    Ok(task) => waiting.add(task.urgency(), task),
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => break,
+                }
+                pause = PAUSES[1].min(2 * pause);
+            }
+            (_, Task::Audit { order, .. }) => {
+                let member = order.contribution.member.short();
+                tracing::warn!("an audit of {member} could not be done: {}", describe(&error));
+            }
+            (_, Task::Evaluate { round, .. }) => tracing::warn!(round, "no evaluation: {}", describe(&error)),
+            (_, Task::EvaluateStart) => tracing::warn!(round = 0, "no evaluation: {}", describe(&error)),
+            (_, Task::Keep { .. }) => log_error(Err(error)),
+        }
+    }
+    Ok(())
+}
+
+impl Setup {
+    /// Carries out a task, and sends its result. Sending fails only while the process ends.
+    fn carry_out(&mut self, task: &Task, noise: &mut NoiseMemory) -> Result<()> {
+        let context = self.context.clone();
+        match task {
+            Task::EvaluateStart => {
+                let evaluated = self.evaluate_start();
+                self.backlog.leave();
+                evaluated
+            }
+            Task::Evaluate { round, agreed } => {
+                let evaluated = self.evaluate(*round, context.parameters(agreed));
+                self.backlog.leave();
+                evaluated
+            }
+            Task::Keep { round, agreed } => {
+                let kept = self.checkpoints.keep(*round, context.parameters(agreed));
+                self.backlog.leave();
+                kept
+            }
+            Task::Audit {
+                order,
+                source,
+                shards,
+                accumulators,
+            } => {
+                let read = |step: &_| self.contributions.read(step);
+                let evidence = || Evidence {
+                    order,
+                    shards,
+                    opened: accumulators,
+                    earlier: &read,
+                };
+                let found = self
+                    .model
+                    .take()
+                    .run(|replicas| audit(&context, replicas.lend(), source, evidence(), noise))?;
+                if let Some((verdict, trace)) = found {
+                    let _ = self.done.blocking_send(TrainerEvent::Audited { verdict, trace });
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn evaluate_start(&mut self) -> Result<()> {
+        let evaluation = self.evaluator.evaluate(&self.model, 0, None)?;
+        let _ = self.evals.blocking_send(evaluation);
+        Ok(())
+    }
+
+    /// Evaluates a trained model. Makes up for the start's evaluation if that has failed.
+    fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
+        let evaluation = self.evaluator.evaluate(&self.model, round, Some(params))?;
+        log_error(self.checkpoints.consider(round, evaluation.found, params));
+        let _ = self.evals.blocking_send(evaluation);
+        match self.evaluator.knows_start() {
+            true => Ok(()),
+            false => self.evaluate_start().context("of the model that the run starts from"),
+        }
+    }
+}
+
+/// Returns the most urgent task. Waits until there is one; `None` once all senders are gone.
+fn next(tasks: &Receiver<Task>, waiting: &mut Waiting<Task>) -> Option<Task> {
+    loop {
+        tasks.try_iter().for_each(|task| waiting.add(task.urgency(), task));
+        if let Some(task) = waiting.next() {
+            return Some(task);
+        }
+        let task = tasks.recv().ok()?;
+        waiting.add(task.urgency(), task);
+    }
+}
+
+/// Logs a model that could not be saved. Training continues.
+fn log_error(result: Result<()>) {
+    if let Err(error) = result {
+        tracing::warn!("{error:#}");
+    }
+}

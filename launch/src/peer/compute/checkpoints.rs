@@ -1,0 +1,207 @@
+//! Models that the user wants to keep (`--keep-every`, `--keep-last`, `--keep-best`): `kept/round-<N>`, and
+//! `kept/best`, which had the lowest loss on held-out text. Each is a folder in the format of `murmur export`.
+//! A run with LoRA keeps only the adapters, as `murmur export --adapters` writes them.
+//!
+//! A folder is written under a temporary name and then renamed, so it is always complete.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use observer::peer_dir::{PeerDir, PeerFile};
+use serde::{Deserialize, Serialize};
+use trainer::checkpoint::{Dtype, export_graph, export_hf, export_peft};
+use trainer::eval::HeldOut;
+
+use crate::peer::context::RunContext;
+
+/// Which models to keep.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// Number of rounds between two kept models; 0 keeps none.
+    every: u64,
+    /// Number of the newest models to keep, besides the best one; 0 keeps all.
+    last: u64,
+    /// Whether to keep the model with the lowest loss on held-out text as well.
+    best: bool,
+}
+
+impl Policy {
+    pub fn of(file: &PeerFile) -> Self {
+        Self {
+            every: file.keep_every.unwrap_or(0),
+            last: file.keep_last.unwrap_or(0),
+            best: file.keep_best.unwrap_or(false),
+        }
+    }
+
+    /// Returns whether to keep the model of this round.
+    pub fn wants(self, round: u64) -> bool {
+        self.every > 0 && round > 0 && round.is_multiple_of(self.every)
+    }
+
+    /// Returns whether this peer evaluates the model each time that a member does, not only in its turn. Otherwise it
+    /// could miss the best model.
+    pub fn measures(self) -> bool {
+        self.best
+    }
+}
+
+/// The evaluation of the best model, stored beside it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Best {
+    round: u64,
+    loss: f64,
+    bits_per_byte: f64,
+}
+
+pub struct CheckpointStore {
+    folder: PathBuf,
+    context: Arc<RunContext>,
+    policy: Policy,
+    best: Option<Best>,
+}
+
+/// File in `kept/best` with the model's evaluation.
+const ABOUT: &str = "murmur.json";
+
+impl CheckpointStore {
+    pub fn open(dir: &PeerDir, context: Arc<RunContext>, policy: Policy) -> Self {
+        let folder = dir.path().join("kept");
+        let read = fs::read(folder.join("best").join(ABOUT)).ok();
+        Self {
+            best: read.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+            folder,
+            context,
+            policy,
+        }
+    }
+
+    /// Writes the model of a round and deletes old ones.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn keep(&self, round: u64, params: &[f32]) -> Result<()> {
+        self.write(&name_of(round), params, |_| Ok(()))?;
+        if self.policy.last == 0 {
+            return Ok(());
+        }
+        let mut rounds: Vec<u64> = rounds_in(&self.folder);
+        // Models of later rounds are left from a branch (continuation of the run after a split) that this peer has left, so
+        // they go first.
+        rounds.sort_unstable_by_key(|other| (*other <= round, *other));
+        let old = rounds
+            .len()
+            .saturating_sub(usize::try_from(self.policy.last).unwrap_or(usize::MAX));
+        for round in rounds.drain(..old) {
+            let path = self.folder.join(name_of(round));
+            fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the model of a round as the best one if its loss is the lowest so far.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn consider(&mut self, round: u64, found: HeldOut, params: &[f32]) -> Result<()> {
+        let better = self.best.is_none_or(|best| found.loss < best.loss);
+        if !self.policy.best || !better || !found.loss.is_finite() {
+            return Ok(());
+        }
+        let best = Best {
+            round,
+            loss: found.loss,
+            bits_per_byte: found.bits_per_byte,
+        };
+        self.write("best", params, |folder| {
+            Ok(fs::write(folder.join(ABOUT), serde_json::to_vec(&best)?)?)
+        })?;
+        self.best = Some(best);
+        Ok(())
+    }
+
+    fn write(&self, name: &str, params: &[f32], more: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        let (path, aside) = (self.folder.join(name), self.folder.join(format!(".{name}.new")));
+        let write = || -> Result<()> {
+            clear(&aside)?;
+            let context = &self.context;
+            match (context.graph(), context.training.lora) {
+                (Some(graph), _) => export_graph(Dtype::F32, &aside, graph, params, context.vocabulary.files())?,
+                (None, Some(lora)) => export_peft(&aside, &context.model, lora, params)?,
+                (None, None) => export_hf(
+                    &aside,
+                    &context.model,
+                    &context.layout,
+                    params,
+                    context.vocabulary.files(),
+                )?,
+            }
+            more(&aside)?;
+            for entry in fs::read_dir(&aside)? {
+                File::open(entry?.path())?.sync_all()?;
+            }
+            // Renames the old folder before deleting it: a crash during the deletion would otherwise leave half a model
+            // under this name.
+            let old = self.folder.join(format!(".{name}.old"));
+            clear(&old)?;
+            if path.exists() {
+                fs::rename(&path, &old)?;
+            }
+            fs::rename(&aside, &path)?;
+            clear(&old)?;
+            File::open(&self.folder)?.sync_all()?;
+            Ok(())
+        };
+        write().with_context(|| format!("cannot write the model to {}", path.display()))
+    }
+}
+
+fn name_of(round: u64) -> String {
+    format!("round-{round}")
+}
+
+/// Returns the rounds whose models are in this folder.
+fn rounds_in(folder: &Path) -> Vec<u64> {
+    let names = fs::read_dir(folder).into_iter().flatten().flatten();
+    names
+        .filter_map(|entry| entry.file_name().to_str()?.strip_prefix("round-")?.parse().ok())
+        .collect()
+}
+
+/// Removes a folder if it exists.
+fn clear(folder: &Path) -> Result<()> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_policy_of_nothing_wants_nothing_and_another_every_so_many() {
+        let nothing = Policy::of(&PeerFile::default());
+        assert!((0..100).all(|round| !nothing.wants(round)) && !nothing.measures());
+        let file = PeerFile {
+            keep_every: Some(10),
+            ..PeerFile::default()
+        };
+        let wanted: Vec<u64> = (0..35).filter(|&round| Policy::of(&file).wants(round)).collect();
+        assert_eq!(wanted, [10, 20, 30]);
+    }
+
+    #[test]
+    fn only_whole_folders_count_as_kept() {
+        let temp = tempfile::tempdir().unwrap();
+        for name in ["round-7", "round-30", ".round-40.new", "best", "round-x"] {
+            fs::create_dir(temp.path().join(name)).unwrap();
+        }
+        let mut rounds = rounds_in(temp.path());
+        rounds.sort_unstable();
+        assert_eq!(rounds, [7, 30]);
+    }
+}

@@ -1,0 +1,233 @@
+//! Measures the loss of the agreed model on the held-out text of each data set.
+//!
+//! Every peer measures three models: the run's first, the first with work of its own, and the last. The sample is so
+//! small that these take 2% of a member's work in a run of thirty rounds.
+//! Further evaluations happen as far as the [`Budget`] allows.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use coordinatorless::config::mix::MAIN;
+use datasets::NO_LOSS;
+use observer::events::Status;
+use observer::held_out::HeldOutLosses;
+use observer::output::describe;
+use observer::peer_dir::PeerDir;
+use trainer::eval::{HeldOut, held_out_loss};
+use trainer::generate::{GenerateOptions, generate};
+use trainer::model::Model;
+
+use super::turns::Turns;
+use crate::device::fault::{Fault, catch};
+use crate::peer::context::RunContext;
+use crate::peer::resources::capacity::takes_turns;
+use crate::peer::resources::placed::Placed;
+
+/// Most held-out sequences in an evaluation.
+const MOST_SEQUENCES: u64 = 200;
+/// Most tokens in the evaluation of a large model, because training waits for it.
+const MOST_TOKENS_IN_TURN: u64 = 32_768;
+/// A smaller sample could not tell a better model from a worse one.
+const FEWEST_TOKENS: u64 = 1024;
+/// An evaluation of this many operations takes about a second on one core, which every run can afford.
+const CHEAP: u64 = 60_000_000_000;
+/// A further set is measured on this many times fewer sequences than the first one, since there may be fifteen.
+const FEWER: u64 = 4;
+/// The longest wait for the held-out text of the first set, and for that of all further sets together.
+const PATIENCE: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(5)];
+/// Evaluations may take this share of a peer's time, and some seconds more.
+const TIME_SHARE: f64 = 0.03;
+const GRACE: Duration = Duration::from_secs(3);
+
+/// The time that all evaluations have taken since the peer started, and the time of the latest.
+#[derive(Clone, Default)]
+pub struct Budget(Arc<Mutex<[Duration; 2]>>);
+
+impl Budget {
+    fn spend(&self, time: Duration) {
+        let mut spent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *spent = [spent[0] + time, time];
+    }
+
+    /// Returns whether a peer that has run for so long can afford another evaluation, and still that of the last model.
+    pub fn allows(&self, running: Duration) -> bool {
+        let [all, latest] = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all + 2 * latest <= running.mul_f64(TIME_SHARE) + GRACE
+    }
+}
+
+/// The result of an evaluation.
+pub struct Evaluation {
+    /// The round that ended with the evaluated model; 0 for the model that the run starts from.
+    pub round: u64,
+    /// The model's loss on held-out text.
+    pub found: HeldOut,
+    /// The loss of each data set, if the run has several.
+    pub sets: Vec<(String, HeldOut)>,
+    /// The beginning of a held-out text, and how the model continues it.
+    pub sample: Option<(String, String)>,
+    /// The first and the latest losses, with those of this evaluation.
+    pub losses: HeldOutLosses,
+}
+
+/// Evaluates models, and keeps `held-out.json`.
+pub struct Evaluator {
+    context: Arc<RunContext>,
+    dir: PeerDir,
+    losses: HeldOutLosses,
+    budget: Budget,
+    /// Whether this peer had measured a trained model when it started.
+    pub has_measured: bool,
+}
+
+impl Evaluator {
+    pub fn open(context: Arc<RunContext>, dir: PeerDir, budget: Budget) -> Self {
+        // Releases without `held-out.json` take the largest sample, and the peer's best loss belongs to that.
+        let has_measured = Status::read(dir.path()).is_some_and(|status| status.val_loss.is_some());
+        let losses = HeldOutLosses::read(dir.path()).unwrap_or_else(|| HeldOutLosses {
+            sequences: sample_size(&context, (!has_measured).then(|| run_tokens(&context))),
+            ..HeldOutLosses::default()
+        });
+        Self {
+            context,
+            dir,
+            losses,
+            budget,
+            has_measured,
+        }
+    }
+
+    /// Returns whether this peer has measured the model that the run starts from.
+    pub fn knows_start(&self) -> bool {
+        self.losses.main().is_some_and(|course| course.first.round == 0)
+    }
+
+    /// Evaluates `params`, or else the model that the run starts from.
+    ///
+    /// # Errors
+    /// The first set's text does not arrive, or the device fails.
+    pub fn evaluate(&mut self, model: &Turns<Placed>, round: u64, params: Option<&[f32]>) -> Result<Evaluation> {
+        // The text comes first, since training may wait for the model.
+        let (context, texts) = (&self.context, self.texts()?);
+        let start = params.map_or_else(|| context.genesis(), |_| Ok(Vec::new()))?;
+        let params = params.unwrap_or_else(|| context.parameters(&start));
+        let (mut sets, sample) = model.take().run(|replicas| {
+            let (began, mut sets) = (Instant::now(), Vec::new());
+            for (name, sequences) in &texts {
+                sets.push((
+                    name.clone(),
+                    held_out_loss(replicas.lend(), params, sequences, &context.vocabulary)?,
+                ));
+            }
+            let sample = (round > 0).then(|| catch(|| write_sample(context, replicas.lend(), params, &texts[0].1)));
+            self.budget.spend(began.elapsed());
+            // A full GPU costs only the sample.
+            match sample.transpose() {
+                Err(error) if matches!(Fault::of(&error), Some(Fault::Broken(_))) => Err(error),
+                sample => Ok((sets, sample)),
+            }
+        })?;
+        sets.iter()
+            .for_each(|(name, found)| self.losses.add(name, round, found.loss));
+        if let Err(error) = self.losses.write(self.dir.path()) {
+            tracing::warn!("{error:#}");
+        }
+        let found = sets[0].1;
+        if context.sets().mix().further_sets().next().is_none() {
+            sets.clear();
+        }
+        let log = |error: &anyhow::Error| tracing::debug!(round, "no sample: {}", describe(error));
+        Ok(Evaluation {
+            round,
+            found,
+            sets,
+            sample: sample.inspect_err(log).ok().flatten(),
+            losses: self.losses.clone(),
+        })
+    }
+
+    /// Returns the sample of each set, beginning with `main`. Leaves out a further set whose text has not arrived.
+    fn texts(&self) -> Result<Vec<(String, Vec<Vec<u32>>)>> {
+        let (context, count) = (&self.context, self.losses.sequences);
+        let mut texts = vec![(
+            MAIN.to_owned(),
+            context.text.held_out(count, Instant::now() + PATIENCE[0])?,
+        )];
+        let deadline = Instant::now() + PATIENCE[1];
+        for (name, set) in context.sets().mix().further_sets() {
+            let set = context.sets().get(set.manifest, deadline);
+            match set.and_then(|set| set.text.held_out(count.div_ceil(FEWER), deadline)) {
+                Ok(sequences) if sequences.is_empty() => {}
+                Ok(sequences) => texts.push((name.to_owned(), sequences)),
+                Err(error) => tracing::info!("the set {name} is not evaluated: {error:#}"),
+            }
+        }
+        Ok(texts)
+    }
+}
+
+/// Returns the tokens for which the run was planned when it was created.
+fn run_tokens(context: &RunContext) -> u64 {
+    let end = context
+        .config
+        .end_tokens()
+        .unwrap_or(context.training.schedule.total_tokens);
+    end.saturating_sub(context.config.inherited_tokens())
+}
+
+/// Returns the sequences of an evaluation, for a run of this many tokens. The number does not depend on this machine, so
+/// that all members measure the same text.
+fn sample_size(context: &RunContext, run_tokens: Option<u64>) -> u64 {
+    let (model, training) = (context.architecture(), &context.training);
+    let cheap = 3 * CHEAP / model.flops_per_token_at(training.seq_len).max(1);
+    // A token takes a third of the operations of training. So three evaluations take 2% of the work of one of four
+    // members, and one evaluation takes a fifth of a round.
+    let of_round = u64::from(training.max_inner_steps) * training.tokens_per_step() * 3 / 5;
+    let affordable = |tokens: u64| (tokens / 200).min(of_round).max(cheap).max(FEWEST_TOKENS);
+    let mut tokens = run_tokens.map_or(u64::MAX, affordable);
+    if takes_turns(model, training, None) {
+        tokens = tokens.min(MOST_TOKENS_IN_TURN);
+    }
+    (tokens / training.seq_len as u64).clamp(1, MOST_SEQUENCES)
+}
+
+/// Number of tokens of held-out text with which a sample begins, and of tokens that the model adds.
+const SAMPLE: (usize, usize) = (24, 80);
+/// The longest time for a sample. A large model writes fewer tokens.
+const SAMPLE_TIME: Duration = Duration::from_secs(2);
+
+/// Lets the model continue the beginning of a held-out text.
+fn write_sample(
+    context: &RunContext,
+    model: &mut Model,
+    params: &[f32],
+    sequences: &[Vec<u32>],
+) -> Result<(String, String)> {
+    let tokens = sequences.first().context("the run holds out no text")?;
+    let prompt: Vec<u32> = tokens.iter().map(|token| token & !NO_LOSS).take(SAMPLE.0).collect();
+    let options = GenerateOptions {
+        max_tokens: SAMPLE.1,
+        ..GenerateOptions::default()
+    };
+    let (began, vocabulary) = (Instant::now(), &context.vocabulary);
+    let mut goes_on = |token| !vocabulary.ends().contains(&token) && began.elapsed() < SAMPLE_TIME;
+    let added = generate(model, params, &prompt, &options, &mut goes_on)?;
+    Ok((vocabulary.decode(&prompt), vocabulary.decode(&added)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_evaluations_happen_less_often_and_stay_within_their_share() {
+        let (budget, minute) = (Budget::default(), Duration::from_secs(60));
+        let due = (1..=1000).filter(|round| budget.allows(*round * minute));
+        assert_eq!(
+            due.inspect(|_| budget.spend(minute)).count(),
+            29,
+            "the last model is the thirtieth"
+        );
+    }
+}

@@ -1,0 +1,351 @@
+//! The thread that owns the agreed model, which is the same on all peers. After each round, it applies the record,
+//! which names the updates that count. It also writes snapshots, and saves the model for the user.
+//!
+//! The node, which runs the protocol, sends all its commands to this thread ([`TrainerCommand`]). The thread passes on
+//! training and speed tests to [`super::training`], and audits to [`super::auditor`]. Those take long, and this thread
+//! applies records meanwhile.
+//!
+//! The *agreed state* consists of the model's parameters and, if the run has one, the outer momentum. It is in the
+//! CPU's memory. GPUs compute with copies.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use coordinatorless::node::{ModelSource, RecordWithShards, TrainerCommand, TrainerEvent};
+use coordinatorless::types::{Branch, Hash, PeerId, Record, Round};
+use observer::peer_dir::PeerDir;
+use trainer::checkpoint;
+use trainer::local_round::set_threads;
+
+use super::auditor::{self, Backlog};
+use super::checkpoints::Policy;
+use super::contributions::Contributions;
+use super::evaluation::Budget;
+use super::speed_test;
+use super::training::{self, Job};
+use crate::peer::context::RunContext;
+use crate::peer_files::{ModelVersion, save_model, save_version};
+
+/// Fewest rounds between two evaluations. The members take turns.
+const EVAL_ROUNDS: u64 = 5;
+/// Most evaluations between two turns of one member. A peer's health trusts only the peer's own evaluations, so in a
+/// large run several members have the same turn.
+const MAX_TURNS: usize = 8;
+/// After a save, the thread waits this many times as long as the save took before it saves again. So saving takes at
+/// most a twentieth of the time.
+const SAVE_SHARE: u32 = 20;
+
+/// A peer that stops saves its model once more if a save takes at most this long.
+const QUICK: Duration = Duration::from_millis(400);
+/// The assumed speed of the disk before the first save, in bytes a second.
+const DISK_SPEED: f64 = 2e8;
+
+/// Everything that the thread needs from the start.
+pub struct Setup {
+    /// The run's settings and data.
+    pub context: Arc<RunContext>,
+    /// Reads the contributions since the last snapshot.
+    pub contributions: Contributions,
+    /// This peer's directory.
+    pub dir: PeerDir,
+    /// This peer's id.
+    pub me: PeerId,
+    /// The number of CPU threads for computing.
+    pub threads: usize,
+    /// Which models are saved for the user.
+    pub keeping: Policy,
+    /// The round after which the peer stops by itself, if there is one.
+    pub last_round: Option<u64>,
+    /// Limits the time of evaluations.
+    pub budget: Budget,
+    /// Whether this peer has evaluated a model that the run has trained.
+    pub knows_progress: bool,
+    /// Counts the models that wait for the auditor's thread.
+    pub backlog: Backlog,
+    /// Sends answers to the node.
+    pub done: tokio::sync::mpsc::Sender<TrainerEvent>,
+    /// Sends training tasks and speed tests to the training thread.
+    pub training: Sender<training::Task>,
+    /// Sends audits and evaluations to the auditor's thread.
+    pub auditor: Sender<auditor::Task>,
+}
+
+/// The state of this thread.
+struct AgreedModel {
+    setup: Setup,
+    /// The agreed state. It is copied before a change if another thread still reads it.
+    agreed: Arc<Vec<f32>>,
+    at: Option<ModelVersion>,
+    saved: Option<ModelVersion>,
+    saved_at: Instant,
+    save_took: Duration,
+    /// The root of the last snapshot. Rounds without work need no second file.
+    snapshot: Option<Hash>,
+    /// The root of the last model that this thread has had evaluated.
+    evaluated: Option<Hash>,
+    started: Instant,
+}
+
+/// The error if the training thread has ended. That thread reports the reason itself.
+struct TrainingEnded;
+
+/// Carries out commands until the node closes the channel, then saves the model.
+///
+/// # Errors
+/// The disk failed.
+pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
+    set_threads(setup.threads);
+    let mut model = AgreedModel {
+        agreed: Arc::default(),
+        at: None,
+        saved: None,
+        saved_at: Instant::now(),
+        save_took: Duration::ZERO,
+        snapshot: None,
+        evaluated: None,
+        started: Instant::now(),
+        setup,
+    };
+    for command in commands {
+        let Ok(answer) = model.carry_out(command) else { break };
+        if let Some(answer) = answer
+            && model.setup.done.blocking_send(answer).is_err()
+        {
+            break;
+        }
+        model.save_now_and_then()?;
+    }
+    // If a save takes longer, `generate` and `export` use the model that was saved last. Training does not need this
+    // file: the next start computes the model from a snapshot and the records since.
+    match model.save_time() <= QUICK {
+        true => model.save(),
+        false => Ok(()),
+    }
+}
+
+impl AgreedModel {
+    /// Carries out a command. Returns the answer for the node, or `None` if another thread sends it.
+    fn carry_out(&mut self, command: TrainerCommand) -> Result<Option<TrainerEvent>, TrainingEnded> {
+        let task = match command {
+            TrainerCommand::Load { epoch, branch, source } => {
+                return Ok(Some(answer(epoch, self.load(epoch, branch, source))));
+            }
+            TrainerCommand::Apply {
+                epoch,
+                record,
+                snapshot,
+            } => return Ok(Some(answer(epoch, self.apply(epoch, &record, snapshot)))),
+            TrainerCommand::Audit {
+                task,
+                source,
+                shards,
+                accumulators,
+            } => {
+                // Sending fails only while the process ends.
+                let _ = self.setup.auditor.send(auditor::Task::Audit {
+                    order: Box::new(task),
+                    source,
+                    shards,
+                    accumulators,
+                });
+                return Ok(None);
+            }
+            TrainerCommand::Train { id, task, deadline } => {
+                // A branch (a separate continuation of the run after a split) begins with the model of another branch,
+                // so only the round must match.
+                let before = task.round.previous();
+                if self.at.is_none_or(|at| at.round != before.0) {
+                    let reason = format!("the model after round {before} is not here (any more)");
+                    return Ok(Some(TrainerEvent::Trained {
+                        branch: task.branch,
+                        round: task.round,
+                        result: Err(reason),
+                    }));
+                }
+                training::Task::Train(Job {
+                    id,
+                    task,
+                    deadline,
+                    agreed: Arc::downgrade(&self.agreed),
+                })
+            }
+            TrainerCommand::Speed { task, deadline } => {
+                training::Task::Speed(speed_test::Task::Prove { order: task, deadline })
+            }
+            TrainerCommand::OpenSpeed(test) => training::Task::Speed(speed_test::Task::Open(test)),
+        };
+        let sent = self.setup.training.send(task);
+        sent.map(|()| None).map_err(|_| TrainingEnded)
+    }
+
+    fn load(&mut self, epoch: u64, branch: Branch, source: ModelSource) -> Result<TrainerEvent> {
+        let last = source.records.last().map(|step| &step.decided.record);
+        let round = last.map_or(source.round, |record| record.slot.round);
+        // A rollback is saved at once, like a round without work: the run may be paused.
+        let has_no_work = last.map_or(self.at.is_some(), |record| record.work().next().is_none());
+        let read = |step: &_| self.setup.contributions.read(step);
+        let rebuilt = self.setup.context.rebuild_streaming(source, &read)?;
+        // A round in progress fails if its agreed state is replaced, so an equal state stays.
+        let model_root = self.setup.context.root(&rebuilt);
+        if self.at.is_none_or(|at| at.model_root != model_root) {
+            self.agreed = Arc::new(rebuilt);
+        }
+        let at = ModelVersion {
+            branch,
+            round: round.0,
+            model_root,
+        };
+        self.applied(epoch, at, has_no_work, false)
+    }
+
+    fn apply(&mut self, epoch: u64, step: &RecordWithShards, snapshot: bool) -> Result<TrainerEvent> {
+        let Some(mut at) = self.at else {
+            return Err(anyhow!("asked to apply a record without a model"));
+        };
+        let (record, slot) = (&step.decided.record, step.decided.record.slot);
+        let has_no_work = record.work().next().is_none();
+        let is_idle = has_no_work && !record.contributions.is_empty();
+        if !has_no_work {
+            let agreed: &mut Vec<f32> = Arc::make_mut(&mut self.agreed);
+            self.setup.context.apply(agreed, step)?;
+            at.model_root = self.setup.context.root(agreed);
+            at.round = slot.round.0;
+        }
+        let is_last = is_idle || self.setup.last_round == Some(slot.round.0);
+        let is_first = !self.setup.knows_progress && record.work().any(|one| one.member == self.setup.me);
+        self.setup.knows_progress |= is_first;
+        if (is_first || is_last || self.has_turn(record))
+            && self.evaluated.replace(at.model_root) != Some(at.model_root)
+        {
+            self.aside(at.round, is_last, "evaluated", |round, agreed| {
+                auditor::Task::Evaluate { round, agreed }
+            });
+        }
+        if self.setup.keeping.wants(slot.round.0) && !is_idle {
+            self.aside(slot.round.0, is_last, "kept", |round, agreed| auditor::Task::Keep {
+                round,
+                agreed,
+            });
+        }
+        (at.branch, at.round) = (slot.branch, slot.round.0);
+        self.applied(epoch, at, has_no_work, snapshot)
+    }
+
+    /// Remembers that `agreed` is now the model `at`, and returns the answer for the node. Also writes a snapshot if
+    /// `snapshot` is set. `has_no_work` says that the round had no work, like all rounds before the end of a run.
+    fn applied(&mut self, epoch: u64, at: ModelVersion, has_no_work: bool, snapshot: bool) -> Result<TrainerEvent> {
+        let (branch, round, model_root) = (at.branch, Round(at.round), at.model_root);
+        self.at = Some(at);
+        // The peer may stop right after this answer, and then has no time to save a large model.
+        if has_no_work || self.setup.last_round.is_some_and(|last| round.0 >= last) {
+            self.save()?;
+        }
+        Ok(TrainerEvent::Applied {
+            epoch,
+            branch,
+            round,
+            model_root,
+            snapshot: snapshot.then(|| self.snapshot(model_root)).transpose()?,
+        })
+    }
+
+    /// Writes a snapshot. The file's name is the model's hash (model root), as on all peers.
+    fn snapshot(&mut self, model_root: Hash) -> Result<PathBuf> {
+        let folder = self.setup.dir.snapshots();
+        std::fs::create_dir_all(&folder)?;
+        let path = folder.join(format!("{model_root}.safetensors"));
+        if self.snapshot.replace(model_root) != Some(model_root) || !path.exists() {
+            checkpoint::save(&path, &self.setup.context.agreed, &self.agreed)?;
+        }
+        Ok(path)
+    }
+
+    /// Returns whether it is this peer's turn to evaluate. Every five rounds, the round's number selects some of the round's
+    /// contributors, if their budget allows. A peer that keeps the best model for its user evaluates each of these rounds.
+    fn has_turn(&self, record: &Record) -> bool {
+        let (round, members) = (record.slot.round.0, &record.contributions);
+        if members.is_empty() || !round.is_multiple_of(EVAL_ROUNDS) {
+            return false;
+        }
+        let mut selected = turn(round, members.len()).map(|at| members[at].member);
+        let has_time = self.setup.budget.allows(self.started.elapsed());
+        (has_time && selected.any(|member| member == self.setup.me)) || self.setup.keeping.measures()
+    }
+
+    /// Hands the model to the auditor's thread, unless too many models wait there. In that case, logs a
+    /// warning, which ends with `what`: "evaluated" or "kept".
+    fn aside(&self, round: u64, is_last: bool, what: &str, task: impl FnOnce(u64, Arc<Vec<f32>>) -> auditor::Task) {
+        if !self.setup.backlog.enter(self.agreed.len(), is_last) {
+            tracing::warn!(
+                "evaluating and keeping models takes longer than training them: that of round {round} is not {what}"
+            );
+            return;
+        }
+        // Sending fails only while the process ends.
+        let _ = self.setup.auditor.send(task(round, self.agreed.clone()));
+    }
+
+    fn save_now_and_then(&mut self) -> Result<()> {
+        if self.saved_at.elapsed() >= self.save_took.saturating_mul(SAVE_SHARE) {
+            self.save()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns how long a save takes: the duration of the last save, or an estimate before the first.
+    fn save_time(&self) -> Duration {
+        match self.saved {
+            Some(_) => self.save_took,
+            None => Duration::from_secs_f64(4.0 * self.agreed.len() as f64 / DISK_SPEED),
+        }
+    }
+
+    /// Saves the model for commands such as `generate` and `export`, unless the file has this model already.
+    fn save(&mut self) -> Result<()> {
+        let Some(at) = self.at.filter(|at| self.saved != Some(*at)) else {
+            return Ok(());
+        };
+        if self.saved.is_some_and(|saved| saved.model_root == at.model_root) {
+            self.saved = Some(at);
+            return save_version(&self.setup.dir, at);
+        }
+        let began = Instant::now();
+        save_model(&self.setup.dir, &self.setup.context.agreed, &self.agreed, at)?;
+        (self.saved, self.saved_at, self.save_took) = (Some(at), Instant::now(), began.elapsed());
+        Ok(())
+    }
+}
+
+/// Returns the positions of the contributors that evaluate after `round`.
+fn turn(round: u64, contributors: usize) -> impl Iterator<Item = usize> {
+    let turns = contributors.clamp(1, MAX_TURNS);
+    ((round / EVAL_ROUNDS) as usize % turns..contributors).step_by(turns)
+}
+
+fn answer(epoch: u64, result: Result<TrainerEvent>) -> TrainerEvent {
+    result.unwrap_or_else(|error| TrainerEvent::Failed {
+        epoch,
+        reason: format!("{error:#}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_member_evaluates_once_in_forty_rounds_however_many_there_are() {
+        let within = |rounds: u64, members| {
+            let each = (5..=rounds).step_by(5).flat_map(|round| turn(round, members));
+            let mut all: Vec<usize> = each.collect();
+            all.sort_unstable();
+            all
+        };
+        assert_eq!(within(15, 3), [0, 1, 2]);
+        assert_eq!(within(40, 128), (0..128).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,233 @@
+//! The threads that compute: [`model`] owns the model that all peers share, [`training`] trains, [`auditor`] audits and
+//! evaluates.
+
+use std::sync::{Arc, mpsc as std_mpsc};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use coordinatorless::internal::Rules;
+use coordinatorless::node::{Command, Stop, TrainerCommand, TrainerEvent};
+use coordinatorless::types::PeerId;
+use observer::events::Stage;
+use observer::output::Progress;
+use observer::peer_dir::{PeerDir, PeerFile};
+use tokio::sync::{mpsc, watch};
+
+use super::auditor::{self, Backlog};
+use super::checkpoints::{CheckpointStore, Policy};
+use super::contributions::Contributions;
+use super::evaluation::{Budget, Evaluation, Evaluator};
+use super::turns::Turns;
+use super::{model, training};
+use crate::device::fault::catch;
+use crate::device::{devices, threads};
+use crate::peer::context::RunContext;
+use crate::peer::resources::placed::Placed;
+use crate::peer::resources::{capacity, memory};
+
+/// The priority of the threads (nice value, from 0 to 19). If such a thread competes with an ordinary one for a core,
+/// it gets a quarter of the time instead of half.
+#[cfg(target_os = "linux")]
+const NICE: i32 = 5;
+
+/// How long a peer that stops waits for its threads.
+const PATIENCE: Duration = Duration::from_millis(600);
+
+/// How long a peer waits for the evaluation of its first or its last model, which takes minutes for a large one on a CPU.
+const EVALUATION_PATIENCE: Duration = Duration::from_secs(600);
+
+/// Connects the threads to the rest of the peer.
+pub struct Channels {
+    /// Reads contributions from the blob store.
+    pub contributions: Contributions,
+    /// Sends results to the node, which runs the protocol.
+    pub events: mpsc::Sender<TrainerEvent>,
+    /// Sends evaluations of the model to the reporter, which writes the event log.
+    pub evals: mpsc::Sender<Evaluation>,
+    /// Tells the reporter what the training thread does.
+    pub stage: watch::Sender<Option<Stage>>,
+    /// Tells the node to leave the run if a thread ends.
+    pub leave: mpsc::Sender<Command>,
+}
+
+/// Ends the peer when a thread ends, also by a panic. The peer would otherwise go on without training or audits.
+struct Alarm {
+    events: mpsc::Sender<TrainerEvent>,
+    leave: mpsc::Sender<Command>,
+}
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        // The node first takes the thread's last result, which may report a failed round.
+        while !self.events.is_closed() && self.events.capacity() < self.events.max_capacity() {
+            thread::sleep(Duration::from_millis(5));
+        }
+        // Sending fails only if the node has ended, or is about to.
+        let _ = self.leave.try_send(Command::Leave);
+    }
+}
+
+/// The running threads.
+pub struct Threads(Vec<JoinHandle<Result<()>>>, Backlog);
+
+impl Threads {
+    /// Starts the threads. They end when the returned channel, which takes the node's commands, is closed.
+    ///
+    /// # Errors
+    /// There is no such device, the model does not fit on it, or a thread cannot be started.
+    pub fn start(
+        context: &Arc<RunContext>,
+        dir: &PeerDir,
+        me: PeerId,
+        local: &PeerFile,
+        last_round: Option<u64>,
+        stop: Stop,
+        channels: Channels,
+    ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
+        let mut devices = devices(local.device.as_deref())?;
+        if context.graph().is_some() && (devices.len() > 1 || local.stream_blocks == Some(true)) {
+            tracing::warn!(
+                "a captured model trains whole and on one device, so this peer uses only the first. Start one peer for each GPU"
+            );
+            devices.truncate(1);
+        }
+        let threads = threads(local.threads)?;
+        let mut trained = Placed::new(context, &devices, local.stream_blocks, threads)?;
+        Progress::new(false).line(&trained.describe());
+        let takes_turns = capacity::takes_turns(context.architecture(), &context.training, memory::free());
+        // The auditor's own model is on the first device.
+        let audited = match takes_turns || !trained.fits_twice() {
+            true => None,
+            false => Placed::new(context, &devices[..1], local.stream_blocks, threads).ok(),
+        };
+        trained.prepare()?;
+        let trained = Arc::new(Turns::new(trained));
+        let audited = audited.map_or_else(|| trained.clone(), |own| Arc::new(Turns::new(own)));
+        let alarm = || Alarm {
+            events: channels.events.clone(),
+            leave: channels.leave.clone(),
+        };
+        let keeping = Policy::of(local);
+        let backlog = Backlog::default();
+        let (commands_sender, commands) = std_mpsc::channel();
+        let (audits_sender, audits) = std_mpsc::channel();
+        let (tasks_sender, tasks) = std_mpsc::channel();
+        let budget = Budget::default();
+        let evaluator = Evaluator::open(context.clone(), dir.clone(), budget.clone());
+        if !evaluator.knows_start() && backlog.enter(context.agreed.total, false) {
+            // Sending cannot fail, since the receiver is still here.
+            let _ = audits_sender.send(auditor::Task::EvaluateStart);
+        }
+        let knows_progress = evaluator.has_measured;
+        let auditor = auditor::Setup {
+            evaluator,
+            context: context.clone(),
+            contributions: channels.contributions.clone(),
+            model: audited,
+            threads,
+            backlog: backlog.clone(),
+            checkpoints: CheckpointStore::open(dir, context.clone(), keeping),
+            done: channels.events.clone(),
+            evals: channels.evals,
+        };
+        let training = training::Setup {
+            context: context.clone(),
+            dir: dir.clone(),
+            me,
+            model: trained,
+            device: devices[0],
+            threads,
+            can_roll_back: Rules::of(context.config.protocol).has_amendments() && !local.alone,
+            stop,
+            done: channels.events.clone(),
+            stage: channels.stage,
+        };
+        let model = model::Setup {
+            context: context.clone(),
+            dir: dir.clone(),
+            me,
+            threads,
+            contributions: channels.contributions,
+            keeping,
+            last_round,
+            budget,
+            knows_progress,
+            backlog: backlog.clone(),
+            done: channels.events.clone(),
+            training: tasks_sender,
+            auditor: audits_sender,
+        };
+        // `join` returns the first error in this order. If several threads fail, that of the training thread names the
+        // cause.
+        let handles = vec![
+            spawn("training", alarm(), move || training::work(training, &tasks))?,
+            spawn("model", alarm(), move || model::work(model, &commands))?,
+            spawn("auditor", alarm(), move || auditor::work(auditor, &audits))?,
+        ];
+        Ok((Self(handles, backlog), commands_sender))
+    }
+
+    /// Waits until all models are evaluated and kept, but no longer than [`EVALUATION_PATIENCE`], and only until the
+    /// user wants to stop.
+    pub async fn finish_models(&self, is_leaving: impl Fn() -> bool) {
+        let deadline = Instant::now() + EVALUATION_PATIENCE;
+        let mut tell_at = Some(Instant::now() + Duration::from_secs(3));
+        let auditor_runs = || self.0.last().is_some_and(|auditor| !auditor.is_finished());
+        while !self.1.is_empty() && auditor_runs() && !is_leaving() && Instant::now() < deadline {
+            if tell_at.take_if(|at| *at <= Instant::now()).is_some() {
+                Progress::new(false).note("this peer waits until it has measured the model's held-out loss");
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Waits until all threads have ended, but no longer than [`PATIENCE`]: a training step may take minutes, and its
+    /// result is not wanted any more. The process ends without a thread that still computes. The model's thread ends in
+    /// time, because it saves the model only if that is quick.
+    ///
+    /// # Errors
+    /// A thread failed.
+    pub fn join(self) -> Result<()> {
+        let deadline = Instant::now() + PATIENCE;
+        for thread in self.0 {
+            while !thread.is_finished() && Instant::now() < deadline {
+                thread::sleep(Duration::from_millis(10));
+            }
+            if !thread.is_finished() {
+                tracing::debug!(
+                    thread = thread.thread().name(),
+                    "still computes; the process ends without it"
+                );
+                continue;
+            }
+            thread
+                .join()
+                .map_err(|_| anyhow!("a computing thread panicked; its message is above"))??;
+        }
+        Ok(())
+    }
+}
+
+fn spawn(
+    name: &str,
+    alarm: Alarm,
+    work: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Result<JoinHandle<Result<()>>> {
+    let thread = thread::Builder::new().name(name.into()).spawn(move || {
+        let _alarm = alarm;
+        lower_priority();
+        catch(work)
+    })?;
+    Ok(thread)
+}
+
+/// Lowers the priority of this thread, so that the protocol's threads go first. A late decision delays all members, a
+/// late gradient step only this peer. The threads of libtorch inherit the priority.
+fn lower_priority() {
+    // On Linux this concerns the calling thread alone. If it fails, training goes on with the usual priority.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
+        tracing::debug!(%error, "could not lower a computing thread's priority");
+    }
+}

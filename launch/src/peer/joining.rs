@@ -1,0 +1,5 @@
+//! Reaching a run, and fetching what a new peer needs.
+
+pub(crate) mod admission;
+pub(super) mod download;
+pub(crate) mod network;

@@ -1,0 +1,123 @@
+//! A peer's way into a private run: its pass, and its end if the members refuse it.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use coordinatorless::chain::ChainState;
+use coordinatorless::config::RunConfig;
+use coordinatorless::net::{Access, Admission, Net};
+use coordinatorless::node::{Command, NodeError, NodeStatus};
+use coordinatorless::pass::Refusal;
+use coordinatorless::store::Store;
+use coordinatorless::ticket::Ticket;
+use coordinatorless::types::{PeerId, Round, RunId};
+use coordinatorless::wire::Keys;
+use observer::output::{describe, usage};
+use observer::passes::read_pass;
+use observer::peer_dir::PeerDir;
+use tokio::sync::{mpsc, watch};
+
+/// The members must refuse a peer for this many seconds in a row. They may lack a record for a moment.
+const REFUSED_SECS: u32 = 5;
+
+/// Returns the settings with which a peer's network starts. They follow from its last stored state, so that a private
+/// run is closed before the node runs.
+///
+/// # Errors
+/// The store or the file with the pass cannot be read.
+pub fn at_start(dir: &PeerDir, keys: &Keys, run: RunId, store: &Store, ticket: Option<&Ticket>) -> Result<Admission> {
+    let guest = read_pass(dir, run)?.map(|invitation| invitation.accept(run, keys));
+    let access = match (dir.run_file().is_file(), &guest) {
+        (true, _) => {
+            let config = dir.run_config()?;
+            let stored = store.state_at_or_below(Round(u64::MAX))?;
+            let state = stored.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
+            let state = state.unwrap_or_else(|| ChainState::genesis_of(run, &config));
+            state.guest_list(&config).into()
+        }
+        (false, Some(_)) => Access::Closed,
+        (false, None) => Access::Public,
+    };
+    let hosts = ticket.into_iter().flat_map(|ticket| &ticket.peers);
+    Ok(Admission::new(access, guest, hosts.map(|peer| peer.id)))
+}
+
+/// Adds the cause to an error of joining, if a peer of the ticket that the user has just given has refused this peer.
+pub fn explain(net: &Net, ticket: Option<&Ticket>, error: anyhow::Error) -> anyhow::Error {
+    let is_host = |id: &PeerId| ticket.is_some_and(|ticket| ticket.peers.iter().any(|peer| peer.id == *id));
+    let of_hosts = net.refusals().into_iter().filter(|(id, _)| is_host(id));
+    match of_hosts.map(|(_, refusal)| refusal).max() {
+        Some(refusal) => error_of(refusal, format!("{refusal} (joining failed: {})", describe(&error))),
+        None => error,
+    }
+}
+
+fn error_of(refusal: Refusal, message: String) -> anyhow::Error {
+    match refusal {
+        Refusal::Removed => NodeError::Banned(message).into(),
+        _ => usage(message),
+    }
+}
+
+/// Stops the node once the members refuse this peer, and returns the reason. Returns `None` if the node has stopped.
+pub(in crate::peer) async fn leave_if_refused(
+    net: Net,
+    config: RunConfig,
+    status: watch::Receiver<Option<NodeStatus>>,
+    commands: mpsc::Sender<Command>,
+) -> Option<anyhow::Error> {
+    let (mut secs, mut round) = (0, None);
+    while tokio::time::timeout(Duration::from_secs(1), commands.closed())
+        .await
+        .is_err()
+    {
+        let chain = status.borrow().as_ref().map(|status| status.chain.clone());
+        let Some(chain) = chain else { continue };
+        // The weights may be out of date while records arrive. A peer that went on alone makes its own records.
+        let has_records =
+            round.replace(chain.agreed.round) != Some(chain.agreed.round) && chain.agreed.contested.is_none();
+        let refusal = verdict(&chain, &config, net.id(), net.refusals(), &net.connected()).filter(|_| !has_records);
+        secs = refusal.map_or(0, |_| secs + 1);
+        if let Some(refusal) = refusal.filter(|_| secs >= REFUSED_SECS) {
+            let _ = commands.send(Command::Leave).await;
+            return Some(error_of(refusal, refusal.to_string()));
+        }
+    }
+    None
+}
+
+/// Returns the refusal of members with more than a third of the weight, of whom one is honest. A peer that went on
+/// alone also counts the weights from before that.
+///
+/// Returns `None` in a public run, and while a voter among the `connected` peers admits this peer: the weights may be
+/// out of date.
+fn verdict(
+    chain: &ChainState,
+    config: &RunConfig,
+    me: PeerId,
+    mut refusals: Vec<(PeerId, Refusal)>,
+    connected: &[PeerId],
+) -> Option<Refusal> {
+    if refusals.is_empty() {
+        return None;
+    }
+    let own = chain.guest_list(config)?.check_peer(&me);
+    let admits = |id: &PeerId| connected.contains(id) && refusals.iter().all(|one| one.0 != *id);
+    if own != Err(Refusal::Removed) && chain.agreed.weights.iter().any(|(id, _)| admits(id)) {
+        return None;
+    }
+    // If the chain has admitted this peer, a member that asks for a pass only lacks records.
+    if own != Err(Refusal::NoPass) {
+        refusals.retain(|(_, refusal)| *refusal == Refusal::Removed);
+    }
+    let earlier = chain.agreed.contested.as_ref().map(|contested| &contested.weights);
+    std::iter::once(&chain.agreed.weights)
+        .chain(earlier)
+        .find_map(|weights| {
+            let refused = |(id, weight): &(PeerId, u64)| Some((*weight, refusals.iter().find(|one| one.0 == *id)?.1));
+            let against: u64 = weights.iter().filter_map(refused).map(|(weight, _)| weight).sum();
+            let total: u64 = weights.iter().map(|(_, weight)| weight).sum();
+            let heaviest = weights.iter().filter_map(refused).max();
+            heaviest.filter(|_| against > total / 3).map(|(_, refusal)| refusal)
+        })
+}

@@ -1,0 +1,7 @@
+//! Memory, disk and GPUs.
+
+pub(crate) mod capacity;
+pub(super) mod ladder;
+pub(crate) mod memory;
+pub(crate) mod place;
+pub(super) mod placed;

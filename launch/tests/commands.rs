@@ -1,0 +1,13 @@
+//! Single commands, and peers that train alone.
+
+mod cli;
+mod doctor;
+mod graph;
+mod hub;
+mod init;
+mod models;
+mod pieces;
+mod place;
+mod plan;
+mod proofs;
+mod python;

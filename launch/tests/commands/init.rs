@@ -1,0 +1,195 @@
+//! `murmur init`: its files against `murmur plan`, and against real training.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::common::{events, murmur, refused, stderr, text, tiny_run};
+
+fn printed(home: &Path, line: &str) -> String {
+    let output = murmur(home, &Vec::from_iter(line.split_whitespace()));
+    assert!(output.status.success(), "{line}: {}", stderr(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn report(home: &Path, line: &str) -> Value {
+    serde_json::from_str(&printed(home, &format!("{line} --json"))).unwrap()
+}
+
+/// Writes `init.toml`, and returns its values.
+fn init(home: &Path, options: &str) -> Value {
+    let file = printed(home, &format!("init {options}"));
+    assert!(
+        file.lines().all(|line| !line.contains(" = ") || line.contains(" # ")),
+        "a value has no reason: {file}"
+    );
+    fs::write(home.join("init.toml"), &file).unwrap();
+    toml::from_str(&file).unwrap()
+}
+
+/// Creates the folder `huge`, whose manifest describes two trillion tokens of GPT-2.
+fn huge_text(home: &Path) {
+    text(home);
+    printed(home, "data prepare text.txt --out huge --tokenizer gpt2 --seq-len 2048");
+    let path = datasets::manifest_path(&home.join("huge"));
+    let mut manifest = datasets::Manifest::from_bytes(&fs::read(&path).unwrap()).unwrap();
+    manifest.train_sequences = 1_000_000_000;
+    fs::write(path, manifest.to_bytes()).unwrap();
+}
+
+#[test]
+fn large_runs_keep_their_cards_busy_with_enough_rounds_and_large_enough_updates() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    huge_text(home);
+    for model in ["135m", "1b"] {
+        for members in [8, 32, 128] {
+            let machines = format!("--members {members} --line 100/20 --card rtx4090");
+            let file = init(
+                home,
+                &format!("--model {model} --text huge --tokens {members}B {machines}"),
+            );
+            assert!(file["model"]["family"] == "qwen3" && file["model"]["vocab_size"] == 50_304);
+            let plan = report(home, &format!("plan init.toml {machines}"));
+            let [share, rounds, k] =
+                ["training_share", "rounds", "k"].map(|key| plan["forecasts"][0][key].as_f64().unwrap());
+            assert!(share >= 0.8 && rounds >= 200.0 && k >= 64.0, "{plan}");
+            assert!(plan["useful_members"].as_u64() >= Some(members), "{plan}");
+            assert!(
+                plan["warnings"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .all(|one| one.to_string().contains("mirrors")),
+                "{plan}"
+            );
+        }
+    }
+    init(home, "--model 1b --text huge --days 10 --card h100");
+    let days = report(home, "plan init.toml --members 4 --card h100")["forecasts"][0]["days"]
+        .as_f64()
+        .unwrap();
+    assert!((9.0..11.0).contains(&days), "{days}");
+}
+
+#[test]
+fn a_run_that_cannot_work_is_refused_with_the_nearest_that_can() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    huge_text(home);
+    for (options, wrong, cause) in [
+        ("--model 8b --text huge --card h100", "--line 2", "to one newcomer"),
+        ("--model 1m --text text.txt", "--tokens 1B", "more than 4 epochs"),
+    ] {
+        let output = murmur(home, &Vec::from_iter(format!("init {options} {wrong}").split(' ')));
+        let message = stderr(&output);
+        assert!(
+            output.status.code() == Some(2) && output.stdout.is_empty() && message.contains(cause),
+            "{message}"
+        );
+        let nearest = message
+            .split_once("that can has ")
+            .unwrap()
+            .1
+            .split_once(" (")
+            .unwrap()
+            .0;
+        init(home, &format!("{options} {nearest}"));
+    }
+    fs::write(home.join("short.txt"), "Too short.").unwrap();
+    for (options, words) in [
+        (
+            "--model 1m --text text.txt --card voodoo",
+            &["rtx4090", "--tokens-per-sec"][..],
+        ),
+        ("--model org/name --text text.txt", &["hf://ORG/NAME", "135m"]),
+        ("--model 1m --text text.txt --lora", &["trained model"]),
+        ("--model 8b --text text.txt --card cpu", &["of main memory"]),
+        ("--model 1m --text absent.txt", &["absent.txt"]),
+        ("--model 1m --text short.txt", &["more text"]),
+        ("--model 1m --text text.txt --days 0", &["--days 0"]),
+    ] {
+        refused(home, &Vec::from_iter(format!("init {options}").split(' ')), 2, words);
+    }
+}
+
+#[test]
+fn the_context_holds_nearly_all_conversations() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    fs::create_dir(home.join("chat")).unwrap();
+    fs::write(
+        home.join("chat/tokenizer.json"),
+        &datasets::Vocabulary::named("gpt2").unwrap().files()["tokenizer.json"],
+    )
+    .unwrap();
+    let template = "{% for m in messages %}{{ m.role }}: {{ m.content }}<|endoftext|>{% endfor %}{% if add_generation_prompt %}assistant:{% endif %}";
+    let config = json!({"chat_template": template, "eos_token": "<|endoftext|>"});
+    fs::write(home.join("chat/tokenizer_config.json"), config.to_string()).unwrap();
+    let words = (1..300).chain([5000]);
+    let lines = words.map(|words| format!("{}\n", json!({"question": "Say it.", "answer": " word".repeat(words)})));
+    fs::write(home.join("chats.jsonl"), lines.collect::<String>()).unwrap();
+    assert_eq!(
+        init(home, "--model 1m --text chats.jsonl --tokenizer chat")["training"]["seq_len"],
+        384
+    );
+}
+
+#[test]
+fn fine_tuning_improves_a_model_and_the_run_says_so_or_says_that_it_does_harm() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let patient = "--threads 1 --set timing.train_secs=600";
+    printed(
+        home,
+        &format!("train run.toml --rounds 8 --dir first {patient} --set training.schedule.warmup_tokens=0"),
+    );
+    printed(home, "export --dir first base");
+    for (dir, option) in [("full", ""), ("lora", "--lora")] {
+        let file = init(
+            home,
+            &format!("--model base --text text.txt --members 1 --tokens 4000 --card cpu {option}"),
+        );
+        assert_eq!(file["training"]["optimizer"]["kind"], "adamw");
+        let said = printed(home, &format!("train init.toml --dir {dir} {patient}"));
+        let evals = events(home, dir, "eval");
+        let (first, last) = (&evals[0], evals.last().unwrap());
+        assert_eq!([&first["round"], &evals[1]["round"]], [0, 1]);
+        let [before, after] = [first, last].map(|eval| eval["val_loss"].as_f64().unwrap());
+        let exact = report(home, &format!("eval --dir {dir} --sequences 200"))["loss"]
+            .as_f64()
+            .unwrap();
+        assert!(after < before && (after - exact).abs() < 1e-5, "{exact}: {said}");
+        printed(home, &format!("export --dir {dir} {dir}-model"));
+        let card = fs::read_to_string(home.join(format!("{dir}-model/README.md"))).unwrap();
+        let words = format!(
+            "{after:.4} after round {}, from {before:.4} at the start",
+            last["round"]
+        );
+        for shown in [said, card, printed(home, &format!("status --dir {dir}"))] {
+            assert!(shown.contains(&words), "{words}: {shown}");
+        }
+    }
+    let said = printed(
+        home,
+        &format!("train init.toml --dir harm --rounds 2 {patient} --set training.optimizer.lr=1"),
+    );
+    assert!(
+        said.contains("may spoil") && said.contains("after round 2, worse than"),
+        "{said}"
+    );
+    let status: serde_json::Value = serde_json::from_slice(&fs::read(home.join("harm/status.json")).unwrap()).unwrap();
+    for health in [&status["health"], events(home, "harm", "health").last().unwrap()] {
+        let is_named = health["cause"] == "worse_than_start" || health["cause"] == "loss_exploded";
+        assert!(health["state"] == "other" && is_named, "{health}");
+    }
+    fs::remove_file(home.join("base/model.safetensors")).unwrap();
+    refused(
+        home,
+        &["init", "--model", "base", "--text", "text.txt"],
+        2,
+        &["safetensors"],
+    );
+}
