@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # root, release, binary and lab are launch/murmur's
-# The gate, behind `launch/murmur test [WORD]`: everything that must hold before a change is taken, in the release profile, so
+# The gate, behind `launch/murmur test --all`: everything that must hold before a change is taken, in the release profile, so
 # that tch and iroh are built once. Sourced by launch/murmur, which has found libtorch and lends its functions.
 #
 # It needs nothing a fresh toolchain lacks. Every test and step runs, or is named and counted as skipped, however long that takes.
@@ -16,8 +16,7 @@ source "$root/.ci/rust_tests.sh"
 source "$root/.ci/linters.sh"
 
 # The tests of the codecs, the sum, the outer step, the initial model and stored proofs.
-readonly SAME_BITS='package(trainer) & (binary(codec) + binary(dense) + binary(int8) + binary(agreement) + binary(outer_step)
-  + test(/^model::layout::/)) + package(gradient-verify) & binary(formats)'
+readonly SAME_BITS='package(trainer) & (binary(exchange) + test(/^model::layout::/)) + package(gradient-verify) & test(/^formats::/)'
 
 # Every command in a code block of README.md and of the book must exist, and have the options that are shown.
 shown_commands_exist() {
@@ -78,16 +77,22 @@ check_with_clippy() {
 }
 
 check_with_rustdoc() {
-  in_root env RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" nice -n 19 cargo doc "${WORKSPACE[@]}" --no-deps --quiet
+  in_root env RUSTDOC="$root/.ci/rustdoc.sh" RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
+    nice -n 19 cargo doc "${WORKSPACE[@]}" --no-deps --quiet
 }
 
-# Runs clippy and rustdoc in the time that tests and contracts leave idle. When their steps come, cargo has the results ready,
+check_public_items() {
+  check_with_rustdoc
+  "$root/.ci/public_items.py" ${MURMUR_RENEW_ITEMS:+--renew} "$root/.config/public-items" \
+    "${release%/release}"/doc/{coordinatorless,datasets,gradient_verify,murmur,observer,trainer}.json
+}
+
+# Runs clippy in the time that tests and contracts leave idle. When its step comes, cargo has the results ready,
 # or finds the warnings again.
 prepare_lints() {
   # The test runner needs cargo's lock when it starts, and should get it first.
   sleep 45
   check_with_clippy
-  check_with_rustdoc
 }
 
 need_deny() { has_cargo deny || cannot_run "needs cargo-deny; cargo install --locked cargo-deny"; }
@@ -129,13 +134,13 @@ check_own_model() {
 # left_to_nightly NAME: names a step that only the nightly run has.
 left_to_nightly() { if is_wanted "$1"; then skip "$1" "$NIGHTLY"; fi; }
 
-# gate [WORD]: with WORD, runs only the tests and steps that have it in their names.
+# gate [--all|--rest|WORD]: runs the quick tests. --rest runs all else, --all both, and WORD the tests and steps with it in their names.
 gate() {
   (($# <= 1)) || {
-    say "test takes at most one word; got: $*"
+    say "test takes --all, --rest or one word; got: $*"
     exit 2
   }
-  word=${1:-}
+  [[ "${1:-}" =~ ^--(all|rest)$ ]] || word=${1:-}
   need_cargo
   need_compiler
 
@@ -148,6 +153,18 @@ gate() {
     return
   fi
 
+  if (($# == 0)) || [[ "$1" == --all ]]; then rust_tests quick; fi
+  if (($# == 0)); then
+    echo
+    echo "  \`launch/murmur test --all\` adds $left_out slower tests (more swarms, attacks, storms, the simulated GPU), the linters, the"
+    echo "  contracts, the book and the Python package. It downloads tools, and some of its tests need root."
+  else
+    further_steps
+  fi
+  summary
+}
+
+further_steps() {
   step "formatting (rustfmt)" check_formatting
   lint_steps
   step "the gate notices failures" "$root/.ci/selftest"
@@ -165,7 +182,7 @@ gate() {
     rust_tests all
   else
     prepare_lints &>/dev/null &
-    rust_tests short
+    rust_tests rest
   fi
   step "contracts: their own tests" "$root/launch/contracts/test.sh"
   step "contracts: a run pays its members on a local chain" "$root/launch/contracts/pay.sh" "$binary" --short
@@ -173,10 +190,9 @@ gate() {
   step "contracts: a machine finds the run that pays best" "$root/launch/contracts/work.sh" "$binary"
   wait # the next steps need cargo's lock
   step "lint: Rust (clippy)" check_with_clippy
-  step "lint: Rust's documentation (rustdoc)" check_with_rustdoc
+  step "lint: Rust's documentation (rustdoc), and public items against the releases" check_public_items
   numeric_tests "numeric tests of what all peers must compute alike" "$SAME_BITS"
   left_to_nightly "numeric tests of all of trainer and gradient-verify, with older instructions"
   step "own model: a module written by hand is captured, and trains on three peers" check_own_model
   step "wheel: the Python package trains in a new environment" check_wheel
-  summary
 }

@@ -23,6 +23,7 @@ obstacle() {
     "needs mount") can_mount || echo "needs root and the right to mount a file system" ;;
     "needs browser") has_browser || echo "needs chromedriver, and axe.min.js in MURMUR_AXE; .ci/run installs both" ;;
     "needs pypi") reaches_pypi || echo "pip cannot reach its package index" ;;
+    "needs release") [[ -x "${MURMUR_RELEASED:-}" ]] || echo "needs the last release's program in MURMUR_RELEASED; launch/murmur nightly builds it" ;;
     "needs no nccl") ! has_nccl || echo "needs a machine without NCCL" ;;
     *) echo "marked as ignored: $1" ;;
   esac

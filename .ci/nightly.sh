@@ -10,6 +10,9 @@ source "$root/.ci/machine.sh"
 # shellcheck source=rust_tests.sh
 source "$root/.ci/rust_tests.sh"
 
+# The commit whose peers are updated to this one in a test.
+readonly LAST_RELEASE=f6cd1576
+
 # once NAME ARGS...: one command of murmur-lab.
 once() { step "$1" in_root "$lab" "${@:2}"; }
 
@@ -40,6 +43,8 @@ nightly() {
 
   # Listing the tests would build them too, but would print nothing meanwhile.
   step build in_root cargo test "${WORKSPACE[@]}" --no-run
+  export MURMUR_RELEASED="${MURMUR_RELEASED:-$cache/releases/$LAST_RELEASE/murmur}"
+  step "last release" "$root/launch/tests/released/build.sh" "$LAST_RELEASE" "${MURMUR_RELEASED%/*}"
   # These are the tests that the gate names as too long. `rust_tests` prints them as one step, named "tests".
   if is_wanted tests; then rust_tests long; fi
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"

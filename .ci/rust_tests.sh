@@ -72,12 +72,35 @@ run_tests() {
   fi
 }
 
-# rust_tests short|long|all: runs the tests that match `word` and can run here, and names the others that match as skipped. `short`
-# skips the tests marked `nightly`, and `long` takes only those.
+# run_quick_tests TEST...: runs these tests side by side, and then those with real peers one at a time. Nextest would be slower,
+# because it loads libtorch again for each test.
+run_quick_tests() {
+  local test plain=() swarms=() run=(cargo test "${WORKSPACE[@]}" --no-fail-fast --tests -- --exact)
+  for test; do
+    if [[ "$test" == swarms::* ]]; then swarms+=("$test"); else plain+=("$test"); fi
+  done
+  count_tests "tests" "${#plain[@]}" "${run[@]}" "${plain[@]}"
+  ((${#swarms[@]} == 0)) || count_tests "swarms" "${#swarms[@]}" "${run[@]}" --test-threads 1 "${swarms[@]}"
+}
+
+# is_slow BINARY::TEST: whether the last line of `slow_lines` that fits this test calls it slow.
+is_slow() {
+  local line verdict=1
+  for line in "${slow_lines[@]}"; do
+    if [[ "$1" == "$line"* ]]; then verdict=0; elif [[ "!$1" == "$line"* ]]; then verdict=1; fi
+  done
+  return "$verdict"
+}
+
+# rust_tests quick|rest|long|all: runs the tests that match `word` and can run here, and names the others that match as skipped.
+# `quick` takes the tests that have no condition and are not in .config/slow-tests.txt. `rest` takes the others, but skips those
+# marked `nightly`, and `long` takes only these. Sets `left_out` to the number of tests that the other of `quick` and `rest` has.
 rust_tests() {
-  local length=$1 listed target test conditions condition reason all=() selected=()
+  local length=$1 listed target test conditions condition reason part all=() selected=() slow_lines
   local -A conditions_of=() obstacles=([nightly]="")
-  [[ "$length" != short ]] || obstacles[nightly]=$NIGHTLY
+  mapfile -t slow_lines < <(grep '^[^#]' "$root/.config/slow-tests.txt")
+  left_out=0
+  [[ "$length" != rest ]] || obstacles[nightly]=$NIGHTLY
   if ! listed=$(list_tests) || [[ -z "$listed" ]]; then
     fail "the tests cannot be listed; \`cargo test ${WORKSPACE[*]} -- --list\` shows why"
     return
@@ -86,6 +109,11 @@ rust_tests() {
   while read -r target test; do
     is_wanted "$target::$test" || continue
     conditions=${conditions_of[${test##*::}]:-} reason=""
+    if [[ -n "$conditions" ]] || is_slow "$target::$test"; then part=rest; else part=quick; fi
+    if [[ "$length" =~ quick|rest && "$length" != "$part" ]]; then
+      left_out=$((left_out + 1))
+      continue
+    fi
     [[ "$length" != long || ", $conditions," == *", nightly,"* ]] || continue
     IFS=, read -ra all <<<"${conditions//, /,}"
     for condition in "${all[@]}"; do
@@ -94,7 +122,9 @@ rust_tests() {
     done
     if [[ -n "$reason" ]]; then skip "$target::$test" "$reason"; else selected+=("$test"); fi
   done <<<"$listed"
-  if ((${#selected[@]} > 0)); then
+  if ((${#selected[@]} > 0)) && [[ "$length" == quick ]]; then
+    run_quick_tests "${selected[@]}"
+  elif ((${#selected[@]} > 0)); then
     run_tests "tests" "${selected[@]}"
   elif [[ -z "$word" ]]; then
     fail "no test was selected"
