@@ -13,7 +13,7 @@ use trainer::config::{ModelConfig, TrainingConfig};
 
 use crate::commands::member::create_telling;
 use crate::peer::context::RunContext;
-use crate::run_file::{codec_of, has_sampled_audits, memory_of};
+use crate::run_file::{RunPlan, codec_of, has_sampled_audits, memory_of};
 
 #[deprecated(note = "knows no captured models")]
 pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {

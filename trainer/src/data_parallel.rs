@@ -77,6 +77,12 @@ impl Replicas {
         self.first()
     }
 
+    /// Whether all replicas can take an equal part of each batch.
+    #[doc(hidden)]
+    pub fn can_share(&self, training: &TrainingConfig) -> bool {
+        rank_share(training, self.models.len()).is_ok()
+    }
+
     /// Runs [`local_round`](crate::local_round::local_round) on all devices.
     /// It also returns the sketch of each step.
     pub fn sketched_round(

@@ -102,6 +102,8 @@ impl Gradients {
             };
             return Ok(Self { micro, path });
         }
+        // This pass takes only whole micro-batches, and the placement's limit need not divide the batch.
+        let micro = (1..=micro).rfind(|micro| share.is_multiple_of(*micro)).unwrap_or(1);
         let (seq, again) = (training.seq_len, training.recompute);
         let pass: Box<dyn Pass> = match training.precision {
             Precision::Fp32 | Precision::Tf32 => Box::new(CpuBackward::<f32>::new(model, micro, seq, again)?),
@@ -247,7 +249,18 @@ mod tests {
         let (pieces, summed) = by_autograd(&batch, 2);
         let mut cpu_path = Gradients::new(&model, &training).unwrap();
         let (on_cpu, flat) = cpu_path.compute(&model, &batch).unwrap();
-        for (loss, flat) in [(pieces, summed), (on_cpu, host_vec(flat))] {
+        let limit = crate::placement::Placement::from(Device::Cpu).with_limits(3, false);
+        let mut limited = Model::new(&config, limit).unwrap();
+        limited.load_flat(&init_flat(&config, 1)).unwrap();
+        let at_once = TrainingConfig {
+            micro_batch: None,
+            ..training
+        };
+        let mut uneven = Gradients::new(&limited, &at_once).unwrap();
+        let uneven = uneven
+            .compute(&limited, &batch)
+            .map(|(loss, flat)| (loss, host_vec(flat)));
+        for (loss, flat) in [(pieces, summed), (on_cpu, host_vec(flat)), uneven.unwrap()] {
             assert!((loss - whole).abs() < 1e-6 * whole, "{loss} {whole}");
             let largest = flat
                 .iter()

@@ -57,6 +57,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let members: Vec<PeerId> = chain.ledger.members().map(|account| account.id).collect();
     let mut amendment = Amendment::new(chain, first, author, args.reason.trim().to_owned());
     let mut set = values::read(&args.sets, &present, &members)?;
+    values::add_micro_batch(&mut set, first);
     set.extend(text.set);
     amendment.set = set.into_iter().collect();
     amendment.restore = args

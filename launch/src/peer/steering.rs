@@ -243,8 +243,12 @@ impl Voter {
                 let before = charter.settings(&self.setup.context.config, passed.round);
                 let mut shown = PassedAmendment::default();
                 let about = (passed.id, passed.author, &passed.reason[..]);
-                (shown.motion, shown.round) =
-                    (Motion::new(about, &passed.set, passed.restore, &before), passed.round.0);
+                // What the chain has added to a new size of batches comes last.
+                let proposed = passed.set.split(|(key, _)| key.starts_with("training.batches.")).next();
+                (shown.motion, shown.round) = (
+                    Motion::new(about, proposed.unwrap_or_default(), passed.restore, &before),
+                    passed.round.0,
+                );
                 shown
             })
         });

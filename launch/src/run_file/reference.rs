@@ -126,7 +126,13 @@ fn members_may_amend_the_settings_whose_definitions_say_so() {
 fn runs_know_the_first_protocol_of_each_setting() {
     let defined = rows().into_iter().filter_map(|row| Some((row.since?, row.key)));
     let mut wanted = HEAD.to_owned();
-    for (since, key) in BTreeSet::from_iter(defined.chain([(16, "training.data"), (17, "training.batches")])) {
+    let tables = [
+        (16, "training.data"),
+        (16, "training.scale"),
+        (16, "training.steering"),
+        (17, "training.batches"),
+    ];
+    for (since, key) in BTreeSet::from_iter(defined.chain(tables)) {
         assert!(key.starts_with("training."), "{key}: the other tables cannot grow");
         wanted += &format!("{key} since {since}\n");
     }

@@ -1,7 +1,6 @@
 //! Runs of protocol 15 open, and their members continue them.
 
 use std::fs;
-use std::path::Path;
 
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;

@@ -18,7 +18,7 @@ use observer::health;
 use observer::output::{Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
 
-use super::create;
+use super::create::remove_unfinished;
 use super::meet::Meeting;
 use crate::peer::joining::{admission, network};
 use crate::peer::resources::{capacity, place};
@@ -100,7 +100,7 @@ fn is_disk_full(error: &anyhow::Error, folder: &Path) -> bool {
 fn open(dir: &PeerDir) -> Result<(Store, Keys)> {
     dir.create()?;
     let store = open_store(dir)?;
-    create::remove_unfinished(dir)?;
+    remove_unfinished(dir)?;
     Ok((store, dir.key()?))
 }
 

@@ -47,6 +47,21 @@ pub fn read(sets: &[String], present: &RunConfig, members: &[PeerId]) -> Result<
     Ok(all)
 }
 
+/// Adds the `micro_batch` that suits a new batch. Members compute no more sequences at once than under the run's `first`
+/// settings, so they need no more memory.
+pub fn add_micro_batch(all: &mut Set, first: &RunConfig) {
+    if let Some(batch) = all
+        .get(keys::BATCH_SEQUENCES)
+        .and_then(|text| text.parse::<usize>().ok())
+        && let Ok((model, training)) = trainer_of(first)
+        && model.outline().is_none()
+    {
+        let most = training.micro_batch.unwrap_or(training.batch_sequences);
+        let micro = (1..=most).rfind(|micro| batch.is_multiple_of(*micro)).unwrap_or(1);
+        all.entry(MICRO_BATCH.to_owned()).or_insert(micro.to_string());
+    }
+}
+
 fn full_key(name: &str) -> Result<&'static str, String> {
     let is_meant = |key: &&str| [*key, short_key(key)].contains(&name);
     let found = amendable_keys().find(is_meant);
@@ -113,17 +128,6 @@ fn add_consequences(all: &mut Set, present: &RunConfig) {
         let collect = secs * present.timing.collect_secs / present.timing.train_secs;
         let collect = Value::from((collect * 1e3).ceil() / 1e3).to_string();
         all.entry("timing.collect_secs".to_owned()).or_insert(collect);
-    }
-    // Members compute no more sequences at once than before, so they need no more memory.
-    if let Some(batch) = all
-        .get(keys::BATCH_SEQUENCES)
-        .and_then(|text| text.parse::<usize>().ok())
-        && let Ok((model, training)) = trainer_of(present)
-        && model.outline().is_none()
-        && let Some(micro) =
-            (1..=training.micro_batch.unwrap_or(training.batch_sequences)).rfind(|micro| batch.is_multiple_of(*micro))
-    {
-        all.entry(MICRO_BATCH.to_owned()).or_insert(micro.to_string());
     }
     let longest = || {
         let mut set: Vec<_> = all.clone().into_iter().collect();

@@ -350,7 +350,15 @@ impl Trainer {
                 }
             },
         };
-        let local = replicas.sketched_round(&settings.training, inputs);
+        let (training, batch) = (&settings.training, settings.training.batch_sequences);
+        let local = if batch == context.training.batch_sequences || replicas.can_share(training) {
+            replicas.sketched_round(training, inputs)
+        } else {
+            tracing::warn!(
+                "this peer's devices cannot share the amended batch of {batch} evenly, so only the first trains"
+            );
+            trainer::local_round::sketched_round(replicas.lend(), training, inputs, None)
+        };
         if let Some(error) = lacking {
             // The finished steps count. A later round assigns the remaining batches again.
             tracing::warn!(round = %task.round, "the round ends early: {error:#}");

@@ -24,6 +24,8 @@ use crate::trainer_config::trainer_of;
 
 /// With a larger bound on distances, audits would come near to passing other data, which is 0.94 away.
 const MAX_DISTANCE: f64 = 0.5;
+/// The batch of a captured model may grow by this factor. Its sandbox limits the time of a step by the first batch.
+const MOST_GROWTH: u64 = 8;
 
 /// Checks everything that needs no other peer. Returns the amended settings.
 ///
@@ -47,6 +49,15 @@ pub fn check(
         )));
     }
     let longest = must_train(&new)?;
+    let (batch, most) = (
+        new.mix().batch_sequences(),
+        MOST_GROWTH * u64::from(first.data.batch_sequences),
+    );
+    if batch > most && trainer_of(first)?.0.outline().is_some() {
+        return Err(usage(format!(
+            "training.batch_sequences = {batch}: at most {most} with this captured model; a larger batch needs a successor run"
+        )));
+    }
     must_not_pay_cheats(&old, &new)?;
     must_stay_auditable(&old, &new)?;
     let more = longest.saturating_sub(must_train(&old).unwrap_or(0));
