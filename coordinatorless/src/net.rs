@@ -42,11 +42,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
 use iroh::address_lookup::MemoryLookup;
 use iroh::protocol::Router;
-use iroh::{Endpoint, EndpointAddr, Watcher};
+use iroh::{Endpoint, EndpointAddr};
 use iroh_gossip::net::Gossip;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;

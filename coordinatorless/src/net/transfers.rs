@@ -5,9 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
-use iroh::Watcher;
 
 use super::{FetchError, Net, NetError, ReadBlock, ReadSetBlock, data};
 use crate::types::{Hash, PeerId};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
 use iroh::Endpoint;
 
 use super::door;

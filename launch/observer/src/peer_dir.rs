@@ -6,7 +6,6 @@ mod own_settings;
 mod run_settings;
 
 use std::fs::{self};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};

@@ -10,7 +10,6 @@ use super::{Driver, TaskOutcome};
 use crate::net::{NetEvent, Request, Response};
 use crate::node::context::NodeError;
 use crate::node::exchange::refusals::Refusals;
-use crate::node::slices::summer::Summer;
 use crate::notice::Notice;
 use crate::protocol::event::Event;
 use crate::types::*;

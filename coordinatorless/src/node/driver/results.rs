@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use futures::FutureExt;
-
 use super::{Driver, TaskOutcome};
 use crate::chain::slices::in_index;
 use crate::node::checks::openings::AccumulatorFile;
