@@ -25,8 +25,8 @@ const WEEK: f64 = 7.0 * 86_400.0;
 /// A CPU runs the blocks twice if that keeps it from needing more memory than this.
 const HOME_MEMORY: u64 = 6 << 30;
 /// The published weight decay is divided by this. The outer step applies it about 2.5 times, and the ladder needs a
-/// third of the rest.
-const LESS_DECAY: f64 = 7.5;
+/// ninth of the rest.
+const LESS_DECAY: f64 = 22.5;
 /// With the outer step, this is the usual decay of 0.1.
 const MOST_DECAY: f64 = 0.04;
 

@@ -17,12 +17,11 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
+import murmur
 import torch
+from murmur._binary import binary
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
-
-import murmur
-from murmur._binary import binary
 
 PEERS = 3
 

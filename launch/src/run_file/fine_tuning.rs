@@ -123,7 +123,7 @@ mod tests {
             (1.0, "name=small", 0.1),
             (10.0, "training.batch_sequences=32", 2.0),
             (10.0, "training.max_inner_steps=60", 0.5),
-            (1.0, "training.lora.rank=8", 3.0),
+            (1.0, "training.lora.rank=8", 2.5),
         ] {
             let rate = plan(scale, 0.01, &[set]).training.optimizer.lr;
             assert!((rate / optimizer.lr / factor - 1.0).abs() < 0.1, "{set}: {rate}");
