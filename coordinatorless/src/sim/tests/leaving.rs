@@ -152,7 +152,13 @@ fn nobody_waits_if_all_leave_or_the_others_are_gone() {
     (0..4).for_each(|peer| all.start(peer, true));
     all.until(5, |_| false);
     leave(&mut all, &[0]);
-    assert_handed_over(&mut all);
+    all.until(2, |_| false);
+    // A founder whose leave was recorded has no weight until it has worked, so not all running peers need to sign.
+    let agreed = &chain(&all, 3).agreed;
+    let signers: Vec<PeerId> = agreed.statements.voters.iter().map(|one| one.member).collect();
+    let weighted: Vec<PeerId> = agreed.weights.iter().map(|(id, _)| *id).collect();
+    assert!(!signers.is_empty() && !signers.contains(&all.peers[0].keys.id()));
+    assert_eq!((agreed.branch, signers), (0, weighted), "{}", all.tell());
 
     let mut alone = bench(0, &[40, 20, 20, 20]);
     (1..4).for_each(|peer| alone.crash(peer));
@@ -170,7 +176,8 @@ fn hand_overs_over_lossy_links_break_no_promise() {
         let mut scenario = Scenario {
             seed,
             rounds: 30,
-            faults: vec![fault(8.0, &[0, 1], FaultKind::Leave)],
+            // The records are those of the first peer, so it stays.
+            faults: vec![fault(8.0, &[2, 3], FaultKind::Leave)],
             ..Scenario::default()
         };
         scenario.link.loss = 0.1;
