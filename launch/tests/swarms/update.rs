@@ -6,8 +6,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::common::{
-    Running, decided, ends_within, events, free_port, json, leave, murmur, refused, run_file, said, start_program,
-    stderr, until, wait_for_rounds,
+    Running, decided, ends_within, events, free_port, interrupt, json, leave, murmur, refused, run_file, said,
+    start_program, stderr, until, wait_for_rounds,
 };
 
 const TODAY: &str = env!("CARGO_BIN_EXE_murmur");
@@ -178,6 +178,12 @@ fn peers_of_the_release_are_updated_one_by_one_with_a_ballot_open() {
     }
     swarm.change_rules(&NAMES);
     let mut old = start_program(released.as_ref(), home, "old", "127.0.0.1:0", &["join", "--dir", "old"]);
+    // This release stops training by itself, but says why only when its user stops it.
+    until(home, "the old peer learns of the protocol", 150, || {
+        let passed = events(home, "old", "amendment_passed");
+        passed.iter().any(|event| event.to_string().contains("protocol"))
+    });
+    interrupt(&old);
     let code = ends_within(&mut old.0, 150);
     assert!(
         code > Some(0) && said(home, "old").contains("newer version"),

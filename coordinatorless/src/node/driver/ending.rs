@@ -15,7 +15,7 @@ impl Driver {
             self.notice(Notice::Warning(text));
         }
         let (state, now, round) = (&self.state, self.now(), self.tip().1);
-        let finished = state.is_finished() && self.has_last_model();
+        let finished = (state.is_finished() || state.is_outdated()) && self.has_last_model();
         let is_settled = || {
             let alive = state.alive(now);
             let others_have_it = state.tips().all(|(id, tip)| tip >= round || !alive.contains(&id));
@@ -34,7 +34,7 @@ impl Driver {
     /// needed, because the others may decide records faster than this peer applies them.
     fn has_last_model(&self) -> bool {
         let (config, tip) = (&self.context.config, self.tip().1);
-        let last = match self.state.chain().has_ended(&config.run) {
+        let last = match self.state.chain().has_ended(&config.run) || self.state.is_outdated() {
             true => tip,
             false => config.last_round.unwrap_or(tip),
         };
