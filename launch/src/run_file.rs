@@ -54,10 +54,12 @@ pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
+pub(crate) use self::sets::whole_weights;
 pub use self::sets::{PlannedSet, PlannedSets};
 use self::stewards::Stewards;
 use self::table::{DEMO, lay_over, path_in, take_end, take_scale};
 pub(crate) use self::variants::Variants;
+pub(crate) use self::written::typed_separator;
 pub(crate) use self::written::typed_value;
 #[allow(deprecated)]
 pub use crate::compat::codec;

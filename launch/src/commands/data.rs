@@ -51,7 +51,7 @@ pub enum DataCommand {
         /// Field or column that has the text, in JSON and tables. Default: text, content, or a conversation.
         #[arg(long, value_name = "NAME")]
         column: Option<String>,
-        /// Text between two documents in one file. Empty: each file is one document.
+        /// Text between two documents in one file; \n is a line break. Empty: each file is one document.
         #[arg(long, default_value = "<|endoftext|>", value_name = "TEXT")]
         separator: String,
         /// Leave out what cannot be used, instead of stopping.
@@ -129,7 +129,7 @@ pub fn run(command: DataCommand) -> Result<()> {
                 held_out_permille,
                 reading: Reading {
                     column,
-                    separator: separator.into(),
+                    separator: crate::run_file::typed_separator(&separator).into(),
                 },
                 skips_bad: skip_bad,
                 ..PrepareOptions::default()

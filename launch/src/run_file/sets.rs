@@ -1,14 +1,14 @@
 //! The table `[data]` of a run file: further data sets, and stages with their weights.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
-use coordinatorless::config::mix::{DATA, DataSet, MAIN, Weights};
+use coordinatorless::config::mix::{DATA, DataSet, MAIN, MAX_WEIGHT, Weights};
 use coordinatorless::types::Hash;
 use observer::output::usage;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
 
 use super::table::path_in;
@@ -37,8 +37,34 @@ pub struct PlannedSet {
 struct PlannedStage {
     from_tokens: Option<u64>,
     from_batch: Option<u64>,
-    #[serde(alias = "permille")]
+    #[serde(alias = "permille", deserialize_with = "read_weights")]
     mix: Weights,
+}
+
+fn read_weights<'de, D: Deserializer<'de>>(from: D) -> Result<Weights, D::Error> {
+    whole_weights(BTreeMap::deserialize(from)?).map_err(serde::de::Error::custom)
+}
+
+/// Moves the decimal point of all weights until they are whole, so that 0.7 and 0.3 become 7 and 3. Further digits are
+/// rounded once the largest weight has no more room.
+pub(crate) fn whole_weights(given: BTreeMap<String, f64>) -> Result<Weights, String> {
+    let (most, mut scale) = (f64::from(MAX_WEIGHT), 1.0);
+    if let Some((name, weight)) = given.iter().find(|(_, weight)| !(0.0..=most).contains(*weight)) {
+        return Err(format!(
+            "the weight of {name:?} is {weight}, expected 0 to {MAX_WEIGHT}"
+        ));
+    }
+    let is_whole = |weight: f64| (weight - weight.round()).abs() <= 1e-12 * weight;
+    while !given.values().all(|one| is_whole(one * scale)) && given.values().all(|one| one * (scale * 10.0) <= most) {
+        scale *= 10.0;
+    }
+    let whole = |(name, weight): (String, f64)| match (weight * scale).round() as u32 {
+        0 if weight > 0.0 => Err(format!(
+            "the weight of {name:?} is too small beside the others; raise it, or write 0"
+        )),
+        whole => Ok((name, whole)),
+    };
+    given.into_iter().map(whole).collect()
 }
 
 impl PlannedSets {
@@ -172,6 +198,21 @@ mod tests {
         ] {
             let message = refused(&parts.concat(), &[]);
             assert!(message.contains(words), "{message}");
+        }
+    }
+
+    #[test]
+    fn weights_may_be_fractions() {
+        let read = |a: &str, b: &str| {
+            let stage = toml::from_str::<super::PlannedStage>(&format!("mix = {{ a = {a}, b = {b} }}"));
+            stage.ok().map(|stage| (stage.mix["a"], stage.mix["b"]))
+        };
+        assert_eq!(read("70", "30"), Some((70, 30)));
+        assert_eq!(read("0.7", "0.3"), Some((7, 3)));
+        assert_eq!(read("1", "0.07"), Some((100, 7)));
+        assert_eq!(read("0.66666666", "0.33333333"), Some((666_667, 333_333)));
+        for wrong in ["-0.5", "nan", "inf", "1e-9"] {
+            assert_eq!(read("1", wrong), None, "{wrong}");
         }
     }
 }

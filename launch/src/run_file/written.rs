@@ -102,7 +102,23 @@ pub(super) fn value_of_set(key: &str, text: &str) -> Value {
         .and_then(|mut parsed| parsed.remove("v"));
     let is_text = TEXTS.contains(&key.rsplit('.').next().unwrap_or(key));
     let fits = |value: &Value| !is_text || value.is_str() || value.is_array() || value.is_table();
-    value.filter(fits).unwrap_or_else(|| Value::String(text.to_owned()))
+    value.filter(fits).unwrap_or_else(|| match key {
+        "separator" => typed_separator(text).into(),
+        _ => text.into(),
+    })
+}
+
+/// Reads `\n`, `\r`, `\t` and `\\` in a separator from the command line. A word such as `\newpage` stays as it is.
+pub(crate) fn typed_separator(text: &str) -> String {
+    let is_escape = |rest: &str| {
+        let after = rest.strip_prefix(['n', 'r', 't']);
+        after.is_some_and(|after| !after.starts_with(char::is_lowercase))
+    };
+    if !text.split('\\').skip(1).any(is_escape) {
+        return text.to_owned();
+    }
+    let read = |part: &str| part.replace(r"\n", "\n").replace(r"\r", "\r").replace(r"\t", "\t");
+    text.split(r"\\").map(read).collect::<Vec<_>>().join(r"\")
 }
 
 /// Returns the value of `--set key=text` with the type that its setting takes.
@@ -240,5 +256,17 @@ mod tests {
             assert_eq!(run(&decoded(bytes).unwrap(), &[]), run(text, &[]));
         }
         assert!(decoded(b"name = \"caf\xe9\"".to_vec()).unwrap_err().contains("UTF-8"));
+    }
+
+    #[test]
+    fn a_typed_separator_may_have_line_breaks() {
+        for (typed, meant) in [
+            (r"\n\n\n", "\n\n\n"),
+            (r"\r\n--\tend", "\r\n--\tend"),
+            (r"\\n", r"\n"),
+            (r"\newpage", r"\newpage"),
+        ] {
+            assert_eq!(value_of_set("separator", typed).as_str(), Some(meant));
+        }
     }
 }

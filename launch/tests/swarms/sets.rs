@@ -112,7 +112,7 @@ fn a_text_joins_by_amendment_and_audits_match() {
     for (mix, words) in [
         ("sums=1", "write main=0"),
         ("main=1", "exactly one other name"),
-        ("main=0.7,sums=0.3", "whole numbers"),
+        ("main=most,sums=0.3", "names with numbers"),
     ] {
         refused(home, &propose.split(' ').chain([mix]).collect::<Vec<_>>(), 2, &[words]);
     }

@@ -1,12 +1,13 @@
 //! The options of `murmur propose` that add a text and change the weights of a run's data sets.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::chain::sets::{SET, STAGE};
 use coordinatorless::config::RunConfig;
-use coordinatorless::config::mix::{MAX_SETS, MAX_WEIGHT, Mix, NOW, Weights, check_name};
+use coordinatorless::config::mix::{MAX_SETS, Mix, NOW, Weights, check_name};
 use coordinatorless::notice::printable;
 use coordinatorless::types::BatchIndex;
 use datasets::PrepareOptions;
@@ -17,6 +18,7 @@ use crate::commands::data::prepare_set;
 use crate::commands::vote::{Signer, SignerArgs};
 use crate::peer::data::sets::folder;
 use crate::peer_files::vocabulary;
+use crate::run_file::whole_weights;
 
 #[derive(Debug, Args)]
 pub struct TextArgs {
@@ -99,21 +101,18 @@ impl TextArgs {
 
 /// Reads the value of `--mix`.
 fn weights(written: &str) -> Result<Weights, String> {
-    let mut weights = Weights::new();
+    let mut weights = BTreeMap::new();
     for part in written.split(',').filter(|part| !part.trim().is_empty()) {
         let (name, weight) = part.split_once('=').unwrap_or((part, ""));
-        let (name, weight) = (name.trim(), weight.trim().trim_end_matches('%').parse::<u32>());
-        let weight = weight
-            .ok()
-            .filter(|weight| *weight <= MAX_WEIGHT)
-            .ok_or_else(|| format!("expected names with whole numbers up to {MAX_WEIGHT}, such as main=70,math=30"))?;
+        let (name, weight) = (name.trim(), weight.trim().trim_end_matches('%').parse::<f64>());
+        let weight = weight.map_err(|_| "expected names with numbers, such as main=70,math=30")?;
         check_name(name)?;
         if weights.insert(name.to_owned(), weight).is_some() {
             return Err(format!("it names {name} twice"));
         }
     }
-    match weights.values().any(|weight| *weight > 0) {
-        true => Ok(weights),
+    match weights.values().any(|weight| *weight > 0.0) {
+        true => whole_weights(weights),
         false => Err("one weight must be above 0".to_owned()),
     }
 }
