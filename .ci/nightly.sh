@@ -25,6 +25,16 @@ check_wheel_with_transformers() {
   try_wheel --transformers
 }
 
+# compare_with_peers FILE [PROGRAM...]: runs a test that needs the libraries of Hugging Face, and these programs.
+compare_with_peers() (
+  for program in "${@:2}"; do has "$program" || cannot_run "needs llama.cpp's $program on the PATH"; done
+  # shellcheck source=../launch/python/wheel.sh
+  source "$root/launch/python/wheel.sh"
+  use_uv || exit 1
+  MURMUR_BINARY="$binary" uv run --quiet --no-project --python "$(command -v python3)" \
+    --with "torch==$TORCH_VERSION,transformers==5.27.1,peft==0.22.0,lm-eval==0.4.13,sentencepiece" python "$root/launch/tests/peers/$1"
+)
+
 # nightly [--from STEP] [DIR]: runs all steps, or those from STEP on, whatever fails, and returns 1 if anything did. DIR is the
 # folder for their output [target/nightly].
 nightly() {
@@ -98,6 +108,8 @@ nightly() {
   step fuzz-targets in_root cargo check --release --locked --manifest-path launch/lab/fuzz/Cargo.toml
   # Downloads 2.6 GB once.
   step wheel check_wheel_with_transformers
+  step "exports in transformers and llama.cpp" compare_with_peers test_exports.py llama-simple convert_hf_to_gguf.py
+  step "scores of lm-evaluation-harness" compare_with_peers test_harness.py
   # Last, for it is the longest; it goes on where an earlier night was stopped.
   once algorithms algorithms --preset short --dir "$logs/algorithms"
   say "what the steps printed is in $logs"

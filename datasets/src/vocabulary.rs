@@ -33,6 +33,8 @@ mod words;
 
 /// Long documents are cut into pieces of about this size, in bytes, which are encoded in parallel.
 const PIECE: usize = 1 << 20;
+/// The special tokens that a chat template can name.
+const TOKEN_ROLES: [&str; 7] = ["bos", "eos", "pad", "unk", "sep", "cls", "mask"];
 
 /// A vocabulary that is ready for use. Cloning is cheap, because clones share their data.
 #[derive(Clone)]
@@ -313,6 +315,30 @@ impl Vocabulary {
         }
     }
 
+    /// Returns whether both vocabularies prepare every text and conversation alike, however their files are written.
+    #[doc(hidden)]
+    pub fn encodes_like(&self, other: &Self) -> bool {
+        let essence = |one: &Self| {
+            let (mut tokenizer, beside) = (read(one.files(), TOKENIZER).ok()?, beside(one.files()).ok()?);
+            beside.add_to(&mut tokenizer);
+            tokenizers::canonicalize_value(&mut tokenizer).ok()?;
+            let changes_no_id = ["padding", "truncation", "post_processor"];
+            tokenizer
+                .as_object_mut()?
+                .retain(|key, _| !changes_no_id.contains(&key.as_str()));
+            let templates =
+                ["default", "tool_use"].map(|name| one.template_named(&beside.config, name).map(str::to_owned));
+            let is_used = |name: &String| templates.iter().flatten().any(|template| template.contains(name));
+            let names = TOKEN_ROLES
+                .map(|role| format!("{role}_token"))
+                .into_iter()
+                .filter(is_used);
+            let tokens: Vec<_> = names.map(|name| beside.named(&name).map(str::to_owned)).collect();
+            Some((tokenizer, templates, tokens, one.0.begin.clone(), one.0.end_of_document))
+        };
+        self == other || essence(self).is_some_and(|own| Some(own) == essence(other))
+    }
+
     /// Returns the rules by which this vocabulary encodes text.
     pub fn rules(&self) -> Rules {
         self.0.rules
@@ -362,7 +388,7 @@ impl Vocabulary {
         let failed = |error: VocabularyError| ChatError::Template(error.to_string());
         let config = read(self.files(), CONFIG).map_err(failed)?;
         let beside = beside(self.files()).map_err(failed)?;
-        let tokens = ["bos", "eos", "pad", "unk", "sep", "cls", "mask"].map(|name| format!("{name}_token"));
+        let tokens = TOKEN_ROLES.map(|name| format!("{name}_token"));
         let tokens = tokens
             .iter()
             .filter_map(|name| Some((name.clone(), beside.named(name)?.to_owned())));

@@ -27,6 +27,8 @@ pub mod demo;
 pub mod device;
 mod forecast;
 pub mod hub;
+mod learned;
+mod model_folder;
 pub mod model_source;
 pub mod peer;
 pub mod peer_files;

@@ -23,6 +23,7 @@ use trainer::outer_step::agreed_layout;
 
 use crate::device::model_for_inference;
 use crate::hub::{is_model_file, on_disk};
+use crate::learned::with_end_tokens;
 use crate::peer_files::{ModelVersion, load_model, vocabulary, with_stored_outer_state};
 use crate::run_file::RunPlan;
 use crate::trainer_config::{model_of, start_root, trainer_of};
@@ -126,7 +127,7 @@ impl LoadedModel {
             config,
             params,
             dtype: Dtype::F32,
-            vocabulary: Vocabulary::Known(vocabulary(dir, &run)?),
+            vocabulary: Vocabulary::Known(with_end_tokens(dir, &vocabulary(dir, &run)?)?),
             version: Some(version),
         })
     }
@@ -163,6 +164,12 @@ impl LoadedModel {
                 .map_err(|error| usage(format!("{option}: {error}; name a Hugging Face folder or a GGUF file")))?;
             import_gguf(&gguf).map_err(refused)?
         };
+        if path.join("adapter_config.json").exists() {
+            tracing::warn!(
+                "{}: Murmur reads this model without the adapter beside it, which transformers would apply. To include it, merge it with peft's merge_and_unload(), and save the result to a new folder",
+                path.display()
+            );
+        }
         if let Some(limit) = read.limit {
             tracing::info!(
                 "{}: Murmur reads at most {} tokens at once with this model. For longer texts the model uses {limit}, which Murmur does not support",

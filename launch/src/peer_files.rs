@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use trainer::checkpoint;
 use trainer::model::Layout;
 
+/// The folder within `data` that holds the further sets.
+pub(crate) const SETS: &str = "sets";
+
 /// Opens the run's text. Blocks of it may be missing.
 ///
 /// # Errors

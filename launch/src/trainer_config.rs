@@ -12,6 +12,8 @@ use trainer::config::{InnerState, LateConfig, ModelConfig, TrainingConfig};
 
 /// Key in a run's `[model]` table for the hash of the model that the run starts from (its model root).
 pub const START_KEY: &str = "start";
+/// Key in the same table for the [`trainer::checkpoint::Origin`] of that model.
+pub const ORIGIN_KEY: &str = "origin";
 
 /// Key in a run's `[model]` table for the outline of a captured model, which takes the place of a decoder's shape.
 const GRAPH_KEY: &str = "graph";
@@ -105,6 +107,7 @@ fn architecture_of(stored: &Table) -> Result<Architecture> {
 pub fn model_of(stored: &Table) -> Result<ModelConfig> {
     let mut model = fill_absent("model", stored);
     model.remove(START_KEY);
+    model.remove(ORIGIN_KEY);
     model.try_into().map_err(|error| unknown("model", &error))
 }
 

@@ -131,10 +131,13 @@ impl Vocabulary {
 
     /// Returns the text of generated token ids, without the end-of-text token if it is the last one.
     pub fn decode_answer(&self, ids: &[u32]) -> Option<String> {
-        match ids.split_last() {
-            Some((last, rest)) if self.is_end(*last) => self.decode(rest),
-            _ => self.decode(ids),
-        }
+        self.decode_continuation(&[], ids)
+    }
+
+    /// Returns the text that generated token ids add to a prompt, without the token that ends it.
+    pub(crate) fn decode_continuation(&self, prompt: &[u32], ids: &[u32]) -> Option<String> {
+        let ended = ids.split_last().filter(|(last, _)| self.is_end(**last));
+        Some(decode_after(self.known()?, prompt, ended.map_or(ids, |(_, rest)| rest)))
     }
 
     pub fn known(&self) -> Option<&datasets::Vocabulary> {
@@ -189,6 +192,13 @@ impl Vocabulary {
     }
 }
 
+/// Returns the text that `ids` add to that of `before`. Some decoders drop the space with which a text begins.
+pub fn decode_after(vocabulary: &datasets::Vocabulary, before: &[u32], ids: &[u32]) -> String {
+    let whole = vocabulary.decode(&[before, ids].concat());
+    let added = whole.strip_prefix(&vocabulary.decode(before));
+    added.map_or_else(|| vocabulary.decode(ids), str::to_owned)
+}
+
 fn not_tokenized(error: VocabularyError) -> anyhow::Error {
     usage(format!("the text cannot be tokenized: {error}"))
 }
@@ -232,5 +242,18 @@ mod tests {
         let message = nothing.encode("x").unwrap_err().to_string();
         assert!(message.contains("/absent") && message.contains("--ids"), "{message}");
         assert_eq!(nothing.decode(&[1]), None);
+    }
+
+    #[test]
+    fn a_continuation_keeps_its_first_space() {
+        let json = json!({
+            "version": "1.0", "added_tokens": [],
+            "model": {"type": "BPE", "vocab": {"a": 0, " ": 1}, "merges": []},
+            "decoder": {"type": "Sequence", "decoders": [{"type": "Fuse"}, {"type": "Strip", "content": " ", "start": 1, "stop": 0}]},
+        });
+        let vocabulary =
+            datasets::Vocabulary::from_files([("tokenizer.json".to_owned(), json.to_string())].into()).unwrap();
+        assert_eq!(decode_after(&vocabulary, &[0], &[1, 0]), " a");
+        assert_eq!(decode_after(&vocabulary, &[], &[1, 0]), "a");
     }
 }

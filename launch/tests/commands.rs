@@ -5,6 +5,7 @@ mod doctor;
 mod graph;
 mod hub;
 mod init;
+mod learned;
 mod models;
 mod pieces;
 mod place;

@@ -33,6 +33,7 @@ mod gguf_vocabulary;
 mod graph;
 mod hf_config;
 mod import;
+mod origin;
 mod safetensors;
 #[doc(hidden)]
 pub mod sample;
@@ -42,6 +43,8 @@ pub use gguf_vocabulary::gguf_vocabulary;
 pub use graph::{CapturedError, Written, export_graph, import_graph, import_parameters, is_captured, write_tensors};
 pub use hf_config::{HfConfigError, hf_config, read_hf_config};
 pub use import::{Imported, import, import_folder, import_gguf, model_config};
+#[doc(hidden)]
+pub use origin::Origin;
 pub use safetensors::{ExportError, export_hf, export_hf_as, export_peft};
 pub use tensors::ImportError;
 

@@ -250,7 +250,7 @@ fn check_tokens(model: &Model, index: usize, mut sequence: impl Iterator<Item = 
 pub struct MultipleChoice {
     /// The question's tokens, at least one.
     pub question: Vec<u32>,
-    /// At least two choices of at least one token each, with the length of their text in bytes.
+    /// At least two choices of at least one token each, with the length of their text: in bytes, or in characters for a benchmark.
     pub choices: Vec<(Vec<u32>, usize)>,
     /// Index of the right choice.
     pub answer: usize,

@@ -47,6 +47,8 @@ switches! {
     has_sums since 16;
     /// Text gets the tokens that `transformers` gives it.
     has_present_tokenizers since 16;
+    /// `[model]` may hold what the first model has learned elsewhere.
+    has_origin since 17;
 }
 
 impl Rules {

@@ -23,6 +23,8 @@ use std::path::{Path, PathBuf};
 
 pub use self::http::prepare_tls;
 use self::http::{Http, MAX_PAGE_BYTES};
+#[doc(hidden)]
+pub use self::model::cached_file;
 pub use self::model::{Model, origin};
 use self::repository::Repository;
 use self::transfer::remote;

@@ -1,10 +1,12 @@
 //! `murmur eval`: how well a model predicts a text, what it expects next, and how many questions it answers right.
 
-use std::fmt;
+mod answers;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use coordinatorless::notice::printable;
 use coordinatorless::types::Hash;
 use gradient_verify::proof::Statement;
 use gradient_verify::proof::evaluation::{Evaluation, Input, Item, Total};
@@ -13,12 +15,13 @@ use observer::peer_dir::PeerDir;
 use serde_json::{Value, json};
 use tch::Device;
 use trainer::config::Precision;
-use trainer::eval::{HeldOut, MultipleChoice, Reading, bits_per_byte, read, score_choices, windows};
+use trainer::eval::{HeldOut, MultipleChoice, Reading, bits_per_byte, read, windows};
 use trainer::generate::prefill;
 
+use self::answers::Answers;
 use super::audit::proof::{self, Written, without_marks};
 use super::generate::{Speaker, tokens_of};
-use super::questions;
+use super::questions::{self, Task};
 use crate::device::{ComputeArgs, model_for_inference};
 use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
 use crate::peer_files::{held_out_sample, text_root};
@@ -44,8 +47,8 @@ pub struct EvalArgs {
     /// After a text, show this many of the most likely next tokens.
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub top: usize,
-    /// Answer the multiple-choice questions in this file: one JSON object a line, {"question": …, "choices": […], "answer": 0 or "A"}, or a table with the columns question, A, B, … and answer.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["text", "file", "ids"])]
+    /// Answer the multiple-choice questions of these benchmarks or files: hellaswag, arc_easy, arc_challenge, piqa, winogrande, openbookqa, boolq, sciq, mmlu. A file has one JSON object a line, {"question": …, "choices": […], "answer": 0 or "A"}, or a table with the columns question, A, B, … and answer.
+    #[arg(long, value_name = "NAME|FILE,…", conflicts_with_all = ["text", "file", "ids"])]
     pub tasks: Option<PathBuf>,
     /// Write a proof of the result to this file, for `murmur audit`. A peer signs it with its key.
     #[arg(long, value_name = "FILE")]
@@ -54,7 +57,7 @@ pub struct EvalArgs {
     /// not add up the total.
     #[arg(long, requires = "prove", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub open: Option<u32>,
-    /// After a text, add the logits at every token to the JSON object (vocabulary size times number of tokens).
+    /// After a text, add the logits at every token to the JSON object (vocabulary size times number of tokens). With --tasks, add the log likelihood of every choice.
     #[arg(long, requires = "json")]
     pub logits: bool,
     /// Read this many sequences of the text that the run keeps for evaluation.
@@ -93,7 +96,10 @@ pub fn run(args: &EvalArgs) -> Result<()> {
     }
     let device = args.compute.prepare()?;
     if let Some(file) = &args.tasks {
-        return answer_questions(args, device, file);
+        return match &args.prove {
+            Some(proof) => prove_answers(args, device, &questions::one_file(file)?, proof),
+            None => answer_questions(args, device, file),
+        };
     }
     if let Some(file) = &args.prove {
         return prove_loss(args, device, file);
@@ -106,11 +112,15 @@ pub fn run(args: &EvalArgs) -> Result<()> {
 
 /// Measures the loss on a text, on token ids or on held-out data, and writes a proof of it.
 fn prove_loss(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
-    let loaded = LoadedModel::open(&args.source)?;
+    let any = AnyModel::open_for(&args.source, true)?;
+    let (context, loaded) = (
+        any.learned_context().unwrap_or(any.loaded.config.max_seq_len),
+        any.loaded,
+    );
     let (source, texts) = match args.name_a_text() {
         true => {
             let tokens = args.tokens(&loaded.vocabulary)?;
-            let texts = windows(&tokens, loaded.config.max_seq_len).map(<[u32]>::to_vec);
+            let texts = windows(&tokens, context).map(<[u32]>::to_vec);
             (Hash::default(), texts.collect())
         }
         false => held_out_texts(args)?,
@@ -212,6 +222,10 @@ fn on_text(args: &EvalArgs, device: Device) -> Result<()> {
     if tokens.is_empty() {
         return Err(usage("eval: the text is empty; give at least one token"));
     }
+    let any = match args.logits {
+        true => any.in_one_pass(tokens.len(), "--logits"),
+        false => any.within_learned_context(),
+    };
     let context = any.loaded.config.max_seq_len;
     let is_long = tokens.len() > context;
     if args.logits && is_long {
@@ -309,106 +323,60 @@ fn likeliest(scores: &[f32], count: usize) -> Vec<(u32, f32, f64)> {
     order.into_iter().take(count).map(entry).collect()
 }
 
-/// Answers every question of `file`.
-fn answer_questions(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
-    let any = AnyModel::open_for(&args.source, args.prove.is_some())?;
-    let items = questions::read(file, &any.loaded.vocabulary)?;
-    if let Some(proof) = &args.prove {
-        return prove_answers(args, device, file, proof, any.loaded, items);
-    }
+/// Answers the questions of all tasks. Reads all of them first, so that a bad file does not end hours of work.
+fn answer_questions(args: &EvalArgs, device: Device, given: &Path) -> Result<()> {
+    let files = questions::files(given)?;
+    let any = AnyModel::open(&args.source)?;
+    let read =
+        |(_, file): &(String, PathBuf)| Ok(Task::read(file, &any.loaded.vocabulary)?.within(any.learned_context()));
+    let tasks: Vec<Task> = files.iter().map(read).collect::<Result<_>>()?;
     let longest = |item: &MultipleChoice| {
         item.question.len() + item.choices.iter().map(|(choice, _)| choice.len()).max().unwrap_or(0)
     };
-    let any = any.for_tokens(items.iter().map(longest).max().unwrap_or(0));
+    let parts = tasks.iter().flat_map(|task| &task.questions).flatten();
+    let any = any.for_tokens(parts.map(longest).max().unwrap_or(0));
     let (mut model, loaded) = (any.on(device)?, any.loaded);
     model.load_flat(&loaded.params)?;
-    let (mut right, mut right_a_byte, mut chance) = (0, 0, 0.0);
-    for (number, item) in items.iter().enumerate() {
-        let scored = score_choices(&model, item, Precision::Fp32)
-            .map_err(|error| usage(format!("{}: question {}: {error}", file.display(), number + 1)))?;
-        right += usize::from(scored.chosen == item.answer);
-        right_a_byte += usize::from(scored.chosen_per_byte == item.answer);
-        chance += 1.0 / item.choices.len() as f64;
+    let mut reports = Vec::new();
+    for ((name, _), task) in files.iter().zip(&tasks) {
+        let (result, likelihoods) = Answers::of(&model, name, task)?;
+        let mut report = result.report(loaded.version.map(|version| version.round));
+        report["task"] = json!(name);
+        if args.logits {
+            report["log_likelihoods"] = json!(likelihoods);
+        }
+        reports.push(report);
+        match (args.json, tasks.len()) {
+            (true, _) => {}
+            (false, 1) => println!("{result}"),
+            (false, _) => println!("{}: {result}", printable(name)),
+        }
     }
-    let result = Answers {
-        questions: items.len(),
-        right,
-        right_a_byte,
-        chance,
-    };
-    if args.json {
-        return print_json(&result.report(loaded.version.map(|version| version.round)));
-    }
-    println!("{result}");
-    Ok(())
-}
-
-/// How many questions a model answered right.
-struct Answers {
-    questions: usize,
-    /// Number of right answers if the model chooses by likelihood.
-    right: usize,
-    /// Number of right answers if the model chooses by likelihood per byte, which is fairer to long choices.
-    right_a_byte: usize,
-    /// Expected number of right answers by guessing.
-    chance: f64,
-}
-
-impl Answers {
-    fn share(&self, right: usize) -> f64 {
-        right as f64 / self.questions as f64
-    }
-
-    /// Returns the standard error of a share.
-    fn error(&self, right: usize) -> f64 {
-        (self.share(right) * (1.0 - self.share(right)) / self.questions as f64).sqrt()
-    }
-
-    fn report(&self, round: Option<u64>) -> Value {
-        json!({
-            "questions": self.questions, "accuracy": self.share(self.right), "accuracy_error": self.error(self.right),
-            "accuracy_norm": self.share(self.right_a_byte), "accuracy_norm_error": self.error(self.right_a_byte),
-            "chance": self.chance / self.questions as f64, "round": round,
-        })
+    match &reports[..] {
+        _ if !args.json => Ok(()),
+        [only] => print_json(only),
+        all => print_json(&json!({"tasks": all})),
     }
 }
 
-impl fmt::Display for Answers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}: {:.1}% right (± {:.1}), {:.1}% by likelihood per byte (± {:.1}); guessing gives {:.1}%",
-            count(self.questions as u64, "question"),
-            100.0 * self.share(self.right),
-            100.0 * self.error(self.right),
-            100.0 * self.share(self.right_a_byte),
-            100.0 * self.error(self.right_a_byte),
-            100.0 * self.chance / self.questions as f64
-        )
-    }
-}
-
-/// Answers every question and writes a proof of it.
-fn prove_answers(
-    args: &EvalArgs,
-    device: Device,
-    file: &Path,
-    proof: &Path,
-    loaded: LoadedModel,
-    items: Vec<MultipleChoice>,
-) -> Result<()> {
+/// Answers every question of a file, and writes a proof of it.
+fn prove_answers(args: &EvalArgs, device: Device, file: &Path, proof: &Path) -> Result<()> {
+    let any = AnyModel::open_for(&args.source, true)?;
+    let task = Task::read(file, &any.loaded.vocabulary)?.within(any.learned_context());
+    let (benchmark, items, loaded) = (task.benchmark, task.provable()?, any.loaded);
     let chance = items.iter().map(|item| 1.0 / item.choices.len() as f64).sum();
     let round = loaded.version.map(|version| version.round);
     let inputs = items.into_iter().map(Input::Question).collect();
     let (evaluation, written) = prove(args, device, proof, loaded, questions::hash_of(file)?, inputs)?;
-    let Total::Right(right, right_a_byte) = evaluation.total else {
+    let Total::Right(right, right_by_length) = evaluation.total else {
         unreachable!("questions add up to right answers")
     };
     let result = Answers {
         questions: evaluation.count,
         right: right as usize,
-        right_a_byte: right_a_byte as usize,
+        right_by_length: right_by_length as usize,
         chance,
+        benchmark,
     };
     if args.json {
         let mut report = result.report(round);

@@ -17,15 +17,17 @@ use observer::peer_dir::{PeerDir, write_whole};
 use observer::plain;
 use serde_json::json;
 use tch::Device;
-use trainer::checkpoint::{Dtype, export_peft};
+use trainer::checkpoint::Dtype;
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::GenerateOptions;
 use trainer::model::Model;
 
 use super::audit::proof;
 use crate::device::{ComputeArgs, device_for_generating};
+use crate::learned::with_end_tokens;
+use crate::model_folder::ModelFolder;
 use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
-use crate::peer_files::{ModelVersion, load_model};
+use crate::peer_files::{ModelVersion, load_model, vocabulary};
 use crate::trainer_config::trainer_of;
 use crate::vocabulary::Vocabulary;
 
@@ -80,9 +82,15 @@ pub fn generate(args: &GenerateArgs) -> Result<()> {
         Some(question) if args.chat => loaded.vocabulary.encode_question(question)?,
         prompt => tokens_of(&loaded.vocabulary, prompt.as_deref(), &args.ids)?,
     };
-    let any = any.for_tokens(tokens.len().saturating_add(args.max_tokens));
+    let length = tokens.len().saturating_add(args.max_tokens);
+    let any = match args.prove {
+        Some(_) => any.in_one_pass(length.saturating_sub(1), "--prove"),
+        None => any.within_learned_context(),
+    };
+    let any = any.for_tokens(length);
     let device = device_for_generating(any.loaded.params.len(), device, &args.compute.device);
     let mut speaker = Speaker::of(any, device)?;
+    speaker.answers = args.chat;
     let options = GenerateOptions {
         max_tokens: args.max_tokens,
         temperature: args.temperature,
@@ -107,7 +115,7 @@ pub fn generate(args: &GenerateArgs) -> Result<()> {
         _ => (speaker.add(&tokens, &options, stream)?, None),
     };
     if args.json {
-        let text = speaker.vocabulary.decode_answer(&ids);
+        let text = speaker.vocabulary.decode_continuation(speaker.continued(&tokens), &ids);
         let version = speaker.version;
         let mut report = json!({
             "prompt": prompt, "text": text, "ids": ids, "branch": version.map(|version| version.branch),
@@ -159,9 +167,6 @@ pub fn export(args: &ExportArgs) -> Result<()> {
         Some(_) => Dtype::F32,
     };
     any.export(dtype, &args.out)?;
-    if any.graph().is_none() {
-        name_end_tokens(&args.out)?;
-    }
     let which = match loaded.version {
         Some(version) => format!("The model of round {}", version.round),
         None => "The model".to_owned(),
@@ -180,19 +185,9 @@ pub fn export(args: &ExportArgs) -> Result<()> {
     }
 }
 
-/// Copies the tokens that begin and end a text from an export's `generation_config.json` to its `config.json`. Some
-/// programs look for them only there.
-fn name_end_tokens(folder: &Path) -> Result<()> {
-    let read = |name| -> Result<serde_json::Value> { Ok(serde_json::from_slice(&std::fs::read(folder.join(name))?)?) };
-    let (mut config, generation) = (read("config.json")?, read("generation_config.json")?);
-    for name in ["bos_token_id", "eos_token_id"] {
-        config[name] = generation[name].clone();
-    }
-    write_whole(&folder.join("config.json"), format!("{config:#}\n").as_bytes())
-}
-
 fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
-    let (config, training) = trainer_of(&dir.run_config()?)?;
+    let run = dir.run_config()?;
+    let (config, training) = trainer_of(&run)?;
     let Some(lora) = training.lora else {
         return Err(usage(
             "--adapters: this run trains the whole model, so it has none; leave the option out",
@@ -200,8 +195,12 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
     };
     let (agreed, ModelVersion { round, .. }) = load_model(dir, &config.agreed_layout(&training))?;
     let params = config.trained_layout(&training).total;
-    export_peft(out, &config.shape(), lora, &agreed[..params])?;
-    crate::hub::name_base_model(dir, out)?;
+    let vocabulary = with_end_tokens(dir, &vocabulary(dir, &run)?)?;
+    let folder = ModelFolder {
+        path: out,
+        vocabulary: Some(&vocabulary),
+    };
+    folder.write_adapters(dir, &config.shape(), lora, &agreed[..params])?;
     println!(
         "The adapters of round {round} ({} parameters) are in {}.",
         thousands(params as u64),
@@ -271,6 +270,8 @@ pub struct Speaker {
     vocabulary: Vocabulary,
     model: Model,
     params: Vec<f32>,
+    /// Whether its text stands by itself, as an answer does.
+    answers: bool,
     /// The round that the model belongs to, if it comes from a run.
     pub version: Option<ModelVersion>,
 }
@@ -281,7 +282,7 @@ impl Speaker {
     /// # Errors
     /// The peer has no model yet (exit code 2), or the file is damaged.
     pub fn open(dir: &PeerDir, device: Device) -> Result<Self> {
-        Self::of(AnyModel::of_dir(dir)?, device)
+        Self::of(AnyModel::of_dir(dir)?.within_learned_context(), device)
     }
 
     /// # Errors
@@ -296,8 +297,13 @@ impl Speaker {
             model,
             vocabulary: loaded.vocabulary,
             params: loaded.params,
+            answers: false,
             version: loaded.version,
         })
+    }
+
+    fn continued<'a>(&self, prompt: &'a [u32]) -> &'a [u32] {
+        if self.answers { &[] } else { prompt }
     }
 
     /// Returns the model's continuation of `prompt`. With `stream`, prints it token by token.
@@ -307,7 +313,7 @@ impl Speaker {
     pub fn say(&mut self, prompt: &str, options: &GenerateOptions, stream: bool) -> Result<String> {
         let tokens = self.vocabulary.encode(prompt)?;
         let added = self.add(&tokens, options, stream)?;
-        Ok(self.vocabulary.decode_answer(&added).unwrap_or_default())
+        Ok(self.vocabulary.decode_continuation(&tokens, &added).unwrap_or_default())
     }
 
     /// Returns the model's continuation of `tokens`. With `stream`, prints its text token by token.
@@ -315,7 +321,7 @@ impl Speaker {
     /// # Errors
     /// No tokens, a token outside the vocabulary, or an option out of range (exit code 2).
     pub fn add(&mut self, tokens: &[u32], options: &GenerateOptions, stream: bool) -> Result<Vec<u32>> {
-        let mut show = show(&self.vocabulary, stream);
+        let mut show = show(&self.vocabulary, self.continued(tokens), stream);
         trainer::generate::generate(&mut self.model, &self.params, tokens, options, &mut show)
             .map_err(usage)
             .context("cannot generate")
@@ -326,7 +332,7 @@ impl Speaker {
     /// # Errors
     /// See [`Self::add`]; also more tokens than the model reads at once (exit code 2).
     pub fn prove(&mut self, tokens: &[u32], options: &GenerateOptions, stream: bool) -> Result<Inference> {
-        let mut show = show(&self.vocabulary, stream);
+        let mut show = show(&self.vocabulary, self.continued(tokens), stream);
         Inference::prove(&mut self.model, &self.params, tokens, options, &mut show)
             .map_err(usage)
             .context("cannot generate")
@@ -352,14 +358,17 @@ impl Speaker {
 
 /// Returns a function that is called with each new token, and returns whether to generate another one. The function prints the text if `stream` is
 /// set.
-fn show(vocabulary: &Vocabulary, stream: bool) -> impl FnMut(u32) -> bool {
+fn show(vocabulary: &Vocabulary, prompt: &[u32], stream: bool) -> impl FnMut(u32) -> bool {
     let (mut so_far, mut shown) = (Vec::new(), 0);
     move |token: u32| {
         if vocabulary.is_end(token) {
             return false;
         }
         so_far.push(token);
-        let Some(text) = stream.then(|| vocabulary.decode(&so_far)).flatten() else {
+        let Some(text) = stream
+            .then(|| vocabulary.decode_continuation(prompt, &so_far))
+            .flatten()
+        else {
             return true;
         };
         // A character may take several tokens. Until all are there, it decodes to the replacement character.

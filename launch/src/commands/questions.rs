@@ -1,22 +1,71 @@
-//! Files of multiple-choice questions, for `eval --tasks` and the audits of its proofs.
-//!
-//! Each record is a question: `{"question": "…", "choices": ["…", "…"], "answer": 0}`, in JSON, a table, Parquet or Arrow;
-//! see [`layout`]. The model reads each choice after the question and a space, as lm-evaluation-harness does.
+//! Multiple-choice questions, for `eval --tasks` and the audits of its proofs. Those in the layout of a published
+//! benchmark get its prompt, and all others are asked as they are written.
 
+mod benchmarks;
 mod layout;
+pub mod plain;
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coordinatorless::types::Hash;
+use observer::folders::cache_home;
 use observer::output::usage;
 use trainer::eval::MultipleChoice;
 
-use self::layout::{Answers, Question};
+use self::benchmarks::{Asked, Benchmark, FILES, is_subject};
+use self::plain::Record;
 use crate::vocabulary::Vocabulary;
 
-/// Maximum number of questions in a file.
-const MAX_QUESTIONS: usize = 1_000_000;
+/// The questions of one file, as tokens.
+pub struct Task {
+    /// The benchmark whose prompts they have. The lengths of its choices count characters, not bytes.
+    pub benchmark: Option<&'static str>,
+    /// The parts of each question. There is one, unless each choice has a prompt of its own.
+    pub questions: Vec<Vec<MultipleChoice>>,
+}
+
+/// Returns the name and the file of each task in the value of `--tasks`. Downloads the benchmarks among them.
+///
+/// # Errors
+/// A name is unknown, or a download fails (exit code 2).
+pub fn files(given: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let (written, is_file) = (given.to_string_lossy(), |path: &Path| path.exists() && !path.is_dir());
+    if is_file(given) {
+        return Ok(vec![(written.into_owned(), given.to_owned())]);
+    }
+    let file = |name: &str| match FILES
+        .iter()
+        .find(|(known, _)| *known == name.to_lowercase().replace('-', "_"))
+    {
+        _ if is_file(name.as_ref()) => Ok(name.into()),
+        Some((_, path)) => {
+            datasets::source::hub::cached_file(&format!("hf://datasets/{path}"), &cache_home().join("tasks")).map_err(
+                |error| {
+                    usage(format!(
+                        "--tasks {name}: {error}; you can also name a copy of this file"
+                    ))
+                },
+            )
+        }
+        None => Err(usage(format!(
+            "--tasks: {name:?} is neither a file nor a benchmark; these are known: {}",
+            FILES.map(|(name, _)| name).join(", ")
+        ))),
+    };
+    let names = written.trim_end_matches(',').split(',').map(str::trim);
+    names.map(|name| Ok((name.to_owned(), file(name)?))).collect()
+}
+
+/// Returns the only file in the value of `--tasks`, for a proof.
+pub fn one_file(given: &Path) -> Result<PathBuf> {
+    match &files(given)?[..] {
+        [(_, file)] => Ok(file.clone()),
+        _ => Err(usage("--tasks: a proof is about one task; name only one")),
+    }
+}
 
 /// Returns the hash of a file of questions, which identifies it in proofs.
 ///
@@ -29,225 +78,239 @@ pub fn hash_of(file: &Path) -> Result<Hash> {
     Ok(Hash(*hasher.finalize().as_bytes()))
 }
 
-/// Reads a file of questions as tokens.
-///
-/// # Errors
-/// A record is not a question, or its answer can be read in two ways (exit code 2).
-pub fn read(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
-    read_with(file, Answers::of, |question, answer, wrong| {
-        item(question, answer, vocabulary, &wrong)
+impl Task {
+    /// Reads a file, and warns of the fields that the model will not see.
+    ///
+    /// # Errors
+    /// A record is not a question, or its answer can be read in two ways (exit code 2).
+    pub fn read(file: &Path, vocabulary: &Vocabulary) -> Result<Self> {
+        let records = records(file)?;
+        let benchmark = benchmark_of(&records);
+        let unread = unread_fields(&records, benchmark);
+        if !unread.is_empty() {
+            tracing::warn!(
+                "{}: the model does not see the fields {unread:?}. If the answers depend on one, put its text into the question",
+                file.display()
+            );
+        }
+        let Some(Benchmark { name, ask, .. }) = benchmark else {
+            let questions = plain::tokenized(file, &records, vocabulary)?
+                .into_iter()
+                .map(|whole| vec![whole])
+                .collect();
+            return Ok(Self {
+                benchmark: None,
+                questions,
+            });
+        };
+        let question = |(place, record): &Record| {
+            let asked = ask(record).map_err(usage).and_then(|asked| parts(&asked, vocabulary));
+            asked.map_err(|why| usage(format!("{}, {place}, read as {name}: {why}", file.display())))
+        };
+        Ok(Self {
+            benchmark: Some(name),
+            questions: records.iter().map(question).collect::<Result<_>>()?,
+        })
+    }
+
+    /// Cuts off the beginning of each question that does not fit into `context` tokens with its longest choice.
+    pub fn within(mut self, context: Option<usize>) -> Self {
+        let Some(context) = context else { return self };
+        for part in self.questions.iter_mut().flatten() {
+            let longest = part.choices.iter().map(|(choice, _)| choice.len()).max().unwrap_or(0);
+            let room = (context + 1).saturating_sub(longest).max(1);
+            part.question.drain(..part.question.len().saturating_sub(room));
+        }
+        self
+    }
+
+    /// Returns the questions as a proof holds them.
+    pub fn provable(self) -> Result<Vec<MultipleChoice>> {
+        match self.questions.iter().all(|parts| parts.len() == 1) {
+            true => Ok(self.questions.concat()),
+            false => Err(usage(
+                "--tasks: a proof cannot hold questions whose choices fill a gap; measure them without a proof",
+            )),
+        }
+    }
+}
+
+fn records(file: &Path) -> Result<Vec<Record>> {
+    let is_header = |names: &[&str]| match Benchmark::with_fields(names).next() {
+        Some(_) => Ok(()),
+        None => layout::is_header(names),
+    };
+    plain::records(file, is_header, |_| true).or_else(|error| {
+        // Only a regular file can be read again. A column that no question needs may have an unreadable type.
+        let again = || of_original_mmlu(file).or_else(|| plain::needed_records(file).ok());
+        file.is_file().then(again).flatten().ok_or(error)
     })
 }
 
-/// Reads a file of questions as the release of protocol 15 did, for its proofs: an answer that is the text of a choice
-/// means that choice, whatever the other answers are.
-///
-/// # Errors
-/// See [`read`].
-pub fn read_as_protocol_15(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
-    read_with(
-        file,
-        |_| Answers::TextFirst,
-        |question, answer, wrong| item(question, answer, vocabulary, &wrong),
+/// Reads a file such as `anatomy_test.csv`, which has no header.
+fn of_original_mmlu(file: &Path) -> Option<Vec<Record>> {
+    let name = file.file_name()?.to_str()?.strip_suffix(".csv")?;
+    let (subject, _) = name.rsplit_once('_').filter(|(subject, _)| is_subject(subject))?;
+    let (rows, mut table) = (
+        std::fs::read_to_string(file).ok()?,
+        tempfile::NamedTempFile::with_suffix(".csv").ok()?,
+    );
+    write!(
+        table,
+        "question,A,B,C,D,answer\n{}",
+        rows.trim_start_matches('\u{feff}')
     )
-}
-
-/// Reads a file of questions as the release of protocol 8 did, for its proofs: also, a question keeps all its tokens,
-/// even if they change with the choice that follows.
-///
-/// # Errors
-/// See [`read`].
-pub fn read_as_protocol_8(file: &Path, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
-    let item = |question: &Question, answer, _: Wrong<'_>| {
-        let before = vocabulary.encode(&question.question)?;
-        let choice = |choice: &String| {
-            let whole = vocabulary.encode(&format!("{} {choice}", question.question))?;
-            Ok((whole.get(before.len()..).unwrap_or_default().to_vec(), choice.len()))
-        };
-        Ok(MultipleChoice {
-            choices: question.choices.iter().map(choice).collect::<Result<_>>()?,
-            question: before,
-            answer,
-        })
-    };
-    read_with(file, |_| Answers::TextFirst, item)
-}
-
-/// Makes an error that names the place of a question.
-type Wrong<'a> = &'a dyn Fn(String) -> anyhow::Error;
-
-/// `answers` decides how the answers are read. `item` tokenizes a question, given the index of its right choice.
-fn read_with(
-    file: &Path,
-    answers: fn(&[Question]) -> Answers,
-    item: impl Fn(&Question, usize, Wrong<'_>) -> Result<MultipleChoice>,
-) -> Result<Vec<MultipleChoice>> {
-    let wrong = |place: &str, what: String| usage(format!("{}, {place}: {what}", file.display()));
-    let (mut places, mut questions) = (Vec::new(), Vec::new());
-    for record in datasets::source::read_records(file, layout::is_header, layout::is_needed).map_err(usage)? {
-        let (place, record) = record.map_err(usage)?;
-        if questions.len() == MAX_QUESTIONS {
-            return Err(wrong(&place, format!("expected at most {MAX_QUESTIONS} questions")));
-        }
-        questions.push(Question::of(&record).map_err(|what| wrong(&place, what))?);
-        places.push(place);
+    .ok()?;
+    let mut records = plain::needed_records(table.path()).ok()?;
+    for (number, (place, record)) in (1..).zip(&mut records) {
+        (*place, record["subject"]) = (format!("row {number}"), subject.into());
     }
-    if questions.is_empty() {
+    Some(records)
+}
+
+/// Plain questions may have a benchmark's fields by chance. They count as its questions only if all of them fit it.
+fn benchmark_of(records: &[Record]) -> Option<&'static Benchmark> {
+    let (_, first) = records.first()?;
+    let names: Vec<&str> = first.as_object()?.keys().map(String::as_str).collect();
+    let is_plain = layout::Question::of(first).is_ok();
+    Benchmark::with_fields(&names).find(|one| !is_plain || records.iter().all(|(_, record)| (one.ask)(record).is_ok()))
+}
+
+fn unread_fields<'a>(records: &'a [Record], benchmark: Option<&Benchmark>) -> Vec<&'a str> {
+    let mut unread = BTreeSet::new();
+    for record in records.iter().filter_map(|(_, record)| record.as_object()) {
+        let is_read = |name: &str| benchmark.map_or_else(|| layout::is_read(record, name), |one| one.has_field(name));
+        let names = record.keys().map(String::as_str);
+        unread.extend(names.filter(|name| !["", "id", "idx"].contains(name) && !is_read(name)));
+    }
+    unread.into_iter().take(20).collect()
+}
+
+/// Tokenizes a question as the harness does: a choice has the tokens that it adds to the number of the prompt's.
+fn parts(asked: &Asked, vocabulary: &Vocabulary) -> Result<Vec<MultipleChoice>> {
+    let texts = asked.choices.iter().chain(&asked.after_gap).chain([&asked.prompt]);
+    if texts.map(String::len).sum::<usize>() > layout::MAX_BYTES {
         return Err(usage(format!(
-            "{}: expected at least one question, found none",
-            file.display()
+            "expected a question of at most {} bytes",
+            layout::MAX_BYTES
         )));
     }
-    let answers = answers(&questions);
-    let one = |(place, question): (&String, &Question)| {
-        let wrong = |what| wrong(place, what);
-        item(question, answers.right(question).map_err(wrong)?, &wrong)
+    let part = |prompt: &str, choices: &[String]| {
+        let question = vocabulary.encode(prompt.trim_end())?;
+        let choice = |choice: &String| {
+            let whole = vocabulary.encode(&format!("{prompt} {choice}"))?;
+            Ok((
+                whole.get(question.len()..).unwrap_or_default().to_vec(),
+                choice.chars().count(),
+            ))
+        };
+        Ok(MultipleChoice {
+            choices: choices.iter().map(choice).collect::<Result<_>>()?,
+            question,
+            answer: asked.answer,
+        })
     };
-    places.iter().zip(&questions).map(one).collect()
-}
-
-fn item(
-    question: &Question,
-    answer: usize,
-    vocabulary: &Vocabulary,
-    wrong: &impl Fn(String) -> anyhow::Error,
-) -> Result<MultipleChoice> {
-    // Question and choice are tokenized together, because a token can span the border between them. The tokens with
-    // which all choices begin count as the question.
-    let mut before = vocabulary.encode(&question.question)?;
-    let whole = |choice: &String| vocabulary.encode(&format!("{} {choice}", question.question));
-    let wholes: Vec<Vec<u32>> = question.choices.iter().map(whole).collect::<Result<_>>()?;
-    for whole in &wholes {
-        let same = before.iter().zip(whole).take_while(|(one, other)| one == other).count();
-        before.truncate(same.min(whole.len().saturating_sub(1)));
-    }
-    if before.is_empty() {
-        return Err(wrong(
-            "the question is too short: its tokens change with the choices".to_owned(),
-        ));
-    }
-    let choice = |(whole, choice): (&Vec<u32>, &String)| (whole[before.len()..].to_vec(), choice.len());
-    Ok(MultipleChoice {
-        choices: wholes.iter().zip(&question.choices).map(choice).collect(),
-        question: before,
-        answer,
-    })
+    let Some(rest) = &asked.after_gap else {
+        return Ok(vec![part(&asked.prompt, &asked.choices)?]);
+    };
+    let filled = |choice| part(&format!("{}{choice}", asked.prompt), std::slice::from_ref(rest));
+    asked.choices.iter().map(filled).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
-    fn question(answer: Value) -> Question {
-        Question::of(&json!({"question": "Two and two are", "choices": ["three", "four"], "answer": answer})).unwrap()
-    }
-
-    type Read = fn(&Path, &Vocabulary) -> Result<Vec<MultipleChoice>>;
-
-    fn read_text(read: Read, name: &str, text: &str) -> Result<Vec<MultipleChoice>> {
+    fn read(name: &str, text: &str) -> Result<Task> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(name), text).unwrap();
-        read(
+        Task::read(
             &dir.path().join(name),
             &Vocabulary::Known(datasets::Vocabulary::bytes()),
         )
     }
 
-    #[test]
-    fn an_answer_is_a_number_a_letter_or_the_text() {
-        for right in json!([1, 1.0, "1", "B", "b", "(B)", "four", " four "])
-            .as_array()
-            .unwrap()
-        {
-            assert_eq!(Answers::Mixed.right(&question(right.clone())), Ok(1), "{right}");
-        }
-        for wrong in [json!(2), json!(-1), json!("C"), json!("five"), json!(null), json!(1.5)] {
-            let message = Answers::Mixed.right(&question(wrong.clone())).unwrap_err();
-            assert!(
-                message.contains("among 2") && message.contains(&wrong.to_string()),
-                "{message}"
-            );
-        }
+    /// Returns the first question with its right choice. A bar shows where scoring begins.
+    fn answered(task: &Task) -> String {
+        let (parts, bytes) = (&task.questions[0], datasets::Vocabulary::bytes());
+        let mut all = parts
+            .iter()
+            .flat_map(|part| part.choices.iter().map(move |(choice, _)| (&part.question, choice)));
+        let (prompt, choice) = all.nth(parts[0].answer).unwrap();
+        format!("{}|{}", bytes.decode(prompt), bytes.decode(choice))
     }
 
     #[test]
-    fn the_other_answers_of_a_file_show_whether_a_letter_is_a_letter() {
-        let line =
-            |choices: [&str; 3], answer: &str| json!({"question": "It is", "choices": choices, "answer": answer});
-        let answers = |read: Read, first: &str| {
-            let text = format!("{}\n{}", line(["x", "y", "z"], first), line(["O", "AB", "A"], "A"));
-            read_text(read, "a.jsonl", &text).map(|items| items[1].answer)
-        };
-        assert_eq!(answers(read, "A").unwrap(), 0);
-        assert_eq!(answers(read, "y").unwrap(), 2);
-        assert_eq!(answers(read_as_protocol_15, "A").unwrap(), 2);
-        let error = answers(read, "1").unwrap_err().to_string();
-        assert!(error.contains("line 2") && error.contains("two ways"), "{error}");
-    }
-
-    #[test]
-    fn usual_layouts_and_formats_give_the_same_question() {
-        let plain = r#"{"question": "2 + 2 =", "choices": ["3", "4"], "answer": 1}"#;
-        let expected = read_text(read, "a.jsonl", plain).unwrap();
-        for (name, text) in [
-            ("a.json", &*format!("\u{feff}[\r\n{plain}\r\n]")),
-            ("a.json", &*format!(r#"{{"questions": [{plain}]}}"#)),
-            ("a.txt", r#"{"Question": "2 + 2 =", "options": [3, 4], "answer": 4}"#),
-            ("a.jsonl", r#"{"ctx": "2 + 2 =", "endings": ["3", "4"], "label": "1"}"#),
+    fn each_benchmark_gets_its_prompt_and_a_users_own_questions_get_none() {
+        let labelled = json!({"text": ["up", "down"], "label": ["1", "2"]});
+        let mmlu = "The following are multiple choice questions (with answers) about world religions.\n\nWho?\nA. w\nB. x\nC. y\nD. z\nAnswer:| C";
+        let of_subject =
+            |subject| json!({"subject": subject, "question": "Who?", "choices": ["w", "x", "y", "z"], "answer": 2});
+        for (record, expected) in [
             (
-                "a.jsonl",
-                r#"{"question": "2 + 2 =", "options": {"A": "3", "B": "4"}, "answer": "B"}"#,
+                json!({"activity_label": "Tea", "ctx_a": "[header] Brew [title] Boil.", "ctx_b": "then BOB", "endings": ["x", "pours [step] it"], "label": "1"}),
+                "Tea: Brew. Boil. Then bob| pours it",
             ),
-            ("a.csv", "Sums;;;;\nQuestion;A;B;C;Answer\n2 + 2 =;3;4;;b\n"),
-            ("a.tsv", "question\toption_1\toption_2\tanswer\n2 + 2 =\t3\t4\t2\n"),
-            ("a.tsv", "question\tchoices\tanswer\n2 + 2 =\t[\"3\", \"4\"]\t1\n"),
+            (
+                json!({"question": "Where?", "choices": labelled, "answerKey": "1"}),
+                "Question: Where?\nAnswer:| up",
+            ),
+            (
+                json!({"question_stem": "It falls ", "choices": labelled, "answerKey": "2"}),
+                "It falls|  down",
+            ),
+            (
+                json!({"goal": "Dry", "sol1": "rain", "sol2": "sun", "label": 1}),
+                "Question: Dry\nAnswer:| sun",
+            ),
+            (
+                json!({"sentence": "The _ barks.", "option1": "cat", "option2": "dog", "answer": "2"}),
+                "The dog| barks.",
+            ),
+            (
+                json!({"passage": "It is.", "question": "is it", "answer": true}),
+                "It is.\nQuestion: is it?\nAnswer:| yes",
+            ),
+            (
+                json!({"support": "", "question": "What?", "distractor1": "a", "distractor2": "b", "distractor3": "c", "correct_answer": "d"}),
+                "\nQuestion: What?\nAnswer:| d",
+            ),
+            (of_subject("world_religions"), mmlu),
+            (of_subject("letters"), "Who?| y"),
+            (
+                json!({"passage": "It is.", "question": "Who?", "choices": ["w", "x"], "answer": 1}),
+                "Who?| x",
+            ),
         ] {
-            assert_eq!(read_text(read, name, text).unwrap(), expected, "{text}");
+            assert_eq!(answered(&read("a.jsonl", &record.to_string()).unwrap()), expected);
         }
-        let error = read_text(read, "a.csv", "2 + 2 =,3,4,B\n").unwrap_err().to_string();
+        assert_eq!(
+            answered(&read("world_religions_test.csv", "Who?,w,x,y,z,C\r\n").unwrap()),
+            mmlu
+        );
+    }
+
+    #[test]
+    fn a_benchmark_counts_characters_and_needs_its_answers() {
+        let task = read("a.csv", "goal,sol1,sol2,label\nDrink,café,tea,0\n").unwrap();
+        assert_eq!(task.questions[0][0].choices[0].1, 4);
+        assert_eq!(answered(&task.within(Some(8))), "er:| café");
+        let error = read("a.csv", "goal,sol1,sol2,label\nDrink,café,tea,-1\n")
+            .err()
+            .unwrap()
+            .to_string();
         assert!(
-            error.contains("line 1") && error.contains("expected a question"),
+            error.contains("line 2") && error.contains("validation split"),
             "{error}"
         );
     }
 
     #[test]
-    fn questions_of_arc_are_read_as_published_and_as_on_hugging_face() {
-        let published = json!({
-            "id": "1", "answerKey": "2",
-            "question": {"stem": "What falls?", "choices": [{"text": "smoke", "label": "1"}, {"text": "a stone", "label": "2"}]},
-        });
-        let columns = json!({
-            "question": "What falls?", "choices": {"text": ["smoke", "a stone"], "label": ["1", "2"]}, "answerKey": "2",
-        });
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, format!("{published}\n{columns}\n")).unwrap();
-        let read = read(file.path(), &Vocabulary::Known(datasets::Vocabulary::bytes())).unwrap();
-        assert_eq!(read[0], read[1]);
-        assert_eq!((read[0].answer, read[0].choices[1].1), (1, "a stone".len()));
-    }
-
-    #[test]
-    fn a_choice_is_what_comes_after_the_question() {
-        let wrong = |what: String| usage(what);
-        let bytes = item(
-            &question(json!(1)),
-            1,
-            &Vocabulary::Known(datasets::Vocabulary::bytes()),
-            &wrong,
-        )
-        .unwrap();
-        assert_eq!(bytes.question, b"Two and two are".map(u32::from));
-        assert_eq!(bytes.choices[1], (b" four".map(u32::from).to_vec(), 4));
-        let gpt2 = item(
-            &question(json!("A")),
-            0,
-            &Vocabulary::Known(datasets::Vocabulary::named("gpt2").unwrap()),
-            &wrong,
-        )
-        .unwrap();
-        assert_eq!((gpt2.choices[1].0.len(), gpt2.answer), (1, 0));
+    fn fields_that_the_model_does_not_see_are_named() {
+        let record =
+            json!({"id": 1, "article": "a", "ctx": "b", "Question": "c", "options": ["d", "e"], "answer": "A"});
+        assert_eq!(unread_fields(&[(String::new(), record)], None), ["article", "ctx"]);
     }
 }

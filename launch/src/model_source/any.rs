@@ -8,14 +8,16 @@ use observer::output::usage;
 use observer::peer_dir::PeerDir;
 use tch::Device;
 use trainer::architecture::Architecture;
-use trainer::checkpoint::{Dtype, export_graph, export_hf_as, import_graph, import_parameters, is_captured};
+use trainer::checkpoint::{Dtype, Origin, import_graph, import_parameters, is_captured};
 use trainer::graph::Graph;
 use trainer::model::{Layout, Model};
 
-use super::{LoadedModel, ModelArgs};
+use super::{IS_CAPTURED, LoadedModel, ModelArgs};
 use crate::captured::{for_inference, read_graph};
 use crate::device::model_for_inference;
 use crate::hub::{is_model_file, on_disk};
+use crate::learned::{self, with_end_tokens};
+use crate::model_folder::ModelFolder;
 use crate::peer_files::{load_model, vocabulary};
 use crate::trainer_config::trainer_of;
 use crate::vocabulary::Vocabulary;
@@ -24,15 +26,24 @@ pub(crate) struct AnyModel {
     /// With a graph, its `config` is only a stand-in.
     pub loaded: LoadedModel,
     graph: Option<Arc<Graph>>,
+    origin: Origin,
 }
 
 impl From<LoadedModel> for AnyModel {
     fn from(loaded: LoadedModel) -> Self {
-        Self { loaded, graph: None }
+        Self::decoder(loaded, Origin::default())
     }
 }
 
 impl AnyModel {
+    fn decoder(loaded: LoadedModel, origin: Origin) -> Self {
+        Self {
+            loaded,
+            graph: None,
+            origin,
+        }
+    }
+
     /// See [`LoadedModel::open`].
     pub fn open(args: &ModelArgs) -> Result<Self> {
         match &args.model {
@@ -43,28 +54,29 @@ impl AnyModel {
 
     /// Does the same as [`Self::open`], but refuses a graph if the result is to be proven.
     pub fn open_for(args: &ModelArgs, proves: bool) -> Result<Self> {
-        match proves {
-            true => LoadedModel::open(args).map(Self::from),
-            false => Self::open(args),
+        let any = Self::open(args)?;
+        match proves && any.graph.is_some() {
+            true => Err(usage(IS_CAPTURED)),
+            false => Ok(any),
         }
     }
 
     /// See [`LoadedModel::of_dir`].
     pub fn of_dir(dir: &PeerDir) -> Result<Self> {
         if dir.protocol_8().is_some() {
-            return LoadedModel::of_dir(dir).map(Self::from);
+            return Ok(Self::decoder(LoadedModel::of_dir(dir)?, learned::origin(dir)?));
         }
         let run = dir.run_config()?;
         let (architecture, training) = trainer_of(&run)?;
         let Architecture::Graph(outline) = &architecture else {
-            return LoadedModel::of_dir(dir).map(Self::from);
+            return Ok(Self::decoder(LoadedModel::of_dir(dir)?, learned::origin(dir)?));
         };
         let (mut params, version) = load_model(dir, &architecture.agreed_layout(&training))?;
         params.truncate(outline.param_count());
         let mut model = Self::of_graph(
             read_graph(dir, outline)?,
             params,
-            Vocabulary::Known(vocabulary(dir, &run)?),
+            Vocabulary::Known(with_end_tokens(dir, &vocabulary(dir, &run)?)?),
         );
         model.loaded.version = Some(version);
         Ok(model)
@@ -73,7 +85,10 @@ impl AnyModel {
     /// See [`LoadedModel::of_path`].
     pub fn of_path(path: &Path, option: &str) -> Result<Self> {
         if !is_captured(path) {
-            return LoadedModel::of_path(path, option).map(Self::from);
+            return Ok(Self::decoder(
+                LoadedModel::of_path(path, option)?,
+                Origin::of_path(path),
+            ));
         }
         let refused = |error| usage(format!("{option}: {error}"));
         let graph = import_graph(path).map_err(refused)?;
@@ -90,7 +105,7 @@ impl AnyModel {
             version: None,
         };
         let graph = Some(graph);
-        Self { loaded, graph }
+        Self { graph, ..loaded.into() }
     }
 
     pub fn graph(&self) -> Option<&Arc<Graph>> {
@@ -101,8 +116,36 @@ impl AnyModel {
     pub fn for_tokens(self, tokens: usize) -> Self {
         match self.graph {
             Some(_) => self,
-            None => self.loaded.for_tokens(tokens).into(),
+            None => Self::decoder(self.loaded.for_tokens(tokens), self.origin),
         }
+    }
+
+    /// See [`Origin::learned_context`].
+    pub fn learned_context(&self) -> Option<usize> {
+        self.origin.learned_context(&self.loaded.config)
+    }
+
+    /// Returns the model without the positions that it has not learned. It reads a longer text in windows.
+    pub fn within_learned_context(mut self) -> Self {
+        if let Some(context) = self.learned_context() {
+            let LoadedModel { config, params, .. } = &mut self.loaded;
+            if let Some(table) = Layout::new(config).get("model.embed_positions.weight") {
+                params.drain(table.offset + context * config.dim..table.offset + table.len);
+            }
+            config.max_seq_len = context;
+        }
+        self
+    }
+
+    /// Returns the whole model, for an option that allows no windows. Warns if it has not learned as many positions.
+    pub fn in_one_pass(self, tokens: usize, option: &str) -> Self {
+        let is_exceeded = |context: &usize| (context + 1..=self.loaded.config.max_seq_len).contains(&tokens);
+        if let Some(context) = self.learned_context().filter(is_exceeded) {
+            tracing::warn!(
+                "with {option}, the model reads up to {tokens} tokens at once, but it has learned only {context}. It is poor beyond them; use fewer tokens"
+            );
+        }
+        self
     }
 
     /// Creates a model for evaluating. The caller loads its parameters.
@@ -121,11 +164,12 @@ impl AnyModel {
     }
 
     /// Writes the model and its vocabulary as a folder.
-    pub fn export(&self, dtype: Dtype, folder: &Path) -> Result<()> {
-        let (config, params, files) = (&self.loaded.config, &self.loaded.params, self.loaded.vocabulary.files());
-        Ok(match &self.graph {
-            Some(graph) => export_graph(dtype, folder, graph, params, &files),
-            None => export_hf_as(dtype, folder, config, &Layout::new(config), params, &files),
-        }?)
+    pub fn export(&self, dtype: Dtype, path: &Path) -> Result<()> {
+        let (loaded, vocabulary) = (&self.loaded, self.loaded.vocabulary.known());
+        let folder = ModelFolder { path, vocabulary };
+        match &self.graph {
+            Some(graph) => folder.write_graph(dtype, graph, &loaded.params),
+            None => folder.write_decoder(dtype, &loaded.config, &self.origin, &loaded.params),
+        }
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use datasets::Vocabulary;
 use datasets::vocabulary::{ADDED_TOKENS, vocabulary_path};
+use datasets::{Manifest, Vocabulary, manifest_path};
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::checkpoint;
@@ -84,12 +84,16 @@ fn below(tokenizer: &Vocabulary, size: usize) -> Option<Vocabulary> {
     Vocabulary::from_files(files).ok().filter(|fewer| fewer.size() <= size)
 }
 
-/// Returns the vocabulary of a prepared `text`, if a release made it from the same files as `tokenizer`. Releases did
-/// not read `added_tokens.json`, and read less from a GGUF file, so they gave the vocabulary another name.
+/// Returns the vocabulary of a prepared `text`, if it gives the same tokens as `tokenizer`, or a release made it from the
+/// same files. Releases did not read `added_tokens.json`, and read less from a GGUF file.
 pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path, from: Option<&Path>) -> Vocabulary {
     let stored = || {
         let [path] = text else { return None };
-        let bytes = std::fs::read(vocabulary_path(&path_in(folder, path))).ok()?;
+        let path = path_in(folder, path);
+        let Ok(bytes) = std::fs::read(vocabulary_path(&path)) else {
+            let manifest = Manifest::from_bytes(&std::fs::read(manifest_path(&path)).ok()?).ok()?;
+            return Vocabulary::named(&manifest.tokenizer).filter(|built_in| built_in.encodes_like(&tokenizer));
+        };
         let stored: BTreeMap<String, String> = serde_json::from_slice(&bytes).ok()?;
         let mut ours = tokenizer.files().clone();
         let is_same = match from.is_some_and(Path::is_file) {
@@ -99,7 +103,9 @@ pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path,
             }
             false => ours.remove(ADDED_TOKENS).is_some() && ours == stored,
         };
-        is_same.then(|| Vocabulary::from_files(stored).ok()).flatten()
+        Vocabulary::from_files(stored)
+            .ok()
+            .filter(|stored| is_same || stored.encodes_like(&tokenizer))
     };
     stored().unwrap_or(tokenizer)
 }
@@ -146,6 +152,11 @@ pub(super) fn model_of(
     }
     let name = tokenizer.name();
     Err(usage(match from {
+        Some(path) if vocabulary_of_model(path).is_ok_and(|own| own == *tokenizer) => format!(
+            "model.from: the tokenizer in {} has {vocab} tokens, but its model has rows for {found}, and none for {:?}. Call resize_token_embeddings(len(tokenizer)) in transformers and save the model again, or remove the last tokens from the tokenizer",
+            path.display(),
+            tokenizer.decode(&[vocab as u32 - 1])
+        ),
         Some(path) => format!(
             "tokenizer = \"{name}\": it has {vocab} tokens, and the model in {} has {found}; leave it out to take the model's own",
             path.display()

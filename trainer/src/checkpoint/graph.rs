@@ -147,7 +147,7 @@ pub fn export_graph(
 }
 
 /// Removes from a stranger's `config.json` the keys with which transformers would load code.
-fn harmless_config(text: &str) -> Option<String> {
+pub(super) fn harmless_config(text: &str) -> Option<String> {
     fn clean(value: &mut Value) {
         let loads_code = [
             "auto_map",

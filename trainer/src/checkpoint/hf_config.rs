@@ -12,6 +12,9 @@ use serde_json::{Map, Value, json};
 
 use crate::config::{ConfigError, Family, ModelConfig, RopeScaling};
 
+/// The key for `max_seq_len`, if a model has learned a shorter context. Proofs and further training may use all of it.
+pub(super) const LONGEST: &str = "murmur_max_seq_len";
+
 /// Why a `config.json` was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum HfConfigError {
@@ -187,7 +190,7 @@ const DYNAMIC_ROPE: &str = "dynamic RoPE scaling";
 /// longer texts in a way that Murmur does not support, also returns the name of that way.
 fn context(keys: Keys<'_>, model_type: &str) -> Result<(usize, Option<&'static str>), HfConfigError> {
     let whole = keys.size("max_position_embeddings")?;
-    let mut context = (whole, None);
+    let mut context = (keys.size(LONGEST).map_or(whole, |longest| longest.max(whole)), None);
     for (_, table) in rope_tables(keys)? {
         if rope_type(table) == "dynamic" {
             let original = match table.get("original_max_position_embeddings") {

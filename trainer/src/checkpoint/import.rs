@@ -58,7 +58,10 @@ pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
     // OpenAI's files of GPT-2.
     let prefix = config.family.facts().prefix;
     let short = |name: &str| name.strip_prefix(prefix).unwrap_or(name).to_owned();
-    if archive.tensors.contains_key(&short(&parts[0].name)) {
+    if parts
+        .iter()
+        .any(|part| part.name.starts_with(prefix) && archive.tensors.contains_key(&short(&part.name)))
+    {
         parts.iter_mut().for_each(|part| part.name = short(&part.name));
     }
     if !config.tied_embeddings && !archive.tensors.contains_key("lm_head.weight") {
@@ -66,6 +69,10 @@ pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
         return Err(unexpected(&archive.path, "tensor lm_head.weight", "absent", expected));
     }
     let copy = archive.tensors.contains_key("lm_head.weight") && config.tied_embeddings;
+    // Of two tied tensors, a file may have kept either.
+    if copy && !archive.tensors.contains_key(&parts[0].name) {
+        "lm_head.weight".clone_into(&mut parts[0].name);
+    }
     let params = archive.assemble(&layout, &parts, |name| {
         is_ignored(name) || (copy && name == "lm_head.weight")
     })?;

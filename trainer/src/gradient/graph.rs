@@ -63,6 +63,11 @@ impl OfGraph {
             // The mean over no targets is not a number.
             if piece.weight() > 0.0 {
                 let (mean, embedded) = interpreter.loss(&leaves, &piece, self.training.precision.kind())?;
+                if !mean.requires_grad() {
+                    let why =
+                        "the model's loss has no gradient; capture it without detach(), no_grad() and checkpointing";
+                    return Err(TchError::Torch(why.to_owned()));
+                }
                 let share = mean.f_to_kind(Kind::Float)?.f_mul_scalar(piece.weight() / targets)?;
                 let inputs: Vec<&Tensor> = leaves.iter().chain([&embedded]).collect();
                 let mut gradients = Tensor::f_run_backward(&[&share], &inputs, false, false)?;

@@ -34,6 +34,10 @@ impl Model {
         let repository = Repository::parse(address).or_else(|| Repository::of_page(address));
         let repository = repository.filter(|repository| repository.kind == "models");
         let repository = repository.ok_or_else(|| remote(address, "expected hf://ORGANIZATION/NAME"))?;
+        Self::listed_or_cached(address, repository, cache)
+    }
+
+    fn listed_or_cached(address: &str, repository: Repository, cache: &Path) -> Result<Self, SourceError> {
         let cached = Self::cached(address, &repository, cache);
         match (
             Self::listed(address, repository.clone(), cache, cached.is_none()),
@@ -151,6 +155,13 @@ impl Model {
         }
         fs::rename(&part, &path).map_err(|error| SourceError::io(&path, error))
     }
+}
+
+/// Returns the local path of the file `hf://datasets/ORG/NAME/PATH`, which is downloaded and kept like a model's.
+#[doc(hidden)]
+pub fn cached_file(address: &str, cache: &Path) -> Result<PathBuf, SourceError> {
+    let repository = Repository::parse(address).ok_or_else(|| remote(address, "expected a file on the Hub"))?;
+    Model::listed_or_cached(address, repository, cache)?.fetch(|_| true)
 }
 
 fn in_cache(cache: &Path, repository: &Repository, ending: &str) -> PathBuf {

@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use tch::Device;
 use trainer::eval::MultipleChoice;
 
-use crate::commands::questions;
+use crate::commands::questions::{self, Task, plain};
 use crate::device::{ComputeArgs, model_for_inference};
-use crate::model_source::{LoadedModel, ModelArgs};
+use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
 use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
 
@@ -36,7 +36,7 @@ pub struct ProofArgs {
     /// Choose the items by these words, so that others can repeat the check [default: random words, shown in the result].
     #[arg(long, value_name = "WORDS", help_heading = "For a proof of `eval`")]
     seed: Option<String>,
-    /// Compare the questions with those in this file.
+    /// Compare the questions with those of this file or benchmark.
     #[arg(long, value_name = "FILE", help_heading = "For a proof of `eval`")]
     tasks: Option<PathBuf>,
 }
@@ -61,7 +61,8 @@ struct Outcome {
 pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeArgs, json: bool) -> Result<()> {
     let device = compute.prepare()?;
     let proof = read(file)?;
-    let mut loaded = LoadedModel::open(source)?;
+    let any = AnyModel::open_for(source, true)?;
+    let (learned_context, mut loaded) = (any.learned_context(), any.loaded);
     let is_gguf = source.model.as_ref().is_some_and(|path| path.is_file());
     if is_gguf && !loaded.vocabulary.has_hash(proof.model.tokenizer) {
         loaded.vocabulary = loaded.vocabulary.as_released(true);
@@ -78,7 +79,10 @@ pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeA
     }
     let outcome = match &proof.statement {
         Statement::Inference(inference) => of_inference(args, device, inference, loaded)?,
-        Statement::Evaluation(evaluation) => of_evaluation(args, source, device, evaluation, loaded)?,
+        Statement::Evaluation(evaluation) => {
+            let known = inputs(args, source, evaluation, &loaded, learned_context)?;
+            of_evaluation(args, known, device, evaluation, loaded)?
+        }
     };
     print_outcome(&proof, &outcome, json)?;
     if outcome.holds {
@@ -210,13 +214,12 @@ fn of_inference(args: &ProofArgs, device: Device, inference: &Inference, loaded:
 
 fn of_evaluation(
     args: &ProofArgs,
-    source: &ModelArgs,
+    known: Option<Vec<Input>>,
     device: Device,
     evaluation: &Evaluation,
     loaded: LoadedModel,
 ) -> Result<Outcome> {
     let there = evaluation.items();
-    let known = inputs(args, source, evaluation, &loaded)?;
     let seed = match &args.seed {
         Some(words) => words.clone(),
         None => format!("{:016x}", rand::random::<u64>()),
@@ -284,8 +287,10 @@ fn inputs(
     source: &ModelArgs,
     evaluation: &Evaluation,
     loaded: &LoadedModel,
+    learned_context: Option<usize>,
 ) -> Result<Option<Vec<Input>>> {
-    if let Some(file) = &args.tasks {
+    if let Some(given) = &args.tasks {
+        let file = &questions::one_file(given)?;
         let (expected, found) = (evaluation.source, questions::hash_of(file)?);
         if expected != found {
             return Err(usage(format!(
@@ -298,14 +303,17 @@ fn inputs(
             let mut items = evaluation.items().into_iter();
             items.all(|(at, item)| inputs.get(at) == Some(&item.input))
         };
-        let today = questions::read(file, &loaded.vocabulary).map(as_inputs);
+        let today = Task::read(file, &loaded.vocabulary)
+            .and_then(|task| task.within(learned_context).provable())
+            .map(as_inputs);
         if today.as_deref().is_ok_and(fits) {
             return today.map(Some);
         }
         // Releases turned some questions into other tokens.
         let released = loaded.vocabulary.as_released(false);
-        let readers = [questions::read_as_protocol_8, questions::read_as_protocol_15].into_iter();
-        let mut earlier = readers.filter_map(|read| read(file, &released).map(as_inputs).ok());
+        let readers = [plain::read_as_protocol_8, plain::read_as_protocol_15, plain::read].into_iter();
+        let readers = readers.zip([&released, &released, &loaded.vocabulary]);
+        let mut earlier = readers.filter_map(|(read, vocabulary)| read(file, vocabulary).map(as_inputs).ok());
         return earlier.find(|inputs| fits(inputs)).map_or(today, Ok).map(Some);
     }
     if source.model.is_some() || evaluation.kind() != Kind::Loss {

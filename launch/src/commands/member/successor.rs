@@ -223,6 +223,10 @@ impl Source {
         }
     }
 
+    pub(super) fn origin(&self) -> Result<trainer::checkpoint::Origin> {
+        crate::learned::origin(&self.dir)
+    }
+
     /// Copies the model, the points and the member's key to the successor's directory. Returns the model's root.
     ///
     /// # Errors

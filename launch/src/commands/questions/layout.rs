@@ -10,7 +10,7 @@ const QUESTION: [&str; 4] = ["question", "query", "prompt", "ctx"];
 const CHOICES: [&str; 3] = ["choices", "options", "endings"];
 const ANSWER: [&str; 6] = ["answer", "answerKey", "answer_idx", "answer_index", "label", "gold"];
 /// Maximum size of a question with its choices, in bytes.
-const MAX_BYTES: usize = 1 << 20;
+pub const MAX_BYTES: usize = 1 << 20;
 const EXPECTED: &str = r#"expected a question such as {"question": "1 + 1 =", "choices": ["2", "3"], "answer": 0}, or a table with the columns question, A, B and answer"#;
 
 #[derive(Debug, PartialEq)]
@@ -48,6 +48,13 @@ pub fn is_needed(name: &str) -> bool {
         || label_of(name).is_some()
 }
 
+/// Returns whether [`Question::of`] reads this field of a record.
+pub fn is_read(record: &Map<String, Value>, name: &str) -> bool {
+    let is_chosen = |wanted| field(record, wanted).is_some_and(|chosen| std::ptr::eq(chosen, &record[name]));
+    [&QUESTION[..], &CHOICES, &ANSWER].into_iter().any(is_chosen)
+        || (label_of(name).is_some() && field(record, &CHOICES).is_none())
+}
+
 fn is_among(name: &str, wanted: &[&str]) -> bool {
     wanted.iter().any(|wanted| name.trim().eq_ignore_ascii_case(wanted))
 }
@@ -70,7 +77,7 @@ fn label_of(column: &str) -> Option<String> {
     (is_letter || (rest.is_some() && label.parse::<u8>().is_ok())).then(|| label.to_owned())
 }
 
-fn text(value: &Value) -> Option<String> {
+pub fn text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),

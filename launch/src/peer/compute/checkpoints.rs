@@ -11,9 +11,11 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use observer::peer_dir::{PeerDir, PeerFile};
 use serde::{Deserialize, Serialize};
-use trainer::checkpoint::{Dtype, export_graph, export_hf, export_peft};
+use trainer::checkpoint::Dtype;
 use trainer::eval::HeldOut;
 
+use crate::learned::{origin, with_end_tokens};
+use crate::model_folder::ModelFolder;
 use crate::peer::context::RunContext;
 
 /// Which models to keep.
@@ -57,6 +59,7 @@ struct Best {
 }
 
 pub struct CheckpointStore {
+    dir: PeerDir,
     folder: PathBuf,
     context: Arc<RunContext>,
     policy: Policy,
@@ -72,6 +75,7 @@ impl CheckpointStore {
         let read = fs::read(folder.join("best").join(ABOUT)).ok();
         Self {
             best: read.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+            dir: dir.clone(),
             folder,
             context,
             policy,
@@ -127,16 +131,15 @@ impl CheckpointStore {
         let write = || -> Result<()> {
             clear(&aside)?;
             let context = &self.context;
+            let vocabulary = with_end_tokens(&self.dir, &context.vocabulary)?;
+            let folder = ModelFolder {
+                path: &aside,
+                vocabulary: Some(&vocabulary),
+            };
             match (context.graph(), context.training.lora) {
-                (Some(graph), _) => export_graph(Dtype::F32, &aside, graph, params, context.vocabulary.files())?,
-                (None, Some(lora)) => export_peft(&aside, &context.model, lora, params)?,
-                (None, None) => export_hf(
-                    &aside,
-                    &context.model,
-                    &context.layout,
-                    params,
-                    context.vocabulary.files(),
-                )?,
+                (Some(graph), _) => folder.write_graph(Dtype::F32, graph, params)?,
+                (None, Some(lora)) => folder.write_adapters(&self.dir, &context.model, lora, params)?,
+                (None, None) => folder.write_decoder(Dtype::F32, &context.model, &origin(&self.dir)?, params)?,
             }
             more(&aside)?;
             for entry in fs::read_dir(&aside)? {

@@ -23,6 +23,7 @@ use crate::device::fault::{Fault, catch};
 use crate::peer::context::RunContext;
 use crate::peer::resources::capacity::takes_turns;
 use crate::peer::resources::placed::Placed;
+use crate::vocabulary::decode_after;
 
 /// Most held-out sequences in an evaluation.
 const MOST_SEQUENCES: u64 = 200;
@@ -205,15 +206,20 @@ fn write_sample(
     sequences: &[Vec<u32>],
 ) -> Result<(String, String)> {
     let tokens = sequences.first().context("the run holds out no text")?;
-    let prompt: Vec<u32> = tokens.iter().map(|token| token & !NO_LOSS).take(SAMPLE.0).collect();
+    // The model may not know positions beyond those of a sequence.
+    let prompt: Vec<u32> = tokens
+        .iter()
+        .map(|token| token & !NO_LOSS)
+        .take(SAMPLE.0.min(tokens.len() / 2))
+        .collect();
     let options = GenerateOptions {
-        max_tokens: SAMPLE.1,
+        max_tokens: SAMPLE.1.min(tokens.len() - prompt.len()),
         ..GenerateOptions::default()
     };
     let (began, vocabulary) = (Instant::now(), &context.vocabulary);
     let mut goes_on = |token| !vocabulary.ends().contains(&token) && began.elapsed() < SAMPLE_TIME;
     let added = generate(model, params, &prompt, &options, &mut goes_on)?;
-    Ok((vocabulary.decode(&prompt), vocabulary.decode(&added)))
+    Ok((vocabulary.decode(&prompt), decode_after(vocabulary, &prompt, &added)))
 }
 
 #[cfg(test)]

@@ -26,7 +26,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use self::description::Description;
-use super::text::{SETS, Sources, Text};
+use super::text::{Sources, Text};
+use crate::peer_files::SETS;
 
 /// The age at which a fetched set is deleted if the run does not have it. Its amendment has expired by then.
 const UNUSED: Duration = Duration::from_secs(30 * 86_400);

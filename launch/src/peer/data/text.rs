@@ -25,9 +25,8 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::mirrors::Mirrors;
+use crate::peer_files::SETS;
 
-/// The folder within `data` that holds the further sets.
-pub(crate) const SETS: &str = "sets";
 /// Number of peers that are asked first because they have the smallest [`distance`] to the block.
 const NEAREST: usize = 2;
 /// How many times all peers are asked for a block, and the pause in between. A peer that has just started may not know

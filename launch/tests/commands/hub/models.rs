@@ -106,3 +106,45 @@ fn adapters_name_the_model_on_the_hub_that_they_belong_to() {
         (&json!("a/b"), &json!(COMMIT))
     );
 }
+
+#[test]
+fn benchmarks_are_downloaded_by_their_names_and_kept() {
+    let (home, hub) = (tempfile::tempdir().unwrap(), server());
+    // The reader goes by a file's content, so JSON serves in place of Parquet.
+    let piqa = json!({"goal": "Dry it", "sol1": "rain", "sol2": "sun", "label": 1}).to_string();
+    let gap = json!({"sentence": "The _ barks.", "option1": "cat", "option2": "dog", "answer": "2"});
+    hub.state()
+        .files
+        .push(("piqa_validation.parquet".to_owned(), piqa.into()));
+    fs::write(home.path().join("own.jsonl"), gap.to_string()).unwrap();
+    let ask = |line: &str| {
+        hub.murmur(
+            home.path(),
+            &Vec::from_iter(line.split(' ').chain(["--model", "hf://a/b", "--json"])),
+        )
+    };
+    let both = "eval --logits --tasks piqa,own.jsonl";
+    let printed = succeeds(ask(both));
+    let report: Value = serde_json::from_slice(&printed).unwrap();
+    for (at, name) in ["PIQA", "WinoGrande"].into_iter().enumerate() {
+        let (task, scores) = (&report["tasks"][at], &report["tasks"][at]["log_likelihoods"][0]);
+        assert_eq!(task["benchmark"], name);
+        assert_eq!(
+            task["accuracy"] == 1.0,
+            scores[1].as_f64().unwrap() > scores[0].as_f64().unwrap()
+        );
+    }
+    assert_eq!(
+        hub.asked(&format!(
+            "GET /datasets/baber/piqa/resolve/{COMMIT}/piqa_validation.parquet"
+        )),
+        1
+    );
+    let mut offline = ask(both);
+    offline.env("HF_HUB_OFFLINE", "1");
+    assert_eq!(succeeds(offline), printed);
+    succeeds(ask("eval --tasks piqa --prove proof"));
+    succeeds(ask("audit proof --tasks piqa"));
+    fails(ask("eval --tasks own.jsonl --prove proof"), 2, &["fill a gap"]);
+    fails(ask("eval --tasks arc"), 2, &["arc_easy, arc_challenge"]);
+}

@@ -1,0 +1,96 @@
+//! Counts a model's right answers to the questions of a task.
+
+use std::fmt;
+use std::time::Instant;
+
+use anyhow::Result;
+use observer::output::{count, usage};
+use serde_json::{Value, json};
+use trainer::config::Precision;
+use trainer::eval::{ChoiceScores, MultipleChoice, score_choices};
+use trainer::model::Model;
+
+use crate::commands::questions::Task;
+
+/// How many questions a model answered right.
+pub struct Answers {
+    /// The benchmark whose prompts were used.
+    pub benchmark: Option<&'static str>,
+    pub questions: usize,
+    /// Number of right answers if the model chooses by likelihood.
+    pub right: usize,
+    /// Number of right answers if the model chooses by likelihood divided by length, which is fairer to long choices.
+    pub right_by_length: usize,
+    /// Expected number of right answers by guessing.
+    pub chance: f64,
+}
+
+impl Answers {
+    /// Asks a model. Also returns the log likelihoods of each question's choices.
+    pub fn of(model: &Model, name: &str, task: &Task) -> Result<(Self, Vec<Vec<f64>>)> {
+        let questions = task.questions.len();
+        let mut answers = Self {
+            benchmark: task.benchmark,
+            questions,
+            right: 0,
+            right_by_length: 0,
+            chance: 0.0,
+        };
+        let (mut likelihoods, mut shown) = (Vec::new(), Instant::now());
+        for (number, parts) in (1..).zip(&task.questions) {
+            let score = |part| score_choices(model, part, Precision::Fp32).map(|scores| scores.log_likelihoods);
+            let scores: Result<Vec<_>, _> = parts.iter().map(score).collect();
+            let scores = scores.map_err(|error| usage(format!("{name}: question {number}: {error}")))?;
+            let whole = MultipleChoice {
+                choices: parts.iter().flat_map(|part| part.choices.clone()).collect(),
+                ..parts[0].clone()
+            };
+            let scored = ChoiceScores::new(scores.concat(), &whole);
+            answers.right += usize::from(scored.chosen == whole.answer);
+            answers.right_by_length += usize::from(scored.chosen_per_byte == whole.answer);
+            answers.chance += 1.0 / whole.choices.len() as f64;
+            likelihoods.push(scored.log_likelihoods);
+            if shown.elapsed().as_secs() >= 60 {
+                tracing::info!("{name}: answered {number} of {questions} questions");
+                shown = Instant::now();
+            }
+        }
+        Ok((answers, likelihoods))
+    }
+
+    fn share(&self, right: usize) -> f64 {
+        right as f64 / self.questions as f64
+    }
+
+    /// Returns the standard error of a share.
+    fn error(&self, right: usize) -> f64 {
+        (self.share(right) * (1.0 - self.share(right)) / self.questions as f64).sqrt()
+    }
+
+    pub fn report(&self, round: Option<u64>) -> Value {
+        json!({
+            "questions": self.questions, "accuracy": self.share(self.right), "accuracy_error": self.error(self.right),
+            "accuracy_norm": self.share(self.right_by_length), "accuracy_norm_error": self.error(self.right_by_length),
+            "chance": self.chance / self.questions as f64, "round": round, "benchmark": self.benchmark,
+        })
+    }
+}
+
+impl fmt::Display for Answers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (prompts, unit) = match self.benchmark {
+            Some(name) => (format!(" with the prompts of {name}"), "character"),
+            None => (String::new(), "byte"),
+        };
+        write!(
+            f,
+            "{}{prompts}: {:.1}% right (± {:.1}), {:.1}% by likelihood per {unit} (± {:.1}); guessing gives {:.1}%",
+            count(self.questions as u64, "question"),
+            100.0 * self.share(self.right),
+            100.0 * self.error(self.right),
+            100.0 * self.share(self.right_by_length),
+            100.0 * self.error(self.right_by_length),
+            100.0 * self.chance / self.questions as f64
+        )
+    }
+}

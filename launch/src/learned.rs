@@ -1,0 +1,138 @@
+//! What a run teaches its model besides the parameters: a context, and the tokens that end a text.
+
+use anyhow::{Context, Result};
+use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Rules;
+use datasets::{Manifest, Vocabulary, manifest_path};
+use observer::peer_dir::PeerDir;
+use serde_json::{Value, json};
+use trainer::checkpoint::Origin;
+use trainer::config::ModelConfig;
+use trainer::model::Layout;
+
+use crate::peer_files::SETS;
+use crate::trainer_config::{ORIGIN_KEY, START_KEY};
+
+pub const GENERATION: &str = "generation_config.json";
+
+/// Returns the origin of a peer's model, with what its run has added.
+pub fn origin(dir: &PeerDir) -> Result<Origin> {
+    let (model, seq_len) = match dir.protocol_8() {
+        Some(settings) => (settings.model, settings.data.seq_len),
+        None => dir.run_config().map(|run| (run.model, run.data.seq_len))?,
+    };
+    let stored = model.get(ORIGIN_KEY).cloned().map(toml::Value::try_into).transpose();
+    let mut origin: Origin = stored
+        .context("[model.origin] of the run cannot be read")?
+        .unwrap_or_default();
+    let earlier = if model.contains_key(START_KEY) {
+        origin.context
+    } else {
+        Some(0)
+    };
+    origin.context = earlier.map(|earlier| earlier.max(seq_len as usize));
+    Ok(origin)
+}
+
+/// Stores the origin of its first model in a new run's settings, so that every member exports the same.
+pub fn store_origin(origin: &Origin, config: &mut RunConfig) -> Result<()> {
+    if Rules::of(config.protocol).has_origin() && *origin != Origin::default() {
+        config
+            .model
+            .insert(ORIGIN_KEY.to_owned(), toml::Value::try_from(origin)?);
+    }
+    Ok(())
+}
+
+/// Returns the tokens that end the documents and the answers in a peer's text.
+fn end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Vec<u32> {
+    let sets = std::fs::read_dir(dir.data().join(SETS)).into_iter().flatten().flatten();
+    let folders = sets.map(|set| set.path()).chain([dir.data()]);
+    let mut manifests =
+        folders.filter_map(|folder| Manifest::from_bytes(&std::fs::read(manifest_path(&folder)).ok()?).ok());
+    // A predecessor's text is unknown here.
+    let has_answers =
+        manifests.any(|manifest| manifest.masked) || dir.run_config().is_ok_and(|run| run.predecessor().is_some());
+    // With bytes, a line break ends a document, but no generated text.
+    let of_document = vocabulary
+        .end_of_document()
+        .ok()
+        .filter(|_| *vocabulary != Vocabulary::bytes());
+    let of_answer = end_of_answer(vocabulary).filter(|end| has_answers && Some(*end) != of_document);
+    of_document.into_iter().chain(of_answer).collect()
+}
+
+/// Returns the token that the chat template puts after an answer, unless that is ordinary text.
+fn end_of_answer(vocabulary: &Vocabulary) -> Option<u32> {
+    let talk =
+        [("user", "Which?"), ("assistant", "This one")].map(|(role, text)| json!({"role": role, "content": text}));
+    let text = vocabulary.chat_template().ok()??.render(&talk, false).ok()?;
+    let ids = vocabulary
+        .encode_rendered(&[text.rsplit_once("This one")?.1])
+        .ok()?
+        .concat();
+    let is_mark = |text: String| text.len() > 3 && text.starts_with('<') && text.ends_with('>');
+    ids.into_iter()
+        .find(|id| vocabulary.text_len([*id]) == 0 || is_mark(vocabulary.decode(&[*id])))
+}
+
+/// Returns a run's vocabulary, in which all that ends its documents and answers also ends a generated text.
+pub fn with_end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Result<Vocabulary> {
+    let mut new = end_tokens(dir, vocabulary);
+    new.retain(|token| !vocabulary.ends().contains(token));
+    if new.is_empty() {
+        return Ok(vocabulary.clone());
+    }
+    let mut files = vocabulary.files().clone();
+    files.insert(
+        GENERATION.to_owned(),
+        format!("{:#}\n", generation(vocabulary, &[vocabulary.ends(), &new].concat())),
+    );
+    Ok(Vocabulary::from_files(files)?.by_rules(vocabulary.rules())?)
+}
+
+/// Returns a vocabulary's `generation_config.json` with these end tokens.
+pub fn generation(vocabulary: &Vocabulary, ends: &[u32]) -> Value {
+    let own = vocabulary
+        .files()
+        .get(GENERATION)
+        .and_then(|text| serde_json::from_str(text).ok());
+    let mut keys = own
+        .filter(Value::is_object)
+        .unwrap_or_else(|| json!({"do_sample": true, "temperature": 0.8, "top_k": 50}));
+    match ends {
+        [] => {}
+        [only] if !keys["eos_token_id"].is_array() => keys["eos_token_id"] = json!(only),
+        all => keys["eos_token_id"] = json!(all),
+    }
+    keys
+}
+
+/// Warns of each end token whose row in the model's head is almost that of another token. Adapters do not change the
+/// head, so they can never prefer one of the two.
+pub fn warn_of_untrained_ends(dir: &PeerDir, vocabulary: &Vocabulary, model: &ModelConfig, params: &[f32]) {
+    let layout = Layout::new(model);
+    let head = layout.get("lm_head.weight").unwrap_or(&layout.entries[0]);
+    let rows: Vec<&[f32]> = params[head.offset..][..head.len].chunks(model.dim).collect();
+    let distance = |one: &[f32], other: &[f32]| {
+        one.iter()
+            .zip(other)
+            .map(|(a, b)| (a - b) * (a - b))
+            .sum::<f32>()
+            .sqrt()
+    };
+    for token in end_tokens(dir, vocabulary) {
+        let Some(own) = rows.get(token as usize) else { continue };
+        let mut distances: Vec<f32> = rows.iter().map(|row| distance(own, row)).collect();
+        distances.sort_by(f32::total_cmp);
+        if distances
+            .get(1)
+            .is_some_and(|nearest| *nearest <= 0.1 * distances[distances.len() / 2])
+        {
+            tracing::warn!(
+                "the model has never been trained to write {:?}, which ends this run's texts, and LoRA cannot teach it: the model may not stop. Start from a model that knows this token, such as its instruction-tuned version, or train without LoRA",
+                vocabulary.decode(&[token])
+            );
+        }
+    }
+}

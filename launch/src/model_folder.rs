@@ -1,0 +1,96 @@
+//! Writes a model as a Hugging Face folder, for `murmur export` and for the models that a peer keeps.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::Result;
+use datasets::Vocabulary;
+use datasets::vocabulary::{ADDED_TOKENS, FILES};
+use observer::peer_dir::{PeerDir, write_whole};
+use serde_json::{Value, json};
+use trainer::checkpoint::{Dtype, Origin, export_graph, export_hf_as, export_peft};
+use trainer::config::{LoraConfig, ModelConfig};
+use trainer::graph::Graph;
+use trainer::model::Layout;
+
+use crate::learned::{GENERATION, generation};
+
+/// A folder to write, with the vocabulary of its model.
+pub struct ModelFolder<'a> {
+    pub path: &'a Path,
+    pub vocabulary: Option<&'a Vocabulary>,
+}
+
+impl ModelFolder<'_> {
+    pub fn write_decoder(&self, dtype: Dtype, model: &ModelConfig, origin: &Origin, params: &[f32]) -> Result<()> {
+        export_hf_as(dtype, self.path, model, &Layout::new(model), params, &self.files())?;
+        let mut keys = origin.keys(model);
+        keys["torch_dtype"] = self.read_config()?["torch_dtype"].take();
+        self.write_config(keys)
+    }
+
+    pub fn write_graph(&self, dtype: Dtype, graph: &Graph, params: &[f32]) -> Result<()> {
+        export_graph(dtype, self.path, graph, params, &self.files())?;
+        match self.path.join("config.json").exists() {
+            true => self.write_config(self.read_config()?),
+            false => Ok(()),
+        }
+    }
+
+    pub fn write_adapters(&self, dir: &PeerDir, model: &ModelConfig, lora: LoraConfig, params: &[f32]) -> Result<()> {
+        export_peft(self.path, model, lora, params)?;
+        for (name, text) in self.files() {
+            write_whole(&self.path.join(name), text.as_bytes())?;
+        }
+        crate::hub::name_base_model(dir, self.path)
+    }
+
+    fn files(&self) -> BTreeMap<String, String> {
+        let Some(vocabulary) = self.vocabulary else {
+            return BTreeMap::new();
+        };
+        let mut files = vocabulary.files().clone();
+        // A run's founder chooses the names, and could lead them out of the folder.
+        files.retain(|name, _| name == ADDED_TOKENS || FILES.contains(&name.as_str()));
+        let keys = generation(vocabulary, vocabulary.ends());
+        if keys != generation(vocabulary, &[]) {
+            files.insert(GENERATION.to_owned(), format!("{keys:#}\n"));
+        }
+        files
+    }
+
+    fn read_config(&self) -> Result<Value> {
+        Ok(serde_json::from_slice(&std::fs::read(self.path.join("config.json"))?)?)
+    }
+
+    /// Adds the tokens that begin and end a text, because some programs look for them only in `config.json`.
+    fn write_config(&self, mut keys: Value) -> Result<()> {
+        let named = self
+            .vocabulary
+            .map_or(json!({}), |vocabulary| generation(vocabulary, vocabulary.ends()));
+        for name in ["bos_token_id", "eos_token_id"]
+            .into_iter()
+            .filter(|name| !named[name].is_null())
+        {
+            keys[name] = named[name].clone();
+        }
+        write_whole(&self.path.join("config.json"), format!("{keys:#}\n").as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vocabulary_writes_no_file_of_another_name() {
+        let json = format!("{} ", Vocabulary::bytes().files()["tokenizer.json"]);
+        let files = ["tokenizer.json", "../outside", "config.json"].map(|name| (name.to_owned(), json.clone()));
+        let vocabulary = Vocabulary::from_files(files.into()).unwrap();
+        let folder = ModelFolder {
+            path: Path::new("out"),
+            vocabulary: Some(&vocabulary),
+        };
+        assert_eq!(Vec::from_iter(folder.files().into_keys()), ["tokenizer.json"]);
+    }
+}
