@@ -1,6 +1,6 @@
 //! What a run teaches its model besides the parameters: a context, and the tokens that end a text.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Rules;
 use datasets::{Manifest, Vocabulary, manifest_path};
@@ -11,9 +11,12 @@ use trainer::config::ModelConfig;
 use trainer::model::Layout;
 
 use crate::peer_files::SETS;
+use crate::run_file::RunPlan;
 use crate::trainer_config::{ORIGIN_KEY, START_KEY};
 
 pub const GENERATION: &str = "generation_config.json";
+/// The most end tokens that a run adds to those of its vocabulary.
+const MAX_ENDS: usize = 256;
 
 /// Returns the origin of a peer's model, with what its run has added.
 pub fn origin(dir: &PeerDir) -> Result<Origin> {
@@ -22,9 +25,11 @@ pub fn origin(dir: &PeerDir) -> Result<Origin> {
         None => dir.run_config().map(|run| (run.model, run.data.seq_len))?,
     };
     let stored = model.get(ORIGIN_KEY).cloned().map(toml::Value::try_into).transpose();
-    let mut origin: Origin = stored
-        .context("[model.origin] of the run cannot be read")?
-        .unwrap_or_default();
+    // A stranger has written it, and it must not keep members from their model.
+    let stored = stored.inspect_err(|_| {
+        tracing::warn!("[model.origin] of the run cannot be read, so the model's context and end tokens may be wrong")
+    });
+    let mut origin: Origin = stored.ok().flatten().unwrap_or_default();
     let earlier = if model.contains_key(START_KEY) {
         origin.context
     } else {
@@ -35,8 +40,19 @@ pub fn origin(dir: &PeerDir) -> Result<Origin> {
 }
 
 /// Stores the origin of its first model in a new run's settings, so that every member exports the same.
-pub fn store_origin(origin: &Origin, config: &mut RunConfig) -> Result<()> {
-    if Rules::of(config.protocol).has_origin() && *origin != Origin::default() {
+pub fn store_origin(plan: &RunPlan, predecessor: Option<&PeerDir>, config: &mut RunConfig) -> Result<()> {
+    let (mut origin, theirs) = match (predecessor, &plan.from) {
+        _ if plan.graph().is_some() => return Ok(()),
+        (Some(dir), _) => (origin(dir)?, Some(with_end_tokens(dir, &plan.tokenizer)?)),
+        (None, Some(path)) => (
+            Origin::of_path(path),
+            crate::vocabulary::Vocabulary::of_path(path).known().cloned(),
+        ),
+        (None, None) => return Ok(()),
+    };
+    origin.ends = theirs.map_or(Vec::new(), |theirs| theirs.ends().to_vec());
+    origin.ends.retain(|token| !plan.tokenizer.ends().contains(token));
+    if Rules::of(config.protocol).has_origin() && origin != Origin::default() {
         config
             .model
             .insert(ORIGIN_KEY.to_owned(), toml::Value::try_from(origin)?);
@@ -50,9 +66,7 @@ fn end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Vec<u32> {
     let folders = sets.map(|set| set.path()).chain([dir.data()]);
     let mut manifests =
         folders.filter_map(|folder| Manifest::from_bytes(&std::fs::read(manifest_path(&folder)).ok()?).ok());
-    // A predecessor's text is unknown here.
-    let has_answers =
-        manifests.any(|manifest| manifest.masked) || dir.run_config().is_ok_and(|run| run.predecessor().is_some());
+    let has_answers = manifests.any(|manifest| manifest.masked);
     // With bytes, a line break ends a document, but no generated text.
     let of_document = vocabulary
         .end_of_document()
@@ -78,7 +92,10 @@ fn end_of_answer(vocabulary: &Vocabulary) -> Option<u32> {
 
 /// Returns a run's vocabulary, in which all that ends its documents and answers also ends a generated text.
 pub fn with_end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Result<Vocabulary> {
-    let mut new = end_tokens(dir, vocabulary);
+    let mut new = [origin(dir)?.ends, end_tokens(dir, vocabulary)].concat();
+    new.truncate(MAX_ENDS);
+    new.sort_unstable();
+    new.dedup();
     new.retain(|token| !vocabulary.ends().contains(token));
     if new.is_empty() {
         return Ok(vocabulary.clone());

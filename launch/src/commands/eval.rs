@@ -15,7 +15,7 @@ use observer::peer_dir::PeerDir;
 use serde_json::{Value, json};
 use tch::Device;
 use trainer::config::Precision;
-use trainer::eval::{HeldOut, MultipleChoice, Reading, bits_per_byte, read, windows};
+use trainer::eval::{HeldOut, Reading, bits_per_byte, read, windows};
 use trainer::generate::prefill;
 
 use self::answers::Answers;
@@ -330,11 +330,7 @@ fn answer_questions(args: &EvalArgs, device: Device, given: &Path) -> Result<()>
     let read =
         |(_, file): &(String, PathBuf)| Ok(Task::read(file, &any.loaded.vocabulary)?.within(any.learned_context()));
     let tasks: Vec<Task> = files.iter().map(read).collect::<Result<_>>()?;
-    let longest = |item: &MultipleChoice| {
-        item.question.len() + item.choices.iter().map(|(choice, _)| choice.len()).max().unwrap_or(0)
-    };
-    let parts = tasks.iter().flat_map(|task| &task.questions).flatten();
-    let any = any.for_tokens(parts.map(longest).max().unwrap_or(0));
+    let any = any.for_tokens(tasks.iter().map(Task::longest).max().unwrap_or(0));
     let (mut model, loaded) = (any.on(device)?, any.loaded);
     model.load_flat(&loaded.params)?;
     let mut reports = Vec::new();
@@ -362,7 +358,10 @@ fn answer_questions(args: &EvalArgs, device: Device, given: &Path) -> Result<()>
 /// Answers every question of a file, and writes a proof of it.
 fn prove_answers(args: &EvalArgs, device: Device, file: &Path, proof: &Path) -> Result<()> {
     let any = AnyModel::open_for(&args.source, true)?;
-    let task = Task::read(file, &any.loaded.vocabulary)?.within(any.learned_context());
+    let task = Task::read(file, &any.loaded.vocabulary)?;
+    // A proof does not name the learned context, so its questions stay whole.
+    let read = task.longest().saturating_sub(1).min(any.loaded.config.max_seq_len);
+    let any = any.in_one_pass(read, "--prove");
     let (benchmark, items, loaded) = (task.benchmark, task.provable()?, any.loaded);
     let chance = items.iter().map(|item| 1.0 / item.choices.len() as f64).sum();
     let round = loaded.version.map(|version| version.round);

@@ -113,15 +113,34 @@ impl Task {
         })
     }
 
-    /// Cuts off the beginning of each question that does not fit into `context` tokens with its longest choice.
+    /// Gives each choice as much of the end of its question as fits into `context` tokens.
     pub fn within(mut self, context: Option<usize>) -> Self {
         let Some(context) = context else { return self };
-        for part in self.questions.iter_mut().flatten() {
-            let longest = part.choices.iter().map(|(choice, _)| choice.len()).max().unwrap_or(0);
-            let room = (context + 1).saturating_sub(longest).max(1);
-            part.question.drain(..part.question.len().saturating_sub(room));
+        for parts in &mut self.questions {
+            for whole in std::mem::take(parts) {
+                parts.extend(whole.choices.into_iter().map(|choice| {
+                    let room = (context + 1).saturating_sub(choice.0.len()).max(1);
+                    let question = whole.question[whole.question.len().saturating_sub(room)..].to_vec();
+                    MultipleChoice {
+                        question,
+                        choices: vec![choice],
+                        answer: whole.answer,
+                    }
+                }));
+            }
         }
         self
+    }
+
+    /// Returns the most tokens of a question and a choice together.
+    pub fn longest(&self) -> usize {
+        let parts = self.questions.iter().flatten();
+        let lengths = parts.flat_map(|part| {
+            part.choices
+                .iter()
+                .map(|(choice, _)| part.question.len() + choice.len())
+        });
+        lengths.max().unwrap_or(0)
     }
 
     /// Returns the questions as a proof holds them.

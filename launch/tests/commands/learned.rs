@@ -79,7 +79,7 @@ fn base_model(home: &Path, vocab_size: usize) {
 
 #[test]
 fn a_new_model_reads_only_the_positions_that_it_has_learned_and_its_longer_proofs_hold() {
-    for (family, key) in [("llama", "max_position_embeddings"), ("gpt2", "n_ctx")] {
+    for (family, key) in [("llama", "max_position_embeddings"), ("gpt2", "murmur_context")] {
         let home = tempfile::tempdir().unwrap();
         let home = home.path();
         tiny_run(home);
@@ -137,7 +137,10 @@ fn an_export_keeps_its_configuration_and_trains_again_on_the_prepared_text() {
         );
     }
     let again = "--set model.from=out --set text=a/data";
+    change(home, "out/generation_config.json", json!({"eos_token_id": [256, 257]}));
     run(home, &format!("{TRAIN} b {again}"));
+    run(home, "export --dir b last");
+    assert_eq!(read(home, "last/config.json")["eos_token_id"], json!([256, 257]));
     change(home, "out/tokenizer_config.json", json!({"eos_token": "</turn>"}));
     refused(
         home,

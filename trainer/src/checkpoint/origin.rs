@@ -11,6 +11,8 @@ use crate::config::ModelConfig;
 
 /// The longest `config.json` that is kept, in bytes. It becomes a part of a run's settings.
 const MAX_BYTES: usize = 32 << 10;
+/// The key for the learned context of a model whose positions are parameters.
+const LEARNED: &str = "murmur_context";
 /// Keys that describe the original's files, not its model.
 const OF_FILES: [&str; 3] = ["dtype", "torch_dtype", "transformers_version"];
 /// Keys that llama.cpp, Ollama and version 4 of `transformers` need in the form that Murmur writes.
@@ -24,6 +26,9 @@ pub struct Origin {
     pub config: Option<String>,
     /// The longest sequences that the model has learned, if all its training is known.
     pub context: Option<usize>,
+    /// The tokens at which the model stops, besides those that the run's vocabulary names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ends: Vec<u32>,
 }
 
 impl Origin {
@@ -35,10 +40,11 @@ impl Origin {
         };
         let context = keys
             .get(LONGEST)
-            .and_then(|_| keys["max_position_embeddings"].as_u64().or(keys["n_ctx"].as_u64()));
+            .and_then(|_| keys[LEARNED].as_u64().or(keys["max_position_embeddings"].as_u64()));
         Self {
             config: Some(keys.to_string()).filter(|text| text.len() <= MAX_BYTES),
             context: context.map(|context| context as usize),
+            ends: Vec::new(),
         }
     }
 
@@ -57,7 +63,7 @@ impl Origin {
             keys.retain(|key, _| !OF_FILES.contains(&key.as_str()));
             if keys.remove(LONGEST).is_some() || learned.is_some() {
                 // Learned positions are parameters, so their number stays.
-                let key = if has_rope { "max_position_embeddings" } else { "n_ctx" };
+                let key = if has_rope { "max_position_embeddings" } else { LEARNED };
                 keys.insert(key.to_owned(), json!(learned.unwrap_or(model.max_seq_len)));
                 keys.extend(learned.map(|_| (LONGEST.to_owned(), json!(model.max_seq_len))));
             }
@@ -112,7 +118,7 @@ mod tests {
     fn origin(keys: &Value) -> Origin {
         Origin {
             config: Some(keys.to_string()),
-            context: None,
+            ..Origin::default()
         }
     }
 

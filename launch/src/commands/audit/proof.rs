@@ -20,7 +20,7 @@ use trainer::eval::MultipleChoice;
 
 use crate::commands::questions::{self, Task, plain};
 use crate::device::{ComputeArgs, model_for_inference};
-use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
+use crate::model_source::{LoadedModel, ModelArgs};
 use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
 
@@ -61,8 +61,7 @@ struct Outcome {
 pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeArgs, json: bool) -> Result<()> {
     let device = compute.prepare()?;
     let proof = read(file)?;
-    let any = AnyModel::open_for(source, true)?;
-    let (learned_context, mut loaded) = (any.learned_context(), any.loaded);
+    let mut loaded = LoadedModel::open(source)?;
     let is_gguf = source.model.as_ref().is_some_and(|path| path.is_file());
     if is_gguf && !loaded.vocabulary.has_hash(proof.model.tokenizer) {
         loaded.vocabulary = loaded.vocabulary.as_released(true);
@@ -79,10 +78,7 @@ pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeA
     }
     let outcome = match &proof.statement {
         Statement::Inference(inference) => of_inference(args, device, inference, loaded)?,
-        Statement::Evaluation(evaluation) => {
-            let known = inputs(args, source, evaluation, &loaded, learned_context)?;
-            of_evaluation(args, known, device, evaluation, loaded)?
-        }
+        Statement::Evaluation(evaluation) => of_evaluation(args, source, device, evaluation, loaded)?,
     };
     print_outcome(&proof, &outcome, json)?;
     if outcome.holds {
@@ -214,12 +210,13 @@ fn of_inference(args: &ProofArgs, device: Device, inference: &Inference, loaded:
 
 fn of_evaluation(
     args: &ProofArgs,
-    known: Option<Vec<Input>>,
+    source: &ModelArgs,
     device: Device,
     evaluation: &Evaluation,
     loaded: LoadedModel,
 ) -> Result<Outcome> {
     let there = evaluation.items();
+    let (known, benchmark) = inputs(args, source, evaluation, &loaded)?;
     let seed = match &args.seed {
         Some(words) => words.clone(),
         None => format!("{:016x}", rand::random::<u64>()),
@@ -267,7 +264,7 @@ fn of_evaluation(
     let report = json!({
         "kind": "evaluation", "total": total, "items": evaluation.count, "in_file": there.len(), "root": evaluation.root,
         "source": evaluation.source, "seed": seed, "checked": found.checked, "largest": found.largest, "mean": found.mean,
-        "added_up": found.added_up, "inputs_compared": found.inputs_compared,
+        "added_up": found.added_up, "inputs_compared": found.inputs_compared, "benchmark": benchmark,
         "tolerance": {"one": tolerance.one, "mean": tolerance.mean},
     });
     Ok(Outcome {
@@ -279,6 +276,7 @@ fn of_evaluation(
 }
 
 /// Returns the inputs that an evaluation should have, if they are known: the questions of `--tasks`, or the held-out text of the peer's run.
+/// Also returns the benchmark whose prompts the proof has.
 ///
 /// # Errors
 /// `--tasks` names another file than the proof (exit code 2).
@@ -287,8 +285,7 @@ fn inputs(
     source: &ModelArgs,
     evaluation: &Evaluation,
     loaded: &LoadedModel,
-    learned_context: Option<usize>,
-) -> Result<Option<Vec<Input>>> {
+) -> Result<(Option<Vec<Input>>, Option<&'static str>)> {
     if let Some(given) = &args.tasks {
         let file = &questions::one_file(given)?;
         let (expected, found) = (evaluation.source, questions::hash_of(file)?);
@@ -303,28 +300,34 @@ fn inputs(
             let mut items = evaluation.items().into_iter();
             items.all(|(at, item)| inputs.get(at) == Some(&item.input))
         };
-        let today = Task::read(file, &loaded.vocabulary)
-            .and_then(|task| task.within(learned_context).provable())
-            .map(as_inputs);
+        let task = Task::read(file, &loaded.vocabulary);
+        let benchmark = task.as_ref().ok().and_then(|task| task.benchmark);
+        let today = task.and_then(Task::provable).map(as_inputs);
         if today.as_deref().is_ok_and(fits) {
-            return today.map(Some);
+            return Ok((Some(today?), benchmark));
         }
         // Releases turned some questions into other tokens.
         let released = loaded.vocabulary.as_released(false);
         let readers = [plain::read_as_protocol_8, plain::read_as_protocol_15, plain::read].into_iter();
         let readers = readers.zip([&released, &released, &loaded.vocabulary]);
         let mut earlier = readers.filter_map(|(read, vocabulary)| read(file, vocabulary).map(as_inputs).ok());
-        return earlier.find(|inputs| fits(inputs)).map_or(today, Ok).map(Some);
+        let earlier = earlier.find(|inputs| fits(inputs));
+        if let Some(name) = benchmark.filter(|_| earlier.is_some()) {
+            tracing::warn!(
+                "the proof's questions lack the prompts of {name}, so its score cannot be compared with published ones"
+            );
+        }
+        return Ok((Some(earlier.map_or(today, Ok)?), None));
     }
     if source.model.is_some() || evaluation.kind() != Kind::Loss {
-        return Ok(None);
+        return Ok((None, None));
     }
     let dir = source.dir.find()?;
     if text_root(&dir)? != evaluation.source {
-        return Ok(None);
+        return Ok((None, None));
     }
     let texts = without_marks(held_out_sample(&dir, evaluation.count as u64)?);
-    Ok(Some(texts.into_iter().map(Input::Text).collect()))
+    Ok((Some(texts.into_iter().map(Input::Text).collect()), None))
 }
 
 /// Returns held-out sequences for an evaluation with a proof.

@@ -13,7 +13,6 @@ use observer::carried;
 use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, must_be_new, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, is_in_use};
-use trainer::checkpoint::Origin;
 
 use super::successor::Source;
 use crate::commands::data;
@@ -211,13 +210,7 @@ fn fill(
     };
     let config = plan.agree(Hash(manifest.root()), manifest.train_sequences, start, vec![founder])?;
     let mut config = data::prepare_sets(plan, &dir.data(), config)?;
-    let origin = source
-        .map(Source::origin)
-        .transpose()?
-        .or_else(|| plan.from.as_deref().map(Origin::of_path));
-    if let Some(origin) = origin.filter(|_| plan.graph().is_none()) {
-        learned::store_origin(&origin, &mut config)?;
-    }
+    learned::store_origin(plan, source.map(|source| &source.dir), &mut config)?;
     if let Some(root) = start.filter(|_| plan.training.lora.is_some()) {
         let params = model_source::load_start_model(&dir.start_model(), &plan.architecture().layout(), root)?;
         learned::warn_of_untrained_ends(dir, &plan.tokenizer, &plan.model, &params);

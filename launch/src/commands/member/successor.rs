@@ -36,7 +36,7 @@ const KEPT_OF_PROTOCOL_8: [&str; 6] = [
 
 /// The directory of a stopped run that can be continued.
 pub(super) struct Source {
-    dir: PeerDir,
+    pub(super) dir: PeerDir,
     legacy: Legacy,
     version: ModelVersion,
     inherited: Inherited,
@@ -221,10 +221,6 @@ impl Source {
                 count(missing, "block")
             ))),
         }
-    }
-
-    pub(super) fn origin(&self) -> Result<trainer::checkpoint::Origin> {
-        crate::learned::origin(&self.dir)
     }
 
     /// Copies the model, the points and the member's key to the successor's directory. Returns the model's root.

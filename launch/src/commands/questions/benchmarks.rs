@@ -251,5 +251,10 @@ fn mmlu(record: &Value) -> Result<Asked, String> {
         plain.question.trim()
     );
     let answer = index(&record["answer"], &["0/a", "1/b", "2/c", "3/d"])?;
+    if record["answer"].as_str().is_some_and(|text| text.parse::<u8>().is_ok())
+        && Answers::Mixed.right(&plain) != Ok(answer)
+    {
+        return Err("the answer is also the text of another choice".to_owned());
+    }
     asked(prompt, ["A", "B", "C", "D"].map(str::to_owned).into(), answer)
 }
