@@ -3,53 +3,28 @@
 from __future__ import annotations
 
 import contextlib
-import fnmatch
-import inspect
 import json
 import os
 import re
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+import warnings
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
+import torch.utils.checkpoint
 
-from . import _tensors
-from ._command import AnyPath, Failed, _call
-from ._graph import WRITES, Program, Refused
+from . import _groups, _mistakes, _tensors, _tokenizer, _transformers
+from ._calls import Calls, Function
+from ._command import AnyPath, Failed, _call, _warn
+from ._graph import WRITES, Program
+from ._groups import GROUPS
+from ._refusal import Refused, explained, source
 
-Function = Callable[..., torch.Tensor]
-
-# The groups of parameters, in the order of Murmur's flat vector.
-GROUPS = ["embedding", "vector", "matrix"]
-# The arguments in which products take their weights.
-WEIGHTS = {
-    "linear": ["weight"],
-    "matmul": ["self", "other"],
-    "mm": ["self", "mat2"],
-    "bmm": ["self", "mat2"],
-    "addmm": ["mat1", "mat2"],
-    "baddbmm": ["batch1", "batch2"],
-    "einsum": ["tensors"],
-    "experts": ["weight"],
-}
 # A gradient may differ by this share of its own length, plus a hundredth of this share of the whole gradient's length.
 TOLERANCE = 1e-3
-
-
-def default_logits(model: torch.nn.Module, inputs: torch.Tensor) -> torch.Tensor:
-    """Calls the model, which returns the logits, or an object with the field `logits` as those of transformers do."""
-    has_cache = hasattr(getattr(model, "config", None), "use_cache") and hasattr(model, "save_pretrained")
-    out = model(inputs, use_cache=False) if has_cache else model(inputs)
-    return getattr(out, "logits", out)
-
-
-def next_token(logits: Function) -> Function:
-    def loss(model: torch.nn.Module, inputs: torch.Tensor, targets: torch.Tensor, _: torch.Tensor) -> torch.Tensor:
-        return torch.nn.functional.cross_entropy(logits(model, inputs).flatten(0, 1).float(), targets.flatten())
-
-    return loss
 
 
 def capture(
@@ -65,9 +40,30 @@ def capture(
     folder = Path(folder)
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise Refused(None, f"{folder} is not empty. Delete it, or name another folder")
-    logits = logits or default_logits
-    module = _Module(model, loss or next_token(logits), logits, shape)
-    graph = module.graph(groups)
+    if not isinstance(model, torch.nn.Module):
+        raise Refused(None, f"the model is a {type(model).__name__}. Give a torch.nn.Module")
+    if not all(type(size) is int and size >= 1 for size in shape):
+        raise Refused(None, f"micro_batch and seq_len are {shape}. Give whole numbers from 1 on")
+    model = _unwrapped(model)
+    with explained("the model cannot be captured", "Write this step with plain operations on tensors"), _prepared(model):
+        _must_be_plain(model)
+        calls = Calls(model, loss, logits, shape)
+        doubts = [] if tokenizer is None else _tokenizer.check(tokenizer, calls.tokens)
+        module = _Module(model, calls.loss, calls.logits, shape)
+        try:
+            report = _write(module, folder, groups, tokenizer)
+        except OSError as error:
+            raise Refused(None, f"capturing into {folder} failed ({error}). Check this path, and the free space") from None
+        with _without_zeros(module.parameters):
+            doubts += _mistakes.find(calls)
+    for doubt in doubts:
+        _warn(doubt)
+    return report | {"tokens": calls.tokens}
+
+
+def _write(module: _Module, folder: Path, groups: Mapping[str, str], tokenizer: Any) -> dict[str, Any]:
+    assigned = _groups.assign(module.parameters, module.programs["loss"], module.programs["logits"], groups)
+    graph = module.graph(assigned)
     folder.parent.mkdir(parents=True, exist_ok=True)
     # A folder that exists has passed the comparison.
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=f".{folder.name}.") as aside:
@@ -82,19 +78,16 @@ def capture(
             _tensors.write(made / "model.safetensors", module.tensors(saved=True))
         if tokenizer is not None:
             tokenizer.save_pretrained(made)
+        _transformers.save_generation_config(module.model, tokenizer, made)
         os.replace(made, folder)
-    named = {group: [one["name"] for one in graph["parameters"] if one["group"] == group] for group in GROUPS}
+    named = {group: [name for name in assigned if assigned[name] == group] for group in GROUPS}
     return report | {"groups": named}
 
 
 class _Module:
     def __init__(self, model: torch.nn.Module, loss: Function, logits: Function, shape: tuple[int, int]) -> None:
-        if not isinstance(model, torch.nn.Module):
-            raise Refused(None, f"the model is a {type(model).__name__}. Give a torch.nn.Module")
-        if not all(type(size) is int and size >= 1 for size in shape):
-            raise Refused(None, f"micro_batch and seq_len are {shape}. Give whole numbers from 1 on")
-        self.model, self.loss, self.logits, self.shape = _unwrapped(model), loss, logits, shape
-        _must_be_plain(self.model)
+        self.model, self.loss, self.logits, self.shape = model, loss, logits, shape
+        self._published = _transformers.published_names(model)
         self.parameters = {name: one for name, one in self.model.named_parameters() if one.requires_grad}
         first = {id(one): name for name, one in self.parameters.items()}
         tied = self.model.named_parameters(remove_duplicate=False)
@@ -102,7 +95,9 @@ class _Module:
         # Three tensors, because PyTorch takes a tensor that is given twice for one input.
         batch = tuple(torch.zeros(shape, dtype=dtype) for dtype in (torch.long, torch.long, torch.float))
         text = (torch.zeros(1, shape[1], dtype=torch.long),)
-        with torch.enable_grad():
+        with warnings.catch_warnings():
+            # llama2.c stores its loss in an attribute, which does no harm.
+            warnings.filterwarnings("ignore", "The tensor attributes? .* assigned during export")
             self.programs = {
                 "loss": Program(self.model, loss, batch, names, "loss"),
                 "logits": Program(self.model, logits, text, names, "logits"),
@@ -113,58 +108,41 @@ class _Module:
         buffers = {name: one for name, one in self.model.named_buffers() if name in self.saved}
         self.constants = frozen | buffers | self.programs["loss"].constants | self.programs["logits"].constants
 
-    def graph(self, chosen: Mapping[str, str]) -> dict[str, Any]:
+    def graph(self, groups: Mapping[str, str]) -> dict[str, Any]:
         training, writing = self.programs["loss"], self.programs["logits"]
-        if training.output.shape != []:
-            raise Refused(_source(self.loss), f"the loss has the shape {training.output.shape}. Return its mean")
-        if len(writing.output.shape) != 3 or writing.output.shape[:2] != [1, self.shape[1]]:
-            why = f"the logits have the shape {writing.output.shape}, expected [1, {self.shape[1]}, tokens]"
-            raise Refused(None, f"{why}. Give `logits=`, a function of model and inputs that returns them")
+        if training.output.node and training.output.node.flags.get("no_grad"):
+            line = next(node.line for node in training.nodes if node.flags.get("no_grad") and node.out[0].varies)
+            why = "the graph has no gradient after `no_grad` in an `autograd.Function`, so the run would learn nothing"
+            raise Refused(line, f"{why}. Call the layers directly, or through `torch.utils.checkpoint`")
         for name, one in self.constants.items():
             if one.dtype not in _tensors.TYPES:
                 raise Refused(None, f"{name} has the type {one.dtype}. Store it as real numbers")
-        groups = self._groups(chosen)
         order = sorted(self.parameters, key=lambda name: GROUPS.index(groups[name]))
         indices = {("p", name): at for at, name in enumerate(order)}
         indices |= {("c", name): at for at, name in enumerate(self.constants)}
         constants = [
-            {"name": name, "shape": list(one.shape), "dtype": _tensors.TYPES[one.dtype], "saved": name in self.saved}
+            {"name": self._stored(name), "shape": list(one.shape), "dtype": _tensors.TYPES[one.dtype], "saved": name in self.saved}
             for name, one in self.constants.items()
         ]
         return {
             "format": 1,
             "micro_batch": self.shape[0],
             "seq_len": self.shape[1],
-            "parameters": [{"name": n, "shape": list(self.parameters[n].shape), "group": groups[n]} for n in order],
+            "parameters": [{"name": self._stored(n), "shape": list(self.parameters[n].shape), "group": groups[n]} for n in order],
             "constants": constants,
             "loss": training.data(indices, embedded=training.embedded()),
             "logits": writing.data(indices),
-            "config": _config(self.model),
+            "config": _transformers.config(self.model),
         }
-
-    def _groups(self, chosen: Mapping[str, str]) -> dict[str, str]:
-        """The use of a parameter decides its group: a bias of experts has two axes, and is no matrix."""
-        groups = dict.fromkeys(self.parameters, "vector")
-        uses = list(self.programs["loss"].uses())
-        for name, node, key in uses:
-            if key in WEIGHTS.get(node.op, []) and self.parameters[name].dim() > 1:
-                groups[name] = "matrix"
-        groups |= {name: "embedding" for name, node, key in uses if (node.op, key) == ("embedding", "weight")}
-        writing = self.programs["logits"]
-        products = [name for name, node, key in writing.uses() if key in WEIGHTS.get(node.op, [])]
-        heads = [name for name in products[-1:] if writing.output.shape[-1] in self.parameters[name].shape]
-        groups |= dict.fromkeys(heads, "embedding")
-        for pattern, group in chosen.items():
-            if group not in GROUPS or not (matching := fnmatch.filter(groups, pattern)):
-                why = f"expected a pattern such as {next(iter(groups))!r}, and one of {', '.join(GROUPS)}"
-                raise Refused(None, f"groups has {pattern!r}: {group!r}; {why}")
-            groups |= dict.fromkeys(matching, group)
-        return groups
 
     def tensors(self, saved: bool) -> dict[str, torch.Tensor]:
         """Returns the tensors that are in the module's `state_dict`, or the other ones."""
         constants = {name: one for name, one in self.constants.items() if (name in self.saved) == saved}
-        return self.parameters | constants if saved else constants
+        return {self._stored(name): one for name, one in (self.parameters | constants if saved else constants).items()}
+
+    def _stored(self, name: str) -> str:
+        """Returns the name that a tensor has in the folder."""
+        return self._published.get(name, name)
 
     def compare(self, folder: Path, results: Path) -> dict[str, Any]:
         """Lets Murmur compute one batch from the folder, and compares the results with those of PyTorch."""
@@ -175,7 +153,7 @@ class _Module:
         if report["bf16_failure"]:
             report["bf16_failure"] = self._with_line(report["bf16_failure"])
         found = _tensors.read(results)
-        with torch.enable_grad(), _unchanged(self.model):
+        with _unchanged(self.model):
             loss = self.loss(self.model, found["inputs"], found["targets"], found["noise"])
             own_backward = _own_backward(loss)
             gradients = torch.autograd.grad(loss, list(self.parameters.values()), materialize_grads=True)
@@ -184,12 +162,12 @@ class _Module:
         expected = dict(zip(self.parameters, gradients, strict=True))
         whole = _length(gradients)
         if not 0 < whole < float("inf"):
-            raise Refused(_source(self.loss), f"the gradient of random tokens has the length {whole}. Check the loss")
+            raise Refused(source(self.loss), f"the gradient of random tokens has the length {whole}. Check the loss")
         is_same = torch.isclose(found["loss"], loss.detach().float(), rtol=TOLERANCE, atol=1e-6)
         if not is_same or not _length([found["logits"] - logits]) <= TOLERANCE * _length([logits]):
             why = "the graph computes other results than the module. Let them depend only on the arguments and the weights"
-            raise Refused(_source(self.model.forward), why)
-        errors = {name: _length([found[f"gradient.{name}"] - one]) for name, one in expected.items()}
+            raise Refused(source(self.model.forward), why)
+        errors = {name: _length([found[f"gradient.{self._stored(name)}"] - one]) for name, one in expected.items()}
         for name, distance in errors.items():
             if not distance <= TOLERANCE * (_length([expected[name]]) + whole / 100):
                 raise self._differs(name, own_backward)
@@ -216,7 +194,32 @@ def _unwrapped(model: torch.nn.Module) -> torch.nn.Module:
     return getattr(model, "_orig_mod", model)
 
 
+@contextlib.contextmanager
+def _prepared(model: torch.nn.Module) -> Iterator[None]:
+    """Lets the model compute as its graph will: with gradients, without reentrant checkpoints, and with tables in fp32."""
+    # nanochat keeps its tables in bf16, and rejects what `model.float()` does to its buffers.
+    tables = [(one.weight, one.weight.data) for one in model.modules() if isinstance(one, torch.nn.Embedding)]
+    tables = [(table, data) for table, data in tables if table.requires_grad and table.dtype != torch.float32]
+    buffers = [(one, one.clone()) for one in model.buffers()]
+    direct = mock.patch.object(torch.utils.checkpoint.CheckpointFunction, "apply", lambda function, _, *args: function(*args))
+    try:
+        for table, data in tables:
+            table.data = data.float()
+        with torch.inference_mode(False), torch.enable_grad(), torch.compiler.set_stance("force_eager"), direct:
+            yield
+    except Exception:
+        # A layer such as BatchNorm has learned from random tokens before it is refused.
+        for buffer, values in buffers:
+            buffer.data = values
+        raise
+    finally:
+        for table, data in tables:
+            table.data = data
+
+
 def _must_be_plain(model: torch.nn.Module) -> None:
+    if not any(one.requires_grad for one in model.parameters()):
+        raise Refused(None, "no parameter takes a gradient, so the run would learn nothing. Call `model.requires_grad_()`")
     for name, one in [*model.named_parameters(), *model.named_buffers()]:
         if one.device.type != "cpu":
             raise Refused(None, f"{name} is on the device {one.device}. Call `model.cpu()`; each peer chooses its device")
@@ -225,35 +228,16 @@ def _must_be_plain(model: torch.nn.Module) -> None:
             raise Refused(None, why)
 
 
-def _config(model: torch.nn.Module) -> str | None:
-    """Returns the `config.json` of a model of transformers, without the name of the folder that it comes from."""
-    config = getattr(model, "config", None)
-    if config is None or not hasattr(config, "to_json_string") or not type(model).__module__.startswith("transformers."):
-        return None
-    keys = json.loads(config.to_json_string()) | {"architectures": [type(model).__name__]}
-    return json.dumps({key: value for key, value in keys.items() if not key.startswith("_")})
-
-
 def _length(tensors: Any) -> float:
     return float(sum(float(torch.linalg.vector_norm(one, dtype=torch.float64)) ** 2 for one in tensors) ** 0.5)
 
 
-def _source(function: Any) -> str | None:
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return f"{code.co_filename}:{code.co_firstlineno}" if code and code.co_filename != __file__ else None
-
-
 def _own_backward(loss: torch.Tensor) -> str | None:
     """Returns the line of a backward pass in Python through which the gradient of the loss flows."""
-    waiting, seen = [loss.grad_fn], set()
-    while waiting:
-        if (node := waiting.pop()) is None or node in seen:
-            continue
-        line = _source(node._forward_cls.backward) if hasattr(node, "_forward_cls") else None
+    for node in _mistakes.backward_nodes(loss):
+        line = source(node._forward_cls.backward) if hasattr(node, "_forward_cls") else None
         if line and not line.startswith(str(Path(torch.__file__).parent)):
             return line
-        seen.add(node)
-        waiting += [before for before, _ in node.next_functions]
     return None
 
 
@@ -277,12 +261,15 @@ def _unchanged(model: torch.nn.Module) -> Iterator[None]:
     yield
     for name, one in model.named_buffers():
         if name in before and one is not before[name] and not torch.equal(one, before[name]):
-            raise Refused(_source(model.get_submodule(name.rpartition(".")[0]).forward), WRITES.format(name=name))
+            raise Refused(source(model.get_submodule(name.rpartition(".")[0]).forward), WRITES.format(name=name))
 
 
 def load_into(model: torch.nn.Module, export: Path) -> None:
     """Copies the tensors of an export into the module. Changes nothing if one of them does not fit."""
     tensors, own = _tensors.read(export / "model.safetensors"), _unwrapped(model).state_dict(keep_vars=True)
+    if not tensors.keys() <= own.keys():
+        published = _transformers.published_names(_unwrapped(model))
+        own = {published.get(name, name): one for name, one in own.items()}
     for name, one in tensors.items():
         if name not in own or own[name].shape != one.shape:
             has = f"the shape {list(own[name].shape)}" if name in own else "no such tensor"

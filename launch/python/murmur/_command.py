@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
+import traceback
+import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, Union
 
@@ -19,6 +22,12 @@ class Failed(RuntimeError):
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message.strip().removeprefix("murmur: ") or f"murmur ended with exit code {code}")
         self.code = code
+
+
+def _warn(message: str) -> None:
+    """Issues a warning at the line that has called this package."""
+    is_own = [frame.f_globals.get("__package__") == __package__ for frame, _ in traceback.walk_stack(sys._getframe())]
+    warnings.warn(message, stacklevel=[*is_own, False].index(False) + 1)
 
 
 def _call(*args: str) -> str:

@@ -10,13 +10,11 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import torch
 
-from ._command import Failed
+from ._refusal import Refused, line_of_error, own_line
 
 # Memory that nobody has written differs between peers, so `empty` becomes `zeros`.
 RENAMED = {
@@ -45,23 +43,6 @@ WRITES = (
     "the model changes {name} while it runs, and peers would not agree on the result. "
     "Make it a parameter, or compute a new tensor instead"
 )
-
-
-class Refused(Failed):
-    """Murmur cannot train this module. The text names the line of code, and what to write instead."""
-
-    def __init__(self, line: str | None, why: str) -> None:
-        super().__init__(2, f"{line}: {why}" if line else why)
-
-
-def own_line(frames: Iterable[tuple[FrameType, int]]) -> str | None:
-    """Returns the first of these frames that belongs neither to PyTorch, nor to Python, nor to this package."""
-    foreign = (str(Path(torch.__file__).parent) + "/", str(Path(__file__).parent) + "/", "<frozen", "<eval_with_key")
-    for frame, line in frames:
-        file = frame.f_code.co_filename
-        if not file.startswith(foreign) and frame.f_globals.get("__name__") not in sys.stdlib_module_names:
-            return f"{file}:{line}"
-    return None
 
 
 class _Lines(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
@@ -133,7 +114,7 @@ class Program:
             with torch.fx.traceback.preserve_node_meta(), contextlib.redirect_stderr(io.StringIO()):
                 exported = torch.export.export(_Call(model, function), inputs, strict=False)
         except torch.fx.experimental.symbolic_shapes.GuardOnDataDependentSymNode as error:
-            raise Refused(own_line(reversed(list(traceback.walk_tb(error.__traceback__)))), BRANCHES) from None
+            raise Refused(line_of_error(error), BRANCHES) from None
         self.inputs = [Value("v", list(one.shape), varies=True) for one in inputs]
         self.constants: dict[str, torch.Tensor] = {}
         self.nodes: list[Node] = []
@@ -193,7 +174,10 @@ class Program:
             # Without a mask, libtorch can take its fast kernels.
             args |= {"attn_mask": None, "is_causal": True} if _is_causal(args.get("attn_mask")) else {}
         else:
-            is_random = torch.Tag.nondeterministic_seeded in node.target.tags
+            # Recurrent layers and `rrelu` have the tag even if their arguments turn the random numbers off.
+            settings = {one.name: one.default_value for one in schema.arguments} | args
+            is_off = any(settings.get(key) == 0 for key in ("dropout", "dropout_p", "train", "training"))
+            is_random = torch.Tag.nondeterministic_seeded in node.target.tags and not is_off
         if is_random:
             raise Refused(_line(node), RANDOM)
         if op == "experts":
@@ -230,16 +214,17 @@ class Program:
         self.constants = {name: tensor for name, tensor in self.constants.items() if name in needed}
 
     def uses(self) -> Iterator[tuple[str, Node, str]]:
-        """Yields the name of a parameter, a node that uses it, and the name of the argument. Looks through `VIEWS`."""
-        source: dict[Value, str] = {}
+        """Yields the name of a parameter, a node that uses it, and the name of the argument.
+
+        A weight still counts as its parameter after it was transposed, cut, joined, scaled or normalised."""
+        sources: dict[Value, dict[str, None]] = {}
         for node in self.nodes:
             for key, arg in node.args.items():
                 for one in _values_in(arg):
-                    name = one.name if one.kind == "p" else source.get(one)
-                    if name and node.op in VIEWS and key == "self":
-                        source |= dict.fromkeys(node.out, name)
-                    elif name:
-                        yield name, node, key
+                    names = {one.name: None} if one.kind == "p" else sources.get(one, {})
+                    for out in node.out if names and _passes_on(node, key, one) else []:
+                        sources[out] = sources.get(out, {}) | names
+                    yield from ((name, node, key) for name in names)
 
     def embedded(self) -> Value:
         """Returns the first vectors that stand for the tokens. Audits compare the gradient there."""
@@ -272,6 +257,14 @@ class Program:
 
         named = {key: plain(value) for key, value in {"output": self.output, **values}.items()}
         return {"nodes": [entry(node) for node in self.nodes], **named}
+
+
+def _passes_on(node: Node, key: str, weight: Value) -> bool:
+    """Whether the results of the node are this weight in another form."""
+    if node.op in VIEWS:
+        return key == "self"
+    out, is_matrix = node.out[0], len(weight.shape) > 1 and min(weight.shape[-2:]) > 1
+    return is_matrix and not out.varies and (node.is_view or node.op in ("cat", "stack", "pad") or out.shape == weight.shape)
 
 
 def _line(node: torch.fx.Node) -> str | None:

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from ._binary import binary
-from ._command import AnyPath, Failed, _call, _words
+from ._command import AnyPath, Failed, _call, _warn, _words
+from ._tokenizer import unused_rows
 from .events import Event
 
 
@@ -285,10 +286,11 @@ def capture(
     moves parameters to another group of the optimizer, such as `{"*.router.weight": "vector"}`. `tokenizer` is one of
     transformers, and is saved with the model.
 
-    Returns `parameters`, `flops_per_token`, `has_choices`, the names in the `groups`, and the relative `distance` between
-    Murmur's gradient and PyTorch's. `bf16_failure` is None, or says why the model cannot train in bf16.
+    Returns `parameters`, `tokens`, `flops_per_token`, `has_choices`, the names in the `groups`, and the relative `distance`
+    between Murmur's gradient and PyTorch's. `bf16_failure` is None, or says why the model cannot train in bf16.
 
-    Raises `Failed` with a line of your code if Murmur cannot train the module."""
+    Raises `Failed` with a line of your code if Murmur cannot train the module. Warns of likely mistakes, such as a model
+    that sees later tokens."""
     from . import _capture
 
     return _capture.capture(model, folder, (micro_batch, seq_len), loss, logits, groups or {}, tokenizer)
@@ -297,18 +299,29 @@ def capture(
 def _with_model(run: str | None, folder: Callable[[], Path], options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Captures the option `model`, if there is one, and returns the options that name its folder instead."""
     rest = dict(options)
-    own = {name: value for name in ("model", "loss", "logits", "groups") if (value := rest.pop(name, None)) is not None}
+    names = ("model", "loss", "logits", "groups", "tokenizer")
+    own = {name: value for name in names if (value := rest.pop(name, None)) is not None}
     if not own:
         return rest
     if "model" not in own or run is None:
         raise Failed(2, f"{', '.join(own)}: give these options to `new` or `train`, together with a module as `model`")
     sets = list(_words({"set": rest.get("set")}))
+    if isinstance(own.get("tokenizer"), (str, os.PathLike)):
+        name = os.path.expanduser(own.pop("tokenizer"))
+        # The program would look for a relative path beside the run file.
+        is_path = name not in ("bytes", "gpt2") and os.path.exists(name)
+        sets += _words({"set": {"tokenizer": os.path.abspath(name) if is_path else name}})
     shape, place = json.loads(_call("graph", "shape", *sets, "--", run)), folder().absolute()
     if (place / "graph.json").is_file():
         shutil.rmtree(place)
-    precision = shape.pop("precision")
-    if (failure := capture(folder=place, **shape, **own)["bf16_failure"]) and precision == "bf16":
+    report = capture(folder=place, seq_len=shape["seq_len"], micro_batch=shape["micro_batch"], **own)
+    if (failure := report["bf16_failure"]) and shape["precision"] == "bf16":
         raise Failed(2, f'{failure}. This happens only in bf16: call `.float()` on its tensors, or set precision = "fp32"')
+    if "tokenizer" in own:
+        sets += _words({"set": {"tokenizer": place}})
+    elif "tokens" in shape:
+        for doubt in unused_rows(shape["tokens"], report["tokens"]):
+            _warn(doubt)
     named = f"model={{ from = {json.dumps(str(place), ensure_ascii=False)} }}"
     return rest | {"set": [*(one.removeprefix("--set=") for one in sets), named]}
 
@@ -344,7 +357,8 @@ def new(run: AnyPath, dir: AnyPath | None = None, **options: Any) -> Run:
     home directory.
 
     With `model=MODULE`, the run trains this PyTorch module from its present weights, instead of the run file's model. `loss`,
-    `logits` and `groups` are those of `capture`, which writes its folder beside `dir`.
+    `logits` and `groups` are those of `capture`, which writes its folder beside `dir`. `tokenizer` replaces the run file's:
+    one of transformers, a path, or a name such as "gpt2".
 
     With `meet=FOLDER`, copies of this call find each other through a shared folder, which also gets their files and logs.
     Such a peer ends with the Python process."""

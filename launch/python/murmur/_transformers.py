@@ -1,0 +1,72 @@
+"""The conventions of transformers' models. Each function also takes any other module, and then needs no transformers."""
+
+from __future__ import annotations
+
+import copy
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+
+
+def arguments(model: torch.nn.Module) -> dict[str, Any]:
+    """Returns the arguments that turn off the model's cache."""
+    has_cache = hasattr(getattr(model, "config", None), "use_cache") and hasattr(model, "save_pretrained")
+    return {"use_cache": False} if has_cache else {}
+
+
+def router_loss(model: torch.nn.Module, out: Any) -> torch.Tensor | None:
+    """Returns the weighted loss that balances experts, if the configuration asks for it with `output_router_logits`."""
+    loss, config = getattr(out, "aux_loss", None), getattr(model, "config", None)
+    if not isinstance(loss, torch.Tensor):
+        return None
+    for holder in (model, getattr(config, "text_config", None)):
+        for name in ("router_aux_loss_coef", "aux_loss_coef"):
+            if (weight := getattr(holder, name, None)) is not None:
+                return weight * loss
+    return None
+
+
+def config(model: torch.nn.Module) -> str | None:
+    """Returns the `config.json` of a model of transformers, without the name of the folder that it comes from."""
+    config = getattr(model, "config", None)
+    if config is None or not hasattr(config, "to_json_string") or not type(model).__module__.startswith("transformers."):
+        return None
+    keys = json.loads(config.to_json_string()) | {"architectures": [type(model).__name__]}
+    return json.dumps({key: value for key, value in keys.items() if not key.startswith("_")})
+
+
+def save_generation_config(model: torch.nn.Module, tokenizer: Any, folder: Path) -> None:
+    """Writes `generation_config.json`, which lists the tokens that end a text."""
+    settings = getattr(model, "generation_config", None)
+    if settings is None or not hasattr(settings, "to_json_string"):
+        return
+    keys = {key: value for key, value in json.loads(settings.to_json_string()).items() if not key.startswith("_")}
+    ends, own = keys.get("eos_token_id"), getattr(tokenizer, "eos_token_id", None)
+    ends = ends if isinstance(ends, list) else [ends]
+    if own is not None and own not in ends:
+        # A new model has its family's default, which can be an ordinary token of this tokenizer.
+        keys["eos_token_id"] = [own, *(one for one in ends if one in tokenizer.added_tokens_decoder)]
+    (folder / "generation_config.json").write_text(json.dumps(keys, indent=2))
+
+
+def published_names(model: torch.nn.Module) -> dict[str, str]:
+    """Maps the names in the `state_dict` to those that `save_pretrained` writes.
+
+    Returns no names if saving also splits or joins tensors, because a graph stores the tensors that it computes with."""
+    if config(model) is None:
+        return {}
+    try:
+        from transformers.core_model_loading import revert_weight_conversion
+    except ImportError:  # Before version 5, transformers renames nothing.
+        return {}
+    # The names must follow from the family alone, not from the folder that the model was loaded from.
+    fresh = copy.copy(model)
+    fresh._weight_conversions = None
+    tensors = {name: torch.empty_like(one, device="meta") for name, one in model.state_dict().items()}
+    try:
+        saved = {id(one): name for name, one in revert_weight_conversion(fresh, dict(tensors)).items()}
+        return {name: saved[id(one)] for name, one in tensors.items()}
+    except Exception:  # A tensor is converted, or its conversion needs the values.
+        return {}
