@@ -2,7 +2,7 @@
 # shellcheck disable=SC2154 # root and cache are launch/murmur's
 # `launch/murmur wheel [DIR]`, and the gate's test of the wheel. Sourced by launch/murmur. pyproject.toml defines the build.
 
-readonly UV_PACKAGE=uv==0.13.8
+readonly UV_PACKAGE=uv==0.13.8 TRANSFORMERS_PACKAGE=transformers==5.27.1
 
 export PIP_ROOT_USER_ACTION=ignore PIP_DISABLE_PIP_VERSION_CHECK=1
 
@@ -36,8 +36,12 @@ use_uv() {
 # with_torch SCRIPT [ARGS]: runs a script in a Python that has PyTorch and nothing else. Downloads 2.6 GB once.
 with_torch() (
   use_uv || exit 1
-  PYTHONPYCACHEPREFIX="$cache/pycache" uv run --quiet --no-project --python "$(command -v python3)" --with "torch==$TORCH_VERSION" python "$@"
+  PYTHONPYCACHEPREFIX="$cache/pycache" uv run --quiet --no-project --python "$(command -v python3)" --with "torch==$TORCH_VERSION" \
+    ${extra_package:+--with "$extra_package"} python "$@"
 )
+
+# with_transformers SCRIPT [ARGS]: as with_torch, in a Python that also has transformers.
+with_transformers() { extra_package=$TRANSFORMERS_PACKAGE with_torch "$@"; }
 
 # try_wheel [--transformers]: builds the wheel, and uses it as its users do; see try_wheel.py. Run by the gate.
 try_wheel() (

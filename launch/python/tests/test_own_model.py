@@ -10,17 +10,20 @@ import sys
 import tempfile
 import time
 import unittest
+import warnings
 from pathlib import Path
 
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
 PACKAGE = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(PACKAGE), str(PACKAGE / "examples")]
 os.environ |= {"MURMUR_RELAY": "none", "MURMUR_BIND": "127.0.0.1:0", "MURMUR_THREADS": "1", "MURMUR_DEVICE": "cpu"}
 import murmur  # noqa: E402
 from own_model import MyModel, my_loss  # noqa: E402
+from styles import LogitsOrLoss, Pair, Positions, StoredLoss, entropy  # noqa: E402
 
 PROGRAM = os.environ["MURMUR_BINARY"]
 ON_GPU = PACKAGE.parents[1] / "trainer/tests/simulated_gpu/run.sh"
@@ -102,8 +105,6 @@ class InFolder(unittest.TestCase):
         torch.manual_seed(1)
         torch.set_num_threads(1)
 
-
-class Capture(InFolder):
     def capture(self, model, **options):
         return murmur.capture(model, tempfile.mkdtemp(dir=self.home), seq_len=8, micro_batch=2, **options)
 
@@ -113,6 +114,23 @@ class Capture(InFolder):
         self.assertEqual((caught.exception.code, list(self.home.iterdir())), (2, []))
         return str(caught.exception)
 
+    def warned(self, model, **options):
+        """Captures the model, and returns the text of all warnings."""
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", UserWarning)
+            self.report = self.capture(model, **options)
+        return "\n".join(str(one.message) for one in caught if one.category is UserWarning)
+
+    def train(self, model, **options):
+        (self.home / "text.txt").write_text("to be or not to be " * 2000)
+        (self.home / "run.toml").write_text('tokenizer = "bytes"' + RUN)
+        folder = tempfile.mkdtemp(dir=self.home)
+        with murmur.train(self.home / "run.toml", folder, model=model, rounds=1, **options) as run:
+            run.finish()
+        return run
+
+
+class Capture(InFolder):
     def test_a_refusal_names_the_line_and_what_to_write(self):
         cases = [
             (lambda self, x: x if x.sum() > 0 else -x, "torch.where"),
@@ -151,12 +169,126 @@ class Capture(InFolder):
         frozen = Around(lambda self, x: x + (x.relu() - x).detach() + torch.tensor([1.0] * 16))
         frozen.table.requires_grad_(False)
         for model in [Around(without_gradient), frozen, Around(takes_types), Around(routed)]:
-            report = self.capture(model)
+            self.assertEqual("no gradient to experts" in self.warned(model), model.middle is not routed)
+            report = self.report
             self.assertLess(report["distance"], 1e-5)
             self.assertIsNone(report["bf16_failure"])
             self.assertEqual(report["has_choices"], model.middle is routed)
         groups = {"embedding": ["table.weight", "head.weight"], "vector": ["inner.bias", "head.bias"]}
         self.assertEqual(report["groups"], groups | {"matrix": ["experts", "inner.weight"]})
+
+
+class Recomputed(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        with torch.no_grad():
+            return 2 * x
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return 2 * gradient
+
+
+def around(middle=lambda self, x: x, returns=lambda logits: logits):
+    model = Around(middle)
+    model.experts.requires_grad_(False)
+    model.register_forward_hook(lambda _, __, logits: returns(logits))
+    return model
+
+
+def stores_balance(self, x):
+    self.aux_loss = x.square().mean()
+    return x
+
+
+class Meaning(InFolder):
+    def test_usual_styles_train_without_an_argument_or_a_warning(self):
+        text = torch.tensor([list(b"to be or not to be")])
+        for style in [Pair, StoredLoss, LogitsOrLoss, Positions]:
+            with self.subTest(style.__name__):
+                model = style()
+                types = [one.dtype for one in model.parameters()]
+                self.assertEqual(self.warned(model), "")
+                self.assertEqual(self.report["groups"]["matrix"], ["qkv.weight"])
+                self.assertEqual([one.dtype for one in model.parameters()], types)
+                before = entropy(model.scores(text[:, :-1]), text[:, 1:])
+                self.train(model).load_into(model)
+                self.assertLess(entropy(model.scores(text[:, :-1]), text[:, 1:]), before)
+
+    def test_a_loss_that_ignores_another_target_gets_a_remedy_that_works(self):
+        self.assertIn("targets.clamp(min=-1)", self.refusal(Pair(), loss=lambda m, x, y, _: m(x, y)[1]))
+        self.assertEqual(self.warned(Pair(), loss=lambda m, x, y, _: m(x, y.clamp(min=-1))[1]), "")
+
+    def test_errors_become_refusals(self):
+        recurrent = around(lambda self, x: self.layer(x)[0])
+        recurrent.layer = nn.GRU(16, 16, batch_first=True)
+        cases = [
+            (around(lambda self, x: x.view(3)), {}, f"^{__file__}:.*RuntimeError.*seq_len"),
+            (around(lambda self, x: x * (x.data_ptr() > 0)), {}, f"^{__file__}:.*cannot be captured"),
+            (around(returns=lambda x: (x, x)), {}, "`logits=`"),
+            (around(returns=lambda x: x[:, -1]), {}, "`logits=`"),
+            (Pair(), {"logits": lambda m, x: m(x, x)}, "returns a tuple"),
+            (around(), {"loss": lambda m, x: 0}, "takes model, inputs, targets and noise"),
+            (around(), {"loss": lambda m, x, y, _: entropy(m(x), y).item()}, "returns a float"),
+            (around(returns=torch.detach), {}, "no gradient"),
+            (around(lambda self, x: Recomputed.apply(x)), {}, f"^{__file__}:.*no gradient"),
+            (around().requires_grad_(False), {}, "no parameter"),
+            (around(), {"tokenizer": "gpt2"}, "name it in the run file"),
+            (recurrent, {}, "does not know the operation gru"),
+        ]
+        for model, options, words in cases:
+            with self.subTest(words):
+                self.assertRegex(self.refusal(model, **options), words)
+
+    def test_a_refused_model_keeps_its_buffers(self):
+        model = around(lambda self, x: x + self.bias.add_(1))
+        self.refusal(model)
+        self.assertFalse(model.bias.any())
+
+    def test_likely_mistakes_give_one_warning(self):
+        unmasked = around(lambda self, x: F.scaled_dot_product_attention(x, x, x))
+        nn.init.zeros_(unmasked.head.weight)
+        cases = [
+            (unmasked, None, "sees later tokens"),
+            (unmasked, lambda m, x, y, _: entropy(m(x), y), "sees later tokens"),
+            (around(lambda self, x: x.cumsum(0)), None, "batch_first"),
+            (around(), lambda m, x, y, _: entropy(m(x)[:, :-1], y[:, 1:]) / 2 + 1, "shifted twice"),
+            (Pair(), lambda m, x, y, _: m(x, x)[1], "copy its input"),
+            (around(returns=lambda x: {"logits": x, "z": x.mean()}), None, "output.z.*auxiliary"),
+            (around(stores_balance), None, "model.aux_loss"),
+            (Pair(penalty=0.01), None, "auxiliary"),
+            (LogitsOrLoss(penalty=0.01), None, "auxiliary"),
+            (around(lambda self, x: x.detach()), None, "no gradient to table.weight"),
+        ]
+        for model, loss, words in cases:
+            with self.subTest(words):
+                self.assertRegex(self.warned(model, loss=loss), f"^.*{words}.*$")
+
+    def test_deliberate_designs_give_no_warning(self):
+        cases = [
+            (lambda self, x: x + x.flip(1), lambda m, x, _, noise: entropy(m(x * (noise < 0.5)), x)),
+            (lambda self, x: x, lambda m, x, y, _: entropy(m(x)[:, 1:], y[:, 1:])),
+            (stores_balance, lambda m, x, y, _: entropy(m(x), y) + 0.01 * m.aux_loss),
+            (lambda self, x: checkpoint(self.inner, x, use_reentrant=True), None),
+            (lambda self, x: checkpoint(self.inner, x, use_reentrant=False), None),
+        ]
+        for at, (middle, loss) in enumerate(cases):
+            with self.subTest(at), torch.no_grad():
+                self.assertEqual(self.warned(around(middle), loss=loss), "")
+
+    def test_a_weight_stays_a_matrix_when_it_is_cut_and_normalised(self):
+        model = Around(lambda self, x: x @ F.normalize(self.experts[:1].view(16, 16)) * 2)
+        self.assertIn("experts", self.capture(model)["groups"]["matrix"])
+
+    def test_a_tokenizer_that_is_too_small_is_named(self):
+        model = Positions(50304)
+        with self.assertWarnsRegex(UserWarning, "50,304 tokens.* 256.*`tokenizer=`") as caught:
+            self.train(model)
+        self.assertEqual(caught.filename, __file__)
+
+    def test_a_named_tokenizer_replaces_that_of_the_run_file(self):
+        with self.assertRaisesRegex(murmur.Failed, "gpt2.*50,?257 tokens"):
+            self.train(around(), tokenizer="gpt2")
 
 
 class Train(InFolder):

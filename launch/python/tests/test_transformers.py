@@ -1,0 +1,67 @@
+"""Captures models of transformers. Needs torch and transformers; MURMUR_BINARY names the program."""
+
+import json
+import subprocess
+import unittest
+
+import tokenizers
+import torch
+import transformers
+from safetensors.torch import load_file
+from styles import Positions
+from test_own_model import PROGRAM, InFolder, murmur
+
+
+def build(family, **more):
+    sizes = {"vocab_size": 258, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2, "eos_token_id": 2}
+    return transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(family, **sizes | more)).eval()
+
+
+def tokenizer():
+    """Returns a tokenizer of bytes. 256 ends a text, and 257 a turn."""
+    letters = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    inner = tokenizers.Tokenizer(tokenizers.models.BPE({letter: at for at, letter in enumerate(letters)}, []))
+    inner.pre_tokenizer, inner.decoder = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False), tokenizers.decoders.ByteLevel()
+    inner.add_special_tokens(["</s>", "<turn>"])
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=inner, eos_token="</s>")
+
+
+class Transformers(InFolder):
+    def test_the_default_loss_balances_experts_as_transformers_does(self):
+        model = build("mixtral", num_local_experts=4, output_router_logits=True, router_aux_loss_coef=10.0)
+        self.assertEqual(self.warned(model), "")
+        [folder] = self.home.iterdir()
+        subprocess.check_output([PROGRAM, "graph", "try", "--out", self.home / "batch", folder])
+        batch = load_file(self.home / "batch")
+        expected = model(batch["inputs"], labels=batch["targets"], shift_labels=batch["targets"]).loss
+        self.assertAlmostEqual(batch["loss"].item(), expected.item(), places=4)
+        self.assertIn("aux_loss", self.warned(model, logits=lambda m, x: m(x, use_cache=False).logits))
+
+    def test_labels_that_are_shifted_twice_get_a_remedy_that_works(self):
+        model = build("llama")
+        self.assertIn("shift_labels=targets", self.warned(model, loss=lambda m, x, y, _: m(x, labels=y).loss))
+        self.assertEqual(self.warned(model, loss=lambda m, x, y, _: m(x, labels=y, shift_labels=y).loss), "")
+
+    def test_an_export_has_the_published_names_and_all_end_tokens(self):
+        model = build("gpt_neox")
+        model.generation_config.eos_token_id = [256, 257]
+        run = self.train(model, tokenizer=tokenizer())
+        export = run.export(self.home / "export")
+        run.load_into(model)
+        model.save_pretrained(self.home / "saved")
+        torch.testing.assert_close(load_file(export / "model.safetensors"), load_file(self.home / "saved/model.safetensors"))
+        self.assertEqual(run.load()[0].generation_config.eos_token_id, [256, 257])
+
+    def test_the_default_end_token_of_a_family_gives_way_to_that_of_the_tokenizer(self):
+        murmur.capture(build("llama"), self.home / "model", seq_len=8, tokenizer=tokenizer())
+        self.assertEqual(json.loads((self.home / "model/generation_config.json").read_text())["eos_token_id"], [256])
+
+    def test_a_tokenizer_of_another_size_is_named(self):
+        self.assertIn("the model only 100", self.refusal(Positions(100), tokenizer=tokenizer()))
+        self.assertIn("the model only 257", self.warned(Positions(257), tokenizer=tokenizer()))
+        self.assertIn("the tokenizer only 258", self.warned(Positions(1000), tokenizer=tokenizer()))
+
+
+if __name__ == "__main__":
+    unittest.main()
