@@ -128,7 +128,8 @@ check_own_model() {
   reaches_pypi || cannot_run "pip cannot reach its package index"
   # shellcheck source=../launch/python/wheel.sh
   source "$root/launch/python/wheel.sh"
-  MURMUR_BINARY="$binary" with_torch "$root/launch/python/tests/test_own_model.py"
+  MURMUR_BINARY="$binary" with_torch "$root/launch/python/tests/test_own_model.py" &&
+    MURMUR_BINARY="$binary" with_transformers "$root/launch/python/tests/test_transformers.py"
 }
 
 # left_to_nightly NAME: names a step that only the nightly run has.

@@ -42,7 +42,6 @@ pub fn origin(dir: &PeerDir) -> Result<Origin> {
 /// Stores the origin of its first model in a new run's settings, so that every member exports the same.
 pub fn store_origin(plan: &RunPlan, predecessor: Option<&PeerDir>, config: &mut RunConfig) -> Result<()> {
     let (mut origin, theirs) = match (predecessor, &plan.from) {
-        _ if plan.graph().is_some() => return Ok(()),
         (Some(dir), _) => (origin(dir)?, Some(with_end_tokens(dir, &plan.tokenizer)?)),
         (None, Some(path)) => (
             Origin::of_path(path),
@@ -50,6 +49,8 @@ pub fn store_origin(plan: &RunPlan, predecessor: Option<&PeerDir>, config: &mut 
         ),
         (None, None) => return Ok(()),
     };
+    // A graph has its own configuration.
+    origin.config.take_if(|_| plan.graph().is_some());
     origin.ends = theirs.map_or(Vec::new(), |theirs| theirs.ends().to_vec());
     origin.ends.retain(|token| !plan.tokenizer.ends().contains(token));
     if Rules::of(config.protocol).has_origin() && origin != Origin::default() {

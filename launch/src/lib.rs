@@ -8,6 +8,7 @@
 //! - [`hub`]: downloads models and vocabularies from the Hugging Face Hub.
 //! - [`run_file`]: RUN.toml becomes the configuration that all peers share; `trainer_config` reads the trainer's part of it.
 //! - [`peer_files`]: a peer's text, model and blobs.
+//! - [`learned`]: the context and the end tokens of a run's model; [`model_folder`] writes it as a folder.
 //! - [`model_source`]: any model on disk, with its vocabulary.
 //! - [`peer`]: one running peer from start to end.
 //! - [`forecast`]: what a run will cost each member.

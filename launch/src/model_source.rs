@@ -200,6 +200,12 @@ pub fn install_start_model(plan: &RunPlan, dir: &PeerDir) -> Result<Option<Hash>
     };
     let loaded = AnyModel::of_path(path, "model.from")?.loaded;
     must_read_alike(plan, path, &loaded.vocabulary)?;
+    let (rows, tokens) = (loaded.config.vocab_size, plan.tokenizer.size());
+    if loaded.vocabulary.known().is_none() && rows > tokens + (tokens / 8).max(256) {
+        tracing::warn!(
+            "the model has rows for {rows} tokens, but the run's tokenizer has only {tokens}, so it was probably made for another one; name that with `tokenizer`"
+        );
+    }
     crate::hub::note_origin(path, dir)?;
     save_start_model(plan, dir, &loaded.params).map(Some)
 }

@@ -545,7 +545,7 @@ impl RunPlan {
         let founder = config.genesis.first().map(|founder| founder.id);
         // Another version may estimate the costs of the same graph differently.
         let is_same_model = match (&self.graph, model.outline()) {
-            (Some(own), Some(stored)) => own.outline().hash == stored.hash,
+            (Some(own), Some(stored)) => captured::is_same(own.outline(), stored, config.protocol),
             _ => self.architecture() == model,
         };
         // Only the sparse codec's rate is tuned. Every version gives the others the same one.

@@ -88,7 +88,7 @@ fn architecture_of(stored: &Table) -> Result<Architecture> {
     // With other keys, the table is refused as a decoder's.
     match stored
         .get(GRAPH_KEY)
-        .filter(|_| stored.len() == 2 && stored.contains_key(START_KEY))
+        .filter(|_| stored.keys().filter(|key| *key != ORIGIN_KEY).count() == 2 && stored.contains_key(START_KEY))
     {
         Some(outline) => Ok(Architecture::Graph(
             outline

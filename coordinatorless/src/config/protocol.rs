@@ -49,6 +49,8 @@ switches! {
     has_present_tokenizers since 16;
     /// `[model]` may hold what the first model has learned elsewhere.
     has_origin since 17;
+    /// A captured module has the groups, the names and the auxiliary losses that capturing gives it today.
+    has_present_capture since 17;
 }
 
 impl Rules {

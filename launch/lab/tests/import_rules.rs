@@ -150,6 +150,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "hub",
             "run_file",
             "peer_files",
+            "learned",
+            "model_folder",
             "model_source",
             "peer",
             "forecast",

@@ -167,6 +167,8 @@ pub const ENDS_WITH_STDIN: &str = "MURMUR_ENDS_WITH_STDIN";
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use coordinatorless::types::PeerId;
 
     use super::*;

@@ -40,10 +40,12 @@ pub fn run(command: GraphCommand) -> Result<()> {
     match command {
         GraphCommand::Shape { run, mut sets } => {
             sets.push("model=demo".to_owned());
-            let training = RunPlan::load(&run, &sets)?.training;
+            let RunPlan {
+                training, tokenizer, ..
+            } = RunPlan::load(&run, &sets)?;
             let micro_batch = training.micro_batch.unwrap_or(training.batch_sequences);
             print_json(
-                &json!({"micro_batch": micro_batch, "seq_len": training.seq_len, "precision": training.precision}),
+                &json!({"micro_batch": micro_batch, "seq_len": training.seq_len, "precision": training.precision, "tokens": tokenizer.size()}),
             )
         }
         GraphCommand::Try { folder, out } => catch(|| try_out(&folder, &out)).map_err(|error| usage(describe(&error))),

@@ -117,7 +117,8 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
         start,
         genesis.collect(),
     )?;
-    let config = data::prepare_sets(&plan, &prepared, config)?;
+    let mut config = data::prepare_sets(&plan, &prepared, config)?;
+    crate::learned::store_origin(&plan, None, &mut config)?;
     let known = addresses(keys.iter().map(|keys| keys.id()))?;
     let kinds = args
         .cheat

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
+use coordinatorless::internal::Rules;
 use datasets::Vocabulary;
 use observer::output::usage;
 use toml::{Table, Value};
@@ -13,6 +14,19 @@ use trainer::graph::{Graph, Outline};
 
 /// A model with more tokens than this was not meant for bytes.
 const MOST_TOKENS_FOR_BYTES: usize = 512;
+
+/// Returns whether a run's stored graph is that of a module which was captured again. The release of protocol 16 gave
+/// some modules another graph, so for its runs equal sizes are enough.
+pub(super) fn is_same(own: &Outline, stored: &Outline, protocol: u16) -> bool {
+    let sizes = |one: &Outline| (one.param_count(), one.vocab_size, one.seq_len);
+    if own.hash == stored.hash || Rules::of(protocol).has_present_capture() || sizes(own) != sizes(stored) {
+        return own.hash == stored.hash;
+    }
+    tracing::warn!(
+        "the module now gives another graph than when this run was created; the run goes on with its stored graph"
+    );
+    true
+}
 
 /// Reads the graph in `from`, if that is a captured model. `model` is the run file's value.
 ///

@@ -16,7 +16,7 @@ use observer::output::usage;
 use observer::peer_dir::PeerDir;
 
 use crate::peer::data::sets::folder;
-use crate::peer::text::SETS;
+use crate::peer_files::SETS;
 
 /// Returns the mix after the last record of a peer. `first` are the settings of its `run.toml`.
 pub(super) fn present_mix(dir: &PeerDir, first: &RunConfig) -> Result<Mix> {
