@@ -15,7 +15,7 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
 MURMUR = os.environ["MURMUR_BINARY"]
-PROMPT = "The ferry"
+PROMPT = "7: The ferry"
 RUN = """
 text = "text.jsonl"
 {model}
@@ -44,7 +44,7 @@ def run(*command):
 class Exports(unittest.TestCase):
     def agree(self, name, model, rest, more=""):
         """Teaches a model to end the prompt with `rest`. Returns the prompt's tokens and the answer's."""
-        Path("text.jsonl").write_text("".join(json.dumps({"text": PROMPT + rest}) + "\n" for _ in range(2000)))
+        Path("text.jsonl").write_text("".join(json.dumps({"text": f"{at}: The ferry{rest}"}) + "\n" for at in range(500)))
         Path("run.toml").write_text(RUN.format(model=model, more=more))
         run(MURMUR, "train", "run.toml", "--rounds", "3", "--dir", f"{name}.run")
         run(MURMUR, "export", "--dir", f"{name}.run", name)

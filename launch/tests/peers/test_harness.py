@@ -13,6 +13,7 @@ from unittest.mock import patch
 import lm_eval
 from lm_eval.models.huggingface import HFLM
 from lm_eval.tasks import TaskManager
+from transformers import PreTrainedTokenizerFast
 
 import datasets
 
@@ -52,7 +53,9 @@ LAYOUTS = {
 
 class Harness(unittest.TestCase):
     def test_each_layout(self):
-        model, manager = HFLM(MODEL, dtype="float32", device="cpu", batch_size=16), TaskManager()
+        # AutoTokenizer would ignore the rule for digits in SmolLM2's tokenizer.json, and split two spaces before a digit.
+        tokenizer = PreTrainedTokenizerFast.from_pretrained(MODEL)
+        model, manager = HFLM(MODEL, tokenizer=tokenizer, dtype="float32", device="cpu", batch_size=16), TaskManager()
         file = self.enterContext(tempfile.TemporaryDirectory()) + "/questions.parquet"
         for name, question in LAYOUTS.items():
             rows = datasets.Dataset.from_list([question() for _ in range(20)])
