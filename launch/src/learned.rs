@@ -1,4 +1,4 @@
-//! What a run teaches its model besides the parameters: a context, and the tokens that end a text.
+//! The context and the end tokens that a run teaches its model.
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
@@ -17,6 +17,9 @@ use crate::trainer_config::{ORIGIN_KEY, START_KEY};
 pub const GENERATION: &str = "generation_config.json";
 /// The most end tokens that a run adds to those of its vocabulary.
 const MAX_ENDS: usize = 256;
+/// A token counts as untrained if the nearest row is this close, as a share of the median distance. The end of an answer
+/// has 0.016 in SmolLM2-135M, and 0.15 in its instruction-tuned version.
+const UNTRAINED: f32 = 0.05;
 
 /// Returns the origin of a peer's model, with what its run has added.
 pub fn origin(dir: &PeerDir) -> Result<Origin> {
@@ -145,7 +148,7 @@ pub fn warn_of_untrained_ends(dir: &PeerDir, vocabulary: &Vocabulary, model: &Mo
         distances.sort_by(f32::total_cmp);
         if distances
             .get(1)
-            .is_some_and(|nearest| *nearest <= 0.1 * distances[distances.len() / 2])
+            .is_some_and(|nearest| *nearest <= UNTRAINED * distances[distances.len() / 2])
         {
             tracing::warn!(
                 "the model has never been trained to write {:?}, which ends this run's texts, and LoRA cannot teach it: the model may not stop. Start from a model that knows this token, such as its instruction-tuned version, or train without LoRA",

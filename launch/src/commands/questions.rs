@@ -313,7 +313,8 @@ mod tests {
 
     #[test]
     fn a_benchmark_counts_characters_and_needs_its_answers() {
-        let task = read("a.csv", "goal,sol1,sol2,label\nDrink,café,tea,0\n").unwrap();
+        let task = read("a.csv", "Goal,SOL1,sol2,Label\nDrink,café,tea,0E+00\n").unwrap();
+        assert!(read("a.csv", "goal,sol1,sol2,label\nTotal,,,1\n").is_err());
         assert_eq!(task.questions[0][0].choices[0].1, 4);
         assert_eq!(answered(&task.within(Some(8))), "er:| café");
         let error = read("a.csv", "goal,sol1,sol2,label\nDrink,café,tea,-1\n")

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::layout::{self, Answers, Question};
+use super::layout::{self, Answers, Question, is_among};
 
 /// The harness's name of each benchmark, and the file on the Hub that has the split which it scores.
 pub const FILES: [(&str, &str); 9] = [
@@ -93,15 +93,18 @@ impl Benchmark {
 
     /// Returns the benchmarks whose records have these fields.
     pub fn with_fields(names: &[&str]) -> impl Iterator<Item = &'static Self> {
-        ALL.iter()
-            .filter(|one| one.marks.split(' ').all(|mark| names.contains(&mark)))
+        ALL.iter().filter(|one| {
+            one.marks
+                .split(' ')
+                .all(|mark| names.iter().any(|name| is_among(name, &[mark])))
+        })
     }
 
     pub fn has_field(&self, name: &str) -> bool {
         self.marks
             .split(' ')
             .chain(self.others.split(' '))
-            .any(|own| own == name)
+            .any(|own| is_among(name, &[own]))
     }
 }
 
@@ -109,8 +112,15 @@ pub fn is_subject(name: &str) -> bool {
     SUBJECTS.split(' ').any(|subject| subject == name)
 }
 
+fn cell<'a>(record: &'a Value, names: &[&str]) -> &'a Value {
+    record
+        .as_object()
+        .and_then(|record| layout::field(record, names))
+        .unwrap_or(&Value::Null)
+}
+
 fn text(record: &Value, field: &str) -> Result<String, String> {
-    layout::text(&record[field]).ok_or_else(|| format!("expected a text in the field {field}"))
+    layout::text(cell(record, &[field])).ok_or_else(|| format!("expected a text in the field {field}"))
 }
 
 fn texts(record: &Value, fields: &[&str]) -> Result<Vec<String>, String> {
@@ -120,7 +130,10 @@ fn texts(record: &Value, fields: &[&str]) -> Result<Vec<String>, String> {
 /// Reads which choice an answer means. Each of `names` has the usual names of one choice.
 fn index(answer: &Value, names: &[&str]) -> Result<usize, String> {
     let written = layout::text(answer).unwrap_or_default().to_lowercase();
-    let written = written.trim().trim_end_matches(".0");
+    let written = written.trim();
+    let written = written
+        .parse::<f64>()
+        .map_or(written.to_owned(), |number| number.to_string());
     let found = names
         .iter()
         .position(|names| names.split('/').any(|name| name == written));
@@ -131,6 +144,9 @@ fn index(answer: &Value, names: &[&str]) -> Result<usize, String> {
 }
 
 fn asked(prompt: String, choices: Vec<String>, answer: usize) -> Result<Asked, String> {
+    if choices.iter().all(|choice| choice.trim().is_empty()) {
+        return Err("all choices are empty; remove this row if it is no question".to_owned());
+    }
     match answer < choices.len() {
         true => Ok(Asked {
             prompt,
@@ -154,12 +170,12 @@ fn hellaswag(record: &Value) -> Result<Asked, String> {
     );
     let (initial, rest) = second.split_at(second.ceil_char_boundary(1));
     let prompt = format!("{topic}: {first} {}{}", initial.to_uppercase(), rest.to_lowercase());
-    let plain = Question::of(&json!({"question": prompt, "choices": record["endings"], "answer": 0}))?;
+    let plain = Question::of(&json!({"question": prompt, "choices": cell(record, &["endings"]), "answer": 0}))?;
     let endings = plain.choices.iter().map(|ending| without_tags(ending)).collect();
     asked(
         without_tags(&prompt),
         endings,
-        index(&record["label"], &["0", "1", "2", "3"])?,
+        index(cell(record, &["label"]), &["0", "1", "2", "3"])?,
     )
 }
 
@@ -179,8 +195,7 @@ fn without_tags(text: &str) -> String {
 }
 
 fn openbookqa(record: &Value) -> Result<Asked, String> {
-    let plain =
-        json!({"question": record["question_stem"], "choices": record["choices"], "answer": record["answerKey"]});
+    let plain = json!({"question": cell(record, &["question_stem"]), "choices": cell(record, &["choices"]), "answer": cell(record, &["answerKey"])});
     let plain = Question::of(&plain)?;
     let answer = Answers::Mixed.right(&plain)?;
     asked(plain.question, plain.choices, answer)
@@ -193,7 +208,7 @@ fn arc(record: &Value) -> Result<Asked, String> {
 }
 
 fn piqa(record: &Value) -> Result<Asked, String> {
-    let answer = index(&record["label"], &["0", "1"])?;
+    let answer = index(cell(record, &["label"]), &["0", "1"])?;
     asked(
         framed(&text(record, "goal")?),
         texts(record, &["sol1", "sol2"])?,
@@ -209,7 +224,7 @@ fn winogrande(record: &Value) -> Result<Asked, String> {
     Ok(Asked {
         prompt: before.to_owned(),
         choices: texts(record, &["option1", "option2"])?,
-        answer: index(&record["answer"], &["1", "2"])?,
+        answer: index(cell(record, &["answer"]), &["1", "2"])?,
         after_gap: Some(after.trim().to_owned()),
     })
 }
@@ -218,10 +233,7 @@ fn boolq(record: &Value) -> Result<Asked, String> {
     if Question::of(record).is_ok() {
         return Err("expected a question for yes or no, without choices".to_owned());
     }
-    let answer = index(
-        record.get("label").unwrap_or(&record["answer"]),
-        &["0/false/no", "1/true/yes"],
-    )?;
+    let answer = index(cell(record, &["label", "answer"]), &["0/false/no", "1/true/yes"])?;
     let prompt = format!(
         "{}\n{}",
         text(record, "passage")?,
@@ -250,8 +262,10 @@ fn mmlu(record: &Value) -> Result<Asked, String> {
         subject.replace('_', " "),
         plain.question.trim()
     );
-    let answer = index(&record["answer"], &["0/a", "1/b", "2/c", "3/d"])?;
-    if record["answer"].as_str().is_some_and(|text| text.parse::<u8>().is_ok())
+    let answer = index(cell(record, &["answer"]), &["0/a", "1/b", "2/c", "3/d"])?;
+    if cell(record, &["answer"])
+        .as_str()
+        .is_some_and(|text| text.parse::<u8>().is_ok())
         && Answers::Mixed.right(&plain) != Ok(answer)
     {
         return Err("the answer is also the text of another choice".to_owned());

@@ -55,11 +55,11 @@ pub fn is_read(record: &Map<String, Value>, name: &str) -> bool {
         || (label_of(name).is_some() && field(record, &CHOICES).is_none())
 }
 
-fn is_among(name: &str, wanted: &[&str]) -> bool {
+pub fn is_among(name: &str, wanted: &[&str]) -> bool {
     wanted.iter().any(|wanted| name.trim().eq_ignore_ascii_case(wanted))
 }
 
-fn field<'a>(record: &'a Map<String, Value>, wanted: &[&str]) -> Option<&'a Value> {
+pub fn field<'a>(record: &'a Map<String, Value>, wanted: &[&str]) -> Option<&'a Value> {
     let similar = |wanted| record.iter().find(|(name, _)| is_among(name, &[wanted]));
     wanted
         .iter()
