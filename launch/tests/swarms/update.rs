@@ -12,6 +12,7 @@ use crate::common::{
 
 const TODAY: &str = env!("CARGO_BIN_EXE_murmur");
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+const SIGNS_OFF: &str = "d";
 /// Members train until their time is up, so that a restart takes only a few rounds.
 const REST: &str = "
 max_inner_steps = 1000
@@ -164,7 +165,11 @@ fn peers_of_the_release_are_updated_one_by_one_with_a_ballot_open() {
     let open = swarm.propose(released, "training.grad_clip=0.5");
 
     for (name, port) in NAMES.iter().zip(&ports) {
-        leave(home, name, peers.remove(0));
+        // By the rules of protocol 16, a member that signs off loses points while it is away, and a killed one does not.
+        match *name == SIGNS_OFF {
+            true => leave(home, name, peers.remove(0)),
+            false => drop(peers.remove(0)),
+        }
         peers.push(swarm.start(TODAY, name, port, "join"));
         wait_for_rounds(home, name, 6);
     }
@@ -201,6 +206,7 @@ fn peers_of_the_release_are_updated_one_by_one_with_a_ballot_open() {
             .find(|one| one["id"] == id)
             .unwrap();
         println!("{name}: {account}");
-        assert!(account["unpaid"] == 0 && account["slashed"] == 0 && account["provisional"] != 0);
+        assert!(account["unpaid"] == 0 || name == SIGNS_OFF);
+        assert!(account["strikes"] == 0 && account["slashed"] == 0 && account["provisional"] != 0);
     }
 }
