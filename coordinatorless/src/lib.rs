@@ -36,7 +36,7 @@ pub mod types;
 pub mod voters;
 pub mod wire;
 
-/// What only Murmur's other crates need. Like all hidden items, it may change in any release.
+/// Items that only Murmur's other crates need. Like all hidden items, it may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::config::protocol::Rules;

@@ -1,4 +1,4 @@
-//! Who takes part, with how many votes and how much work.
+//! The members of a run, with their votes and their shares of the work.
 
 pub mod assignment;
 pub mod guests;

@@ -1,4 +1,4 @@
-//! What a peer keeps, and for how long.
+//! The files that a peer keeps, and their lifetimes.
 
 pub(super) mod loans;
 pub(super) mod old_snapshots;

@@ -59,7 +59,7 @@ struct Shared {
     models: HashSet<Hash>,
 }
 
-/// What the deprecated setters of [`Steering`] keep for the node.
+/// The values that the deprecated setters of [`Steering`] keep for the node.
 #[derive(Debug, Default)]
 pub(crate) struct Attached {
     pub naming: Naming,

@@ -1,4 +1,4 @@
-//! What a founder tells `murmur init`.
+//! A founder's input to `murmur init`.
 
 use crate::forecast::Line;
 use crate::forecast::card::Card;

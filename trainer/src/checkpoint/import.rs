@@ -69,7 +69,7 @@ pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
         return Err(unexpected(&archive.path, "tensor lm_head.weight", "absent", expected));
     }
     let copy = archive.tensors.contains_key("lm_head.weight") && config.tied_embeddings;
-    // Of two tied tensors, a file may have kept either.
+    // A file may hold either of two tied tensors.
     if copy && !archive.tensors.contains_key(&parts[0].name) {
         "lm_head.weight".clone_into(&mut parts[0].name);
     }

@@ -1,4 +1,4 @@
-//! What a model's `config.json` says beyond the shape that Murmur computes with.
+//! The parts of a model's `config.json` beyond the shape that Murmur computes with.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ const OF_FILES: [&str; 3] = ["dtype", "torch_dtype", "transformers_version"];
 /// Keys that llama.cpp, Ollama and version 4 of `transformers` need in the form that Murmur writes.
 const FOR_OTHER_READERS: [&str; 3] = ["rope_theta", "rope_scaling", "n_ctx"];
 
-/// What a model keeps from its earlier training. It changes nothing in a round.
+/// The facts that a model keeps from its earlier training. They change nothing in a round.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {

@@ -13,7 +13,7 @@ use crate::pass::Guest;
 use crate::types::*;
 use crate::wire::{Body, Keys, Signed, WireError};
 
-/// What a signed message says. A variant without content is the [`Body`] of the same name.
+/// The content of a signed message. A variant without content is the [`Body`] of the same name.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Message<'a> {
     Commit,
@@ -145,7 +145,7 @@ impl Report {
     }
 }
 
-/// What a guest adds to its request to join.
+/// The data that a guest adds to its request to join.
 #[derive(Archive, Serialize, Deserialize)]
 pub(crate) struct Visit {
     pub guest: Guest,
