@@ -26,7 +26,9 @@ use bytes::Bytes;
 use iroh::Endpoint;
 use iroh_blobs::api::blobs::{AddPathOptions, ImportMode};
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
-use iroh_blobs::provider::events::{AbortReason, ConnectMode, EventMask, EventSender, ProviderMessage, ThrottleMode};
+use iroh_blobs::provider::events::{
+    AbortReason, ConnectMode, EventMask, EventSender, ProviderMessage, RequestMode, ThrottleMode,
+};
 use iroh_blobs::store::fs::FsStore;
 use iroh_blobs::store::fs::options::Options;
 use iroh_blobs::store::{GcConfig, ProtectCb, ProtectOutcome};
@@ -57,6 +59,8 @@ const COLLECT: Duration = Duration::from_secs(2);
 /// A blob that arrived within this time is not garbage, since the last caller of [`Blobs::retain`] may not have known
 /// of it.
 const FRESH: Duration = Duration::from_secs(30);
+/// A blob counts as being fetched for this long after a request. A joiner asks again at least as often.
+const FETCHED: Duration = Duration::from_secs(600);
 /// Interval at which the store commits its transactions.
 const COMMIT: Duration = Duration::from_millis(20);
 /// Blobs of at least this many bytes are mapped into memory instead of copied: snapshots, and the shards of large
@@ -71,6 +75,14 @@ struct Keep {
     fresh: HashMap<iroh_blobs::Hash, Instant>,
     /// The collector deletes garbage only until this time.
     due_until: Option<Instant>,
+}
+
+/// A blob's file outside the store.
+#[derive(Debug)]
+struct Outside {
+    path: PathBuf,
+    /// The time of the last request of another peer.
+    asked_at: Option<Instant>,
 }
 
 /// A connection over which another peer fetches blobs.
@@ -88,7 +100,7 @@ pub(super) struct Blobs {
     folder: PathBuf,
     keep: Arc<Mutex<Keep>>,
     /// The files of [`Blobs::put_file`], which lie outside the store.
-    files: Mutex<HashMap<Hash, PathBuf>>,
+    files: Arc<Mutex<HashMap<Hash, Outside>>>,
     pool: Pool,
     download: Option<Arc<Rate>>,
     transfers: Semaphore,
@@ -124,7 +136,7 @@ impl Blobs {
             store,
             folder,
             keep,
-            files: Mutex::default(),
+            files: Arc::default(),
             pool,
             download,
             transfers,
@@ -138,11 +150,12 @@ impl Blobs {
     pub fn protocol(&self, upload: Arc<Upload>, gate: Gate) -> BlobsProtocol {
         let mask = EventMask {
             connected: ConnectMode::Notify,
+            get: RequestMode::Notify,
             throttle: ThrottleMode::Intercept,
             ..EventMask::DEFAULT
         };
         let (events, mut messages) = EventSender::channel(256, mask);
-        let sent = self.sent.clone();
+        let (sent, files) = (self.sent.clone(), self.files.clone());
         tokio::spawn(async move {
             let mut clients: HashMap<u64, Client> = HashMap::new();
             let places = MAX_WAITING.map(|places| Arc::new(Semaphore::new(places)));
@@ -156,6 +169,12 @@ impl Blobs {
                     ProviderMessage::ConnectionClosed(message) => {
                         if let Some(client) = clients.remove(&message.connection_id) {
                             client.closed.cancel();
+                        }
+                    }
+                    ProviderMessage::GetRequestReceivedNotify(message) => {
+                        let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+                        if let Some(file) = files.get_mut(&Hash(*message.request.hash.as_bytes())) {
+                            file.asked_at = Some(Instant::now());
                         }
                     }
                     ProviderMessage::Throttle(message) => {
@@ -216,8 +235,8 @@ impl Blobs {
             .await
             .map_err(|error| self.failed(error))?;
         let hash = Hash(*tag.hash().as_bytes());
-        self.files().retain(|_, path| path.exists());
-        self.files().insert(hash, path);
+        self.files().retain(|_, file| file.path.exists());
+        self.files().insert(hash, Outside { path, asked_at: None });
         self.protect(hash);
         Ok(hash)
     }
@@ -233,7 +252,7 @@ impl Blobs {
         if !self.has(hash).await {
             return Ok(None);
         }
-        let outside = self.files().get(&hash).cloned();
+        let outside = self.files().get(&hash).map(|file| file.path.clone());
         let path = outside.unwrap_or_else(|| Options::new(&self.folder).path.data_path(&iroh(hash)));
         if path.metadata().is_ok_and(|file| file.len() >= MAPPED)
             && let Ok(Some(bytes)) = tokio::task::spawn_blocking(move || map(&path, hash)).await
@@ -256,6 +275,11 @@ impl Blobs {
     pub async fn held(&self, hash: Hash) -> u64 {
         let observed = self.store.observe(iroh(hash)).await;
         observed.map_or(0, |bitfield| bitfield.total_bytes())
+    }
+
+    pub fn is_fetched(&self, hash: Hash) -> bool {
+        let asked_at = self.files().get(&hash).and_then(|file| file.asked_at);
+        asked_at.is_some_and(|at| at.elapsed() < FETCHED)
     }
 
     pub fn longest_download(&self) -> Option<(u64, Hash)> {
@@ -294,7 +318,7 @@ impl Blobs {
         self.keep().fresh.insert(iroh(hash), Instant::now());
     }
 
-    fn files(&self) -> MutexGuard<'_, HashMap<Hash, PathBuf>> {
+    fn files(&self) -> MutexGuard<'_, HashMap<Hash, Outside>> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -168,6 +168,11 @@ impl Net {
         self.inner.blobs.retain(&keep);
     }
 
+    /// Whether another peer has lately asked for a blob of [`Net::put_file`].
+    pub(crate) fn is_fetched(&self, hash: Hash) -> bool {
+        self.inner.blobs.is_fetched(hash)
+    }
+
     pub fn blobs_folder(&self) -> &Path {
         self.inner.blobs.folder()
     }

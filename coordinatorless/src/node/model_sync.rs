@@ -436,10 +436,19 @@ pub(super) async fn offered_snapshots(
 
 async fn fetch_snapshot(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> Result<(), String> {
     let deadline = transfer_timeout(len).min(MAX_ATTEMPT);
+    let (mut providers, mut pause) = (others.to_vec(), RETRY_AFTER);
     while !net.has(root).await {
         let (began, before) = (Instant::now(), net.held(root).await);
-        let fetched = net.fetch(root, len, others.to_vec(), deadline);
-        let Err(error) = fetched.await else { break };
+        let fetched = tokio::select! {
+            fetched = net.fetch(root, len, providers.clone(), deadline) => fetched,
+            // Peers that join together pass pieces on. Each new attempt wastes the bytes on their way, so the pause grows.
+            new = new_members(net, providers.clone(), pause) => {
+                providers.extend(new);
+                pause *= 2;
+                continue;
+            }
+        };
+        let Err(error) = fetched else { break };
         let grown = net.held(root).await.saturating_sub(before);
         // Compares with the time that the attempt really took, since all providers may have failed long before the
         // deadline.
@@ -448,6 +457,18 @@ async fn fetch_snapshot(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> R
         }
     }
     Ok(())
+}
+
+/// Looks after each `pause` for connected members that are not `known`, until there are some.
+async fn new_members(net: &Net, known: Vec<PeerId>, pause: Duration) -> Vec<PeerId> {
+    loop {
+        tokio::time::sleep(pause).await;
+        let (mut new, connected) = (net.members(), net.connected());
+        new.retain(|id| connected.contains(id) && !known.contains(id));
+        if !new.is_empty() {
+            return new;
+        }
+    }
 }
 
 async fn snapshot_bytes(net: &Net, root: Hash, len: u64, others: &[PeerId]) -> Result<Bytes, String> {

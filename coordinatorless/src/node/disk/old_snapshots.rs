@@ -22,7 +22,7 @@ pub fn old_snapshots(store: &Store) -> Vec<SnapshotEntry> {
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-/// Returns the most old snapshots that a peer keeps of a model with this many bytes.
+/// Returns the most old snapshots that a peer keeps of a model with this many bytes, besides its newest ones.
 pub fn max_old_snapshots(model_len: u64) -> u64 {
     KEPT as u64 * if model_len <= SMALL_MODEL { LEVELS.into() } else { 1 }
 }
@@ -35,20 +35,30 @@ pub(in crate::node) fn add(
     new: SnapshotEntry,
 ) -> Result<Vec<SnapshotEntry>, StoreError> {
     let before = old_snapshots(store);
-    let after = with(before.clone(), me, spacing, new);
+    let has_work = store
+        .record(new.round)?
+        .is_some_and(|decided| decided.record.work().next().is_some());
+    let after = with(before.clone(), me, spacing, new, has_work);
     if after != before {
         store.meta_put(OLD_SNAPSHOTS, &serde_json::to_vec(&after).unwrap_or_default())?;
     }
     Ok(after)
 }
 
-fn with(mut all: Vec<SnapshotEntry>, me: &PeerId, spacing: u64, new: SnapshotEntry) -> Vec<SnapshotEntry> {
+fn with(
+    mut all: Vec<SnapshotEntry>,
+    me: &PeerId,
+    spacing: u64,
+    new: SnapshotEntry,
+    has_work: bool,
+) -> Vec<SnapshotEntry> {
     // Later snapshots belong to a branch that this peer has left.
     all.retain(|entry| entry.round < new.round);
     // A model that no longer changes, as in a pause or after it has diverged, must not displace the earlier ones.
-    if all.iter().all(|entry| entry.model_root != new.model_root) {
-        all.push(new);
+    if all.iter().any(|entry| entry.model_root == new.model_root) {
+        return all;
     }
+    all.push(new);
     let own = 1 + u32::from(me.0[0]) % LEVELS;
     let levels = (1..=LEVELS).filter(|level| *level == own || new.model_len <= SMALL_MODEL);
     let of_level = |level: u32| {
@@ -56,7 +66,13 @@ fn with(mut all: Vec<SnapshotEntry>, me: &PeerId, spacing: u64, new: SnapshotEnt
         each.filter(move |round| round.0.is_multiple_of(spacing << (2 * level)))
             .take(KEPT)
     };
-    let kept: Vec<Round> = levels.flat_map(of_level).collect();
+    // While a run trains, the newest entries are the peer's ordinary snapshots. A pause adds its own model to them.
+    let newest = all
+        .iter()
+        .rev()
+        .take(KEPT + usize::from(!has_work))
+        .map(|entry| entry.round);
+    let kept: Vec<Round> = levels.flat_map(of_level).chain(newest).collect();
     all.retain(|entry| kept.contains(&entry.round));
     all
 }
@@ -75,22 +91,22 @@ mod tests {
         };
         let rounds = (32..=100_000).step_by(32);
         let all = rounds.fold(Vec::new(), |all, round| {
-            with(all, &PeerId([first_byte; 32]), 32, entry(round))
+            with(all, &PeerId([first_byte; 32]), 32, entry(round), round <= stuck)
         });
-        assert!(all.len() as u64 <= max_old_snapshots(model_len));
+        assert!(all.len() as u64 <= max_old_snapshots(model_len) + 3);
         all.iter().map(|entry| entry.round.0).collect()
     }
 
     #[test]
     fn peers_share_the_levels_of_a_large_model_and_keep_all_of_a_small_one() {
-        assert_eq!(kept(0, 4 << 30, u64::MAX), [99_840, 99_968]);
-        assert_eq!(kept(4, 4 << 30, u64::MAX), [65_536, 98_304]);
-        let all = [65_536, 90_112, 96_256, 98_304, 99_328, 99_840, 99_968];
+        assert_eq!(kept(0, 4 << 30, u64::MAX), [99_840, 99_968, 100_000]);
+        assert_eq!(kept(4, 4 << 30, u64::MAX), [65_536, 98_304, 99_968, 100_000]);
+        let all = [65_536, 90_112, 96_256, 98_304, 99_328, 99_840, 99_968, 100_000];
         assert_eq!(kept(0, 1 << 20, u64::MAX), all);
     }
 
     #[test]
     fn a_model_that_has_stopped_changing_leaves_the_last_good_one_in_place() {
-        assert_eq!(kept(0, 4 << 30, 1000), [896, 1024]);
+        assert_eq!(kept(0, 4 << 30, 1000), [896, 960, 992, 1024]);
     }
 }

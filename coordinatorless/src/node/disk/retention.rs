@@ -27,13 +27,22 @@ pub(in crate::node) fn add_snapshot(
     folder: &Path,
     new: SnapshotEntry,
     mut keep: HashSet<Hash>,
+    is_fetched: impl Fn(Hash) -> bool,
 ) -> Result<HashSet<Hash>, StoreError> {
     let mut all = snapshots(store);
     // The list may have snapshots of this round or later. They belong to a branch that this peer left.
     all.retain(|entry| entry.round < new.round);
     all.push(new);
     let finality = config.membership.finality_rounds;
-    superseded(&mut all, MIN_SNAPSHOTS, finality, |entry| is_young(folder, entry));
+    // Anybody can ask for a snapshot, so fetches keep only one more on the disk.
+    let is_wanted = all
+        .iter()
+        .rev()
+        .nth(MIN_SNAPSHOTS)
+        .is_some_and(|entry| is_fetched(entry.model_root));
+    superseded(&mut all, MIN_SNAPSHOTS + usize::from(is_wanted), finality, |entry| {
+        is_young(folder, entry)
+    });
     set_snapshots(store, &all)?;
     keep.extend(all.iter().map(|entry| entry.model_root));
     let spacing = config.storage.snapshot_rounds;

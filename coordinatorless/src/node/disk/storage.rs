@@ -255,7 +255,7 @@ async fn list(
             models.extend(old.iter().map(|entry| entry.model_root));
         }
         let folder = file.parent().unwrap_or(Path::new("."));
-        let mut keep = add_snapshot(&store, &config, folder, entry, models)?;
+        let mut keep = add_snapshot(&store, &config, folder, entry, models, |root| net.is_fetched(root))?;
         keep.extend(openings::samples(&net).map(|sample| sample.root));
         Ok(SnapshotOutcome::Listed(keep))
     })
