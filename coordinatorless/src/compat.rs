@@ -7,6 +7,8 @@ use tokio::sync::mpsc;
 use crate::chain::annex::{self, Part};
 use crate::chain::ledger::{Ledger, Pay};
 use crate::chain::limits::Limits;
+use crate::chain::members::Member;
+use crate::chain::weights::{Weights, weigh};
 use crate::chain::{ChainState, signatures};
 use crate::config::{OLDEST_PROTOCOL, RewardConfig, Rules, RunConfig};
 use crate::evm::EvmSignature;
@@ -33,6 +35,11 @@ impl State {
     pub fn submit(&mut self, now: Micros, message: &Signed) -> Vec<Effect> {
         self.step(now, Input::Submitted(message)).effects
     }
+}
+
+/// Computes the voting weights for `round`, by the rules of the protocol in `config`.
+pub fn weights(config: &RunConfig, members: &[Member], round: Round, had_probation: bool) -> Weights {
+    weigh(config, Rules::of(config.protocol), members, round, had_probation)
 }
 
 impl RunConfig {

@@ -231,6 +231,7 @@ impl State {
             deadline: Deadline::default(),
             observing: false,
             leaving: false,
+            is_server: false,
             last_round: setup.last_round,
             cache: setup.cache,
             chain,
@@ -362,6 +363,12 @@ impl State {
     /// Sets the pass with which this peer asks to join a private run.
     pub fn with_pass(mut self, guest: Option<crate::pass::Guest>) -> Self {
         self.pool.guest = guest;
+        self
+    }
+
+    /// Sets whether this peer only keeps and serves data.
+    pub(crate) fn serving_only(mut self, is_server: bool) -> Self {
+        self.ctx.is_server = is_server;
         self
     }
 

@@ -1,13 +1,14 @@
 //! The step from one agreed state to the next. [`ChainState::draft`] writes the record for this step.
 //! [`ChainState::apply`] checks a record against every rule and returns the state after it.
 
+use std::collections::BTreeMap;
+
 use super::border::Entries;
 use super::checks::{audits, beacon, speed_tests};
 use super::limits;
 use super::membership::assignment;
 use super::membership::guests;
 use super::membership::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
-use super::money::ledger::REQUIRED_PROOFS;
 use super::state::ChainState;
 use super::violation::RuleViolation;
 use crate::config::RunConfig;
@@ -133,6 +134,7 @@ impl ChainState {
         next.end_contested_time(config, record);
         next.vest(config);
         assignment::normalise_speeds(&mut next.agreed.members);
+        next.follow_stall(config);
         next.update_voters(config);
         next.update_size(config);
         next.update_statements(config, record);
@@ -173,15 +175,11 @@ impl ChainState {
         let open = self.agreed.disputes.iter().map(|open| open.round);
         let settled = open.fold(auditable, Round::min);
         self.ledger.merge_old_grants(&config.rewards, settled, contested_from);
-        // If audits are off, or no other member votes, nobody can prove a member's work. Its points then vest without
-        // proofs.
-        let audited = config.verification.audit_permille > 0;
-        let weights = &self.agreed.weights;
-        let needed = |id: &PeerId| match audited && weights.iter().any(|(other, _)| other != id) {
-            true => REQUIRED_PROOFS,
-            false => 0,
-        };
-        self.ledger.vest(&config.rewards, due, contested_from, needed);
+        let waiting = self.ledger.members().filter(|account| !account.provisional.is_empty());
+        let needed: BTreeMap<PeerId, u32> = waiting.map(|one| (one.id, self.needed_proofs(config, one))).collect();
+        self.ledger.vest(&config.rewards, due, contested_from, |id| {
+            needed.get(id).copied().unwrap_or(0)
+        });
     }
 
     /// Removes the voting weight of members that signed two contradicting votes for one slot (branch, round and view;
@@ -283,6 +281,14 @@ impl ChainState {
                 Change::Join(join, id, _) => {
                     let account = self.ledger.open(*id);
                     (account.address, account.signer) = (guests::payout_address(join), join.signer);
+                    if let Some(member) = self
+                        .member_mut(id)
+                        .filter(|one| one.status != MemberStatus::Inactive && rules.renews_joins())
+                    {
+                        // Only the address changes. The member's earlier requests are too old from now on.
+                        member.joined = round.next();
+                        continue;
+                    }
                     self.take_seat(join, *id);
                     self.admit(*id, join.vrf_key, round.next(), config.verification.accumulator_zero);
                     notices.push(Notice::Joined(*id, round));
@@ -316,7 +322,8 @@ impl ChainState {
         let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
         let anybody_has_worked = self.active().any(|id| has_worked(&id));
         let can_continue = |id: &PeerId| self.is_active(id) && (has_worked(id) || !anybody_has_worked);
-        let is_removed = |id: PeerId| changes().any(|change| subject(change) == id);
+        let is_removed =
+            |id: PeerId| changes().any(|change| subject(change) == id && !matches!(change, Change::Join(..)));
         if !self.active().filter(can_continue).all(is_removed) {
             return None;
         }
@@ -334,7 +341,7 @@ impl ChainState {
         // `verdict_rounds` more.
         let disputed = config.verification.verdict_rounds.saturating_mul(2).saturating_add(1);
         let (horizon, ledger) = (remembered_rounds(config).max(disputed), &self.ledger);
-        let statements = &self.agreed.statements;
+        let (statements, stalled) = (&self.agreed.statements, self.stalled_voters());
         let forgotten = |member: &mut Member| {
             if member.status == MemberStatus::Active {
                 return false;
@@ -343,11 +350,19 @@ impl ChainState {
             // A signer that has left stays until a statement has replaced it.
             let is_signer = member.has_left() && statements.is_signer(&member.id);
             !is_signer
+                && !stalled.contains(&member.id)
                 && member.work.is_empty()
                 && (member.status == MemberStatus::Inactive || ledger.is_unused(&member.id))
         };
         let gone: Vec<Member> = self.agreed.members.extract_if(.., forgotten).collect();
-        gone.iter().for_each(|member| self.ledger.forget_unused(&member.id));
+        for member in gone {
+            self.ledger.forget_unused(&member.id);
+            if member.is_confirmed() && self.rules(config).trusts_members() {
+                let mut standing = self.standing(member.id);
+                standing.confirmed_tokens = member.confirmed_tokens;
+                self.set_standing(standing);
+            }
+        }
     }
 
     fn admit(&mut self, id: PeerId, vrf_key: [u8; 32], from: Round, zero: Hash) {
@@ -365,7 +380,7 @@ impl ChainState {
             genesis_tokens: 0,
             weightless_until: Round(0),
             work: Vec::new(),
-            confirmed_tokens: 0,
+            confirmed_tokens: self.standing(id).confirmed_tokens,
             speed: MEAN_SPEED,
             missed_rounds: 0,
             accumulator: zero,

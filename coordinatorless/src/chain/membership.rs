@@ -4,4 +4,5 @@ pub mod assignment;
 pub mod guests;
 pub mod members;
 pub mod scale;
+pub(super) mod stall;
 pub mod weights;

@@ -4,4 +4,5 @@ pub mod ending;
 pub mod handover;
 pub mod ledger;
 pub(super) mod signing;
+pub(super) mod standing;
 pub mod statements;

@@ -7,6 +7,7 @@ use super::limits;
 use super::membership::assignment::Assignment;
 use super::membership::guests;
 use super::membership::members::{Member, MemberStatus};
+use super::money::ledger::Account;
 use super::state::ChainState;
 use crate::agreement::Agreement;
 use crate::config::{RunConfig, is_payout_address};
@@ -127,6 +128,15 @@ impl ChainState {
         is_awaited.then_some(()).ok_or(RuleViolation::of_signature(*member))
     }
 
+    /// Whether an active member asks to join again, to change its payout address and nothing else.
+    pub(crate) fn is_renewal(&self, config: &RunConfig, join: &Join, id: &PeerId) -> bool {
+        let is_fresh = |member: &Member| member.status == MemberStatus::Active && join.slot.round >= member.joined;
+        let changes = |old: &Account| old.signer == join.signer && old.address != guests::payout_address(join);
+        self.member(id).is_some_and(is_fresh)
+            && self.ledger.get(id).is_some_and(changes)
+            && self.rules(config).renews_joins()
+    }
+
     fn check_membership(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
         let slot = self.next_slot();
         match change {
@@ -139,7 +149,8 @@ impl ChainState {
                     })
                 };
                 let member = self.member(id);
-                if member.is_some_and(|member| member.status != MemberStatus::Inactive) {
+                let renews = self.is_renewal(config, join, id);
+                if member.is_some_and(|member| member.status != MemberStatus::Inactive) && !renews {
                     return refuse("already a member, or banned");
                 }
                 if self.barred().contains(id) {
@@ -150,7 +161,7 @@ impl ChainState {
                 if member.is_some_and(|member| member.vrf_key != join.vrf_key) {
                     return refuse("announces another VRF key than before");
                 }
-                if self.active().count() >= self.max_members(config) {
+                if self.active().count() >= self.max_members(config) && !renews {
                     return refuse("the run is full");
                 }
                 if join.slot.run != slot.run

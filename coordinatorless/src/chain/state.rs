@@ -7,7 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::checks::open_audits::{AuditableRound, Dispute};
 use super::checks::open_tests::SpeedTest;
 use super::membership::members::{MEAN_SPEED, Member, MemberStatus};
-use super::membership::weights::{MAX_VOTERS, weights};
+use super::membership::weights::{MAX_VOTERS, weigh};
 use super::money::ledger::Ledger;
 use super::money::statements::Statements;
 use crate::config::RunConfig;
@@ -338,7 +338,13 @@ impl ChainState {
         let agreed = &self.agreed;
         // Work does not age in an idle run.
         let last = self.idle_after(config).unwrap_or(agreed.round);
-        let fresh = weights(config, &agreed.members, last.next(), agreed.has_probation);
+        let fresh = weigh(
+            config,
+            self.rules(config),
+            &agreed.members,
+            last.next(),
+            agreed.has_probation,
+        );
         self.agreed.has_probation = fresh.has_probation;
         // After a pause, all votes would otherwise go to those who are first to deliver.
         let settling = config.membership.weight_delay + config.membership.weight_window;
@@ -348,7 +354,9 @@ impl ChainState {
             // A member that restarts meanwhile gets its weight back.
             self.agreed.weights = self.ledger.frozen_weights().unwrap_or_default();
         }
-        if fresh.voters.is_empty() || has_just_resumed {
+        if let Some(frozen) = self.stalled_weights(|member| member.status == MemberStatus::Active) {
+            self.agreed.weights = frozen;
+        } else if fresh.voters.is_empty() || has_just_resumed {
             // There is too little recent work: the last weights stay (R5), except those of members that left.
             let mut active: Vec<PeerId> = self.active().collect();
             self.agreed.weights.retain(|(id, _)| active.contains(id));

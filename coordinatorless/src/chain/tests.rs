@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 mod accusations;
+mod breaks;
 mod conservation;
 mod guests;
 mod handover;

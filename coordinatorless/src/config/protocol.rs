@@ -51,6 +51,16 @@ switches! {
     has_origin since 17;
     /// A captured module has the groups, the names and the auxiliary losses that capturing gives it today.
     has_present_capture since 17;
+    /// The cap on a voter at most doubles the others' shares, and weights freeze while most voters deliver nothing (R5).
+    votes_follow_work since 17;
+    /// Points vest without proofs until a member fails an audit, and a break costs none (R29).
+    trusts_members since 17;
+    /// A minority that has been alone for long may pause and end its branch (R32).
+    orphans_finish since 17;
+    /// A member can change its payout address without leaving (R18).
+    renews_joins since 17;
+    /// Rounds do not wait for members that only serve data, and a few of those are never evicted (R15).
+    has_servers since 17;
 }
 
 impl Rules {

@@ -174,6 +174,7 @@ pub struct NodeBuilder {
     steering: Steering,
     naming: Naming,
     summer: Option<Arc<dyn Summer>>,
+    is_server: bool,
     /// If not, each source comes with all its shards.
     pub(crate) lends_shards: bool,
 }
@@ -185,6 +186,7 @@ impl NodeBuilder {
             steering: Steering::default(),
             naming: Naming::default(),
             summer: None,
+            is_server: false,
             lends_shards: true,
         }
     }
@@ -203,6 +205,12 @@ impl NodeBuilder {
     pub fn summer(mut self, summer: Arc<dyn Summer>) -> Self {
         self.summer = Some(summer);
         self
+    }
+
+    /// Sets whether this peer only keeps and serves data. It then neither trains nor audits, and stays after the run's end.
+    #[doc(hidden)]
+    pub fn serving_only(self, is_server: bool) -> Self {
+        Self { is_server, ..self }
     }
 
     /// Runs the node until its user stops it, its last round is done, or an error ends it. It also stops if its run has ended,
@@ -265,7 +273,8 @@ impl Driver {
             last_round: config.last_round,
             cache: None,
         })
-        .with_pass(net.guest());
+        .with_pass(net.guest())
+        .serving_only(builder.is_server);
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
@@ -377,7 +386,7 @@ impl Driver {
             self.clock.read(self.elapsed());
             self.fire_timers()?;
             self.storage.follow(self.state.chain());
-            if self.is_over() || self.is_past_the_end() {
+            if self.is_over() || (!self.state.is_server() && self.is_past_the_end()) {
                 // The owner learns from the last status why this node has stopped.
                 self.publish_status();
                 return Ok(());
@@ -463,6 +472,10 @@ impl Driver {
     }
 
     fn give(&self, command: TrainerCommand) -> Result<(), NodeError> {
+        // The trainer drops an audit that the last status does not await.
+        if matches!(command, TrainerCommand::Audit { .. }) {
+            self.publish_status();
+        }
         let sent = self.trainer.commands.send(command);
         sent.map_err(|_| NodeError::Trainer("its thread ended".into()))
     }

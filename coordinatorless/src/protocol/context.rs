@@ -86,6 +86,8 @@ pub(super) struct Context {
     pub observing: bool,
     /// Whether the user asked to leave the run.
     pub leaving: bool,
+    /// Whether this peer only keeps and serves data. It neither trains nor audits.
+    pub is_server: bool,
     /// The last round in which this peer takes part.
     pub last_round: Option<Round>,
 }
@@ -169,6 +171,12 @@ impl Context {
     pub fn has_done_last_round(&self) -> bool {
         let done = || self.chain.idle_after(&self.config).unwrap_or(self.chain.agreed.round);
         self.last_round.is_some_and(|last| done() >= last)
+    }
+
+    /// Whether this peer signs off because it has done its last round. Its last audits are then excused.
+    pub fn is_through(&self) -> bool {
+        let others = || self.voters.total() - self.voters.weight_of(&self.me());
+        self.has_done_last_round() && self.rules().trusts_members() && self.voters.quorum(others())
     }
 
     /// Whether this peer takes part in no further round.

@@ -1,5 +1,6 @@
 //! The invariants that must hold after every step, whatever the faults.
 
+mod pay;
 mod slices;
 mod steering;
 
@@ -71,6 +72,7 @@ const ALL: [&str; 13] = [
 
 const IDLE_UNPAID: &str = "idle rounds pay only for audits";
 const ALL_STATED: &str = "the last statement has all proven points";
+const ALL_PAID: &str = "without liars, the final shares equal the shares of the points earned";
 const ONE_END: &str = "a run ends with one list of final points";
 const ENOUGH_WEIGHT: &str = "no amendment passes without its share of the weight";
 const CONSENT: &str = "a peer votes yes only for its user, or after most of its stewards";
@@ -80,7 +82,8 @@ const RESTORED: &str = "a rollback gives the earlier model and empty accumulator
 const AMENDED_AS_PLANNED: &str = "amendments pass or fail as the scenario plans";
 const SUMMER_PUNISHED: &str = "a wrong sum with an honest fellow summer is punished";
 /// The invariants of a run that ends, is amended, or has lying summers. Other runs' reports leave them out.
-const OF_SOME_RUNS: [&str; 10] = [
+const OF_SOME_RUNS: [&str; 11] = [
+    ALL_PAID,
     SUMMER_PUNISHED,
     IDLE_UNPAID,
     ALL_STATED,

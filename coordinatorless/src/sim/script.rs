@@ -13,6 +13,9 @@ pub struct Script {
     /// From this round on all training ends in NaN, until a rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diverges_in: Option<u64>,
+    /// Peers that deliver all the same, as if only they had the text.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spared: Vec<usize>,
     /// Peers whose programs lack the next protocol. A minute after such a peer has stopped, it starts with a newer one.
     pub stragglers: Vec<usize>,
     pub amendments: Vec<Planned>,

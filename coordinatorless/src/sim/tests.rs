@@ -5,6 +5,7 @@ mod bench;
 mod digests;
 mod ending;
 mod forwarding;
+mod friends;
 mod healing;
 mod leaving;
 mod limits;

@@ -467,6 +467,8 @@ impl World {
                     Some(_) => self.checker.check_ended(at, round, self.is_there(at)),
                     None => self.checker.check_progress(at, round, goal),
                 }
+                self.checker
+                    .check_paid(at, &self.config, state.chain(), &self.scenario.faults);
                 if !self.users.script.amendments.is_empty() {
                     self.checker.check_planned(at, round, self.unexpected_amendment(at));
                 }

@@ -52,6 +52,10 @@ pub enum Part {
     Summers = 4,
     /// The open disputes over sums.
     SumDisputes = 5,
+    /// The weights that stay while most voters deliver nothing.
+    Stall = 6,
+    /// The excuses and confirmations of members that have taken breaks.
+    Standings = 7,
 }
 
 /// The first 31 bytes of a reserved account's id.

@@ -166,3 +166,16 @@ impl Join {
         self
     }
 }
+
+/// A heartbeat has no field that says that its sender only serves data. Such a sender lists itself as alive, but not as heard.
+/// `sender` is its index among the members.
+impl Heartbeat {
+    pub(crate) fn mark_as_server(&mut self, sender: usize, members: usize) {
+        self.heard = MemberSet::new(members, |index| index != sender && self.heard.contains(index));
+    }
+
+    /// Returns `None` if the heartbeat lists nobody.
+    pub(crate) fn is_of_server(&self, sender: usize) -> Option<bool> {
+        self.alive.contains(sender).then(|| !self.heard.contains(sender))
+    }
+}

@@ -4,7 +4,9 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use super::annex::{self, Part};
+use crate::chain::membership::stall::Stall;
 use crate::chain::money::ledger::Ledger;
+use crate::chain::money::standing::Standing;
 use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
 use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
@@ -42,6 +44,8 @@ parts! {
     Weights: Vec<(PeerId, u64)>, frozen_weights, set_frozen_weights;
     Summers: Vec<SummedRound>, summed_rounds, set_summed_rounds;
     SumDisputes: Vec<SumDispute>, sum_disputes, set_sum_disputes;
+    Stall: Stall, stall, set_stall;
+    Standings: Vec<Standing>, standings, set_standings;
 }
 
 impl Ledger {

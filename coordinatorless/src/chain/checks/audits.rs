@@ -14,17 +14,16 @@
 //! **A selected auditor may stay silent, and nobody can tell.** Therefore:
 //! - The work of all members in a round can be audited equally long, for `verdict_rounds` records. Only an open dispute
 //!   lasts longer.
-//! - A member that leaves before its round could have been audited is not paid for it. So leaving does not avoid an
-//!   audit.
+//! - A member that signs off is excused from a few audits (`money/standing.rs`). Up to protocol 16, it is instead not paid
+//!   for the rounds that could still be audited.
 //! - If a selected member does not open its accumulators, it loses the pay of `4/p` rounds
 //!   ([`VerificationConfig::unopened_costs`]), whatever the reason. Nobody can distinguish a cheat that hides from a
 //!   member that lost power, so hiding must not pay better. An honest member that goes offline for long may pay, too:
 //!   its last one or two rounds could not be audited before it went offline. Each of them costs it `p * 4/p = 4`
 //!   rounds' pay on average. Liars with a third of the weight can more than double the sum, if they delay all their
 //!   audits until a member is offline.
-//! - An account's points vest only after three audits have proven its work, and again after a failed opening
-//!   ([`crate::chain::ledger::REQUIRED_PROOFS`]). Otherwise a cheat could abandon each id when an auditor asks, since
-//!   new ids cost nothing.
+//! - After a failed opening, an account's later points vest only once three audits have proven its work
+//!   ([`crate::chain::ledger::REQUIRED_PROOFS`]). Up to protocol 16, a new account needs them too.
 //! - A silent auditor loses only its own pay. A match earns `rewards.audit_bounty_permille` of what the auditor would
 //!   earn for the same work, and counts only with proof that the auditor replayed the round ([`crate::chain::trace_proof`]).
 //!
@@ -180,6 +179,28 @@ impl ChainState {
     pub fn dispute(&self, verdict: &Verdict) -> Option<&Dispute> {
         let about = |one: &&Dispute| (one.round, one.member) == (verdict.slot.round, verdict.member);
         self.agreed.disputes.iter().find(about)
+    }
+
+    /// The number of records that may still contain the verdict of an audit. It is 0 once the case is settled.
+    #[doc(hidden)]
+    pub fn records_left(&self, config: &RunConfig, task: &AuditTask) -> u64 {
+        let (round, member) = (task.work.round, task.contribution.member);
+        let since = match task.draw {
+            0 => self.auditable(round).map(|open| open.round),
+            _ => self
+                .agreed
+                .disputes
+                .iter()
+                .find(|one| (one.round, one.member) == (round, member))
+                .map(|open| open.since),
+        };
+        let is_banned = self
+            .member(&member)
+            .is_some_and(|one| one.status == MemberStatus::Banned);
+        let since = since.filter(|_| task.work.branch == self.agreed.branch && !is_banned);
+        since.map_or(0, |since| {
+            (since.0 + config.verification.verdict_rounds).saturating_sub(self.agreed.round.0)
+        })
     }
 
     /// Selects the verdicts that the next record has room for, and keeps their order. An accusation
@@ -352,7 +373,11 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
     let voters = Voters::new(state.agreed.weights.clone(), state.agreed.seed, Vec::new());
     for open in std::mem::take(&mut state.agreed.disputes) {
         let (member, round) = (open.member, open.round);
-        let Some(outcome) = open.outcome(&voters) else {
+        let outcome = open.outcome(&voters);
+        if outcome != Some(Finding::Match) && state.excuse(config, &open) {
+            continue;
+        }
+        let Some(outcome) = outcome else {
             state.agreed.disputes.push(open);
             continue;
         };
@@ -384,6 +409,13 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
                 let points = match outcome {
                     Finding::NotOpened => {
                         let (tokens, times) = (open.claim.tokens, config.verification.unopened_costs());
+                        if state
+                            .ledger
+                            .get(&member)
+                            .is_some_and(|account| state.trusts(config, account))
+                        {
+                            state.ledger.open(member).proven_until = round;
+                        }
                         state.ledger.fail_by(state.pay(config), member, round, tokens, times)
                     }
                     _ => state.ledger.void(member, round),
@@ -431,7 +463,8 @@ fn close_old_rounds(state: &mut ChainState, config: &RunConfig, now: Round) {
     let rounds = std::mem::take(&mut state.agreed.auditable_rounds);
     let (closed, open): (Vec<_>, Vec<_>) = rounds.into_iter().partition(|one| is_over(one.round));
     state.agreed.auditable_rounds = open;
-    for round in closed.iter().map(|one| one.round) {
+    let voids = !state.rules(config).trusts_members();
+    for round in closed.iter().map(|one| one.round).filter(|_| voids) {
         // Work is paid only after it could have been audited. A member that left before is not paid for it.
         let gone = |one: &&Member| one.status == MemberStatus::Inactive && one.worked_in(round);
         let gone: Vec<PeerId> = state.agreed.members.iter().filter(gone).map(|one| one.id).collect();

@@ -12,7 +12,8 @@
 use std::cmp::Reverse;
 
 use super::members::{Member, MemberStatus};
-use crate::config::RunConfig;
+pub use crate::compat::weights;
+use crate::config::{Rules, RunConfig};
 use crate::types::*;
 
 /// Maximum number of members that vote. All others may still train.
@@ -36,7 +37,13 @@ pub struct Weights {
 }
 
 /// Computes the voting weights for `round`. `had_probation` says whether the run had probation in the round before.
-pub fn weights(config: &RunConfig, members: &[Member], round: Round, had_probation: bool) -> Weights {
+pub(crate) fn weigh(
+    config: &RunConfig,
+    rules: Rules,
+    members: &[Member],
+    round: Round,
+    had_probation: bool,
+) -> Weights {
     let active = members.iter().filter(|member| member.status == MemberStatus::Active);
     let claims = active.map(|member| Claim::of(config, member, round));
     let mut claims: Vec<Claim> = claims.filter(|claim| claim.backed + claim.rest > 0).collect();
@@ -63,7 +70,12 @@ pub fn weights(config: &RunConfig, members: &[Member], round: Round, had_probati
     claims.truncate(MAX_VOTERS);
     let (mut weights, mut rest): (Vec<u128>, Vec<u128>) = claims.iter().map(|claim| (claim.backed, claim.rest)).unzip();
     let backed = weights.partition_point(|weight| *weight > 0);
-    cap(&mut weights[..backed]);
+    let least = if rules.votes_follow_work() {
+        halving_cap(&weights[..backed])
+    } else {
+        0
+    };
+    cap(&mut weights[..backed], least);
     scale_down(&mut rest, weights.iter().sum::<u128>() / BACKED_TIMES);
     weights.iter_mut().zip(rest).for_each(|(weight, rest)| *weight += rest);
     scale_down(&mut weights, MAX_TOTAL_WEIGHT);
@@ -117,10 +129,21 @@ fn scale_down(weights: &mut [u128], limit: u128) {
     }
 }
 
-/// Caps each weight at a quarter of the total if there are at least five voters. The heaviest comes first.
+/// Returns the lowest cap that leaves half of the total, and so at most doubles a share. The heaviest weight comes first.
+fn halving_cap(weights: &[u128]) -> u128 {
+    let mut rest: u128 = weights.iter().sum();
+    let half = rest.div_ceil(2);
+    let needed = |(capped, weight): (u128, &u128)| {
+        rest -= weight;
+        half.saturating_sub(rest).div_ceil(capped)
+    };
+    (1..).zip(weights).map(needed).max().unwrap_or(0)
+}
+
+/// Caps each weight at a quarter of the total if there are at least five voters, but not below `least`. The heaviest comes first.
 /// If the `k` heaviest weights are capped at `c`, and all others add up to `rest`, the total is `k*c + rest`. A quarter
 /// of it is `c = rest / (4 - k)`. The right `k` is the smallest that leaves no weight above `c`.
-fn cap(weights: &mut [u128]) {
+fn cap(weights: &mut [u128], least: u128) {
     if weights.len() < 5 {
         return;
     }
@@ -129,7 +152,9 @@ fn cap(weights: &mut [u128]) {
     for k in 0..4 {
         let limit = rest / (4 - k as u128);
         if weights[k] <= limit {
-            return weights[..k].fill(limit);
+            return weights[..k]
+                .iter_mut()
+                .for_each(|weight| *weight = limit.max(least).min(*weight));
         }
         rest -= weights[k];
     }
@@ -142,12 +167,25 @@ mod tests {
     #[test]
     fn nobody_of_five_has_more_than_a_quarter() {
         for mut weights in [[900, 40, 30, 20, 10], [50, 50, 50, 50, 1], [1; 5], [400, 390, 5, 5, 5]] {
-            cap(&mut weights);
+            cap(&mut weights, 0);
             let total: u128 = weights.iter().sum();
             assert!(
                 weights.iter().all(|one| *one > 0 && one * 4 <= total + 4),
                 "{weights:?}"
             );
         }
+    }
+
+    #[test]
+    fn the_cap_at_most_doubles_a_share() {
+        let capped = |mut weights: [u128; 5]| {
+            let least = halving_cap(&weights);
+            cap(&mut weights, least);
+            weights
+        };
+        assert_eq!(capped([77, 6, 6, 6, 5]), [27, 6, 6, 6, 5]);
+        assert_eq!(capped([60, 34, 2, 2, 2]), [22, 22, 2, 2, 2]);
+        assert_eq!(capped([90, 7, 1, 1, 1]), [40, 7, 1, 1, 1]);
+        assert_eq!(capped([40, 15, 15, 15, 15]), [20, 15, 15, 15, 15]);
     }
 }

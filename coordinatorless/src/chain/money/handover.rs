@@ -22,7 +22,7 @@
 use super::ledger::Ledger;
 use super::statements::{OpenStatement, Signer, Statement, weight_of};
 use crate::chain::membership::members::{Member, MemberStatus};
-use crate::chain::membership::weights::weights;
+use crate::chain::membership::weights::weigh;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
@@ -75,6 +75,9 @@ impl ChainState {
         config: &RunConfig,
         counts: impl Fn(&Member) -> bool,
     ) -> Vec<(PeerId, u64)> {
+        if let Some(frozen) = self.stalled_weights(&counts) {
+            return frozen;
+        }
         let members = self.agreed.members.iter();
         let members = members.filter(|member| member.status != MemberStatus::Banned && counts(member));
         let activated = |member: &Member| Member {
@@ -83,7 +86,14 @@ impl ChainState {
         };
         let members: Vec<Member> = members.map(activated).collect();
         let last = self.idle_after(config).unwrap_or(self.agreed.round);
-        weights(config, &members, last.next(), self.agreed.has_probation).voters
+        weigh(
+            config,
+            self.rules(config),
+            &members,
+            last.next(),
+            self.agreed.has_probation,
+        )
+        .voters
     }
 
     /// Whether the active members, without those in `leaving`, have enough weight to take over.

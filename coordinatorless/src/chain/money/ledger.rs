@@ -2,10 +2,9 @@
 //! loses those that have not vested. Everything follows from the record chain in integer arithmetic (R6), so each peer
 //! that replays the chain has the same balances and the same root.
 //!
-//! **Vesting needs proofs.** A new id costs nothing, so a peer could claim work and leave before an audit. An account's
-//! points therefore vest only after [`REQUIRED_PROOFS`] audits have proven its work. Until then they wait and are not
-//! lost. A member loses points ([`Ledger::fail_by`]) if it does not open its accumulators, that is, does not show an
-//! auditor what it has learned but not sent yet. Later points then need new proofs.
+//! **Proofs.** A member loses points ([`Ledger::fail_by`]) if it does not open its accumulators, that is, does not show an
+//! auditor what it has learned but not sent yet. Its later points vest only after [`REQUIRED_PROOFS`] audits have proven
+//! its work. Until then they wait and are not lost. Up to protocol 16, a new account needs these proofs too.
 //!
 //! **Accounts stay small.** If vesting takes long, grants (the points of single rounds) that no audit can question any
 //! more are merged into spans of a sixteenth of `vesting_rounds`. A span vests with its last round. So an account has a
@@ -56,7 +55,7 @@ pub struct Account {
     pub rewarded_rounds: u64,
     /// Audits by this peer that earned a reward.
     pub audits: u64,
-    /// Points earned up to this round vest without further audits: enough audits had proven this peer's work when it
+    /// Points earned up to this round vest without further audits: this peer was trusted or proven when it
     /// failed to open its accumulators of this round. 0 if that never happened.
     pub proven_until: Round,
     /// Audits that have proven this peer's work since it last failed to open its accumulators, at most

@@ -38,6 +38,8 @@ const MAX_CHARTER: usize = 256 << 10;
 const OPEN_SECS: u64 = 14 * 24 * 3600;
 /// Seconds of a pause after which more than half of the weight is enough.
 const PAUSE_PATIENCE: u64 = 7 * 24 * 3600;
+/// Seconds after which a minority may pause and end its branch.
+const ORPHAN_SECS: u64 = 24 * 3600;
 /// The settings that an amendment may remove, since their absence has a meaning.
 const OPTIONAL: &[&str] = &[
     keys::END_TOKENS,
@@ -170,11 +172,12 @@ impl Record {
 }
 
 /// Whether a majority that returns could not undo an amendment, or would be at the mercy of its authors. A minority
-/// that goes on alone has all the weight of its branch, so it must not pass such an amendment.
-fn outlasts_minority(amendment: &Amendment, before: &RunConfig, after: &RunConfig) -> bool {
-    let ends_sooner = after.end_tokens().unwrap_or(u64::MAX) < before.end_tokens().unwrap_or(u64::MAX);
+/// that goes on alone has all the weight of its branch, so it must not pass such an amendment. It may pause and end the run
+/// if it `may_finish`.
+fn outlasts_minority(amendment: &Amendment, before: &RunConfig, after: &RunConfig, may_finish: bool) -> bool {
+    let ends_sooner = !may_finish && after.end_tokens().unwrap_or(u64::MAX) < before.end_tokens().unwrap_or(u64::MAX);
     let (mut old, new) = (before.steering(), after.steering());
-    old.paused &= new.paused;
+    old.paused = new.paused && (old.paused || may_finish);
     amendment.needs_votes_by_hand() || amendment.sets(keys::PROTOCOL) || ends_sooner || old != new
 }
 
@@ -233,8 +236,13 @@ impl ChainState {
                 amended.protocol, present.protocol
             ));
         }
-        if self.agreed.contested.is_some() && outlasts_minority(amendment, &present, &amended) {
-            return Err("while a minority goes on alone, it can change training, but cannot pause or end the run, or change its members, stewards, audits or protocol".to_owned());
+        let orphaned = self.orphaned_in(first);
+        let may_finish = orphaned.is_some_and(|round| round <= next);
+        if self.agreed.contested.is_some() && outlasts_minority(amendment, &present, &amended, may_finish) {
+            let until = orphaned.map_or(String::new(), |round| format!(" before round {round}"));
+            return Err(format!(
+                "while a minority goes on alone, it can change training, but cannot pause or end the run{until}, or change its members, stewards, audits or protocol"
+            ));
         }
         let known = RunConfig {
             protocol: amended.protocol.min(PROTOCOL),
@@ -256,6 +264,17 @@ impl ChainState {
             return Err("it would remove all voters".to_owned());
         }
         Ok(amended)
+    }
+
+    /// The first round in which a minority that goes on alone may pause or end the run: after a day, or after as many rounds
+    /// as the run had before, if that is sooner. The majority always has twice the time in which its own branch becomes final.
+    fn orphaned_in(&self, first: &RunConfig) -> Option<Round> {
+        let since = self.agreed.contested.as_ref()?.since.0;
+        let day = ORPHAN_SECS.div_ceil(first.rewards.nominal_round_secs);
+        let wait = day.min(since).max(2 * first.membership.finality_rounds);
+        self.rules(first)
+            .orphans_finish()
+            .then_some(Round(since.saturating_add(wait)))
     }
 
     /// Whether this key may propose an amendment: that of a steward or an established voter.

@@ -84,6 +84,7 @@ impl Driver {
                 let next = self.audits.begin(&self.context, self.state.chain(), task);
                 self.follow([next], TaskOutcome::Audit)?;
             }
+            Effect::Speed(_) | Effect::OpenSpeed(_) if self.state.is_server() => {}
             Effect::Speed(task) => self.give(TrainerCommand::Speed {
                 deadline: self.deadline(task.until),
                 task,

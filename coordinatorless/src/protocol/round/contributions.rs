@@ -624,7 +624,7 @@ pub(in crate::protocol) fn complete_at(
         if let Some(at) = arrived(id) {
             any = true;
             since = since.max(at.filter(|_| is_steady));
-        } else if (is_steady || !missing) && peers.is_alive(ctx, ctx.now, id) {
+        } else if (is_steady || !missing) && !peers.is_server(id) && peers.is_alive(ctx, ctx.now, id) {
             // `is_alive` is checked last, because it takes long in large runs.
             if is_steady {
                 return None;

@@ -79,6 +79,12 @@ pub(in crate::protocol) fn judged_at(
 /// Whether these members may go on without the others. After training they need more than half of the weight: the
 /// others may have ended the run, and a minority would then end it a second time, with other points.
 pub(in crate::protocol) fn may_regroup(ctx: &Context, alive: &[PeerId]) -> bool {
+    // A branch of servers would train nothing, and the members that return would follow it.
+    let has_worked =
+        |id: &PeerId| *id != ctx.me() && ctx.chain.ledger.get(id).is_some_and(|account| account.tokens > 0);
+    if ctx.is_server && !alive.iter().any(has_worked) {
+        return false;
+    }
     if !ctx.chain.is_trained(&ctx.config) {
         return true;
     }

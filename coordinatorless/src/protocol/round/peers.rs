@@ -51,6 +51,8 @@ const PAUSE_VOTERS: u64 = 32;
 /// A member that sends heartbeats but delivers no work may stay for this many times `membership.evict_after_rounds`.
 /// The time is long because a slow member needs ten rounds until its quota is as small as it gets.
 const IDLE_PERIODS: u64 = 16;
+/// The most members that stay without work because they serve data. Keys cost nothing, so further ones are evicted.
+const MAX_SERVERS: usize = 8;
 /// This peer reports its last record to this many former members, one after another: those with the most work. There is
 /// a limit because most former members of a long run never come back.
 const MAX_CONTACTED: usize = 32;
@@ -82,6 +84,8 @@ pub(in crate::protocol) struct Peers {
     signatures: BTreeMap<PeerId, Signature>,
     /// When, and in which round, each member was last heard directly.
     heard: BTreeMap<PeerId, (Micros, Round)>,
+    /// The members whose heartbeats say that they only serve data.
+    servers: BTreeSet<PeerId>,
     /// The last heartbeat that this peer sent to all.
     last_sent: Option<Signed>,
     /// The number of this peer's last heartbeat.
@@ -98,6 +102,7 @@ impl Peers {
             heartbeats: BTreeMap::new(),
             signatures: BTreeMap::new(),
             heard: BTreeMap::new(),
+            servers: BTreeSet::new(),
             last_sent: None,
             sequence,
             is_scheduled: false,
@@ -111,6 +116,7 @@ impl Peers {
         self.heartbeats.retain(|id, _| members.contains(id));
         self.signatures.retain(|id, _| members.contains(id));
         self.heard.retain(|id, _| members.contains(id));
+        self.servers.retain(|id| members.contains(id));
         self.is_scheduled = false;
     }
 
@@ -156,7 +162,16 @@ impl Peers {
     }
 
     /// Stores a member's heartbeat.
-    pub fn store_heartbeat(&mut self, message: &Signed, heartbeat: &Heartbeat) {
+    pub fn store_heartbeat(&mut self, ctx: &Context, message: &Signed, heartbeat: &Heartbeat) {
+        let index = ctx
+            .topology
+            .index_of(&message.signer)
+            .filter(|_| heartbeat.slot == ctx.slot());
+        match index.and_then(|index| heartbeat.is_of_server(index)) {
+            Some(true) if ctx.rules().has_servers() => drop(self.servers.insert(message.signer)),
+            Some(_) => drop(self.servers.remove(&message.signer)),
+            None => {}
+        }
         self.signatures.insert(message.signer, message.signature);
         self.heartbeats.insert(message.signer, heartbeat.clone());
     }
@@ -236,13 +251,16 @@ impl Peers {
                 None => is_heard() || self.is_reported_recently(ctx, index),
             }
         });
-        let heartbeat = Heartbeat {
+        let mut heartbeat = Heartbeat {
             held: MemberSet::new(ctx.held_bits(), |index| held.contains(&index)),
             alive,
             heard,
             speeds,
             ..self.next_heartbeat(ctx)
         };
+        if let Some(own) = ctx.topology.index_of(&ctx.me()).filter(|_| ctx.is_server) {
+            heartbeat.mark_as_server(own, members);
+        }
         self.heartbeats.insert(ctx.me(), heartbeat.clone());
         self.last_sent = Some(ctx.sign_and_send(Body::Heartbeat(heartbeat), out));
     }
@@ -284,6 +302,11 @@ impl Peers {
             heard: reported(|last| &last.heard),
             speeds: last.map_or(0, |last| last.speeds),
         }
+    }
+
+    /// Whether a member says that it only serves data.
+    pub fn is_server(&self, id: &PeerId) -> bool {
+        self.servers.contains(id)
     }
 
     /// The newest heartbeat of a member.
@@ -385,7 +408,7 @@ impl Peers {
 
     /// Whether a member has delivered no work for so long that it may be evicted although it still sends heartbeats
     /// (eviction, R15). Heartbeats alone cost nothing.
-    fn is_idle(ctx: &Context, id: &PeerId) -> bool {
+    fn is_idle(&self, ctx: &Context, id: &PeerId) -> bool {
         let rounds = IDLE_PERIODS.saturating_mul(ctx.config.membership.evict_after_rounds);
         let has_missed = |id: &PeerId, rounds: u64| {
             let member = ctx.chain.member(id);
@@ -393,13 +416,20 @@ impl Peers {
         };
         // If the model has diverged, no voter can deliver. All must keep their votes, for a rollback.
         let is_stuck = || ctx.rules().has_amendments() && ctx.voters.iter().all(|(id, _)| has_missed(&id, 1));
-        has_missed(id, rounds) && !(ctx.voters.weight_of(id) > 0 && is_stuck())
+        let is_needed = || {
+            let votes = ctx.voters.weight_of(id) > 0;
+            let has_worked = ctx.chain.ledger.get(id).is_some_and(|account| account.tokens > 0);
+            (votes && is_stuck())
+                || ((votes || has_worked) && ctx.chain.is_stalled(&ctx.config))
+                || (self.is_server(id) && self.servers.len() <= MAX_SERVERS)
+        };
+        has_missed(id, rounds) && !is_needed()
     }
 
     /// Whether this peer objects to the eviction of a member, because the member was heard recently and is not idle
     /// (R15).
     pub fn must_stay(&self, ctx: &Context, id: &PeerId) -> bool {
-        !Self::is_idle(ctx, id) && self.is_heard_recently(ctx, id)
+        !self.is_idle(ctx, id) && self.is_heard_recently(ctx, id)
     }
 
     /// Returns the members to evict in the next record: those that more than 2/3 of the weight have not heard for some
@@ -425,7 +455,7 @@ impl Peers {
         let members = ctx.chain.agreed.members.iter().map(|member| member.id);
         let (voters, others): (Vec<PeerId>, Vec<PeerId>) = members
             .filter(may_be_evicted)
-            .filter(|id| Self::is_idle(ctx, id) || ctx.voters.quorum(weight_without_it(id)))
+            .filter(|id| self.is_idle(ctx, id) || ctx.voters.quorum(weight_without_it(id)))
             .partition(|id| ctx.voters.weight_of(id) > 0);
         // The only voter stays even if it cannot train, since nobody else could decide a record.
         match voters.first().filter(|_| ctx.voters.len() > 1) {

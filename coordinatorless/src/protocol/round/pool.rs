@@ -76,17 +76,25 @@ impl Pool {
             .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
     }
 
-    /// Asks to join the run if this peer wants to be a member but is not (R18).
-    pub fn ask_to_join(&self, ctx: &Context, out: &mut Outbox) {
+    /// Asks to join the run if this peer wants to be a member but is not, or has another payout address (R18).
+    pub fn ask_to_join(&mut self, ctx: &Context, out: &mut Outbox) {
         let Some(payout_address) = self
             .join
             .clone()
-            .filter(|_| !ctx.leaving && !ctx.chain.has_ended(&ctx.config) && !ctx.is_outdated())
+            .filter(|_| !ctx.leaving && !ctx.is_through() && !ctx.chain.has_ended(&ctx.config) && !ctx.is_outdated())
         else {
             return;
         };
-        let may_join = |standing| standing == MemberStatus::Inactive;
-        if ctx.chain.member(&ctx.me()).is_some_and(|me| !may_join(me.status)) {
+        let is_outside = ctx
+            .chain
+            .member(&ctx.me())
+            .is_none_or(|me| me.status == MemberStatus::Inactive);
+        let is_known = ctx
+            .chain
+            .ledger
+            .get(&ctx.me())
+            .is_some_and(|own| own.address == payout_address);
+        if !is_outside && (is_known || payout_address.is_empty()) {
             return;
         }
         let slot = Slot {
@@ -104,7 +112,13 @@ impl Pool {
             .guest
             .iter()
             .filter(|_| ctx.chain.needs_pass(&ctx.config, &ctx.me()));
-        ctx.sign_and_send(Body::Join(guest.cloned().fold(join, guests::with_pass)), out);
+        if is_outside {
+            ctx.sign_and_send(Body::Join(guest.cloned().fold(join, guests::with_pass)), out);
+        } else if ctx.chain.is_renewal(&ctx.config, &join, &ctx.me()) {
+            // This peer may be the only proposer.
+            let request = ctx.sign_and_send(Body::Join(join), out);
+            self.on_request(ctx, request, out);
+        }
     }
 
     /// Keeps a join or leave request for the next record that this peer proposes.
@@ -125,6 +139,13 @@ impl Pool {
         let is_stranger = matches!(change, Change::Join(..)) && !ctx.has_worked(&id);
         if is_new && is_stranger && self.requests.len() >= MAX_WAITING {
             return out.reject(id, "join", "too many requests are waiting");
+        }
+        // A late request for another address must not keep a member from leaving.
+        if matches!(
+            (self.requests.get(&id), &change),
+            (Some(Change::Leave(..)), Change::Join(..))
+        ) {
+            return;
         }
         self.requests.insert(id, change);
         if is_new {
@@ -226,9 +247,11 @@ impl Pool {
     /// members can still leave, be evicted and come back. Nobody else can know their order, so nobody can choose keys
     /// that come first.
     pub fn changes(&self, ctx: &Context, evicted: Vec<PeerId>) -> Vec<Change> {
-        let evicted = evicted.into_iter().filter(|id| !self.requests.contains_key(id));
-        let requested = self.requests.values().cloned();
-        let mut changes: Vec<Change> = requested.chain(evicted.map(Change::Evict)).collect();
+        // A request for another address protects nobody from eviction.
+        let (leavers, requested) = (self.leavers(), self.requests.values());
+        let evicted: Vec<PeerId> = evicted.into_iter().filter(|id| !leavers.contains(id)).collect();
+        let requested = requested.filter(|one| !evicted.contains(&subject(one))).cloned();
+        let mut changes: Vec<Change> = requested.chain(evicted.iter().copied().map(Change::Evict)).collect();
         ctx.chain.keep_seated(&ctx.config, &mut changes);
         let most = ctx.chain.limits(&ctx.config).changes;
         if changes.len() > most {
@@ -236,7 +259,7 @@ impl Pool {
             changes.sort_by_cached_key(|change| match change {
                 Change::Evict(_) => (0, Hash([0; 32])),
                 Change::Leave(..) => (1, Hash([0; 32])),
-                Change::Join(_, id, _) if ctx.has_worked(id) => (2, Hash([0; 32])),
+                Change::Join(_, id, _) if ctx.has_worked(id) && !ctx.is_member(id) => (2, Hash([0; 32])),
                 Change::Join(_, id, _) => (3, Hash::of(&[secret, record, id.0].concat())),
             });
             changes.truncate(most);

@@ -142,7 +142,7 @@ impl State {
         if !self.ctx.is_member(&signer) {
             return self.peers.answer_stranger(&self.ctx, signer, heartbeat, &mut self.out);
         }
-        self.peers.store_heartbeat(message, heartbeat);
+        self.peers.store_heartbeat(&self.ctx, message, heartbeat);
         if heartbeat.slot == self.ctx.slot() {
             self.contributions.count_holder(&self.ctx, &signer, heartbeat);
             self.vote_on_speed_tests();

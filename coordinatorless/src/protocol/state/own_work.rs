@@ -14,7 +14,7 @@ impl State {
         let trains = !self.ctx.leaving && !self.ctx.is_finished() && self.ctx.is_member(&self.ctx.me());
         if trains && !self.ctx.observing && !self.regrouping.is_recovering() {
             self.publish_commit();
-            if self.logged_commit().is_none() {
+            if self.logged_commit().is_none() && !self.ctx.is_server {
                 self.training.train(&self.ctx, &mut self.out);
             }
         }
@@ -75,7 +75,9 @@ impl State {
 
     pub(in crate::protocol) fn order_audits(&mut self) {
         self.send_due_verdicts();
-        self.audits.start_new(&self.ctx, &mut self.out);
+        if !self.ctx.is_server {
+            self.audits.start_new(&self.ctx, &mut self.out);
+        }
         self.check_sums();
     }
 
@@ -104,7 +106,7 @@ impl State {
         if !self.ctx.rules().hands_over() {
             return;
         }
-        if self.ctx.leaving {
+        if self.ctx.leaving || self.ctx.is_through() {
             self.ask_to_leave();
         }
         let leavers = self.pool.leavers();

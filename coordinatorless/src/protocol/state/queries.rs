@@ -74,6 +74,10 @@ impl State {
         self.ctx.has_done_last_round()
     }
 
+    pub(crate) fn is_server(&self) -> bool {
+        self.ctx.is_server
+    }
+
     /// The amendments that may still pass, sorted by id.
     pub fn open_amendments(&self) -> Vec<OpenAmendment> {
         self.amendments.open()

@@ -8,7 +8,7 @@ use crate::config::RunConfig;
 use crate::types::*;
 
 impl Checker {
-    fn require(&mut self, invariant: &'static str, peer: usize, round: Round, broken: Option<String>) {
+    pub(super) fn require(&mut self, invariant: &'static str, peer: usize, round: Round, broken: Option<String>) {
         self.count(invariant);
         if let Some(trace) = broken {
             self.add_violation(invariant, round.0, vec![peer], trace);

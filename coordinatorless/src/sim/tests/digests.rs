@@ -28,7 +28,7 @@ type Digests = BTreeMap<(String, u64), (String, String)>;
 /// Returns all scenarios that can run under a protocol, by name.
 fn shipped(protocol: u16) -> Vec<(String, Conditions, Scenario)> {
     let mut all = Vec::new();
-    for folder in ["", "regressions/", "end/", "lines/", "slices/", "steering/"] {
+    for folder in ["", "regressions/", "end/", "friends/", "lines/", "slices/", "steering/"] {
         let files = fs::read_dir(Path::new(SCENARIOS).join(folder)).unwrap();
         for path in files.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
             let stem = path.file_stem().unwrap().to_string_lossy();

@@ -206,7 +206,9 @@ impl World {
     /// Whether a peer's training of this round ends in NaN.
     pub(super) fn diverges(&self, at: usize, round: Round) -> bool {
         let is_restored = |chain: &ChainState| chain.charter().passed().iter().any(|one| one.restore.is_some());
-        self.users.script.diverges_in.is_some_and(|from| round.0 >= from) && !self.chain(at).is_some_and(is_restored)
+        self.users.script.diverges_in.is_some_and(|from| round.0 >= from)
+            && !self.users.script.spared.contains(&at)
+            && !self.chain(at).is_some_and(is_restored)
     }
 
     /// Notes the settings with which a peer has made a contribution.

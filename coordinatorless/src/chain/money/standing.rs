@@ -1,0 +1,88 @@
+//! Trust and breaks (R29).
+//!
+//! **A member is trusted** until it fails to open its accumulators to an auditor. Its points vest without proofs, because a
+//! short run has too few audits to prove everybody.
+//!
+//! **Breaks are free.** A member that signs off cannot answer the auditors of its last rounds. It cannot wait for them either:
+//! a round may take ten minutes, and Docker gives ten seconds. So the chain *excuses* such an audit. A mismatch still convicts.
+//!
+//! A cheat could sign off whenever an auditor asks, so excuses are rationed: an account has [`FIRST_EXCUSES`], and earns one
+//! with as many rounds as an unexcused audit costs. That is one audit in four. An honest member misses the audits of up to two
+//! rounds in a break, so it earns what it uses if it works for eight rounds between breaks.
+//!
+//! **Limit.** A cheat that takes a new key after its first excuses is paid for false work.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::ledger::{Account, REQUIRED_PROOFS};
+use crate::chain::checks::open_audits::Dispute;
+use crate::chain::state::ChainState;
+use crate::config::RunConfig;
+use crate::types::*;
+
+const FIRST_EXCUSES: u64 = 4;
+
+/// The part of an account that concerns breaks.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Standing {
+    id: PeerId,
+    /// The audits that were excused.
+    excused: u64,
+    /// The member's `confirmed_tokens` when the chain last forgot the member.
+    pub confirmed_tokens: u64,
+}
+
+impl ChainState {
+    /// The number of audits that must have proven an account's work for its points to vest.
+    #[doc(hidden)]
+    pub fn needed_proofs(&self, config: &RunConfig, account: &Account) -> u32 {
+        // If audits are off, or no other member votes, nobody can prove a member's work.
+        let has_auditor = self.agreed.weights.iter().any(|(other, _)| *other != account.id);
+        match config.verification.audit_permille > 0 && has_auditor && !self.trusts(config, account) {
+            true => REQUIRED_PROOFS,
+            false => 0,
+        }
+    }
+
+    pub(in crate::chain) fn trusts(&self, config: &RunConfig, account: &Account) -> bool {
+        account.proven_until == Round(0) && self.rules(config).trusts_members()
+    }
+
+    /// Spends an excuse on a dispute, if it is only about the silence of a member that has signed off or was barred. Returns
+    /// whether the dispute is over.
+    pub(in crate::chain) fn excuse(&mut self, config: &RunConfig, open: &Dispute) -> bool {
+        let id = open.member;
+        let is_about_work = open.required_replay() || open.votes.iter().any(|(_, found)| *found == Finding::Mismatch);
+        let is_away = self.has_left(&id) || self.barred().contains(&id);
+        if !self.rules(config).trusts_members() || is_about_work || !is_away {
+            return false;
+        }
+        let (mut standing, rounds) = (
+            self.standing(id),
+            self.ledger.get(&id).map_or(0, |account| account.rounds),
+        );
+        let has_one = standing.excused < FIRST_EXCUSES + rounds / config.verification.unopened_costs();
+        if has_one {
+            standing.excused += 1;
+            self.set_standing(standing);
+        }
+        has_one
+    }
+
+    pub(in crate::chain) fn standing(&self, id: PeerId) -> Standing {
+        let known = self.ledger.standings().into_iter().flatten().find(|one| one.id == id);
+        known.unwrap_or(Standing {
+            id,
+            ..Standing::default()
+        })
+    }
+
+    pub(in crate::chain) fn set_standing(&mut self, standing: Standing) {
+        let mut all = self.ledger.standings().unwrap_or_default();
+        match all.binary_search_by_key(&standing.id, |one| one.id) {
+            Ok(at) => all[at] = standing,
+            Err(at) => all.insert(at, standing),
+        }
+        self.ledger.set_standings(&all);
+    }
+}

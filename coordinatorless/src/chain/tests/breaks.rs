@@ -1,0 +1,122 @@
+//! Trust, breaks, and changes of the payout address.
+
+use super::*;
+use crate::chain::statements::signing_address;
+
+impl Run {
+    /// Applies a record that counts one batch of each active member.
+    fn next_round(&mut self, changes: Vec<Change>, verdicts: Vec<SignedVerdict>) {
+        let active = (0..4).filter(|at| self.chain.is_active(&self.keys[*at].id()));
+        let work = active.map(|at| self.sign(at, self.commit(at, 1))).collect();
+        self.advance(&self.record_of(work, changes, verdicts));
+    }
+
+    fn goodbye(&self) -> Change {
+        let leave = Leave {
+            slot: self.chain.next_slot(),
+        };
+        Change::Leave(
+            leave.clone(),
+            self.keys[0].id(),
+            self.keys[0].sign(&Body::Leave(leave)).signature,
+        )
+    }
+
+    fn hello(&self, address: &str) -> Change {
+        let join = Join {
+            slot: self.chain.next_slot(),
+            vrf_key: VrfKeys::derive(&self.keys[0]).public(),
+            signer: signing_address(&self.keys[0]),
+            payout_address: address.to_owned(),
+        };
+        Change::Join(
+            join.clone(),
+            self.keys[0].id(),
+            self.keys[0].sign(&Body::Join(join)).signature,
+        )
+    }
+
+    /// The first member works until an auditor asks, and signs off. All others report `finding`.
+    fn flee(&mut self, finding: Finding) {
+        let id = self.keys[0].id();
+        let (by, _, selection) = loop {
+            self.next_round(vec![], vec![]);
+            if let Some(found) = self.selected_auditors().into_iter().find(|one| one.1 == id) {
+                break found;
+            }
+        };
+        let round = self.chain.agreed.round;
+        self.next_round(vec![self.goodbye()], vec![]);
+        self.next_round(vec![], vec![self.verdict(finding, round, id, Some(selection), by)]);
+        let voters = self
+            .chain
+            .agreed
+            .disputes
+            .iter()
+            .flat_map(|open| self.missing_voters(open));
+        self.next_round(
+            vec![],
+            voters.map(|by| self.verdict(finding, round, id, None, by)).collect(),
+        );
+    }
+
+    fn first_account(&self) -> &ledger::Account {
+        self.chain.ledger.get(&self.keys[0].id()).unwrap()
+    }
+}
+
+#[test]
+fn a_break_costs_neither_points_nor_the_confirmation() {
+    for finding in [Finding::NotOpened, Finding::TraceWithheld] {
+        let mut run = Run::new();
+        run.flee(finding);
+        (0..30).for_each(|_| run.next_round(vec![], vec![]));
+        let account = run.first_account().clone();
+        assert!(account.vested > 0 && run.chain.member(&account.id).is_none());
+        assert_eq!(
+            (account.unpaid, account.provisional_points(), account.proofs),
+            (0, 0, 0)
+        );
+        run.next_round(vec![run.hello("")], vec![]);
+        assert!(run.chain.member(&account.id).unwrap().is_confirmed());
+    }
+}
+
+#[test]
+fn a_mismatch_convicts_a_member_that_has_signed_off() {
+    let mut run = Run::new();
+    run.flee(Finding::Mismatch);
+    assert!(run.first_account().slashed > 0);
+}
+
+#[test]
+fn a_member_that_flees_every_audit_runs_out_of_excuses_and_of_trust() {
+    let mut run = Run::new();
+    let is_punished = |_: &u64| {
+        assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 0);
+        run.flee(Finding::NotOpened);
+        run.next_round(vec![run.hello("")], vec![]);
+        run.first_account().unpaid > 0
+    };
+    let excused = (0..40).find(is_punished).unwrap();
+    assert_eq!(excused, 4 + run.first_account().rounds / 4);
+    assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 3);
+}
+
+#[test]
+fn a_member_changes_its_address_and_nobody_can_change_it_back() {
+    let mut run = Run::new();
+    let first = run.hello("first");
+    run.next_round(vec![first.clone()], vec![]);
+    run.next_round(vec![run.hello("second")], vec![]);
+    assert_eq!(run.first_account().address, "second");
+    for refused in [first, run.hello("second")] {
+        assert!(run.chain.check_change(&run.config, &refused, SCHEME).is_err());
+    }
+    run.config.protocol = 16;
+    assert!(
+        run.chain
+            .check_change(&run.config, &run.hello("third"), SCHEME)
+            .is_err()
+    );
+}
