@@ -176,3 +176,37 @@ fn dispatch(command: Command) -> Result<()> {
         Command::Man(args) => shell::man(&args, program()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::any::TypeId;
+    use std::path::PathBuf;
+
+    use clap::{Arg, Command};
+
+    /// The arguments with paths that Murmur only reads.
+    const INPUTS: &str = "add_text cert file folder key key_file model predecessor run sources tasks text tokenizer";
+
+    #[test]
+    fn every_path_to_write_refuses_a_url() {
+        let mut commands = vec![super::program()];
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands().cloned());
+            for arg in command
+                .get_arguments()
+                .filter(|arg| arg.get_value_parser().type_id() == TypeId::of::<PathBuf>())
+            {
+                let (id, parser) = (arg.get_id(), arg.get_value_parser().clone());
+                let alone = Command::new("murmur").arg(Arg::new(id).value_parser(parser));
+                let takes =
+                    |path: &str| observer::arguments::read(alone.clone(), ["murmur".into(), path.into()]).is_ok();
+                assert!(takes("./hf:/model"), "{id}");
+                assert_eq!(
+                    takes("hf://example/model"),
+                    INPUTS.split(' ').any(|input| id == input),
+                    "{id}"
+                );
+            }
+        }
+    }
+}

@@ -6,7 +6,7 @@
 use std::any::TypeId;
 use std::error::Error;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -119,6 +119,14 @@ fn lenient_arg(arg: Arg) -> Arg {
     match id.as_str() {
         "max_upload" | "max_download" if kind == TypeId::of::<Bytes>() => rewritten::<Bytes>(arg, rate),
         "ticket" if kind == TypeId::of::<String>() => rewritten::<String>(arg, |text| Ok(ticket::unwrapped(text))),
+        "out" | "prove" | "save" | "dir" | "meet" if kind == TypeId::of::<PathBuf>() => {
+            // A peer may live in a folder with such a name.
+            let may_exist = id == "dir" || id == "meet";
+            arg.value_parser(PathBufValueParser::new().try_map(move |path| match is_url(&path) && !(may_exist && path.exists()) {
+true => Err("this is a URL, and Murmur writes only to this machine; name a local path, and upload from there"),
+false => Ok(from_home(path)),
+}))
+        }
         _ if kind == TypeId::of::<PathBuf>() => arg.value_parser(PathBufValueParser::new().map(from_home)),
         _ => arg,
     }
@@ -173,6 +181,14 @@ fn rate(text: &str) -> Result<String, String> {
         ));
     }
     Ok(bytes.to_string())
+}
+
+/// Returns whether a path begins like `hf://`, or like `hf:/`, which libraries for paths make of it.
+fn is_url(path: &Path) -> bool {
+    let is_scheme = |name: &str| name.len() > 1 && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '+');
+    path.to_string_lossy()
+        .split_once(":/")
+        .is_some_and(|(name, _)| is_scheme(name))
 }
 
 /// Replaces a leading `~` by the home folder, which shells do not do in `--dir=~/peer`. A path that exists as it is
