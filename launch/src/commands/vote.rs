@@ -14,24 +14,28 @@ use coordinatorless::notice::printable;
 use coordinatorless::store::Store;
 use coordinatorless::types::{Hash, PeerId, Round};
 use coordinatorless::wire::{Keys, Scheme};
-use observer::amendments::Amendments;
+use observer::amendments::{Amendments, OpenAmendment};
 use observer::events::now;
 use observer::outbox::Outbox;
 use observer::output::{print_json, quoted, usage};
 use observer::peer_dir::{DirArg, PeerDir, is_in_use};
 use serde_json::json;
 
+use crate::peer::steering::withdrawal::withdrawal_of;
+
 /// How long a peer may take to read its outbox.
 const TAKING: Duration = Duration::from_secs(60);
 /// How long the command waits for a peer that prepares for a change. A download goes on afterwards.
 const CHECKING: Duration = Duration::from_secs(20);
+/// How long the command waits for the tally to include the ballot of `--key-file`.
+const COUNTING: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub struct VoteArgs {
     /// The amendment's id, or its first digits. `murmur status` lists the open ones.
     amendment: String,
-    /// A vote is final.
+    /// A vote is final, but the author's no withdraws the amendment.
     #[arg(ignore_case = true)]
     vote: Vote,
     #[command(flatten)]
@@ -68,6 +72,8 @@ pub(super) struct Signer {
     /// Whether `keys` are the peer's own.
     is_peer: bool,
     pub outbox: Outbox,
+    /// The amendments before the user has voted.
+    before: Amendments,
 }
 
 impl Signer {
@@ -99,6 +105,7 @@ impl Signer {
             is_peer: keys.as_ref().is_none_or(|keys| keys.id() == own.id()),
             keys: keys.unwrap_or(own),
             outbox: Outbox::of(dir.path()),
+            before: Amendments::read(dir.path()),
             first: agreed.settings,
             chain,
             store,
@@ -117,7 +124,7 @@ impl Signer {
         match cast == yes {
             true => Ok(()),
             false => Err(usage(format!(
-                "this key has already voted {} on amendment {}, and a vote is final",
+                "this key has already voted {} on amendment {}, and a vote is final. The author can withdraw the amendment, by voting no",
                 if cast { "yes" } else { "no" },
                 id.short()
             ))),
@@ -137,9 +144,16 @@ impl Signer {
     /// # Errors
     /// The peer is not ready for the change, or the amendment was closed meanwhile.
     pub fn report(&self, id: Hash, json: bool) -> Result<()> {
+        let me = self.keys.id();
+        if !self.is_peer && self.chain.electorate(&self.first).iter().any(|(voter, _)| *voter == me) {
+            let cast = |all: &Amendments| all.find(&id.to_string()).ok().map(|one| one.yes + one.no);
+            let before = cast(&self.before).unwrap_or(0.0);
+            self.wait(COUNTING, |all| cast(all).is_none_or(|now| now > before));
+        }
+        let has_voted = self.outbox.vote(id, me).is_some();
         let all = self.wait(CHECKING, |all| {
             let open = all.open.iter().find(|one| one.motion.id == id);
-            !self.is_peer || open.is_none_or(|one| one.vote.is_some() || one.refusal.is_some())
+            !self.is_peer || open.is_none_or(|one| one.vote.is_some() || (one.refusal.is_some() && !has_voted))
         });
         let open = all.open.iter().find(|one| one.motion.id == id);
         let passed = all.passed.iter().find(|one| one.motion.id == id);
@@ -158,6 +172,42 @@ impl Signer {
         match json {
             true => print_json(&json!({ "id": id, "open": open, "passed": passed }))?,
             false => println!("Amendment {} {standing}", id.short()),
+        }
+        Ok(())
+    }
+
+    /// Withdraws an amendment of this key, and waits until the peer has dropped it.
+    fn withdraw(&self, open: &OpenAmendment, json: bool) -> Result<()> {
+        let (id, withdrawal) = (open.motion.id, withdrawal_of(open, &self.first, &self.chain));
+        let checked = self.chain.check_amendment(&self.first, &withdrawal);
+        checked.map_err(usage).context("the withdrawal is refused")?;
+        self.outbox.propose(withdrawal.id(), &withdrawal.sign(&self.keys))?;
+        self.outbox.withdraw(id);
+        let is_closed = |all: &Amendments| all.open.iter().all(|one| one.motion.id != id);
+        let all = self.wait(TAKING, is_closed);
+        if all.passed.iter().any(|one| one.motion.id == id) {
+            bail!(
+                "amendment {} has passed meanwhile; to undo it, propose the former values",
+                id.short()
+            );
+        }
+        if !is_closed(&all) {
+            bail!(
+                "the peer has not taken the withdrawal yet, so amendment {} is still open; see `murmur status`",
+                id.short()
+            );
+        }
+        if open.yes > open.needed {
+            tracing::warn!(
+                "the amendment had enough votes, so a record that is being decided may still pass it; see `murmur status` after this round"
+            );
+        }
+        match json {
+            true => print_json(&json!({ "id": id, "open": null, "passed": null }))?,
+            false => println!(
+                "Amendment {} is withdrawn. Keep this peer running until the other members have heard of it.",
+                id.short()
+            ),
         }
         Ok(())
     }
@@ -185,8 +235,12 @@ fn read_key(file: &PathBuf) -> Result<Keys> {
 
 pub fn run(args: &VoteArgs) -> Result<()> {
     let signer = Signer::open(&args.signer)?;
-    let (all, me) = (Amendments::read(signer.dir.path()), signer.keys.id());
-    let id = all.find(&args.amendment)?.motion.id;
+    let (all, me) = (&signer.before, signer.keys.id());
+    let open = all.find(&args.amendment)?;
+    let id = open.motion.id;
+    if open.motion.author == me && args.vote == Vote::No && signer.chain.may_propose(&signer.first, &me) {
+        return signer.withdraw(open, args.signer.json);
+    }
     if signer.chain.member(&me).is_none() && !all.stewards.contains(&me) {
         return Err(usage(format!(
             "{} is neither a member nor a steward of this run, so it has no vote",

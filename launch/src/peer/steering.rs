@@ -3,6 +3,7 @@
 
 pub(crate) mod ready;
 mod text;
+pub(crate) mod withdrawal;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -106,7 +107,8 @@ impl Voter {
 
     fn update(&mut self, chain: &Arc<ChainState>) -> Result<()> {
         let context = self.setup.context.clone();
-        let (settings, open) = (chain.settings(&context.config), self.setup.steering.open());
+        let (settings, mut open) = (chain.settings(&context.config), self.setup.steering.open());
+        open.retain(|one| !withdrawal::is_withdrawal(&one.amendment, &settings));
         let steering = settings.steering();
         let mut shown = Amendments::default();
         shown.follows = self.setup.follows.clone().unwrap_or_else(|| steering.stewards.clone());
@@ -121,9 +123,11 @@ impl Voter {
         let wanted = wanted.filter_map(|one| Some(one.amendment.restore?.model_root));
         let models = wanted.chain(self.outbox.promised(chain.agreed.round));
         self.setup.steering.keep_models(models.collect());
-        for one in &open {
+        for one in &mut open {
             let followed = plan.get(&one.id).copied();
             let vote = self.vote(chain, one, followed, elapsed)?;
+            // The node gets a new ballot only after this update.
+            one.ballots.extend(vote.map(|yes| (self.setup.keys.id(), yes)));
             shown.open.push(self.describe(chain, &settings, one, vote, followed));
         }
         shown.passed = self.passed(chain);
