@@ -28,6 +28,7 @@ pub mod demo;
 pub mod device;
 mod forecast;
 pub mod hub;
+mod ids;
 mod learned;
 mod model_folder;
 pub mod model_source;

@@ -148,6 +148,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "captured",
             "trainer_config",
             "hub",
+            "ids",
             "run_file",
             "peer_files",
             "learned",

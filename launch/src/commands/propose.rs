@@ -1,5 +1,6 @@
 //! `murmur propose`: writes an amendment, shows what it would change, and gives it to the running peer.
 
+mod consequences;
 mod text;
 mod values;
 
@@ -8,16 +9,15 @@ use std::io::{BufRead, IsTerminal};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use coordinatorless::chain::amendments::Amendment;
-use coordinatorless::config::RunConfig;
-use coordinatorless::types::{PeerId, Round};
+use coordinatorless::types::Round;
 use observer::amendments::{Amendments, Motion};
 use observer::output::usage;
-use trainer::optimizer::learning_rate;
 
+use self::consequences::Change;
 use self::text::TextArgs;
 use super::vote::{Signer, SignerArgs};
+use crate::ids::known_ids;
 use crate::peer::steering::ready;
-use crate::trainer_config::trainer_of;
 
 #[derive(Debug, Args)]
 pub struct ProposeArgs {
@@ -54,7 +54,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
         )));
     }
     let present = chain.settings(first);
-    let members: Vec<PeerId> = chain.ledger.members().map(|account| account.id).collect();
+    let members = known_ids(&present, Some(chain));
     let mut amendment = Amendment::new(chain, first, author, args.reason.trim().to_owned());
     let mut set = values::read(&args.sets, &present, &members)?;
     values::add_micro_batch(&mut set, first);
@@ -74,9 +74,16 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     // Peers keep one amendment for each author: the one that expires last.
     let open = Amendments::read(dir.path()).open;
     let replaced = open.iter().find(|open| open.motion.author == author);
-    amendment.expires = amendment
-        .expires
-        .max(Round(replaced.map_or(0, |open| open.expires + 1)));
+    // The list leaves out withdrawals, which the outbox has.
+    let sent = signer.outbox.messages(&[], &[]);
+    let sent = sent
+        .iter()
+        .filter_map(Amendment::of)
+        .filter(|one| (one.author, one.after) == (author, amendment.after));
+    let earlier = sent
+        .map(|one| one.expires)
+        .chain(replaced.map(|open| Round(open.expires)));
+    amendment.expires = earlier.map(Round::next).fold(amendment.expires, Round::max);
     let amended = ready::check(first, chain, &amendment, &signer.store, dir).context("this amendment is refused")?;
     let id = amendment.id();
     let motion = Motion::new(
@@ -87,8 +94,17 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     );
     let mut lines = motion.effects();
     lines.extend(text.lines);
-    lines.extend(consequences(&signer, &amendment, &present, &amended)?);
+    let change = Change {
+        chain,
+        amendment: &amendment,
+        old: &present,
+        new: &amended,
+    };
+    lines.extend(change.consequences()?);
     lines.extend(replaced.map(|open| format!("it replaces your amendment {}", open.motion.id.short())));
+    if open.iter().any(|open| open.motion.author != author) {
+        lines.push("if it passes, the open amendments of other members lapse".to_owned());
+    }
     eprintln!("Amendment {} to the run {}:", id.short(), first.name);
     lines.iter().for_each(|line| eprintln!("  {line}"));
     if !args.yes {
@@ -116,50 +132,4 @@ fn ask() -> Result<()> {
         "y" | "yes" => Ok(()),
         _ => bail!("nothing was proposed"),
     }
-}
-
-/// Says what follows from an amendment without being named in it.
-fn consequences(signer: &Signer, amendment: &Amendment, old: &RunConfig, new: &RunConfig) -> Result<Vec<String>> {
-    let chain = &signer.chain;
-    let round = chain.charter().training_round(chain.agreed.round.next());
-    let rates = |config: &RunConfig, tokens: u64| {
-        let (_, training) = trainer_of(config)?;
-        let inner = learning_rate(&training, tokens);
-        anyhow::Ok([inner, training.outer_lr_and_beta(round).0])
-    };
-    let tokens = amendment.restore.map_or(chain.model_tokens(), |restore| restore.tokens);
-    let ([old_inner, old_outer], [inner, outer]) = (rates(old, chain.model_tokens())?, rates(new, tokens)?);
-    let mut lines = Vec::new();
-    if (old_inner - inner).abs() > 0.0 {
-        lines.push(format!(
-            "so the learning rate goes from {old_inner:.3e} to {inner:.3e} now"
-        ));
-    }
-    if amendment
-        .set
-        .iter()
-        .any(|(key, _)| key.ends_with("outer_lr") || key.starts_with("training.late"))
-    {
-        lines.push(format!(
-            "so the outer rate, with training.late, goes from {old_outer:.3} to {outer:.3} now"
-        ));
-    }
-    let [old_batch, batch] = [old, new].map(|config| config.mix().batch_sequences());
-    if old_batch != batch {
-        lines.push(format!(
-            "so a step takes about {:.2} times as long; members take as many steps as fit into timing.train_secs = {}",
-            batch as f64 / old_batch as f64,
-            new.timing.train_secs
-        ));
-    }
-    if new.protocol > old.protocol {
-        lines.push("so members that have not updated Murmur stop until they have; they keep their points".to_owned());
-    }
-    if new.end_tokens().is_some_and(|end| end <= tokens) {
-        lines.push("so the run ends at once, and for good".to_owned());
-    }
-    if amendment.needs_votes_by_hand() {
-        lines.push("no peer follows stewards in this: each member must vote with `murmur vote`".to_owned());
-    }
-    Ok(lines)
 }

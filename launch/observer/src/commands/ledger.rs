@@ -413,7 +413,7 @@ pub fn balances_after(dir: &PeerDir, round: Option<Round>) -> Result<(Round, Led
 pub fn find_member<'a, T>(digits: &str, items: &'a [T], id: impl Fn(&T) -> PeerId, place: &str) -> Result<&'a T> {
     let named: Vec<&T> = items
         .iter()
-        .filter(|item| id(item).to_string().starts_with(digits))
+        .filter(|item| id(item).to_string().starts_with(&digits.trim().to_lowercase()))
         .collect();
     if let [found] = named[..] {
         return Ok(found);

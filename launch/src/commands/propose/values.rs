@@ -12,6 +12,7 @@ use observer::output::usage;
 use toml::Value;
 use trainer::codec::Codec;
 
+use crate::ids::id_of;
 use crate::run_file::{codec_of, typed_value};
 use crate::trainer_config::trainer_of;
 
@@ -33,7 +34,7 @@ pub fn read(sets: &[String], present: &RunConfig, members: &[PeerId]) -> Result<
     for set in sets {
         let wrong = |why: String| usage(format!("--set {}: {why}", printable(set)));
         let (name, text) = set.split_once('=').unwrap_or_default();
-        let key = full_key(name.trim()).map_err(wrong)?;
+        let key = full_key(name.trim(), present).map_err(wrong)?;
         let value = value_of(key, text.trim(), members).map_err(wrong)?;
         all.insert(key.to_owned(), value.map(|value| value.to_string()).unwrap_or_default());
     }
@@ -62,27 +63,68 @@ pub fn add_micro_batch(all: &mut Set, first: &RunConfig) {
     }
 }
 
-fn full_key(name: &str) -> Result<&'static str, String> {
-    let is_meant = |key: &&str| [*key, short_key(key)].contains(&name);
-    let found = amendable_keys().find(is_meant);
-    let found = found.or((name == "end_tokens").then_some(keys::END_TOKENS));
-    found.ok_or_else(|| {
-        let similar: Vec<&str> = amendable_keys().filter(|key| key.ends_with(&format!(".{name}"))).collect();
-        match &similar[..] {
-            _ if name.is_empty() => "expected key=value, for example training.optimizer.lr=0.001".to_owned(),
-            [] => format!(
-                "no amendment can change this; it needs a successor run (murmur new RUN --continue DIR). Amendments can change {}",
-                amendable_keys().map(short_key).collect::<Vec<_>>().join(", ")
-            ),
-            similar => format!("write the whole key: {}", similar.join(" or ")),
+fn full_key(name: &str, present: &RunConfig) -> Result<&'static str, String> {
+    let meant = match name {
+        "end_tokens" => keys::END_TOKENS,
+        "steward_wait_secs" => "wait_secs",
+        name => name,
+    };
+    let found = amendable_keys().find(|key| [*key, short_key(key)].contains(&meant));
+    found.ok_or_else(|| advice_on_key(name, present))
+}
+
+/// Says what to do about a key that no amendment can change.
+fn advice_on_key(name: &str, present: &RunConfig) -> String {
+    let last = |key: &str| key.rsplit('.').next().unwrap_or(key).to_lowercase();
+    let distance = |key: &str| edit_distance(&last(key), &last(name));
+    let least = amendable_keys()
+        .map(distance)
+        .min()
+        .filter(|least| *least <= last(name).len().div_ceil(4));
+    let near: Vec<&str> = amendable_keys()
+        .filter(|key| Some(distance(key)) == least)
+        .map(short_key)
+        .collect();
+    let all = amendable_keys().map(short_key).collect::<Vec<_>>().join(", ");
+    let successor = "a successor run (murmur new RUN --continue DIR)";
+    match name.split('.').next().unwrap_or(name) {
+        "" => "expected key=value, for example training.optimizer.lr=0.001".to_owned(),
+        "text" => "to train on another text, propose --add-text PATH with --mix".to_owned(),
+        "private" | "public" => {
+            "a run is private while it has inviters; set inviters=ID,ID or inviters=none".to_owned()
         }
-    })
+        "model" | "tokenizer" => "no amendment can change this; it needs a new run".to_owned(),
+        _ if present.value(name).is_some_and(|value| !value.is_table()) => {
+            format!("no amendment can change this; it needs {successor}. Amendments can change {all}")
+        }
+        _ if near.is_empty() => {
+            format!("amendments have no such key. They can change {all}. Other settings take {successor}")
+        }
+        _ => format!("amendments have no such key; did you mean {}?", near.join(" or ")),
+    }
+}
+
+/// Counts the bytes to add, remove or replace until `from` is `to` (Levenshtein).
+fn edit_distance(from: &str, to: &str) -> usize {
+    let mut row = Vec::from_iter(0..=to.len());
+    for letter in from.bytes() {
+        let mut next = vec![row[0] + 1];
+        for (at, other) in to.bytes().enumerate() {
+            next.push(
+                (row[at] + usize::from(letter != other))
+                    .min(row[at + 1] + 1)
+                    .min(next[at] + 1),
+            );
+        }
+        row = next;
+    }
+    row[to.len()]
 }
 
 fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, String> {
-    let is_none = ["none", "never", "off"]
+    let is_none = ["none", "never", "off", "false"]
         .iter()
-        .any(|word| text.eq_ignore_ascii_case(word));
+        .any(|word| text.trim_matches(['"', '\'']).eq_ignore_ascii_case(word));
     let items = || {
         let each = text.split(|c: char| "[]\"',".contains(c) || c.is_whitespace());
         each.filter(|item| !item.is_empty() && !is_none)
@@ -95,22 +137,6 @@ fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, 
         _ if is_none && key != keys::PAUSED => None,
         _ => Some(typed_value(key, text)),
     })
-}
-
-fn id_of(digits: &str, members: &[PeerId]) -> Result<PeerId, String> {
-    let digits = digits.to_lowercase();
-    let fitting: Vec<&PeerId> = members
-        .iter()
-        .filter(|id| id.to_string().starts_with(&digits))
-        .collect();
-    match (PeerId::from_hex(&digits), &fitting[..]) {
-        (Some(id), _) | (None, &[&id]) => Ok(id),
-        _ => Err(format!(
-            "{} begins the ids of {} members; give more digits of one, or all 64 of another key",
-            printable(&digits),
-            fitting.len()
-        )),
-    }
 }
 
 /// Adds the settings that were in step with a changed one, unless the user has named them.
@@ -176,6 +202,9 @@ mod tests {
             set(&["barred=AB"]).unwrap(),
             [format!("barred=[\"{}\"]", PeerId([0xab; 32]))]
         );
+        for never in ["end_tokens=\"never\"", "end_tokens=false"] {
+            assert_eq!(set(&[never]).unwrap(), ["training.end_tokens="]);
+        }
         assert!(set(&["training.compression.k=2048"]).unwrap()[0].starts_with("storage.max_contribution_bytes="));
         assert!(
             set(&["training.optimizer.lr=3e-3", "paused=off", "timing.train_secs=60"])
@@ -189,6 +218,9 @@ mod tests {
         for (wrong, words) in [
             ("training.seq_len=512", "successor run"),
             ("lr=0.1", "training.optimizer.lr"),
+            ("pause=false", "mean paused?"),
+            ("training.optimiser.lr=1", "mean training.optimizer.lr?"),
+            ("model.dim=8", "new run"),
             ("paused", "key=value"),
             ("barred=a", "2 members"),
         ] {

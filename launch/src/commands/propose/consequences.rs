@@ -1,0 +1,350 @@
+//! Says what follows from an amendment without being named in it.
+
+use anyhow::Result;
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::config::RunConfig;
+use coordinatorless::config::steering::SteeringConfig;
+use coordinatorless::types::PeerId;
+use observer::output::count;
+use trainer::codec::AnyCodec;
+use trainer::config::{OptimizerKind, ScheduleShape, TrainingConfig};
+use trainer::optimizer::learning_rate;
+
+use crate::ids::known_ids;
+use crate::peer::settings::Settings;
+use crate::run_file::codec_of;
+use crate::trainer_config::trainer_of;
+
+const K: &str = "training.compression.k";
+
+/// An amendment to the run at `chain`, with the settings before and after it.
+pub struct Change<'a> {
+    pub chain: &'a ChainState,
+    pub amendment: &'a Amendment,
+    pub old: &'a RunConfig,
+    pub new: &'a RunConfig,
+}
+
+impl Change<'_> {
+    /// Returns one line for each consequence.
+    pub fn consequences(&self) -> Result<Vec<String>> {
+        let (old, new) = (trainer_of(self.old)?.1, trainer_of(self.new)?.1);
+        let mut lines = self.for_training(&old, &new);
+        lines.extend(self.for_updates());
+        lines.extend(self.amendment.set.iter().filter_map(|(key, _)| {
+            let (is_idle, why) = self.obstacle(key, &new)?;
+            is_idle.then(|| format!("but {key} has no effect, because {why}"))
+        }));
+        lines.extend(self.for_run(&new));
+        lines.extend(self.for_members(&self.old.steering(), &self.new.steering()));
+        if self.amendment.needs_votes_by_hand() {
+            lines.push("no peer follows stewards in this: each member must vote with `murmur vote`".to_owned());
+        }
+        Ok(lines)
+    }
+
+    /// The number of the next round, without those of pauses.
+    fn round(&self) -> u64 {
+        self.chain.charter().training_round(self.chain.agreed.round.next())
+    }
+
+    /// The number of members for which the next round is made.
+    fn size(&self) -> u64 {
+        self.chain.charter().size(self.chain.agreed.round.next())
+    }
+
+    /// The tokens in the model after the amendment.
+    fn tokens(&self) -> u64 {
+        self.amendment
+            .restore
+            .map_or(self.chain.model_tokens(), |restore| restore.tokens)
+    }
+
+    fn for_training(&self, old: &TrainingConfig, new: &TrainingConfig) -> Vec<String> {
+        let mut lines = Vec::new();
+        let (before, after) = (
+            learning_rate(old, self.chain.model_tokens()),
+            learning_rate(new, self.tokens()),
+        );
+        if (before - after).abs() > 0.0 {
+            lines.push(format!(
+                "so the learning rate goes from {before:.3e} to {after:.3e} now"
+            ));
+        }
+        let mut keys = self.amendment.set.iter().map(|(key, _)| key);
+        if keys.any(|key| key.ends_with("outer_lr") || key.starts_with("training.late")) {
+            let [before, after] = [old, new].map(|training| training.outer_lr_and_beta(self.round()).0);
+            lines.push(format!(
+                "so the outer rate, with training.late, goes from {before:.3} to {after:.3} now"
+            ));
+        }
+        let [before, after] = [self.old, self.new].map(|config| config.mix().batch_sequences());
+        if before != after {
+            lines.push(format!(
+                "so a step takes about {:.2} times as long; members take as many steps as fit into timing.train_secs = {}",
+                after as f64 / before as f64,
+                self.new.timing.train_secs
+            ));
+        }
+        lines
+    }
+
+    /// Returns the k that `config` plans for the next round, and the settings that the run's size makes of it.
+    fn next_round(&self, config: &RunConfig) -> Option<(usize, Settings)> {
+        let (model, training) = trainer_of(config).ok()?;
+        let codec = codec_of(&model, &training).ok()?;
+        let AnyCodec::Sparse(planned) = codec.in_round(&training, self.round()).into_owned() else {
+            return None;
+        };
+        let fixed = [
+            ("", planned.k().to_string()),
+            ("_last", String::new()),
+            ("_rounds", "0".to_owned()),
+        ];
+        let fixed = config
+            .with(&fixed.map(|(end, value)| (format!("{K}{end}"), value)))
+            .ok()?;
+        Some((planned.k(), Settings::with_members(&fixed, self.size()).ok()?))
+    }
+
+    fn for_updates(&self) -> Option<String> {
+        let ((_, old), (planned, new)) = (self.next_round(self.old)?, self.next_round(self.new)?);
+        let [before, after] = [&old, &new].map(|settings| settings.training.compression.k);
+        let limit = match (after < planned, &new.slices) {
+            (false, _) => "",
+            (true, Some(_)) => "; sums by slice allow no more (training.scale.slices_from)",
+            (true, None) => "; the members' lines allow no more (training.scale.line_mbit)",
+        };
+        let mut keys = self.amendment.set.iter().map(|(key, _)| key);
+        match before == after {
+            true => keys
+                .any(|key| key.starts_with(K) || key.ends_with("line_mbit"))
+                .then(|| format!("but updates still hold {after} values of each chunk{limit}")),
+            false => Some(format!(
+                "so updates go from {before} to {after} values of each chunk now{limit}"
+            )),
+        }
+    }
+
+    /// Returns whether something keeps a setting from acting, and what. `None`: nothing can.
+    fn obstacle(&self, key: &str, training: &TrainingConfig) -> Option<(bool, &'static str)> {
+        let (kind, schedule, scale) = (training.optimizer.kind, &training.schedule, self.new.scale());
+        let (is_dense, is_constant) = (
+            !training.compression.codec().is_sparse(),
+            schedule.shape == ScheduleShape::Constant,
+        );
+        let is_late = training.late.is_some_and(|late| late.round <= self.round());
+        let (membership, members) = (&self.new.membership, self.chain.active().count() as u64);
+        let dense = (is_dense, "the run's codec sends all values");
+        Some(match key.trim_start_matches("training.") {
+            "compression.beta" if is_dense => dense,
+            "compression.k" | "compression.k_last" | "compression.k_rounds" | "scale.line_mbit" => dense,
+            "compression.beta" | "outer_lr" => (is_late, "training.late has replaced it; change that instead"),
+            "optimizer.momentum" => (
+                ![OptimizerKind::Muon, OptimizerKind::Sgd].contains(&kind),
+                "the run trains with AdamW",
+            ),
+            "optimizer.embedding_eps" | "optimizer.embedding_lr_ratio" if training.lora.is_some() => {
+                (true, "the run trains only adapters")
+            }
+            "optimizer.beta1" | "optimizer.beta2" | "optimizer.eps" | "optimizer.embedding_eps" => {
+                (kind == OptimizerKind::Sgd, "the run trains with SGD")
+            }
+            "schedule.min_ratio" => (is_constant, "the rate is constant"),
+            "schedule.total_tokens" => (
+                is_constant && self.old.end_tokens() == self.new.end_tokens(),
+                "the rate is constant; end_tokens sets the end",
+            ),
+            "schedule.warmup_tokens" => (
+                schedule.shape != ScheduleShape::Cosine
+                    && schedule
+                        .warmup_tokens
+                        .max(trainer_of(self.old).ok()?.1.schedule.warmup_tokens)
+                        <= self.tokens(),
+                "the warm-up is over",
+            ),
+            "max_inner_steps" => (
+                membership.max_quota == self.old.membership.max_quota,
+                "membership.max_quota limits the steps",
+            ),
+            "membership.round_batches" => (
+                membership.round_batches.min(self.old.membership.round_batches)
+                    >= membership.max_quota.saturating_mul(members),
+                "membership.max_quota limits the steps until more members join",
+            ),
+            "scale.outer_noise" => (members <= 4, "the run has fewer than five members so far"),
+            "scale.slices_from" => (scale.slices == 0, "the run was created without training.scale.slices"),
+            "verification.max_distance" | "verification.trace_bound" => {
+                (self.new.verification.audit_permille == 0, "the run has no audits")
+            }
+            _ => return None,
+        })
+    }
+
+    fn for_run(&self, training: &TrainingConfig) -> Vec<String> {
+        let (mut lines, total) = (Vec::new(), training.schedule.total_tokens);
+        if self.new.protocol > self.old.protocol {
+            lines.push(
+                "so members that have not updated Murmur stop until they have; they keep their points".to_owned(),
+            );
+        }
+        if self.amendment.restore.is_some() {
+            let lost = count(self.chain.model_tokens().saturating_sub(self.tokens()), "token");
+            lines.push(format!(
+                "so the model loses what it has learned from {lost}; all points stay"
+            ));
+        }
+        let is_moved =
+            self.old.end_tokens() != self.new.end_tokens() || self.amendment.sets("training.schedule.total_tokens");
+        let is_falling = is_moved && training.schedule.shape != ScheduleShape::Constant;
+        match self.new.end_tokens() {
+            Some(end) if end <= self.tokens() => lines.push("so the run ends at once, and for good".to_owned()),
+            Some(end) if is_falling && end < total => lines.push(format!(
+                "so the run ends after {} (end_tokens), before its schedule does",
+                count(end, "token")
+            )),
+            end if is_falling && end != Some(total) => lines.push(format!(
+                "so the run goes on at its lowest rate after {} (training.schedule.total_tokens)",
+                count(total, "token")
+            )),
+            _ => {}
+        }
+        lines
+    }
+
+    fn for_members(&self, old: &SteeringConfig, new: &SteeringConfig) -> Vec<String> {
+        let (was_public, is_public) = (old.inviters.is_empty(), new.inviters.is_empty());
+        let general = [
+            (
+                is_public && !was_public,
+                "so the run becomes public: anybody can join without a pass, and fetch its model and text. To stay private, keep an inviter",
+            ),
+            (
+                was_public && !is_public,
+                "so the run becomes private: new members need a ticket from `murmur invite`",
+            ),
+            (
+                new.stewards.is_empty() && !old.stewards.is_empty(),
+                "so nobody is steward: members must vote by hand on every later amendment",
+            ),
+            (
+                new.wait_secs < old.wait_secs.min(60.0),
+                "so members have almost no time to object before their peers follow the stewards",
+            ),
+            (
+                new.paused && !old.paused,
+                "so nobody trains or earns until an amendment sets paused=false",
+            ),
+            (
+                new.paused && old.paused,
+                "the run stays paused; to go on, add --set paused=false",
+            ),
+            (
+                new.barred.contains(&self.amendment.author),
+                "so you are barred from the run yourself",
+            ),
+        ];
+        let mut lines: Vec<String> = general
+            .iter()
+            .filter(|(holds, _)| *holds)
+            .map(|(_, line)| (*line).to_owned())
+            .collect();
+        let (named, known) = (
+            [&new.stewards[..], &new.inviters, &new.barred].concat(),
+            known_ids(self.old, Some(self.chain)),
+        );
+        for (ids, except, what) in [
+            (&old.stewards, &new.stewards, "so these keys are no longer stewards"),
+            (&old.inviters, &new.inviters, "so these keys can no longer invite"),
+            (
+                &old.barred,
+                &new.barred,
+                "so these keys are no longer barred, and can join again",
+            ),
+            (
+                &new.barred,
+                &old.barred,
+                "so these members are removed, and keep their points",
+            ),
+            (&named, &known, "check these ids, which belong to no known member"),
+        ] {
+            let ids: Vec<String> = ids
+                .iter()
+                .filter(|id| !except.contains(id))
+                .map(PeerId::short)
+                .collect();
+            lines.extend((!ids.is_empty()).then(|| format!("{what}: {}", ids.join(", "))));
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::path::Path;
+
+    use coordinatorless::config::steering::amendable_keys;
+
+    use super::super::values;
+    use super::*;
+    use crate::run_file::RunPlan;
+
+    fn amend(file: &str, set: &str, check: impl Fn(&Change<'_>)) {
+        let mut plan = RunPlan::parse(file, &[], Path::new(".")).unwrap();
+        plan.is_private = true;
+        let old = &plan.draft().unwrap();
+        let chain = &ChainState::genesis_of(old.id(), old);
+        let mut amendment = Amendment::new(chain, old, PeerId::default(), String::new());
+        amendment.set = Vec::from_iter(values::read(&[set.to_owned()], old, &[]).unwrap());
+        check(&Change {
+            chain,
+            amendment: &amendment,
+            old,
+            new: &old.with(&amendment.set).unwrap(),
+        });
+    }
+
+    #[test]
+    fn an_amendment_names_its_consequences() {
+        let k = "training.compression.k=512";
+        for (file, set, words) in [
+            ("", "inviters=none", "becomes public"),
+            ("stewards = 'self'", "stewards=none", "nobody is steward"),
+            ("", &format!("stewards={}", PeerId([7; 32])), "no known member"),
+            ("", k, "from 256 to 512 values"),
+            ("training.scale.slices_from = 2", k, "still hold 64 values"),
+            (
+                "training.optimizer.kind = 'adamw'",
+                "training.optimizer.momentum=0.5",
+                "no effect",
+            ),
+            ("", "end_tokens=1000", "before its schedule"),
+        ] {
+            amend(file, set, |change| {
+                let lines = change.consequences().unwrap().join("\n");
+                assert!(lines.contains(words), "{set}: {lines}");
+            });
+        }
+    }
+
+    #[test]
+    fn every_amendable_setting_always_acts_or_has_its_obstacle_named() {
+        let acting = "protocol max_quota max_contribution_bytes collect_secs fetch_secs omission_secs train_secs \
+            view_timeout_secs end_tokens grad_clip late late.beta late.outer_lr late.round embedding_lr_ratio optimizer.lr \
+            ramp weight_decay member_batches decay_tokens shape inviters paused stewards barred wait_secs batch_sequences \
+            micro_batch mirrors";
+        amend("", "paused=true", |change| {
+            let (_, training) = trainer_of(change.new).unwrap();
+            for key in amendable_keys() {
+                let acts = acting.split(' ').any(|end| key.ends_with(end));
+                assert_eq!(
+                    acts,
+                    change.obstacle(key, &training).is_none(),
+                    "{key}: list it here, or in `obstacle`"
+                );
+            }
+        });
+    }
+}
