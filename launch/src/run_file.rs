@@ -21,6 +21,7 @@ mod reference;
 pub(crate) mod scale;
 mod sets;
 mod stewards;
+mod stored;
 mod table;
 mod variants;
 mod written;
@@ -106,6 +107,8 @@ pub struct RunPlan {
     pub is_private: bool,
     /// The table `[training]` as the run file has it.
     given: Table,
+    /// The tables of [`Shared`], `protocol` and `mirrors` as the run file has them.
+    given_rules: Table,
     /// The table `[training.scale]` as the run file has it, and with all defaults.
     given_scale: Table,
     scale: ScaleConfig,
@@ -175,7 +178,7 @@ fn default_text() -> Vec<String> {
     vec![DEMO.to_owned()]
 }
 
-fn default_held_out() -> u32 {
+pub(crate) fn default_held_out() -> u32 {
     20
 }
 
@@ -242,7 +245,7 @@ impl RunPlan {
         if let Some(inherited) = inherited {
             inherited.fill_in(&mut table, folder)?;
         }
-        let stewards = Stewards::take(&mut table)?;
+        let stewards = Stewards::take(&mut table, inherited.map_or(&[], |inherited| &inherited.members))?;
         Self::fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
         let further = PlannedSets::take(&mut table, text, folder)?;
@@ -331,7 +334,14 @@ impl RunPlan {
             ("storage", file.storage),
         ];
         let tables = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
+        let mut given_rules = tables.clone();
+        given_rules.extend(
+            file.protocol
+                .map(|named| ("protocol".to_owned(), integer(named.into()))),
+        );
+        given_rules.extend((!file.mirrors.is_empty()).then(|| ("mirrors".to_owned(), file.mirrors.clone().into())));
         let mut plan = Self {
+            given_rules,
             shared: tables.clone().try_into().map_err(|error| usage(plain(&error)))?,
             protocol,
             name: file.name,

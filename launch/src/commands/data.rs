@@ -274,12 +274,8 @@ pub fn prepare_set(options: &PrepareOptions, sources: &[PathBuf], data: &Path) -
 /// See [`prepare`].
 pub fn prepare_sets(plan: &RunPlan, data: &Path, config: RunConfig) -> Result<RunConfig> {
     plan.further().add_to(config, |set| {
-        let reading = Reading {
-            column: set.column.clone(),
-            separator: set.separator.clone().map_or(Reading::default().separator, Into::into),
-        };
         let options = PrepareOptions {
-            reading,
+            reading: set.reading(),
             ..plan.prepare_options()
         };
         prepare_set(&options, &set.text, data).with_context(|| format!("the set {}", set.name))

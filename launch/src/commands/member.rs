@@ -1,6 +1,7 @@
 //! `murmur new`, `join` and `train`: three ways to start a peer, which [`crate::peer`] then runs.
 
 mod create;
+mod inputs;
 mod meet;
 mod options;
 mod start;
@@ -14,6 +15,7 @@ use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::AgreedConfig;
 use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::RunId;
+use observer::amendments::Amendments;
 use observer::output::{Progress, describe, quoted, usage};
 use observer::passes::keep_pass;
 use observer::peer_dir::{PeerDir, PeerFile};
@@ -117,6 +119,14 @@ struct PlanArgs {
     accept_contested: bool,
 }
 
+impl NewArgs {
+    fn tell_economics(&self, plan: &RunPlan) {
+        if self.show_economics {
+            Progress::new(false).line(&plan.economics().to_string());
+        }
+    }
+}
+
 impl PlanArgs {
     /// `dir` is the directory that may hold the run already.
     fn load(&self, dir: Option<&Path>) -> Result<(RunPlan, Option<Source>)> {
@@ -131,6 +141,11 @@ impl PlanArgs {
 pub fn new(args: &NewArgs) -> Result<()> {
     let PlanArgs { run, dir, .. } = &args.plan;
     if args.show {
+        if !args.plan.sets.is_empty() || !args.stewards.is_empty() || args.private || args.plan.predecessor.is_some() {
+            tracing::warn!(
+                "--show prints the run file as it is, without --set, --steward, --private and --continue; give them when you create the run"
+            );
+        }
         print!("{}", run_text(run)?);
         return Ok(());
     }
@@ -159,11 +174,12 @@ pub fn new(args: &NewArgs) -> Result<()> {
             config.id().short(),
             dir.path().display()
         ));
+        args.tell_economics(&plan);
         args.peer.remember_address(&dir)?;
-        return resume_as(dir, local, up_to(args.rounds), args.peer.archive(), None);
+        return resume_as(dir, local, up_to(args.rounds), Some(&args.peer), None);
     }
     let (dir, local) = found(args, &plan, source.as_ref(), dir.as_deref())?;
-    resume_as(dir, local, up_to(args.rounds), args.peer.archive(), None)
+    resume_as(dir, local, up_to(args.rounds), Some(&args.peer), None)
 }
 
 /// Creates the run. Returns the founder's directory and settings.
@@ -176,9 +192,7 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
     progress.line(&plan.length());
     progress.line(&crate::forecast::fit_in_words(plan)?);
     progress.line(&verdict);
-    if args.show_economics {
-        progress.line(&plan.economics().to_string());
-    }
+    args.tell_economics(plan);
     let (dir, config) = create_from(plan, source, dir, &local, progress)?;
     progress.head(&format!(
         "Created the run {} ({}). This peer's files are in {}.",
@@ -205,15 +219,19 @@ fn introduce(plan: &RunPlan, progress: Progress) {
 fn new_in_folder(args: &NewArgs, folder: &Path, plan: &RunPlan, source: Option<&Source>) -> Result<()> {
     let meeting = enter(folder, args.plan.dir.as_deref(), args.rounds, &args.peer)?;
     let agreed = match meeting.await_run_or_found()? {
-        Some(agreed) => agreed,
+        Some(agreed) => {
+            let files = meet::run_in(folder).unwrap_or_else(|| meeting.dir().clone());
+            must_continue(plan, &agreed, &files, &Amendments::read(meeting.dir().path())).map_err(|error| {
+                let how = describe(&error).replace("--dir", "--meet");
+                usage(format!("{} already holds another run: {how}", folder.display()))
+            })?;
+            args.tell_economics(plan);
+            agreed
+        }
         None => found(args, plan, source, Some(meeting.dir().path()))?
             .0
             .agreed_config()?,
     };
-    plan.must_fit(&agreed.settings).map_err(|error| {
-        let how = describe(&error).replace("--dir", "--meet");
-        usage(format!("{} already holds another run: {how}", folder.display()))
-    })?;
     take_part(&meeting, agreed.id(), None, &args.peer)
 }
 
@@ -227,7 +245,7 @@ fn enter(folder: &Path, dir: Option<&Path>, rounds: Option<u64>, peer: &PeerOpti
 /// Runs the peer of a task, which joins first if it is new. The user's `ticket` is as old as the task's command, so a
 /// member takes only addresses from it, and does not change to its branch.
 fn take_part(meeting: &Meeting, run: RunId, ticket: Option<&str>, peer: &PeerOptions) -> Result<()> {
-    let (dir, options, archive) = (meeting.dir().clone(), up_to(meeting.last_round), peer.archive());
+    let (dir, options) = (meeting.dir().clone(), up_to(meeting.last_round));
     let mut local = peer.over(dir.peer_file()?);
     check(&local)?;
     peer.remember_address(&dir)?;
@@ -240,8 +258,8 @@ fn take_part(meeting: &Meeting, run: RunId, ticket: Option<&str>, peer: &PeerOpt
         local.ticket = Some(keep_pass(&dir, text)?);
     }
     match contacts {
-        Some(contacts) => in_runtime(join_first_time(dir, local, options, &contacts, archive, Some(meeting))),
-        None => resume_as(dir, local, options, archive, Some(meeting)),
+        Some(contacts) => in_runtime(join_first_time(dir, local, options, &contacts, peer, Some(meeting))),
+        None => resume_as(dir, local, options, Some(peer), Some(meeting)),
     }
 }
 
@@ -256,9 +274,18 @@ fn existing(plan: &RunPlan, dir: Option<&Path>) -> Result<Option<(PeerDir, Agree
         return Ok(None);
     }
     let config = dir.agreed_config()?;
-    plan.must_fit(&config.settings)
+    must_continue(plan, &config, &dir, &Amendments::read(dir.path()))
         .with_context(|| format!("{} already holds another run", dir.path().display()))?;
     Ok(Some((dir, config)))
+}
+
+/// Checks that a run file describes the run whose files are in `dir`, and warns of the parts that have no effect.
+fn must_continue(plan: &RunPlan, run: &AgreedConfig, dir: &PeerDir, amendments: &Amendments) -> Result<()> {
+    plan.must_fit(&run.settings)?;
+    let mut warnings = plan.compare_rules(&run.settings, amendments)?;
+    warnings.extend(inputs::compare(plan, dir, &run.settings)?);
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    Ok(())
 }
 
 /// Joins a run, or continues in one.
@@ -306,7 +333,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
         };
-        return resume_as(dir, local, options, args.peer.archive(), None);
+        return resume_as(dir, local, options, Some(&args.peer), None);
     }
     let Some(ticket) = ticket else {
         return Err(usage(format!(
@@ -319,8 +346,14 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     check(&local)?;
     local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
     args.peer.remember_address(&dir)?;
-    let archive = args.peer.archive();
-    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, archive, None))
+    in_runtime(join_first_time(
+        dir,
+        local,
+        up_to(args.rounds),
+        &ticket,
+        &args.peer,
+        None,
+    ))
 }
 
 /// Gives a peer's directory a new key. The former key stays in the directory, because the points that it has earned

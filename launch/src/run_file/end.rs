@@ -45,6 +45,7 @@ mod tests {
         assert_eq!(end(&["training.end_tokens=5"]), Some(5));
         assert_eq!(end(&[TOTAL, "training.end_tokens=never"]), None);
         assert_eq!(end(&[TOTAL, "training.end_tokens=off"]), None);
+        assert_eq!(end(&[TOTAL, "training.end_tokens=none"]), None);
         for wrong in ["0", "-1", "1.5", "soon"] {
             let message = refused("", &[&format!("training.end_tokens={wrong}")]);
             assert!(message.contains("\"never\""), "{message}");

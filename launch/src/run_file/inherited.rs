@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use coordinatorless::config::scale::SCALE;
 use coordinatorless::config::{END_TOKENS, Predecessor};
+use coordinatorless::types::PeerId;
 use datasets::Vocabulary;
 use observer::output::usage;
 use toml::{Table, Value};
@@ -65,6 +66,8 @@ pub(crate) struct Inherited {
     /// The folder with the prepared text; `None` if the run has several data sets.
     pub text: Option<PathBuf>,
     pub mirrors: Vec<String>,
+    /// The ids that the run file may give by their first digits.
+    pub members: Vec<PeerId>,
 }
 
 impl Inherited {
@@ -192,7 +195,7 @@ fn differences(path: &str, old: &Table, new: &Table, found: &mut Vec<String>) {
 }
 
 /// Returns a setting such as `compression.beta`.
-fn get<'a>(table: &'a Table, setting: &str) -> Option<&'a Value> {
+pub(super) fn get<'a>(table: &'a Table, setting: &str) -> Option<&'a Value> {
     match setting.split_once('.') {
         Some((inner, key)) => table.get(inner)?.get(key),
         None => table.get(setting),

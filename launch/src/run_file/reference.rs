@@ -34,7 +34,7 @@ const HEAD: &str = "# Written by launch/src/run_file/reference.rs. The lines of 
 /// The first protocol with amendments.
 const FIRST_AMENDED: u16 = 16;
 
-fn rows() -> Vec<Setting> {
+pub(super) fn rows() -> Vec<Setting> {
     macro_rules! all {
         ($($table:ident),*) => { [$($table::default().describe()),*].concat() };
     }

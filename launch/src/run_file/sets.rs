@@ -7,6 +7,7 @@ use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{DATA, DataSet, MAIN, MAX_WEIGHT, Weights};
 use coordinatorless::types::Hash;
+use datasets::Reading;
 use observer::output::usage;
 use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
@@ -30,6 +31,15 @@ pub struct PlannedSet {
     pub text: Vec<PathBuf>,
     pub column: Option<String>,
     pub separator: Option<String>,
+}
+
+impl PlannedSet {
+    pub(crate) fn reading(&self) -> Reading {
+        Reading {
+            column: self.column.clone(),
+            separator: self.separator.clone().map_or(Reading::default().separator, Into::into),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]

@@ -6,6 +6,8 @@ use coordinatorless::types::PeerId;
 use observer::output::usage;
 use toml::{Table, Value};
 
+use crate::ids::id_of;
+
 /// The name that stands for the founder's id.
 const FOUNDER: &str = "self";
 const STEWARDS: &str = "stewards";
@@ -16,6 +18,8 @@ const STORED: (&str, &str) = (STEERING, "wait_secs");
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Stewards {
     ids: Vec<PeerId>,
+    /// The ids that may be given by their first digits.
+    known: Vec<PeerId>,
     has_founder: bool,
     wait_secs: Option<f64>,
 }
@@ -25,13 +29,14 @@ impl Stewards {
     ///
     /// # Errors
     /// A value is not valid (exit code 2).
-    pub fn take(file: &mut Table) -> Result<Self> {
+    pub fn take(file: &mut Table, known: &[PeerId]) -> Result<Self> {
         let wait_secs = file.remove(WAIT).map(|value| {
             let secs = value.clone().try_into::<f64>().ok().filter(|secs| *secs >= 0.0);
             secs.ok_or_else(|| usage(format!("{WAIT} = {value}: expected a time, such as 3600 or \"1h\"")))
         });
         let mut stewards = Self {
             wait_secs: wait_secs.transpose()?,
+            known: known.to_vec(),
             ..Self::default()
         };
         let keys = match file.remove(STEWARDS) {
@@ -51,11 +56,10 @@ impl Stewards {
     pub fn add(&mut self, key: &str, option: &str) -> Result<()> {
         match key.trim().to_ascii_lowercase().as_str() {
             FOUNDER => self.has_founder = true,
-            digits => self.ids.push(PeerId::from_hex(digits).ok_or_else(|| {
-                usage(format!(
-                    "{option}: {key:?} is no id; expected all 64 hexadecimal digits of a steward's id, or {FOUNDER} for your own"
-                ))
-            })?),
+            digits => {
+                let wrong = |why| usage(format!("{option}: {why}, or {FOUNDER} for your own id"));
+                self.ids.push(id_of(digits, &self.known).map_err(wrong)?);
+            }
         }
         Ok(())
     }

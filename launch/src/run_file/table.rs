@@ -74,7 +74,7 @@ pub(super) fn take_end(file: &mut Table) -> Result<Option<Option<u64>>> {
     match training.and_then(|training| training.remove(END_TOKENS)) {
         None => Ok(None),
         Some(Value::Integer(tokens @ 1..)) => Ok(Some(Some(tokens.unsigned_abs()))),
-        Some(Value::String(text)) if text.eq_ignore_ascii_case(NEVER) => Ok(Some(None)),
+        Some(Value::String(text)) if [NEVER, "none"].contains(&&*text.to_lowercase()) => Ok(Some(None)),
         Some(Value::Boolean(false)) => Ok(Some(None)),
         Some(other) => Err(usage(format!(
             "training.{END_TOKENS} = {other}: at least 1, or \"{NEVER}\"; leave it out to end at training.schedule.total_tokens"

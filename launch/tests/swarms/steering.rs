@@ -121,7 +121,7 @@ fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
     // An earlier round is replayed with the earlier number of values.
     let first = (restored["round"].as_u64().unwrap() - 1).to_string();
     answer(home, &["audit", "--dir", "a", "--round", &first, "--member", &own_id]);
-    let member = up(home, "b", &["join", ticket().trim(), "--follow", &own_id]);
+    let member = up(home, "b", &["join", ticket().trim(), "--follow", &own_id[..10]]);
     wait(home, "b", &["members>=2"]);
     let root = || answer(home, &["status", "--dir", "b"])["model_root"].clone();
     until(home, "the first model", 60, || {
@@ -138,6 +138,20 @@ fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
         members.any(|one| one["id"] != own_id && one["weight"].as_f64() > Some(0.4))
     };
     until(home, "the second member's weight", 150, has_veto);
+    let typo = answer(
+        home,
+        &[&ask[..], &["--yes", "--set", "training.optimizer.lr=0.2"]].concat(),
+    );
+    assert!(
+        typo["open"]["yes"].as_f64() > Some(0.0),
+        "the tally has the author's vote: {typo}"
+    );
+    let typo = typo["id"].as_str().unwrap();
+    event(home, "b", "amendment_followed", typo);
+    answer(home, &["vote", typo, "no", "--dir", "a"]);
+    event(home, "b", "amendment_closed", typo);
+    refused(home, &["vote", typo, "yes", "--dir", "b"], 2, &["no open amendment"]);
+
     let id = propose(home, "a", &["--set", "training.optimizer.lr=0.5"]);
     event(home, "b", "amendment_followed", &id);
     assert!(said(home, "b").contains(&format!("To object: murmur vote {} no", &id[..10])));

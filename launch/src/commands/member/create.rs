@@ -14,6 +14,7 @@ use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, must_be_new, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, is_in_use};
 
+use super::inputs::compare_text;
 use super::successor::Source;
 use crate::commands::data;
 use crate::peer::resources::{capacity, place};
@@ -204,6 +205,11 @@ fn fill(
     // Deletes half-prepared text of a killed process. `data::prepare` leaves it here if it only copies text that was
     // prepared before.
     remove(&datasets::unfinished_path(&dir.data()))?;
+    if data::prepared(sources).is_some()
+        && let Some(warning) = compare_text(&plan.text, &plan.reading, plan.held_out_permille, &dir.data())?
+    {
+        tracing::warn!("{warning}");
+    }
     let founder = GenesisMember {
         payout_address: local.payout_address.clone().unwrap_or_default(),
         ..founder(&keys)

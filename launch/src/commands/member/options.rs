@@ -4,13 +4,17 @@ use std::net::SocketAddr;
 
 use anyhow::Result;
 use clap::Args;
-use coordinatorless::config::is_payout_address;
+use coordinatorless::chain::ChainState;
+use coordinatorless::config::{RunConfig, is_payout_address};
 use coordinatorless::evm::Address;
 use coordinatorless::names::Name;
-use observer::output::Bytes;
+use coordinatorless::store::Store;
+use coordinatorless::types::Round;
+use observer::output::{Bytes, usage};
 use observer::peer_dir::{Follow, PeerDir, PeerFile, is_in_use};
 
 use crate::device::{devices, threads};
+use crate::ids::{id_of, known_ids};
 use crate::peer::joining::network;
 
 /// Settings of a peer in a network. An option overrides its environment variable, which overrides `peer.toml`.
@@ -88,9 +92,9 @@ struct NetworkOptions {
     /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…), on any chain, so name one whose key you hold, not a contract wallet or an exchange; by default they pay to one whose key `murmur payout key` prints.
     #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
     payout_address: Option<String>,
-    /// Vote for the amendments that more than half of these keys vote for, after a time to object: stewards (those of the run), none, or ids of members [default: stewards].
-    #[arg(long, env = "MURMUR_FOLLOW", value_name = "stewards|none|ID,ID")]
-    follow: Option<Follow>,
+    /// Vote for the amendments that more than half of these keys vote for, after a time to object: stewards (those of the run), none, or ids of members, of which the first digits suffice [default: stewards].
+    #[arg(long, env = "MURMUR_FOLLOW", value_name = "stewards|none|ID,ID", value_parser = follow)]
+    follow: Option<String>,
 }
 
 /// The value of `--public-address`.
@@ -102,6 +106,14 @@ fn public_address(text: &str) -> Result<PublicAddress, String> {
         Ok(at) if at.port() > 0 && !at.ip().is_unspecified() && !at.ip().is_multicast() => Ok(PublicAddress(Some(at))),
         _ if text == "none" => Ok(PublicAddress(None)),
         _ => Err("expected one machine's IP address and a port, such as 203.0.113.7:4000, or none".to_owned()),
+    }
+}
+
+fn follow(text: &str) -> Result<String, &'static str> {
+    let is_beginning = |id: &str| (1..=64).contains(&id.len()) && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    match text.parse::<Follow>().is_ok() || text.split(',').map(str::trim).all(is_beginning) {
+        true => Ok(text.to_owned()),
+        false => Err("expected stewards, none, or ids in hexadecimal digits with commas between them"),
     }
 }
 
@@ -136,15 +148,40 @@ impl PeerOptions {
         self.network.archive
     }
 
+    /// Stores a `--follow` that gives ids by their first digits, which only the run's records can complete.
+    pub(super) fn remember_follows(&self, dir: &PeerDir, store: &Store, first: &RunConfig) -> Result<()> {
+        let Some(text) = self
+            .network
+            .follow
+            .as_ref()
+            .filter(|text| text.parse::<Follow>().is_err())
+        else {
+            return Ok(());
+        };
+        let last = store.state_at_or_below(Round(u64::MAX))?;
+        let known = match last.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok()) {
+            Some(chain) => known_ids(&chain.settings(first), Some(&chain)),
+            None => known_ids(first, None),
+        };
+        // The same digits keep their meaning at a restart, even if a later member's id begins with them.
+        let followed = dir.follows()?.unwrap_or_default();
+        let whole = |digits| Ok(id_of(digits, &followed).or_else(|_| id_of(digits, &known))?.to_string());
+        let ids: Result<Vec<String>, String> = text.split(',').map(whole).collect();
+        let ids = ids.map_err(|why| usage(format!("--follow: {why}")))?;
+        dir.write_follows(&ids.join(",").parse().map_err(usage)?)
+    }
+
     /// Stores `--name`, `--follow` and `--public-address`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
     pub(super) fn remember_address(&self, dir: &PeerDir) -> Result<()> {
         if let Some(name) = self.network.name.as_ref().filter(|_| !is_in_use(dir.path())) {
             dir.create()?;
             dir.write_name(name)?;
         }
-        if let Some(follow) = self.network.follow.as_ref().filter(|_| !is_in_use(dir.path())) {
+        if let Some(Ok(follow)) = self.network.follow.as_deref().map(str::parse)
+            && !is_in_use(dir.path())
+        {
             dir.create()?;
-            dir.write_follows(follow)?;
+            dir.write_follows(&follow)?;
         }
         match self.network.public_address {
             Some(PublicAddress(address)) if !is_in_use(dir.path()) => {
@@ -217,6 +254,52 @@ impl UnusedOptions {
                 "`murmur train` trains alone, without a network, so it ignores {}. Use `murmur new` for a run that others can join",
                 given.join(", ")
             );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    /// Returns two values for an option, by the name of its value.
+    fn samples(value_name: &str) -> [&'static str; 2] {
+        match value_name {
+            "true|false" => ["true", "false"],
+            "ADDR:PORT" | "IP:PORT|none" => ["127.0.0.1:1", "127.0.0.1:2"],
+            "stewards|none|ID,ID" => ["none", "stewards"],
+            _ => ["1", "2"],
+        }
+    }
+
+    #[test]
+    fn every_option_is_remembered_and_a_restart_replaces_it() {
+        let command = PeerOptions::augment_args(Command::new("join")).mut_args(|arg| arg.env(None));
+        for arg in command.get_arguments() {
+            let (temp, name) = (tempfile::tempdir().unwrap(), arg.get_long().unwrap());
+            let (dir, mut archive) = (PeerDir::new(temp.path()), None);
+            let mut start = |value: Option<&str>| {
+                let words = ["join".to_owned()]
+                    .into_iter()
+                    .chain(value.map(|value| format!("--{name}={value}")));
+                let matches = command
+                    .clone()
+                    .try_get_matches_from(words)
+                    .expect("`samples` knows the option");
+                let options = PeerOptions::from_arg_matches(&matches).unwrap();
+                let local = options.over(dir.peer_file().unwrap());
+                options.remember_address(&dir).unwrap();
+                dir.write_peer_file(&local).unwrap();
+                replace(&mut archive, &options.archive());
+                (std::fs::read_to_string(temp.path().join("peer.toml")).unwrap(), archive)
+            };
+            let [one, other] = samples(&arg.get_value_names().unwrap()[0]);
+            let first = start(Some(one));
+            assert_eq!(first, start(None), "--{name} is forgotten");
+            assert_ne!(first, start(Some(other)), "--{name} is ignored at a restart");
         }
     }
 }

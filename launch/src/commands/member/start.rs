@@ -20,6 +20,7 @@ use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
 
 use super::create::remove_unfinished;
 use super::meet::Meeting;
+use super::options::PeerOptions;
 use crate::peer::joining::{admission, network};
 use crate::peer::resources::{capacity, place};
 use crate::peer::{self, RunOptions, Start};
@@ -57,6 +58,9 @@ const NO_DISK: u64 = 64 << 10;
 async fn run(start: Start, meeting: Option<&Meeting>) -> Result<()> {
     start.store.keep_run_file(&std::fs::read(start.dir.run_file())?)?;
     place::warn_if_temporary(&start.dir);
+    if start.local.keep_last.is_some() && start.local.keep_every.is_none() {
+        tracing::warn!("--keep-last has no effect, because this peer keeps no series of models; add --keep-every N");
+    }
     let dir = quoted(start.dir.path());
     let again = if start.options.alone { "train RUN" } else { "join" };
     let again = match meeting {
@@ -131,18 +135,19 @@ pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> 
     resume_as(dir, local, options, None, None)
 }
 
-/// Does the same as [`resume`]. `archive` is the value of `--archive`, which the store remembers.
+/// Does the same as [`resume`]. `given` has the options that need the store: `--archive` and `--follow`.
 pub(super) fn resume_as(
     dir: PeerDir,
     local: PeerFile,
     options: RunOptions,
-    archive: Option<bool>,
+    given: Option<&PeerOptions>,
     meeting: Option<&Meeting>,
 ) -> Result<()> {
     let agreed = dir.agreed_config()?;
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
-    if let Some(archive) = archive {
+    given.map_or(Ok(()), |given| given.remember_follows(&dir, &store, &agreed.settings))?;
+    if let Some(archive) = given.and_then(PeerOptions::archive) {
         store.set_prunes(!archive)?;
     }
     // No other process can write to this directory now, because the open store locks it.
@@ -251,10 +256,11 @@ pub(super) async fn join_first_time(
     local: PeerFile,
     options: RunOptions,
     ticket: &Ticket,
-    archive: Option<bool>,
+    given: &PeerOptions,
     meeting: Option<&Meeting>,
 ) -> Result<()> {
     let (store, keys) = open(&dir)?;
+    let archive = given.archive();
     // Records that are here already stay, unless the user says otherwise.
     if archive.is_some() || store.tip()?.is_none() {
         store.set_prunes(archive != Some(true))?;
@@ -278,6 +284,7 @@ pub(super) async fn join_first_time(
     let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
         .await
         .and_then(|config| {
+            given.remember_follows(&dir, &store, &config.settings)?;
             // `run.toml` marks the directory as joined. Without it, the next start tries again.
             write_whole(&dir.run_file(), config.text().as_bytes())?;
             dir.write_peer_file(&local)

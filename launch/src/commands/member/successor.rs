@@ -19,6 +19,7 @@ use toml::{Table, Value};
 use trainer::optimizer::learning_rate;
 
 use crate::captured::read_graph;
+use crate::ids::known_ids;
 use crate::model_source::{AnyModel, save_start_model};
 use crate::peer_files::{ModelVersion, dataset, saved_version};
 use crate::run_file::{Inherited, RunPlan, Text};
@@ -76,6 +77,8 @@ fn own_settings(dir: &PeerDir, from: &PeerDir) -> Result<Inherited> {
     match config.zip(predecessor.filter(|predecessor| named.is_none_or(|run| run == predecessor.run))) {
         Some((config, predecessor)) => Ok(Inherited {
             text: Some(dir.data()),
+            // Later members must not make the same digits ambiguous.
+            members: config.steering().stewards,
             ..inherit(dir, &config, predecessor)?
         }),
         None => Err(usage(format!(
@@ -98,6 +101,7 @@ fn inherit(dir: &PeerDir, settings: &RunConfig, predecessor: Predecessor) -> Res
         stored: Table::try_from(settings)?,
         text: (!settings.training.contains_key(DATA)).then(|| dir.data()),
         mirrors: settings.data.mirrors.clone(),
+        members: known_ids(settings, state_after(dir, None).ok().as_ref()),
     })
 }
 
@@ -122,6 +126,7 @@ fn inherit_protocol_8(dir: &PeerDir, settings: &protocol_8::Settings, predecesso
         stored: file,
         text: Some(dir.data()),
         mirrors: Vec::new(),
+        members: Vec::new(),
     })
 }
 
