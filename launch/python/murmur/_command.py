@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import traceback
 import warnings
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any, Union
 
 from ._binary import binary
@@ -30,19 +32,58 @@ def _warn(message: str) -> None:
     warnings.warn(message, stacklevel=[*is_own, False].index(False) + 1)
 
 
-def _call(*args: str) -> str:
+def _call(*args: str, is_heard: bool = False) -> str:
+    """Returns what a command prints. With `is_heard`, passes its messages on to stderr."""
     done = subprocess.run([binary(), *args], capture_output=True, text=True, check=False)
     if done.returncode:
         raise Failed(done.returncode, done.stderr)
+    if is_heard:
+        sys.stderr.write(done.stderr)
     return done.stdout
 
 
-def _words(options: Mapping[str, Any]) -> Iterator[str]:
-    """Writes keyword arguments as options of a command. A list or a mapping repeats its option."""
+def _path(given: AnyPath) -> Path:
+    """Reads a local path as the program does: expands `~` and refuses a URL, unless the path exists as it is written."""
+    path = Path(given)
+    if path.exists():
+        return path
+    if re.match(r"[A-Za-z0-9+]{2,}:/", os.fspath(given)):
+        raise Failed(2, f"{given} is a URL, and Murmur writes only to this machine; name a local path, and upload from there")
+    return Path(os.path.expanduser(path))
+
+
+def _toml(value: Any) -> str:
+    """Writes the value of a setting. TOML has no None, so that becomes the program's word for it."""
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{_toml(key)} = {_toml(one)}" for key, one in value.items()) + "}"
+    if isinstance(value, (list, tuple)):
+        return "[" + ", ".join(map(_toml, value)) + "]"
+    return "none" if value is None else json.dumps(value, default=os.fspath, ensure_ascii=False)
+
+
+def _value_name(command: tuple[str, ...], option: str) -> str:
+    """Returns what a command's help calls the value of an option, such as `true|false`. A flag has no such name."""
+    found = re.search(rf"^ +{re.escape(option)}[ \[=]+<(.+?)>", _call(*command, "--help") if command else "", re.MULTILINE)
+    return found[1] if found else ""
+
+
+def _words(options: Mapping[str, Any], *command: str) -> Iterator[str]:
+    """Writes keyword arguments as options of a command.
+
+    None leaves an option out, and False or an empty list turns it off. A list or a mapping repeats its option, or gets
+    commas if the option takes those."""
     for name, value in options.items():
         option = f"--{name.replace('_', '-')}"
         if isinstance(value, Mapping):
-            value = [f"{key}={json.dumps(new, default=os.fspath, ensure_ascii=False)}" for key, new in value.items()]
-        for one in value if isinstance(value, (list, tuple)) else [value]:
-            if one is not None and one is not False:
-                yield option if one is True else f"{option}={one}"
+            value = [f"{key}={_toml(new)}" for key, new in value.items()]
+        given = value if isinstance(value, (list, tuple)) else [value]
+        values = [one for one in given if one is not None and one is not False]
+        if value is not None and len(values) != 1 and name != "set" and (form := _value_name(command, option)):
+            if not values:
+                values = [word for word in form.split("|") if word in ("false", "none")][:1]
+            elif "," in form:
+                values = [",".join(map(str, values))]
+            if value is False and not values:
+                _warn(f"{name}=False has no effect, because {option} takes a value ({form}); give one, or None")
+        for one in values:
+            yield option if one is True else f"{option}={one}"

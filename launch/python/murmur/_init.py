@@ -5,11 +5,10 @@ from __future__ import annotations
 import subprocess
 import warnings
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from ._binary import binary
-from ._command import AnyPath, Failed, _words
+from ._command import AnyPath, Failed, _path, _words
 
 
 def init(model: AnyPath, text: AnyPath | Sequence[AnyPath], out: AnyPath | None = None, **options: Any) -> str:
@@ -17,7 +16,7 @@ def init(model: AnyPath, text: AnyPath | Sequence[AnyPath], out: AnyPath | None 
 
     Options are those of the command, with underscores: `lora=True`, `tokens="350B"`, `members=8`, `card="rtx4090"`.
     The command's warnings become Python's. Raises `Failed` if the run could not work."""
-    words = _words({"model": model, "text": text, **options})
+    words = _words({"model": model, "text": text, **options}, "init")
     done = subprocess.run([binary(), "init", *words], capture_output=True, encoding="utf-8")
     if done.returncode:
         raise Failed(done.returncode, done.stderr)
@@ -25,5 +24,5 @@ def init(model: AnyPath, text: AnyPath | Sequence[AnyPath], out: AnyPath | None 
         if line.startswith("Warning: "):
             warnings.warn(line.removeprefix("Warning: "), stacklevel=2)
     if out is not None:
-        Path(out).expanduser().write_text(done.stdout, encoding="utf-8")
+        _path(out).write_text(done.stdout, encoding="utf-8")
     return done.stdout

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from ._binary import binary
-from ._command import AnyPath, Failed, _call, _warn, _words
+from ._command import AnyPath, Failed, _call, _path, _warn, _words
 from ._tokenizer import unused_rows
 from .events import Event
 
@@ -27,8 +27,11 @@ class Run:
     """A peer of a run. Used as `with … as run`, it leaves the run at the end of the block; else it goes on until `stop`."""
 
     def __init__(self, dir: AnyPath, process: subprocess.Popen[bytes] | None = None) -> None:
-        self._dir = Path(dir)
+        self._dir = _path(dir)
         self._process = process
+        # What the directory and the log hold before this time and this offset comes from earlier processes.
+        self._began, self._log_offset = 0.0, 0
+        self._started_in: Path | None = None
 
     @property
     def dir(self) -> Path:
@@ -37,13 +40,36 @@ class Run:
 
     @dir.setter
     def dir(self, dir: AnyPath) -> None:
-        self._dir = Path(dir)
+        self._dir = _path(dir)
 
     def _present_dir(self) -> Path:
         return self._dir
 
     def _output(self) -> str:
-        return _log(self.dir).read_text(errors="replace")
+        try:
+            return _log(self.dir).read_bytes()[self._log_offset :].decode(errors="replace")
+        except FileNotFoundError:
+            return ""
+
+    def _own_dir(self, timeout: float = 3600) -> Path:
+        """Returns the directory once it has no status of another process. Raises `Failed` if the peer fails to start."""
+        deadline = time.monotonic() + timeout
+        while self._process is not None and (dir := self.dir) != self._started_in:
+            code, is_own = self._process.poll(), _wrote_status(self._process.pid, self._began, dir)
+            if is_own or code == 0:
+                self._started_in = dir
+                for line in self._output().splitlines():
+                    if "has no effect" in line and "is closed" not in line:
+                        _warn(line)
+            elif code is not None:
+                self._must_run()
+            elif is_own is None:
+                break
+            elif time.monotonic() > deadline:
+                raise Failed(1, f"the peer in {dir} has not started within {timeout} s. Its output:\n{self._output()}")
+            else:
+                time.sleep(0.1)
+        return self.dir
 
     def __enter__(self) -> Run:
         return self
@@ -57,14 +83,14 @@ class Run:
 
     def status(self) -> dict[str, Any]:
         """Returns what `murmur status --json` prints: round, loss, members, points, health."""
-        return cast("dict[str, Any]", json.loads(_call("status", "--json", "--dir", str(self.dir))))
+        return cast("dict[str, Any]", json.loads(_call("status", "--json", "--dir", str(self._own_dir()))))
 
     def ticket(self, timeout: float = 600) -> str:
         """Returns a ticket for others to join with. Waits up to `timeout` seconds until the peer can be reached."""
         deadline = time.monotonic() + timeout
         while True:
             try:
-                return _call("ticket", "--dir", str(self.dir)).strip()
+                return _call("ticket", "--dir", str(self._own_dir(timeout))).strip()
             except Failed as error:
                 self._must_run()
                 # If somebody else started the peer, code 2 means that it has stopped or trains alone.
@@ -76,7 +102,7 @@ class Run:
 
     def events(self, follow: bool = True) -> Iterator[Event]:
         """Yields all events so far. With `follow`, then waits for new events and yields them until the peer stops."""
-        while not (path := self.dir / "events.jsonl").exists():
+        while not (path := self._own_dir() / "events.jsonl").exists():
             if not follow:
                 return
             self._must_run()
@@ -113,8 +139,10 @@ class Run:
 
         Raises `Failed` if the time is over or the peer ends first."""
         conditions = [word for condition in until for word in ("--until", condition)]
-        dir, deadline = self.dir, time.monotonic() + timeout
-        args = [binary(), "wait", "--dir", str(dir), "--timeout", str(timeout), *conditions]
+        deadline = time.monotonic() + timeout
+        dir = self._own_dir(timeout)
+        left = min(timeout, max(round(deadline - time.monotonic(), 1), 0.1))
+        args = [binary(), "wait", "--dir", str(dir), "--timeout", str(left), *conditions]
         with subprocess.Popen(args, stderr=subprocess.PIPE, text=True) as waiting:
             try:
                 while True:
@@ -139,21 +167,22 @@ class Run:
         """Proposes an amendment without asking, and returns its id: `murmur propose`.
 
         `set` has new settings, such as `{"training.optimizer.lr": 0.002}`. `restore` is the round whose model the run goes back
-        to. Raises `Failed` with the cause if the amendment is refused."""
-        words = _words({"set": set, "restore": restore, "reason": reason, **options})
-        return cast(str, json.loads(_call("propose", "--yes", "--json", "--dir", str(self.dir), *words))["id"])
+        to. Prints the consequences to stderr. Raises `Failed` with the cause if the amendment is refused."""
+        words = _words({"set": set, "restore": restore, "reason": reason, **options}, "propose")
+        printed = _call("propose", "--yes", "--json", "--dir", str(self._own_dir()), *words, is_heard=True)
+        return cast(str, json.loads(printed)["id"])
 
     def vote(self, id: str, yes: bool = True, **options: Any) -> None:
-        """Votes on an open amendment: `murmur vote`. The vote is final."""
+        """Votes on an open amendment: `murmur vote`. The vote is final, but the author's no withdraws the amendment."""
         # Otherwise the text "no" would count as yes.
         if not isinstance(yes, bool):
             raise TypeError(f"yes must be True or False, not {yes!r}")
-        _call("vote", "--json", "--dir", str(self.dir), *_words(options), "--", id, "yes" if yes else "no")
+        _call("vote", "--json", "--dir", str(self._own_dir()), *_words(options, "vote"), "--", id, "yes" if yes else "no")
 
     def amendments(self) -> dict[str, Any]:
         """Returns the peer's `amendments.json`. Its lists `open` and `passed` are empty until the peer has started."""
         try:
-            return cast("dict[str, Any]", json.loads((self.dir / "amendments.json").read_bytes()))
+            return cast("dict[str, Any]", json.loads((self._own_dir() / "amendments.json").read_bytes()))
         except FileNotFoundError:
             if self._process is None and not self.dir.is_dir():
                 raise
@@ -175,15 +204,18 @@ class Run:
         Raises `Failed` if the peer fails, or with code 143 if a task with `meet` was stopped early."""
         if self._process is not None and self._process.wait():
             self._must_run()
+        if self._process is not None:
+            self._own_dir()
 
     def eval(self, **options: Any) -> dict[str, Any]:
         """Measures the last saved model on held-out text, and returns what `murmur eval --json` prints."""
-        return cast("dict[str, Any]", json.loads(_call("eval", "--json", "--dir", str(self.dir), *_words(options))))
+        return cast("dict[str, Any]", json.loads(_call("eval", "--json", "--dir", str(self._own_dir()), *_words(options, "eval"))))
 
     def export(self, out: AnyPath) -> Path:
         """Writes the last saved model as a Hugging Face folder."""
-        _call("export", "--dir", str(self.dir), str(out))
-        return Path(out)
+        folder = _path(out)
+        _call("export", "--dir", str(self._own_dir()), "--", str(folder))
+        return folder
 
     def load(self, **options: Any) -> tuple[Any, Any]:
         """Returns the last saved model and its tokenizer, loaded with transformers (`murmur-train[hf]`)."""
@@ -232,6 +264,19 @@ class _Task(Run):
         return self._log.read_text(errors="replace")
 
 
+def _wrote_status(pid: int, began: float, dir: Path) -> bool | None:
+    """Returns whether a process has written the status in `dir` since `began`, or None if there is no status."""
+    try:
+        status = json.loads((dir / "status.json").read_bytes())
+    except (OSError, ValueError):
+        return None
+    writers = [status["pid"]]
+    # If MURMUR_BINARY is a script, the peer may be another process of its session.
+    with contextlib.suppress(OSError):
+        writers.append(os.getsid(status["pid"]))
+    return pid in writers and status["updated"] >= began
+
+
 def _log(dir: Path) -> Path:
     """Returns the file for the peer's output. It lies beside the directory, which has to be empty for a new run."""
     return dir.with_name(f"{dir.name}.log")
@@ -247,7 +292,7 @@ def _remove_old_logs(logs: Path, keep: int = 1000) -> None:
                 path.unlink()
 
 
-def _start_task(args: list[str], dir: AnyPath | None, folder: Path) -> Run:
+def _start_task(args: list[str], dir: Path | None, folder: Path) -> Run:
     """Starts a peer that ends with this process. Otherwise it would keep its slot and its GPU when an engine kills the task."""
     logs = folder / "logs"
     try:
@@ -264,7 +309,7 @@ def _start_task(args: list[str], dir: AnyPath | None, folder: Path) -> Run:
         with contextlib.suppress(OSError):
             fcntl.flock(out, fcntl.LOCK_EX | fcntl.LOCK_NB)
         process = subprocess.Popen(args, stdin=subprocess.PIPE, stdout=out, stderr=out, env=env, start_new_session=True)
-    return _Task(None if dir is None else Path(dir), folder, Path(name), process)
+    return _Task(dir, folder, Path(name), process)
 
 
 def capture(
@@ -293,7 +338,7 @@ def capture(
     that sees later tokens."""
     from . import _capture
 
-    return _capture.capture(model, folder, (micro_batch, seq_len), loss, logits, groups or {}, tokenizer)
+    return _capture.capture(model, _path(folder), (micro_batch, seq_len), loss, logits, groups or {}, tokenizer)
 
 
 def _with_model(run: str | None, folder: Callable[[], Path], options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -335,18 +380,29 @@ def _temporary_folder() -> Path:
 
 def _start(command: str, what: str | None, dir: AnyPath | None, options: Mapping[str, Any]) -> Run:
     run_file = None if command == "join" else what
-    if options.get("meet") is not None:
+    if isinstance(sets := options.get("set"), Mapping):
+        for key, value in sets.items():
+            if value is None and key != "training.end_tokens":
+                raise Failed(2, f"set: {key} cannot be None; give it a value, or leave it out")
+    began = time.time()
+    if options.get("meet") not in (None, False):
         options = _with_model(run_file, _temporary_folder, options)
-        folder = Path(options["meet"]).expanduser()
-        words = _words({**options, "meet": folder})
-        return _start_task([binary(), command, *([what] if what else []), *words], dir, folder)
-    place = Path(dir) if dir is not None else Path(tempfile.mkdtemp(prefix="murmur-", dir=Path.home())) / "peer"
+        folder = _path(options["meet"])
+        words = _words({**options, "meet": folder}, command)
+        own = None if dir is None else _path(dir)
+        run = _start_task([binary(), command, *([what] if what else []), *words], own, folder)
+        run._began = began
+        return run
+    place = _path(dir) if dir is not None else Path(tempfile.mkdtemp(prefix="murmur-", dir=Path.home())) / "peer"
     place.parent.mkdir(parents=True, exist_ok=True)
     options = _with_model(run_file, lambda: place.with_name(f"{place.name}.model"), options)
-    args = [binary(), command, *([what] if what else []), "--dir", str(place), *_words(options)]
+    args = [binary(), command, *([what] if what else []), "--dir", str(place), *_words(options, command)]
     with _log(place).open("ab") as log:
+        offset = log.tell()
         # The peer gets a session of its own. Otherwise Ctrl-C would reach it twice: from the terminal and from `stop`.
-        return Run(place, subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True))
+        run = Run(place, subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True))
+    run._began, run._log_offset = began, offset
+    return run
 
 
 def new(run: AnyPath, dir: AnyPath | None = None, **options: Any) -> Run:

@@ -11,7 +11,7 @@ __all__ = ["batches", "check", "inspect", "prepare"]
 
 
 def _report(command: str, *paths: AnyPath, **options: Any) -> list[dict[str, Any]]:
-    printed = _call("data", command, "--json", *_words(options), "--", *map(str, paths))
+    printed = _call("data", command, "--json", *_words(options, "data", command), "--", *map(str, paths))
     return [json.loads(line) for line in printed.split("\n") if line]
 
 

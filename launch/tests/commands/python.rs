@@ -315,6 +315,52 @@ fn the_package_writes_a_run_file_and_passes_its_warnings_on() {
     );
 }
 
+const AGAIN: &str = r#"
+import os
+import re
+import murmur
+from murmur._command import _call, _words
+
+switches = re.findall(r"--([a-z-]+)\W+<true\|false>", _call("join", "--help"))
+assert "keep-best" in switches
+for name in switches:
+    assert list(_words({name: False}, "join")) == [f"--{name}=false"], name
+given = {"private": False, "name": None, "relay": False, "follow": ["a", "b"], "set": {"a": {"b": [1]}, "c": None}}
+assert list(_words(given, "new")) == ["--relay=none", "--follow=a,b", '--set=a={"b" = [1]}', "--set=c=none"]
+
+def refused(call, words):
+    try:
+        call()
+    except murmur.Failed as error:
+        assert error.code == 2 and words in str(error) and "Training alone" not in str(error), error
+    else:
+        raise AssertionError(call)
+
+def train(lr, rounds):
+    return murmur.train("run.toml", "~/run", rounds=rounds, set={"training.optimizer.lr": lr}, threads=1, device="cpu")
+
+os.environ["HOME"] = os.getcwd()
+with train(0.001, 1) as run:
+    run.finish()
+    assert list(run.events(follow=False)) and run.export("~/out").is_dir() and not os.path.exists("~")
+    refused(lambda: run.export("hf://example/model"), "URL")
+    earlier = run.status()["pid"]
+with train(0.01, 1) as run:
+    for call in [lambda: run.wait("round>=1"), run.status, run.eval, lambda: next(run.events()), lambda: run.export("old")]:
+        refused(call, "another run")
+with train(0.001, 2) as run:
+    assert run.status()["pid"] != earlier
+    run.finish()
+"#;
+
+#[test]
+fn the_package_passes_every_value_on_and_reports_no_earlier_process() {
+    let home = tempfile::tempdir().unwrap();
+    tiny_run(home.path());
+    let output = python(home.path(), &[AGAIN]);
+    assert!(output.status.success(), "{}", stderr(&output));
+}
+
 /// Runs a script with its arguments.
 fn python(home: &Path, args: &[&str]) -> std::process::Output {
     Command::new("python3")
