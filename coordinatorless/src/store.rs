@@ -630,7 +630,12 @@ impl DirLock {
             .create(true)
             .truncate(false)
             .open(&path)?;
-        match file.try_lock() {
+        // `murmur status` takes the lock for a moment, to see whether a peer runs.
+        let again = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(30));
+            file.try_lock()
+        };
+        match file.try_lock().or_else(again).or_else(again).or_else(again) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(StoreError::InUse {

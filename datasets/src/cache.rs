@@ -87,6 +87,15 @@ impl Cache {
         self.held().limit
     }
 
+    pub fn contains(&self, block: u32) -> bool {
+        self.held().files.contains_key(&block)
+    }
+
+    /// The total size of all files in bytes.
+    pub fn used(&self) -> u64 {
+        self.held().bytes
+    }
+
     fn path(&self, block: u32) -> PathBuf {
         self.folder.join(block.to_string())
     }

@@ -217,6 +217,25 @@ impl Dataset {
         Ok(found)
     }
 
+    /// Returns for each block whether it is on this machine's disk. Checks no hashes.
+    #[doc(hidden)]
+    pub fn holdings(&self) -> Vec<bool> {
+        let mut lengths = std::collections::HashMap::new();
+        let is_held = |block: u32| {
+            let place = self.manifest.place(block);
+            let length = |file: &String| self.dir.join(file).metadata().map_or(0, |found| found.len());
+            *lengths.entry(place.file).or_insert_with_key(length) >= place.bytes.end || self.cache.contains(block)
+        };
+        (0..self.manifest.block_count() as u32).map(is_held).collect()
+    }
+
+    /// Whether the cache can take another block for other peers. If the text does not fit, a quarter stays free for training.
+    #[doc(hidden)]
+    pub fn has_room(&self) -> bool {
+        let (limit, block) = (self.cache.limit(), self.manifest.place(0).bytes.end);
+        limit >= self.manifest.total_bytes() || self.cache.used() + block <= limit / 4 * 3
+    }
+
     fn read_block(&self, block: u32) -> Result<Vec<u8>, BlockError> {
         let is_right = |bytes: &[u8]| Some(*blake3::hash(bytes).as_bytes()) == self.hash(block);
         if let Some(bytes) = self.cache.get(block) {

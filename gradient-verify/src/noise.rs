@@ -157,6 +157,10 @@ impl Gap {
             .collect()
     }
 
+    pub(crate) fn begins_with_guess(&self) -> bool {
+        self.steps.first().is_some_and(|first| first.inputs > GUESS)
+    }
+
     /// Returns the excess of each step that counts for an accusation.
     fn accusing_steps(&self, noise: &Self) -> Vec<f64> {
         let worst = noise
@@ -246,7 +250,7 @@ pub fn weigh<E>(
     if claim.whole <= SHARP.min(bound) {
         return Ok(Weighed::plainly(Outcome::Unclear));
     }
-    if claim.steps.first().is_some_and(|first| first.inputs > GUESS) {
+    if claim.begins_with_guess() {
         return Ok(Weighed::plainly(Outcome::Mismatch));
     }
     if let Some(known) = known.filter(|known| !known.is_blind() && claim.excess(known, bound) <= MATCH) {

@@ -163,6 +163,33 @@ pub fn replay(audit: Audit<'_>) -> Result<Replay, ReplayError> {
     Ok(Replayed::of(audit, sketched_steps)?.replay)
 }
 
+/// Replays only the first step, and returns whether the member's sketch of it is a guess. Rounding cannot explain that, so a
+/// voter can confirm an accusation without the other steps.
+///
+/// # Errors
+/// See [`ReplayError`].
+#[doc(hidden)]
+pub fn is_first_step_a_guess(audit: &mut Audit<'_>, sketched_steps: usize) -> Result<bool, ReplayError> {
+    let asked = asked(audit, &parts(audit.codec, audit.leaves)?, sketched_steps);
+    let root = &audit.order.contribution.commit.accumulator_after;
+    let claimed = Opened::new(&asked, Which::After, audit.accumulator_after, root)?.sketches();
+    audit.model.load_flat(&audit.params).map_err(LocalError::from)?;
+    let (_, sketches) = take_steps(audit, 1, |model, training, inputs| {
+        sketched_round(model, training, inputs, None)
+    })?;
+    Ok(Gap::new(0.0, &claimed, &sketches).begins_with_guess())
+}
+
+fn asked<'a>(audit: &Audit<'a>, parts: &[Range<usize>], sketched_steps: usize) -> Asked<'a> {
+    Asked {
+        params: audit.codec.params(),
+        compared: parts.iter().map(Range::len).sum(),
+        sketched_steps,
+        leaves: audit.leaves,
+        zero: audit.accumulator_zero,
+    }
+}
+
 /// A round that was replayed, with what it takes to replay it again.
 pub(crate) struct Replayed<'a> {
     audit: Audit<'a>,
@@ -196,13 +223,7 @@ impl<'a> Replayed<'a> {
         let steps = claimed_steps(audit.order, audit.training)?;
         check_shards(commit, audit.shards)?;
         let parts = parts(codec, audit.leaves)?;
-        let asked = Asked {
-            params: codec.params(),
-            compared: parts.iter().map(Range::len).sum(),
-            sketched_steps,
-            leaves: audit.leaves,
-            zero: audit.accumulator_zero,
-        };
+        let asked = asked(&audit, &parts, sketched_steps);
         let open = |which, bytes, root| Opened::new(&asked, which, bytes, root);
         let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
         let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;

@@ -130,6 +130,9 @@ pub enum AnyCommand {
         after_help = "Example:\n  murmur init --model hf://HuggingFaceTB/SmolLM2-135M-Instruct --text chats.jsonl --lora > run.toml\n  murmur init --model 1b --text ./corpus --tokens 350B --members 128 --line 100/20 --card rtx4090 > run.toml"
     )]
     Init(init::InitArgs),
+    /// Lets a running peer rest for a while. It frees the computer, and goes on by itself.
+    #[command(after_help = "Example:\n  murmur rest 2h\n  murmur rest 0")]
+    Rest(observer::commands::rest::RestArgs),
     /// The steps of `murmur.capture` in Python.
     #[command(subcommand, hide = true)]
     Graph(graph::GraphCommand),
@@ -144,6 +147,7 @@ impl AnyCommand {
             Self::Steer(Steer::Invite(args)) => observer::commands::invite::run(&args),
             Self::Plan(args) => plan::run(&args),
             Self::Init(args) => init::run(&args),
+            Self::Rest(args) => observer::commands::rest::run(&args),
             Self::Graph(command) => graph::run(command),
         }
     }

@@ -33,7 +33,7 @@ use trainer::config::ScheduleShape;
 
 use self::card::Pace;
 pub use self::line::Line;
-use crate::peer::resources::capacity::disk_with;
+use crate::peer::resources::capacity::{disk_with, writes_with};
 use crate::peer::settings::Settings;
 use crate::run_file::{RunPlan, has_sampled_audits};
 
@@ -112,6 +112,9 @@ pub struct Forecast {
     pub days: Option<f64>,
     /// Text is not included.
     pub disk_bytes: u64,
+    /// The bytes written to the disk in a day: by default, and with `--spare-disk`.
+    pub daily_writes: u64,
+    pub spared_daily_writes: u64,
 }
 
 /// The settings of a round that follow the number of members.
@@ -175,6 +178,8 @@ impl Forecast {
         // A member keeps its own pieces and those that it sums for about as long as the sums.
         let kept = |(_, bytes)| bytes + (1 + SUMMERS as u64) * contribution_bytes;
         let all_bytes = sums.map_or(contribution_bytes.saturating_mul(members as u64), kept);
+        let daily = |bytes: u64| (bytes as f64 * 86_400.0 / round_secs) as u64;
+        let [daily_writes, spared_daily_writes] = writes_with(&config, all_bytes)?.map(daily);
         Ok(Self {
             members,
             steps,
@@ -198,6 +203,8 @@ impl Forecast {
             rounds,
             days: rounds.map(|rounds| rounds as f64 * (round_secs + audits * train_secs) / 86_400.0),
             disk_bytes: disk_with(&config, 0, all_bytes)?,
+            daily_writes,
+            spared_daily_writes,
         })
     }
 }

@@ -8,11 +8,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
+use observer::commands::rest;
 use observer::output;
 use observer::spinning::short_spin;
 
 /// The commands of `murmur-compute`, for `murmur --help`. `tests/cli.rs` compares the lists of both programs.
-const COMPUTING: [(&str, &str); 17] = [
+const COMPUTING: [(&str, &str); 18] = [
     (
         "demo",
         "Shows a whole run on this machine: peers train together, one is killed and restarted, one joins late",
@@ -63,6 +64,10 @@ const COMPUTING: [(&str, &str); 17] = [
         "init",
         "Writes a run file that suits a model, a text and the members, with a reason for each value",
     ),
+    (
+        "rest",
+        "Lets a running peer rest for a while. It frees the computer, and goes on by itself",
+    ),
 ];
 /// Number of commands in [`COMPUTING`] that `murmur --help` lists first. Then come the commands that this program runs
 /// itself, then the rest of [`COMPUTING`].
@@ -78,6 +83,10 @@ fn main() -> ! {
             outline().get_matches();
             0
         }
+        Some(first) if first == rest::RESTING => output::run(output::DEFAULT_LOG, || match rest::wait(&words[1..])? {
+            true => become_compute(&words[1..]),
+            false => Ok(()),
+        }),
         Some(first) if is_ours(first) => {
             let (command, log) = observer::commands::parse(std::env::args_os());
             output::run(&log, || observer::commands::run(command))

@@ -13,9 +13,11 @@
 
 pub(crate) mod compute;
 pub mod context;
+mod copying;
 pub(crate) mod data;
 pub(crate) mod joining;
 mod learning;
+pub(crate) mod leaving;
 mod reporter;
 pub(crate) mod resources;
 pub mod settings;
@@ -23,22 +25,20 @@ pub(crate) mod steering;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Command, Naming, Node, NodeBuilder, NodeConfig, Steering, Stop, TrainerHandle};
+use coordinatorless::node::{Naming, Node, NodeBuilder, NodeConfig, Steering, Stop, TrainerHandle};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
 use datasets::vocabulary::vocabulary_path;
 use observer::end::RunEnded;
 use observer::events::{Entry, Event, EventLog, Status};
-use observer::output::{complain, describe, exit};
-use observer::peer_dir::{ENDS_WITH_STDIN, PeerDir, PeerFile};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use observer::output::describe;
+use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
@@ -50,8 +50,10 @@ use self::context::RunContext;
 use self::data::text::Sources;
 pub use self::data::{mirrors, text};
 use self::joining::admission;
+use self::leaving::{Leaving, RestIsDue};
 use self::reporter::{ASK_THE_OTHERS, Reporter};
 use self::resources::capacity;
+use self::resources::in_memory::InMemory;
 use self::steering::Voter;
 use crate::device::threads;
 
@@ -95,8 +97,13 @@ pub type ChangeNode = Box<dyn FnOnce(Node) -> Result<Node> + Send>;
 /// # Errors
 /// The disk, the network or the model fails; too few members are left to end the run; or the configuration contradicts itself (exit code 2).
 pub async fn run(start: Start) -> Result<()> {
+    run_until_rest(start, false).await
+}
+
+/// Runs a peer. If it `can_rest`, it also stops with [`RestIsDue`], and the caller starts it again after the rest.
+pub(crate) async fn run_until_rest(start: Start, can_rest: bool) -> Result<()> {
     let net = start.net.clone();
-    let outcome = take_part(start).await;
+    let outcome = take_part(start, can_rest).await;
     // The node closes the network, but an error may end the peer before the node runs.
     if outcome.is_err() {
         net.shutdown().await;
@@ -104,7 +111,7 @@ pub async fn run(start: Start) -> Result<()> {
     outcome
 }
 
-async fn take_part(start: Start) -> Result<()> {
+async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     let Start {
         dir,
         store,
@@ -119,13 +126,18 @@ async fn take_part(start: Start) -> Result<()> {
     let config = agreed.settings.clone();
     let context = Arc::new(RunContext::open(agreed, &dir, threads(local.threads)?)?);
     let text = capacity::text_on_disk(context.text.manifest(), &dir, &local);
+    let sharing = dir.sharing()?;
+    let is_server = sharing.no_training;
     capacity::must_fit(&config, text, &dir, &local)?;
+    let in_memory = InMemory::place(&dir, &keys, &context, sharing.spare_disk && !is_server)?;
     let sources = Sources {
-        mirrors: [&local.mirrors[..], &config.data.mirrors].concat(),
+        mirrors: local.mirrors.clone(),
         peers: None,
         cache: local.data_cache(),
     };
     context.connect(&net, sources)?;
+    context.sets().follow_mirrors(&config.data.mirrors, &context.text);
+    let copier = (!options.alone).then(|| tokio::spawn(copying::run(context.clone(), net.clone(), is_server)));
     let naming = Naming::open(dir.path().to_owned(), context.run(), &keys, dir.name()?);
     // The peer may change to a branch that has not ended.
     RunEnded::remove(dir.path())?;
@@ -144,7 +156,9 @@ async fn take_part(start: Start) -> Result<()> {
     let (evals_sender, evals) = mpsc::channel(16);
     let (stage_sender, stage) = watch::channel(None);
     let (commands_sender, commands) = mpsc::channel(4);
+    let (status_sender, status) = watch::channel(None);
     let channels = Channels {
+        status: status.clone(),
         contributions: Contributions::new(net.clone()),
         events: events_sender,
         evals: evals_sender,
@@ -163,7 +177,6 @@ async fn take_part(start: Start) -> Result<()> {
 
     // The reporter tells the user, and other programs, what happens.
     let (notices_sender, notices) = mpsc::channel(4096);
-    let (status_sender, status) = watch::channel(None);
     let reporter = Reporter::new(
         dir.clone(),
         keys.id(),
@@ -172,7 +185,8 @@ async fn take_part(start: Start) -> Result<()> {
         log,
         &local,
         options.alone,
-    );
+    )
+    .in_role(is_server, can_rest);
     // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
     let (runtime, last_status) = (tokio::runtime::Handle::current(), status.clone());
     let (amendments_sender, amendments) = mpsc::channel(4096);
@@ -203,8 +217,8 @@ async fn take_part(start: Start) -> Result<()> {
         commands_sender.clone(),
     );
     let refusal = tokio::spawn(refusal);
-    let is_leaving = Arc::new(AtomicBool::new(false));
-    let listening = tokio::spawn(leave_on_signal(commands_sender, is_leaving.clone()));
+    let leaving = Leaving::new(&dir, &net, can_rest.then_some(sharing));
+    let listening = tokio::spawn(leaving.clone().listen(commands_sender));
     let mut node = Node {
         config: node_config(&context, &dir, &keys, local, options.last_round),
         store,
@@ -226,20 +240,22 @@ async fn take_part(start: Start) -> Result<()> {
     }
     // A large model takes turns with its evaluation, which would use up the time of the first round.
     if is_founding {
-        computing.finish_models(|| is_leaving.load(Ordering::Relaxed)).await;
+        computing.finish_models(|| leaving.has_begun()).await;
     }
     let outcome = NodeBuilder::new(node)
         .steering(steering)
         .naming(naming)
         .summer(summer)
+        .serving_only(is_server)
         .run()
         .await;
 
     // The node has closed its channels, so the threads save the model and end.
     if outcome.is_ok() {
-        computing.finish_models(|| is_leaving.load(Ordering::Relaxed)).await;
+        computing.finish_models(|| leaving.has_begun()).await;
     }
-    listening.abort();
+    copier.inspect(|task| task.abort());
+    leaving.count_traffic(true);
     refusal.abort();
     let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
     // The reporter has stayed, because the threads may have finished an evaluation meanwhile.
@@ -254,7 +270,7 @@ async fn take_part(start: Start) -> Result<()> {
     let complete = last.as_ref().filter(|last| last.chain.is_trained(&config));
     let trained = complete.and_then(|last| last.chain.idle_after(&config));
     let stays = |trained: Round| options.last_round.is_none_or(|last| last > trained.0);
-    let is_stranded = trained.is_some_and(stays) && end.is_none() && !is_leaving.load(Ordering::Relaxed);
+    let is_stranded = trained.is_some_and(stays) && end.is_none() && !leaving.has_begun();
     let refusal = refusal.await.ok().flatten().map_or(Ok(()), Err);
     let outcome = computed
         .and(outcome.map_err(Into::into))
@@ -272,6 +288,11 @@ async fn take_part(start: Start) -> Result<()> {
     if let Some(end) = &end {
         end.write(dir.path())?;
         log.log(Entry::RunEnded(end.clone()))?;
+    }
+    drop(in_memory);
+    listening.abort();
+    if outcome.is_ok() && leaving.is_for_rest() && (end.is_none() || is_server) {
+        return Err(RestIsDue.into());
     }
     let reason = match &outcome {
         Err(error) => describe(error),
@@ -328,61 +349,4 @@ fn shared_files(dir: &PeerDir, context: &RunContext) -> Vec<PathBuf> {
         .chain(context.graph().map(|_| dir.start_graph()))
         .chain(observer::carried::Carried::of(dir).map(|_| observer::carried::Carried::path(dir)))
         .collect()
-}
-
-/// At the first signal, leaves the run and finishes what is being written. At the second signal, ends the process at once.
-async fn leave_on_signal(commands: mpsc::Sender<Command>, is_leaving: Arc<AtomicBool>) {
-    let mut signals = Signals::new();
-    tokio::select! {
-        () = signals.next() => {}
-        () = parent_is_gone() => {}
-    }
-    is_leaving.store(true, Ordering::Relaxed);
-    complain("leaving; what is being written is finished first (Ctrl-C again: at once)");
-    let _ = commands.send(Command::Leave).await;
-    signals.next().await;
-    exit(130);
-}
-
-/// The signals that end a peer: Ctrl-C, SIGTERM of a service manager, SIGHUP of a terminal that is closed.
-struct Signals(Vec<Signal>);
-
-impl Signals {
-    fn new() -> Self {
-        let hangup = (!ignores_hangup()).then(SignalKind::hangup);
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate()]
-            .into_iter()
-            .chain(hangup);
-        let listen = |kind| signal(kind).inspect_err(|error| tracing::warn!("cannot listen for {kind:?}: {error}"));
-        Self(kinds.filter_map(|kind| listen(kind).ok()).collect())
-    }
-
-    async fn next(&mut self) {
-        let each: Vec<_> = self.0.iter_mut().map(|signal| Box::pin(signal.recv())).collect();
-        match each.is_empty() {
-            true => std::future::pending().await,
-            false => drop(futures::future::select_all(each).await),
-        }
-    }
-}
-
-/// Returns whether this process continues when its terminal is closed, as after a start with `nohup`.
-pub(crate) fn ignores_hangup() -> bool {
-    // SAFETY: `sigaction` consists of numbers and a null pointer, so all of its bytes may be zero.
-    let mut present: libc::sigaction = unsafe { std::mem::zeroed() };
-    // SAFETY: with a null pointer for the new action, the call only writes the present action into `present`.
-    let read = unsafe { libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut present) };
-    read == 0 && present.sa_sigaction == libc::SIG_IGN
-}
-
-async fn parent_is_gone() {
-    if std::env::var_os(ENDS_WITH_STDIN).is_none() {
-        return std::future::pending().await;
-    }
-    let (sender, ended) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
-        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        let _ = sender.send(());
-    });
-    let _ = ended.await;
 }

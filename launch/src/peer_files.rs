@@ -4,20 +4,29 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use coordinatorless::config::RunConfig;
 use coordinatorless::released::protocol_8::text::Text;
 use coordinatorless::types::Hash;
 use datasets::{Dataset, Rules, Vocabulary};
+use observer::events::Status;
+use observer::outlook::Outlook;
 use observer::output::usage;
-use observer::peer_dir::{PeerDir, write_whole};
+use observer::peer_dir::{PeerDir, is_in_use, write_whole};
 use serde::{Deserialize, Serialize};
 use trainer::checkpoint;
 use trainer::model::Layout;
 
 /// The folder within `data` that holds the further sets.
 pub(crate) const SETS: &str = "sets";
+
+/// A peer saves a model of up to so many bytes after every round. It saves a larger one when a command asks for it, and when it
+/// stops, because that spares the disk.
+pub(crate) const ALWAYS_SAVED: u64 = 8 << 20;
+/// How long a command waits for a running peer to save its model.
+const SAVE_PATIENCE: Duration = Duration::from_secs(120);
 
 /// Opens the run's text. Blocks of it may be missing.
 ///
@@ -176,6 +185,45 @@ pub fn save_model(dir: &PeerDir, layout: &Layout, params: &[f32], version: Model
     save_version(dir, version)
 }
 
+/// Makes a snapshot the current model, without writing it again.
+pub(crate) fn link_model(dir: &PeerDir, snapshot: &Path, version: ModelVersion) -> Result<()> {
+    let (model, _) = model_files(dir);
+    let aside = model.with_extension("part");
+    let _absent = fs::remove_file(&aside);
+    fs::hard_link(snapshot, &aside)?;
+    fs::rename(aside, model)?;
+    save_version(dir, version)
+}
+
+/// The file with which a command asks a running peer to save its model. The peer then deletes it.
+pub(crate) fn save_request(dir: &PeerDir) -> PathBuf {
+    dir.snapshots().join("current.wanted")
+}
+
+/// Lets a running peer save its newest model. Warns if the saved one stays older than the peer's last status.
+fn ask_for_newest(dir: &PeerDir) {
+    let Some(status) = Status::read(dir.path()) else { return };
+    let is_older = |saved: &ModelVersion| {
+        saved.model_root != status.model_root && (saved.round < status.round || saved.branch != status.branch)
+    };
+    let older = || saved_version(dir).filter(is_older);
+    // A peer of an earlier release has no outlook, and reads no request.
+    let listens = || is_in_use(dir.path()) && Outlook::read(dir.path()).is_some();
+    let (request, began) = (save_request(dir), Instant::now());
+    if older().is_some() && listens() && status.is_listening() && File::create(&request).is_ok() {
+        while request.exists() && listens() && began.elapsed() < SAVE_PATIENCE {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+    if let Some(saved) = older() {
+        tracing::warn!(
+            "this is the model of round {}, but the peer has reached round {}. For the newest one, repeat this command while the peer runs",
+            saved.round,
+            status.round
+        );
+    }
+}
+
 /// Notes that the saved model is also the model `version`.
 pub(crate) fn save_version(dir: &PeerDir, version: ModelVersion) -> Result<()> {
     write_whole(&model_files(dir).1, &serde_json::to_vec(&version)?)
@@ -211,6 +259,7 @@ pub fn with_stored_outer_state(dir: &PeerDir, layout: Layout) -> Layout {
 /// # Errors
 /// The peer has no model yet (exit code 2), or the file is damaged.
 pub fn load_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVersion)> {
+    ask_for_newest(dir);
     let (model, note) = model_files(dir);
     let version = read_version(&note).ok_or_else(|| {
         usage(format!(

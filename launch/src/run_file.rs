@@ -78,6 +78,8 @@ pub enum Text {
     Paths(Vec<PathBuf>),
 }
 
+const AMONG_FRIENDS: &str = "This is a run among friends: all work is paid unless an audit fails. Audits catch cheats, but cheating under new keys can pay.";
+
 /// The oldest protocol that a new run can have.
 const OLDEST_CREATED: u16 = 16;
 
@@ -532,9 +534,13 @@ impl RunPlan {
             None => {
                 let loopholes = economics.loopholes(self.largest_quota(), self.shared.verification.max_distance);
                 let warn = |loophole: &Loophole| format!("Warning: some cheating pays in this run: {loophole}.");
-                Ok(match loopholes.is_empty() {
+                let trust = coordinatorless::internal::Rules::of(self.draft()?.protocol)
+                    .trusts_members()
+                    .then(|| AMONG_FRIENDS.to_owned());
+                let lines: Vec<String> = trust.into_iter().chain(loopholes.iter().map(warn)).collect();
+                Ok(match lines.is_empty() {
                     true => "Cheating does not pay in this run.".to_owned(),
-                    false => loopholes.iter().map(warn).collect::<Vec<_>>().join("\n"),
+                    false => lines.join("\n"),
                 })
             }
             Some(objection) if allow_unsafe => Ok(format!("Cheating pays in this run: {objection}.")),
@@ -738,10 +744,7 @@ mod tests {
             (include_str!("../runs/small.toml"), &[]),
         ] {
             let plan = parse(text, sets).unwrap();
-            assert_eq!(
-                plan.check_economics(false).unwrap(),
-                "Cheating does not pay in this run."
-            );
+            assert_eq!(plan.check_economics(false).unwrap(), AMONG_FRIENDS);
             let numbers = plan.economics().to_string();
             assert!(numbers.contains("is caught within"), "{numbers}");
         }
@@ -769,7 +772,7 @@ mod tests {
             assert_eq!(warning.contains("vesting_rounds = 3102"), set.starts_with("rewards"));
         }
         let short = |set| said(&["membership.round_batches=60", set]).1;
-        assert_eq!(short("training.precision=fp32"), "Cheating does not pay in this run.");
+        assert_eq!(short("training.precision=fp32"), AMONG_FRIENDS);
         assert!(short("training.precision=bf16").contains("10% of its work"));
     }
 

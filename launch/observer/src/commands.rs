@@ -7,6 +7,8 @@ pub mod ledger;
 mod offer;
 pub mod payout;
 mod relay;
+#[doc(hidden)]
+pub mod rest;
 mod service;
 mod status;
 mod watch;

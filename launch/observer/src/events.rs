@@ -13,7 +13,6 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use coordinatorless::types::{Hash, PeerId};
@@ -22,7 +21,7 @@ use serde_json::json;
 
 #[doc(hidden)]
 pub use self::status::Diagnosed;
-pub use self::status::{Doing, MemberStatus, OwnStatus, Stage, Status, StatusFile, TextStatus};
+pub use self::status::{Doing, MemberStatus, OwnStatus, Stage, Status, StatusFile, TextStatus, now};
 use crate::amendments::AmendmentEvent;
 use crate::end::RunEnded;
 use crate::health::{Diagnosis, Health};
@@ -209,13 +208,6 @@ pub enum Entry {
     RunEnded(RunEnded),
     #[doc(hidden)]
     Health(Diagnosis),
-}
-
-/// Returns the time in Unix seconds.
-pub fn now() -> f64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0.0, |since| since.as_secs_f64())
 }
 
 pub struct EventLog {

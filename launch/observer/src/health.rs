@@ -64,6 +64,10 @@ pub enum Cause {
     Stalled,
     /// The members have barred this peer.
     Removed,
+    /// The peer has signed off for a while, as its user wants.
+    Resting,
+    /// No peer and no mirror delivers a part of the text.
+    TextMissing,
     /// Only another release knows the cause.
     #[serde(other)]
     Other,
@@ -97,9 +101,13 @@ impl Diagnosis {
             Cause::Alone => State::Alone,
             Cause::NotCounted => State::NotCounted,
             Cause::DiskFull => State::DiskFull,
-            Cause::LossExploded | Cause::WorseThanStart | Cause::Stalled | Cause::Removed | Cause::Other => {
-                State::Other
-            }
+            Cause::LossExploded
+            | Cause::WorseThanStart
+            | Cause::Stalled
+            | Cause::Removed
+            | Cause::Resting
+            | Cause::TextMissing
+            | Cause::Other => State::Other,
         };
         let text = self.text.clone();
         Health { state, text }

@@ -16,7 +16,8 @@
 //! - [`carried`]: the points that a successor run carries over.
 //! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
-//! - [`end`]: the end of its run.
+//! - [`end`]: the end of its run. `outlook`: the way there.
+//! - `rest`: the times in which it does not work. `allowance`: the hours and the traffic that its owner allows.
 //! - [`sets`]: the data sets of its run. `held_out`: its losses on them.
 //! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
@@ -28,6 +29,8 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+#[doc(hidden)]
+pub mod allowance;
 pub mod amendments;
 pub mod arguments;
 pub mod carried;
@@ -44,11 +47,17 @@ pub mod legacy;
 pub mod names;
 pub mod news;
 pub mod outbox;
+#[doc(hidden)]
+pub mod outlook;
 pub mod output;
 pub mod passes;
 pub mod peer_dir;
 pub mod plain;
 pub mod relay_limit;
+#[doc(hidden)]
+pub mod rest;
 pub mod sets;
+#[doc(hidden)]
+pub mod signals;
 pub mod spinning;
 pub mod typed;

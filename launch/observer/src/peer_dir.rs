@@ -4,6 +4,7 @@ mod disk;
 mod key;
 mod own_settings;
 mod run_settings;
+mod sharing;
 
 use std::fs::{self};
 use std::path::{Path, PathBuf};
@@ -14,6 +15,8 @@ use coordinatorless::types::RunId;
 
 pub use self::disk::{free_disk, is_in_use, write_in_parts, write_whole};
 pub use self::own_settings::{Follow, KnownPeer, PeerFile};
+#[doc(hidden)]
+pub use self::sharing::Sharing;
 use crate::folders::data_home;
 use crate::output::usage;
 

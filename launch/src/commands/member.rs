@@ -4,6 +4,7 @@ mod create;
 mod inputs;
 mod meet;
 mod options;
+mod role;
 mod start;
 mod successor;
 
@@ -149,6 +150,11 @@ pub fn new(args: &NewArgs) -> Result<()> {
         print!("{}", run_text(run)?);
         return Ok(());
     }
+    if args.peer.is_server() {
+        return Err(usage(
+            "--no-training: a run's founder must train, because it has all votes at first. Start the server with `murmur join TICKET --no-training`",
+        ));
+    }
     let shared = args.meet.as_deref().and_then(meet::run_in);
     let (mut plan, source) = args.plan.load(shared.as_ref().map(PeerDir::path).or(dir.as_deref()))?;
     plan.add_stewards(&args.stewards)?;
@@ -175,7 +181,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
             dir.path().display()
         ));
         args.tell_economics(&plan);
-        args.peer.remember_address(&dir)?;
+        args.peer.remember(&dir)?;
         return resume_as(dir, local, up_to(args.rounds), Some(&args.peer), None);
     }
     let (dir, local) = found(args, &plan, source.as_ref(), dir.as_deref())?;
@@ -200,7 +206,7 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
         config.id().short(),
         dir.path().display()
     ));
-    args.peer.remember_address(&dir)?;
+    args.peer.remember(&dir)?;
     Ok((dir, local))
 }
 
@@ -237,6 +243,11 @@ fn new_in_folder(args: &NewArgs, folder: &Path, plan: &RunPlan, source: Option<&
 
 fn enter(folder: &Path, dir: Option<&Path>, rounds: Option<u64>, peer: &PeerOptions) -> Result<Meeting> {
     check(&peer.over(PeerFile::default()))?;
+    if peer.wants_rests() {
+        return Err(usage(
+            "--hours and --max-traffic do not work with --meet, because the cluster decides when a task runs; leave them out",
+        ));
+    }
     let meeting = Meeting::enter(folder, dir, rounds)?;
     restore_run_file(meeting.dir())?;
     Ok(meeting)
@@ -248,7 +259,7 @@ fn take_part(meeting: &Meeting, run: RunId, ticket: Option<&str>, peer: &PeerOpt
     let (dir, options) = (meeting.dir().clone(), up_to(meeting.last_round));
     let mut local = peer.over(dir.peer_file()?);
     check(&local)?;
-    peer.remember_address(&dir)?;
+    peer.remember(&dir)?;
     let given = ticket.map(read_ticket).transpose()?;
     let is_new = !dir.run_file().is_file();
     let contacts = is_new
@@ -328,7 +339,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         if args.new_key {
             take_new_key(&dir)?;
         }
-        args.peer.remember_address(&dir)?;
+        args.peer.remember(&dir)?;
         let options = RunOptions {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
@@ -345,7 +356,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     let mut local = args.peer.over(dir.peer_file()?);
     check(&local)?;
     local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
-    args.peer.remember_address(&dir)?;
+    args.peer.remember(&dir)?;
     in_runtime(join_first_time(
         dir,
         local,
@@ -392,6 +403,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
             create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?.0
         }
     };
+    args.machine.remember(&dir)?;
     Progress::new(false).head(&format!(
         "Training alone. This peer's files are in {}.",
         dir.path().display()

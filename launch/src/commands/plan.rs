@@ -264,7 +264,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 21] {
+fn rows(of: &Forecast) -> [(&'static str, String, bool); 23] {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -314,6 +314,8 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 21] {
         ("rounds", or_none(of.rounds.map(thousands)), true),
         ("time until the end", or_none(end), true),
         ("disk, without the text", Bytes(of.disk_bytes).to_string(), true),
+        ("written to disk a day", Bytes(of.daily_writes).to_string(), true),
+        ("  with --spare-disk", Bytes(of.spared_daily_writes).to_string(), true),
     ]
 }
 

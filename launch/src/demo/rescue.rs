@@ -8,7 +8,6 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use coordinatorless::chain::ledger::REQUIRED_PROOFS;
 use coordinatorless::config::steering::STEERING;
 use observer::amendments::{Amendments, PassedAmendment};
 use observer::commands::ledger;
@@ -178,9 +177,8 @@ impl Story<'_> {
         report.ledgers_verified = verified.len();
         let balances: Vec<Value> = dirs().filter_map(|dir| ledger::balances_json(dir).ok()).collect();
         let accounts = || balances.iter().filter_map(|all| all["members"].as_array()).flatten();
-        let proven = || accounts().filter(|account| account["proofs"] == REQUIRED_PROOFS);
         let is_contested = report.ends.iter().any(|end| end.contested);
-        let are_final = proven().count() > 0 && proven().all(|one| one["provisional"] == 0) && !is_contested;
+        let are_final = accounts().count() > 0 && accounts().all(|one| one["provisional"] == 0) && !is_contested;
         let (before, ruined, restored) = (report.loss_before, report.loss_ruined, report.loss_restored);
         let checks = [
             (
@@ -192,7 +190,7 @@ impl Story<'_> {
                 "all peers ended by themselves, with exit code 0".into(),
             ),
             (report.roots_equal, "their models are equal".into()),
-            (are_final, "all proven points are final".into()),
+            (are_final, "all points are final".into()),
             (accounts().all(|one| one["slashed"] == 0), "nobody was banned".into()),
             (
                 verified.len() == self.exits.len(),

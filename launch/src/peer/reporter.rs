@@ -12,8 +12,9 @@ use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
 use observer::events::{Diagnosed, Entry, Event, EventLog, OwnStatus, Stage, Status, StatusFile, now};
-use observer::health::Diagnosis;
+use observer::health::{Cause, Diagnosis};
 use observer::news::event_line;
+use observer::outlook::Outlook;
 use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
 use observer::sets::SetEval;
@@ -32,10 +33,11 @@ mod verdicts;
 use self::checkup::{Checkup, Telling};
 pub(super) use self::ending::ASK_THE_OTHERS;
 use self::sets::SetReport;
-use self::status::{Averages, gflops, members, points, share, ticket};
+use self::status::{Averages, IDLE_ROUNDS, gflops, members, points, share, ticket};
 use self::traffic::Traffic;
 use super::compute::evaluation::Evaluation;
 use super::context::RunContext;
+use super::copying;
 use super::learning::Learning;
 use crate::run_file::StepBounds;
 
@@ -73,6 +75,9 @@ pub struct Reporter {
     sets: SetReport,
     checkup: Checkup,
     averages: Averages,
+    /// The content of `outlook.json`.
+    outlook: Option<Outlook>,
+    can_rest: bool,
 }
 
 impl Reporter {
@@ -95,6 +100,8 @@ impl Reporter {
             sets: SetReport::open(&dir),
             checkup: Checkup::new(me, &dir, context.clone(), net.clone(), local),
             averages: Averages::default(),
+            outlook: None,
+            can_rest: false,
             ticket_printed: false,
             dir,
             me,
@@ -113,6 +120,12 @@ impl Reporter {
             warned_of_disk: false,
             max_disk: local.max_disk.map(|limit| limit.0),
         }
+    }
+
+    /// Sets whether the peer only serves data, and whether it can rest.
+    pub fn in_role(mut self, is_server: bool, can_rest: bool) -> Self {
+        (self.checkup.is_server, self.can_rest) = (is_server, can_rest);
+        self
     }
 
     /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its
@@ -443,7 +456,6 @@ impl Reporter {
         let ledger = &node.chain.ledger;
         let own = points(ledger, &self.me);
         self.averages.add_totals(now(), agreed.tokens, own);
-        let (tokens_per_sec, points_per_sec) = self.averages.paces();
         let addr = PeerAddr::from(&self.net.addr().await);
         let ticket = (!self.alone)
             .then(|| ticket(self.run, node, &addr, &self.net))
@@ -452,6 +464,23 @@ impl Reporter {
         self.learning.has_read(self.sets.sets());
         self.follow_amendments(&node.chain);
         let health = self.judge_health(node);
+        let is_idle = node.chain.is_idle(&self.context.config);
+        let trains = |id| {
+            node.chain
+                .member(&id)
+                .is_some_and(|one| one.missed_rounds < IDLE_ROUNDS)
+        };
+        // The rounds that a peer catches up with say nothing about the speed.
+        if is_idle
+            || node.model.is_none()
+            || self.checkup.is_stuck()
+            || health.cause == Cause::Stalled
+            || !node.chain.active().any(trains)
+        {
+            self.averages.stand_still();
+        }
+        let (tokens_per_sec, points_per_sec) = self.averages.paces();
+        self.write_outlook(&node.chain);
         self.print_ticket_once(node, ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;
         let status = Status {
@@ -465,12 +494,12 @@ impl Reporter {
             val_loss: self.val_loss,
             tokens: agreed.tokens,
             tokens_per_sec,
-            members: members(node),
+            members: members(node, is_idle),
             has_probation: agreed.has_probation,
             me: OwnStatus {
                 id: self.me,
                 points: u64::try_from(own).unwrap_or(u64::MAX),
-                earning_per_hour: 3600.0 * points_per_sec,
+                earning_per_hour: 3600.0 * points_per_sec * f64::from(trains(self.me)),
                 utilisation: self.averages.utilisation(),
                 upload: node.traffic.0,
                 download: node.traffic.1,
@@ -491,6 +520,19 @@ impl Reporter {
             tracing::error!("{error:#}");
         }
         self.watch_disk(node.disk);
+    }
+
+    fn write_outlook(&mut self, chain: &ChainState) {
+        let outlook = Outlook {
+            text: copying::copies(&self.context).filter(|_| !chain.is_trained(&self.context.config)),
+            can_rest: self.can_rest,
+            ..Outlook::of(chain, &self.context.config, &self.me)
+        };
+        if self.outlook.as_ref() != Some(&outlook)
+            && let Err(error) = self.outlook.insert(outlook).write(self.dir.path())
+        {
+            tracing::error!("{error:#}");
+        }
     }
 
     /// Warns once when the peer's files exceed `--max-disk`. The run needs all of them (rule R17 in

@@ -105,8 +105,9 @@ fn the_reference_has_the_settings_as_they_are_defined() {
 fn members_may_amend_the_settings_whose_definitions_say_so() {
     let defined = rows().into_iter();
     let defined = defined.filter_map(|row| Some((row.amended_since.unwrap_or(FIRST_AMENDED), row.amended?, row.key)));
-    // These two stand in no table of settings.
+    // These stand in no table of settings.
     let others = [keys::PROTOCOL, keys::END_TOKENS].map(|key| (FIRST_AMENDED, Amended::Followed, key));
+    let others = others.into_iter().chain([(17, Amended::Followed, "data.mirrors")]);
     let (mut wanted, mut released) = (HEAD.to_owned(), 0);
     for (since, how, key) in BTreeSet::from_iter(defined.chain(others)) {
         wanted += &format!(

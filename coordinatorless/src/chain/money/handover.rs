@@ -96,6 +96,16 @@ impl ChainState {
         .voters
     }
 
+    /// Whether a member has more than a third of the weight, or would have after joining again.
+    #[doc(hidden)]
+    pub fn is_heavy(&self, config: &RunConfig, id: &PeerId) -> bool {
+        let all = self.weights_among(config, |member| {
+            member.id == *id || member.status == MemberStatus::Active
+        });
+        let total: u64 = all.iter().map(|(_, weight)| weight).sum();
+        all.iter().any(|(other, weight)| other == id && 3 * weight > total)
+    }
+
     /// Whether the active members, without those in `leaving`, have enough weight to take over.
     pub(crate) fn has_heirs(&self, config: &RunConfig, leaving: &[PeerId]) -> bool {
         let all = self.weights_among(config, |_| true);

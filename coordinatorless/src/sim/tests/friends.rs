@@ -65,7 +65,7 @@ fn votes_follow_work_and_all_work_is_paid() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "nightly"]
 fn votes_follow_work_and_all_work_is_paid_with_200_seeds() {
     hold_the_targets(200);
 }

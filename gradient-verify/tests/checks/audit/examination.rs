@@ -55,7 +55,7 @@ fn examined(
 ) -> Result<Examination, ReplayError> {
     let shown = |bytes: &Vec<u8>| leaves.map_or(bytes.clone(), |leaves| prove_leaves(bytes, leaves).unwrap());
     let shards: Vec<&[u8]> = case.shards.iter().map(Vec::as_slice).collect();
-    let audit = Audit {
+    let mut audit = Audit {
         model: &mut Model::new(&tiny(), Device::Cpu).unwrap(),
         training: &training(),
         codec: &case.codec,
@@ -75,7 +75,14 @@ fn examined(
         memory,
         params: &mut || Ok(theta()),
     };
-    examine(audit, examiner)
+    let is_guess = gradient_verify::replay::is_first_step_a_guess(&mut audit, SKETCHED)?;
+    let found = examine(audit, examiner)?;
+    assert_eq!(
+        is_guess,
+        found.gap.steps[0].inputs > 0.36,
+        "one step tells as much as the round's first"
+    );
+    Ok(found)
 }
 
 /// Returns one leaf of the parameters, and all leaves from their last on.

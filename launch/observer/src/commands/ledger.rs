@@ -432,14 +432,27 @@ pub fn find_member<'a, T>(digits: &str, items: &'a [T], id: impl Fn(&T) -> PeerI
 
 /// Says when points vest (become final), such as "after 1,500 rounds, once 3 audits have confirmed the member's work".
 pub fn vesting_terms(config: &RunConfig) -> String {
-    terms(config.rewards.vesting_rounds, config.verification.audit_permille)
+    let rounds = config.rewards.vesting_rounds;
+    match coordinatorless::internal::Rules::of(config.protocol).trusts_members() {
+        true => format!(
+            "after {} or at the run's end; after a failed audit, only once {REQUIRED_PROOFS} more have matched",
+            count(rounds, "round")
+        ),
+        false => terms(rounds, config.verification.audit_permille),
+    }
 }
 
 /// Says when the points of a peer's run vest; see [`vesting_terms`].
 pub(super) fn vesting_terms_of(dir: &PeerDir) -> Result<String> {
     Ok(match dir.protocol_8() {
         Some(settings) => terms(settings.rewards.vesting_rounds, settings.verification.audit_permille),
-        None => vesting_terms(&dir.run_config()?),
+        None => {
+            let first = dir.run_config()?;
+            state_after(dir, None).map_or_else(
+                |_| vesting_terms(&first),
+                |state| vesting_terms(&state.settings(&first)),
+            )
+        }
     })
 }
 

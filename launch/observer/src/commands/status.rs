@@ -13,11 +13,13 @@ use serde::Serialize;
 use crate::amendments::Amendments;
 use crate::end::RunEnded;
 use crate::events::{Diagnosed, MemberStatus, Status, now};
-use crate::health::{State, disk_health};
+use crate::health::State;
 use crate::held_out::HeldOutLosses;
 use crate::names::NameColumn;
+use crate::outlook::Outlook;
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::rest::{Traffic, due};
 use crate::sets::{self, SetStatus};
 
 /// How often `murmur wait` reads the status.
@@ -32,17 +34,34 @@ pub struct StatusArgs {
     pub json: bool,
 }
 
+/// The bytes that a peer has sent and received over all its starts.
+#[derive(Serialize)]
+struct Totals {
+    total: u64,
+    /// `day`, `week` or `month`.
+    period: String,
+    in_period: u64,
+    limit: Option<u64>,
+}
+
 pub fn status(args: &StatusArgs) -> Result<()> {
     let dir = args.dir.find()?;
-    let mut status = Status::of(&dir)?;
-    let live = status.is_live(&dir);
-    if !live {
-        // Nobody answers at the addresses of an old ticket.
-        status.ticket = None;
-        status.health = None;
+    let (sharing, traffic) = (dir.sharing().unwrap_or_default(), Traffic::read(dir.path()));
+    let (status, live) = match (Status::present(&dir), due(dir.path(), &sharing, &traffic, now())) {
+        (Some(present), _) => present,
+        (None, Some(rest)) => bail!("the peer in {} has not worked yet. {rest}", dir.path().display()),
+        (None, None) => (Status::of(&dir)?, true),
+    };
+    let mut outlook = Outlook::read(dir.path());
+    if let Some(outlook) = outlook.as_mut().filter(|_| !status.is_listening()) {
+        outlook.text = None;
     }
-    // Checks the disk here, because a peer may be unable to write its status to a full disk.
-    status.health = disk_health(&dir).or(status.health);
+    let totals = Totals {
+        total: traffic.total,
+        period: sharing.max_traffic.period.to_string(),
+        in_period: traffic.within(sharing.max_traffic.period, now()),
+        limit: sharing.max_traffic.bytes,
+    };
     let sets = sets::read(dir.path());
     let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));
     let names = Names::read(dir.path());
@@ -61,6 +80,10 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             #[serde(skip_serializing_if = "Option::is_none")]
             held_out: Option<HeldOutLosses>,
             amendments: Amendments,
+            running: bool,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            outlook: Option<Outlook>,
+            traffic: Totals,
         }
         return print_json(&Both {
             status: Diagnosed::of(status, dir.path()),
@@ -69,9 +92,13 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             sets,
             held_out: losses,
             amendments,
+            running: live,
+            outlook,
+            traffic: totals,
         });
     }
     print_status(&status, live, ended.as_ref(), &losses.unwrap_or_default());
+    print_own(&status, outlook.as_ref(), &totals);
     let names = NameColumn::new(&names, status.members.iter().map(|member| member.id));
     status.members.iter().for_each(|member| print_member(member, &names));
     sets.iter().for_each(|set| println!("set      {}", set.in_words()));
@@ -107,6 +134,7 @@ fn print_amendments(all: &Amendments, dir: &PeerDir) {
 fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>, losses: &HeldOutLosses) {
     let state = match ended {
         Some(_) => "ended",
+        None if live && !status.is_listening() => "not working; this was its last state",
         None if live => "running",
         None => "stopped; this was its last state",
     };
@@ -133,12 +161,20 @@ fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>, losses: &
         thousands(status.tokens),
         thousands(status.tokens_per_sec as u64)
     );
+}
+
+/// Prints the run's progress, and the lines about this peer.
+fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals) {
+    if let Some(progress) = outlook.and_then(|outlook| outlook.progress(status.tokens_per_sec)) {
+        println!("progress {progress}");
+    }
     println!(
         "me       {}: {}, {} per hour",
         status.me.id.short(),
         count(status.me.points, "point"),
         thousands(status.me.earning_per_hour as u64)
     );
+    outlook.inspect(|outlook| println!("points   {}", outlook.points()));
     if let Some(share) = status.me.utilisation {
         println!("busy     {:.0}% of the last rounds spent training", 100.0 * share);
     }
@@ -148,6 +184,21 @@ fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>, losses: &
         Bytes(status.me.download),
         Bytes(status.me.disk)
     );
+    if totals.total > 0 {
+        let limit = totals
+            .limit
+            .map_or(String::new(), |limit| format!(" of {}", Bytes(limit)));
+        println!(
+            "         over all starts: {}{limit} this {}, {} in all",
+            Bytes(totals.in_period),
+            totals.period,
+            Bytes(totals.total)
+        );
+    }
+    if let Some(copies) = outlook.and_then(|outlook| outlook.text) {
+        let own = status.members.iter().find(|member| member.id == status.me.id);
+        println!("copies   {}", copies.in_words(own.map_or(0.0, |own| own.weight)));
+    }
     if status.me.text.fetched > 0 {
         println!(
             "text     {} fetched from other peers; training waited {:.1} s for it",
@@ -212,6 +263,7 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
         )));
     }
     let deadline = Instant::now() + Duration::from_secs_f64(args.timeout);
+    let mut written = None;
     loop {
         let dir = match &given {
             Some(dir) => Some(dir.clone()),
@@ -219,7 +271,16 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
         };
         // A peer writes its last status before the end.
         let ended = dir.as_ref().and_then(|dir| RunEnded::read(dir.path()));
-        let status = dir.as_ref().and_then(|dir| Status::read(dir.path()));
+        let stored = dir.as_ref().and_then(|dir| Status::read(dir.path()));
+        // This process cannot see that of a peer in a container, but sees that the peer writes.
+        let is_new = |status: &Status| {
+            written
+                .replace(status.updated)
+                .is_some_and(|before| before != status.updated)
+        };
+        let status = stored
+            .filter(is_new)
+            .or_else(|| Some(Status::present(dir.as_ref()?)?.0));
         let open = args.until.iter().find(|condition| {
             !status
                 .as_ref()
@@ -237,7 +298,10 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             let place = dir.map_or("the default place".to_owned(), |dir| dir.path().display().to_string());
             let state = status.map_or("it has not started yet".to_owned(), |status| {
                 let members = count(status.members.len() as u64, "member");
-                format!("it is at round {}, with {members}", status.round)
+                match status.is_listening() {
+                    true => format!("it is at round {}, with {members}", status.round),
+                    false => format!("it is at round {}, and has stopped or rests", status.round),
+                }
             });
             bail!(
                 "the peer in {place} did not reach {} within {} s: {state}",
@@ -333,7 +397,7 @@ impl Condition {
         let found = match self.field {
             Field::Ended => return has_ended,
             Field::Round => Some(status.round as f64),
-            Field::Members => Some(status.members.len() as f64),
+            Field::Members => (has_ended || status.is_listening()).then_some(status.members.len() as f64),
             Field::Loss => status.loss,
             Field::ValLoss => status.val_loss,
             Field::Tokens => Some(status.tokens as f64),

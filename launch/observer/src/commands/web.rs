@@ -236,11 +236,8 @@ async fn ticket(State(site): State<Arc<Site>>) -> Response {
 }
 
 async fn metrics(State(site): State<Arc<Site>>) -> Response {
-    match Status::read(site.dir.path()) {
-        Some(status) => typed(
-            "text/plain; version=0.0.4",
-            metrics::text(&status, status.is_live(&site.dir)),
-        ),
+    match Status::present(&site.dir) {
+        Some((status, is_live)) => typed("text/plain; version=0.0.4", metrics::text(&status, is_live)),
         None => (StatusCode::NOT_FOUND, "this peer has not started yet\n").into_response(),
     }
 }

@@ -1,19 +1,24 @@
 //! `status.json`: the present state of a peer.
 
 use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use coordinatorless::notice::printable;
 use coordinatorless::types::{Hash, PeerId, RunId};
 use serde::{Deserialize, Serialize};
 
-use crate::health::{Diagnosis, Health};
+use crate::health::{Diagnosis, Health, State, disk_health, time};
 use crate::output::usage;
 use crate::peer_dir::{PeerDir, is_in_use, write_whole};
 
 const STATUS: &str = "status.json";
 /// Minimum time in seconds between two written statuses that differ only in traffic and disk space.
 const COUNTERS_SECS: f64 = 10.0;
+/// A running peer writes its status at least this often, in seconds.
+const ALIVE_SECS: f64 = 20.0;
+const HANGS_SECS: f64 = 4.0 * ALIVE_SECS;
+const UNKNOWN: &str = "unknown";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
@@ -50,8 +55,15 @@ pub struct Status {
     /// The present stage of the current round; absent before the first one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stage: Option<Stage>,
-    /// Time of writing, in Unix seconds. The peer writes no new status while nothing changes.
+    /// Time of writing, in Unix seconds.
     pub updated: f64,
+}
+
+/// Returns the time in Unix seconds.
+pub fn now() -> f64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0.0, |since| since.as_secs_f64())
 }
 
 /// A status whose health names its cause, as `status.json` has it.
@@ -136,7 +148,7 @@ pub struct MemberStatus {
     /// Speed in its last speed test, in billions of operations per second; absent if it had none.
     #[serde(default)]
     pub gflops: Option<f64>,
-    /// `training` (heard within the last seconds) or `silent`.
+    /// `training`, `idle` (heard within the last seconds, but without work) or `silent`; `unknown` if this peer does not listen.
     pub state: String,
 }
 
@@ -192,7 +204,7 @@ impl Status {
             (same.me.upload, same.me.download, same.me.disk) = (self.me.upload, self.me.download, self.me.disk);
             same.me.text = self.me.text;
         }
-        *self != same
+        *self != same || (self.updated - written.updated).abs() >= ALIVE_SECS
     }
 
     /// Returns the status in a peer's directory, or `None` before the first one is written. Its texts may come from other peers, so their control
@@ -228,6 +240,42 @@ impl Status {
         Path::new("/proc").join(self.pid.to_string()).exists() && is_in_use(dir.path())
     }
 
+    /// Returns the status in a peer's directory as it holds now, and whether the peer is running.
+    pub(crate) fn present(dir: &PeerDir) -> Option<(Self, bool)> {
+        let mut status = Self::read(dir.path())?;
+        let (is_live, silent) = (status.is_live(dir), now() - status.updated);
+        if !is_live {
+            status.stand_still();
+        } else if silent > HANGS_SECS {
+            status.stand_still();
+            status.health = Some(Health {
+                state: State::Other,
+                text: format!(
+                    "This peer has reported nothing for {}. It may be suspended; if that lasts, start it again.",
+                    time(silent)
+                ),
+            });
+        }
+        // Checks the disk here, because a peer may be unable to write its status to a full disk.
+        status.health = disk_health(dir).or(status.health);
+        Some((status, is_live))
+    }
+
+    /// Removes everything that holds only while the peer works.
+    pub(crate) fn stand_still(&mut self) {
+        (self.ticket, self.health, self.stage) = (None, None, None);
+        (self.tokens_per_sec, self.me.earning_per_hour) = (0.0, 0.0);
+        self.members
+            .iter_mut()
+            .for_each(|member| member.state = UNKNOWN.to_owned());
+    }
+
+    /// Whether the peer follows the run, and so knows its members.
+    #[doc(hidden)]
+    pub fn is_listening(&self) -> bool {
+        self.members.iter().all(|member| member.state != UNKNOWN)
+    }
+
     /// Returns the peer's ticket.
     ///
     /// # Errors
@@ -238,6 +286,11 @@ impl Status {
                 "the peer in {} is not running, so nobody could join with its ticket; start it with `murmur join --dir`, or use the ticket of another peer",
                 dir.path().display()
             )));
+        }
+        if !self.is_listening() {
+            return Err(usage(
+                "this peer rests, so nobody could join with its ticket; use the ticket of another peer",
+            ));
         }
         self.ticket
             .as_deref()

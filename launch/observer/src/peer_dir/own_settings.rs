@@ -133,7 +133,9 @@ impl PeerDir {
         let (path, mut unknown) = (self.0.join("peer.toml"), Vec::new());
         let file = serde_ignored::deserialize(self.peer_table()?, |key| unknown.push(printable(&key.to_string())));
         let file = file.map_err(|error| usage(format!("{}: {}", path.display(), error.message())))?;
-        unknown.retain(|key| key != PUBLIC_ADDRESS && key != FOLLOW && key != NAME);
+        unknown.retain(|key| {
+            key != PUBLIC_ADDRESS && key != FOLLOW && key != NAME && !super::sharing::KEYS.contains(&&key[..])
+        });
         if !unknown.is_empty() {
             WARNED.call_once(|| {
                 tracing::warn!(
@@ -163,10 +165,7 @@ impl PeerDir {
     /// # Errors
     /// The file cannot be read (exit code 2), or the disk fails.
     pub fn write_public_address(&self, address: Option<SocketAddr>) -> Result<()> {
-        let mut stored = self.peer_table()?;
-        stored.remove(PUBLIC_ADDRESS);
-        stored.extend(address.map(|address| (PUBLIC_ADDRESS.to_owned(), address.to_string().into())));
-        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
+        self.write_setting(PUBLIC_ADDRESS, address.map(|address| address.to_string().into()))
     }
 
     /// Reads `name` in `peer.toml`, which others see beside this peer's id. It is empty if the peer has none.
@@ -186,9 +185,7 @@ impl PeerDir {
     /// # Errors
     /// The file cannot be read (exit code 2), or the disk fails.
     pub fn write_name(&self, name: &Name) -> Result<()> {
-        let mut stored = self.peer_table()?;
-        stored.insert(NAME.to_owned(), name.as_str().into());
-        write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
+        self.write_setting(NAME, Some(name.as_str().into()))
     }
 
     /// Returns the keys whose votes this peer follows; `None` for the run's stewards.
@@ -206,15 +203,22 @@ impl PeerDir {
     /// # Errors
     /// The file cannot be read (exit code 2), or the disk fails.
     pub fn write_follows(&self, Follow(ids): &Follow) -> Result<()> {
+        self.write_setting(FOLLOW, ids.as_ref().map(toml::Value::try_from).transpose()?)
+    }
+
+    /// Writes or removes a key in `peer.toml` that is no part of a [`PeerFile`].
+    ///
+    /// # Errors
+    /// The file cannot be read (exit code 2), or the disk fails.
+    #[doc(hidden)]
+    pub fn write_setting(&self, key: &str, value: Option<toml::Value>) -> Result<()> {
         let mut stored = self.peer_table()?;
-        stored.remove(FOLLOW);
-        if let Some(ids) = ids {
-            stored.insert(FOLLOW.to_owned(), toml::Value::try_from(ids)?);
-        }
+        stored.remove(key);
+        stored.extend(value.map(|value| (key.to_owned(), value)));
         write_whole(&self.0.join("peer.toml"), stored.to_string().as_bytes())
     }
 
-    fn peer_table(&self) -> Result<Table> {
+    pub(super) fn peer_table(&self) -> Result<Table> {
         let path = self.0.join("peer.toml");
         match fs::read_to_string(&path) {
             Ok(text) => {

@@ -84,6 +84,7 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         shards: &shards,
         opened: &opened,
         earlier: &|step| data.with_shards(step),
+        goes_on: &|_| true,
     };
     let replayed = examined(&context, &mut model, &source, evidence, &mut NoiseMemory::default());
     let secs = began.elapsed().as_secs_f64();

@@ -10,6 +10,7 @@ use coordinatorless::evm::Address;
 use coordinatorless::names::Name;
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
+use observer::allowance::{Hours, TrafficLimit};
 use observer::output::{Bytes, usage};
 use observer::peer_dir::{Follow, PeerDir, PeerFile, is_in_use};
 
@@ -57,6 +58,9 @@ pub(super) struct MachineOptions {
     /// Keep the best model in DIR/kept/best, measured on held-out text every five rounds.
     #[arg(long, env = "MURMUR_KEEP_BEST", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
     keep_best: Option<bool>,
+    /// Keep unsent work in memory instead of writing it in every round, which takes about three times the model's size. After a power cut, an audit of the last two rounds then fails, and costs the pay of about 40 rounds.
+    #[arg(long, env = "MURMUR_SPARE_DISK", value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    spare_disk: Option<bool>,
 }
 
 #[derive(Debug, Args)]
@@ -89,6 +93,15 @@ struct NetworkOptions {
     /// Receive at most this many bytes per second, such as 20M.
     #[arg(long, env = "MURMUR_MAX_DOWNLOAD", value_name = "BYTES")]
     max_download: Option<Bytes>,
+    /// Rest when this peer has sent and received so much in a day, week or month of the calendar, such as 200GB/month.
+    #[arg(long, env = "MURMUR_MAX_TRAFFIC", value_name = "BYTES/PERIOD|none", value_parser = checked::<TrafficLimit>)]
+    max_traffic: Option<String>,
+    /// Work only in these hours of local time, such as 22:00-07:00, and rest in between.
+    #[arg(long, env = "MURMUR_HOURS", value_name = "FROM-TO|always", value_parser = checked::<Hours>)]
+    hours: Option<String>,
+    /// Only keep and serve the run's text, model and records, also after its end. Such a peer needs no GPU, and earns no points.
+    #[arg(long, env = "MURMUR_NO_TRAINING", value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    no_training: Option<bool>,
     /// Address for payments, recorded with your points. Contracts pay only to addresses of Ethereum (0x…), on any chain, so name one whose key you hold, not a contract wallet or an exchange; by default they pay to one whose key `murmur payout key` prints.
     #[arg(long, env = "MURMUR_PAYOUT_ADDRESS", value_name = "ADDRESS", value_parser = payout_address)]
     payout_address: Option<String>,
@@ -107,6 +120,11 @@ fn public_address(text: &str) -> Result<PublicAddress, String> {
         _ if text == "none" => Ok(PublicAddress(None)),
         _ => Err("expected one machine's IP address and a port, such as 203.0.113.7:4000, or none".to_owned()),
     }
+}
+
+/// Returns the text of a valid `T`.
+fn checked<T: std::str::FromStr>(text: &str) -> Result<String, T::Err> {
+    text.parse::<T>().map(|_| text.to_owned())
 }
 
 fn follow(text: &str) -> Result<String, &'static str> {
@@ -145,7 +163,18 @@ impl PeerOptions {
 
     /// Returns the value of `--archive`, which is no part of a [`PeerFile`].
     pub(super) fn archive(&self) -> Option<bool> {
-        self.network.archive
+        self.network.archive.or(self.is_server().then_some(true))
+    }
+
+    pub(super) fn is_server(&self) -> bool {
+        self.network.no_training == Some(true)
+    }
+
+    /// Whether an option asks for rests.
+    pub(super) fn wants_rests(&self) -> bool {
+        let (hours, traffic) = (self.network.hours.as_deref(), self.network.max_traffic.as_deref());
+        hours.is_some_and(|text| text.parse() != Ok(Hours::default()))
+            || traffic.is_some_and(|text| text.parse() != Ok(TrafficLimit::default()))
     }
 
     /// Stores a `--follow` that gives ids by their first digits, which only the run's records can complete.
@@ -171,12 +200,13 @@ impl PeerOptions {
         dir.write_follows(&ids.join(",").parse().map_err(usage)?)
     }
 
-    /// Stores `--name`, `--follow` and `--public-address`, which are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
-    pub(super) fn remember_address(&self, dir: &PeerDir) -> Result<()> {
-        if let Some(name) = self.network.name.as_ref().filter(|_| !is_in_use(dir.path())) {
-            dir.create()?;
-            dir.write_name(name)?;
-        }
+    /// Stores the options that are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    pub(super) fn remember(&self, dir: &PeerDir) -> Result<()> {
+        self.machine.remember(dir)?;
+        remember(dir, "name", self.network.name.as_ref().map(Name::as_str))?;
+        remember(dir, "hours", self.network.hours.as_deref())?;
+        remember(dir, "max_traffic", self.network.max_traffic.as_deref())?;
+        remember(dir, "no_training", self.network.no_training)?;
         if let Some(Ok(follow)) = self.network.follow.as_deref().map(str::parse)
             && !is_in_use(dir.path())
         {
@@ -194,6 +224,11 @@ impl PeerOptions {
 }
 
 impl MachineOptions {
+    /// Stores the options that are no part of a [`PeerFile`]. Leaves the directory of a running peer alone.
+    pub(super) fn remember(&self, dir: &PeerDir) -> Result<()> {
+        remember(dir, "spare_disk", self.spare_disk)
+    }
+
     /// Returns the settings in `file`, overridden by the options that were given.
     pub(super) fn over(&self, mut file: PeerFile) -> PeerFile {
         replace(&mut file.device, &self.device);
@@ -208,6 +243,14 @@ impl MachineOptions {
         replace(&mut file.keep_last, &self.keep_last);
         replace(&mut file.keep_best, &self.keep_best);
         file
+    }
+}
+
+/// Stores a setting if the user has given it, unless the peer is running.
+fn remember(dir: &PeerDir, key: &str, given: Option<impl Into<toml::Value>>) -> Result<()> {
+    match given.filter(|_| !is_in_use(dir.path())) {
+        Some(value) => dir.create().and_then(|()| dir.write_setting(key, Some(value.into()))),
+        None => Ok(()),
     }
 }
 
@@ -271,6 +314,8 @@ mod tests {
             "true|false" => ["true", "false"],
             "ADDR:PORT" | "IP:PORT|none" => ["127.0.0.1:1", "127.0.0.1:2"],
             "stewards|none|ID,ID" => ["none", "stewards"],
+            "FROM-TO|always" => ["22-7", "always"],
+            "BYTES/PERIOD|none" => ["1G/day", "none"],
             _ => ["1", "2"],
         }
     }
@@ -291,7 +336,7 @@ mod tests {
                     .expect("`samples` knows the option");
                 let options = PeerOptions::from_arg_matches(&matches).unwrap();
                 let local = options.over(dir.peer_file().unwrap());
-                options.remember_address(&dir).unwrap();
+                options.remember(&dir).unwrap();
                 dir.write_peer_file(&local).unwrap();
                 replace(&mut archive, &options.archive());
                 (std::fs::read_to_string(temp.path().join("peer.toml")).unwrap(), archive)

@@ -21,7 +21,9 @@ use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
 use super::create::remove_unfinished;
 use super::meet::Meeting;
 use super::options::PeerOptions;
+use super::role;
 use crate::peer::joining::{admission, network};
+use crate::peer::leaving::RestIsDue;
 use crate::peer::resources::{capacity, place};
 use crate::peer::{self, RunOptions, Start};
 use crate::peer_files::{delete_damaged, delete_unfinished};
@@ -55,11 +57,12 @@ pub(super) fn restore_run_file(dir: &PeerDir) -> Result<()> {
 const NO_DISK: u64 = 64 << 10;
 
 /// Runs a peer, then tells the user how to continue and how to try the model.
-async fn run(start: Start, meeting: Option<&Meeting>) -> Result<()> {
+async fn run(start: Start, meeting: Option<&Meeting>, can_rest: bool) -> Result<()> {
     start.store.keep_run_file(&std::fs::read(start.dir.run_file())?)?;
     place::warn_if_temporary(&start.dir);
-    if start.local.keep_last.is_some() && start.local.keep_every.is_none() {
-        tracing::warn!("--keep-last has no effect, because this peer keeps no series of models; add --keep-every N");
+    if let Err(error) = role::check(&start) {
+        start.net.shutdown().await;
+        return Err(error);
     }
     let dir = quoted(start.dir.path());
     let again = if start.options.alone { "train RUN" } else { "join" };
@@ -67,11 +70,14 @@ async fn run(start: Start, meeting: Option<&Meeting>) -> Result<()> {
         Some(_) => "the same command".to_owned(),
         None => format!("murmur {again} --dir {dir}"),
     };
-    let folder = start.dir.path().to_owned();
+    let (folder, last_round) = (start.dir.path().to_owned(), start.options.last_round);
     let outcome = match meeting {
         Some(meeting) => meeting.run(start).await,
-        None => peer::run(start).await,
+        None => peer::run_until_rest(start, can_rest).await,
     };
+    if outcome.as_ref().is_err_and(|error| error.is::<RestIsDue>()) {
+        return role::rest(&PeerDir::new(&folder), last_round);
+    }
     outcome.map_err(|error| match is_disk_full(&error, &folder) {
         true => error.context(format!(
             "the disk of {dir} is full; free some space, then continue with {again}"
@@ -154,6 +160,12 @@ pub(super) fn resume_as(
     delete_unfinished(&dir);
     delete_damaged(&dir)?;
     dir.write_peer_file(&local)?;
+    // Only `new` and `join` can rest, because a rest ends with `join`. A new ticket must be followed first.
+    let can_rest = given.is_some() && meeting.is_none();
+    if can_rest && !options.has_new_ticket && role::must_rest(&dir)? {
+        drop(store);
+        return role::rest(&dir, options.last_round);
+    }
     in_runtime(async move {
         let run_id = agreed.id();
         let ticket = local.ticket.as_deref().and_then(|ticket| ticket.parse().ok());
@@ -203,6 +215,7 @@ pub(super) fn resume_as(
                 options,
             },
             meeting,
+            can_rest,
         )
         .await
     })
@@ -307,6 +320,7 @@ pub(super) async fn join_first_time(
             options,
         },
         meeting,
+        meeting.is_none(),
     )
     .await
 }
@@ -345,7 +359,7 @@ async fn fetch_all(
         net.set_access(Access::Closed);
     }
     progress.line(&format!("The run is called {}.", config.name));
-    capacity::must_fit_in_memory(config, local)?;
+    capacity::must_fit_in_memory(config, dir, local)?;
     network::fetch_data(net, dir, config, local, &peers).await?;
     network::fetch_graph(net, dir, config, &peers, progress).await?;
     network::fetch_carried(net, dir, config, &peers).await?;

@@ -19,6 +19,7 @@ use crate::trainer_config::trainer_of;
 const TOTAL_TOKENS: &str = "training.schedule.total_tokens";
 const MAX_INNER_STEPS: &str = "training.max_inner_steps";
 const MICRO_BATCH: &str = "training.micro_batch";
+const MIRRORS: &str = "data.mirrors";
 const TRAIN_SECS: &str = "timing.train_secs";
 
 /// Keys with their values in TOML. An empty value removes its setting.
@@ -66,6 +67,7 @@ pub fn add_micro_batch(all: &mut Set, first: &RunConfig) {
 fn full_key(name: &str, present: &RunConfig) -> Result<&'static str, String> {
     let meant = match name {
         "end_tokens" => keys::END_TOKENS,
+        "mirrors" => MIRRORS,
         "steward_wait_secs" => "wait_secs",
         name => name,
     };
@@ -134,6 +136,7 @@ fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, 
             let ids: BTreeSet<PeerId> = items().map(|digits| id_of(digits, members)).collect::<Result<_, _>>()?;
             Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())
         }
+        MIRRORS => Some(items().collect::<Vec<_>>().into()),
         _ if is_none && key != keys::PAUSED => None,
         _ => Some(typed_value(key, text)),
     })

@@ -2,25 +2,28 @@
 //! on held-out text, and saves models for the user. It has its own copy of a small model, so that rounds never wait for
 //! this thread. With a large model it takes turns with training ([`super::turns`]).
 
+use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
-use coordinatorless::node::{AccumulatorOpening, ModelSource, TrainerEvent};
+use coordinatorless::node::{AccumulatorOpening, ModelSource, NodeStatus, TrainerEvent};
 use gradient_verify::noise::NoiseMemory;
 use observer::output::describe;
 use trainer::local_round::set_threads;
 
 mod audit;
+mod clock;
 mod waiting;
 
 use self::audit::audit;
 pub use self::audit::{Evidence, blames_member, examined};
+use self::clock::{Allowed, Clock};
 use self::waiting::{Urgency, Waiting};
 use super::checkpoints::CheckpointStore;
 use super::contributions::Contributions;
@@ -135,6 +138,7 @@ pub struct Setup {
     pub done: tokio::sync::mpsc::Sender<TrainerEvent>,
     /// Sends evaluations to the reporter, which writes the event log.
     pub evals: tokio::sync::mpsc::Sender<Evaluation>,
+    pub status: tokio::sync::watch::Receiver<Option<NodeStatus>>,
 }
 
 /// Carries out tasks until all senders are gone.
@@ -178,6 +182,16 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     Ok(())
 }
 
+/// Saves models for the user until all senders are gone, in a peer that has no model for evaluations and audits.
+pub fn only_keep(context: &RunContext, checkpoints: CheckpointStore, backlog: &Backlog, tasks: &Receiver<Task>) {
+    for task in tasks {
+        if let Task::Keep { round, agreed } = &task {
+            log_error(checkpoints.keep(*round, context.parameters(agreed)));
+        }
+        backlog.leave();
+    }
+}
+
 impl Setup {
     /// Carries out a task, and sends its result. Sending fails only while the process ends.
     fn carry_out(&mut self, task: &Task, noise: &mut NoiseMemory) -> Result<()> {
@@ -203,24 +217,62 @@ impl Setup {
                 source,
                 shards,
                 accumulators,
-            } => {
-                let read = |step: &_| self.contributions.read(step);
-                let evidence = || Evidence {
-                    order,
-                    shards,
-                    opened: accumulators,
-                    earlier: &read,
-                };
-                let found = self
-                    .model
-                    .take()
-                    .run(|replicas| audit(&context, replicas.lend(), source, evidence(), noise))?;
-                if let Some((verdict, trace)) = found {
-                    let _ = self.done.blocking_send(TrainerEvent::Audited { verdict, trace });
-                }
-                Ok(())
-            }
+            } => self.audit(order, source, (shards, accumulators), noise),
         }
+    }
+
+    /// Does an audit for as long as its verdict can come in time.
+    fn audit(
+        &self,
+        order: &AuditTask,
+        source: &ModelSource,
+        (shards, opened): (&[Bytes], &AccumulatorOpening),
+        noise: &mut NoiseMemory,
+    ) -> Result<()> {
+        let settings = self.context.settings(order.work.branch, order.work.round)?;
+        let allowed = || {
+            self.status
+                .borrow()
+                .as_ref()
+                .map(|node| Allowed::of(node, &settings.config, order))
+        };
+        let is_over = || allowed().is_some_and(|allowed| allowed.is_over());
+        if is_over() {
+            return Ok(());
+        }
+        let mut model = self.model.take();
+        let steps = order.contribution.commit.tokens / settings.training.tokens_per_step();
+        let (began, clock, has_stopped) = (Instant::now(), RefCell::new(Clock::default()), Cell::new(false));
+        let evidence = Evidence {
+            order,
+            shards,
+            opened,
+            earlier: &|step| self.contributions.read(step),
+            goes_on: &|step| {
+                let spent = began.elapsed().as_secs_f64();
+                let needed = clock.borrow_mut().needed(spent, step, steps);
+                has_stopped.set(allowed().is_some_and(|allowed| !allowed.has_time(spent, needed)));
+                !has_stopped.get()
+            },
+        };
+        match model.run(|replicas| audit(&self.context, replicas.lend(), source, evidence, noise)) {
+            Ok(Some((verdict, trace))) => drop(self.done.blocking_send(TrainerEvent::Audited { verdict, trace })),
+            Ok(None) => {}
+            Err(_) if has_stopped.get() => {
+                let why = if is_over() {
+                    "its verdict is no longer awaited"
+                } else {
+                    "it would not end in time on this computer"
+                };
+                let (member, round) = (order.contribution.member.short(), order.work.round);
+                tracing::info!(
+                    "the audit of {member} in round {round} stops after {:.0?}: {why}",
+                    began.elapsed()
+                );
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     fn evaluate_start(&mut self) -> Result<()> {

@@ -10,7 +10,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
@@ -27,7 +27,7 @@ use super::evaluation::Budget;
 use super::speed_test;
 use super::training::{self, Job};
 use crate::peer::context::RunContext;
-use crate::peer_files::{ModelVersion, save_model, save_version};
+use crate::peer_files::{ALWAYS_SAVED, ModelVersion, link_model, save_model, save_request, save_version};
 
 /// Fewest rounds between two evaluations. The members take turns.
 const EVAL_ROUNDS: u64 = 5;
@@ -38,10 +38,8 @@ const MAX_TURNS: usize = 8;
 /// most a twentieth of the time.
 const SAVE_SHARE: u32 = 20;
 
-/// A peer that stops saves its model once more if a save takes at most this long.
-const QUICK: Duration = Duration::from_millis(400);
-/// The assumed speed of the disk before the first save, in bytes a second.
-const DISK_SPEED: f64 = 2e8;
+/// How often the thread looks whether a command asks for the model.
+const POLL: Duration = Duration::from_millis(200);
 
 /// Everything that the thread needs from the start.
 pub struct Setup {
@@ -109,21 +107,18 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         started: Instant::now(),
         setup,
     };
-    for command in commands {
-        let Ok(answer) = model.carry_out(command) else { break };
-        if let Some(answer) = answer
-            && model.setup.done.blocking_send(answer).is_err()
-        {
+    loop {
+        let answer = match commands.recv_timeout(POLL).map(|command| model.carry_out(command)) {
+            Ok(Ok(answer)) => answer,
+            Err(RecvTimeoutError::Timeout) => None,
+            Ok(Err(TrainingEnded)) | Err(RecvTimeoutError::Disconnected) => break,
+        };
+        if answer.is_some_and(|answer| model.setup.done.blocking_send(answer).is_err()) {
             break;
         }
         model.save_now_and_then()?;
     }
-    // If a save takes longer, `generate` and `export` use the model that was saved last. Training does not need this
-    // file: the next start computes the model from a snapshot and the records since.
-    match model.save_time() <= QUICK {
-        true => model.save(),
-        false => Ok(()),
-    }
+    model.save()
 }
 
 impl AgreedModel {
@@ -239,6 +234,13 @@ impl AgreedModel {
     fn applied(&mut self, epoch: u64, at: ModelVersion, has_no_work: bool, snapshot: bool) -> Result<TrainerEvent> {
         let (branch, round, model_root) = (at.branch, Round(at.round), at.model_root);
         self.at = Some(at);
+        let snapshot = snapshot.then(|| self.snapshot(model_root)).transpose()?;
+        // Some file systems have no hard links. The model is then saved when it is needed.
+        if let Some(file) = snapshot.as_ref().filter(|_| !self.is_small() && !has_no_work)
+            && link_model(&self.setup.dir, file, at).is_ok()
+        {
+            self.saved = Some(at);
+        }
         // The peer may stop right after this answer, and then has no time to save a large model.
         if has_no_work || self.setup.last_round.is_some_and(|last| round.0 >= last) {
             self.save()?;
@@ -248,7 +250,7 @@ impl AgreedModel {
             branch,
             round,
             model_root,
-            snapshot: snapshot.then(|| self.snapshot(model_root)).transpose()?,
+            snapshot,
         })
     }
 
@@ -288,20 +290,21 @@ impl AgreedModel {
         let _ = self.setup.auditor.send(task(round, self.agreed.clone()));
     }
 
-    fn save_now_and_then(&mut self) -> Result<()> {
-        if self.saved_at.elapsed() >= self.save_took.saturating_mul(SAVE_SHARE) {
-            self.save()
-        } else {
-            Ok(())
-        }
+    fn is_small(&self) -> bool {
+        4 * self.agreed.len() as u64 <= ALWAYS_SAVED
     }
 
-    /// Returns how long a save takes: the duration of the last save, or an estimate before the first.
-    fn save_time(&self) -> Duration {
-        match self.saved {
-            Some(_) => self.save_took,
-            None => Duration::from_secs_f64(4.0 * self.agreed.len() as f64 / DISK_SPEED),
+    fn save_now_and_then(&mut self) -> Result<()> {
+        let request = save_request(&self.setup.dir);
+        let is_wanted = self.at.is_some() && request.exists();
+        let is_due = self.is_small() && self.saved_at.elapsed() >= self.save_took.saturating_mul(SAVE_SHARE);
+        if is_wanted || is_due || self.saved.is_none() {
+            self.save()?;
         }
+        if is_wanted {
+            std::fs::remove_file(request)?;
+        }
+        Ok(())
     }
 
     /// Saves the model for commands such as `generate` and `export`, unless the file has this model already.

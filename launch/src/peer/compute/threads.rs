@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use coordinatorless::internal::Rules;
-use coordinatorless::node::{Command, Stop, TrainerCommand, TrainerEvent};
+use coordinatorless::node::{Command, NodeStatus, Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
 use observer::events::Stage;
 use observer::output::Progress;
@@ -33,6 +33,9 @@ const NICE: i32 = 5;
 
 /// How long a peer that stops waits for its threads.
 const PATIENCE: Duration = Duration::from_millis(600);
+/// How long it waits for the thread that saves the model. Training does not need that file, and Docker kills after ten seconds.
+const SAVE_PATIENCE: Duration = Duration::from_secs(7);
+const MODEL: &str = "model";
 
 /// How long a peer waits for the evaluation of its first or its last model, which takes minutes for a large one on a CPU.
 const EVALUATION_PATIENCE: Duration = Duration::from_secs(600);
@@ -47,6 +50,8 @@ pub struct Channels {
     pub evals: mpsc::Sender<Evaluation>,
     /// Tells the reporter what the training thread does.
     pub stage: watch::Sender<Option<Stage>>,
+    /// Tells the auditor which verdicts the chain still awaits.
+    pub status: watch::Receiver<Option<NodeStatus>>,
     /// Tells the node to leave the run if a thread ends.
     pub leave: mpsc::Sender<Command>,
 }
@@ -85,25 +90,10 @@ impl Threads {
         stop: Stop,
         channels: Channels,
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
-        let mut devices = devices(local.device.as_deref())?;
-        if context.graph().is_some() && (devices.len() > 1 || local.stream_blocks == Some(true)) {
-            tracing::warn!(
-                "a captured model trains whole and on one device, so this peer uses only the first. Start one peer for each GPU"
-            );
-            devices.truncate(1);
-        }
         let threads = threads(local.threads)?;
-        let mut trained = Placed::new(context, &devices, local.stream_blocks, threads)?;
-        Progress::new(false).line(&trained.describe());
-        let takes_turns = capacity::takes_turns(context.architecture(), &context.training, memory::free());
-        // The auditor's own model is on the first device.
-        let audited = match takes_turns || !trained.fits_twice() {
-            true => None,
-            false => Placed::new(context, &devices[..1], local.stream_blocks, threads).ok(),
-        };
-        trained.prepare()?;
-        let trained = Arc::new(Turns::new(trained));
-        let audited = audited.map_or_else(|| trained.clone(), |own| Arc::new(Turns::new(own)));
+        let models = (!dir.sharing()?.no_training)
+            .then(|| place(context, local, threads))
+            .transpose()?;
         let alarm = || Alarm {
             events: channels.events.clone(),
             leave: channels.leave.clone(),
@@ -120,35 +110,12 @@ impl Threads {
             let _ = audits_sender.send(auditor::Task::EvaluateStart);
         }
         let knows_progress = evaluator.has_measured;
-        let auditor = auditor::Setup {
-            evaluator,
-            context: context.clone(),
-            contributions: channels.contributions.clone(),
-            model: audited,
-            threads,
-            backlog: backlog.clone(),
-            checkpoints: CheckpointStore::open(dir, context.clone(), keeping),
-            done: channels.events.clone(),
-            evals: channels.evals,
-        };
-        let training = training::Setup {
-            context: context.clone(),
-            dir: dir.clone(),
-            me,
-            model: trained,
-            device: devices[0],
-            threads,
-            can_roll_back: Rules::of(context.config.protocol).has_amendments() && !local.alone,
-            stop,
-            done: channels.events.clone(),
-            stage: channels.stage,
-        };
         let model = model::Setup {
             context: context.clone(),
             dir: dir.clone(),
             me,
             threads,
-            contributions: channels.contributions,
+            contributions: channels.contributions.clone(),
             keeping,
             last_round,
             budget,
@@ -158,11 +125,48 @@ impl Threads {
             training: tasks_sender,
             auditor: audits_sender,
         };
+        let model = spawn(MODEL, alarm(), move || model::work(model, &commands))?;
+        let checkpoints = CheckpointStore::open(dir, context.clone(), keeping);
+        let Some(([trained, audited], device)) = models else {
+            let (context, waiting) = (context.clone(), backlog.clone());
+            let keep = move || {
+                auditor::only_keep(&context, checkpoints, &waiting, &audits);
+                Ok(())
+            };
+            return Ok((
+                Self(vec![model, spawn("keeper", alarm(), keep)?], backlog),
+                commands_sender,
+            ));
+        };
+        let auditor = auditor::Setup {
+            evaluator,
+            context: context.clone(),
+            contributions: channels.contributions.clone(),
+            model: audited,
+            threads,
+            backlog: backlog.clone(),
+            checkpoints,
+            done: channels.events.clone(),
+            evals: channels.evals,
+            status: channels.status,
+        };
+        let training = training::Setup {
+            context: context.clone(),
+            dir: dir.clone(),
+            me,
+            model: trained,
+            device,
+            threads,
+            can_roll_back: Rules::of(context.config.protocol).has_amendments() && !local.alone,
+            stop,
+            done: channels.events.clone(),
+            stage: channels.stage,
+        };
         // `join` returns the first error in this order. If several threads fail, that of the training thread names the
         // cause.
         let handles = vec![
             spawn("training", alarm(), move || training::work(training, &tasks))?,
-            spawn("model", alarm(), move || model::work(model, &commands))?,
+            model,
             spawn("auditor", alarm(), move || auditor::work(auditor, &audits))?,
         ];
         Ok((Self(handles, backlog), commands_sender))
@@ -183,14 +187,19 @@ impl Threads {
     }
 
     /// Waits until all threads have ended, but no longer than [`PATIENCE`]: a training step may take minutes, and its
-    /// result is not wanted any more. The process ends without a thread that still computes. The model's thread ends in
-    /// time, because it saves the model only if that is quick.
+    /// result is not wanted any more. The process ends without a thread that still computes.
     ///
     /// # Errors
     /// A thread failed.
     pub fn join(self) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let began = Instant::now();
         for thread in self.0 {
+            let deadline = began
+                + if thread.thread().name() == Some(MODEL) {
+                    SAVE_PATIENCE
+                } else {
+                    PATIENCE
+                };
             while !thread.is_finished() && Instant::now() < deadline {
                 thread::sleep(Duration::from_millis(10));
             }
@@ -207,6 +216,33 @@ impl Threads {
         }
         Ok(())
     }
+}
+
+/// Returns the model for training and the one for audits, which may be the same, and the first device.
+fn place(
+    context: &Arc<RunContext>,
+    local: &PeerFile,
+    threads: usize,
+) -> Result<([Arc<Turns<Placed>>; 2], tch::Device)> {
+    let mut devices = devices(local.device.as_deref())?;
+    if context.graph().is_some() && (devices.len() > 1 || local.stream_blocks == Some(true)) {
+        tracing::warn!(
+            "a captured model trains whole and on one device, so this peer uses only the first. Start one peer for each GPU"
+        );
+        devices.truncate(1);
+    }
+    let mut trained = Placed::new(context, &devices, local.stream_blocks, threads)?;
+    Progress::new(false).line(&trained.describe());
+    let takes_turns = capacity::takes_turns(context.architecture(), &context.training, memory::free());
+    // The auditor's own model is on the first device.
+    let audited = match takes_turns || !trained.fits_twice() {
+        true => None,
+        false => Placed::new(context, &devices[..1], local.stream_blocks, threads).ok(),
+    };
+    trained.prepare()?;
+    let trained = Arc::new(Turns::new(trained));
+    let audited = audited.map_or_else(|| trained.clone(), |own| Arc::new(Turns::new(own)));
+    Ok(([trained, audited], devices[0]))
 }
 
 fn spawn(

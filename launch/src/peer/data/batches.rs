@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use coordinatorless::config::mix::{MAIN, Mix};
 use coordinatorless::types::BatchIndex;
 use datasets::Order;
@@ -37,8 +37,10 @@ impl Batches<'_> {
     /// # Errors
     /// A part of the text is not on this machine, and no peer delivers it in time.
     pub fn tokens(&self, batch: BatchIndex, deadline: Instant) -> Result<Vec<Vec<u32>>> {
-        let read =
-            |(name, position)| self.in_set(name, deadline, |text, order| text.train(order.at(position), deadline));
+        let read = |(name, position)| {
+            let found = self.in_set(name, deadline, |text, order| text.train(order.at(position), deadline));
+            found.map_err(|error| anyhow!("{error:#}. {}", remedy(name)))
+        };
         self.mix.batch(batch).map(read).collect()
     }
 
@@ -76,5 +78,15 @@ impl Batches<'_> {
                 Ok(())
             });
         }
+    }
+}
+
+/// Says what members can do about a set that nobody delivers.
+pub fn remedy(name: &str) -> String {
+    let advice =
+        "Ask a member that has the text to start its peer, or propose a mirror (murmur propose --set mirrors=URL)";
+    match name {
+        MAIN => advice.to_owned(),
+        _ => format!("{advice} or a mix with {name}=0 (murmur propose --mix)"),
     }
 }

@@ -1,6 +1,7 @@
 //! Mirrors: copies of a run's text on web servers, from which peers fetch blocks. To create one, upload a peer's folder
 //! `data` to any server that answers range requests.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,9 @@ use reqwest::{Client, StatusCode};
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a mirror is left alone after it failed.
 const REST: Duration = Duration::from_secs(30);
+
+/// The bytes that this process has received from mirrors.
+pub(in crate::peer) static RECEIVED: AtomicU64 = AtomicU64::new(0);
 
 /// The mirrors of a run's text.
 pub struct Mirrors {
@@ -135,6 +139,7 @@ impl Mirror {
         let mut bytes = Vec::new();
         while let Some(chunk) = pace.wait(answer.chunk()).await.ok_or_else(stalled)?.map_err(passing)? {
             pace.arrived(chunk.len() as u64);
+            RECEIVED.fetch_add(chunk.len() as u64, Ordering::Relaxed);
             bytes.extend_from_slice(&chunk);
             if bytes.len() as u64 > expected {
                 return Err(Failure::Lasting(format!(

@@ -54,6 +54,8 @@ pub struct Sets {
     link: OnceLock<Link>,
     /// The mix of the run's present settings.
     mix: Mutex<Arc<Mix>>,
+    /// The mirrors of the run's present settings. This peer's own come before them.
+    mirrors: Mutex<Vec<String>>,
     open: Mutex<HashMap<Hash, Arc<Set>>>,
     running: Mutex<HashMap<Hash, Fetch>>,
 }
@@ -83,6 +85,7 @@ impl Sets {
             first,
             link: OnceLock::new(),
             mix: Mutex::new(Arc::new(mix)),
+            mirrors: Mutex::default(),
             open: Mutex::default(),
             running: Mutex::default(),
         })
@@ -118,6 +121,7 @@ impl Sets {
         if let Some(link) = self.link.get() {
             let _runtime = link.runtime.enter();
             text.fetch_from(&link.net, link.sources.clone(), Some(root))?;
+            self.give_mirrors(&text);
         }
         let set = Arc::new(Set { text, order });
         Ok(lock(&self.open).entry(root).or_insert(set).clone())
@@ -235,6 +239,21 @@ impl Sets {
             }
         }
         mix
+    }
+
+    /// Follows the mirrors of the run's present settings. `main` is the first set.
+    pub fn follow_mirrors(&self, urls: &[String], main: &Text) {
+        if std::mem::replace(&mut *lock(&self.mirrors), urls.to_vec()) != urls {
+            self.give_mirrors(main);
+            lock(&self.open).values().for_each(|set| self.give_mirrors(&set.text));
+        }
+    }
+
+    fn give_mirrors(&self, text: &Text) {
+        let own = self.link.get().map(|link| &link.sources.mirrors[..]);
+        if let Err(error) = text.use_mirrors(&[own.unwrap_or_default(), &lock(&self.mirrors)].concat()) {
+            tracing::warn!("the run's mirrors cannot be used: {error:#}");
+        }
     }
 
     /// Returns the mix of the run's present settings.

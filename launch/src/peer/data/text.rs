@@ -5,6 +5,8 @@
 //! block. So the two nearest peers are asked first. Then come the peers that delivered last, since they may have the
 //! whole text, and then all others. A peer that sends a wrong block is not asked again.
 
+mod copying;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
-use coordinatorless::net::Net;
+use coordinatorless::net::{Net, NetError};
 use coordinatorless::node::transfer_timeout;
 use coordinatorless::types::{Hash, PeerId};
 use datasets::cache::distance;
@@ -21,9 +23,12 @@ use datasets::{BlockError, Dataset, InstallError, Manifest, Part};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt, stream};
 use observer::events::TextStatus;
+use observer::outlook::Copies;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+pub(in crate::peer) use self::copying::CENSUS_TIME;
+use super::copies::{HOLDINGS, Holdings};
 use super::mirrors::Mirrors;
 use crate::peer_files::SETS;
 
@@ -100,7 +105,7 @@ impl Text {
             net: net.clone(),
             runtime: Handle::current(),
             others: sources.peers,
-            mirrors,
+            mirrors: Mutex::new(Arc::new(mirrors)),
             running: Mutex::default(),
             known: Mutex::default(),
             fetched: AtomicU64::new(0),
@@ -115,6 +120,15 @@ impl Text {
         Ok(())
     }
 
+    /// Replaces the mirrors.
+    pub(in crate::peer) fn use_mirrors(&self, urls: &[String]) -> Result<()> {
+        if let Some(peers) = self.peers.get() {
+            *peers.mirrors.lock().unwrap_or_else(PoisonError::into_inner) =
+                Arc::new(Mirrors::new(&folders(urls, peers.set))?);
+        }
+        Ok(())
+    }
+
     /// Returns a block for another peer, if it is here.
     pub(in crate::peer) fn block(&self, block: u32) -> Option<Bytes> {
         held_block(&self.data, block)
@@ -123,7 +137,7 @@ impl Text {
     /// Notes that a peer probably has the text.
     pub(in crate::peer) fn ask_early(&self, peer: PeerId) {
         if let Some(peers) = self.peers.get() {
-            peers.known().givers.push(peer);
+            peers.known().prefer(peer);
         }
     }
 
@@ -186,7 +200,10 @@ impl Text {
                 .fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
             match fetched {
                 Ok(Ok(())) => {}
-                Ok(Err(why)) => return Err(anyhow!(why)),
+                Ok(Err(why)) => {
+                    peers.known().lacking = Some((error.block(), Instant::now()));
+                    return Err(anyhow!(why));
+                }
                 Err(_) => return Err(anyhow!("block {} of the text did not arrive in time", error.block())),
             }
         }
@@ -234,6 +251,9 @@ fn folders(mirrors: &[String], set: Option<Hash>) -> Vec<String> {
 }
 
 fn held_block(data: &Dataset, block: u32) -> Option<Bytes> {
+    if block == HOLDINGS {
+        return Some(Holdings::of(data).0.into());
+    }
     data.hash(block)?;
     Some(Bytes::from(Arc::unwrap_or_clone(data.block(block).ok()?)))
 }
@@ -250,7 +270,7 @@ struct Peers {
     data: Arc<Dataset>,
     net: Net,
     runtime: Handle,
-    mirrors: Mirrors,
+    mirrors: Mutex<Arc<Mirrors>>,
     /// See [`Sources::peers`].
     others: Option<Vec<PeerId>>,
     running: Mutex<HashMap<u32, Fetch>>,
@@ -258,13 +278,23 @@ struct Peers {
     fetched: AtomicU64,
 }
 
-/// Peers that have delivered blocks, and peers that have sent wrong ones.
+/// What this peer has learned about the holders of the text.
 #[derive(Default)]
 struct Known {
     /// Peers that delivered, the last one first.
     givers: Vec<PeerId>,
     /// Peers that sent a wrong block.
     liars: HashSet<PeerId>,
+    copies: Option<Copies>,
+    /// The last block for which training has asked in vain, and when.
+    lacking: Option<(u32, Instant)>,
+}
+
+impl Known {
+    fn prefer(&mut self, peer: PeerId) {
+        self.givers.retain(|giver| *giver != peer);
+        self.givers.insert(0, peer);
+    }
 }
 
 impl Peers {
@@ -296,6 +326,13 @@ impl Peers {
         }
     }
 
+    fn ask(&self, peer: PeerId, block: u32, max_len: u64) -> BoxFuture<'_, Result<Option<Vec<u8>>, NetError>> {
+        match self.set {
+            None => self.net.fetch_block(peer, block, max_len),
+            Some(set) => self.net.fetch_set_block(peer, set, block, max_len),
+        }
+    }
+
     async fn try_all(&self, block: u32) -> Result<(), String> {
         let (mut asked, mut reason) = (0, "no other member is known".to_owned());
         for attempt in 0..ATTEMPTS {
@@ -303,7 +340,8 @@ impl Peers {
                 tokio::time::sleep(PAUSE).await;
             }
             let (place, hash) = (self.data.manifest().place(block), self.data.hash(block));
-            if let Some(bytes) = self.mirrors.fetch(&place, hash.unwrap_or_default()).await
+            let mirrors = self.mirrors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            if let Some(bytes) = mirrors.fetch(&place, hash.unwrap_or_default()).await
                 && self.store(None, block, bytes).await
             {
                 return Ok(());
@@ -314,11 +352,7 @@ impl Peers {
             // attempts have enough time.
             let patience = transfer_timeout(place.bytes.end - place.bytes.start) * 4u32.pow(attempt);
             for peer in order {
-                let fetched = match self.set {
-                    None => self.net.fetch_block(peer, block, MAX_BLOCK_BYTES),
-                    Some(set) => self.net.fetch_set_block(peer, set, block, MAX_BLOCK_BYTES),
-                };
-                match timeout(patience, fetched).await {
+                match timeout(patience, self.ask(peer, block, MAX_BLOCK_BYTES)).await {
                     Ok(Ok(Some(bytes))) => match self.store(Some(peer), block, bytes).await {
                         true => return Ok(()),
                         false => reason = format!("{} sent a wrong one", peer.short()),
@@ -352,9 +386,9 @@ impl Peers {
             Ok(Ok(())) => {}
         }
         if let Some(peer) = from {
-            known.givers.retain(|giver| *giver != peer);
-            known.givers.insert(0, peer);
+            known.prefer(peer);
         }
+        known.lacking.take_if(|(lacking, _)| *lacking == block);
         self.fetched.fetch_add(len, Ordering::Relaxed);
         true
     }

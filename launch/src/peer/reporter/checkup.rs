@@ -16,6 +16,7 @@ use super::ending;
 use super::pace::{Pace, Signs};
 use super::verdicts::Verdicts;
 use crate::peer::context::RunContext;
+use crate::peer::copying;
 use crate::peer::learning::{Learning, Trouble};
 
 /// Time between two reminders that something is wrong.
@@ -35,6 +36,8 @@ pub struct Checkup {
     context: Arc<RunContext>,
     net: Net,
     has_relay: bool,
+    /// Whether the peer only serves data.
+    pub is_server: bool,
     /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
     /// addresses are stored.
     company: BTreeSet<PeerId>,
@@ -65,6 +68,7 @@ impl Checkup {
             has_relay: local.relay.as_deref() != Some("none"),
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
+            is_server: false,
             has_decided: false,
             missed: 0,
             reason: None,
@@ -93,7 +97,7 @@ impl Checkup {
     /// Notes whether a round counted this peer's work.
     pub fn count(&mut self, missed: Option<Missed>) {
         self.has_decided = true;
-        match missed {
+        match missed.filter(|_| !self.is_server) {
             None => (self.missed, self.reason) = (0, None),
             Some(missed) => {
                 self.missed += 1;
@@ -103,6 +107,11 @@ impl Checkup {
                 }
             }
         }
+    }
+
+    /// Whether too few members have answered for a while to decide a record.
+    pub fn is_stuck(&self) -> bool {
+        self.pace.lacks_votes(Instant::now())
     }
 
     /// Explains why the last round did not count this peer's work.
@@ -124,6 +133,10 @@ impl Checkup {
         if let Some(health) = ending::of_removed(node, &self.me) {
             return self.keep_ending(health);
         }
+        if self.is_server && node.chain.is_trained(&self.context.config) {
+            let text = "Training is complete. This peer serves the final model and the records until you stop it.";
+            return self.keep_ending(ending::healthy(text.to_owned()));
+        }
         if let Some(health) = ending::health(node, &self.context.config, self.pace.lacks_votes(moment)) {
             return self.keep_ending(disk_health(&self.dir).map_or(health, Diagnosis::of));
         }
@@ -140,6 +153,16 @@ impl Checkup {
             disk: disk_health(&self.dir),
         };
         let mut health = Diagnosis::of(facts.verdict());
+        if self.is_server && health.cause == Cause::Healthy {
+            "Healthy: this peer keeps the text, the model and the records, and does not train."
+                .clone_into(&mut health.text);
+        }
+        if let Some(lack) = copying::lack(&self.context).filter(|_| health.cause == Cause::Healthy) {
+            health = Diagnosis {
+                cause: Cause::TextMissing,
+                text: lack,
+            };
+        }
         self.pace.judge(signs, moment, &mut health);
         let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
         let mut troubles = learning.judge(agreed.tokens, &mut health);

@@ -21,7 +21,7 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Optio
             });
         }
         Phase::Paused => {
-            let text = "The members have paused the run. Keep this peer running, so that it can vote. To propose that the run goes on: murmur propose --set paused=false";
+            let text = "The members have paused the run. Keep this peer running, so that it can vote. To propose that the run goes on: murmur propose --set paused=false --reason resume";
             return Some(healthy(text.to_owned()));
         }
         Phase::Ended => {
@@ -56,7 +56,7 @@ pub fn of_removed(node: &NodeStatus, me: &PeerId) -> Option<Diagnosis> {
     })
 }
 
-fn healthy(text: String) -> Diagnosis {
+pub fn healthy(text: String) -> Diagnosis {
     Diagnosis {
         cause: Cause::Healthy,
         text,

@@ -54,6 +54,7 @@ impl SetReport {
         let agreed = &chain.agreed;
         if self.record.replace(agreed.record) != Some(agreed.record) {
             let present = chain.settings(&context.config);
+            context.sets().follow_mirrors(&present.data.mirrors, &context.text);
             let mix = context.sets().follow(present.mix(), &context.text);
             self.write(dir, &mix, agreed, context.config.data.seq_len);
         }

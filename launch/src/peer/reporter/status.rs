@@ -12,6 +12,8 @@ use observer::events::MemberStatus;
 
 /// Number of rounds over which speeds are averaged.
 const PACE_ROUNDS: usize = 16;
+/// A member is idle once so many rounds in a row have counted none of its work.
+pub const IDLE_ROUNDS: u32 = 3;
 /// Maximum number of peers in a ticket.
 const TICKET_PEERS: usize = 8;
 
@@ -34,6 +36,11 @@ impl Averages {
         {
             push_recent(&mut self.totals, (now, tokens, points));
         }
+    }
+
+    /// Forgets the speeds, because the run does not train now.
+    pub fn stand_still(&mut self) {
+        self.totals.clear();
     }
 
     /// Notes a round of `secs` seconds, of which this peer trained for `busy_secs`.
@@ -101,7 +108,8 @@ pub fn points(ledger: &Ledger, id: &PeerId) -> u128 {
         .map_or(0, |account| account.provisional_points().saturating_add(account.vested))
 }
 
-pub fn members(node: &NodeStatus) -> Vec<MemberStatus> {
+/// `is_idle`: the run is paused, or has finished training.
+pub fn members(node: &NodeStatus, is_idle: bool) -> Vec<MemberStatus> {
     let (agreed, ledger) = (&node.chain.agreed, &node.chain.ledger);
     let total: u64 = node.weights.iter().map(|(_, weight)| weight).sum();
     let weight = |id: &PeerId| {
@@ -117,10 +125,10 @@ pub fn members(node: &NodeStatus) -> Vec<MemberStatus> {
     members
         .map(|member| {
             let last_round = member.work.last().map(|(round, _)| round.0);
-            let state = if node.alive.contains(&member.id) {
-                "training"
-            } else {
-                "silent"
+            let state = match node.alive.contains(&member.id) {
+                true if is_idle || member.missed_rounds >= IDLE_ROUNDS => "idle",
+                true => "training",
+                false => "silent",
             };
             MemberStatus {
                 id: member.id,

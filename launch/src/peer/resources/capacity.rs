@@ -33,6 +33,7 @@ use trainer::placement::Placement;
 use super::ladder::{Ladder, Room};
 use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
+use crate::peer_files::ALWAYS_SAVED;
 use crate::run_file::{codec_of, has_sampled_audits, memory_of};
 use crate::trainer_config::{start_root, trainer_of};
 
@@ -73,20 +74,39 @@ fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
 pub(crate) fn disk_with(config: &RunConfig, data: u64, round_bytes: u64) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     let agreed = model.agreed_layout(&training).total as u64;
-    let kept = (model.trained_layout(&training).total + model.carried(&training)) as u64;
     let start = start_root(config)?.map_or(0, |_| model.param_count() as u64);
     let old = max_old_snapshots(4 * agreed) * u64::from(Rules::of(config.protocol).has_amendments());
     let models = 4 * (agreed * (MODELS + old) + start) + model.outline().map_or(0, |outline| outline.bytes);
     let rounds = kept_accumulators(config) as u64;
-    let accumulators = match has_sampled_audits(&model, &training)? {
-        true => kept
-            .saturating_mul(4 * WHOLE_ACCUMULATORS)
-            .saturating_add((2 * rounds + 2 * config.storage.snapshot_rounds) * SAMPLE_BYTES),
-        false => kept.saturating_mul(4).saturating_mul(rounds),
-    };
+    let samples = (2 * rounds + 2 * config.storage.snapshot_rounds)
+        * SAMPLE_BYTES
+        * u64::from(has_sampled_audits(&model, &training)?);
     let contributions = round_bytes.saturating_mul(config.storage.snapshot_rounds.saturating_mul(2));
-    let parts = [data, models, accumulators, contributions];
+    let parts = [data, models, whole_accumulator_bytes(config)?, samples, contributions];
     Ok(parts.into_iter().fold(0, u64::saturating_add))
+}
+
+/// Returns the bytes of the accumulators that a peer keeps whole.
+pub(super) fn whole_accumulator_bytes(config: &RunConfig) -> Result<u64> {
+    let (model, training) = trainer_of(config)?;
+    let files = match has_sampled_audits(&model, &training)? {
+        true => WHOLE_ACCUMULATORS,
+        false => kept_accumulators(config) as u64,
+    };
+    Ok(accumulator_bytes(&model, &training).saturating_mul(files))
+}
+
+fn accumulator_bytes(model: &Architecture, training: &TrainingConfig) -> u64 {
+    4 * (model.trained_layout(training).total + model.carried(training)) as u64
+}
+
+/// Returns the bytes that a peer writes in a round whose contributions have `round_bytes`: by default, and with `--spare-disk`.
+pub(crate) fn writes_with(config: &RunConfig, round_bytes: u64) -> Result<[u64; 2]> {
+    let (model, training) = trainer_of(config)?;
+    let agreed = 4 * model.agreed_layout(&training).total as u64;
+    let models = agreed / config.storage.snapshot_rounds + if agreed <= ALWAYS_SAVED { agreed } else { 0 };
+    let spared = round_bytes + models + 2 * SAMPLE_BYTES * u64::from(has_sampled_audits(&model, &training)?);
+    Ok([spared + accumulator_bytes(&model, &training), spared])
 }
 
 /// Returns the fastest placement for which there is free memory: a whole replica on each device, or one model that is
@@ -123,14 +143,19 @@ pub fn takes_turns(model: &Architecture, training: &TrainingConfig, free: Option
 /// # Errors
 /// See [`must_fit_in_memory`] and [`must_fit_on_disk`].
 pub fn must_fit(config: &RunConfig, data: u64, dir: &PeerDir, local: &PeerFile) -> Result<()> {
-    must_fit_in_memory(config, local)?;
+    must_fit_in_memory(config, dir, local)?;
     must_fit_on_disk(config, data, dir, local.max_disk)
 }
 
 /// # Errors
 /// Training needs more memory than this process can have, or this version cannot train the run (exit code 2). Or a GPU
 /// cannot compute.
-pub fn must_fit_in_memory(config: &RunConfig, local: &PeerFile) -> Result<()> {
+pub fn must_fit_in_memory(config: &RunConfig, dir: &PeerDir, local: &PeerFile) -> Result<()> {
+    if dir.sharing()?.no_training {
+        // The peer has the agreed state, and a second one while it loads a snapshot.
+        let (model, training) = trainer_of(config)?;
+        return compare_memory(8 * model.agreed_layout(&training).total as u64, memory::free());
+    }
     let devices = devices(local.device.as_deref())?;
     must_compute(&devices)?;
     let (needed, free) = (memory_for(config, &devices, local.stream_blocks)?, memory::free());
@@ -232,7 +257,7 @@ fn compare_disk(missing: u64, free: u64, dir: &Path) -> Result<()> {
 }
 
 /// Returns the size of a file, or of all files in a folder, in bytes. A missing file has size 0.
-fn bytes_in(path: &Path) -> u64 {
+pub(super) fn bytes_in(path: &Path) -> u64 {
     match path.metadata() {
         Ok(found) if found.is_dir() => {
             let entries = path.read_dir().into_iter().flatten().flatten();

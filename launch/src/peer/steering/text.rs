@@ -9,7 +9,7 @@ use observer::peer_dir::PeerDir;
 use crate::peer::context::RunContext;
 use crate::peer::resources::capacity::{must_fit_on_disk, text_on_disk};
 
-/// Fetches the description and a block of each new set. `amended` are the settings that the amendment gives.
+/// Fetches the description and this peer's share of each new set. `amended` are the settings that the amendment gives.
 ///
 /// # Errors
 /// Nobody has a set, or it does not fit the run or this peer's disk.
@@ -26,6 +26,14 @@ pub async fn fetch(context: &RunContext, dir: &PeerDir, amendment: &Amendment, a
             dir,
             local.max_disk,
         )?;
+        // The set must outlast its author's computer. It gets its part of the cache when the amendment passes.
+        set.text.limit_cache(local.data_cache() / mix.sets().count() as u64);
+        while !set
+            .text
+            .copy_share(false)
+            .await
+            .with_context(|| format!("the set {name}"))?
+        {}
     }
     Ok(())
 }

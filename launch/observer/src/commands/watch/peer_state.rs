@@ -8,7 +8,6 @@ use coordinatorless::notice::printable;
 
 use crate::amendments::Amendments;
 use crate::events::{Event, Line, Status, Tail};
-use crate::health::disk_health;
 use crate::held_out::HeldOutLosses;
 use crate::news::news;
 use crate::peer_dir::PeerDir;
@@ -47,21 +46,13 @@ impl PeerState {
         let first = HeldOutLosses::read(dir.path()).and_then(|losses| Some(losses.main()?.first));
         self.start_loss = first.filter(|first| first.round == 0).and_then(|first| first.loss);
         dir.path().clone_into(&mut self.dir);
-        let status = Status::read(dir.path());
-        let is_live = status.as_ref().is_some_and(|status| status.is_live(dir));
-        self.set_status(status, is_live);
-        if let Some(status) = &mut self.status {
-            // Checks the disk here, because a peer may be unable to write its status to a full disk.
-            status.health = disk_health(dir).or(status.health.take());
-        }
+        let (status, is_live) = Status::present(dir).unzip();
+        self.set_status(status, is_live == Some(true));
     }
 
     pub fn set_status(&mut self, status: Option<Status>, is_live: bool) {
         (self.status, self.is_live) = (status, is_live);
         let Some(status) = &mut self.status else { return };
-        if !is_live {
-            (status.health, status.stage) = (None, None);
-        }
         let me = status.me.id;
         status.members.sort_by(|a, b| {
             let own_first = (b.id == me).cmp(&(a.id == me));

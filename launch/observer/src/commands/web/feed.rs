@@ -12,7 +12,6 @@ use tokio::sync::broadcast;
 
 use crate::amendments::Amendments;
 use crate::events::{Event, Line, Status, Tail};
-use crate::health::disk_health;
 use crate::held_out::HeldOutLosses;
 use crate::news::news;
 use crate::peer_dir::PeerDir;
@@ -258,15 +257,12 @@ impl Feed {
                 update.amendments = Some(amendments).filter(|found| all.amendments.as_ref() != Some(found));
             }
             update.losses = HeldOutLosses::read(self.dir.path());
-            update.status = Status::read(self.dir.path());
-            update.is_live = update.status.as_ref().is_some_and(|status| status.is_live(&self.dir));
+            let present = Status::present(&self.dir);
+            (update.status, update.is_live) =
+                present.map_or((None, false), |(status, is_live)| (Some(status), is_live));
             if let Some(status) = &mut update.status {
                 // The page does not need the process id and the addresses, so they are not shown to watchers.
                 (status.pid, status.addresses) = (0, Vec::new());
-                if !update.is_live {
-                    (status.ticket, status.health, status.stage) = (None, None, None);
-                }
-                status.health = disk_health(&self.dir).or(status.health.take());
             }
             let state = (update.is_live, update.status.clone(), update.losses.clone());
             let is_news = last.as_ref() != Some(&state) || !update.news.is_empty() || !update.rounds.is_empty();

@@ -96,7 +96,12 @@ impl<'a> RoundData<'a> {
             return Ok(());
         };
         let sources = Sources {
-            mirrors: context.config.data.mirrors.clone(),
+            mirrors: context
+                .charters()
+                .present()
+                .settings(&context.config, Round(u64::MAX))
+                .data
+                .mirrors,
             peers: Some(visit.others.clone()),
             // Writes no fetched text to the disk: the peer itself may be running, and keeps count of the bytes in its folder of fetched text.
             cache: 0,

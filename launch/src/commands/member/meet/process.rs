@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result};
 use observer::output::{Progress, complain, exit};
 use observer::peer_dir::ENDS_WITH_STDIN;
+use observer::signals::ignores_hangup;
 use tokio::signal::unix::{SignalKind, signal};
-
-use crate::peer::ignores_hangup;
 
 /// Exit code of a task that was stopped before its work was done. Shells report the same for a process that SIGTERM ended.
 pub const PREEMPTED: u8 = 128 + 15;

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use coordinatorless::chain::audits::{AuditTask, sketched_steps};
 use coordinatorless::chain::slices::to_index;
 use coordinatorless::node::{AccumulatorOpening, ModelSource};
-use coordinatorless::types::{BatchIndex, Hash, Trace, Verdict};
+use coordinatorless::types::{BatchIndex, Finding, Hash, Trace, Verdict};
 use gradient_verify::noise::{NoiseMemory, Outcome};
+use gradient_verify::replay::is_first_step_a_guess;
 use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine, malformed};
 use trainer::codec::{DecodeError, Slices};
 use trainer::model::Model;
@@ -18,6 +19,9 @@ use crate::peer::context::{ReadShards, RunContext, batch_indices};
 
 /// How long an audit or an evaluation waits for text that has to be fetched.
 pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// In rounds of at least so many seconds, a voter looks at the first step before it replays a disputed round.
+const LONG_SECS: f64 = 30.0;
 
 /// A member's round, as an auditor receives it.
 #[derive(Clone, Copy)]
@@ -30,6 +34,8 @@ pub struct Evidence<'a> {
     pub opened: &'a AccumulatorOpening,
     /// Reads the contributions from which the round's model is built.
     pub earlier: ReadShards<'a>,
+    /// Says before each step, counted from 0, whether a replay goes on.
+    pub goes_on: &'a dyn Fn(u32) -> bool,
 }
 
 /// Audits a round, and returns the verdict with the replayed trace. Returns `None` if rounding leaves the case open.
@@ -44,15 +50,32 @@ pub fn audit(
     memory: &mut NoiseMemory,
 ) -> Result<Option<(Verdict, Option<Trace>)>> {
     let order = evidence.order;
-    let found = match examined(context, model, source, evidence, memory) {
-        Ok(found) => found,
+    let settings = context.settings(order.work.branch, order.work.round)?;
+    let is_accused = order
+        .accusation
+        .is_some_and(|accused| accused.finding == Finding::Mismatch);
+    let glances = is_accused && settings.config.timing.train_secs >= LONG_SECS;
+    let judge = |mut audit: Audit<'_>, examiner: Examiner<'_, anyhow::Error>| match glances
+        && is_first_step_a_guess(&mut audit, examiner.sketched_steps)?
+    {
+        true => Ok(None),
+        false => examine(audit, examiner).map(Some),
+    };
+    let found = match with_audit(context, model, source, evidence, memory, judge) {
+        Ok(Some(found)) => found,
+        Ok(None) => {
+            tracing::info!(
+                "audit of {}: the gradient of its first step is a guess",
+                order.contribution.member.short()
+            );
+            return Ok(Some((malformed(order), None)));
+        }
         Err(error) if blames_member(&error) => {
             tracing::info!("audit of {}: {error}", order.contribution.member.short());
             return Ok(Some((malformed(order), None)));
         }
         Err(error) => return Err(error),
     };
-    let settings = context.settings(order.work.branch, order.work.round)?;
     let words = found.explain(order, settings.config.verification.max_distance);
     match found.weighed.outcome {
         Outcome::Match | Outcome::Mismatch => tracing::info!("{words}"),
@@ -72,11 +95,24 @@ pub fn examined(
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Examination> {
+    with_audit(context, model, source, evidence, memory, examine)
+}
+
+/// Gathers everything that a replay needs, and gives it to `judge`.
+fn with_audit<T>(
+    context: &RunContext,
+    model: &mut Model,
+    source: &ModelSource,
+    evidence: Evidence<'_>,
+    memory: &mut NoiseMemory,
+    judge: impl FnOnce(Audit<'_>, Examiner<'_, anyhow::Error>) -> Result<T>,
+) -> Result<T> {
     let Evidence {
         order,
         shards,
         opened,
         earlier,
+        goes_on,
     } = evidence;
     let settings = context.settings(order.work.branch, order.work.round)?;
     let mut params = || {
@@ -103,6 +139,7 @@ pub fn examined(
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
     let mix = settings.config.mix();
     let text = context.batches(&mix);
+    text.fetch_ahead(indices.iter().copied());
     let audit = Audit {
         model,
         training: &settings.training,
@@ -110,7 +147,10 @@ pub fn examined(
         params: params()?,
         order,
         batches: &mut |step| {
-            let batch = text.tokens(*indices.get(step as usize)?, Instant::now() + PATIENCE);
+            let batch = text.tokens(
+                *indices.get(step as usize).filter(|_| goes_on(step))?,
+                Instant::now() + PATIENCE,
+            );
             // Without the batch, the replay fails, and the auditor accuses nobody.
             let log = |error: &anyhow::Error| tracing::warn!("{error:#}");
             batch.inspect_err(log).ok()
@@ -128,7 +168,7 @@ pub fn examined(
         memory,
         params: &mut params,
     };
-    examine(audit, examiner)
+    judge(audit, examiner)
 }
 
 /// Whether an error of [`examined`] proves that the member's signed commit is wrong.

@@ -1,0 +1,114 @@
+//! `murmur rest`, and the process that stands in for a resting peer.
+//!
+//! A peer that must rest signs off, and replaces its process by the small program `murmur`. That frees all its memory, also
+//! on the GPU, and the process id stays for service managers. After the rest, this program becomes `murmur join` again.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use coordinatorless::store::Store;
+
+use crate::events::{Diagnosed, Status, StatusFile, now};
+use crate::health::{Cause, Diagnosis, time};
+use crate::outlook::Outlook;
+use crate::output::{Progress, quoted, usage};
+use crate::peer_dir::{DirArg, PeerDir, is_in_use};
+use crate::rest::{Traffic, due, request};
+use crate::signals::Signals;
+use crate::typed;
+
+/// The first word of the command line of a resting peer. `join --dir DIR` follows.
+pub const RESTING: &str = "--resting";
+const LONGEST_DAYS: f64 = 365.0;
+
+#[derive(Debug, Args)]
+pub struct RestArgs {
+    /// How long the peer rests, such as 2h or 1h30m; 0 ends a rest.
+    time: String,
+    #[command(flatten)]
+    dir: DirArg,
+}
+
+/// # Errors
+/// The peer is not running, or cannot rest (exit code 2).
+pub fn run(args: &RestArgs) -> Result<()> {
+    // Any number but 0 needs a unit.
+    let secs = typed::seconds(&args.time, 1e18)
+        .ok()
+        .filter(|secs| (0.0..=LONGEST_DAYS * 86_400.0).contains(secs));
+    let wrong = || {
+        usage(format!(
+            "{:?}: expected a time with its unit, up to {LONGEST_DAYS} days, such as 2h or 30min; 0 ends a rest",
+            args.time
+        ))
+    };
+    let (secs, dir) = (secs.ok_or_else(wrong)?, args.dir.find()?);
+    if secs > 0.0 && !is_in_use(dir.path()) {
+        return Err(usage(format!(
+            "the peer in {} is not running, so it needs no rest",
+            dir.path().display()
+        )));
+    }
+    let can_rest =
+        Outlook::read(dir.path()).map_or_else(|| Status::read(dir.path()).is_none(), |outlook| outlook.can_rest);
+    if secs > 0.0 && !can_rest {
+        return Err(usage(
+            "this peer cannot rest: it was started by `murmur train`, with --meet, or by an earlier release. Stop it, and start it again later",
+        ));
+    }
+    request(dir.path(), now() + secs)?;
+    match due(dir.path(), &dir.sharing()?, &Traffic::read(dir.path()), now()) {
+        _ if secs > 0.0 => println!(
+            "The peer signs off, rests for {}, and then goes on by itself.",
+            time(secs)
+        ),
+        Some(text) => println!("{text}"),
+        None => println!("The rest is over."),
+    }
+    Ok(())
+}
+
+/// Waits while the peer of the command `join --dir DIR` must rest. Returns `false` if the user has stopped it.
+///
+/// # Errors
+/// Another process has the directory, or the disk fails.
+pub fn wait(command: &[OsString]) -> Result<bool> {
+    let dir = PeerDir::new(Path::new(
+        command.get(2).ok_or_else(|| usage("expected join --dir DIR"))?,
+    ));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let mut signals = Signals::listen();
+        let _lock = Store::open(dir.path())?;
+        tokio::select! {
+            rested = rest(&dir) => rested.map(|()| true),
+            () = signals.first() => {
+                Progress::new(false).line(&format!("Stopped. To continue: murmur join --dir {}", quoted(dir.path())));
+                Ok(false)
+            }
+        }
+    })
+}
+
+async fn rest(dir: &PeerDir) -> Result<()> {
+    let (sharing, traffic, mut file) = (dir.sharing()?, Traffic::read(dir.path()), StatusFile::default());
+    let mut show = |cause, text| {
+        let Some(mut status) = Status::read(dir.path()) else {
+            return Ok(());
+        };
+        status.stand_still();
+        (status.pid, status.updated) = (std::process::id(), now());
+        file.update(dir.path(), Diagnosed::new(status, Some(Diagnosis { cause, text })))
+    };
+    let reason = || due(dir.path(), &sharing, &traffic, now());
+    reason().inspect(|text| Progress::new(false).line(text));
+    while let Some(text) = reason() {
+        show(Cause::Resting, text)?;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Progress::new(false).line("The rest is over.");
+    show(Cause::Starting, "Starting: the rest is over.".to_owned())
+}

@@ -1,0 +1,132 @@
+//! `outlook.json`: how far the run is, which of a peer's points are final, and whether the others need its text.
+
+use std::path::Path;
+
+use anyhow::Result;
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::ledger::Account;
+use coordinatorless::config::RunConfig;
+use coordinatorless::types::PeerId;
+use serde::{Deserialize, Serialize};
+
+use crate::health::time;
+use crate::output::{count, thousands};
+use crate::peer_dir::write_whole;
+
+const FILE: &str = "outlook.json";
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Outlook {
+    /// The tokens in the model, and those at which the run ends.
+    pub model_tokens: u64,
+    pub end_tokens: Option<u64>,
+    pub final_points: u64,
+    /// Points that are not final yet, and the reason.
+    pub waiting_points: u64,
+    pub waiting_reason: Option<String>,
+    /// Absent until the peer has asked the other members.
+    pub text: Option<Copies>,
+    /// Whether `murmur rest` works for this peer.
+    pub can_rest: bool,
+}
+
+/// The blocks of a run's text, by the members that have them and are online.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Copies {
+    pub blocks: u64,
+    /// Blocks that fewer than three members have.
+    pub scarce: u64,
+    pub only_here: u64,
+    /// Blocks that no member reports.
+    pub missing: u64,
+}
+
+impl Outlook {
+    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId) -> Self {
+        let account = chain.ledger.get(me);
+        let points = |part: fn(&Account) -> u128| account.map_or(0, part).try_into().unwrap_or(u64::MAX);
+        let waiting_points = points(|account| account.provisional_points() + account.contested);
+        Self {
+            model_tokens: chain.model_tokens(),
+            end_tokens: chain.end_tokens(config),
+            final_points: points(Account::final_points),
+            waiting_points,
+            waiting_reason: account
+                .filter(|_| waiting_points > 0)
+                .map(|account| why_waiting(chain, config, account)),
+            ..Self::default()
+        }
+    }
+
+    pub fn read(dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
+    }
+
+    /// # Errors
+    /// The disk fails.
+    pub fn write(&self, dir: &Path) -> Result<()> {
+        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
+    }
+
+    /// Says how far the run is, if it has an end.
+    pub fn progress(&self, tokens_per_sec: f64) -> Option<String> {
+        let end = self.end_tokens.filter(|end| *end > 0)?;
+        let left = match end.saturating_sub(self.model_tokens) as f64 / tokens_per_sec {
+            secs if secs.is_normal() => format!(", about {} left", time(secs.ceil())),
+            _ => String::new(),
+        };
+        let percent = 100 * u128::from(self.model_tokens.min(end)) / u128::from(end);
+        Some(format!("{percent}% of {} tokens{left}", thousands(end)))
+    }
+
+    pub fn points(&self) -> String {
+        let waiting = self
+            .waiting_reason
+            .as_ref()
+            .map(|why| format!(", {} not yet: {why}", thousands(self.waiting_points)));
+        format!("{} final{}", thousands(self.final_points), waiting.unwrap_or_default())
+    }
+}
+
+fn why_waiting(chain: &ChainState, config: &RunConfig, account: &Account) -> String {
+    let missing = chain.needed_proofs(config, account).saturating_sub(account.proofs);
+    if chain.agreed.contested.is_some() {
+        "members with at most half of the votes went on alone, and their points wait until the others are back"
+            .to_owned()
+    } else if missing > 0 {
+        format!(
+            "they need {} of this peer's work",
+            count(missing, "more matching audit")
+        )
+    } else {
+        let rounds = count(config.rewards.vesting_rounds, "round");
+        format!("a cheat would lose them, so they wait for {rounds} or until the run ends")
+    }
+}
+
+impl Copies {
+    /// Says whether the run can do without a peer that has this share of the `votes`.
+    pub fn in_words(&self, votes: f64) -> String {
+        let part = |blocks: u64| format!("{} of {}", thousands(blocks), count(self.blocks, "block"));
+        let text = match *self {
+            Self { only_here: 1.., .. } => {
+                return format!(
+                    "only this computer has {} of the text; keep it on, unless a mirror has them",
+                    part(self.only_here)
+                );
+            }
+            Self { missing: 1.., .. } => format!("no member that is online reports {} of the text", part(self.missing)),
+            Self { scarce: 1.., .. } => format!(
+                "others have all of the text, {} on fewer than three computers",
+                part(self.scarce)
+            ),
+            _ => "three members have each block of the text".to_owned(),
+        };
+        // A hand-over needs heirs with more than a fifth of the votes.
+        match votes < 0.8 {
+            true => format!("{text}; you may stop this peer with Ctrl-C and switch off"),
+            false => format!("{text}; keep this peer on until the others have more than a fifth of the votes"),
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Holds a peer's options against its place in the run, and lets it rest.
+
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use coordinatorless::chain::ChainState;
+use coordinatorless::internal::Rules;
+use coordinatorless::types::Round;
+use observer::commands::rest::RESTING;
+use observer::events::now;
+use observer::output::usage;
+use observer::peer_dir::PeerDir;
+use observer::rest::{Traffic, due};
+
+use super::options::PeerOptions;
+use crate::peer::Start;
+
+/// Refuses the options that would harm the run, and warns of those that cannot act as the user expects.
+pub fn check(start: &Start) -> Result<()> {
+    let (agreed, sharing, me) = (start.dir.agreed_config()?, start.dir.sharing()?, start.keys.id());
+    let stored = start.store.state_at_or_below(Round(u64::MAX))?;
+    let chain = stored.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
+    let chain = chain.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), &agreed.settings));
+    let (protocol, local) = (chain.protocol(&agreed.settings), &start.local);
+    if sharing.no_training && chain.is_heavy(&agreed.settings, &me) && !chain.is_trained(&agreed.settings) {
+        start.dir.write_setting("no_training", None)?;
+        return Err(usage(
+            "--no-training: this peer's key has more than a third of the votes, so the run needs its work and its audits. Add --new-key, or start the server in another --dir",
+        ));
+    }
+    if local.keep_last.is_some() && local.keep_every.is_none() {
+        tracing::warn!("--keep-last has no effect, because this peer keeps no series of models; add --keep-every N");
+    }
+    if sharing.no_training && local.keep_best == Some(true) {
+        tracing::warn!(
+            "--keep-best has no effect with --no-training, because this peer evaluates no model; use --keep-every N"
+        );
+    }
+    let known = chain.ledger.get(&me).map(|account| &account.address);
+    let is_new = known
+        .zip(local.payout_address.as_ref())
+        .is_some_and(|(known, given)| known != given);
+    if is_new && chain.has_ended(&agreed.settings) {
+        tracing::warn!("--payout-address has no effect, because the run has ended and its ledger is final");
+    } else if is_new && chain.is_active(&me) && !Rules::of(protocol).renews_joins() {
+        tracing::warn!(
+            "under protocol {protocol}, the ledger takes a new --payout-address only when a member joins again. If `murmur ledger show` keeps the old one, stop this peer with Ctrl-C for a round"
+        );
+    }
+    let rests = sharing.hours != Default::default() || sharing.max_traffic.bytes.is_some();
+    if rests && !Rules::of(protocol).trusts_members() {
+        tracing::warn!(
+            "under protocol {protocol}, each rest costs the points of this peer's last rounds. Breaks are free from protocol 17 on"
+        );
+    }
+    Ok(())
+}
+
+pub fn must_rest(dir: &PeerDir) -> Result<bool> {
+    Ok(due(dir.path(), &dir.sharing()?, &Traffic::read(dir.path()), now()).is_some())
+}
+
+/// Replaces this process by that of a resting peer. Returns only if that fails.
+pub fn rest(dir: &PeerDir, last_round: Option<u64>) -> Result<()> {
+    let program = std::env::current_exe()?.with_file_name("murmur");
+    let mut command = Command::new(&program);
+    command
+        .args([RESTING, "join", "--dir"])
+        .arg(std::path::absolute(dir.path())?);
+    command.args(last_round.map(|round| format!("--rounds={round}")));
+    let words: Vec<_> = std::env::args_os().collect();
+    if let Some(at) = words
+        .iter()
+        .position(|word| word.as_encoded_bytes().starts_with(b"--log"))
+    {
+        command.args(words[at..].iter().take(1 + usize::from(words[at] == "--log")));
+    }
+    // The peer has stored its options. A variable must not win over the option that has overridden it.
+    let options = PeerOptions::augment_args(clap::Command::new("join"));
+    for variable in options.get_arguments().filter_map(clap::Arg::get_env) {
+        command.env_remove(variable);
+    }
+    Err(command.exec()).with_context(|| {
+        format!(
+            "this peer cannot rest without {}; install Murmur again",
+            program.display()
+        )
+    })
+}

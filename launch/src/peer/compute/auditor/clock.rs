@@ -1,0 +1,105 @@
+//! Stops a replay whose verdict would come too late, or is no longer awaited.
+
+use coordinatorless::chain::audits::AuditTask;
+use coordinatorless::config::RunConfig;
+use coordinatorless::node::NodeStatus;
+use coordinatorless::notice::Notice;
+
+/// An audit may keep a peer from training for this many rounds. A hard case needs six replays.
+const MOST_ROUNDS: u64 = 6;
+/// A run whose `verdict_rounds` exceed [`MOST_ROUNDS`] by more than this allows as many rounds more.
+const SPARE_ROUNDS: u64 = 4;
+/// Every audit may take so many seconds, since a busy machine makes short times meaningless.
+const LEAST_SECS: f64 = 10.0;
+
+/// The time that an audit has.
+#[derive(Clone, Copy)]
+pub struct Allowed {
+    /// The records that may still contain the verdict.
+    records: u64,
+    /// The rounds that the whole audit may take.
+    rounds: u64,
+    round_secs: f64,
+}
+
+impl Allowed {
+    /// `config` has the settings of the audited round.
+    pub fn of(node: &NodeStatus, config: &RunConfig, task: &AuditTask) -> Self {
+        let last = match node.last {
+            Some(Notice::Advanced { span, .. }) => span as f64 / 1e6,
+            _ => 0.0,
+        };
+        Self {
+            records: node.chain.records_left(config, task),
+            rounds: config
+                .verification
+                .verdict_rounds
+                .saturating_sub(SPARE_ROUNDS)
+                .max(MOST_ROUNDS),
+            round_secs: last.max(config.timing.train_secs),
+        }
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.records == 0
+    }
+
+    /// Whether an audit that has `spent` so many seconds can do work that is `needed` for so many more.
+    pub fn has_time(&self, spent: f64, needed: f64) -> bool {
+        let secs = |rounds: u64| LEAST_SECS.max(rounds as f64 * self.round_secs);
+        !self.is_over() && needed <= secs(self.records) && spent + needed <= secs(self.rounds)
+    }
+}
+
+/// Estimates how long the replay in progress still takes.
+#[derive(Default)]
+pub struct Clock {
+    /// The time at which the second step began. The first one also loads text and kernels.
+    warm_at: f64,
+}
+
+impl Clock {
+    /// Returns the seconds that the steps from `step` up to `steps` will take, or 0 if that is not known yet.
+    pub fn needed(&mut self, now: f64, step: u32, steps: u64) -> f64 {
+        if step <= 1 {
+            self.warm_at = now;
+            return 0.0;
+        }
+        (now - self.warm_at) / f64::from(step - 1) * steps.saturating_sub(step.into()) as f64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the rounds for which `replays` of a round of 64 steps block an auditor that is so many times `slower`.
+    fn blocked(slower: f64, replays: u32, records: u64) -> f64 {
+        let (mut clock, mut now) = (Clock::default(), 0.0);
+        for step in (0..replays).flat_map(|_| 0..64) {
+            let records = records.saturating_sub((now / 640.0) as u64);
+            let allowed = Allowed {
+                records,
+                rounds: MOST_ROUNDS,
+                round_secs: 640.0,
+            };
+            if !allowed.has_time(now, clock.needed(now, step, 64)) {
+                break;
+            }
+            now += 10.0 * slower;
+        }
+        now / 640.0
+    }
+
+    #[test]
+    fn no_audit_blocks_a_slow_peer_for_over_six_rounds() {
+        assert_eq!(
+            [blocked(1.0, 6, 10), blocked(5.0, 1, 10), blocked(1.0, 1, 0)],
+            [6.0, 5.0, 0.0]
+        );
+        assert!(blocked(8.0, 1, 10) < 0.3 && blocked(5.0, 1, 3) < 0.2);
+        for slower in 1..=192 {
+            assert!(blocked(slower.into(), 6, 10) <= 6.0, "{slower}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Decides which blocks of a text a peer copies, so that three members have each.
+//!
+//! Members ask each other for their *holdings*. A block with too few holders goes to the nearest members that lack it and have
+//! room. Caches also keep a block the longer, the nearer it is. Holdings are not proven, so three liars can keep a block
+//! from being copied; a peer with `--no-training` copies all blocks regardless.
+
+use coordinatorless::types::PeerId;
+use datasets::Dataset;
+use datasets::cache::distance;
+use observer::outlook::Copies;
+
+/// The number of members that should have each block.
+const COPIES: usize = 3;
+/// The number under which a peer serves its holdings like a block. A peer of an earlier release answers that it has none.
+pub const HOLDINGS: u32 = 0x8003_0000;
+
+/// One bit for each block that a peer has, after a first bit that says whether it has room for more.
+pub struct Holdings(pub Vec<u8>);
+
+impl Holdings {
+    pub fn of(data: &Dataset) -> Self {
+        Self::new(data.has_room(), data.holdings())
+    }
+
+    fn new(has_room: bool, mut bits: Vec<bool>) -> Self {
+        bits.insert(0, has_room);
+        let byte = |bits: &[bool]| bits.iter().rfold(0, |byte, bit| byte << 1 | u8::from(*bit));
+        Self(bits.chunks(8).map(byte).collect())
+    }
+
+    fn bit(&self, at: usize) -> bool {
+        self.0.get(at / 8).is_some_and(|byte| byte >> (at % 8) & 1 == 1)
+    }
+
+    fn has(&self, block: u32) -> bool {
+        self.bit(1 + block as usize)
+    }
+
+    fn can_take(&self, block: u32) -> bool {
+        self.bit(0) && !self.has(block)
+    }
+}
+
+/// The holdings of this peer, and of the other members that have answered.
+pub struct Census {
+    pub blocks: u32,
+    pub own: (PeerId, Holdings),
+    pub others: Vec<(PeerId, Holdings)>,
+}
+
+impl Census {
+    pub fn holders(&self, block: u32) -> impl Iterator<Item = PeerId> {
+        self.others
+            .iter()
+            .filter(move |(_, held)| held.has(block))
+            .map(|(id, _)| *id)
+    }
+
+    pub fn count(&self) -> Copies {
+        let mut all = Copies {
+            blocks: self.blocks.into(),
+            ..Copies::default()
+        };
+        for block in 0..self.blocks {
+            let (is_here, others) = (self.own.1.has(block), self.holders(block).take(COPIES).count());
+            all.scarce += u64::from(others + usize::from(is_here) < COPIES);
+            all.only_here += u64::from(others == 0 && is_here);
+            all.missing += u64::from(others == 0 && !is_here);
+        }
+        all
+    }
+
+    /// Returns the blocks that this peer should copy: the rarest first, but those without a holder last. With `takes_all`,
+    /// these are all that it lacks.
+    pub fn share(&self, hash_of: impl Fn(u32) -> [u8; 32], takes_all: bool) -> Vec<u32> {
+        let rank = |block: u32| {
+            let (holders, hash) = (self.holders(block).take(COPIES).count(), hash_of(block));
+            let (wanted, own) = (COPIES - holders, distance(&self.own.0.0, &hash));
+            let nearer = self
+                .others
+                .iter()
+                .filter(|(id, held)| held.can_take(block) && distance(&id.0, &hash) < own);
+            (takes_all || nearer.take(wanted).count() < wanted).then_some((holders == 0, holders, own, block))
+        };
+        let mut share: Vec<_> = (0..self.blocks)
+            .filter(|block| self.own.1.can_take(*block))
+            .filter_map(rank)
+            .collect();
+        share.sort_unstable();
+        share.into_iter().map(|(.., block)| block).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_with_room_make_exactly_three_copies() {
+        // Member 0 has the text, and member 1 has no room.
+        let mut held: Vec<_> = (0..8).map(|member| vec![member == 0; 100]).collect();
+        let census = |held: &[Vec<bool>], me: usize| {
+            let of = |at: usize| (PeerId([at as u8; 32]), Holdings::new(at != 1, held[at].clone()));
+            Census {
+                blocks: 100,
+                own: of(me),
+                others: (0..8).filter(|at| *at != me).map(of).collect(),
+            }
+        };
+        let share = |held: &[Vec<bool>], me, all| census(held, me).share(|block| [block as u8; 32], all);
+        assert_eq!(census(&held, 0).count().only_here, 100);
+        let shares: Vec<_> = (0..8).map(|me| share(&held, me, false)).collect();
+        assert!(shares[1].is_empty() && shares.concat().len() == 200);
+        for (member, share) in shares.iter().enumerate() {
+            share.iter().for_each(|block| held[member][*block as usize] = true);
+        }
+        assert_eq!(
+            census(&held, 0).count(),
+            Copies {
+                blocks: 100,
+                ..Copies::default()
+            }
+        );
+        assert_eq!(
+            [false, true].map(|all| share(&held, 2, all).len()),
+            [0, 100 - shares[2].len()]
+        );
+    }
+}

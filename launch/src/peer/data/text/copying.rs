@@ -1,0 +1,88 @@
+//! Asks the members for their holdings of a text, and copies this peer's share.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow};
+use futures::{StreamExt, stream};
+use observer::outlook::Copies;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::{Peers, Text};
+use crate::peer::data::copies::{Census, HOLDINGS, Holdings};
+
+/// Number of members that are asked for their holdings at the same time, and the time for each answer.
+const AT_ONCE: usize = 8;
+const ANSWER: Duration = Duration::from_secs(10);
+/// A census holds for this long for each member, so its traffic does not grow with the run.
+pub const CENSUS_TIME: Duration = Duration::from_secs(2);
+
+impl Text {
+    /// Returns the result of the last census.
+    pub(in crate::peer) fn copies(&self) -> Option<Copies> {
+        self.peers.get()?.known().copies
+    }
+
+    /// Whether this peer has, within `time`, asked all peers and mirrors in vain for a block that it needed.
+    pub(in crate::peer) fn is_lacking(&self, time: Duration) -> bool {
+        self.peers
+            .get()
+            .is_some_and(|peers| peers.known().lacking.is_some_and(|(_, at)| at.elapsed() < time))
+    }
+
+    /// Takes a census, and copies blocks for as long as it holds. Returns whether this peer has its whole share.
+    ///
+    /// # Errors
+    /// Nobody delivers a block of the share.
+    pub(in crate::peer) async fn copy_share(&self, takes_all: bool) -> Result<bool> {
+        let peers = self.peers.get().context("this peer has no network")?;
+        let (census, data) = (Arc::new(peers.census().await?), self.data.clone());
+        let counted = census.clone();
+        let count = move || {
+            (
+                counted.count(),
+                counted.share(|block| data.hash(block).unwrap_or_default(), takes_all),
+            )
+        };
+        let (copies, share) = spawn_blocking(count).await?;
+        peers.known().copies = Some(copies);
+        let (members, began) = (1 + census.others.len() as u32, Instant::now());
+        for block in share.into_iter().take_while(|_| self.data.has_room()) {
+            if began.elapsed() > CENSUS_TIME * members {
+                return Ok(false);
+            }
+            census.holders(block).take(1).for_each(|holder| self.ask_early(holder));
+            let asked = Instant::now();
+            peers.fetch(block).await.map_err(|why| anyhow!(why))?;
+            // All members together then fetch less than one block at a time, and leave the holder's line to the updates.
+            sleep(asked.elapsed().min(CENSUS_TIME) * members).await;
+        }
+        Ok(true)
+    }
+}
+
+impl Peers {
+    async fn census(self: &Arc<Self>) -> Result<Census> {
+        let (blocks, reached, data) = (
+            self.data.manifest().block_count(),
+            self.net.reached(),
+            self.data.clone(),
+        );
+        let mut members = self.net.members();
+        members.retain(|id| reached.contains(id) && !self.known().liars.contains(id));
+        let ask = |id| {
+            let peers = self.clone();
+            async move {
+                let answer = timeout(ANSWER, peers.ask(id, HOLDINGS, 1 + blocks / 8)).await;
+                Some((id, Holdings(answer.ok()?.ok()??)))
+            }
+        };
+        let answers: Vec<_> = stream::iter(members).map(ask).buffer_unordered(AT_ONCE).collect().await;
+        Ok(Census {
+            blocks: blocks as u32,
+            own: (self.net.id(), spawn_blocking(move || Holdings::of(&data)).await?),
+            others: answers.into_iter().flatten().collect(),
+        })
+    }
+}
