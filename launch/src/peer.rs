@@ -257,7 +257,12 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     copier.inspect(|task| task.abort());
     leaving.count_traffic(true);
     refusal.abort();
-    let computed = tokio::task::spawn_blocking(|| computing.join()).await?;
+    let join = || {
+        // The accumulators matter more than the saved model, if a service manager does not wait for both.
+        drop(in_memory);
+        computing.join()
+    };
+    let computed = tokio::task::spawn_blocking(join).await?;
     // The reporter has stayed, because the threads may have finished an evaluation meanwhile.
     drop(notices_sender);
     voting.await.context("the voter failed")?;
@@ -289,7 +294,6 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
         end.write(dir.path())?;
         log.log(Entry::RunEnded(end.clone()))?;
     }
-    drop(in_memory);
     listening.abort();
     if outcome.is_ok() && leaving.is_for_rest() && (end.is_none() || is_server) {
         return Err(RestIsDue.into());

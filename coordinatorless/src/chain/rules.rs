@@ -130,11 +130,8 @@ impl ChainState {
 
     /// Whether an active member asks to join again, to change its payout address and nothing else.
     pub(crate) fn is_renewal(&self, config: &RunConfig, join: &Join, id: &PeerId) -> bool {
-        let is_fresh = |member: &Member| member.status == MemberStatus::Active && join.slot.round >= member.joined;
         let changes = |old: &Account| old.signer == join.signer && old.address != guests::payout_address(join);
-        self.member(id).is_some_and(is_fresh)
-            && self.ledger.get(id).is_some_and(changes)
-            && self.rules(config).renews_joins()
+        self.is_active(id) && self.ledger.get(id).is_some_and(changes) && self.rules(config).renews_joins()
     }
 
     fn check_membership(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
@@ -152,6 +149,10 @@ impl ChainState {
                 let renews = self.is_renewal(config, join, id);
                 if member.is_some_and(|member| member.status != MemberStatus::Inactive) && !renews {
                     return refuse("already a member, or banned");
+                }
+                // Anybody could otherwise undo a sign-off, or a change of address, with the member's earlier request.
+                if member.is_some_and(|member| join.slot.round < member.joined) && self.rules(config).renews_joins() {
+                    return refuse("the member has joined since it signed this request");
                 }
                 if self.barred().contains(id) {
                     return refuse("the members have removed it from the run");

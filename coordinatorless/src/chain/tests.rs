@@ -468,8 +468,9 @@ fn requests_with_the_largest_round_are_refused_without_an_overflow() {
 }
 
 #[test]
-fn a_member_that_leaves_can_still_be_audited_and_is_unpaid_until_then() {
+fn under_protocol_16_a_member_that_leaves_can_still_be_audited_and_is_unpaid_until_then() {
     let mut run = Run::new();
+    run.config.protocol = 16;
     let record = run.record();
     run.advance(&record);
     let (by, member, selection) = run.selected_auditor();

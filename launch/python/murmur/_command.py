@@ -80,7 +80,7 @@ def _words(options: Mapping[str, Any], *command: str) -> Iterator[str]:
         values = [one for one in given if one is not None and one is not False]
         if value is not None and len(values) != 1 and name != "set" and (form := _value_name(command, option)):
             if not values:
-                values = [word for word in form.split("|") if word in ("false", "none")][:1]
+                values = [word for word in form.split("|") if word in ("false", "none", "always")][:1]
             elif "," in form:
                 values = [",".join(map(str, values))]
             if value is False and not values:

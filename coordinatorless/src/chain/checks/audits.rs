@@ -374,7 +374,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
     for open in std::mem::take(&mut state.agreed.disputes) {
         let (member, round) = (open.member, open.round);
         let outcome = open.outcome(&voters);
-        if outcome != Some(Finding::Match) && state.excuse(config, &open) {
+        if state.excuse(config, &open, outcome) {
             continue;
         }
         let Some(outcome) = outcome else {

@@ -7,8 +7,8 @@
 //! a round may take ten minutes, and Docker gives ten seconds. So the chain *excuses* such an audit. A mismatch still convicts.
 //!
 //! A cheat could sign off whenever an auditor asks, so excuses are rationed: an account has [`FIRST_EXCUSES`], and earns one
-//! with as many rounds as an unexcused audit costs. That is one audit in four. An honest member misses the audits of up to two
-//! rounds in a break, so it earns what it uses if it works for eight rounds between breaks.
+//! with as many rounds as an unexcused audit costs. An excuse covers one break. An honest member misses the audits of up to
+//! two rounds in a break, so it earns what it uses if it works for eight rounds between breaks.
 //!
 //! **Limit.** A cheat that takes a new key after its first excuses is paid for false work.
 
@@ -26,8 +26,10 @@ const FIRST_EXCUSES: u64 = 4;
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Standing {
     id: PeerId,
-    /// The audits that were excused.
+    /// The number of breaks in which audits were excused.
     excused: u64,
+    /// The round in which the member had joined before the last of these breaks.
+    excused_stay: Option<Round>,
     /// The member's `confirmed_tokens` when the chain last forgot the member.
     pub confirmed_tokens: u64,
 }
@@ -48,25 +50,28 @@ impl ChainState {
         account.proven_until == Round(0) && self.rules(config).trusts_members()
     }
 
-    /// Spends an excuse on a dispute, if it is only about the silence of a member that has signed off or was barred. Returns
-    /// whether the dispute is over.
-    pub(in crate::chain) fn excuse(&mut self, config: &RunConfig, open: &Dispute) -> bool {
+    /// Ends a dispute without a penalty, if it is only about the silence of a member that has signed off or was barred.
+    /// `outcome` is the voters' finding so far. Returns whether the dispute is over.
+    pub(in crate::chain) fn excuse(&mut self, config: &RunConfig, open: &Dispute, outcome: Option<Finding>) -> bool {
+        // Anybody can report a mismatch. It stands in the way only until the voters have found that they get nothing to replay.
+        let is_about_silence = match outcome {
+            None => !open.required_replay() && open.votes.iter().all(|(_, found)| *found != Finding::Mismatch),
+            Some(found) => found == Finding::NotOpened || (found == Finding::TraceWithheld && !open.has_replay_proof),
+        };
         let id = open.member;
-        let is_about_work = open.required_replay() || open.votes.iter().any(|(_, found)| *found == Finding::Mismatch);
         let is_away = self.has_left(&id) || self.barred().contains(&id);
-        if !self.rules(config).trusts_members() || is_about_work || !is_away {
+        if !self.rules(config).trusts_members() || !is_about_silence || !is_away {
             return false;
         }
-        let (mut standing, rounds) = (
-            self.standing(id),
-            self.ledger.get(&id).map_or(0, |account| account.rounds),
-        );
-        let has_one = standing.excused < FIRST_EXCUSES + rounds / config.verification.unopened_costs();
-        if has_one {
-            standing.excused += 1;
+        let (mut standing, joined) = (self.standing(id), self.member(&id).map(|member| member.joined));
+        let rounds = self.ledger.get(&id).map_or(0, |account| account.rounds);
+        if standing.excused_stay != joined
+            && standing.excused < FIRST_EXCUSES + rounds / config.verification.unopened_costs()
+        {
+            (standing.excused, standing.excused_stay) = (standing.excused + 1, joined);
             self.set_standing(standing);
         }
-        has_one
+        standing.excused_stay == joined
     }
 
     pub(in crate::chain) fn standing(&self, id: PeerId) -> Standing {

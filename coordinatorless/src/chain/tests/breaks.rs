@@ -36,8 +36,8 @@ impl Run {
         )
     }
 
-    /// The first member works until an auditor asks, and signs off. All others report `finding`.
-    fn flee(&mut self, finding: Finding) {
+    /// The first member works until an auditor asks, and signs off. The auditor reports `accused`, and the voters `finding`.
+    fn flee(&mut self, accused: Finding, finding: Finding) {
         let id = self.keys[0].id();
         let (by, _, selection) = loop {
             self.next_round(vec![], vec![]);
@@ -47,7 +47,7 @@ impl Run {
         };
         let round = self.chain.agreed.round;
         self.next_round(vec![self.goodbye()], vec![]);
-        self.next_round(vec![], vec![self.verdict(finding, round, id, Some(selection), by)]);
+        self.next_round(vec![], vec![self.verdict(accused, round, id, Some(selection), by)]);
         let voters = self
             .chain
             .agreed
@@ -67,9 +67,9 @@ impl Run {
 
 #[test]
 fn a_break_costs_neither_points_nor_the_confirmation() {
-    for finding in [Finding::NotOpened, Finding::TraceWithheld] {
+    for accused in [Finding::NotOpened, Finding::TraceWithheld, Finding::Mismatch] {
         let mut run = Run::new();
-        run.flee(finding);
+        run.flee(accused, Finding::NotOpened);
         (0..30).for_each(|_| run.next_round(vec![], vec![]));
         let account = run.first_account().clone();
         assert!(account.vested > 0 && run.chain.member(&account.id).is_none());
@@ -85,7 +85,7 @@ fn a_break_costs_neither_points_nor_the_confirmation() {
 #[test]
 fn a_mismatch_convicts_a_member_that_has_signed_off() {
     let mut run = Run::new();
-    run.flee(Finding::Mismatch);
+    run.flee(Finding::Mismatch, Finding::Mismatch);
     assert!(run.first_account().slashed > 0);
 }
 
@@ -94,7 +94,7 @@ fn a_member_that_flees_every_audit_runs_out_of_excuses_and_of_trust() {
     let mut run = Run::new();
     let is_punished = |_: &u64| {
         assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 0);
-        run.flee(Finding::NotOpened);
+        run.flee(Finding::NotOpened, Finding::NotOpened);
         run.next_round(vec![run.hello("")], vec![]);
         run.first_account().unpaid > 0
     };
@@ -119,4 +119,30 @@ fn a_member_changes_its_address_and_nobody_can_change_it_back() {
             .check_change(&run.config, &run.hello("third"), SCHEME)
             .is_err()
     );
+}
+
+#[test]
+fn nobody_can_undo_a_sign_off_with_an_earlier_request() {
+    let mut run = Run::new();
+    let hello = run.hello("first");
+    run.next_round(vec![hello.clone()], vec![]);
+    run.next_round(vec![run.goodbye()], vec![]);
+    let is_valid = |change| run.chain.check_change(&run.config, &change, SCHEME).is_ok();
+    assert_eq!([hello, run.hello("first")].map(is_valid), [false, true]);
+}
+
+#[test]
+fn frozen_weights_outlast_a_restart_and_thaw_when_the_work_is_back() {
+    let mut run = Run::new();
+    let alone = |run: &mut Run, changes| {
+        run.advance(&run.record_of(vec![run.sign(3, run.commit(3, 1))], changes, vec![]));
+        run.chain.agreed.weights.clone()
+    };
+    let frozen = (0..40).map(|_| alone(&mut run, vec![])).reduce(|_, last| last).unwrap();
+    let goodbye = run.goodbye();
+    assert_eq!(alone(&mut run, vec![goodbye]), frozen[1..]);
+    let hello = run.hello("");
+    assert_eq!(alone(&mut run, vec![hello]), frozen);
+    (0..20).for_each(|_| run.next_round(vec![], vec![]));
+    assert!(frozen.len() == 4 && run.chain.agreed.weights.iter().all(|(_, weight)| *weight == 16 * 16));
 }

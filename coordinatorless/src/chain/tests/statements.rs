@@ -87,6 +87,8 @@ fn after_a_week_half_of_the_weight_is_enough() {
 #[test]
 fn after_four_weeks_the_members_name_new_voters() {
     let mut run = with_two_heavy_voters(100_000);
+    // Nobody evicts the three absent members here, so their weight would freeze.
+    run.config.protocol = 16;
     run.decide_rounds(37, &[0]);
     let (named, open) = (run.statements(), run.statements().open.as_ref().unwrap());
     assert_eq!((named.accepted, open.statement.round), (Round(40), Round(40)));

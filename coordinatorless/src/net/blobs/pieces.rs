@@ -28,7 +28,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(100);
 const CHUNK: u64 = 1024;
 /// Maximum number of providers that serve pieces at once.
 const MAX_SOURCES: usize = 8;
-/// Timeout for one piece. A slower provider gets no more pieces.
+/// The time after which the rest of a piece is free for other providers.
 const PIECE_TIME: Duration = Duration::from_secs(30);
 
 impl Blobs {
@@ -85,8 +85,14 @@ impl Blobs {
             let (provider, outcome) = tokio::select! {
                 Some((provider, offer)) = asking.next() => (provider, offer.map(|offer| drop(offers.insert(provider, offer)))),
                 Some((provider, outcome, piece)) = running.next() => {
+                    if matches!(outcome, Ok(false)) {
+                        // The other providers get the first chance.
+                        asking.push(ask(provider, ASK_AGAIN * (2 + providers.len() as u32)));
+                        pieces.push(piece);
+                        continue;
+                    }
                     pieces.extend(outcome.is_err().then_some(piece));
-                    (provider, outcome)
+                    (provider, outcome.map(drop))
                 }
                 else => return Ok(()),
             };
@@ -143,7 +149,8 @@ impl Blobs {
         Ok(pieces.filter(|piece| !piece.is_empty()).collect())
     }
 
-    async fn fetch_piece(&self, hash: Hash, size: u64, piece: ChunkRanges, provider: PeerId) -> Result<(), Attempt> {
+    /// Returns `false` if the time was too short. A holder is slow when many peers fetch from it, and is needed all the same.
+    async fn fetch_piece(&self, hash: Hash, size: u64, piece: ChunkRanges, provider: PeerId) -> Result<bool, Attempt> {
         let piece = async {
             let connection = self.connect(provider).await?;
             // If another provider failed during this piece, this peer may already have a part of it.
@@ -155,8 +162,9 @@ impl Blobs {
             self.get_ranges(hash, size, connection, GetRequest::blob_ranges(iroh(hash), missing))
                 .await
         };
-        let late = || Attempt::Failed(format!("a piece took longer than {PIECE_TIME:?}"));
-        timeout(PIECE_TIME, piece).await.unwrap_or_else(|_| Err(late()))
+        timeout(PIECE_TIME, piece)
+            .await
+            .map_or(Ok(false), |outcome| outcome.map(|()| true))
     }
 }
 

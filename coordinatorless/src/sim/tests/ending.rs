@@ -237,7 +237,7 @@ fn a_cheat_in_the_last_round_is_caught() {
             is_audited,
             "seed {seed}"
         );
-        assert_eq!(account.final_points(), 0, "seed {seed}");
+        assert_eq!(account.final_points() == 0, is_audited, "seed {seed}");
         caught += u32::from(is_audited);
     }
     // Sortition gives a round no auditor with a chance of a third.

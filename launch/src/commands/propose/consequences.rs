@@ -5,6 +5,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::SteeringConfig;
+use coordinatorless::internal::Rules;
 use coordinatorless::types::PeerId;
 use observer::output::count;
 use trainer::codec::AnyCodec;
@@ -38,6 +39,9 @@ impl Change<'_> {
         }));
         lines.extend(self.for_run(&new));
         lines.extend(self.for_members(&self.old.steering(), &self.new.steering()));
+        if [self.old, self.new].map(|config| Rules::of(config.protocol).trusts_members()) == [false, true] {
+            lines.push("so points that wait for their first three audits become final without them, also those of former members".to_owned());
+        }
         if self.amendment.needs_votes_by_hand() {
             lines.push("no peer follows stewards in this: each member must vote with `murmur vote`".to_owned());
         }

@@ -46,6 +46,8 @@ pub struct Census {
     pub blocks: u32,
     pub own: (PeerId, Holdings),
     pub others: Vec<(PeerId, Holdings)>,
+    /// The number of members that report no holdings, as those of earlier releases.
+    pub silent: usize,
 }
 
 impl Census {
@@ -80,7 +82,13 @@ impl Census {
                 .others
                 .iter()
                 .filter(|(id, held)| held.can_take(block) && distance(&id.0, &hash) < own);
-            (takes_all || nearer.take(wanted).count() < wanted).then_some((holders == 0, holders, own, block))
+            let is_unknown = holders == 0 && self.silent >= COPIES;
+            (takes_all || (!is_unknown && nearer.take(wanted).count() < wanted)).then_some((
+                holders == 0,
+                holders,
+                own,
+                block,
+            ))
         };
         let mut share: Vec<_> = (0..self.blocks)
             .filter(|block| self.own.1.can_take(*block))
@@ -104,6 +112,7 @@ mod tests {
             Census {
                 blocks: 100,
                 own: of(me),
+                silent: 0,
                 others: (0..8).filter(|at| *at != me).map(of).collect(),
             }
         };

@@ -286,6 +286,8 @@ struct Known {
     /// Peers that sent a wrong block.
     liars: HashSet<PeerId>,
     copies: Option<Copies>,
+    /// The blocks that this peer has failed to copy.
+    refused: HashSet<u32>,
     /// The last block for which training has asked in vain, and when.
     lacking: Option<(u32, Instant)>,
 }

@@ -45,8 +45,10 @@ impl Text {
                 counted.share(|block| data.hash(block).unwrap_or_default(), takes_all),
             )
         };
-        let (copies, share) = spawn_blocking(count).await?;
+        let (copies, mut share) = spawn_blocking(count).await?;
         peers.known().copies = Some(copies);
+        // A damaged block must not keep the others from being copied.
+        share.sort_by_cached_key(|block| peers.known().refused.contains(block));
         let (members, began) = (1 + census.others.len() as u32, Instant::now());
         for block in share.into_iter().take_while(|_| self.data.has_room()) {
             if began.elapsed() > CENSUS_TIME * members {
@@ -54,7 +56,10 @@ impl Text {
             }
             census.holders(block).take(1).for_each(|holder| self.ask_early(holder));
             let asked = Instant::now();
-            peers.fetch(block).await.map_err(|why| anyhow!(why))?;
+            if let Err(why) = peers.fetch(block).await {
+                peers.known().refused.insert(block);
+                return Err(anyhow!(why));
+            }
             // All members together then fetch less than one block at a time, and leave the holder's line to the updates.
             sleep(asked.elapsed().min(CENSUS_TIME) * members).await;
         }
@@ -82,6 +87,7 @@ impl Peers {
         Ok(Census {
             blocks: blocks as u32,
             own: (self.net.id(), spawn_blocking(move || Holdings::of(&data)).await?),
+            silent: answers.iter().filter(|answer| answer.is_none()).count(),
             others: answers.into_iter().flatten().collect(),
         })
     }
