@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use coordinatorless::config::mix::MAIN;
-use datasets::NO_LOSS;
+use datasets::{NO_LOSS, Vocabulary};
 use observer::events::Status;
 use observer::held_out::HeldOutLosses;
 use observer::output::describe;
@@ -20,6 +20,7 @@ use trainer::model::Model;
 
 use super::turns::Turns;
 use crate::device::fault::{Fault, catch};
+use crate::learned::origin;
 use crate::peer::context::RunContext;
 use crate::peer::resources::capacity::takes_turns;
 use crate::peer::resources::placed::Placed;
@@ -78,6 +79,8 @@ pub struct Evaluator {
     dir: PeerDir,
     losses: HeldOutLosses,
     budget: Budget,
+    /// The end tokens that the model has from its earlier training.
+    earlier_ends: Vec<u32>,
     /// Whether this peer had measured a trained model when it started.
     pub has_measured: bool,
 }
@@ -91,6 +94,7 @@ impl Evaluator {
             ..HeldOutLosses::default()
         });
         Self {
+            earlier_ends: origin(&dir).unwrap_or_default().ends,
             context,
             dir,
             losses,
@@ -113,6 +117,7 @@ impl Evaluator {
         let (context, texts) = (&self.context, self.texts()?);
         let start = params.map_or_else(|| context.genesis(), |_| Ok(Vec::new()))?;
         let params = params.unwrap_or_else(|| context.parameters(&start));
+        let is_end = |token| ends_sample(token, &context.vocabulary, &self.earlier_ends, &texts[0].1);
         let (mut sets, sample) = model.take().run(|replicas| {
             let (began, mut sets) = (Instant::now(), Vec::new());
             for (name, sequences) in &texts {
@@ -121,7 +126,8 @@ impl Evaluator {
                     held_out_loss(replicas.lend(), params, sequences, &context.vocabulary)?,
                 ));
             }
-            let sample = (round > 0).then(|| catch(|| write_sample(context, replicas.lend(), params, &texts[0].1)));
+            let sample =
+                (round > 0).then(|| catch(|| write_sample(context, replicas.lend(), params, &texts[0].1, is_end)));
             self.budget.spend(began.elapsed());
             // A full GPU costs only the sample.
             match sample.transpose() {
@@ -198,12 +204,22 @@ const SAMPLE: (usize, usize) = (24, 80);
 /// The longest time for a sample. A large model writes fewer tokens.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
 
+/// Returns whether `token` is an end token, or a special token that `sequences` teach, such as the end of an answer.
+/// The chat template could name that token too, but a member must not run a stranger's template unasked.
+fn ends_sample(token: u32, vocabulary: &Vocabulary, earlier_ends: &[u32], sequences: &[Vec<u32>]) -> bool {
+    let is_taught = sequences.iter().any(|sequence| sequence.contains(&token));
+    vocabulary.ends().contains(&token)
+        || earlier_ends.contains(&token)
+        || (is_taught && vocabulary.text_len([token]) == 0)
+}
+
 /// Lets the model continue the beginning of a held-out text.
 fn write_sample(
     context: &RunContext,
     model: &mut Model,
     params: &[f32],
     sequences: &[Vec<u32>],
+    is_end: impl Fn(u32) -> bool,
 ) -> Result<(String, String)> {
     let tokens = sequences.first().context("the run holds out no text")?;
     // The model may not know positions beyond those of a sequence.
@@ -217,7 +233,7 @@ fn write_sample(
         ..GenerateOptions::default()
     };
     let (began, vocabulary) = (Instant::now(), &context.vocabulary);
-    let mut goes_on = |token| !vocabulary.ends().contains(&token) && began.elapsed() < SAMPLE_TIME;
+    let mut goes_on = |token| !is_end(token) && began.elapsed() < SAMPLE_TIME;
     let added = generate(model, params, &prompt, &options, &mut goes_on)?;
     Ok((vocabulary.decode(&prompt), decode_after(vocabulary, &prompt, &added)))
 }
@@ -235,5 +251,21 @@ mod tests {
             29,
             "the last model is the thirtieth"
         );
+    }
+
+    #[test]
+    fn a_sample_stops_at_the_end_of_an_answer_and_at_earlier_end_tokens() {
+        let mut json: serde_json::Value = serde_json::from_str(&Vocabulary::bytes().files()["tokenizer.json"]).unwrap();
+        let special = |id: u32| {
+            serde_json::json!({
+                "id": id, "content": format!("<{id}>"), "special": true,
+                "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
+            })
+        };
+        json["added_tokens"] = (256..259).map(special).collect();
+        let vocabulary = Vocabulary::from_files([("tokenizer.json".to_owned(), json.to_string())].into()).unwrap();
+        let answers = [vec![256 | NO_LOSS, 97, 257]];
+        let ends = (0..260).filter(|token| ends_sample(*token, &vocabulary, &[258], &answers));
+        assert_eq!(Vec::from_iter(ends), [257, 258]);
     }
 }
