@@ -14,6 +14,7 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use crate::commands::member::create_telling;
 use crate::peer::context::RunContext;
 use crate::run_file::{RunPlan, codec_of, has_sampled_audits, memory_of};
+use crate::vocabulary::Vocabulary;
 
 #[deprecated(note = "knows no captured models")]
 pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
@@ -40,4 +41,11 @@ impl RunContext {
 #[deprecated(note = "use `create_telling`")]
 pub fn create(plan: &RunPlan, dir: Option<&Path>, local: &PeerFile) -> Result<(PeerDir, RunConfig)> {
     create_telling(plan, dir, local, Progress::new(false))
+}
+
+impl Vocabulary {
+    /// Returns the text of generated token ids, without the end-of-text token if it is the last one.
+    pub fn decode_answer(&self, ids: &[u32]) -> Option<String> {
+        self.decode_continuation(&[], ids)
+    }
 }

@@ -129,11 +129,6 @@ impl Vocabulary {
         self.known().map(|vocabulary| vocabulary.decode(ids))
     }
 
-    /// Returns the text of generated token ids, without the end-of-text token if it is the last one.
-    pub fn decode_answer(&self, ids: &[u32]) -> Option<String> {
-        self.decode_continuation(&[], ids)
-    }
-
     /// Returns the text that generated token ids add to a prompt, without the token that ends it.
     pub(crate) fn decode_continuation(&self, prompt: &[u32], ids: &[u32]) -> Option<String> {
         let ended = ids.split_last().filter(|(last, _)| self.is_end(**last));
