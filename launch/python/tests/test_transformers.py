@@ -53,6 +53,15 @@ class Transformers(InFolder):
         torch.testing.assert_close(load_file(export / "model.safetensors"), load_file(self.home / "saved/model.safetensors"))
         self.assertEqual(run.load()[0].generation_config.eos_token_id, [256, 257])
 
+    def test_transformers_loads_every_weight_of_an_export_with_fused_experts(self) -> None:
+        qwen = build("qwen3_moe", num_experts=4, num_experts_per_tok=2, moe_intermediate_size=16)
+        for name, model in {"mixtral": build("mixtral", num_local_experts=4), "qwen": qwen}.items():
+            folder, export = self.home / name, self.home / f"{name}-export"
+            murmur.capture(model, folder, seq_len=8)
+            subprocess.check_output([PROGRAM, "export", "--model", folder, export])
+            loaded = transformers.AutoModelForCausalLM.from_pretrained(export)
+            torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
+
     def test_the_default_end_token_of_a_family_gives_way_to_that_of_the_tokenizer(self):
         murmur.capture(build("llama"), self.home / "model", seq_len=8, tokenizer=tokenizer())
         self.assertEqual(json.loads((self.home / "model/generation_config.json").read_text())["eos_token_id"], [256])

@@ -82,3 +82,30 @@ pub(super) fn shape_of(outline: &Outline, tokenizer: &Vocabulary) -> Result<Mode
         ))),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_graph_of_equal_sizes_is_the_same_only_for_protocol_16() {
+        let keys = serde_json::json!({
+            "hash": "a", "bytes": 1, "vocab_size": 256, "micro_batch": 1, "seq_len": 8, "embeddings": 4, "vectors": 2,
+            "matrices": 6, "flops_per_token": 1, "working_bytes": 1, "has_choices": false,
+        });
+        let stored: Outline = serde_json::from_value(keys.clone()).unwrap();
+        assert!(is_same(&stored, &stored, 16) && is_same(&stored, &stored, 17));
+        for (key, expected) in [
+            ("bytes", true),
+            ("matrices", false),
+            ("vocab_size", false),
+            ("seq_len", false),
+        ] {
+            let mut keys = keys.clone();
+            (keys["hash"], keys[key]) = ("b".into(), 99.into());
+            let own = serde_json::from_value(keys).unwrap();
+            assert_eq!(is_same(&own, &stored, 16), expected, "{key}");
+            assert!(!is_same(&own, &stored, 17), "{key}");
+        }
+    }
+}
