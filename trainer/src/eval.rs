@@ -3,7 +3,7 @@
 //! Multiple choice follows EleutherAI's lm-evaluation-harness ("A framework for few-shot language model evaluation",
 //! 2021). The score of a choice is the sum of its tokens' log probabilities after the question. For *accuracy*, the
 //! model's answer is the choice with the highest score. For *normalised accuracy*, it is the choice with the highest
-//! score per byte of text, which does not favour short choices.
+//! score for the length of its text, which does not favour short choices.
 
 use datasets::{NO_LOSS, Vocabulary};
 use tch::{Kind, Reduction, Tensor};
@@ -263,21 +263,21 @@ pub struct ChoiceScores {
     pub log_likelihoods: Vec<f64>,
     /// Index of the likeliest choice.
     pub chosen: usize,
-    /// Index of the choice with the highest log probability per byte.
+    /// Index of the choice with the highest log probability per byte, or per character for a benchmark.
     pub chosen_per_byte: usize,
 }
 
 impl ChoiceScores {
-    /// Finds the choice of `item` with the highest log probability, and the one with the highest per byte.
+    /// Finds the choice of `item` with the highest log probability, and the one with the highest for its length.
     pub fn new(log_likelihoods: Vec<f64>, item: &MultipleChoice) -> Self {
-        let a_byte: Vec<f64> = log_likelihoods
+        let by_length: Vec<f64> = log_likelihoods
             .iter()
             .zip(&item.choices)
-            .map(|(score, (_, bytes))| score / (*bytes).max(1) as f64)
+            .map(|(score, (_, length))| score / (*length).max(1) as f64)
             .collect();
         Self {
             chosen: highest(&log_likelihoods),
-            chosen_per_byte: highest(&a_byte),
+            chosen_per_byte: highest(&by_length),
             log_likelihoods,
         }
     }

@@ -65,7 +65,7 @@ pub enum Total {
     /// The mean loss in nats per predicted token.
     Loss(f64),
     /// The number of questions for which the correct choice is the most likely one, and the number for which it is the
-    /// most likely one per byte of its text.
+    /// most likely one per byte of its text, or per character for a benchmark.
     Right(u32, u32),
 }
 
@@ -334,10 +334,10 @@ impl Evaluation {
                 out.u8(1);
                 out.f64(loss);
             }
-            Total::Right(right, by_byte) => {
+            Total::Right(right, by_length) => {
                 out.u8(2);
                 out.u32(right);
-                out.u32(by_byte);
+                out.u32(by_length);
             }
         }
         out.bytes(&self.source.0);
@@ -499,7 +499,7 @@ impl std::fmt::Display for Total {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Loss(loss) => write!(f, "a loss of {loss:.4} nats per token"),
-            Self::Right(right, by_byte) => write!(f, "{right} correct ({by_byte} by likelihood per byte)"),
+            Self::Right(right, by_length) => write!(f, "{right} correct ({by_length} by likelihood per byte)"),
         }
     }
 }
@@ -589,7 +589,7 @@ fn canonical(score: &mut f64) {
 }
 
 impl Item {
-    /// Returns whether the most likely choice is correct, by likelihood and by likelihood per byte. `None` for a text.
+    /// Returns whether the most likely choice is correct, without and with regard to its length. `None` for a text.
     fn right(&self) -> Option<(bool, bool)> {
         match &self.input {
             Input::Text(_) => None,
@@ -614,8 +614,8 @@ impl Item {
                 out.tokens(&item.question);
                 out.u32(item.choices.len() as u32);
                 out.u32(item.answer as u32);
-                for (choice, bytes) in &item.choices {
-                    out.u32(*bytes as u32);
+                for (choice, length) in &item.choices {
+                    out.u32(*length as u32);
                     out.tokens(choice);
                 }
             }

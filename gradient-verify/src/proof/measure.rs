@@ -301,7 +301,7 @@ pub fn measure_evaluation(
     let mut better = Evaluation::new(source, honest.clone());
     better.total = match better.total {
         Total::Loss(loss) => Total::Loss(loss * 0.999),
-        Total::Right(right, by_byte) => Total::Right(right + 1, by_byte),
+        Total::Right(right, by_length) => Total::Right(right + 1, by_length),
     };
     check("a better total than the items add up to", &better, model);
     let mut other = Evaluation::new(source, honest);

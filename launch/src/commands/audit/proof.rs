@@ -234,7 +234,7 @@ fn of_evaluation(
     );
     let (what, total) = match evaluation.total {
         Total::Loss(loss) => ("text", json!({"loss": loss})),
-        Total::Right(right, a_byte) => ("question", json!({"right": right, "right_a_byte": a_byte})),
+        Total::Right(right, by_length) => ("question", json!({"right": right, "right_a_byte": by_length})),
     };
     let compared = match found.inputs_compared {
         true => "the texts in the file are those of the run or of --tasks",
