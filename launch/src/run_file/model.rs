@@ -102,8 +102,9 @@ pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path,
                 released.files().get("tokenizer.json") == stored.get("tokenizer.json")
             }
             false => {
-                ours.retain(|name, _| !NAMED_TEMPLATES.contains(&name.as_str()));
-                ours == stored || (ours.remove(ADDED_TOKENS).is_some() && ours == stored)
+                let is_new = |name: &str| name == ADDED_TOKENS || NAMED_TEMPLATES.contains(&name);
+                ours.retain(|name, _| stored.contains_key(name) || !is_new(name));
+                ours == stored
             }
         };
         Vocabulary::from_files(stored)
