@@ -20,7 +20,7 @@
 //!    `x_t (b^depth r)` modulo `m`. A wrong row passes this test with two vectors with probability 1.5e-8. bf16 rounds
 //!    the sums, so there only the repeated row counts.
 //!
-//! **How sure.** If a share `f` of the rows was not computed, the test misses it with probability `(1 - f)^samples`
+//! **How sure.** If a share `f` of the rows does not follow from the link before, the test misses it with probability `(1 - f)^samples`
 //! ([`miss_probability`]): 0.12% for a tenth and 64 samples. Results of another peer or round have other numbers and
 //! are refused. The test shows what the machine can do *beside* its other work, so a machine that answers for two ids
 //! shows half of its speed for each.
@@ -28,6 +28,10 @@
 //! **Limits.** The test counts results, not the way to them. An algorithm with fewer operations, such as Strassen's,
 //! counts as speed, and a device may compute one fp32 product as two exact bf16 products. The test says nothing about
 //! memory or network.
+//!
+//! **The test can be forged.** Samples seldom meet a single false link, and such a link can lead to rows whose products are
+//! cheap. [`verify`] refuses zeros, and sampled rows that repeat or are multiples of each other. It cannot tell rows that
+//! repeat too rarely for the samples, or in fp32 sums of a few rows.
 
 use coordinatorless::chain::speed_tests::{self, SpeedTest};
 use coordinatorless::types::{Hash, PeerId, SpeedChain};

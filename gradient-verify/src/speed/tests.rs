@@ -235,3 +235,41 @@ fn a_challenge_out_of_bounds_is_refused_in_words() {
     let powers = new(Precision::Fp32, &[good]).unwrap_err().to_string();
     assert!(powers.contains("depth is 2, expected 1 to 1"), "{powers}");
 }
+
+#[test]
+fn one_false_link_that_makes_the_others_cheap_is_refused() {
+    use Precision::{Bf16, Fp32};
+    // A forgery gives, for each row of the first matrix, the true row that replaces it and a multiplier.
+    type Forgery = fn(usize) -> (usize, i64);
+    let cases: [(&str, &[Precision], Forgery, usize); 5] = [
+        ("honest", &[Fp32, Bf16], |row| (row, 1), 20),
+        ("zeros", &[Fp32, Bf16], |row| (row, 0), 0),
+        ("equal rows", &[Fp32, Bf16], |_| (0, 1), 0),
+        ("opposite rows", &[Fp32, Bf16], |row| (row / 2, [1, -1][row % 2]), 0),
+        ("multiples", &[Fp32], |row| (0, row as i64 + 1), 0),
+    ];
+    let spec = ChainSpec {
+        side: 64,
+        products: 300,
+        depth: 1,
+    };
+    for (name, precisions, forgery, expected) in cases {
+        for &precision in precisions {
+            let challenge = Challenge::new(PEER, &[7; 32], precision, &[spec]).unwrap();
+            let mut forged = (0..spec.side).map(forgery);
+            let blocks = all_blocks(&challenge, &mut |row| {
+                if let Some((source, times)) = forged.next() {
+                    for (value, source) in row.iter_mut().zip(first_row(&challenge, 0, source)) {
+                        *value = Numbers::of(precision).reduce(i64::from(source) * times);
+                    }
+                }
+            });
+            let passes = |seed: &[u8; 32]| {
+                let (root, opening) = present(&challenge, &blocks, seed, RUN_SAMPLES);
+                verify(&challenge, &root, seed, RUN_SAMPLES, &opening).is_ok()
+            };
+            let passed = (0..20).map(|seed| [seed; 32]).filter(passes).count();
+            assert_eq!(passed, expected, "{name} in {precision:?}");
+        }
+    }
+}

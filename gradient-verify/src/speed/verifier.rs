@@ -1,6 +1,8 @@
 //! The verifier of a speed test. It needs the challenge, the commitment (a Merkle root), the seed that selects samples,
 //! and the opening (the sampled rows with their Merkle paths), but no tensors.
 
+use std::collections::BTreeMap;
+
 use coordinatorless::types::Hash;
 use trainer::config::Precision;
 
@@ -28,8 +30,9 @@ pub enum VerifyError {
         product: usize,
         side: usize,
     },
-    /// A row at the end of a link (one or more products) does not follow from the same row at the start of the link.
-    #[error("sample {sample}: row {row} after product {product} of side {side} is not what the row before it gives")]
+    /// A row at the end of a link (one or more products) does not follow from the same row at the start of the link,
+    /// or it has a pattern that no true result has.
+    #[error("sample {sample}: row {row} after product {product} of side {side} is not the true result")]
     Product {
         sample: usize,
         row: usize,
@@ -59,8 +62,10 @@ pub fn verify(
             .zip(&opened)
             .enumerate()
             .filter(|(_, (sample, _))| sample.chain == chain);
+        let mut seen = BTreeMap::new();
         for (number, (sample, opened)) in of_chain {
             test.check(number, sample, opened, root)?;
+            test.check_variety(number, sample, &opened.after, &mut seen)?;
         }
         Ok::<(), VerifyError>(())
     };
@@ -165,6 +170,42 @@ impl<'a> ChainTest<'a> {
         }
         Ok(())
     }
+
+    /// Refuses rows that are mostly zero, or multiples of each other. One false link can lead to such rows, and all later
+    /// links are then true and cost almost nothing. `seen` has the rows of earlier samples, by link and row.
+    fn check_variety<'r>(
+        &self,
+        number: usize,
+        sample: &Sample,
+        after: &'r End,
+        seen: &mut BTreeMap<(usize, usize), &'r [i16]>,
+    ) -> Result<(), VerifyError> {
+        let spec = &self.challenge.chains()[self.number];
+        for (row, values) in (sample.block * ROWS..).zip(after.rows.chunks(spec.side)) {
+            // Two samples may select the same block.
+            if seen.contains_key(&(sample.link, row)) {
+                continue;
+            }
+            let zeros = values.iter().filter(|value| **value == 0).count();
+            if 2 * zeros > spec.side || seen.values().any(|other| is_multiple(&self.numbers, values, other)) {
+                return Err(VerifyError::Product {
+                    sample: number,
+                    row,
+                    product: (sample.link + 1) * spec.depth,
+                    side: spec.side,
+                });
+            }
+            seen.insert((sample.link, row), values);
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `a` is a multiple of `b` modulo `numbers.modulus`. `b` must not be all zero.
+fn is_multiple(numbers: &Numbers, a: &[i16], b: &[i16]) -> bool {
+    let mut pairs = a.iter().zip(b).map(|(a, b)| (i64::from(*a), i64::from(*b)));
+    let ratio = pairs.clone().find(|(_, b)| *b != 0);
+    ratio.is_some_and(|(over, under)| pairs.all(|(a, b)| numbers.reduce(a * under - b * over) == 0))
 }
 
 /// Returns the inner product modulo `numbers.modulus`.
