@@ -3,7 +3,7 @@
 # The gate, behind `launch/murmur test --all`: everything that must hold before a change is taken, in the release profile, so
 # that tch and iroh are built once. Sourced by launch/murmur, which has found libtorch and lends its functions.
 #
-# It needs nothing a fresh toolchain lacks. Every test and step runs, or is named and counted as skipped, however long that takes.
+# Every test and step runs, or is named and counted as skipped, however long that takes.
 # The last line reads `murmur: N passed, N failed, N skipped`; each test counts as one, and so does each other step.
 
 # shellcheck source=steps.sh

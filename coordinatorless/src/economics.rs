@@ -29,7 +29,8 @@
 //!    - *New ids.* The peer takes a new id whenever an honest auditor asks. An id is paid only if its first `k`
 //!      auditors ([`REQUIRED_PROOFS`]) are all accomplices, which has probability `r^k`. Counted in spans from one
 //!      audit to the next, an id claims `1 + r + .. + r^(k-1)` spans on average, and is paid for `k * r^k`. The paid
-//!      share is the quotient.
+//!      share is the quotient. This holds up to protocol 16. Later runs trust an id until it fails an audit, so new
+//!      ids can pay there, and `murmur new` says so.
 //!
 //! Two more cheats are [`Loophole`]s: `murmur new` warns of them, and creates the run all the same.
 //!

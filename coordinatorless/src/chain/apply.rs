@@ -239,12 +239,18 @@ impl ChainState {
         let assignment = base.assignment(config);
         let (round, batch) = (record.slot.round, base.batch_tokens(config));
         let horizon = remembered_rounds(config);
+        let forgives = base.rules(config).trusts_members();
+        let working = assignment.members.iter().filter_map(|(id, _)| base.member(id));
+        let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
         for (id, _) in &assignment.members {
             let counted = contribution_of(&record.contributions, id);
             let tokens = counted.map_or(0, |contribution| contribution.commit.tokens);
             let quota = assignment.quota(id);
             let Some(member) = self.member_mut(id) else { continue };
             let lives = !member.speed_test_failed;
+            if forgives && tokens / batch >= quota {
+                member.speed = assignment::speed_on_return(member.speed, member.missed_rounds, fastest);
+            }
             member.speed = assignment::speed_after(member.speed, quota, tokens / batch);
             member.missed_rounds = if tokens > 0 {
                 0

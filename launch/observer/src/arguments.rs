@@ -122,10 +122,11 @@ fn lenient_arg(arg: Arg) -> Arg {
         "out" | "prove" | "save" | "dir" | "meet" if kind == TypeId::of::<PathBuf>() => {
             // A peer may live in a folder with such a name.
             let may_exist = id == "dir" || id == "meet";
-            arg.value_parser(PathBufValueParser::new().try_map(move |path| match is_url(&path) && !(may_exist && path.exists()) {
-true => Err("this is a URL, and Murmur writes only to this machine; name a local path, and upload from there"),
-false => Ok(from_home(path)),
-}))
+            let local = move |path: PathBuf| match is_url(&path) && !(may_exist && path.exists()) {
+                true => Err(NOT_LOCAL),
+                false => Ok(from_home(path)),
+            };
+            arg.value_parser(PathBufValueParser::new().try_map(local))
         }
         _ if kind == TypeId::of::<PathBuf>() => arg.value_parser(PathBufValueParser::new().map(from_home)),
         _ => arg,
@@ -182,6 +183,9 @@ fn rate(text: &str) -> Result<String, String> {
     }
     Ok(bytes.to_string())
 }
+
+const NOT_LOCAL: &str =
+    "this is a URL, and Murmur writes only to this machine; name a local path, and upload from there";
 
 /// Returns whether a path begins like `hf://`, or like `hf:/`, which libraries for paths make of it.
 fn is_url(path: &Path) -> bool {

@@ -68,7 +68,7 @@ fn examined(
         accumulator_after: &shown(&case.after),
         accumulator_zero: Hash::default(),
     };
-    let examiner = Examiner {
+    let examiner = Examiner::<ReplayError> {
         bound,
         sketched_steps: SKETCHED,
         seed: 1,
