@@ -5,8 +5,8 @@
 //! `generation` tags; otherwise they are looked for in the text.
 //!
 //! Templates may come from untrusted authors. A template can read nothing but the conversation and the special tokens.
-//! The number of its steps and the sizes of its values are limited. Peers that join a run never run its template,
-//! because they get tokens.
+//! The number of its steps and the sizes of its values are limited. Peers that join a run get tokens, so training
+//! never runs its template. Exports, kept models and `generate` do.
 
 mod answers;
 mod arrival;
