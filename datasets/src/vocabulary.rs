@@ -19,8 +19,8 @@ use std::thread;
 use serde_json::Value;
 use tokenizers::pipeline::{EncodeOptions, Override, PipelineTokenizer};
 
-pub use self::files::{ADDED_TOKENS, FILES, MAX_VOCABULARY, MAX_VOCABULARY_BYTES, NAMED_TEMPLATES, VocabularyError};
-use self::files::{CONFIG, GENERATION, Ids, TEMPLATE, TOKENIZER, TOOL_TEMPLATE, adds_tokens, beside, read};
+pub use self::files::{ADDED_TOKENS, FILES, MAX_VOCABULARY, MAX_VOCABULARY_BYTES, VocabularyError};
+use self::files::{CONFIG, GENERATION, Ids, TEMPLATE, TOKENIZER, adds_tokens, beside, read};
 use self::special::{pin_added_tokens, text_of_token};
 use self::words::Words;
 use crate::chat::{ChatError, ChatTemplate, FirstTemplate};
@@ -236,7 +236,7 @@ impl Vocabulary {
             false => path.parent().unwrap_or(Path::new("")),
         };
         let mut files = BTreeMap::new();
-        for name in FILES.into_iter().chain(NAMED_TEMPLATES) {
+        for name in FILES {
             let file = match name {
                 TOKENIZER if !path.is_dir() => path.to_owned(),
                 _ => folder.join(name),
@@ -412,9 +412,8 @@ impl Vocabulary {
             Value::Array(all) => all.iter().find(|one| one["name"] == name).map(|one| &one["template"]),
             one => Some(one),
         };
-        let for_tools = self.files().get(TOOL_TEMPLATE).filter(|_| name == "tool_use");
-        for_tools
-            .or(self.files().get(TEMPLATE))
+        self.files()
+            .get(TEMPLATE)
             .map(String::as_str)
             .or(template.and_then(Value::as_str))
     }

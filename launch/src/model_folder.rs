@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use datasets::Vocabulary;
-use datasets::vocabulary::{ADDED_TOKENS, FILES, NAMED_TEMPLATES};
+use datasets::vocabulary::{ADDED_TOKENS, FILES};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Value, json};
 use trainer::checkpoint::{Dtype, Origin, export_graph, export_hf_as, export_peft};
@@ -24,7 +24,6 @@ pub struct ModelFolder<'a> {
 impl ModelFolder<'_> {
     pub fn write_decoder(&self, dtype: Dtype, model: &ModelConfig, origin: &Origin, params: &[f32]) -> Result<()> {
         export_hf_as(dtype, self.path, model, &Layout::new(model), params, &self.files())?;
-        self.write_named_templates()?;
         let mut keys = origin.keys(model);
         keys["torch_dtype"] = self.read_config()?["torch_dtype"].take();
         self.write_config(keys)
@@ -32,7 +31,6 @@ impl ModelFolder<'_> {
 
     pub fn write_graph(&self, dtype: Dtype, graph: &Graph, params: &[f32]) -> Result<()> {
         export_graph(dtype, self.path, graph, params, &self.files())?;
-        self.write_named_templates()?;
         match self.path.join("config.json").exists() {
             true => self.write_config(self.read_config()?),
             false => Ok(()),
@@ -44,22 +42,7 @@ impl ModelFolder<'_> {
         for (name, text) in self.files() {
             write_whole(&self.path.join(name), text.as_bytes())?;
         }
-        self.write_named_templates()?;
         crate::hub::name_base_model(dir, self.path)
-    }
-
-    fn write_named_templates(&self) -> Result<()> {
-        for name in NAMED_TEMPLATES {
-            let (path, text) = (
-                self.path.join(name),
-                self.vocabulary.and_then(|own| own.files().get(name)),
-            );
-            if let Some((folder, text)) = path.parent().zip(text) {
-                std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-                write_whole(&path, text.as_bytes())?;
-            }
-        }
-        Ok(())
     }
 
     fn files(&self) -> BTreeMap<String, String> {

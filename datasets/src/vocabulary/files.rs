@@ -23,10 +23,6 @@ pub(super) const TEMPLATE: &str = "chat_template.jinja";
 pub const FILES: [&str; 5] = [TOKENIZER, CONFIG, GENERATION, SPECIAL, TEMPLATE];
 /// A file of older folders. A vocabulary takes it only if it has a token that [`FILES`] lack.
 pub const ADDED_TOKENS: &str = "added_tokens.json";
-pub(super) const TOOL_TEMPLATE: &str = "additional_chat_templates/tool_use.jinja";
-/// The further chat templates that a vocabulary takes: for conversations with tools, and with documents.
-#[doc(hidden)]
-pub const NAMED_TEMPLATES: [&str; 2] = [TOOL_TEMPLATE, "additional_chat_templates/rag.jinja"];
 
 /// Why a vocabulary cannot be used.
 #[derive(Debug, thiserror::Error)]

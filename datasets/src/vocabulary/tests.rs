@@ -206,17 +206,3 @@ proptest! {
         }
     }
 }
-
-#[test]
-fn conversations_with_tools_take_the_template_in_their_own_file() {
-    let json = format!("{} ", Vocabulary::bytes().files()[TOKENIZER]);
-    let files = [
-        (TOKENIZER, json.as_str()),
-        (TEMPLATE, "usual"),
-        (TOOL_TEMPLATE, "tools"),
-    ];
-    let files = files.map(|(name, text)| (name.to_owned(), text.to_owned()));
-    let vocabulary = Vocabulary::from_files(files.into()).unwrap();
-    let found = ["default", "tool_use"].map(|name| vocabulary.template_named(&Value::Null, name));
-    assert_eq!(found, [Some("usual"), Some("tools")]);
-}

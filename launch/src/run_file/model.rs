@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use datasets::vocabulary::{ADDED_TOKENS, NAMED_TEMPLATES, vocabulary_path};
+use datasets::vocabulary::{ADDED_TOKENS, vocabulary_path};
 use datasets::{Manifest, Vocabulary, manifest_path};
 use observer::output::usage;
 use toml::{Table, Value};
@@ -85,7 +85,7 @@ fn below(tokenizer: &Vocabulary, size: usize) -> Option<Vocabulary> {
 }
 
 /// Returns the vocabulary of a prepared `text`, if it gives the same tokens as `tokenizer`, or a release made it from the
-/// same files. Releases did not read `added_tokens.json` or named templates, and read less from a GGUF file.
+/// same files. Releases did not read `added_tokens.json`, and read less from a GGUF file.
 pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path, from: Option<&Path>) -> Vocabulary {
     let stored = || {
         let [path] = text else { return None };
@@ -101,11 +101,7 @@ pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path,
                 let released = AnyVocabulary::Known(tokenizer.clone()).as_released(true);
                 released.files().get("tokenizer.json") == stored.get("tokenizer.json")
             }
-            false => {
-                let is_new = |name: &str| name == ADDED_TOKENS || NAMED_TEMPLATES.contains(&name);
-                ours.retain(|name, _| stored.contains_key(name) || !is_new(name));
-                ours == stored
-            }
+            false => ours.remove(ADDED_TOKENS).is_some() && ours == stored,
         };
         Vocabulary::from_files(stored)
             .ok()

@@ -201,22 +201,3 @@ fn unusual_folders_open_as_in_transformers_or_say_why_not() {
     fs::write(home.join("base/adapter_config.json"), "{}").unwrap();
     assert!(run(home, eval).contains("without the adapter"));
 }
-
-#[test]
-fn named_templates_are_exported_and_text_that_was_prepared_without_them_still_trains() {
-    let home = tempfile::tempdir().unwrap();
-    let home = home.path();
-    base_model(home, 259);
-    run(home, &format!("{TRAIN} earlier"));
-    fs::create_dir(home.join("base/additional_chat_templates")).unwrap();
-    let file = |folder: &str, name: &str| home.join(format!("{folder}/additional_chat_templates/{name}.jinja"));
-    for name in ["tool_use", "rag"] {
-        fs::write(file("base", name), name).unwrap();
-    }
-    run(home, &format!("{TRAIN} again --set text=earlier/data"));
-    run(home, &format!("{TRAIN} a --keep-every 1"));
-    run(home, "export --dir a out");
-    for (folder, name) in [("out", "tool_use"), ("out", "rag"), ("a/kept/round-1", "rag")] {
-        assert_eq!(fs::read_to_string(file(folder, name)).unwrap(), name);
-    }
-}

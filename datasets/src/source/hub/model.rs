@@ -10,7 +10,6 @@ use super::http::{Http, Refusal};
 use super::repository::{Entry, Repository, below, is_commit, parent};
 use super::transfer::{fetch, megabytes, remote};
 use crate::source::file::SourceError;
-use crate::vocabulary::NAMED_TEMPLATES;
 
 /// Downloads of at least this many bytes are announced.
 const LARGE: u64 = 10_000_000;
@@ -123,8 +122,7 @@ impl Model {
 
     /// Downloads the files that `wanted` selects by name and that the cache lacks. Returns the local path of the model.
     pub fn fetch(&self, wanted: impl Fn(&str) -> bool) -> Result<PathBuf, SourceError> {
-        let is_own = |name: &str| !name.contains('/') || NAMED_TEMPLATES.contains(&name);
-        let is_wanted = |file: &&Entry| is_own(self.name_of(file)) && wanted(self.name_of(file));
+        let is_wanted = |file: &&Entry| !self.name_of(file).contains('/') && wanted(self.name_of(file));
         let files: Vec<&Entry> = self.files.iter().filter(is_wanted).collect();
         if files.is_empty() {
             return Err(remote(&self.address, "it has none of the files that are needed"));
