@@ -128,8 +128,11 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     let text = capacity::text_on_disk(context.text.manifest(), &dir, &local);
     let sharing = dir.sharing()?;
     let is_server = sharing.no_training;
+    let in_memory = InMemory::restore(&dir, &keys)?;
     capacity::must_fit(&config, text, &dir, &local)?;
-    let in_memory = InMemory::place(&dir, &keys, &context, sharing.spare_disk && !is_server)?;
+    if sharing.spare_disk && !is_server {
+        in_memory.begin(&context, &local)?;
+    }
     let sources = Sources {
         mirrors: local.mirrors.clone(),
         peers: None,

@@ -20,7 +20,7 @@ use std::path::Path;
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Rules;
-use coordinatorless::node::max_old_snapshots;
+use coordinatorless::node::{ACCUMULATOR_BRANCHES, max_old_snapshots};
 use datasets::Manifest;
 use observer::output::{Bytes, usage};
 use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, free_disk};
@@ -87,13 +87,22 @@ pub(crate) fn disk_with(config: &RunConfig, data: u64, round_bytes: u64) -> Resu
 }
 
 /// Returns the bytes of the accumulators that a peer keeps whole.
-pub(super) fn whole_accumulator_bytes(config: &RunConfig) -> Result<u64> {
+fn whole_accumulator_bytes(config: &RunConfig) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     let files = match has_sampled_audits(&model, &training)? {
         true => WHOLE_ACCUMULATORS,
         false => kept_accumulators(config) as u64,
     };
     Ok(accumulator_bytes(&model, &training).saturating_mul(files))
+}
+
+/// Returns the most whole accumulators that a peer has at once. It writes one before it deletes the oldest.
+pub(super) fn most_accumulators(config: &RunConfig) -> Result<u64> {
+    let (model, training) = trainer_of(config)?;
+    Ok(match has_sampled_audits(&model, &training)? {
+        true => WHOLE_ACCUMULATORS + 1,
+        false => (ACCUMULATOR_BRANCHES * kept_accumulators(config)) as u64 + 1,
+    })
 }
 
 fn accumulator_bytes(model: &Architecture, training: &TrainingConfig) -> u64 {
@@ -126,7 +135,7 @@ pub fn placements(
 }
 
 /// Returns the bytes of main memory that training on these devices needs, while no other program uses the GPUs.
-fn memory_for(config: &RunConfig, devices: &[Device], stream_blocks: Option<bool>) -> Result<u64> {
+pub(super) fn memory_for(config: &RunConfig, devices: &[Device], stream_blocks: Option<bool>) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     Ok(Ladder::new(&model, &training, devices, stream_blocks)?.rung().on_host)
 }

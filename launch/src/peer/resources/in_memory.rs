@@ -12,10 +12,11 @@ use anyhow::{Context, Result};
 use coordinatorless::types::Hash;
 use coordinatorless::wire::Keys;
 use observer::output::{Bytes, Progress, usage};
-use observer::peer_dir::{PeerDir, free_disk};
+use observer::peer_dir::{PeerDir, PeerFile, free_disk};
 
-use super::capacity::{bytes_in, whole_accumulator_bytes};
+use super::capacity::{bytes_in, memory_for, most_accumulators};
 use super::memory;
+use crate::device::devices;
 use crate::peer::context::RunContext;
 
 const MEMORY: &str = "/dev/shm";
@@ -27,11 +28,11 @@ pub struct InMemory {
 }
 
 impl InMemory {
-    /// Puts the accumulators into memory if `is_wanted`, and otherwise onto the disk.
+    /// Moves the accumulators that a killed process has left in memory to the disk.
     ///
     /// # Errors
-    /// The memory is too small (exit code 2), or the disk fails.
-    pub fn place(dir: &PeerDir, keys: &Keys, context: &RunContext, is_wanted: bool) -> Result<Self> {
+    /// The disk fails.
+    pub fn restore(dir: &PeerDir, keys: &Keys) -> Result<Self> {
         // A copy of the directory gets a folder of its own.
         let name = Hash::of(&[&keys.secret()[..], &dir.path().metadata()?.ino().to_le_bytes()].concat());
         let this = Self {
@@ -40,11 +41,19 @@ impl InMemory {
         };
         this.to_disk()
             .with_context(|| format!("cannot restore {}", this.link.display()))?;
-        if !is_wanted {
-            return Ok(this);
-        }
-        let needed = whole_accumulator_bytes(&context.config)?.max(bytes_in(&this.link));
-        let free = free_disk(Path::new(MEMORY))?.min(memory::free().map_or(u64::MAX, |free| free.bytes / 2));
+        Ok(this)
+    }
+
+    /// Moves the accumulators into memory.
+    ///
+    /// # Errors
+    /// The memory has no room for them beside training (exit code 2), or the disk fails.
+    pub fn begin(&self, context: &RunContext, local: &PeerFile) -> Result<()> {
+        let files = most_accumulators(&context.config)?;
+        let needed = (4 * context.local_state_len() as u64 * files).max(bytes_in(&self.link));
+        let training = memory_for(&context.config, &devices(local.device.as_deref())?, local.stream_blocks)?;
+        let beside = memory::free().map_or(u64::MAX, |free| free.bytes.saturating_sub(training));
+        let free = free_disk(Path::new(MEMORY))?.min(beside);
         if needed > free {
             return Err(usage(format!(
                 "--spare-disk needs {} in {MEMORY}, and this machine has {} to spare; give a container more with --shm-size, or start with --spare-disk=false",
@@ -52,14 +61,14 @@ impl InMemory {
                 Bytes(free)
             )));
         }
-        this.to_memory()
+        self.to_memory()
             .with_context(|| format!("--spare-disk: cannot use {MEMORY}"))?;
         Progress::new(false).line(&format!(
             "This peer keeps up to {} of unsent work in memory (--spare-disk). A power cut loses it. If one of the last two rounds is audited then, that costs the pay of {} rounds.",
             Bytes(needed),
             context.config.verification.unopened_costs()
         ));
-        Ok(this)
+        Ok(())
     }
 
     fn to_memory(&self) -> io::Result<()> {
@@ -67,17 +76,28 @@ impl InMemory {
         DirBuilder::new().mode(0o700).create(&self.folder)?;
         fs::create_dir_all(&self.link)?;
         copy(&self.link, &self.folder)?;
-        fs::remove_dir_all(&self.link)?;
-        symlink(&self.folder, &self.link)
+        let _absent = fs::remove_dir_all(self.aside());
+        fs::rename(&self.link, self.aside())?;
+        symlink(&self.folder, &self.link)?;
+        fs::remove_dir_all(self.aside())
     }
 
-    /// Does nothing unless the link is one of Murmur's. The user may have linked the folder to another disk.
+    /// The folder that has all accumulators in the moment when the link replaces the folder, or the folder the link.
+    fn aside(&self) -> PathBuf {
+        self.link.with_extension("new")
+    }
+
+    /// Leaves a link alone that is not one of Murmur's. The user may have linked the folder to another disk.
     fn to_disk(&self) -> io::Result<()> {
+        let aside = self.aside();
+        if self.link.symlink_metadata().is_err() && aside.exists() {
+            let _absent = fs::remove_dir_all(&self.folder);
+            return fs::rename(aside, &self.link);
+        }
         let is_own = |target: PathBuf| target.to_string_lossy().starts_with(&format!("{MEMORY}/murmur-"));
         if !fs::read_link(&self.link).is_ok_and(is_own) {
             return Ok(());
         }
-        let aside = self.link.with_extension("new");
         let _absent = fs::remove_dir_all(&aside);
         fs::create_dir(&aside)?;
         // After a reboot, the folder is gone, or another user has made it.
@@ -122,4 +142,22 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         copied => copied,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kill_in_the_middle_of_a_move_loses_nothing() {
+        let home = tempfile::tempdir().unwrap();
+        let moved = InMemory {
+            link: home.path().join("accumulator"),
+            folder: home.path().join("memory"),
+        };
+        fs::create_dir(moved.aside()).unwrap();
+        fs::write(moved.aside().join("7"), "work").unwrap();
+        moved.to_disk().unwrap();
+        assert_eq!(fs::read(moved.link.join("7")).unwrap(), b"work");
+    }
 }
