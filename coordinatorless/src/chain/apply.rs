@@ -248,8 +248,9 @@ impl ChainState {
             let quota = assignment.quota(id);
             let Some(member) = self.member_mut(id) else { continue };
             let lives = !member.speed_test_failed;
-            if forgives && tokens / batch >= quota {
-                member.speed = assignment::speed_on_return(member.speed, member.missed_rounds, fastest);
+            let is_first_work = member.work.iter().all(|(at, _)| *at < member.joined);
+            if forgives && is_first_work && tokens / batch >= quota {
+                member.speed = assignment::speed_on_arrival(member.speed, member.missed_rounds, fastest);
             }
             member.speed = assignment::speed_after(member.speed, quota, tokens / batch);
             member.missed_rounds = if tokens > 0 {

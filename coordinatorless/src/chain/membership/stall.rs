@@ -34,16 +34,7 @@ impl ChainState {
                 missing += weight * u64::from(u64::from(member.missed_rounds) >= rounds);
             }
         }
-        // Liars below a third must not prolong the freeze once others have left.
-        let frozen = || {
-            self.ledger
-                .stall()
-                .into_iter()
-                .flat_map(|stall| stall.weights)
-                .map(|(_, weight)| weight)
-                .sum::<u64>()
-        };
-        2 * missing > all && 3 * missing > frozen() && self.rules(config).votes_follow_work() && !self.is_idle(config)
+        2 * missing > all && self.rules(config).votes_follow_work() && !self.is_idle(config)
     }
 
     /// Begins, prolongs or ends the freeze. The state must still have the weights that decided its record.

@@ -10,7 +10,8 @@
 //! with as many rounds as an unexcused audit costs. An excuse covers one break. An honest member misses the audits of up to
 //! two rounds in a break, so it earns what it uses if it works for eight rounds between breaks.
 //!
-//! **Limit.** A cheat that takes a new key after its first excuses is paid for false work.
+//! **Limit.** A cheat that takes a new key after its first excuses is paid for false work. So is one that invents
+//! the last rounds before each of its excused breaks.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

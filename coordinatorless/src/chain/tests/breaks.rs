@@ -148,14 +148,16 @@ fn frozen_weights_outlast_a_restart_and_thaw_when_the_work_is_back() {
 }
 
 #[test]
-fn a_member_that_misses_two_rounds_regains_most_of_its_speed() {
-    let mut run = Run::new();
-    for first in [0, 1, 1, 0] {
-        let assignment = run.chain.assignment(&run.config);
-        let all_of = |at: usize| run.sign(at, run.commit(at, assignment.quota(&run.keys[at].id())));
-        run.advance(&run.record_of((first..4).map(all_of).collect(), vec![], vec![]));
+fn a_member_regains_only_the_speed_that_it_lost_before_its_first_work() {
+    // In two missed rounds, the others gain an eighth twice.
+    for (firsts, percent) in [([1, 1, 0, 0], 100 * 64 / 81), ([0, 1, 1, 0], 100 * 16 / 81)] {
+        let mut run = Run::new();
+        for first in firsts {
+            let assignment = run.chain.assignment(&run.config);
+            let all_of = |at: usize| run.sign(at, run.commit(at, assignment.quota(&run.keys[at].id())));
+            run.advance(&run.record_of((first..4).map(all_of).collect(), vec![], vec![]));
+        }
+        let speed = |at: usize| run.chain.member(&run.keys[at].id()).unwrap().speed;
+        assert_eq!(100 * speed(0) / speed(1), percent);
     }
-    let speed = |at: usize| run.chain.member(&run.keys[at].id()).unwrap().speed;
-    // The others have gained an eighth twice.
-    assert_eq!(100 * speed(0) / speed(1), 100 * 64 / 81);
 }
