@@ -20,7 +20,7 @@ mod world;
 pub use crate::compat::sim::{run, run_and_save, run_seeds, run_under, shrink};
 pub use adversary::{LiarKind, Liars};
 pub use check::{Invariant, Violation};
-pub use conditions::{Conditions, Lines};
+pub use conditions::{Conditions, Lines, Machines};
 pub use fault::{Chaos, Fault, FaultKind};
 pub use scenario::{Link, Scenario, ScenarioError};
 pub use script::{Planned, Script};
@@ -61,7 +61,7 @@ pub struct Report {
     pub slashed_after: std::collections::BTreeMap<usize, u64>,
     /// For each liar, the share of its claimed points that it kept.
     pub kept: std::collections::BTreeMap<usize, f64>,
-    /// Whether liars held a third of the weight (voting power) or more at some time, because honest peers were away.
+    /// Whether liars held a third of the weight (voting power) or more at some time.
     /// From then on no invariant is promised.
     pub beyond_model: bool,
     /// All invariants, with the number of checks and failures.

@@ -240,6 +240,10 @@ pub(super) trait Adversary {
     fn frames(&mut self, _stage: &mut LiarContext<'_>) -> Vec<(PeerId, Vec<u8>)> {
         Vec::new()
     }
+    /// Whether the liar's work is false in every round, so that it needs no hardware.
+    fn invents_work(&self) -> bool {
+        false
+    }
     /// Whether the liar reports in every audit that the work was right, without repeating it.
     fn skips_replays(&self) -> bool {
         false

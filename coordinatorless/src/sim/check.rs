@@ -81,8 +81,10 @@ const POINTS_STAY: &str = "amendments and rollbacks take no points";
 const RESTORED: &str = "a rollback gives the earlier model and empty accumulators";
 const AMENDED_AS_PLANNED: &str = "amendments pass or fail as the scenario plans";
 const SUMMER_PUNISHED: &str = "a wrong sum with an honest fellow summer is punished";
-/// The invariants of a run that ends, is amended, or has lying summers. Other runs' reports leave them out.
-const OF_SOME_RUNS: [&str; 11] = [
+const NO_TAKEOVER: &str = "liars need a third of the hardware for a third of the votes";
+/// The invariants of a run that ends, is amended, or has lying summers or machines. Other runs' reports leave them out.
+const OF_SOME_RUNS: [&str; 12] = [
+    NO_TAKEOVER,
     ALL_PAID,
     SUMMER_PUNISHED,
     IDLE_UNPAID,
@@ -133,6 +135,15 @@ pub(super) struct Checker {
 }
 
 impl Checker {
+    /// `votes` is the liars' share of the weight, if that is a third or more.
+    pub fn check_takeover(&mut self, peer: usize, round: Round, votes: Option<f64>, hardware: f64) {
+        let broken = votes.filter(|_| 3.0 * hardware < 1.0).map(|votes| {
+            let (votes, hardware) = (100.0 * votes, 100.0 * hardware);
+            format!("liars have {votes:.0}% of the votes with {hardware:.0}% of the hardware")
+        });
+        self.require(NO_TAKEOVER, peer, round, broken);
+    }
+
     fn add_violation(&mut self, invariant: &'static str, round: u64, peers: Vec<usize>, trace: String) {
         if self.too_many_liars || peers.iter().any(|peer| self.liars.contains(peer)) {
             return;

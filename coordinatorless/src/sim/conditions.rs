@@ -1,5 +1,7 @@
 //! The settings of a scenario's file beside the [`Scenario`]: the run's protocol, end and amendments, and the peers' lines.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::scenario::{Scenario, ScenarioError};
@@ -29,6 +31,19 @@ pub struct Conditions {
     pub scale: Option<ScaleConfig>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slices: Option<SliceTrouble>,
+    /// Without machines, audits and speed tests take no time from training, and liars may gain any share of the votes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machines: Option<Machines>,
+}
+
+/// The peers' hardware. A machine does one job at a time, a replay takes as long as training, and invented work takes no time.
+/// The scenario fails if liars gain a third of the votes without ever having a third of the running machines' speed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Machines {
+    /// Groups of peers that share a machine, which has the speed of the first of them. Every other peer has its own.
+    pub shared: Vec<Vec<usize>>,
 }
 
 /// Each peer's line to the internet, which all its transfers and messages share.
@@ -59,6 +74,7 @@ impl Default for Conditions {
             steering: None,
             scale: None,
             slices: None,
+            machines: None,
         }
     }
 }
@@ -83,9 +99,17 @@ impl Conditions {
     /// # Errors
     /// A key is unknown, or a value is out of bounds.
     pub fn take(file: &mut toml::Table) -> Result<Self, ScenarioError> {
-        let own = ["protocol", "end_tokens", "lines", "steering", "scale", "slices"]
-            .into_iter()
-            .filter_map(|key| file.remove_entry(key));
+        let own = [
+            "protocol",
+            "end_tokens",
+            "lines",
+            "steering",
+            "scale",
+            "slices",
+            "machines",
+        ]
+        .into_iter()
+        .filter_map(|key| file.remove_entry(key));
         let conditions: Self = own.collect::<toml::Table>().try_into()?;
         let refuse = |field, found, expected| Err(ScenarioError::Value { field, found, expected });
         if !is_continued(conditions.protocol) {
@@ -123,6 +147,22 @@ impl Conditions {
             {
                 let expected = "rates from 0.001 to 1e6, contributions of 1 byte to 1 GiB, 1 to 2048 shards, and 0 to 10000 seconds";
                 return refuse("lines", format!("{lines:?}"), expected);
+            }
+        }
+        if let Some(machines) = &conditions.machines {
+            let peers = file.get("peers").and_then(|peers| peers.clone().try_into().ok());
+            let (peers, mut seen) = (peers.unwrap_or(Scenario::default().peers), BTreeSet::new());
+            if !machines
+                .shared
+                .iter()
+                .flatten()
+                .all(|peer| *peer < peers && seen.insert(peer))
+            {
+                return refuse(
+                    "machines.shared",
+                    format!("{:?}", machines.shared),
+                    "indices below `peers`, each at most once",
+                );
             }
         }
         Ok(conditions)

@@ -10,6 +10,7 @@ mod healing;
 mod leaving;
 mod limits;
 mod lines;
+mod machines;
 mod records;
 mod regroup;
 mod reunion;

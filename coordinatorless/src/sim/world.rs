@@ -11,6 +11,7 @@
 //! | `spreading` | passes shards from neighbour to neighbour |
 //! | `slices` | sums by slice, and their audits |
 //! | `usage` | measures training time and uploads |
+//! | `machines` | shares each machine among its peers and their jobs |
 //! | `work` | training and audits |
 //! | `speed_tests` | speed tests |
 //! | `faults` | faults of peers and links |
@@ -26,6 +27,7 @@ mod liars;
 mod lines;
 mod links;
 mod liveness;
+mod machines;
 mod processes;
 mod slices;
 mod speed_tests;
@@ -46,6 +48,7 @@ use self::faults::ActiveFaults;
 use self::liars::AllLiars;
 use self::lines::Traffic;
 use self::liveness::Liveness;
+use self::machines::Hardware;
 pub use self::usage::LineUsage;
 use self::usage::Stopwatch;
 use self::users::Users;
@@ -261,6 +264,8 @@ pub(super) struct World {
     partition: Vec<usize>,
     /// Only with shared lines.
     traffic: Option<Traffic>,
+    /// Only if the conditions have machines.
+    hardware: Option<Hardware>,
     stopwatch: Stopwatch,
     checker: Checker,
     digest: blake3::Hasher,
@@ -359,6 +364,7 @@ impl World {
             free_items: Vec::new(),
             partition: vec![0; scenario.peers],
             traffic: conditions.lines.clone().map(Traffic::new),
+            hardware: conditions.machines.as_ref().map(Hardware::new),
             index,
             peers,
             stopwatch: Stopwatch::default(),

@@ -67,6 +67,10 @@ fn unopened_root() -> Hash {
 }
 
 impl Adversary for FalseWork {
+    fn invents_work(&self) -> bool {
+        matches!(self, Self::Always | Self::Unopened)
+    }
+
     fn on_event(&mut self, ctx: &mut LiarContext<'_>, mut event: Event) -> Vec<Event> {
         let Event::Trained {
             update: Some(update), ..
@@ -104,6 +108,10 @@ impl Dodger {
 }
 
 impl Adversary for Dodger {
+    fn invents_work(&self) -> bool {
+        self.of == 1
+    }
+
     fn on_event(&mut self, ctx: &mut LiarContext<'_>, event: Event) -> Vec<Event> {
         self.offline = ctx.chain().agreed.round <= self.offline_until;
         match ctx.rng.random_ratio(1, self.of) {
@@ -184,6 +192,10 @@ impl LyingAuditor {
 }
 
 impl Adversary for LyingAuditor {
+    fn invents_work(&self) -> bool {
+        matches!(self, Self::Colluder)
+    }
+
     fn on_event(&mut self, ctx: &mut LiarContext<'_>, event: Event) -> Vec<Event> {
         match self {
             Self::Colluder => FalseWork::Always.on_event(ctx, event),

@@ -185,6 +185,7 @@ fn faults_break_no_promise_when_the_deadline_moves() {
         steering: None,
         scale: None,
         slices: None,
+        machines: None,
         protocol: PROTOCOL,
         lines: Some(Lines {
             contribution_bytes: 1_500_000,

@@ -39,7 +39,7 @@ impl World {
                 let round = decided.record.slot.round;
                 self.check_holders(at, &decided);
                 self.check_counted_soon(at, &decided);
-                self.check_liars_weight(at, &state.voters());
+                self.check_liars_weight(at, round, &state.voters());
                 self.check_sums(at, &decided, &state);
                 self.checker.check_record(at, &decided);
                 self.check_amended(at, &decided, &state);

@@ -6,7 +6,6 @@ use super::{Item, World};
 use crate::protocol::event::Event;
 use crate::sim::fault::FaultKind;
 use crate::types::*;
-use crate::voters::Voters;
 use crate::wire::{Body, Signed};
 
 /// The time between a member's request to leave and the end of its process. The other members receive the request in
@@ -185,16 +184,6 @@ impl World {
             let disk = &peer.disk;
             self.checker
                 .on_signed(at, message, disk.wal.len(), |blob| disk.blobs.contains(blob));
-        }
-    }
-
-    /// Notes whether liars have a third of the weight (voting power) or more. From then on no invariant is promised.
-    pub(super) fn check_liars_weight(&mut self, at: usize, voters: &Voters) {
-        if !self.is_faulty(at) {
-            let faulty = self.liars.peers().chain(self.duplicates.keys().copied());
-            let weights = faulty.map(|at| voters.weight_of(&self.peers[at].keys.id()));
-            let lying: u64 = weights.sum();
-            self.checker.too_many_liars |= lying > 0 && u128::from(lying) * 3 >= u128::from(voters.total());
         }
     }
 

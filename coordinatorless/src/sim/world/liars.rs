@@ -65,6 +65,11 @@ impl AllLiars {
         self.by_peer.get(&peer).is_some_and(|liar| liar.attack.skips_replays())
     }
 
+    /// Whether this peer is a liar that never trains.
+    pub fn invents_work(&self, peer: usize) -> bool {
+        self.by_peer.get(&peer).is_some_and(|liar| liar.attack.invents_work())
+    }
+
     /// Whether `holder` serves this blob to peer `to`. Honest peers serve every blob to everyone.
     pub fn serves(&self, holder: usize, blob: &Hash, to: &PeerId) -> bool {
         self.by_peer

@@ -20,14 +20,14 @@ const CHECK_TIME: Micros = 300_000;
 impl World {
     /// The speed of this peer, in operations a microsecond.
     fn true_speed(&self, at: usize) -> f64 {
-        OPERATIONS * self.scenario.speeds.get(at).copied().unwrap_or(1.0)
+        OPERATIONS * self.speed(at)
     }
 
     pub(super) fn run_speed_test(&mut self, at: usize, task: SpeedTask) {
         let left = self.global(at, task.until).saturating_sub(self.now);
         let time = (left as f64 * COMPUTE_SHARE) as Micros;
         let product = 2.0 * f64::from(SIDE).powi(3);
-        let products = (self.true_speed(at) * time as f64 / product) as u32;
+        let products = (self.true_speed(at) * self.occupy_for_test(at, time) as f64 / product) as u32;
         let answer = SpeedAnswer {
             branch: task.branch,
             requested_in: task.requested_in,

@@ -19,19 +19,25 @@ const ENCODING: Micros = 1000;
 
 impl World {
     fn batch_time(&self, at: usize) -> Micros {
-        let speed = self.scenario.speeds.get(at).copied().unwrap_or(1.0);
-        (self.scenario.batch_secs / speed * 1e6) as Micros
+        (self.scenario.batch_secs / self.speed(at) * 1e6) as Micros
     }
 
     pub(super) fn train(&mut self, at: usize, task: TrainingTask) {
         let quota: u64 = task.batches.iter().map(|range| range.len).sum();
-        let batch = self.batch_time(at);
-        let time = self.global(at, task.until).saturating_sub(self.now);
-        let done = quota.min(time / batch.max(1));
+        let (done, end) = if self.hardware.is_some() && self.liars.invents_work(at) {
+            (quota, self.now)
+        } else {
+            let batch = self.batch_time(at).max(1);
+            let time = self.global(at, task.until).saturating_sub(self.free_from(at));
+            match quota.min(time / batch) {
+                0 => (0, self.now),
+                done => (done, self.occupy(at, done * batch)),
+            }
+        };
         let life = self.peers[at].life;
         self.peers[at].training = Some(task.clone());
         self.push(
-            self.now + done * batch.max(1) + 1 + ENCODING,
+            end + 1 + ENCODING,
             Item::TrainingDone {
                 peer: at,
                 life,
@@ -163,6 +169,14 @@ impl World {
             false => Finding::Mismatch,
         };
         let steps = task.contribution.commit.tokens / self.batch_tokens(at, slot.round);
+        let computed = if lazy || finding == Finding::NotOpened {
+            0
+        } else {
+            steps
+        };
+        let Some(end) = self.end_of_replay(at, &task, computed) else {
+            return;
+        };
         // An auditor that skipped the replay can only guess the trace (loss and gradient norm of each training step).
         let trace = match lazy {
             true => invented_trace(steps),
@@ -182,16 +196,29 @@ impl World {
             .accusation
             .is_some_and(|accused| accused.finding == Finding::TraceWithheld);
         if finding == Finding::Match && (first || about_steps) {
-            return self.query_trace_later(at, TraceQuery::new(verdict, trace, self.now));
+            return self.query_trace_later(at, TraceQuery::new(verdict, trace, end));
         }
         let life = self.peers[at].life;
         let event = Box::new(Event::Audited(verdict));
-        self.push(self.now + SECOND / 2, Item::Event { peer: at, life, event });
+        self.push(end + SECOND / 2, Item::Event { peer: at, life, event });
+    }
+
+    /// Queues the replay of so many steps, and returns its end. Like a real auditor, it leaves out one that would end too late.
+    fn end_of_replay(&mut self, at: usize, task: &AuditTask, steps: u64) -> Option<Micros> {
+        if self.hardware.is_none() || steps == 0 {
+            return Some(self.now);
+        }
+        let time = steps.saturating_mul(self.batch_time(at));
+        let left = self.chain(at)?.records_left(&self.config, task) * micros(self.config.timing.train_secs);
+        (self.free_from(at).saturating_add(time) <= self.now + left).then(|| self.occupy(at, time))
     }
 
     fn query_trace_later(&mut self, at: usize, query: TraceQuery) {
         let (life, query) = (self.peers[at].life, Box::new(query));
-        self.push(self.now + SECOND / 2, Item::RequestTrace { peer: at, life, query });
+        self.push(
+            self.now.max(query.began) + SECOND / 2,
+            Item::RequestTrace { peer: at, life, query },
+        );
     }
 
     /// Asks the audited member for its trace (verdicts, R25). Without an answer, the auditor asks again until the
