@@ -421,9 +421,16 @@ impl Peers {
             let has_worked = ctx.chain.ledger.get(id).is_some_and(|account| account.tokens > 0);
             (votes && is_stuck())
                 || ((votes || has_worked) && ctx.chain.is_stalled(&ctx.config))
-                || (self.is_server(id) && self.servers.len() <= MAX_SERVERS)
+                || (self.is_server(id) && self.older_servers(ctx, id) < MAX_SERVERS)
         };
         has_missed(id, rounds) && !is_needed()
+    }
+
+    /// The number of serving members that joined before this one.
+    fn older_servers(&self, ctx: &Context, id: &PeerId) -> usize {
+        let rank = |id: &PeerId| ctx.chain.member(id).map(|member| (member.joined, member.id));
+        let active = self.servers.iter().filter(|other| ctx.chain.is_active(other));
+        active.filter(|other| rank(other) < rank(id)).count()
     }
 
     /// Whether this peer objects to the eviction of a member, because the member was heard recently and is not idle
