@@ -499,7 +499,10 @@ impl std::fmt::Display for Total {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Loss(loss) => write!(f, "a loss of {loss:.4} nats per token"),
-            Self::Right(right, by_length) => write!(f, "{right} correct ({by_length} by likelihood per byte)"),
+            Self::Right(right, by_length) => write!(
+                f,
+                "{right} correct ({by_length} when the length of answers is allowed for)"
+            ),
         }
     }
 }
