@@ -69,9 +69,6 @@ const COMPUTING: [(&str, &str); 18] = [
         "Lets a running peer rest for a while. It frees the computer, and goes on by itself",
     ),
 ];
-/// Number of commands in [`COMPUTING`] that `murmur --help` lists first. Then come the commands that this program runs
-/// itself, then the rest of [`COMPUTING`].
-const SHOWN_FIRST: usize = 4;
 
 fn main() -> ! {
     let words: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -101,9 +98,8 @@ fn main() -> ! {
 /// description.
 fn outline() -> clap::Command {
     let named = |(name, about): &(&'static str, &'static str)| clap::Command::new(*name).about(*about);
-    let (first, later) = COMPUTING.split_at(SHOWN_FIRST);
-    let program = observer::commands::program().subcommands(first.iter().map(named));
-    observer::commands::Command::augment_subcommands(program).subcommands(later.iter().map(named))
+    let program = observer::commands::program().subcommands(COMPUTING.iter().map(named));
+    observer::commands::grouped(observer::commands::Command::augment_subcommands(program))
 }
 
 /// Replaces this process by `murmur-compute` with the same arguments.

@@ -129,6 +129,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "outbox",
             "events",
             "news",
+            "commands::help",
             "commands::status",
             "commands::rest",
             "commands::ledger",

@@ -1,6 +1,7 @@
 //! Commands that need no libtorch, and the options that all commands have. Each module defines the arguments of its commands and runs them. The
 //! doc comments of arguments are the `--help` texts.
 
+mod help;
 pub mod invite;
 pub mod lab;
 pub mod ledger;
@@ -20,6 +21,8 @@ use std::ffi::OsString;
 use anyhow::Result;
 use clap::{Args, FromArgMatches, Subcommand};
 
+#[doc(hidden)]
+pub use self::help::grouped;
 use crate::output::DEFAULT_LOG;
 use crate::peer_dir::DirArg;
 
@@ -55,7 +58,7 @@ pub fn program() -> clap::Command {
 /// wrong or ask for help, prints a message and ends the process.
 pub fn parse<C: Subcommand>(arguments: impl IntoIterator<Item = OsString>) -> (C, String) {
     let program = || C::augment_subcommands(program());
-    let matches = crate::arguments::read(program(), arguments).unwrap_or_else(|error| error.exit());
+    let matches = crate::arguments::read(grouped(program()), arguments).unwrap_or_else(|error| error.exit());
     let parsed =
         C::from_arg_matches(&matches).and_then(|command| Ok((command, Options::from_arg_matches(&matches)?.log)));
     parsed.unwrap_or_else(|error| error.format(&mut program()).exit())

@@ -85,6 +85,29 @@ fn every_command_has_help_with_an_example() {
 }
 
 #[test]
+fn the_help_begins_with_three_commands_and_has_a_group_for_every_other() {
+    let home = tempfile::tempdir().unwrap();
+    let help = String::from_utf8(murmur(home.path(), &["--help"]).stdout).unwrap();
+    let (_, list) = help.split_once("\nCommands:\n").unwrap();
+    let (list, rest) = list.split_once("\n\n").unwrap();
+    assert!(rest.starts_with("Options:\n") && rest.contains("--log"), "{help}");
+    let names = |group: &str| -> Vec<String> {
+        let words = group
+            .lines()
+            .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
+    };
+    let groups: Vec<_> = list.split("\n \n").map(names).collect();
+    assert_eq!(groups[0], ["demo", "new", "join"], "{help}");
+    assert!(groups.iter().all(|group| !group.is_empty()), "{help}");
+    assert_eq!(
+        groups[groups.len() - 1],
+        ["completions", "man", "help"],
+        "a new command needs a group in observer/src/commands/help.rs"
+    );
+}
+
+#[test]
 fn idle_threads_spin_briefly_unless_the_user_chooses() {
     for (chosen, count) in [
         (None, "1000"),
