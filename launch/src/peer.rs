@@ -157,6 +157,7 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     let stop = Stop::default();
     let (events_sender, trainer_events) = mpsc::channel(64);
     let (evals_sender, evals) = mpsc::channel(16);
+    let (trained_sender, trained) = mpsc::channel(64);
     let (stage_sender, stage) = watch::channel(None);
     let (commands_sender, commands) = mpsc::channel(4);
     let (status_sender, status) = watch::channel(None);
@@ -166,6 +167,7 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
         events: events_sender,
         evals: evals_sender,
         stage: stage_sender,
+        trained: trained_sender,
         leave: commands_sender.clone(),
     };
     let (computing, trainer_commands) = Threads::start(
@@ -193,7 +195,7 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
     let (runtime, last_status) = (tokio::runtime::Handle::current(), status.clone());
     let (amendments_sender, amendments) = mpsc::channel(4096);
-    let reports = reporter.run(notices, (evals, amendments), status, stage);
+    let reports = reporter.run(notices, (evals, amendments), trained, status, stage);
     let reporting = tokio::task::spawn_blocking(move || runtime.block_on(reports));
 
     // The voter takes this peer's part in amendments.

@@ -121,6 +121,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "legacy",
             "health",
             "rest",
+            "about",
             "outlook",
             "end",
             "sets",

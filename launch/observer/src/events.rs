@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coordinatorless::types::{Hash, PeerId};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -198,6 +199,18 @@ pub enum Event {
     Other,
 }
 
+/// This peer has finished its own steps of a round.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "ev", rename = "round_trained")]
+pub struct RoundTrained {
+    pub round: u64,
+    /// The rate that the schedule gives this round.
+    pub learning_rate: f64,
+    /// The mean over the steps, before clipping.
+    pub gradient_norm: f64,
+}
+
 /// Every kind of event that a peer logs. [`Event`] cannot grow, so [`Tail`] reads the later kinds as [`Event::Other`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -208,6 +221,8 @@ pub enum Entry {
     RunEnded(RunEnded),
     #[doc(hidden)]
     Health(Diagnosis),
+    #[doc(hidden)]
+    RoundTrained(RoundTrained),
 }
 
 pub struct EventLog {
@@ -248,6 +263,7 @@ impl EventLog {
             Entry::Amendment(event) => self.append_now(&event),
             Entry::SetEval(event) => self.append_now(&event),
             Entry::RunEnded(event) => self.append_now(&event),
+            Entry::RoundTrained(event) => self.append_now(&event),
             Entry::Health(diagnosis) => {
                 let mut event = serde_json::to_value(diagnosis)?;
                 event["ev"] = json!("health");
@@ -334,7 +350,8 @@ impl Tail {
         self.read().unwrap_or_default()
     }
 
-    fn read(&mut self) -> std::io::Result<Vec<Line>> {
+    /// Returns those of the new lines that are a `T`.
+    pub(crate) fn read<T: DeserializeOwned>(&mut self) -> std::io::Result<Vec<T>> {
         let mut file = File::open(&self.path)?;
         let inode = file.metadata()?.ino();
         let is_same = inode == self.inode;

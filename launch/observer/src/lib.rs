@@ -16,6 +16,7 @@
 //! - [`carried`]: the points that a successor run carries over.
 //! - [`legacy`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
+//! - `about`: what its run trains, and what a member needs.
 //! - [`end`]: the end of its run. `outlook`: the way there.
 //! - `rest`: the times in which it does not work. `allowance`: the hours and the traffic that its owner allows.
 //! - [`sets`]: the data sets of its run. `held_out`: its losses on them.
@@ -29,6 +30,8 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+#[doc(hidden)]
+pub mod about;
 #[doc(hidden)]
 pub mod allowance;
 pub mod amendments;

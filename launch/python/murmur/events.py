@@ -221,6 +221,16 @@ class Stopped(TypedDict):
     reason: str
 
 
+class RoundTrained(TypedDict):
+    """This peer has finished its own steps of a round."""
+
+    t: float
+    ev: Literal["round_trained"]
+    round: int
+    learning_rate: float
+    gradient_norm: float
+
+
 class SetEval(TypedDict):
     """The loss on the held-out text of one set."""
 
@@ -321,6 +331,7 @@ Event = Union[
     Sample,
     Warning,
     Stopped,
+    RoundTrained,
     SetEval,
     RunEnded,
     AmendmentOpened,

@@ -11,7 +11,7 @@ use coordinatorless::notice::Notice;
 use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
-use observer::events::{Diagnosed, Entry, Event, EventLog, OwnStatus, Stage, Status, StatusFile, now};
+use observer::events::{Diagnosed, Entry, Event, EventLog, OwnStatus, RoundTrained, Stage, Status, StatusFile, now};
 use observer::health::{Cause, Diagnosis};
 use observer::news::event_line;
 use observer::outlook::Outlook;
@@ -21,6 +21,7 @@ use observer::sets::SetEval;
 use tokio::sync::{mpsc, watch};
 use trainer::eval::HeldOut;
 
+mod about;
 mod checkup;
 mod ending;
 mod pace;
@@ -77,6 +78,8 @@ pub struct Reporter {
     averages: Averages,
     /// The content of `outlook.json`.
     outlook: Option<Outlook>,
+    /// The last amendment that `about.json` includes.
+    described: Option<Hash>,
     can_rest: bool,
 }
 
@@ -101,6 +104,7 @@ impl Reporter {
             checkup: Checkup::new(me, &dir, context.clone(), net.clone(), local),
             averages: Averages::default(),
             outlook: None,
+            described: None,
             can_rest: false,
             ticket_printed: false,
             dir,
@@ -134,6 +138,7 @@ impl Reporter {
         mut self,
         mut notices: mpsc::Receiver<Notice>,
         (mut evals, mut amendments): (mpsc::Receiver<Evaluation>, mpsc::Receiver<AmendmentEvent>),
+        mut trained: mpsc::Receiver<RoundTrained>,
         mut status: watch::Receiver<Option<NodeStatus>>,
         stage: watch::Receiver<Option<Stage>>,
     ) -> EventLog {
@@ -142,6 +147,10 @@ impl Reporter {
             tokio::select! {
                 notice = notices.recv() => match notice {
                     Some(notice) => {
+                        // The log has a round's training before its decision.
+                        while let Ok(round) = trained.try_recv() {
+                            self.log(Entry::RoundTrained(round));
+                        }
                         self.traffic = self.net.traffic();
                         self.notice(notice);
                     }
@@ -480,6 +489,7 @@ impl Reporter {
             self.averages.stand_still();
         }
         let (tokens_per_sec, points_per_sec) = self.averages.paces();
+        self.write_about(&node.chain);
         self.write_outlook(&node.chain);
         self.print_ticket_once(node, ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;
@@ -520,6 +530,15 @@ impl Reporter {
             tracing::error!("{error:#}");
         }
         self.watch_disk(node.disk);
+    }
+
+    fn write_about(&mut self, chain: &ChainState) {
+        let (last, context) = (chain.charter().last_id(), &self.context);
+        if self.described.replace(last) != Some(last)
+            && let Err(error) = about::write(&self.dir, &chain.settings(&context.config), context.text.manifest())
+        {
+            tracing::error!("{error:#}");
+        }
     }
 
     fn write_outlook(&mut self, chain: &ChainState) {

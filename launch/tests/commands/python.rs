@@ -220,6 +220,7 @@ fn the_package_knows_every_event() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let source = |name: &str| fs::read_to_string(folder.join("observer/src").join(name)).unwrap();
     let mut kinds = events(&source("events.rs"));
+    kinds.push(struct_event(&source("events.rs"), "RoundTrained"));
     kinds.push(struct_event(&source("sets.rs"), "SetEval"));
     kinds.push(run_ended(&source("end.rs")));
     let amendments = source("amendments.rs");

@@ -9,7 +9,7 @@ use anyhow::{Result, anyhow};
 use coordinatorless::internal::Rules;
 use coordinatorless::node::{Command, NodeStatus, Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
-use observer::events::Stage;
+use observer::events::{RoundTrained, Stage};
 use observer::output::Progress;
 use observer::peer_dir::{PeerDir, PeerFile};
 use tokio::sync::{mpsc, watch};
@@ -50,6 +50,8 @@ pub struct Channels {
     pub evals: mpsc::Sender<Evaluation>,
     /// Tells the reporter what the training thread does.
     pub stage: watch::Sender<Option<Stage>>,
+    /// The learning rate and the gradient norm of each round, for the reporter.
+    pub trained: mpsc::Sender<RoundTrained>,
     /// Tells the auditor which verdicts the chain still awaits.
     pub status: watch::Receiver<Option<NodeStatus>>,
     /// Tells the node to leave the run if a thread ends.
@@ -161,6 +163,7 @@ impl Threads {
             stop,
             done: channels.events.clone(),
             stage: channels.stage,
+            trained: channels.trained,
         };
         // `join` returns the first error in this order. If several threads fail, that of the training thread names the
         // cause.

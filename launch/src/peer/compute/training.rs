@@ -22,7 +22,7 @@ use coordinatorless::chain::slices::to_index;
 use coordinatorless::node::{Check, Stop, TrainedRound, TrainerEvent};
 use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, DataRange, Hash, PeerId, Round, Trace};
-use observer::events::{Doing, Stage, now};
+use observer::events::{Doing, RoundTrained, Stage, now};
 use observer::output::{Progress, describe};
 use observer::peer_dir::PeerDir;
 use tch::{Device, TchError};
@@ -30,6 +30,7 @@ use trainer::codec::Codec;
 use trainer::collective::CollectiveError;
 use trainer::data_parallel::Replicas;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, set_threads};
+use trainer::optimizer::learning_rate;
 use trainer::sketch::Sketch;
 
 use super::accumulators::Accumulators;
@@ -70,6 +71,8 @@ pub struct Setup {
     pub done: tokio::sync::mpsc::Sender<TrainerEvent>,
     /// Tells the reporter, which writes the status file, what this thread does.
     pub stage: tokio::sync::watch::Sender<Option<Stage>>,
+    /// Tells the reporter the learning rate and the gradient norm of each round.
+    pub trained: tokio::sync::mpsc::Sender<RoundTrained>,
 }
 
 /// A task for this thread.
@@ -400,6 +403,13 @@ impl Trainer {
         let (shards, accumulator_before, (accumulator_after, accumulator)) = replicas
             .first()
             .with_pseudo_gradient(context.parameters(&job.agreed()?), encode_and_save)?;
+        let norms: f64 = local.numbers.iter().map(|(_, norm)| norm).sum();
+        // Training never waits for the reporter, so a full channel loses the event.
+        let _ = self.setup.trained.try_send(RoundTrained {
+            round: task.round.0,
+            learning_rate: learning_rate(&settings.training, task.tokens_seen),
+            gradient_norm: norms / local.numbers.len().max(1) as f64,
+        });
         let trace = Trace::of(local.numbers);
         let mut update = EncodedUpdate {
             shards: shards.iter().map(|shard| Hash::of(shard)).collect(),

@@ -64,7 +64,7 @@ pub fn kept_accumulators(config: &RunConfig) -> usize {
 /// Returns the bytes that a peer stores over the run's whole life: `data` bytes of text, models, accumulators, and the
 /// first members' contributions over two snapshot intervals. Contributions of later members and models that the peer
 /// keeps for its user are not included.
-fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
+pub(crate) fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     let contribution = codec_of(&model, &training)?.max_total_bytes();
     disk_with(config, data, contribution.saturating_mul(config.genesis.len() as u64))

@@ -1,0 +1,78 @@
+//! Describes the run for the page of `murmur web`, which has no libtorch and so cannot size a model.
+
+use anyhow::Result;
+use coordinatorless::config::RunConfig;
+use datasets::Manifest;
+use datasets::provenance::Pieces;
+use observer::about::{About, Decoder};
+use observer::peer_dir::{PeerDir, PeerFile};
+use tch::Device;
+use trainer::placement::Placement;
+
+use crate::device::GPU_RESERVE;
+use crate::peer::resources::capacity::disk_for;
+use crate::run_file::memory_of;
+use crate::trainer_config::{start_root, trainer_of};
+
+/// Number of the text's files that the page names.
+const NAMED_FILES: usize = 3;
+/// Maximum number of characters in such a name.
+const LONGEST_NAME: usize = 120;
+
+/// Writes `about.json` for the settings `config`. `text` describes the first data set.
+pub(super) fn write(dir: &PeerDir, config: &RunConfig, text: &Manifest) -> Result<()> {
+    let (model, training) = trainer_of(config)?;
+    let shape = model.shape();
+    let sources = Pieces::open(&dir.data(), text).ok();
+    let files = || sources.iter().flat_map(Pieces::all).flat_map(|piece| &piece.list.files);
+    let whole_on_gpu = Placement::from(Device::Cuda(0)).with_limits(1, true);
+    let about = About {
+        parameters: model.param_count() as u64,
+        adapters: training.lora.map(|_| model.trained_layout(&training).total as u64),
+        decoder: model.outline().is_none().then(|| Decoder {
+            family: format!("{:?}", shape.family),
+            layers: shape.layers,
+            dim: shape.dim,
+        }),
+        has_start: start_root(config)?.is_some(),
+        seq_len: text.seq_len as u64,
+        text_tokens: text.train_sequences.saturating_mul(text.seq_len as u64),
+        files: files().count(),
+        file_names: files().take(NAMED_FILES).map(|file| shown(&file.name)).collect(),
+        cpu_bytes: memory_of(&model, &training),
+        gpu_bytes: model.on_gpu(&training, &whole_on_gpu).saturating_add(GPU_RESERVE),
+        disk_bytes: disk_for(config, text.total_bytes().min(PeerFile::default().data_cache()))?,
+        upload_mbit: config
+            .value("training.scale.line_mbit")
+            .and_then(|mbit| mbit.as_float()),
+    };
+    about.write(dir.path())
+}
+
+/// Returns a source's name for visitors. A URL loses its password and its query, which may be secret.
+fn shown(name: &str) -> String {
+    let name = match name.split_once("://") {
+        Some(("http" | "https", rest)) => {
+            let rest = rest.split(['?', '#']).next().unwrap_or_default();
+            let host = rest.split('/').next().unwrap_or_default();
+            &rest[host.rfind('@').map_or(0, |at| at + 1)..]
+        }
+        _ => name,
+    };
+    name.chars().take(LONGEST_NAME).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_source_is_short_and_has_no_secret() {
+        assert_eq!(
+            shown("https://me:secret@example.org/a@1.txt?key=secret"),
+            "example.org/a@1.txt"
+        );
+        assert_eq!(shown("plays/why?.txt"), "plays/why?.txt");
+        assert_eq!(shown(&"ü".repeat(1000)), "ü".repeat(LONGEST_NAME));
+    }
+}
