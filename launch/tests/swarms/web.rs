@@ -94,6 +94,7 @@ fn a_run_is_served_live_and_read_only_and_to_no_foreign_page() {
         metrics.contains("\nmurmur_up 1\n") && metrics.contains("murmur_loss "),
         "{metrics}"
     );
+    assert!(metrics.contains("\nmurmur_open_amendments 0\n"), "{metrics}");
     assert!(get(&address, "/ticket.svg", &address).1.contains("<svg"));
     assert_eq!(get(&address, "/", "evil.example").0, 403);
     assert_eq!(get(&address, "/metrics", "evil.example").0, 403);
@@ -145,6 +146,48 @@ fn a_stopped_peer_shows_its_last_held_out_loss_also_after_a_restart() {
             );
         }
     }
+}
+
+#[test]
+fn the_page_describes_the_run_and_takes_rounds_that_the_log_lacks_from_the_records() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let mut peer = up(home, "a", &["new", "run.toml", "--rounds", "6"]);
+    assert_eq!(ends_within(&mut peer.0, 150), Some(0), "{}", said(home, "a"));
+    let (decided, trained) = (events(home, "a", "round_decided"), events(home, "a", "round_trained"));
+    let own = trained.iter().rfind(|one| one["round"].as_u64() <= Some(6)).unwrap();
+    let at = decided.iter().position(|one| one["round"] == own["round"]).unwrap();
+    assert!(at > 0, "{own}");
+    std::fs::write(home.join("a/events.jsonl"), format!("{own}\n{}\n", decided[at])).unwrap();
+
+    let (_web, address) = serve(home, "a", &[]);
+    let live = send(&address, &format!("GET /live HTTP/1.1\r\nHost: {address}"), "");
+    let page = await_update(live, |update| update["status"].is_object());
+    let number = |value: &Value| value.as_f64().unwrap();
+    let points = page["rounds"].as_array().unwrap();
+    assert_eq!(points.len(), at + 1, "{page}");
+    for (point, event) in points.iter().zip(&decided) {
+        for key in ["round", "tokens", "loss"] {
+            assert!(
+                (number(&point[key]) - number(&event[key])).abs() < 1e-5,
+                "{point} {event}"
+            );
+        }
+    }
+    let (_, metrics) = get(&address, "/metrics", &address);
+    for key in ["learning_rate", "gradient_norm"] {
+        assert!(
+            (number(&points[at][key]) / number(&own[key]) - 1.0).abs() < 1e-9,
+            "{own}"
+        );
+        assert!(metrics.contains(&format!("\nmurmur_{key} ")), "{metrics}");
+    }
+    let about = &page["about"];
+    for key in ["parameters", "text_tokens", "cpu_bytes", "gpu_bytes", "disk_bytes"] {
+        assert!(number(&about[key]) > 0.0, "{about}");
+    }
+    assert!(about["file_names"][0].is_string(), "{about}");
 }
 
 /// A browser that is driven through `chromedriver`.
@@ -353,6 +396,12 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
     browser.until("return document.getElementById('sample').querySelector('.given') !== null");
 
     browser.until("return document.querySelector('#member-rows .name')?.textContent === '<b>lab</b>'");
+    browser.until("return document.getElementById('about-model').textContent.includes('parameters')");
+    browser.until("return document.querySelectorAll('#rate-chart canvas, #norm-chart canvas').length === 2");
+    browser.run("document.getElementById('log').click(); zoom(2, 3)");
+    browser.until("const { x, y } = drawn['loss-chart'].scales; return x.min === 2 && x.max === 3 && y.distr === 3");
+    browser.run("document.getElementById('unzoom').click()");
+    browser.until("return drawn['loss-chart'].scales.x.max > 3");
     an_amendment_is_shown_until_it_passes(home, &browser, &axe);
 
     second.0.kill().unwrap();

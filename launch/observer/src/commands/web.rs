@@ -38,6 +38,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use self::feed::Feed;
 use super::ledger::balances_json;
+use crate::amendments::Amendments;
 use crate::events::Status;
 use crate::output::usage;
 use crate::peer_dir::{DirArg, PeerDir};
@@ -237,7 +238,11 @@ async fn ticket(State(site): State<Arc<Site>>) -> Response {
 
 async fn metrics(State(site): State<Arc<Site>>) -> Response {
     match Status::present(&site.dir) {
-        Some((status, is_live)) => typed("text/plain; version=0.0.4", metrics::text(&status, is_live)),
+        Some((status, is_live)) => {
+            let open = Amendments::read(site.dir.path()).open.len();
+            let text = metrics::text(&status, is_live, site.feed.trained(), open);
+            typed("text/plain; version=0.0.4", text)
+        }
         None => (StatusCode::NOT_FOUND, "this peer has not started yet\n").into_response(),
     }
 }

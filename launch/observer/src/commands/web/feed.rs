@@ -1,20 +1,25 @@
-//! Collects what the page shows from the peer's event log and status file. The amount of data is limited, however long the run is and however many
-//! people watch.
+//! Collects what the page shows from the peer's event log, records and status file. The amount of data is limited, however long the run is and
+//! however many people watch.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coordinatorless::names::{Name, Names};
-use coordinatorless::types::PeerId;
-use serde::Serialize;
+use coordinatorless::store::{Store, StoreError};
+use coordinatorless::types::{PeerId, Record, Round};
+use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
+use crate::about::About;
 use crate::amendments::Amendments;
-use crate::events::{Event, Line, Status, Tail};
+use crate::events::{Event, Line, RoundTrained, Status, Tail};
 use crate::held_out::HeldOutLosses;
 use crate::news::news;
 use crate::peer_dir::PeerDir;
+use crate::sets::{self, SetStatus};
 
 /// How often the files are read.
 const POLL: Duration = Duration::from_millis(400);
@@ -25,6 +30,16 @@ const MOST_NEWS: usize = 100;
 const MOST_SAMPLES: usize = 50;
 /// Maximum number of updates that wait for a slow watcher. A watcher that misses some gets everything again.
 const BEHIND: usize = 64;
+/// Maximum number of bytes of records that are read at once.
+const RECORD_BYTES: usize = 1 << 20;
+
+/// A line of the event log.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Logged {
+    Trained(RoundTrained),
+    Line(Box<Line>),
+}
 
 /// A message to the page: everything, or only what is new.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -36,6 +51,12 @@ pub struct Update {
     /// Whether newcomers need an invitation.
     is_private: bool,
     status: Option<Status>,
+    about: Option<About>,
+    /// The data sets, if the run has several.
+    sets: Vec<SetStatus>,
+    /// The last round that this peer has trained.
+    #[serde(skip)]
+    trained: Option<RoundTrained>,
     /// The members' names and the run's amendments. Each is absent if it has not changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     names: Option<BTreeMap<PeerId, Name>>,
@@ -55,12 +76,13 @@ pub struct Update {
 }
 
 /// A point of the curves: one round, or several neighbouring rounds.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 struct Point {
     /// The last round of this point, and the number of its rounds (`rounds`).
     round: u64,
     rounds: u64,
-    /// When the last round was decided, in Unix seconds.
+    /// When the last round was decided, in Unix seconds. It is 0 if a round is known only from its record; `secs` and
+    /// `sent` then mean nothing.
     t: f64,
     /// The counted tokens of these rounds, and the mean loss over these tokens (`loss`).
     tokens: u64,
@@ -72,9 +94,27 @@ struct Point {
     sent: u64,
     /// The last loss on held-out text that was measured in these rounds.
     held_out: Option<f64>,
+    /// The last learning rate of these rounds, and their highest gradient norm, so that a spike stays visible.
+    learning_rate: Option<f64>,
+    gradient_norm: Option<f64>,
 }
 
 impl Point {
+    fn of_record(record: &Record) -> Self {
+        let commits = || record.work().map(|one| &one.commit);
+        // A member that had no token to predict states a loss of 0.
+        let stated = || commits().filter(|one| one.loss_micros > 0);
+        let micros: f64 = stated().map(|one| one.loss_micros as f64 * one.tokens as f64).sum();
+        Self {
+            round: record.slot.round.0,
+            rounds: 1,
+            tokens: commits().map(|one| one.tokens).sum(),
+            loss: micros / 1e6 / stated().map(|one| one.tokens).sum::<u64>().max(1) as f64,
+            members: commits().count(),
+            ..Self::default()
+        }
+    }
+
     fn merged(self, next: Self) -> Self {
         let tokens = self.tokens + next.tokens;
         let loss = (self.loss * self.tokens as f64 + next.loss * next.tokens as f64) / tokens.max(1) as f64;
@@ -83,6 +123,13 @@ impl Point {
             tokens,
             loss,
             held_out: next.held_out.or(self.held_out),
+            learning_rate: next.learning_rate.or(self.learning_rate),
+            gradient_norm: self
+                .gradient_norm
+                .into_iter()
+                .chain(next.gradient_norm)
+                .reduce(f64::max),
+            t: if self.t > 0.0 { next.t } else { 0.0 },
             secs: self.secs + next.secs,
             sent: self.sent + next.sent,
             ..next
@@ -115,6 +162,8 @@ impl Update {
         if let Some(text) = news(&event) {
             self.news.push_back(News { t, text });
         }
+        let trained = self.trained;
+        let trained_in = |round| trained.filter(|trained| trained.round == round);
         match event {
             Event::RoundDecided {
                 round,
@@ -134,6 +183,8 @@ impl Update {
                 secs: round_secs,
                 sent: bytes_sent,
                 held_out: None,
+                learning_rate: trained_in(round).map(|own| own.learning_rate),
+                gradient_norm: trained_in(round).map(|own| own.gradient_norm),
             }),
             // The curves have no point for the start.
             Event::Eval { round, val_loss, .. } if round > 0 => {
@@ -142,6 +193,21 @@ impl Update {
             Event::Sample { round, prompt, text } => self.samples.push_back(Sample { round, prompt, text }),
             _ => {}
         }
+    }
+
+    /// Adds those of `rounds` whose records the peer in `dir` has.
+    fn add_records(&mut self, dir: &Path, mut rounds: Range<u64>) -> Result<(), StoreError> {
+        let store = Store::open_read_only(dir)?;
+        while !rounds.is_empty() {
+            let count = u32::try_from(rounds.end - rounds.start).unwrap_or(u32::MAX);
+            let records = store.records(Round(rounds.start), count, RECORD_BYTES)?;
+            let points = records.iter().map(|one| Point::of_record(&one.record));
+            points
+                .filter(|point| point.round < rounds.end)
+                .for_each(|point| self.push(point));
+            rounds.start = records.last().map_or(rounds.end, |last| last.record.slot.round.0 + 1);
+        }
+        Ok(())
     }
 
     /// Adds a round. After the peer has changed to another branch (a separate continuation of the run after a split),
@@ -172,6 +238,9 @@ impl Update {
             }
         }
         self.held_out = later.held_out.or(self.held_out);
+        self.trained = later.trained.or(self.trained);
+        self.about.clone_from(&later.about);
+        self.sets.clone_from(&later.sets);
         self.names = later.names.clone().or(self.names.take());
         self.amendments = later.amendments.clone().or(self.amendments.take());
         self.samples.extend(later.samples.iter().cloned());
@@ -183,12 +252,28 @@ impl Update {
         (self.is_live, self.is_private) = (later.is_live, later.is_private);
     }
 
-    /// Adds the lines of the event log that follow the update `all`.
-    fn read(&mut self, all: &Self, lines: Vec<Line>) {
+    /// Adds the lines of the event log that follow the update `all`. The records in `dir` supply the rounds that the
+    /// log lacks, because the peer was not there or has shortened its log.
+    fn read(&mut self, all: &Self, lines: Vec<Logged>, dir: &Path) {
         // The peer may log an evaluation before the evaluated round. It is repeated until the round has a point.
         let last = all.rounds.last().map_or(0, |point| point.round);
         let early = all.held_out.filter(|eval| eval.round > last);
-        lines.into_iter().for_each(|line| self.add(line));
+        self.trained = all.trained;
+        for line in lines {
+            match line {
+                Logged::Trained(trained) => self.trained = Some(trained),
+                Logged::Line(line) => {
+                    let next = self.rounds.last().map_or(last, |point| point.round) + 1;
+                    if let Event::RoundDecided { round, .. } = line.event
+                        && round > next
+                        && let Err(error) = self.add_records(dir, next..round)
+                    {
+                        tracing::debug!("no curve before round {round}: {error}");
+                    }
+                    self.add(*line);
+                }
+            }
+        }
         if let Some(early) = early.filter(|_| !self.rounds.is_empty()) {
             self.evals.insert(0, early);
         }
@@ -227,6 +312,25 @@ impl Feed {
         (all.json(), self.news.subscribe())
     }
 
+    /// Returns the last round that this peer has trained.
+    pub fn trained(&self) -> Option<RoundTrained> {
+        self.all().trained
+    }
+
+    /// Makes an update from new lines of the log. Another thread does it, since it may read many records.
+    async fn update(&self, lines: Vec<Logged>) -> Update {
+        let mut update = Update::default();
+        if lines.is_empty() {
+            return update;
+        }
+        let (all, dir) = (self.all().clone(), self.dir.clone());
+        let read = tokio::task::spawn_blocking(move || {
+            update.read(&all, lines, dir.path());
+            update
+        });
+        read.await.unwrap_or_default()
+    }
+
     fn all(&self) -> MutexGuard<'_, Update> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -242,8 +346,7 @@ impl Feed {
             .and_then(|first| first.value("training.steering.inviters"));
         let inviters = inviters.map(|list| list.to_string());
         loop {
-            let mut update = Update::default();
-            let lines = tail.new_lines();
+            let mut update = self.update(tail.read().unwrap_or_default()).await;
             let (names, amendments) = (Names::read(self.dir.path()).all(), Amendments::read(self.dir.path()));
             let mut changes = amendments.passed.iter().flat_map(|passed| &passed.motion.changes);
             let inviters = changes
@@ -252,9 +355,13 @@ impl Feed {
             update.is_private = inviters.as_ref().is_some_and(|list| list != "[]");
             {
                 let all = self.all();
-                update.read(&all, lines);
                 update.names = Some(names).filter(|names| all.names.as_ref() != Some(names));
                 update.amendments = Some(amendments).filter(|found| all.amendments.as_ref() != Some(found));
+            }
+            (update.about, update.sets) = (About::read(self.dir.path()), sets::read(self.dir.path()));
+            if let Some(about) = update.about.as_mut().filter(|_| update.is_private) {
+                // Only people who can join may know the names of the files.
+                about.file_names.clear();
             }
             update.losses = HeldOutLosses::read(self.dir.path());
             let present = Status::present(&self.dir);
@@ -268,7 +375,8 @@ impl Feed {
             let is_news = last.as_ref() != Some(&state) || !update.news.is_empty() || !update.rounds.is_empty();
             last = Some(state);
             let has_files = update.names.is_some() || update.amendments.is_some();
-            if is_news || has_files || !update.samples.is_empty() || !update.evals.is_empty() {
+            let has_trained = update.trained.is_some_and(|new| self.trained() != Some(new));
+            if is_news || has_files || has_trained || !update.samples.is_empty() || !update.evals.is_empty() {
                 let mut all = self.all();
                 all.extend(&update);
                 // Sends while `all` is locked, so that every new watcher gets this update exactly once. Sending fails if nobody watches.
@@ -293,7 +401,7 @@ mod tests {
             members: 3,
             secs: 1.0,
             sent: 10,
-            held_out: None,
+            ..Point::default()
         }
     }
 
@@ -347,13 +455,26 @@ mod tests {
             val_loss: 2.5,
             bits_per_byte: 1.0,
         };
-        let evaluated = (Update::default(), vec![Line { t: 0.0, event }]);
+        let evaluated = (Update::default(), vec![Logged::Line(Box::new(Line { t: 0.0, event }))]);
         for (mut update, lines) in [evaluated, (rounds([round(5, 1, 1.0)]), Vec::new())] {
-            update.read(&all, lines);
+            update.read(&all, lines, Path::new("no peer"));
             all.extend(&update);
             assert_eq!(all.held_out.map(|eval| (eval.round, eval.loss)), Some((5, 2.5)));
         }
         assert_eq!(all.rounds[4].held_out, Some(2.5));
+    }
+
+    #[test]
+    fn merged_rounds_keep_the_last_rate_and_the_highest_norm() {
+        let trained = |at, rate, norm| Point {
+            learning_rate: Some(rate),
+            gradient_norm: Some(norm),
+            ..round(at, 1, 1.0)
+        };
+        let merged = trained(1, 0.2, 9.0)
+            .merged(trained(2, 0.1, 1.0))
+            .merged(round(3, 1, 1.0));
+        assert_eq!((merged.learning_rate, merged.gradient_norm), (Some(0.1), Some(9.0)));
     }
 
     #[test]

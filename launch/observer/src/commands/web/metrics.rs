@@ -2,11 +2,11 @@
 
 use std::fmt::Write;
 
-use crate::events::Status;
+use crate::events::{RoundTrained, Status};
 use crate::health::State;
 
 /// Returns every number of the status that a graph or an alarm can use.
-pub fn text(status: &Status, is_live: bool) -> String {
+pub fn text(status: &Status, is_live: bool, trained: Option<RoundTrained>, open_amendments: usize) -> String {
     let is_healthy = is_live
         && status
             .health
@@ -29,6 +29,22 @@ pub fn text(status: &Status, is_live: bool) -> String {
             "held_out_loss",
             "last loss on held-out text, nats per token",
             status.val_loss,
+        ),
+        (
+            "learning_rate",
+            "learning rate of the last round that this peer trained",
+            trained.map(|round| round.learning_rate),
+        ),
+        (
+            "gradient_norm",
+            "mean norm of this peer's gradients in that round, before clipping",
+            trained.map(|round| round.gradient_norm),
+        ),
+        // A stopped peer does not know which amendments are still open.
+        (
+            "open_amendments",
+            "amendments on which the members are voting",
+            is_live.then_some(open_amendments as f64),
         ),
         ("tokens", "tokens that the run has counted", Some(status.tokens as f64)),
         ("tokens_per_second", "speed of the run", Some(status.tokens_per_sec)),

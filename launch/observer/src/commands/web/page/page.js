@@ -12,6 +12,7 @@ const clock = new Intl.DateTimeFormat([], { hour: "2-digit", minute: "2-digit" }
 const day = new Intl.DateTimeFormat([], { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit" });
 const nats = (loss) => (loss == null ? "–" : loss.toFixed(3));
 const bytes = (count) => `${short.format(count).replace("K", "k").replace("B", "G")}B`;
+const digits = (value) => (value && (value < 0.001 || value >= 1e5) ? value.toExponential(1) : String(+value.toPrecision(3)));
 const name = (id) => id.slice(0, 10);
 const when = (t) => (Math.abs(Date.now() / 1000 - t) < 80000 ? clock : day).format(t * 1000);
 
@@ -96,6 +97,7 @@ function draw(update) {
   at("points").textContent = short.format(me.points);
   at("earning").textContent = `${short.format(me.earning_per_hour)} per hour`;
   at("updated").textContent = `Last change: ${when(status.updated)}.`;
+  about(update);
   stage();
   members(status);
   at("private").hidden = !update.is_private;
@@ -106,6 +108,29 @@ function draw(update) {
   if (update.names) list();
   if (update.rounds.length || update.evals.length || update.amendments) charts();
   if (update.rounds.length) ledger();
+}
+
+// Says what the run trains, on which text, and what a computer needs.
+function about({ about: run, sets }) {
+  at("about").hidden = !run;
+  if (!run) return;
+  const { decoder } = run, count = (number, noun) => `${whole.format(number)} ${noun}${number === 1 ? "" : "s"}`;
+  const kind = decoder ? `A ${decoder.family.replace("Gpt", "GPT-")} transformer` : "A custom PyTorch model";
+  refresh(at("about-model"),
+    `${kind} with ${short.format(run.parameters)} parameters`,
+    decoder ? `, in ${count(decoder.layers, "layer")} of width ${whole.format(decoder.dim)}. ` : ". ",
+    run.has_start ? "It starts from weights that the founder chose." : "It learns from scratch.",
+    run.adapters ? ` The run trains only LoRA adapters, which have ${short.format(run.adapters)} parameters.` : "");
+  const names = listed(run.file_names.map((file) => [make("bdi", {}, file)])), more = run.files - run.file_names.length;
+  const mix = listed(sets.map((set) => [make("bdi", {}, set.name), ` (${percent(set.share)})`]));
+  refresh(at("about-text"),
+    ...(mix.length ? ["A mix of ", ...mix, ". The main text has "] : []),
+    `${short.format(run.text_tokens)} tokens`,
+    ...(names.length ? [" from ", ...names, more ? ` and ${count(more, "more file")}` : ""] : []),
+    `. The model reads ${count(run.seq_len, "token")} at a time.`);
+  refresh(at("about-needs"),
+    `About ${bytes(run.gpu_bytes)} on an NVIDIA GPU, or ${bytes(run.cpu_bytes)} of memory to train on a CPU, and at least ${bytes(run.disk_bytes)} of disk for the run.`,
+    run.upload_mbit ? ` The run is planned for an upload of ${whole.format(run.upload_mbit)} Mbit/s.` : "");
 }
 
 // Shows how far this peer's training in the current round is, by the clock of this computer.
@@ -277,13 +302,14 @@ function marks(chart, rounds) {
   Object.assign(ctx, { font: `600 ${12 * scale}px system-ui`, textAlign: "left", textBaseline: "top", lineWidth: 1.5 * scale });
   ctx.setLineDash([4 * scale, 4 * scale]);
   all.amendments?.passed.forEach((one, i) => {
-    // The peer's log may begin after the amendment.
+    // The chart may begin after the amendment, or end before it.
     if (!(rounds[0] <= one.round)) return;
     const place = x(one.round), ink = colour(one.restore ? "--bad" : "--wait");
     if (one.restore) {
       ctx.fillStyle = `${ink}1a`;
       ctx.fillRect(x(one.restore.round), bbox.top, place - x(one.restore.round), bbox.height);
     }
+    if (one.round > zoomed().to) return;
     ctx.strokeStyle = ctx.fillStyle = ink;
     ctx.beginPath();
     ctx.moveTo(place, bbox.top);
@@ -325,10 +351,10 @@ at("search").oninput = list;
 
 const colour = (variable) => getComputedStyle(document.documentElement).getPropertyValue(variable).trim();
 const drawn = {};
-let axis = "tokens";
+let axis = "round";
 let drawnRounds = [];
 
-// The tokens of the run after each round. The peer's log may begin in the middle of the run, so this counts back from
+// The tokens of the run after each round. The curve may begin in the middle of the run, so this counts back from
 // the total.
 function tokens() {
   let left = all.status.tokens;
@@ -340,23 +366,53 @@ function tokens() {
   return sums;
 }
 
-function charts() {
-  const counted = all.rounds.map((round) => round.tokens > 0);
-  const only = (list) => list.filter((_, i) => counted[i]);
-  const rounds = only(all.rounds), x = axis === "time" ? rounds.map((round) => round.t) : only(tokens());
-  const time = axis === "time";
-  drawnRounds = rounds.map((round) => round.round);
-  plot("loss-chart", time, [x, rounds.map((round) => round.loss), rounds.map((round) => round.held_out)], [["in training", "--accent", nats], ["on held-out text", "--second", nats]]);
-  // A peer that catches up gets many rounds at once. They have no speed.
-  const speed = rounds.map((round) => (round.secs > 0 ? round.tokens / round.secs : null));
-  plot("speed-chart", time, [x, speed], [["tokens per second", "--accent", (value) => short.format(value)]]);
-  plot("traffic-chart", time, [x, rounds.map((round) => round.sent / round.rounds)], [["sent", "--accent", bytes]]);
+// The first and the last round that the charts show.
+const zoomed = () => ({ from: +at("from").value, to: +at("to").value || Infinity });
+
+function zoom(from, to) {
+  [at("from").value, at("to").value] = [from, to];
+  again();
 }
 
-function plot(id, time, data, series) {
-  const place = at(id), old = drawn[id];
-  if (old && old.time === time) return old.chart.setData(data);
-  old?.chart.destroy();
+// Zooms to the part of a chart that the visitor has dragged across.
+function zoomToSelection(chart) {
+  const { left, width } = chart.select, [from, to] = [left, left + width].map((x) => drawnRounds[chart.posToIdx(x)]);
+  chart.setSelect({ width: 0, height: 0 }, false);
+  // The chart must finish this event before it is replaced.
+  if (from < to) setTimeout(zoom, 0, from, to);
+}
+
+function charts() {
+  const { from, to } = zoomed(), first = all.rounds[0], start = first ? first.round - first.rounds + 1 : 1;
+  at("begins").textContent = start > 1 ? `This peer has no records before round ${whole.format(start)}.` : "";
+  [at("from").placeholder, at("to").placeholder] = [start, all.rounds.at(-1)?.round ?? ""];
+  at("unzoom").disabled = !at("from").value && !at("to").value;
+  // A round that the peer knows only from its record has no time, speed or traffic.
+  const shown = all.rounds.map((one) => one.tokens > 0 && from <= one.round && one.round <= to && (axis !== "time" || one.t > 0));
+  const only = (list) => list.filter((_, i) => shown[i]);
+  const rounds = only(all.rounds), of = (key) => rounds.map((round) => round[key] || null), log = at("log").checked;
+  drawnRounds = of("round");
+  const x = { round: drawnRounds, time: of("t"), tokens: only(tokens()) }[axis];
+  plot("loss-chart", [x, of("loss"), of("held_out")], [["in training", "--accent", nats], ["on held-out text", "--second", nats]], log);
+  const hasTrained = all.rounds.some((round) => round.learning_rate != null);
+  for (const id of ["rate-chart", "norm-chart"]) at(id).parentElement.hidden = !hasTrained;
+  if (hasTrained) {
+    plot("rate-chart", [x, rounds.map((round) => round.learning_rate)], [["by the schedule", "--accent", digits]]);
+    plot("norm-chart", [x, of("gradient_norm")], [["before clipping", "--accent", digits]], log);
+  }
+  // A peer that catches up gets many rounds at once. They have no speed.
+  const speed = rounds.map((round) => (round.t && round.secs > 0 ? round.tokens / round.secs : null));
+  plot("speed-chart", [x, speed], [["tokens per second", "--accent", (value) => short.format(value)]]);
+  plot("traffic-chart", [x, rounds.map((round) => (round.t ? round.sent / round.rounds : null))], [["sent", "--accent", bytes]]);
+}
+
+// A loss seldom spans a power of ten, so the logarithmic scale fits the data and has five evenly spaced ticks.
+const LOG_SCALE = { distr: 3, range: (_, low, high) => (low > 0 ? [low / 1.02, high * 1.02] : [1, 10]) };
+const LOG_AXIS = { splits: (_, i, low, high) => [0, 1, 2, 3, 4].map((step) => low * (high / low) ** (step / 4)), filter: (_, ticks) => ticks };
+
+function plot(id, data, series, log = false) {
+  if (drawn[id]) return drawn[id].setData(data);
+  const place = at(id), time = axis === "time", number = axis === "round" ? whole : short;
   const look = { stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false }, font: "12px system-ui" };
   const lines = series.map(([label, variable, show], i) => ({
     label, stroke: colour(variable), width: 2, value: (_, value) => (value == null ? "–" : show(value)),
@@ -364,20 +420,21 @@ function plot(id, time, data, series) {
   }));
   const show = series[0][2], tick = show === nats ? (loss) => String(+loss.toFixed(2)) : show;
   const options = {
-    width: place.clientWidth, height: place.clientHeight - 28, cursor: { drag: { x: false, y: false } }, legend: { markers: { width: 0, fill: (_, i) => lines[i - 1]?.stroke } },
-    ...(id === "loss-chart" ? { padding: [18, null, null, null], hooks: { draw: [(chart) => marks(chart, drawnRounds)] } } : {}),
-    scales: { x: { time }, y: show === nats ? {} : { range: (_, low, high) => [0, 1.1 * high || 1] } },
+    width: place.clientWidth, height: place.clientHeight - 28, cursor: { drag: { x: true, y: false, setScale: false } }, legend: { markers: { width: 0, fill: (_, i) => lines[i - 1]?.stroke } },
+    ...(id === "loss-chart" ? { padding: [18, null, null, null] } : {}),
+    hooks: { setSelect: [zoomToSelection], draw: id === "loss-chart" ? [(chart) => marks(chart, drawnRounds)] : [] },
+    scales: { x: { time }, y: log ? LOG_SCALE : show === nats ? {} : { range: (_, low, high) => [0, 1.1 * high || 1] } },
     axes: [
-      { ...look, size: 28, space: 70, ...(time ? {} : { values: (_, ticks) => ticks.map((tick) => short.format(tick)) }) },
-      { ...look, size: 56, values: (_, ticks) => ticks.map(tick) },
+      { ...look, size: 28, space: 70, ...(time ? {} : { values: (_, ticks) => ticks.map((tick) => (Number.isInteger(tick) ? number.format(tick) : "")) }) },
+      { ...look, ...(log ? LOG_AXIS : {}), size: 56, values: (_, ticks) => ticks.map(tick) },
     ],
-    series: [{ label: time ? "time" : "tokens", value: (_, value) => (value == null ? "–" : time ? when(value) : short.format(value)) }, ...lines],
+    series: [{ label: axis, value: (_, value) => (value == null ? "–" : time ? when(value) : number.format(value)) }, ...lines],
   };
-  drawn[id] = { time, chart: new uPlot(options, data, place) };
+  drawn[id] = new uPlot(options, data, place);
 }
 
 function again() {
-  for (const id in drawn) drawn[id].chart.destroy(), delete drawn[id];
+  for (const id in drawn) drawn[id].destroy(), delete drawn[id];
   if (all.status) charts();
 }
 
@@ -388,6 +445,8 @@ for (const button of document.querySelectorAll("[data-axis]")) {
     again();
   };
 }
+for (const id of ["log", "from", "to"]) at(id).oninput = again;
+at("unzoom").onclick = () => zoom("", "");
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", again);
 let width = innerWidth;
 addEventListener("resize", () => {
