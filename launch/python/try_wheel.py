@@ -104,7 +104,8 @@ def the_examples_work():
     install(*LOGGERS)
     for name, log in [("tensorboard", "runs/*/events.*"), ("wandb", "wandb/offline-*/*.wandb")]:
         example(f"log_to_{name}.py", "run/peer")
-        assert b"loss" in next(Path().glob(log)).read_bytes(), f"{log} has no loss"
+        for curve in ["loss", "learning_rate", "gradient_norm"]:
+            assert curve.encode() in next(Path().glob(log)).read_bytes(), f"{log} has no {curve}"
 
 
 def waiting_for_a_failed_peer_gives_its_message():
