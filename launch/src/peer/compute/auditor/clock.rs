@@ -56,16 +56,18 @@ impl Allowed {
 pub struct Clock {
     /// The time at which the second step began. The first one also loads text and kernels.
     warm_at: f64,
+    /// The seconds of a step. A further replay begins with the pace of the last one.
+    pace: f64,
 }
 
 impl Clock {
     /// Returns the seconds that the steps from `step` up to `steps` will take, or 0 if that is not known yet.
     pub fn needed(&mut self, now: f64, step: u32, steps: u64) -> f64 {
-        if step <= 1 {
-            self.warm_at = now;
-            return 0.0;
+        match step {
+            0 | 1 => self.warm_at = now,
+            _ => self.pace = (now - self.warm_at) / f64::from(step - 1),
         }
-        (now - self.warm_at) / f64::from(step - 1) * steps.saturating_sub(step.into()) as f64
+        self.pace * steps.saturating_sub(step.into()) as f64
     }
 }
 
