@@ -85,6 +85,15 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             outlook: Option<Outlook>,
             traffic: Totals,
         }
+        // Scripts read the last speed and members of a peer that has finished. `running` tells them that these are old.
+        let status = match Status::read(dir.path()).filter(|_| !live) {
+            Some(last) => Status {
+                ticket: None,
+                health: status.health,
+                ..last
+            },
+            None => status,
+        };
         return print_json(&Both {
             status: Diagnosed::of(status, dir.path()),
             names: names.all(),

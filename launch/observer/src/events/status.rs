@@ -394,9 +394,11 @@ mod tests {
             Status::read(dir.path()).unwrap().updated
         };
         assert_eq!(written(&status), 100.0);
-        status.updated = 1000.0;
+        status.updated = 119.0;
         assert_eq!(written(&status), 100.0, "nothing has changed");
-        status.round = 2;
+        status.updated = 999.0;
+        assert_eq!(written(&status), 999.0, "the peer shows that it lives");
+        (status.updated, status.round) = (1000.0, 2);
         assert_eq!(written(&status), 1000.0);
         (status.updated, status.me.upload) = (1001.0, 5);
         assert_eq!(written(&status), 1000.0, "traffic alone can wait");

@@ -578,7 +578,9 @@ mod tests {
     #[test]
     fn a_peer_that_does_not_run_says_so() {
         let mut peer = peer();
-        peer.set_status(Some(status()), false);
+        let mut last = status();
+        last.stand_still();
+        peer.set_status(Some(last), false);
         shows(
             &screen(&peer, 80, 24),
             &["stopped", "This peer has stopped.", "3 min old", "round 12"],
