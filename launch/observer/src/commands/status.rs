@@ -281,14 +281,15 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
         // A peer writes its last status before the end.
         let ended = dir.as_ref().and_then(|dir| RunEnded::read(dir.path()));
         let stored = dir.as_ref().and_then(|dir| Status::read(dir.path()));
-        // This process cannot see that of a peer in a container, but sees that the peer writes.
-        let is_new = |status: &Status| {
+        // The process of a peer in a container is invisible here, but a new status shows that it lives.
+        let mut is_new = |status: &Status| {
             written
                 .replace(status.updated)
                 .is_some_and(|before| before != status.updated)
         };
+        // The last status of a run that has ended stays true.
         let status = stored
-            .filter(is_new)
+            .filter(|status| ended.is_some() || is_new(status))
             .or_else(|| Some(Status::present(dir.as_ref()?)?.0));
         let open = args.until.iter().find(|condition| {
             !status
