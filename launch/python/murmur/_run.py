@@ -173,11 +173,15 @@ class Run:
         return cast(str, json.loads(printed)["id"])
 
     def vote(self, id: str, yes: bool = True, **options: Any) -> None:
-        """Votes on an open amendment: `murmur vote`. The vote is final, but the author's no withdraws the amendment."""
+        """Votes on an open amendment: `murmur vote`. The vote is final."""
         # Otherwise the text "no" would count as yes.
         if not isinstance(yes, bool):
             raise TypeError(f"yes must be True or False, not {yes!r}")
         _call("vote", "--json", "--dir", str(self._own_dir()), *_words(options, "vote"), "--", id, "yes" if yes else "no")
+
+    def withdraw(self, id: str, **options: Any) -> None:
+        """Withdraws an open amendment of which this peer is the author."""
+        _call("vote", "--json", "--dir", str(self._own_dir()), *_words(options, "vote"), "--", id, "withdraw")
 
     def amendments(self) -> dict[str, Any]:
         """Returns the peer's `amendments.json`. Its lists `open` and `passed` are empty until the peer has started."""

@@ -35,7 +35,7 @@ const POLL: Duration = Duration::from_millis(100);
 pub struct VoteArgs {
     /// The amendment's id, or its first digits. `murmur status` lists the open ones.
     amendment: String,
-    /// A vote is final, but the author's no withdraws the amendment.
+    /// A vote is final, but the author can withdraw the amendment.
     #[arg(ignore_case = true)]
     vote: Vote,
     #[command(flatten)]
@@ -46,6 +46,7 @@ pub struct VoteArgs {
 enum Vote {
     Yes,
     No,
+    Withdraw,
 }
 
 #[derive(Debug, Args)]
@@ -124,7 +125,7 @@ impl Signer {
         match cast == yes {
             true => Ok(()),
             false => Err(usage(format!(
-                "this key has already voted {} on amendment {}, and a vote is final. The author can withdraw the amendment, by voting no",
+                "this key has already voted {0} on amendment {1}, and a vote is final. The author can stop it with: murmur vote {1} withdraw",
                 if cast { "yes" } else { "no" },
                 id.short()
             ))),
@@ -178,6 +179,12 @@ impl Signer {
 
     /// Withdraws an amendment of this key, and waits until the peer has dropped it.
     fn withdraw(&self, open: &OpenAmendment, json: bool) -> Result<()> {
+        if open.motion.author != self.keys.id() {
+            return Err(usage(format!(
+                "only its author, {}, can withdraw this amendment; to object, vote no",
+                open.motion.author.short()
+            )));
+        }
         let (id, withdrawal) = (open.motion.id, withdrawal_of(open, &self.first, &self.chain));
         let checked = self.chain.check_amendment(&self.first, &withdrawal);
         checked.map_err(usage).context("the withdrawal is refused")?;
@@ -238,7 +245,7 @@ pub fn run(args: &VoteArgs) -> Result<()> {
     let (all, me) = (&signer.before, signer.keys.id());
     let open = all.find(&args.amendment)?;
     let id = open.motion.id;
-    if open.motion.author == me && args.vote == Vote::No && signer.chain.may_propose(&signer.first, &me) {
+    if args.vote == Vote::Withdraw {
         return signer.withdraw(open, args.signer.json);
     }
     if signer.chain.member(&me).is_none() && !all.stewards.contains(&me) {

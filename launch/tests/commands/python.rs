@@ -280,6 +280,7 @@ while not run.amendments()["paused"] and time.monotonic() < deadline:
     time.sleep(0.2)
 assert [one["id"] for one in run.amendments()["passed"]] == [first, id]
 refused(lambda: run.vote(id, yes=False), "has passed")
+refused(lambda: run.withdraw(id), "has passed")
 "#;
 
 #[test]

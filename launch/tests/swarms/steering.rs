@@ -148,7 +148,9 @@ fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
     );
     let typo = typo["id"].as_str().unwrap();
     event(home, "b", "amendment_followed", typo);
-    answer(home, &["vote", typo, "no", "--dir", "a"]);
+    refused(home, &["vote", typo, "no", "--dir", "a"], 2, &["withdraw"]);
+    refused(home, &["vote", typo, "withdraw", "--dir", "b"], 2, &["only its author"]);
+    answer(home, &["vote", typo, "withdraw", "--dir", "a"]);
     event(home, "b", "amendment_closed", typo);
     refused(home, &["vote", typo, "yes", "--dir", "b"], 2, &["no open amendment"]);
 
