@@ -32,6 +32,7 @@ use self::successor::Source;
 #[allow(deprecated)]
 pub use crate::compat::create;
 use crate::peer::RunOptions;
+use crate::peer::resources::in_memory::InMemory;
 use crate::peer::resources::place;
 use crate::run_file::{RunPlan, run_text};
 
@@ -375,6 +376,8 @@ fn take_new_key(dir: &PeerDir) -> Result<()> {
     // A new member has no use for the former key's votes and traces (loss and gradient norm of each training step).
     store.wal_clear()?;
     store.keep_traces(&Traces::default())?;
+    // A killed peer may have left its accumulators in memory, in a folder that only the former key names.
+    InMemory::restore(dir, &dir.key()?)?;
     let former = dir.replace_key()?;
     Progress::new(false).line(&format!(
         "This peer has a new key, {}. The former one is kept in {}.",

@@ -1,7 +1,7 @@
 //! Memory, disk and GPUs.
 
 pub(crate) mod capacity;
-pub(super) mod in_memory;
+pub(crate) mod in_memory;
 pub(super) mod ladder;
 pub(crate) mod memory;
 pub(crate) mod place;

@@ -155,4 +155,11 @@ fn a_large_model_is_saved_on_request_and_its_accumulators_can_stay_in_memory() {
         assert!(!memory.exists() && saved() >= status(home, "a")["round"].as_u64());
     }
     assert!(!said(home, "a").contains("accumulator is lost"), "{}", said(home, "a"));
+
+    let killed = up(home, "a", &["join", "--spare-disk"]);
+    rounds_pass(home, "a", 2);
+    drop(killed);
+    assert!(memory.exists());
+    let _renamed = up(home, "a", &["join", "--new-key", "--spare-disk=false"]);
+    until(home, "the former key's memory is free", 60, || !memory.exists());
 }
