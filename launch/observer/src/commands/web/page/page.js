@@ -129,7 +129,7 @@ function about({ about: run, sets }) {
     ...(names.length ? [" from ", ...names, more ? ` and ${count(more, "more file")}` : ""] : []),
     `. The model reads ${count(run.seq_len, "token")} at a time.`);
   refresh(at("about-needs"),
-    `About ${bytes(run.gpu_bytes)} on an NVIDIA GPU, or ${bytes(run.cpu_bytes)} of memory to train on a CPU, and at least ${bytes(run.disk_bytes)} of disk for the run.`,
+    `About ${bytes(run.gpu_bytes)} on an NVIDIA GPU, or ${bytes(run.cpu_bytes)} of memory to train on a CPU, and at least ${bytes(run.disk_bytes)} of disk, besides Murmur itself.`,
     run.upload_mbit ? ` The run is planned for an upload of ${whole.format(run.upload_mbit)} Mbit/s.` : "");
 }
 
