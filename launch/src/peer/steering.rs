@@ -247,7 +247,7 @@ impl Voter {
                 let before = charter.settings(&self.setup.context.config, passed.round);
                 let mut shown = PassedAmendment::default();
                 let about = (passed.id, passed.author, &passed.reason[..]);
-                // What the chain has added to a new size of batches comes last.
+                // The chain appends its own keys to an amendment of the batch size.
                 let proposed = passed.set.split(|(key, _)| key.starts_with("training.batches.")).next();
                 (shown.motion, shown.round) = (
                     Motion::new(about, proposed.unwrap_or_default(), passed.restore, &before),

@@ -190,8 +190,8 @@ pub fn speed_after(speed: u64, quota: u64, done: u64) -> u64 {
 }
 
 /// Returns the speed of a member that has `missed` its first rounds after joining, and then does all its batches. It was
-/// catching up, not slow, so the halvings are undone, up to the speed of the `fastest` member. Where all finish in time,
-/// nothing else would restore its share of the pay. Later halvings stay, or a member with a slow line would be late again at once.
+/// catching up, not slow, so the halvings are undone, up to the speed of the `fastest` member. Nothing else restores its
+/// share while all members finish in time. A member with recent work keeps its halvings, because it may have a slow line.
 pub(in crate::chain) fn speed_on_arrival(speed: u64, missed: u32, fastest: u64) -> u64 {
     let restored = speed.saturating_mul(2_u64.saturating_pow(missed));
     restored.min(fastest).max(speed)

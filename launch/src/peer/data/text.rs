@@ -278,7 +278,7 @@ struct Peers {
     fetched: AtomicU64,
 }
 
-/// What this peer has learned about the holders of the text.
+/// This peer's knowledge of the holders of the text.
 #[derive(Default)]
 struct Known {
     /// Peers that delivered, the last one first.
