@@ -99,19 +99,22 @@ settings! {
     /// peer measures them from the moment at which it saw the last record decided.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct TimingConfig in "timing" {
-        /// Seconds of training in a round.
+        /// A member begins no further step after this many seconds of a round. The round ends sooner if all members
+        /// finish their steps.
         pub train_secs: f64 = 60.0, within 0.1..=86_400.0, amended Followed;
-        /// Seconds until a record is proposed without missing members.
-        /// From protocol 16 on, a slow exchange moves this time.
-        pub collect_secs: f64 = 75.0, within train_secs..=172_800.0, chosen "1.25 `train_secs`", amended Followed;
-        /// More seconds until a second member proposes.
-        /// Members fetch missing contributions in this time; then the first view (attempt to agree on the record) ends.
-        pub fetch_secs: f64 = 15.0, within 0.1..=86_400.0, chosen "¼ `train_secs`, at least 3", amended Followed;
-        /// Seconds of waiting for votes or later proposals.
-        /// Each further view adds half a second. The longest wait is 60 seconds.
+        /// This many seconds after a round begins, a voter proposes its record even if some members have not delivered.
+        /// From protocol 16 on, the voter waits longer while a slow exchange goes on.
+        pub collect_secs: f64 = 75.0, within train_secs..=172_800.0, chosen "1.25 × `train_secs`", amended Followed;
+        /// After `collect_secs`, members have this many more seconds to fetch missing contributions. If no record is
+        /// decided by then, another voter proposes one.
+        // The first view (attempt to agree on the record) then ends.
+        pub fetch_secs: f64 = 15.0, within 0.1..=86_400.0, chosen "¼ of `train_secs`, at least 3", amended Followed;
+        /// Voters wait this many seconds for missing votes, and for each later proposal. Every failed attempt to agree
+        /// adds half a second, up to 60 seconds.
         pub view_timeout_secs: f64 = 3.0, within 0.1..=60.0, amended Followed;
-        /// A record must name work that most members have had so long.
-        /// Most means more than 2/3 of the weight (voting power). A record that omits the work counts as censorship (R12).
+        /// Voters refuse a record that leaves out a contribution which more than two thirds of the votes have held for
+        /// this many seconds.
+        // Such a record counts as censorship (R12).
         pub omission_secs: f64 = 2.0, within 0.1..=3_600.0, amended Followed;
     }
 }
@@ -120,32 +123,35 @@ settings! {
     /// Weights, quotas (batches for each member), and what happens when members fall silent.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct MembershipConfig in "membership" {
-        /// Steps of all members in a round, at least.
-        /// A step takes one batch. Members may add more ([`scale`]).
+        /// A round offers at least this many steps, which the members share by their speed.
+        /// `training.scale.member_batches` can add more.
+        // A step takes one batch.
         pub round_batches: u64 = 60, within 1..=1 << 32, amended Followed;
-        /// Most steps of one member in a round, up to `max_inner_steps`.
+        /// The run assigns at most this many steps to one member in a round. The number may not exceed
+        /// `training.max_inner_steps`.
         pub max_quota: u64 = 64, within 1..=MAX_STEPS, fix "choose such a value, or fewer training.max_inner_steps",
             chosen "`max_inner_steps`", amended Followed;
-        /// Rounds until work gives votes.
-        /// The tokens that a member trained on then add to its weight (R5).
+        /// A member's work adds to its voting weight after this many rounds.
+        // Weight counts the tokens that the member trained on (R5).
         pub weight_delay: u64 = 4, within 1..=1 << 16;
-        /// Rounds of work that give votes.
+        /// A member's voting weight comes from its work in this many rounds. Older work gives no votes.
         pub weight_window: u64 = 16, within 1..=1 << 16;
-        /// Rounds of silence until a member is removed.
-        /// The others then may evict it (R15).
+        /// The others remove a member that they have not heard for this many rounds. It may join again.
+        // See eviction (R15).
         pub evict_after_rounds: u64 = 3, within 1..=1 << 16;
-        /// Seconds overdue until the others continue alone.
-        /// The remaining members then regroup (R20).
+        /// If too many voters are gone and a round is overdue by this many seconds, the remaining members continue
+        /// without them.
+        // They regroup on a new branch (R20).
         pub regroup_secs: f64 = 30.0, within 0.5..=86_400.0;
-        /// A minority waits so many times as long.
-        /// It is a factor on `regroup_secs` if the remaining members hold less than half of the weight.
+        /// If the remaining members hold less than half of the votes, they wait this many times `regroup_secs`.
         pub regroup_minority_factor: f64 = 5.0, within 1.0..=1_000.0;
-        /// With `halt`, the others wait for missing members.
-        /// It applies when the quorum (more than 2/3 of the weight) is lost (R20).
+        /// If more than a third of the votes are gone, `regroup` lets the other members continue, and `halt` makes them
+        /// wait.
+        // The quorum (more than 2/3 of the weight) is then lost (R20).
         pub on_quorum_loss: QuorumLoss = QuorumLoss::Regroup;
-        /// Rounds until a branch with most votes is final.
-        /// A branch is a separate continuation of the run after a split. Members with more than half of the weight at the
-        /// time of the split must work on it (R21).
+        /// After a run has split, a branch becomes final when members with more than half of the votes have worked on
+        /// it for this many rounds. No other branch can then replace it.
+        // The weights are those at the time of the split (R21).
         pub finality_rounds: u64 = 64, within 1..=1 << 32;
     }
 }
@@ -164,30 +170,32 @@ settings! {
     /// Audits and speed tests.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct VerificationConfig in "verification" {
-        /// Audits for each 1,000 contributions.
-        /// Auditors are selected independently: at 100, about one counted contribution in ten is audited, and a few by two
-        /// auditors.
+        /// Of 1,000 contributions, about this many are audited: another member computes the round again. With 0, nobody
+        /// checks any work.
+        // Auditors are selected independently, so a few contributions get two.
         pub audit_permille: u32 = 100, within 0..=1000;
-        /// How far results may differ without a closer look.
-        /// It is the relative L2 distance between a contribution and an auditor's recomputation of it (a replay). Beyond
-        /// it, the auditor measures how far rounding moves the round.
-        pub max_distance: f64 = 0.01, within 1e-9..=10.0, chosen "by `precision`", amended ByHand;
-        /// How far gradient norms may differ.
-        /// It is the relative difference in a training step between the member's trace (loss and gradient norm of each
-        /// step) and that of an auditor that is paid; for losses, a hundredth of it. A quarter of the steps may differ by
-        /// more.
-        pub trace_bound: f64 = 1e-3, within 1e-9..=1.0, chosen "by `precision`, steps and size", amended ByHand;
-        /// Rounds in which a verdict may arrive.
-        /// If an auditor accuses a member, all voters get the same number of rounds, from the accusation, to report theirs.
+        /// A contribution passes an audit if its relative L2 distance from the auditor's own result is at most this
+        /// value. Beyond it, the auditor measures how far rounding moves the round before it accuses the member.
+        pub max_distance: f64 = 0.01, within 1e-9..=10.0,
+            chosen "0.01 in `fp32`; usually 0.04 in `tf32` and 0.24 in `bf16`", amended ByHand;
+        /// An auditor is paid only if its gradient norms differ from the member's by at most this share, and its losses
+        /// by a hundredth of it. A quarter of the steps may differ by more.
+        // The loss and the gradient norm of each step form a round's trace.
+        pub trace_bound: f64 = 1e-3, within 1e-9..=1.0,
+            chosen "0.001 to 0.8; it grows with rounding, steps and the model's size", amended ByHand;
+        /// An auditor has this many rounds to report its verdict. After an accusation, all voters have as many rounds
+        /// again to report theirs.
         pub verdict_rounds: u64 = 8, within 2..=1 << 16,
             chosen "8; 10 above 1.6M parameters; 16 for long, noisy rounds";
         /// Root hash of an accumulator that contains only zeros, with which every member starts (R19).
         /// An accumulator is what a member has learned but not sent yet.
         pub accumulator_zero: Hash = Hash::default();
-        /// Length of a speed test, up to `train_secs`; 0 for none.
-        /// It lasts from the record that requests the test to the member's claim.
-        pub speed_test_secs: f64 = 0.0, within 0.0..=86_400.0, chosen "up to 3; 0 in rounds under 10 s";
-        /// Mean rounds between a member's speed tests.
+        /// A speed test, which shows how fast a member computes, lasts this many seconds. It may not be longer than
+        /// `timing.train_secs`. With 0, the run has no speed tests.
+        // It lasts from the record that requests the test to the member's claim.
+        pub speed_test_secs: f64 = 0.0, within 0.0..=86_400.0,
+            chosen "a tenth of `train_secs`, at most 3; 0 in rounds under 10 s";
+        /// On average, a member takes a speed test once in this many rounds.
         pub speed_every: u64 = 64, within 1..=1 << 20;
     }
 }
@@ -216,7 +224,8 @@ settings! {
     /// The points that members earn for their work (R29).
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct RewardConfig in "rewards" {
-        /// Rounds until points are final, at least `verdict_rounds`.
+        /// Points become final after this many rounds. Until then, a convicted cheat loses them. The number must be at
+        /// least `verification.verdict_rounds`.
         pub vesting_rounds: u64 = 1500, within 2..=1 << 20, chosen "1500; more above 96 steps";
         /// Training FLOPs per token of this model.
         /// One point stands for a billion FLOPs.
@@ -224,11 +233,12 @@ settings! {
         /// Planned length of a round in seconds.
         /// The multiplier for long membership (R29) uses it to convert rounds into time.
         pub nominal_round_secs: u64 = 60, within 1..=1 << 20, chosen "`collect_secs`";
-        /// Pay for an audit, relative to that for the work.
-        /// The auditor must prove that it recomputed the work.
+        /// An auditor that proves its audit earns this many thousandths of what it would earn for the same work as a
+        /// member.
         pub audit_bounty_permille: u64 = 1000, within 0..=10_000;
-        /// Rounds between statements for sponsors.
-        /// Members sign each `finality_rounds` later, and contracts pay by them (`chain::statements`).
+        /// Once in this many rounds, the voters sign a statement of all final points, by which a sponsor's contract
+        /// pays.
+        // They sign it `finality_rounds` later (`chain::statements`).
         pub statement_rounds: u64 = 60, within 1..=1 << 20, chosen "3600 / `collect_secs`";
     }
 }
@@ -237,7 +247,8 @@ settings! {
     /// What peers store: snapshots of the model (R17) and contributions.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct StorageConfig in "storage" {
-        /// Rounds between saved models.
+        /// Peers save the model once in this many rounds, and joining peers start from such a snapshot. Peers keep the
+        /// updates of two intervals, so a shorter one needs less disk.
         pub snapshot_rounds: u64 = 32, within 1..=1 << 20;
         /// Maximum length of a contribution (a member's compressed update), in bytes.
         pub max_contribution_bytes: u64 = 1 << 30, within 1..=1 << 34, chosen "by the codec", amended Followed;

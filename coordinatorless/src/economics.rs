@@ -66,14 +66,14 @@ settings! {
     /// Assumptions about participants and machines.
     #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
     pub struct Assumptions in "economics" {
-        /// Assumed share of the votes that cheat together.
-        /// Agreement tolerates up to a third.
+        /// The check that cheating does not pay assumes that cheats with this share of the votes work together.
+        /// Agreement tolerates less than a third.
         pub colluding_share: f64 = 1.0 / 3.0, within 0.0..=0.5, chosen "⅓";
-        /// Assumed cost of honest work, relative to its pay.
-        /// The higher it is, the more a cheat saves.
+        /// The check assumes that honest work costs this share of its pay. The higher the share is, the more a cheat
+        /// saves.
         pub cost_share: f64 = 0.8, within 0.0..=0.99;
-        /// Assumed share of audits that accuse honest work.
-        /// `murmur-lab calibrate` measures distances between honest replays.
+        /// The check assumes that this share of audits wrongly accuses honest work.
+        // `murmur-lab calibrate` measures distances between honest replays.
         pub false_positives: f64 = 1e-4, within 0.0..=1.0;
     }
 }

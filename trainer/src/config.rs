@@ -123,9 +123,10 @@ settings! {
     /// blocks.
     #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
     pub struct LoraConfig in "training.lora" {
-        /// Short side of the adapters, up to the model's `dim`.
+        /// An adapter consists of two thin matrices, whose short side has this length. A higher rank can learn more,
+        /// and needs more traffic. It may not exceed the model's `dim`.
         pub rank: usize = 16, within 1..=1024, fix "8 to 64 are usual";
-        /// Adapters count `alpha / rank` times.
+        /// The model multiplies each adapter's output by `alpha / rank`.
         pub alpha: u32 = 16, within 1..=4096, fix "once or twice the rank is usual";
     }
 }
@@ -152,60 +153,65 @@ settings! {
     /// The training settings that all peers of a run share.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     pub struct TrainingConfig in "training" {
-        /// Or `diloco`.
+        /// With `sparse`, members send a small part of each update. With `diloco`, they send all of it, which needs
+        /// fast lines.
         #[serde(skip_serializing_if = "is_default")]
         pub algorithm: Algorithm = Algorithm::Sparse;
         /// The optimizer of the inner steps.
         pub optimizer: OptimizerConfig = OptimizerConfig::default();
         /// The course of the learning rate over the run.
         pub schedule: ScheduleConfig = ScheduleConfig::default();
-        /// Largest L2 norm of a gradient.
-        /// Larger gradients are scaled down to it.
+        /// A step scales its gradient down if the gradient's L2 norm exceeds this value.
         pub grad_clip: f64 = 1.0, must grad_clip.is_finite() && grad_clip > 0.0 => "finite and above 0", amended Followed;
-        /// Tokens predicted in a sequence.
-        /// A sequence holds one token more, because the model only reads the first token. It is at most the model's
-        /// `max_seq_len`.
+        /// The model learns from sequences of this many tokens. The number may not exceed the model's `max_seq_len`.
+        // A stored sequence holds one token more, because the model only reads the first token.
         pub seq_len: usize = 128, within 1..=1 << 20;
-        /// Sequences in a step.
+        /// A member trains on this many sequences in one step.
         pub batch_sequences: usize = 8, within 1..=65_536, amended Followed since 17;
-        /// Sequences computed at once.
-        /// By default these are all sequences of a step. Smaller pieces need less memory and give the same step, within
-        /// rounding.
+        /// A member computes this many sequences of a step at once. Fewer need less memory, and give the same step
+        /// within rounding.
         #[serde(skip_serializing_if = "is_default")]
         pub micro_batch: Option<usize> = None,
             must micro_batch.is_none_or(|micro| batch_sequences.is_multiple_of(micro)) => "a divisor of batch_sequences",
             chosen "all", amended Followed since 17;
-        /// Saves memory, for a third more time.
-        /// Blocks run again in the backward pass, so only one block's activations are kept. The step is the same, within
-        /// rounding.
+        /// If this is true, the backward pass computes each block again instead of keeping its activations. That saves
+        /// memory, and takes a third more time.
+        // The step is the same, within rounding.
         #[serde(skip_serializing_if = "is_default")]
         pub recompute: bool = false;
-        /// Or `bf16`, `tf32`.
+        /// Matrix products use `fp32`, `tf32` or `bf16`. The last two are faster on GPUs, but round more, so audits
+        /// must be less strict.
         #[serde(skip_serializing_if = "is_default")]
         pub precision: Precision = Precision::Fp32;
-        /// Most steps in a member's round.
-        /// Slow peers take fewer, because the time for training is limited.
+        /// A member takes at most this many steps in a round. A slow member takes fewer, because it stops after
+        /// `timing.train_secs`.
         pub max_inner_steps: u32 = 15, within 1..=65_536, amended Followed;
-        /// Seed of the first parameters.
+        /// This seed determines the random parameters with which a new model starts.
         pub init_seed: u64 = 0;
         /// How a pseudo-gradient is encoded.
         pub compression: CompressionConfig = CompressionConfig::default();
-        /// Factor on the members' mean update.
-        /// This outer learning rate moves the agreed model. With the sparse codec several times 1 is best, because a
-        /// contribution has only a share of what its member learned.
-        pub outer_lr: f64 = 4.0, within OUTER_RATES, chosen "tuned", amended Followed;
-        /// Later values of `outer_lr` and `beta`.
-        /// If it is set, `outer_lr` and `compression.beta` hold for the first round, and then move towards these values.
+        /// After each round, the shared model moves by the members' mean update times this outer rate. Sparse updates
+        /// need a rate above 1, because they carry only a part of what a member has learned.
+        pub outer_lr: f64 = 4.0, within OUTER_RATES,
+            chosen "usually 4.6, more with a smaller `k`; 1 with `dense` or `int8`; 0.7 with `diloco`",
+            amended Followed;
+        /// This table lets `outer_lr` and `compression.beta` change during the run. They move from their own values in
+        /// round 1 to the table's values, which they reach in its `round`.
         #[serde(skip_serializing_if = "is_default")]
-        pub late: Option<LateConfig> = None, chosen "tuned", amended Followed;
-        /// Nesterov momentum of the agreed model.
+        pub late: Option<LateConfig> = None,
+            chosen "usually `{ round = 240, outer_lr = 2.1, beta = 0.95 }`; none with `outer_lr` or `beta`",
+            amended Followed;
+        /// The outer step has this Nesterov momentum, so earlier rounds go on moving the shared model.
         #[serde(skip_serializing_if = "is_default")]
         pub outer_momentum: f64 = 0.0, within 0.0..1.0, chosen "0; 0.9 with `diloco`";
-        /// Limits single contributions; or `median-norm`, `mean`.
+        /// The rule limits what one contribution can do to the model. `median-norm` shortens those that are longer than
+        /// the median. `agreement` also leaves out those that point against the rest. `mean` sets no limit, so one liar
+        /// can ruin the model.
         #[serde(skip_serializing_if = "is_default")]
         pub rule: AggregationRule = AggregationRule::Agreement;
-        /// Trains only adapters.
-        /// They are for the model that the run starts from. Blocks then always run as with `recompute`.
+        /// If the run file has the table `training.lora`, the run trains only adapters, and leaves the model that it
+        /// starts from unchanged.
+        // Blocks then always run as with `recompute`.
         #[serde(skip_serializing_if = "is_default")]
         pub lora: Option<LoraConfig> = None;
     }

@@ -1,5 +1,5 @@
 //! The macro `settings!` defines a table of a run's settings. The default, the bounds and the meaning of a setting
-//! stand once; its check, its error and its row in `launch/README.md` follow from them.
+//! stand once; its check, its error and its row in `launch/docs/src/settings.md` follow from them.
 //!
 //! The crates `coordinatorless` and `trainer` must not import each other, so both use this one. Each supplies
 //! `config::ConfigError::out_of_bounds`. This crate is internal: only what the two export stays the same in later releases.
@@ -12,8 +12,9 @@ use serde_json::Value;
 
 /// Defines a struct of settings with its `Default`, `check_bounds` and `describe`.
 ///
-/// The first line of a field's comment is its meaning in the reference. The default is also what a stored run means if it
-/// lacks the key. These clauses may follow the default, in this order; the first two may name other fields of the struct:
+/// A field's whole doc comment is its meaning in the book. Only `serde` attributes may follow the comment.
+/// The default is also what a stored run means if it lacks the key. These clauses may follow the default, in this order;
+/// the first two may name other fields of the struct:
 ///
 /// | clause | says |
 /// |---|---|
@@ -30,8 +31,8 @@ macro_rules! settings {
     (
         $(#[$attribute:meta])*
         pub struct $name:ident in $table:literal {$(
-            #[doc = $meaning:literal]
-            $(#[$more:meta])*
+            $(#[doc = $comment:literal])+
+            $(#[serde $serde:tt])*
             pub $field:ident: $type:ty = $default:expr
                 $(, within $range:expr)?
                 $(, must $holds:expr => $words:expr)?
@@ -44,8 +45,8 @@ macro_rules! settings {
         $(#[$attribute])*
         #[serde(deny_unknown_fields, default)]
         pub struct $name {$(
-            #[doc = $meaning]
-            $(#[$more])*
+            $(#[doc = $comment])+
+            $(#[serde $serde])*
             pub $field: $type,
         )*}
 
@@ -89,7 +90,7 @@ macro_rules! settings {
                 vec![$({
                     let mut setting = Setting::default();
                     setting.key = concat!($table, ".", stringify!($field));
-                    setting.meaning = $meaning.trim();
+                    setting.meaning = concat!($($comment),+).trim();
                     setting.value = serde_json::to_value(&$field).unwrap_or_default();
                     setting.bounds = vec![$($field.bounds(&$range, stringify!($range)),)? $($words.into(),)?];
                     setting.chosen = [$(Some($chosen),)? None][0];

@@ -18,27 +18,28 @@ settings! {
     #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
     #[non_exhaustive]
     pub struct ScaleConfig in "training.scale" {
-        /// Most steps that each member adds to a round.
-        /// A member adds a quarter more than it has delivered lately. A round has at least `membership.round_batches`.
+        /// Each member adds up to this many steps to a round, so rounds grow with the run. With 0, every round has
+        /// `membership.round_batches` steps.
+        // A member adds a quarter more than it has delivered lately. A round has at least `membership.round_batches`.
         pub member_batches: u64 = 0, within 0..=MAX_STEPS, chosen "`max_quota`; 0 with `round_batches`", since 16, amended Followed;
-        /// Upload of members; from five on, k falls to fit it.
-        /// k falls, to 16 at least, until the exchange takes a fifth of `timing.train_secs`.
+        /// The run expects members to upload this many Mbit/s. With five or more members, k falls until the exchange
+        /// takes a fifth of `timing.train_secs`, but not below 16. With 0, k stays fixed.
         pub line_mbit: f64 = 0.0, within 0.0..=1e6, chosen "20; 0 with `k` or `outer_lr`", since 16, amended Followed;
-        /// How much the outer rate rises above four contributions.
-        /// It stands for the noise of a contribution.
+        /// The mean of many contributions is less noisy, so the outer rate rises if a round has more than four. A
+        /// higher value lets it rise further, and 0 turns that off.
+        // The value stands for the noise of a contribution.
         pub outer_noise: f64 = 0.0, within 0.0..=4.0, chosen "0.6; 0 with `outer_lr`", since 16, amended Followed;
-        /// Members from which the run sums by slice; 0 for never.
-        /// It counts working members in the steps of the run's size: 1, 5, 7, 9, 13, 17, 25, 33, 49 and so on, rounded down
-        /// (R35).
+        /// From this many working members on, the run sums by slice, so that a member's traffic stops growing. With 0,
+        /// it never does. The run rounds its number of members down to 1, 5, 7, 9, 13, 17, 25, 33, 49 and so on.
+        // These are the steps of the run's size (R35).
         #[serde(skip_serializing_if = "is_default")]
         pub slices_from: u64 = 0, within 0..=1_000_000, since 16, amended Followed;
-        /// Number of slices.
-        /// Each needs a chunk of the model.
+        /// A run that sums by slice divides the model into this many slices. Each needs at least one chunk.
         #[serde(skip_serializing_if = "is_default")]
         pub slices: u64 = 0, within 0..=MAX_SLICES, chosen "32 with `slices_from`, or from 8.4M parameters", since 16;
-        /// Most bytes of a slice's sum.
+        /// Peers refuse the sum of a slice if it has more bytes than this.
         #[serde(skip_serializing_if = "is_default")]
-        pub sum_bytes: u64 = 0, within 0..=MAX_SUM_BYTES, chosen "the longest", since 16;
+        pub sum_bytes: u64 = 0, within 0..=MAX_SUM_BYTES, chosen "the largest size that a sum can have", since 16;
     }
 }
 

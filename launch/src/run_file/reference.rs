@@ -1,4 +1,4 @@
-//! Checks the files that follow from the definitions of settings: the table in `launch/README.md`, and the lists of the
+//! Checks the files that follow from the definitions of settings: the tables of the book's page, and the lists of the
 //! settings that each protocol has, and lets members amend. With `MURMUR_RENEW_SETTINGS=1`, the tests write them again.
 
 use std::collections::BTreeSet;
@@ -15,12 +15,11 @@ use trainer::config::{
     CompressionConfig, LateConfig, LoraConfig, ModelConfig, OptimizerConfig, RampConfig, ScheduleConfig, TrainingConfig,
 };
 
-/// The line of `launch/README.md` after which the table stands.
-const MARK: &str = "<!-- Written by src/run_file/reference.rs. -->\n\n";
+/// The line of the book's page after which the tables stand.
+const MARK: &str = "<!-- launch/src/run_file/reference.rs writes the rest of this page. -->\n";
 /// The starts of the keys that have no row: Murmur computes them, run files spell them differently, or the row of their
 /// table stands for them.
-const UNLISTED: [&str; 8] = [
-    "model.",
+const UNLISTED: [&str; 7] = [
     "training.late.",
     "training.optimizer.ramp.",
     "training.steering.",
@@ -44,8 +43,8 @@ pub(super) fn rows() -> Vec<Setting> {
     }
 }
 
-fn table() -> String {
-    let mut text = "| setting | default | bounds | meaning |\n|---|---|---|---|\n".to_owned();
+fn tables() -> String {
+    let mut text = String::new();
     let mut heading = "";
     for row in rows() {
         if row.value.is_object() || UNLISTED.iter().any(|start| row.key.starts_with(start)) {
@@ -53,7 +52,7 @@ fn table() -> String {
         }
         let (table, name) = row.key.rsplit_once('.').unwrap();
         if std::mem::replace(&mut heading, table) != table {
-            text += &format!("| **`[{table}]`** ||||\n");
+            text += &format!("\n## `[{table}]`\n\n| setting | default | bounds | meaning |\n|---|---|---|---|\n");
         }
         let default = match (row.chosen, &row.value) {
             (Some(words), _) => words.to_owned(),
@@ -63,7 +62,7 @@ fn table() -> String {
         };
         let star = if row.amended.is_some() { "*" } else { "" };
         let bounds: Vec<String> = row.bounds.iter().map(|words| shortened(words)).collect();
-        let (bounds, meaning) = (bounds.join(", "), row.meaning.trim_end_matches('.'));
+        let (bounds, meaning) = (bounds.join(", "), row.meaning);
         text += &format!("| `{name}`{star} | {default} | {bounds} | {meaning} |\n");
     }
     text
@@ -94,11 +93,10 @@ fn must_be_current(file: &str, wanted: &str) {
 
 #[test]
 fn the_reference_has_the_settings_as_they_are_defined() {
-    let file = "launch/README.md";
+    let file = "launch/docs/src/settings.md";
     let text = fs::read_to_string(path(file)).unwrap();
-    let (before, rest) = text.split_once(MARK).unwrap();
-    let (_, after) = rest.split_once("\n\n").unwrap();
-    must_be_current(file, &format!("{before}{MARK}{}\n{after}", table()));
+    let (before, _) = text.split_once(MARK).unwrap();
+    must_be_current(file, &format!("{before}{MARK}{}", tables()));
 }
 
 #[test]

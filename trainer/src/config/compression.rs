@@ -51,31 +51,32 @@ settings! {
     /// How a pseudo-gradient is encoded. All settings but the first are for the sparse codec.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     pub struct CompressionConfig in "training.compression" {
-        /// The codec; the settings below are for `sparse`.
-        /// [`Self::codec`] returns it as a [`CodecKind`].
+        /// This codec compresses the updates. `sparse` sends only their largest values, `dense` sends all values, and
+        /// `int8` sends all in eight bits each. The other settings of this table apply only to `sparse`.
+        // `Self::codec` returns it as a `CodecKind`.
         pub algorithm: String = CodecKind::Sparse.name().to_owned(),
             must CodecKind::named(&algorithm).is_some() => CodecKind::names(|_| true),
             chosen "`sparse`; `dense` with `diloco`";
-        /// Parameters in a chunk.
+        /// The codec divides an update into chunks of this many values.
         pub chunk: usize = 4096, within 64..=65_536, must chunk.is_multiple_of(64) => "a multiple of 64";
-        /// Values sent of each chunk.
-        /// These are the largest. Small models need more: with 256 of 4096 they learn much more than with 64.
+        /// A member sends the k largest values of each chunk. A smaller k needs less traffic, but the model learns less
+        /// in a round.
+        // Small models need more: with 256 of 4096 they learn much more than with 64.
         pub k: usize = 256, within 1..=chunk, fix "64 to 256 are usual", amended Followed;
-        /// k changes evenly to this value.
-        /// It starts from `k` in round 1. For the same number of bytes, a run learns more if it sends more at the beginning.
+        /// If this is set, k changes evenly from `k` in round 1 to this value in round `k_rounds`. For the same
+        /// traffic, a run learns more if it sends more at the beginning.
         #[serde(skip_serializing_if = "is_default")]
         pub k_last: Option<usize> = None, within 1..=chunk, fix "a seventh of k is a good choice; or leave it out",
             amended Followed;
-        /// Round in which k reaches it.
+        /// k reaches `k_last` in this round.
         #[serde(skip_serializing_if = "is_default")]
         pub k_rounds: u64 = 0,
             must if k_last.is_some() { k_rounds >= 2 } else { k_rounds == 0 } => "at least 2 with k_last, else 0",
             fix "write both, k_rounds being the rounds that you plan", amended Followed;
-        /// Share of unsent values kept each round.
-        /// It is a factor on the accumulator (what a member has learned but not sent yet) at the start of each round.
-        pub beta: f64 = 0.6, within 0.0..1.0, chosen "tuned", amended Followed;
-        /// Rotates chunks at random first.
-        /// A run then learns more from the same bytes.
+        /// A member saves what it has not sent in its accumulator, and adds this share of it to its next update.
+        pub beta: f64 = 0.6, within 0.0..1.0, chosen "usually 0.5", amended Followed;
+        /// If this is true, the codec rotates each chunk at random before it selects values. A run then learns more
+        /// from the same bytes.
         pub rotate: bool = true;
     }
 }

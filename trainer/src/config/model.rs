@@ -76,39 +76,41 @@ settings! {
     /// The shape of a decoder. The default is [`Self::demo`].
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     pub struct ModelConfig in "model" {
-        /// The design of the decoder.
+        /// The family is the design of the model: `llama`, `qwen2`, `qwen3` or `gpt2`.
         #[serde(skip_serializing_if = "is_default")]
         pub family: Family = Family::Llama;
-        /// Number of distinct tokens: 256 for bytes, 50257 for GPT-2's vocabulary.
+        /// The model knows this many different tokens. Bytes need 256, and GPT-2's vocabulary needs 50257.
         pub vocab_size: usize = 256, within 2..=1 << 20, fix "take the tokenizer's size";
-        /// Width of the residual stream.
-        /// Without `head_dim` it must be a multiple of `2 * heads`, because RoPE rotates pairs within a head; for GPT-2 a
-        /// multiple of `heads`.
+        /// Each token's vector has this many values, the model's width. Without `head_dim` it must be a multiple of
+        /// twice `heads`, or of `heads` for GPT-2.
+        // RoPE rotates pairs within a head.
         pub dim: usize = 128, within 8..=32_768, fix "choose a width in that range";
-        /// Number of decoder blocks.
+        /// The model has this many decoder blocks.
         pub layers: usize = 4, within 1..=1024, fix "choose a depth in that range";
-        /// Number of query heads.
-        /// Each is `dim / heads` wide, unless `head_dim` is set.
+        /// Attention has this many query heads. Each is `dim / heads` wide, unless `head_dim` is set.
         pub heads: usize = 4, within 1..=1024, fix "choose a number in that range";
-        /// Number of key heads, and also of value heads; a divisor of `heads`.
-        /// Each serves `heads / kv_heads` query heads (grouped-query attention, arXiv 2305.13245).
+        /// Attention has this many key heads, and as many value heads. The number must divide `heads`.
+        // Each serves `heads / kv_heads` query heads (grouped-query attention, arXiv 2305.13245).
         pub kv_heads: usize = 4, within 1..=heads, fix "at most one per query head";
-        /// Width of a head if it is not `dim / heads`, as in Qwen3; an even number.
+        /// Each head has this even width instead of `dim / heads`, as in Qwen3.
         #[serde(skip_serializing_if = "is_default")]
         pub head_dim: Option<usize> = None, within 2..=1024, fix "leave it out for dim / heads";
-        /// Inner width of the feed-forward layer.
+        /// The feed-forward layer of each block has this inner width.
         pub ffn: usize = 384, within 8..=131_072, fix "usually 8/3 of dim";
-        /// Longest sequence that the model reads, in tokens; for GPT-2 also the number of learned positions.
+        /// The model reads at most this many tokens at once. GPT-2 learns a vector for each of these positions.
         pub max_seq_len: usize = 256, within 2..=1 << 20, fix "choose a length in that range";
-        /// Base of the rotary wavelengths; the default is that of RoFormer (arXiv 2104.09864) and Llama.
+        /// The wavelengths of the rotary position embedding (RoPE) are powers of this base.
+        // The default is that of RoFormer (arXiv 2104.09864) and Llama.
         pub rope_theta: f64 = 10_000.0, within 1.0..=1e9, fix "10000 is the usual value";
-        /// How to stretch RoPE's wavelengths; by default they are not stretched.
+        /// This table stretches RoPE's wavelengths, so that the model reads longer texts. It has the keys of a Hugging
+        /// Face `config.json`, with the `rope_type` `linear` or `llama3`.
         #[serde(skip_serializing_if = "is_default")]
         pub rope_scaling: Option<RopeScaling> = None;
-        /// Added to the mean square in RMSNorm and to the variance in LayerNorm; the default is Llama's.
+        /// Each norm adds this number to the mean square or the variance, so that it never divides by zero.
+        // The default is Llama's.
         pub norm_eps: f64 = 1e-5, within 1e-12..=0.1, fix "1e-5 is the usual value";
-        /// Whether the output head uses the matrix of the token embedding.
-        /// This saves `vocab_size * dim` parameters.
+        /// If this is true, the output head shares the matrix of the token embedding, which saves `vocab_size * dim`
+        /// parameters.
         pub tied_embeddings: bool = true;
     }
 }

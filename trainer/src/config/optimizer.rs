@@ -31,43 +31,45 @@ pub enum InnerState {
 settings! {
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     pub struct OptimizerConfig in "training.optimizer" {
-        /// Or `adamw`, `sgd`.
-        /// Muon learns more per round than AdamW if the optimizer's state is reset each round.
+        /// Members take their steps with the optimizer `muon`, `adamw` or `sgd`. Muon trains the matrices of the
+        /// blocks, and leaves all other parameters to AdamW.
+        // Muon learns more per round than AdamW if the optimizer's state is reset each round.
         pub kind: OptimizerKind = OptimizerKind::Muon, chosen "`muon`; `adamw` for a trained model";
-        /// Peak learning rate.
-        ///
-        /// The same rates suit Muon and AdamW, because Muon's update is multiplied by `0.2 * sqrt(max(rows, columns))`. It
-        /// then has the root mean square of an AdamW step (Moonlight, arXiv 2502.16982, section 2.2). The default is
-        /// cautious: the demo's small model learns more with 8e-3.
+        /// The learning rate reaches this peak after the warm-up.
+        // The same rates suit Muon and AdamW, because Muon's update is multiplied by `0.2 * sqrt(max(rows, columns))`. It
+        // then has the root mean square of an AdamW step (Moonlight, arXiv 2502.16982, section 2.2). The default is
+        // cautious: the demo's small model learns more with 8e-3.
         pub lr: f64 = 3e-3, within positive(1.0), fix "3e-3 suits small models",
-            chosen "0.003; for a trained model, by its weights", amended Followed;
-        /// Decoupled weight decay.
-        /// Each step reduces the parameters by this share times the learning rate. Norms and biases have none. SGD adds the
-        /// decay to the gradient instead, as in PyTorch.
-        pub weight_decay: f64 = 0.1, within 0.0..=1.0, chosen "tuned", amended Followed;
-        /// Decay of AdamW's mean gradient.
+            chosen "0.003; for a trained model, it follows the size of the weights", amended Followed;
+        /// Each step shrinks the parameters by this share times the learning rate. Norms and biases do not shrink.
+        // SGD adds the decay to the gradient instead, as in PyTorch.
+        pub weight_decay: f64 = 0.1, within 0.0..=1.0, chosen "usually 0.03; 0 for a trained model", amended Followed;
+        /// AdamW keeps this share of its mean gradient in each step.
         pub beta1: f64 = 0.9, within 0.0..1.0, amended Followed;
-        /// Decay of AdamW's mean squared gradient.
-        /// 0.95 forgets fast enough for rounds of tens of steps.
+        /// AdamW keeps this share of its mean squared gradient in each step.
+        // 0.95 forgets fast enough for rounds of tens of steps.
         pub beta2: f64 = 0.95, within 0.0..1.0, amended Followed;
-        /// Momentum of Muon and SGD.
-        /// Muon's is Nesterov momentum. 0.95 is common; short rounds need less (`launch/lab/results/learning.md`).
+        /// Muon and SGD keep this share of their momentum in each step. Short rounds need less than the common 0.95.
+        // Muon's is Nesterov momentum. `launch/lab/results/learning.md` has the measurements.
         pub momentum: f64 = 0.8, within 0.0..1.0, amended Followed;
-        /// Added to AdamW's divisor.
-        /// The divisor is a root mean square, and must never be zero.
+        /// AdamW adds this number to the gradient's recent size, by which it divides.
         pub eps: f64 = 1e-8, within positive(1e-2), amended Followed;
-        /// `eps` of embeddings and head.
+        /// The embeddings and the output head use this value instead of `eps`. A large one keeps rare tokens from
+        /// drifting.
         #[serde(skip_serializing_if = "is_default")]
-        pub embedding_eps: Option<f64> = None, within positive(16.0), chosen "tuned", amended Followed;
-        /// Factor on `lr` for embeddings and head.
-        /// It applies to AdamW's rate, and is 1 if left out.
+        pub embedding_eps: Option<f64> = None, within positive(16.0),
+            chosen "usually √(12.5 / (tokens of a step × `vocab_size`))", amended Followed;
+        /// AdamW multiplies the learning rate of the embeddings and the output head by this factor.
+        // A stored run without it has the factor 1.
         #[serde(skip_serializing_if = "is_default")]
-        pub embedding_lr_ratio: Option<f64> = None, within 0.0..=16.0, chosen "tuned", amended Followed;
-        /// How the rate rises within a round.
-        /// Without it, all steps of a round have the same rate.
+        pub embedding_lr_ratio: Option<f64> = None, within 0.0..=16.0, chosen "usually 3", amended Followed;
+        /// This table shapes the learning rate within each round. The rate starts at the share `first`, and rises to
+        /// its full value within `steps` steps. The round's last step is `last` times as large.
+        // Without it, all steps of a round have the same rate.
         #[serde(skip_serializing_if = "is_default")]
-        pub ramp: Option<RampConfig> = None, chosen "tuned", amended Followed;
-        /// `carry` keeps it between rounds, without audits.
+        pub ramp: Option<RampConfig> = None, chosen "usually `{ first = 0.4, steps = 14, last = 3 }`", amended Followed;
+        /// With `reset`, the optimizer starts afresh in each round, so that an auditor can repeat the round. With
+        /// `carry`, it keeps its state, and the run must do without audits.
         #[serde(skip_serializing_if = "is_default")]
         pub state: InnerState = InnerState::Reset;
     }
@@ -102,10 +104,11 @@ settings! {
     /// each). The first round is the warm-up.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     pub struct ScheduleConfig in "training.schedule" {
-        /// Or `wsd`, `constant`.
+        /// After the warm-up, `cosine` lowers the learning rate until `total_tokens`. `wsd` keeps the peak rate, and
+        /// lowers it only during the last `decay_tokens`. `constant` never lowers it.
         #[serde(skip_serializing_if = "is_default")]
         pub shape: ScheduleShape = ScheduleShape::Cosine, amended Followed;
-        /// Length of the decay.
+        /// With `wsd`, the learning rate falls evenly during this many tokens before `total_tokens`.
         #[serde(skip_serializing_if = "is_default")]
         pub decay_tokens: u64 = 0,
             must match shape {
@@ -115,15 +118,16 @@ settings! {
                 ScheduleShape::Cosine | ScheduleShape::Constant => decay_tokens == 0,
             } => "1 to total_tokens - warmup_tokens with wsd, else 0",
             fix "with shape = \"wsd\", a tenth to a fifth of the run is usual", amended Followed;
-        /// Length of the linear warm-up.
+        /// The learning rate rises evenly to its peak during this many tokens at the start.
         pub warmup_tokens: u64 = 61_440,
             must total_tokens == 0 || warmup_tokens <= total_tokens => format!("0 to total_tokens ({total_tokens})"),
             fix "shorten the warm-up", chosen "61440; 0 for a trained model", amended Followed;
-        /// Tokens until the rate is lowest.
-        /// Within the bounds, an `f64` holds every whole number.
+        /// The learning rate is lowest when all members together have trained on this many tokens. If the run file
+        /// names the setting, the run also ends there.
+        // Within the bounds, an `f64` holds every whole number.
         pub total_tokens: u64 = 1_843_200, within 1..=1 << 53, fix "give the run's tokens",
             chosen "1843200; for a trained model, at least 1,800 steps", amended Followed;
-        /// Lowest rate, relative to the peak.
+        /// The learning rate falls to this share of its peak.
         pub min_ratio: f64 = 0.1, within 0.0..=1.0, amended Followed;
     }
 }

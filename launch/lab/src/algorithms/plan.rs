@@ -348,7 +348,7 @@ impl Task {
             field: "series.arms.training",
             found: self.training.to_string().trim().replace('\n', " "),
             bound: format!("settings of [training] ({})", error.to_string().trim()),
-            fix: "see the settings in launch/README.md",
+            fix: "see the settings in launch/docs/src/settings.md",
         }
     }
 }
