@@ -85,6 +85,7 @@ nightly() {
   for scenario in home_lines summers_vanish lying_summers choosy_summers partial_authors shrinking storm; do
     once "slices-$scenario" sim "coordinatorless/scenarios/slices/$scenario.toml" --seeds 1000
   done
+  once slices-billion_disputes sim coordinatorless/scenarios/slices/billion_disputes.toml --rounds 22 --seeds 4
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
   for protocol in $(seq 16 "$newest"); do
