@@ -7,7 +7,7 @@ use toml::Value;
 use trainer::config::{Precision, ScheduleShape};
 
 use super::{Length, Recipe};
-use crate::forecast::rounds::fewest_rounds;
+use crate::forecast::rounds::{LEAST_K, fewest_rounds};
 use crate::forecast::time;
 use crate::run_file::two_digits;
 
@@ -266,7 +266,9 @@ impl Recipe {
             Some(from) => file.set(
                 "slices_from",
                 from,
-                "From this many members on, whole updates do not fit the lines. Others then trust the sums of a few.",
+                format!(
+                    "Whole updates of {members} would need a k below {LEAST_K}. So from this many on, a few members sum each slice for all. A liar steers its slices until it is caught."
+                ),
             ),
             None => file.set(
                 "slices_from",

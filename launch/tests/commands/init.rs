@@ -55,6 +55,9 @@ fn large_runs_keep_their_cards_busy_with_enough_rounds_and_large_enough_updates(
             let [share, rounds, k] =
                 ["training_share", "rounds", "k"].map(|key| plan["forecasts"][0][key].as_f64().unwrap());
             assert!(share >= 0.8 && rounds >= 200.0 && k >= 64.0, "{plan}");
+            let is_sliced = file["training"]["scale"]["slices_from"] != 0;
+            assert_eq!(is_sliced, plan["forecasts"][0]["slices"].is_u64(), "{plan}");
+            assert!(members == 32 || is_sliced == (members == 128), "{file}");
             assert!(plan["useful_members"].as_u64() >= Some(members), "{plan}");
             assert!(
                 plan["warnings"]
