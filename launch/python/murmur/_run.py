@@ -225,7 +225,8 @@ class Run:
         """Returns the last saved model and its tokenizer, loaded with transformers (`murmur-train[hf]`)."""
         from transformers import AutoModelForCausalLM, AutoTokenizer
 
-        with tempfile.TemporaryDirectory() as folder:
+        # The model may keep its file open, and NFS does not remove the folder of an open file.
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
             model = self.export(Path(folder) / "model")
             return AutoModelForCausalLM.from_pretrained(model, **options), AutoTokenizer.from_pretrained(model)
 

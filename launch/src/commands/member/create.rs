@@ -75,7 +75,7 @@ pub(super) fn create_from(
     capacity::must_fit(&plan.draft()?, text_size(&sources, plan, place.path())?, &place, local)?;
     let was_there = place.path().exists();
     let aside = PeerDir::new(place.path().join(UNFINISHED));
-    let _lock = clear(&aside)?;
+    let lock = clear(&aside)?;
     let made = fill(plan, source, &aside, &sources, local, progress).and_then(|config| {
         let dir = match dir {
             Some(_) => place.clone(),
@@ -84,17 +84,19 @@ pub(super) fn create_from(
         publish(&aside, &dir, &config)?;
         Ok((dir, config))
     });
-    if made.is_err() {
-        // Errors of the cleanup are ignored, because the first error is the one to report.
-        if !datasets::unfinished_path(&aside.data()).exists() {
-            let _ = remove(aside.path());
-        }
-        for part in PARTS.iter().filter(|_| dir.is_some()) {
+    // Errors of the cleanup are ignored: the first error is the one to report, and a peer removes what is left when it starts.
+    // A directory with `run.toml` has a published run, whichever process has created it.
+    if made.is_err() && dir.is_some() && !place.run_file().exists() {
+        for part in PARTS {
             let _ = remove(&place.path().join(part));
         }
-        if !was_there {
-            let _ = fs::remove_dir(place.path());
-        }
+    }
+    // Without `--dir`, the folder has become the peer's directory, and another process may use its name by now.
+    if (made.is_err() || dir.is_some()) && !datasets::unfinished_path(&aside.data()).exists() {
+        let _ = discard(&aside, lock);
+    }
+    if made.is_err() && !was_there {
+        let _ = fs::remove_dir(place.path());
     }
     made
 }
@@ -144,13 +146,24 @@ fn clear(folder: &PeerDir) -> Result<File> {
             folder.path().display()
         ))
     })?;
-    let text = datasets::unfinished_path(&folder.data());
-    for entry in fs::read_dir(folder.path())?.flatten() {
-        if entry.path() != path && entry.path() != text {
-            remove(&entry.path())?;
-        }
-    }
+    remove_parts(folder)?;
     Ok(lock)
+}
+
+/// Empties a locked folder, except for its lock and the unfinished text.
+fn remove_parts(folder: &PeerDir) -> Result<()> {
+    let kept = [folder.path().join("lock"), datasets::unfinished_path(&folder.data())];
+    let mut entries = fs::read_dir(folder.path())?.flatten().map(|entry| entry.path());
+    entries.try_for_each(|path| if kept.contains(&path) { Ok(()) } else { remove(&path) })
+}
+
+/// Removes a folder that [`clear`] has locked. NFS keeps a deleted file under another name for as long as it is open, so the
+/// lock is closed before the folder goes.
+fn discard(folder: &PeerDir, lock: File) -> Result<()> {
+    remove_parts(folder)?;
+    fs::remove_file(folder.path().join("lock"))?;
+    drop(lock);
+    Ok(fs::remove_dir(folder.path())?)
 }
 
 /// Removes a file or folder if it exists.
@@ -174,6 +187,12 @@ fn publish(aside: &PeerDir, dir: &PeerDir, config: &RunConfig) -> Result<()> {
         aside.write_run_config(config)?;
         return fs::rename(aside.path(), dir.path()).with_context(|| format!("cannot create {}", dir.path().display()));
     }
+    if dir.run_file().exists() {
+        return Err(usage(format!(
+            "another process has created a run in {} meanwhile; choose another --dir",
+            dir.path().display()
+        )));
+    }
     dir.create()?;
     for name in PARTS {
         // An earlier process may have been killed between these steps, and have left this file.
@@ -183,8 +202,7 @@ fn publish(aside: &PeerDir, dir: &PeerDir, config: &RunConfig) -> Result<()> {
             fs::rename(&from, &to).with_context(|| format!("cannot create {}", to.display()))?;
         }
     }
-    dir.write_run_config(config)?;
-    remove(aside.path())
+    dir.write_run_config(config)
 }
 
 fn fill(
@@ -236,10 +254,11 @@ fn fill(
 }
 
 /// Removes what a killed `murmur new` left in a directory that has a peer now.
-pub(super) fn remove_unfinished(dir: &PeerDir) -> Result<()> {
+pub(super) fn remove_unfinished(dir: &PeerDir) {
     let unfinished = dir.path().join(UNFINISHED);
-    match is_in_use(&unfinished) {
-        true => Ok(()),
-        false => remove(&unfinished),
+    if !is_in_use(&unfinished)
+        && let Err(error) = remove(&unfinished)
+    {
+        tracing::warn!("{error:#}. This peer does not need that folder, and tries again at its next start");
     }
 }

@@ -110,7 +110,7 @@ fn is_disk_full(error: &anyhow::Error, folder: &Path) -> bool {
 fn open(dir: &PeerDir) -> Result<(Store, Keys)> {
     dir.create()?;
     let store = open_store(dir)?;
-    remove_unfinished(dir)?;
+    remove_unfinished(dir);
     Ok((store, dir.key()?))
 }
 
