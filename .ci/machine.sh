@@ -12,6 +12,7 @@ reaches_npm() { timeout 60 npm view --fetch-retries=0 --cache "$1" npm version &
 can_make_networks() { ((EUID == 0)) && has ip && has tc && unshare --net true 2>/dev/null; }
 can_filter_packets() { unshare --net nft add table ip probe 2>/dev/null; }
 can_mount() { ((EUID == 0)) && unshare --mount mount -t tmpfs tmpfs /tmp 2>/dev/null; }
+can_bindfs() { can_mount && has bindfs && { : <>/dev/fuse; } 2>/dev/null; }
 has_browser() { has chromedriver && [[ -r "${MURMUR_AXE:-}" ]]; }
 has_nccl() { compgen -G "$link/lib/libnccl.so*" >/dev/null || [[ "$(PATH="$PATH:/sbin" ldconfig -p)" == *libnccl.so* ]]; }
 
@@ -21,6 +22,7 @@ obstacle() {
     "needs netns") can_make_networks || echo "needs root, iproute2 and the right to make network namespaces" ;;
     "needs nft") can_filter_packets || echo "needs root and nftables; apt install nftables" ;;
     "needs mount") can_mount || echo "needs root and the right to mount a file system" ;;
+    "needs bindfs") can_bindfs || echo "needs root, /dev/fuse and bindfs; apt install bindfs" ;;
     "needs browser") has_browser || echo "needs chromedriver, and axe.min.js in MURMUR_AXE; .ci/run installs both" ;;
     "needs pypi") reaches_pypi || echo "pip cannot reach its package index" ;;
     "needs release") [[ -x "${MURMUR_RELEASED:-}" ]] || echo "needs the last release's program in MURMUR_RELEASED; launch/murmur nightly builds it" ;;

@@ -13,6 +13,7 @@ use coordinatorless::types::Hash;
 use gradient_verify::proof::{Identity, shape_of};
 use observer::output::usage;
 use observer::peer_dir::{DirArg, PeerDir, write_whole};
+use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::checkpoint::gguf::Gguf;
@@ -67,7 +68,7 @@ impl LoadedModel {
     pub fn open(args: &ModelArgs) -> Result<Self> {
         match &args.model {
             Some(path) => Self::of_path(&on_disk(path, is_model_file, "--model")?, "--model"),
-            None => Self::of_dir(&args.dir.find()?),
+            None => Self::of_dir(&slots::find(&args.dir)?),
         }
     }
 

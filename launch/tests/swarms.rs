@@ -13,6 +13,7 @@ mod private;
 mod resume;
 mod scale;
 mod sets;
+mod shared_disk;
 mod slices;
 mod slow_exchange;
 mod slow_links;

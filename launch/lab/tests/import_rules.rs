@@ -130,6 +130,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "outbox",
             "events",
             "news",
+            "slots",
             "commands::help",
             "commands::status",
             "commands::rest",

@@ -23,6 +23,7 @@
 //! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - [`news`]: its events in words.
+//! - `slots`: the peers in the folder of `--meet`.
 //! - [`commands`]: one file for each command, with its arguments.
 
 // Tests also call the deprecated functions, which must keep working.
@@ -64,3 +65,5 @@ pub mod sets;
 pub mod signals;
 pub mod spinning;
 pub mod typed;
+#[doc(hidden)]
+pub mod slots;

@@ -7,6 +7,7 @@
 //! | `ID.SIGNER.ballot` | a signed ballot |
 //! | `ID.ROOT.ROUND.model` | nothing: the peer has promised to hold this model until this round |
 //! | `ID.yes` | nothing: the user wants a yes, which the peer signs once it is ready for the change |
+//! | `lock` | nothing: a process locks it while it signs a ballot |
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -77,9 +78,10 @@ impl Outbox {
     /// The disk fails.
     pub fn cast(&self, run: RunId, ballot: Ballot, keys: &Keys) -> Result<bool> {
         fs::create_dir_all(&self.0).with_context(|| format!("cannot create {}", self.0.display()))?;
-        // The peer and its user may vote at the same moment.
-        let folder = fs::File::open(&self.0)?;
-        folder.lock()?;
+        // The peer and its user may vote at the same moment. On NFS, the lock of a folder would hold on one machine only.
+        let path = self.0.join("lock");
+        let turn = fs::File::create(&path).and_then(|file| file.lock().map(|()| file));
+        let _turn = turn.with_context(|| format!("cannot lock {}", path.display()))?;
         if let Some(yes) = self.vote(ballot.amendment, keys.id()) {
             return Ok(yes);
         }

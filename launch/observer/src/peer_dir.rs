@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::types::RunId;
 
+pub(crate) use self::disk::last_holder;
 pub use self::disk::{free_disk, is_in_use, write_in_parts, write_whole};
 pub use self::own_settings::{Follow, KnownPeer, PeerFile};
 #[doc(hidden)]
@@ -100,6 +101,13 @@ impl PeerDir {
         if self.run_file().is_file() {
             return Ok(self);
         }
+        if self.has_slots() {
+            return Err(usage(format!(
+                "{} is the folder of --meet, and this command is about one peer; name a slot with --dir, such as {}",
+                self.0.display(),
+                self.0.join("peers/0").display()
+            )));
+        }
         let what = if self.0.exists() {
             "holds no peer (no run.toml)"
         } else {
@@ -109,6 +117,11 @@ impl PeerDir {
             "{} {what}; name a peer's directory with --dir",
             self.0.display()
         )))
+    }
+
+    /// Returns whether this is no peer's directory, but the folder of `--meet`.
+    pub(crate) fn has_slots(&self) -> bool {
+        !self.run_file().is_file() && ["peers", "tickets"].iter().all(|name| self.0.join(name).is_dir())
     }
 
     pub fn path(&self) -> &Path {

@@ -12,6 +12,7 @@ use gradient_verify::proof::Statement;
 use gradient_verify::proof::evaluation::{Evaluation, Input, Item, Total};
 use observer::output::{count, print_json, usage};
 use observer::peer_dir::PeerDir;
+use observer::slots;
 use serde_json::{Value, json};
 use tch::Device;
 use trainer::config::Precision;
@@ -212,7 +213,7 @@ fn held_out_dir(args: &EvalArgs) -> Result<PeerDir> {
             "eval --model: give a TEXT, --file or --ids to read; only a peer's directory has text for evaluation",
         ));
     }
-    args.source.dir.find()
+    slots::find(&args.source.dir)
 }
 
 /// Measures the loss on the text that the arguments name, and shows what the model expects next.

@@ -15,6 +15,7 @@ use observer::held_out::HeldOutLosses;
 use observer::output::{describe, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use observer::plain;
+use observer::slots;
 use serde_json::json;
 use tch::Device;
 use trainer::checkpoint::Dtype;
@@ -157,7 +158,7 @@ pub struct ExportArgs {
 pub fn export(args: &ExportArgs) -> Result<()> {
     must_be_new(&args.out, "OUT")?;
     if args.adapters {
-        return export_adapters(&args.source.dir.find()?, &args.out);
+        return export_adapters(&slots::find(&args.source.dir)?, &args.out);
     }
     let any = AnyModel::open(&args.source)?;
     let loaded = &any.loaded;
@@ -180,7 +181,7 @@ pub fn export(args: &ExportArgs) -> Result<()> {
         println!("It has no tokenizer.json: {why}");
     }
     match loaded.version {
-        Some(version) => write_contributors(&args.source.dir.find()?, Round(version.round), &args.out),
+        Some(version) => write_contributors(&slots::find(&args.source.dir)?, Round(version.round), &args.out),
         None => Ok(()),
     }
 }

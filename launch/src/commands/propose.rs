@@ -15,7 +15,7 @@ use observer::output::usage;
 
 use self::consequences::Change;
 use self::text::TextArgs;
-use super::vote::{Signer, SignerArgs};
+use super::vote::{Signer, SignerArgs, vote_with_all};
 use crate::ids::known_ids;
 use crate::peer::steering::ready;
 
@@ -43,11 +43,13 @@ pub struct ProposeArgs {
 }
 
 pub fn run(args: &ProposeArgs) -> Result<()> {
-    let text = args.text.prepare(&args.signer)?;
-    let signer = Signer::open(&args.signer)?;
+    let may_propose = |signer: &Signer| signer.chain.may_propose(&signer.first, &signer.keys.id());
+    let (acting, others) = args.signer.choose(may_propose);
+    let text = args.text.prepare(&acting)?;
+    let signer = Signer::open(&acting)?;
     let Signer { first, chain, dir, .. } = &signer;
     let author = signer.keys.id();
-    if !chain.may_propose(first, &author) {
+    if !may_propose(&signer) {
         return Err(usage(format!(
             "{} cannot propose an amendment: only stewards can, and members that have votes and are not on probation. Ask one of them, or let this peer train for some more rounds",
             author.short()
@@ -118,6 +120,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
             "the peer has not taken the amendment: another has passed meanwhile, or 16 of heavier members are open. See `murmur status`, and propose it again"
         );
     }
+    vote_with_all(&others, id, true);
     signer.report(id, args.signer.json)
 }
 

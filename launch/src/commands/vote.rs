@@ -17,8 +17,9 @@ use coordinatorless::wire::{Keys, Scheme};
 use observer::amendments::{Amendments, OpenAmendment};
 use observer::events::now;
 use observer::outbox::Outbox;
-use observer::output::{print_json, quoted, usage};
+use observer::output::{count, describe, print_json, quoted, usage};
 use observer::peer_dir::{DirArg, PeerDir, is_in_use};
+use observer::slots;
 use serde_json::json;
 
 use crate::peer::steering::withdrawal::withdrawal_of;
@@ -61,6 +62,49 @@ pub(super) struct SignerArgs {
     pub json: bool,
 }
 
+impl SignerArgs {
+    /// Returns the arguments of the peer that acts, and of the peers that vote with it. In the folder of `--meet`, the first
+    /// running slot that `suits` acts, and all others vote. The key of `--key-file` signs only once.
+    pub fn choose(&self, suits: impl Fn(&Signer) -> bool) -> (Self, Vec<Self>) {
+        let with = |dir| Self {
+            dir: DirArg { dir },
+            key_file: self.key_file.clone(),
+            json: self.json,
+        };
+        let running = slots::running(&self.dir).into_iter();
+        let mut all: Vec<Self> = running.map(|slot| with(Some(slot.path().to_owned()))).collect();
+        if all.is_empty() {
+            return (with(self.dir.dir.clone()), all);
+        }
+        let first = all
+            .iter()
+            .position(|one| Signer::open(one).is_ok_and(|signer| suits(&signer)));
+        let acting = all.remove(first.unwrap_or(0));
+        (acting, if self.key_file.is_some() { Vec::new() } else { all })
+    }
+}
+
+/// Votes with the further slots of `--meet`. One that cannot vote keeps no other from voting.
+pub(super) fn vote_with_all(others: &[SignerArgs], id: Hash, yes: bool) {
+    let mut voters = 0_u64;
+    for slot in others {
+        let vote = |signer: Signer| signer.must_have_vote().and_then(|()| signer.vote(id, yes));
+        match Signer::open(slot).and_then(vote) {
+            Ok(()) => voters += 1,
+            Err(error) => {
+                let path = slot.dir.dir.clone().unwrap_or_default();
+                tracing::warn!("the slot {} does not vote: {}", path.display(), describe(&error));
+            }
+        }
+    }
+    if voters > 0 {
+        eprintln!(
+            "The same vote goes to {} of this folder. `murmur status` shows when the tally includes it.",
+            count(voters, "further slot")
+        );
+    }
+}
+
 /// A running peer, and the key with which its user signs.
 pub(super) struct Signer {
     pub dir: PeerDir,
@@ -81,7 +125,7 @@ impl Signer {
     /// # Errors
     /// The peer does not run, its run has no amendments, or the key cannot be read (exit code 2).
     pub fn open(args: &SignerArgs) -> Result<Self> {
-        let dir = args.dir.find()?;
+        let dir = slots::find(&args.dir)?;
         let agreed = dir.agreed_config()?;
         if !Rules::of(agreed.settings.protocol).has_amendments() {
             return Err(usage(format!(
@@ -112,6 +156,17 @@ impl Signer {
             store,
             dir,
         })
+    }
+
+    fn must_have_vote(&self) -> Result<()> {
+        let me = self.keys.id();
+        if self.chain.member(&me).is_none() && !self.before.stewards.contains(&me) {
+            return Err(usage(format!(
+                "{} is neither a member nor a steward of this run, so it has no vote",
+                me.short()
+            )));
+        }
+        Ok(())
     }
 
     /// Votes on an amendment. The peer signs a yes of its own key only when it is ready for the change.
@@ -241,19 +296,20 @@ fn read_key(file: &PathBuf) -> Result<Keys> {
 }
 
 pub fn run(args: &VoteArgs) -> Result<()> {
-    let signer = Signer::open(&args.signer)?;
-    let (all, me) = (&signer.before, signer.keys.id());
-    let open = all.find(&args.amendment)?;
+    let (acting, others) = args.signer.choose(|signer| {
+        signer.before.find(&args.amendment).is_ok_and(|open| match args.vote {
+            Vote::Withdraw => open.motion.author == signer.keys.id(),
+            Vote::Yes | Vote::No => signer.must_have_vote().is_ok(),
+        })
+    });
+    let signer = Signer::open(&acting)?;
+    let open = signer.before.find(&args.amendment)?;
     let id = open.motion.id;
     if args.vote == Vote::Withdraw {
         return signer.withdraw(open, args.signer.json);
     }
-    if signer.chain.member(&me).is_none() && !all.stewards.contains(&me) {
-        return Err(usage(format!(
-            "{} is neither a member nor a steward of this run, so it has no vote",
-            me.short()
-        )));
-    }
+    signer.must_have_vote()?;
     signer.vote(id, args.vote == Vote::Yes)?;
+    vote_with_all(&others, id, args.vote == Vote::Yes);
     signer.report(id, args.signer.json)
 }

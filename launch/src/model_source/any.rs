@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
+use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::checkpoint::{Dtype, Origin, import_graph, import_parameters, is_captured};
@@ -48,7 +49,7 @@ impl AnyModel {
     pub fn open(args: &ModelArgs) -> Result<Self> {
         match &args.model {
             Some(path) => Self::of_path(&on_disk(path, is_model_file, "--model")?, "--model"),
-            None => Self::of_dir(&args.dir.find()?),
+            None => Self::of_dir(&slots::find(&args.dir)?),
         }
     }
 

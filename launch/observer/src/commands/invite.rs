@@ -15,6 +15,7 @@ use crate::events::Status;
 use crate::health::time;
 use crate::output::{count, print_json, usage};
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::slots;
 
 /// Longest life of a pass, in days.
 const MAX_DAYS: f64 = 3650.0;
@@ -47,7 +48,7 @@ pub(super) fn guest_list(dir: &PeerDir) -> Result<Option<GuestList>> {
 }
 
 pub(super) fn ticket(args: &DirArg) -> Result<()> {
-    let dir = args.find()?;
+    let dir = slots::find(args)?;
     println!("{}", Status::of(&dir)?.fresh_ticket(&dir)?);
     // The ticket is valid even if the records cannot be read.
     if guest_list(&dir).is_ok_and(|list| list.is_some()) {

@@ -34,6 +34,7 @@ use crate::legacy;
 use crate::names::NameColumn;
 use crate::output::{count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
+use crate::slots;
 
 #[derive(Debug, Subcommand)]
 pub enum LedgerCommand {
@@ -72,12 +73,12 @@ pub struct ShowArgs {
 pub fn run(command: &LedgerCommand) -> Result<()> {
     match command {
         LedgerCommand::Show(ShowArgs { dir, json, member }) => match member {
-            Some(digits) => show_member(&dir.find()?, digits, *json),
-            None => show(&dir.find()?, *json),
+            Some(digits) => show_member(&slots::find(dir)?, digits, *json),
+            None => show(&slots::find(dir)?, *json),
         },
         LedgerCommand::Verify(args) => match &args.predecessor {
-            Some(earlier) => verify_predecessor(&args.dir.find()?, &PeerDir::new(earlier), args.json),
-            None => verify_command(&args.dir.find()?, args.json),
+            Some(earlier) => verify_predecessor(&slots::find(&args.dir)?, &PeerDir::new(earlier), args.json),
+            None => verify_command(&slots::find(&args.dir)?, args.json),
         },
     }
 }

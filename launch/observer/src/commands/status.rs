@@ -1,6 +1,7 @@
 //! `murmur status` and `wait`: they read the status file that a peer writes, so they need no connection to it.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,7 @@ use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
 use crate::rest::{Traffic, due};
 use crate::sets::{self, SetStatus};
+use crate::slots;
 
 /// How often `murmur wait` reads the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -45,7 +47,7 @@ struct Totals {
 }
 
 pub fn status(args: &StatusArgs) -> Result<()> {
-    let dir = args.dir.find()?;
+    let dir = slots::find(&args.dir)?;
     let (sharing, traffic) = (dir.sharing().unwrap_or_default(), Traffic::read(dir.path()));
     let (status, live) = match (Status::present(&dir), due(dir.path(), &sharing, &traffic, now())) {
         (Some(present), _) => present,
@@ -111,14 +113,14 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     let names = NameColumn::new(&names, status.members.iter().map(|member| member.id));
     status.members.iter().for_each(|member| print_member(member, &names));
     sets.iter().for_each(|set| println!("set      {}", set.in_words()));
-    print_amendments(&amendments, &dir);
+    print_amendments(&amendments, args.dir.dir.as_deref().unwrap_or(dir.path()));
     Ok(())
 }
 
 /// The most amendments that `murmur status` lists of those that have passed.
 const PASSED_SHOWN: usize = 5;
 
-fn print_amendments(all: &Amendments, dir: &PeerDir) {
+fn print_amendments(all: &Amendments, dir: &Path) {
     let ids = |ids: &[PeerId]| ids.iter().map(PeerId::short).collect::<Vec<_>>().join(", ");
     if !all.stewards.is_empty() {
         println!("stewards {}", ids(&all.stewards));
@@ -136,7 +138,7 @@ fn print_amendments(all: &Amendments, dir: &PeerDir) {
     for open in &all.open {
         let (id, author) = (open.motion.id.short(), open.motion.author.short());
         println!("open     {id} by {author}: {}", open.motion.in_words());
-        println!("         {}", open.standing(dir.path(), now()));
+        println!("         {}", open.standing(dir, now()));
     }
 }
 
@@ -275,7 +277,7 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
     let mut written = None;
     loop {
         let dir = match &given {
-            Some(dir) => Some(dir.clone()),
+            Some(dir) => Some(slots::newest(dir).unwrap_or_else(|| dir.clone())),
             None => PeerDir::only()?,
         };
         // A peer writes its last status before the end.

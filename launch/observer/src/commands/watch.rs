@@ -26,6 +26,7 @@ use crate::events::{Status, Tail, now};
 use crate::news::event_line;
 use crate::output::{Progress, complain, exit_without_reader, is_screen};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
+use crate::slots;
 
 /// How often the peer's files are read.
 const POLL: Duration = Duration::from_millis(400);
@@ -43,7 +44,7 @@ pub struct WatchArgs {
 /// # Errors
 /// There is no such peer (exit code 2), or the terminal fails.
 pub fn run(args: &WatchArgs) -> Result<()> {
-    let dir = args.dir.find()?;
+    let dir = slots::find(&args.dir)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if !is_screen(&std::io::stdout()) {
         return runtime.block_on(until_signal(print_lines(&dir)));

@@ -42,6 +42,7 @@ use crate::amendments::Amendments;
 use crate::events::Status;
 use crate::output::usage;
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::slots;
 
 /// The default port. If it is taken, the page gets any free port.
 const PORT: u16 = 8642;
@@ -76,7 +77,7 @@ struct Site {
 /// # Errors
 /// There is no such peer, or the address is taken (exit code 2).
 pub fn run(args: &WebArgs) -> Result<()> {
-    let dir = args.dir.find()?;
+    let dir = slots::find(&args.dir)?;
     let feed = Feed::open(dir.clone());
     let site = Arc::new(Site {
         dir,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::{Diagnosis, Health, State, disk_health, time};
 use crate::output::usage;
-use crate::peer_dir::{PeerDir, is_in_use, write_whole};
+use crate::peer_dir::{PeerDir, is_in_use, last_holder, write_whole};
 
 const STATUS: &str = "status.json";
 /// Minimum time in seconds between two written statuses that differ only in traffic and disk space.
@@ -234,10 +234,11 @@ impl Status {
         })
     }
 
-    /// Returns whether the peer that wrote this in `dir` is still running.
+    /// Returns whether the peer that wrote this in `dir` is still running, on any machine that shares the directory.
     pub fn is_live(&self, dir: &PeerDir) -> bool {
-        // Looks for the process first: testing the lock of a stopped peer could disturb a peer that is just starting.
-        Path::new("/proc").join(self.pid.to_string()).exists() && is_in_use(dir.path())
+        // The lock alone would not do: a peer that is just starting holds it, while the status is that of an earlier process.
+        let is_here = || Path::new("/proc").join(self.pid.to_string()).exists();
+        (last_holder(dir.path()) == Some(self.pid) || is_here()) && is_in_use(dir.path())
     }
 
     /// Returns the status in a peer's directory as it holds now, and whether the peer is running.
@@ -369,6 +370,24 @@ mod tests {
         for text in [&read.name, &read.members[0].state, &read.health.unwrap().text] {
             assert_eq!(text, "\u{fffd}[2J\u{fffd}round 9");
         }
+    }
+
+    #[test]
+    fn a_peer_on_another_machine_is_live_while_it_holds_the_lock() {
+        let home = tempfile::tempdir().unwrap();
+        let (dir, path) = (PeerDir::new(home.path()), home.path().join("lock"));
+        // No process of Linux has this id.
+        let status = Status {
+            pid: 1 << 23,
+            ..status()
+        };
+        std::fs::write(&path, format!("{}\n", status.pid)).unwrap();
+        assert!(!status.is_live(&dir));
+        let lock = std::fs::File::open(&path).unwrap();
+        lock.lock().unwrap();
+        assert!(status.is_live(&dir));
+        std::fs::write(&path, format!("{}\n", status.pid + 1)).unwrap();
+        assert!(!status.is_live(&dir), "the next process has written no status yet");
     }
 
     #[test]

@@ -12,6 +12,11 @@ pub fn is_in_use(dir: &Path) -> bool {
     File::open(dir.join("lock")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
+/// Returns the id of the process that has locked a peer's directory last. That process may run on another machine.
+pub(crate) fn last_holder(dir: &Path) -> Option<u32> {
+    fs::read_to_string(dir.join("lock")).ok()?.trim().parse().ok()
+}
+
 /// Returns the bytes that this user can still write to the disk of a folder, which need not exist yet.
 pub fn free_disk(folder: &Path) -> Result<u64> {
     let folder = std::path::absolute(folder)?;
