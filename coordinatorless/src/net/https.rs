@@ -1,6 +1,7 @@
 //! How this machine reaches relays and web servers: the certificates that it trusts, and its proxy.
 
 use std::net::IpAddr;
+use std::sync::Once;
 
 use hyper_util::client::proxy::matcher::Matcher;
 use iroh_relay::tls::CaTlsConfig;
@@ -22,10 +23,25 @@ pub fn authorities() -> CaTlsConfig {
 
 /// Returns the HTTP proxy for a relay, by the variables `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`. A
 /// relay on this machine or at a private address needs none. iroh's own reading of the variables ignores `NO_PROXY`.
+///
+/// Warns once if the variables name another kind of proxy, such as SOCKS.
 pub fn proxy_for(relay: &Url) -> Option<Url> {
-    proxy_by(relay, |name| std::env::var(name).ok())
+    static TOLD: Once = Once::new();
+    let proxy = proxy_by(relay, |name| std::env::var(name).ok())?;
+    if matches!(proxy.scheme(), "http" | "https") {
+        return Some(proxy);
+    }
+    // The rest of the address may hold a password.
+    TOLD.call_once(|| {
+        tracing::warn!(
+            "the environment names a {} proxy, but relays are reached only through an HTTP proxy, so Murmur connects to them directly. If your network forbids that, name an HTTP proxy in HTTPS_PROXY",
+            proxy.scheme()
+        );
+    });
+    None
 }
 
+/// Returns the proxy that the variables name for a relay, of whichever kind.
 fn proxy_by(relay: &Url, variable: impl Fn(&str) -> Option<String>) -> Option<Url> {
     let host = relay.host_str()?.trim_matches(['[', ']']).trim_end_matches('.');
     if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| network(ip).is_some()) {
@@ -44,9 +60,7 @@ fn proxy_by(relay: &Url, variable: impl Fn(&str) -> Option<String>) -> Option<Ur
     } else {
         format!("http://{text}")
     };
-    let proxy = Url::parse(&text)
-        .ok()
-        .filter(|proxy| matches!(proxy.scheme(), "http" | "https"))?;
+    let proxy = Url::parse(&text).ok()?;
     let rules = Matcher::builder()
         .all(proxy.as_str())
         .no(setting("no").unwrap_or_default());
@@ -76,7 +90,9 @@ mod tests {
         );
         assert_eq!(proxy(relay, &[set, ("NO_PROXY", "a.test, .example.org")]), None);
         assert_eq!(proxy(relay, &[("HTTP_PROXY", "http://plain")]), None);
-        assert_eq!(proxy(relay, &[("ALL_PROXY", "socks5://proxy")]), None);
+        let socks = ("ALL_PROXY", "socks5://proxy");
+        assert_eq!(proxy(relay, &[socks]).unwrap(), "socks5://proxy");
+        assert_eq!(proxy(relay, &[socks, ("NO_PROXY", ".example.org")]), None);
         for near in ["https://localhost:3340", "https://192.168.1.2", "https://[::1]"] {
             assert_eq!(proxy(near, &[set]), None, "{near}");
         }

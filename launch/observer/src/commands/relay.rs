@@ -1,7 +1,8 @@
 //! `murmur relay`: runs a relay, which connects peers that cannot reach each other directly.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -10,6 +11,8 @@ use coordinatorless::net::{RelayCertificate, RelayServer};
 use crate::output::{Bytes, complain, usage};
 
 const DEFAULT_BIND: &str = "0.0.0.0:3340";
+/// How often the certificate's files are checked. The server reads them as often, and says nothing if that fails.
+const CHECK_EVERY: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Args)]
 pub struct RelayArgs {
@@ -48,9 +51,25 @@ pub fn run(args: &RelayArgs) -> Result<()> {
         };
         let server = server.map_err(|error| usage(format!("cannot listen on {bind}: {error}")))?;
         announce(args, server.addr().context("the relay has no address")?);
+        if let Some((cert, key)) = args.cert.clone().zip(args.key.clone()) {
+            tokio::spawn(async move {
+                loop {
+                    tokio::time::sleep(CHECK_EVERY).await;
+                    renewal_failure(&cert, &key).await.inspect(|text| complain(text));
+                }
+            });
+        }
         tokio::signal::ctrl_c().await?;
         Ok(server.shutdown().await?)
     })
+}
+
+/// Returns a warning if a running relay cannot take over the certificate that its files hold now.
+async fn renewal_failure(cert: &Path, key: &Path) -> Option<String> {
+    let why = RelayCertificate::open(cert, key).await.err()?;
+    Some(format!(
+        "the certificate cannot be renewed: {why}. Repair the files, or peers will refuse this relay when its certificate expires, if not earlier"
+    ))
 }
 
 /// Prints the address for scripts, and tells the user how peers use the relay.
@@ -72,5 +91,19 @@ fn announce(args: &RelayArgs, at: SocketAddr) {
     }
     if args.max_rate.is_none() {
         eprintln!("Every program that uses iroh can use it, at any rate. To limit that, give --max-rate.");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_renewal_that_cannot_be_read_is_named() {
+        let home = tempfile::tempdir().unwrap();
+        let [cert, key] = ["cert.pem", "key.pem"].map(|name| home.path().join(name));
+        std::fs::write(&cert, "").unwrap();
+        let warning = renewal_failure(&cert, &key).await.unwrap();
+        assert!(warning.contains("cert.pem has no certificate"), "{warning}");
     }
 }
