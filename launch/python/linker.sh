@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The linker for the wheel's programs. It calls cc with rustc's arguments, but lets the program find libtorch in the package
 # `torch` of the environment where it is installed. So one wheel serves every Python, with and without a GPU.
+# `murmur` also looks in other places before it starts that program; see launch/observer/src/libtorch.rs.
 set -euo pipefail
 
 arguments=()

@@ -68,6 +68,7 @@ libtorch=$(libtorch_for_wheel)
 write_command
 fetch_plays
 variable LIBTORCH "$libtorch"
+variable MURMUR_WHEEL_TORCH "$TORCH_VERSION"
 # The wheel shares the compiled libraries with ordinary builds. Its programs go into a folder of their own, since they
 # find libtorch only where they are installed.
 target=$(target_folder)

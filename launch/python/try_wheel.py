@@ -108,6 +108,31 @@ def the_examples_work():
             assert curve.encode() in next(Path().glob(log)).read_bytes(), f"{log} has no {curve}"
 
 
+def libtorch_is_found_outside_the_environment() -> None:
+    installed = next(Path("env").glob("lib/python3.*/site-packages")).absolute()
+    run("uv", "venv", "bare")
+    run("uv", "pip", "install", "--python", "bare", "--no-deps", WHEEL)
+    packages = next(Path("bare").glob("lib/python3.*/site-packages"))
+    command = ["bare/bin/murmur", "plan", "small", "--members", "2"]
+    assert "has found none" in run(*command, code=2)
+
+    # The environment inherits PyTorch, as from a cluster's module.
+    (packages / "parent.pth").write_text(str(installed))
+    run(*command)
+
+    # The user has another version, and Murmur its own copy in the folder that the message names.
+    (packages / "torch/lib").mkdir(parents=True)
+    for name, text in [("__init__.py", ""), ("lib/libtorch_cpu.so", ""), ("version.py", "__version__ = '9.9.0'")]:
+        (packages / "torch" / name).write_text(text)
+    advice = re.search(r"only 9\.9\.0 .* pip install --target (\S+) torch==", run(*command, code=2))
+    assert advice
+    own = Path(advice[1])
+    own.parent.mkdir(parents=True, exist_ok=True)
+    own.symlink_to(installed)
+    run(*command)
+    own.unlink()
+
+
 def waiting_for_a_failed_peer_gives_its_message():
     printed = run("env/bin/python", "-c", "import murmur; murmur.new('none.toml').wait('round>=1', timeout=60)", code=1)
     assert "none.toml" in printed.split("Failed: ")[-1], printed
@@ -120,6 +145,7 @@ def main():
     install(*FOR_CPU, WHEEL)
     print(f"-- {WHEEL} ({WHEEL.stat().st_size / 1e6:.0f} MB) was installed in {time.monotonic() - begun:.1f} s", flush=True)
     one_command_joins_a_run()
+    libtorch_is_found_outside_the_environment()
     the_examples_work()
     waiting_for_a_failed_peer_gives_its_message()
     if "--transformers" in sys.argv:

@@ -9,8 +9,12 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use observer::commands::rest;
-use observer::output;
 use observer::spinning::short_spin;
+use observer::{libtorch, output};
+
+/// The version of PyTorch whose libtorch `murmur-compute` needs, if this is a build for the Python package. Other builds have
+/// libtorch's folder written into them. `launch/python/prepare.sh` sets the variable.
+const WHEEL_TORCH: Option<&str> = option_env!("MURMUR_WHEEL_TORCH");
 
 /// The commands of `murmur-compute`, for `murmur --help`. `tests/cli.rs` compares the lists of both programs.
 const COMPUTING: [(&str, &str); 18] = [
@@ -105,15 +109,18 @@ fn outline() -> clap::Command {
 /// Replaces this process by `murmur-compute` with the same arguments.
 ///
 /// # Errors
-/// The program cannot be started.
+/// The program cannot be started, or its libtorch is missing.
 fn become_compute(words: &[OsString]) -> Result<()> {
     let own = std::env::current_exe().and_then(std::fs::canonicalize);
     let own = own.context("cannot find out where this program is")?;
     let program = own.with_file_name("murmur-compute");
+    let torch = WHEEL_TORCH.zip(own.parent());
+    let search_path = torch.map(|(version, folder)| libtorch::search_path(version, folder));
     let error = Command::new(&program)
         .arg0("murmur")
         .args(words)
         .envs(short_spin())
+        .envs(search_path.transpose()?)
         .exec();
     Err(error).with_context(|| {
         format!(

@@ -11,6 +11,7 @@
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
 //! - [`names`]: members' names in tables.
 //! - [`folders`]: the user's own folders.
+//! - `libtorch`: where the Python package's programs find it.
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`passes`]: its pass for a private run.
 //! - [`carried`]: the points that a successor run carries over.
@@ -22,8 +23,8 @@
 //! - [`sets`]: the data sets of its run. `held_out`: its losses on them.
 //! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
-//! - [`news`]: its events in words.
 //! - `slots`: the peers in the folder of `--meet`.
+//! - [`news`]: its events in words.
 //! - [`commands`]: one file for each command, with its arguments.
 
 // Tests also call the deprecated functions, which must keep working.
@@ -48,6 +49,8 @@ pub mod health;
 #[doc(hidden)]
 pub mod held_out;
 pub mod legacy;
+#[doc(hidden)]
+pub mod libtorch;
 pub mod names;
 pub mod news;
 pub mod outbox;
@@ -63,7 +66,7 @@ pub mod rest;
 pub mod sets;
 #[doc(hidden)]
 pub mod signals;
-pub mod spinning;
-pub mod typed;
 #[doc(hidden)]
 pub mod slots;
+pub mod spinning;
+pub mod typed;

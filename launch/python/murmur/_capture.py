@@ -25,6 +25,8 @@ from ._refusal import Refused, explained, source
 
 # A gradient may differ by this share of its own length, plus a hundredth of this share of the whole gradient's length.
 TOLERANCE = 1e-3
+# .ci/nightly.sh tests this version.
+OLDEST_TORCH = (2, 8)
 
 
 def capture(
@@ -38,6 +40,9 @@ def capture(
 ) -> dict[str, Any]:
     """See `murmur.capture`. `shape` is `(micro_batch, seq_len)`."""
     folder = Path(folder)
+    if tuple(map(int, torch.__version__.split(".")[:2])) < OLDEST_TORCH:
+        oldest = ".".join(map(str, OLDEST_TORCH))
+        raise Refused(None, f"this Python has PyTorch {torch.__version__}. Capture the model with PyTorch {oldest} or newer")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise Refused(None, f"{folder} is not empty. Delete it, or name another folder")
     if not isinstance(model, torch.nn.Module):

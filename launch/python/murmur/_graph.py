@@ -11,6 +11,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
+from unittest import mock
 
 import torch
 
@@ -45,11 +46,19 @@ WRITES = (
 )
 
 
+def _annotated(notes: dict[str, Any]) -> Any:
+    """Returns a context in which each new node of the graph gets these notes."""
+    if hasattr(torch.fx.traceback, "annotate"):
+        return torch.fx.traceback.annotate(notes)
+    # PyTorch has that function from 2.10 on.
+    return mock.patch.dict(torch.fx.traceback.get_current_meta(), custom=notes)
+
+
 class _Lines(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     """Notes in each node of the graph the line that calls its operation."""
 
     def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        with torch.fx.traceback.annotate({"line": own_line(traceback.walk_stack(sys._getframe()))}):
+        with _annotated({"line": own_line(traceback.walk_stack(sys._getframe()))}):
             return function(*args, **(kwargs or {}))
 
 
