@@ -26,6 +26,8 @@ obstacle() {
     "needs browser") has_browser || echo "needs chromedriver, and axe.min.js in MURMUR_AXE; .ci/run installs both" ;;
     "needs pypi") reaches_pypi || echo "pip cannot reach its package index" ;;
     "needs release") [[ -x "${MURMUR_RELEASED:-}" ]] || echo "needs the last release's program in MURMUR_RELEASED; launch/murmur nightly builds it" ;;
+    "needs cuda libraries") [[ -e "${MURMUR_CUDA_LIBRARIES:+${MURMUR_CUDA_LIBRARIES##*:}/libcuda.so.1}" ]] ||
+      echo "needs the folders of libtorch_cuda.so and libcuda.so.1 in MURMUR_CUDA_LIBRARIES; launch/murmur nightly fetches them" ;;
     "needs no nccl") ! has_nccl || echo "needs a machine without NCCL" ;;
     *) echo "marked as ignored: $1" ;;
   esac

@@ -12,6 +12,8 @@ source "$root/.ci/rust_tests.sh"
 
 # The commit whose peers are updated to this one in a test.
 readonly LAST_RELEASE=f6cd1576
+# The oldest and the newest PyTorch with which the book says that capturing works.
+readonly CAPTURING_TORCH=(2.8.0 2.16.0)
 
 # once NAME ARGS...: one command of murmur-lab.
 once() { step "$1" in_root "$lab" "${@:2}"; }
@@ -25,6 +27,15 @@ check_wheel_with_transformers() {
   try_wheel --transformers
 }
 
+# capture_with VERSION: captures and trains modules in a Python that has another PyTorch than the program. Downloads 3 GB once.
+capture_with() (
+  # shellcheck source=../launch/python/wheel.sh
+  source "$root/launch/python/wheel.sh"
+  use_uv || exit 1
+  MURMUR_BINARY="$binary" uv run --quiet --no-project --python "$(command -v python3)" --with "torch==$1" \
+    python "$root/launch/python/tests/test_own_model.py" Capture Meaning
+)
+
 # compare_with_peers FILE [PROGRAM...]: runs a test that needs the libraries of Hugging Face, and these programs.
 compare_with_peers() (
   for program in "${@:2}"; do has "$program" || cannot_run "needs llama.cpp's $program on the PATH"; done
@@ -35,10 +46,20 @@ compare_with_peers() (
     --with "torch==$TORCH_VERSION,transformers==5.27.1,peft==0.22.0,lm-eval==0.4.13,sentencepiece" python "$root/launch/tests/peers/$1"
 )
 
+# fetch_cuda FOLDER: installs PyTorch with its libraries for GPUs, and the library of NVIDIA's driver. Neither needs a card.
+fetch_cuda() (
+  has micromamba || cannot_run "needs micromamba, to install the library of NVIDIA's driver"
+  # shellcheck source=../launch/python/wheel.sh
+  source "$root/launch/python/wheel.sh"
+  use_uv || exit 1
+  uv pip install --quiet --python "$(command -v python3)" --target "$1" "torch==$TORCH_VERSION"
+  [[ -e "$1/driver/cuda-compat/libcuda.so.1" ]] || micromamba create --quiet -y -p "$1/driver" -c conda-forge cuda-compat=13.2.0
+)
+
 # nightly [--from STEP] [DIR]: runs all steps, or those from STEP on, whatever fails, and returns 1 if anything did. DIR is the
 # folder for their output [target/nightly].
 nightly() {
-  local scenario cheat newest protocol
+  local scenario cheat newest protocol version
   if [[ "${1:-}" == --from && -n "${2:-}" ]]; then
     from_step=$2
     shift 2
@@ -55,6 +76,8 @@ nightly() {
   step build in_root cargo test "${WORKSPACE[@]}" --no-run
   export MURMUR_RELEASED="${MURMUR_RELEASED:-$cache/releases/$LAST_RELEASE/murmur}"
   step "last release" "$root/launch/tests/released/build.sh" "$LAST_RELEASE" "${MURMUR_RELEASED%/*}"
+  export MURMUR_CUDA_LIBRARIES="$cache/cuda/torch/lib:$cache/cuda/driver/cuda-compat"
+  step "libraries of CUDA" fetch_cuda "$cache/cuda"
   # These are the tests that the gate names as too long. `rust_tests` prints them as one step, named "tests".
   if is_wanted tests; then rust_tests long; fi
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"
@@ -109,6 +132,7 @@ nightly() {
   step fuzz-targets in_root cargo check --release --locked --manifest-path launch/lab/fuzz/Cargo.toml
   # Downloads 2.6 GB once.
   step wheel check_wheel_with_transformers
+  for version in "${CAPTURING_TORCH[@]}"; do step "capturing with PyTorch $version" capture_with "$version"; done
   step "exports in transformers and llama.cpp" compare_with_peers test_exports.py llama-simple convert_hf_to_gguf.py
   step "scores of lm-evaluation-harness" compare_with_peers test_harness.py
   # Last, for it is the longest; it goes on where an earlier night was stopped.

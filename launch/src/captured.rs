@@ -3,15 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use observer::output::thousands;
-use observer::peer_dir::PeerDir;
+use observer::peer_dir::{PeerDir, PeerFile};
 use tch::Device;
-use trainer::graph::{FAILURE, Graph, Outline, Sandbox};
+use trainer::architecture::Architecture;
+use trainer::config::TrainingConfig;
+use trainer::gradient::Gradients;
+use trainer::graph::{FAILURE, FAILURE_ON_GPU, Graph, GraphError, Outline, Sandbox};
 use trainer::model::Model;
+
+use crate::device::devices;
 
 /// With the value `off`, the process that runs a graph may use files and the network.
 const SANDBOX: &str = "MURMUR_SANDBOX";
+/// A tiny model with which a sandbox is tried: an embedding and a head.
+const TRIAL: &str = include_str!("captured/trial.json");
 
 /// Reads and checks the graph of a peer's run.
 ///
@@ -55,6 +62,62 @@ pub fn sandboxed(
 pub fn for_inference(graph: &Arc<Graph>, device: Device) -> Result<Model> {
     let threads = usize::try_from(tch::get_num_threads()).unwrap_or(1);
     sandboxed(graph, 1, device, threads, Duration::MAX)
+}
+
+/// Computes one gradient of a tiny graph in a sandbox on `device`.
+///
+/// # Errors
+/// The sandbox does not work here. The message says what to do.
+pub fn try_sandbox(device: Device) -> Result<()> {
+    let compute = || {
+        let graph = Arc::new(Graph::from_json::<GraphError>(TRIAL.as_bytes(), |_, _| Ok(()))?);
+        let (outline, mut model) = (graph.outline(), sandboxed(&graph, 1, device, 1, Duration::MAX)?);
+        model.load_flat(&vec![0.1; outline.param_count()])?;
+        let training = TrainingConfig {
+            seq_len: outline.seq_len,
+            batch_sequences: 1,
+            ..TrainingConfig::default()
+        };
+        Gradients::new(&model, &training)?.compute(&model, &[vec![1; outline.seq_len + 1]])?;
+        anyhow::Ok(())
+    };
+    compute().map_err(|error| {
+        let text = format!("{error:#}");
+        let why = [FAILURE_ON_GPU, FAILURE]
+            .iter()
+            .find_map(|start| text.split_once(&format!("{start}: ")));
+        let why = why.map_or(text.as_str(), |(_, why)| why);
+        anyhow!(
+            "the sandbox for a run's own model does not work here: {why}. {}",
+            remedy(why, device)
+        )
+    })
+}
+
+fn remedy(why: &str, device: Device) -> String {
+    let unconfined = format!("set {SANDBOX}=off if you trust the run's founder with your files");
+    match device.is_cuda() {
+        // CUDA reports a card in exclusive-process mode with these words. The peer itself has that card's only context.
+        true if why.contains("busy or unavailable") => {
+            "A peer and its sandbox both use the card, so it needs the compute mode Default; see `nvidia-smi -q`. Otherwise use --device cpu".to_owned()
+        }
+        true => format!("Use --device cpu, or {unconfined}"),
+        false => format!("Use another machine, or {unconfined}"),
+    }
+}
+
+/// Checks that a new peer can train this model, before anything of its run is prepared or downloaded.
+///
+/// # Errors
+/// The model is a graph, and [`try_sandbox`] fails.
+pub fn must_have_sandbox(model: &Architecture, local: &PeerFile) -> Result<()> {
+    match model.outline() {
+        Some(_) => devices(local.device.as_deref())?
+            .into_iter()
+            .take(1)
+            .try_for_each(try_sandbox),
+        None => Ok(()),
+    }
 }
 
 /// Returns the sandbox's own words in the text of an error, if the run's graph has failed.

@@ -2,7 +2,7 @@
 
 mod cli;
 mod doctor;
-mod graph;
+pub(crate) mod graph;
 mod hub;
 mod init;
 mod learned;

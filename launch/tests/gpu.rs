@@ -2,6 +2,7 @@
 
 mod doctor;
 mod faults;
+mod graph;
 mod inference;
 mod swarm;
 mod training;

@@ -6,10 +6,10 @@
 //! registers itself when it is loaded, which must happen before libtorch first looks for devices. So all code counts
 //! GPUs through [`gpus`], which loads it first.
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, c_char, c_int, c_long};
 use std::sync::LazyLock;
 
-use tch::{Device, TchError, Tensor};
+use tch::{Device, Kind, TchError, Tensor};
 
 use crate::cpu::product;
 
@@ -18,11 +18,13 @@ mod driver;
 use driver::Gpu;
 pub use driver::driver_version;
 
-/// The version of CUDA that libtorch's CUDA part needs of the driver.
-const CUDA: (u32, u32) = (13, 0);
+/// PyTorch's build for older drivers and cards, and the major version of its CUDA.
+const OLDER_BUILD: &str = "PyTorch's build cu126 (see \"An older driver or card\" in Murmur's book)";
+const OLDER_CUDA: u32 = 12;
 
 unsafe extern "C" {
     fn murmur_load_cuda() -> *const c_char;
+    fn murmur_cuda_version() -> c_long;
     fn murmur_allow_tf32(allowed: bool);
     fn murmur_allows_tf32() -> bool;
     fn murmur_round_bf16_sums_once();
@@ -116,6 +118,13 @@ pub(crate) fn is_before_ampere(device: Device) -> bool {
     matches!(device, Device::Cuda(index) if OLD.get(index) == Some(&true))
 }
 
+/// Returns whether attention on a GPU is computed in fp32 if the working precision is `kind`. libtorch's fused kernel
+/// for bf16 needs compute capability 8.0, and heads of at most 256 numbers. Without a fused kernel, libtorch would keep
+/// the scores of all pairs of positions for the backward pass.
+pub(crate) fn attends_in_fp32(head_dim: usize, kind: Kind, device: Device) -> bool {
+    device.is_cuda() && (kind == Kind::Float || head_dim > 256 || is_before_ampere(device))
+}
+
 /// Returns the memory of freed tensors to the driver. libtorch otherwise keeps it for later tensors, so it does not
 /// count as free.
 pub fn release_gpu_cache() {
@@ -136,21 +145,58 @@ pub fn why_no_gpu() -> String {
     match &*REFUSAL {
         Some(refusal) => format!("this libtorch computes on CPUs only ({refusal})"),
         None => old_driver().unwrap_or_else(|| {
-            "libtorch has its CUDA part, but no NVIDIA driver of version 580 or newer shows a device".to_owned()
+            let driver = driver_version().map_or_else(
+                || format!("no NVIDIA driver of version {} or newer shows a device", first_driver()),
+                |(major, minor)| format!("the NVIDIA driver for CUDA {major}.{minor} shows no device"),
+            );
+            format!("libtorch has its CUDA part, but {driver}")
         }),
+    }
+}
+
+/// Returns the major version of CUDA for which libtorch is built, or 0 without its CUDA part. Every driver for that major
+/// version runs it (NVIDIA's "minor version compatibility").
+fn cuda_major() -> u32 {
+    if REFUSAL.is_some() {
+        return 0;
+    }
+    // SAFETY: this reads a constant of libtorch's CUDA part. It throws nothing.
+    u32::try_from(unsafe { murmur_cuda_version() } / 1000).unwrap_or(0)
+}
+
+/// Returns the first version of NVIDIA's driver that runs libtorch's CUDA part.
+fn first_driver() -> u32 {
+    if cuda_major() == OLDER_CUDA { 525 } else { 580 }
+}
+
+/// Explains to a user why libtorch has no kernels for a card.
+#[doc(hidden)]
+pub fn why_no_kernels() -> String {
+    match cuda_major() {
+        OLDER_CUDA => {
+            "this build of PyTorch has no kernels for the GPU. The newest cards need its default build".to_owned()
+        }
+        _ => format!(
+            "this PyTorch cannot compute on the GPU. It needs an NVIDIA card of compute capability 7.5 or higher, such as a GTX 16xx or an RTX. For a GTX 10xx, P100 or V100, install {OLDER_BUILD}"
+        ),
     }
 }
 
 /// Explains to a user that the driver is too old for libtorch's CUDA part, if that is why there is no GPU.
 pub fn old_driver() -> Option<String> {
-    let lacks_driver = |version: &(u32, u32)| *version < CUDA && REFUSAL.is_none() && gpus() == 0;
+    let lacks_driver = |version: &(u32, u32)| version.0 < cuda_major() && gpus() == 0;
     let (major, minor) = driver_version().filter(lacks_driver)?;
     // WSL2 shows the GPU as this file, and uses the driver of Windows.
     let is_wsl = std::path::Path::new("/dev/dxg").exists();
     let place = if is_wsl { " on Windows, not inside WSL2" } else { "" };
+    let other = match major {
+        OLDER_CUDA => format!(", or {OLDER_BUILD}"),
+        _ => String::new(),
+    };
     Some(format!(
-        "the NVIDIA driver supports CUDA {major}.{minor}, but libtorch needs {}.{}: install driver 580 or newer{place}",
-        CUDA.0, CUDA.1
+        "the NVIDIA driver supports CUDA {major}.{minor}, but libtorch needs {}.0: install driver {} or newer{place}{other}",
+        cuda_major(),
+        first_driver()
     ))
 }
 
@@ -163,8 +209,8 @@ pub fn multiply(out: &Tensor, a: &Tensor, b: &Tensor) -> Result<(), TchError> {
     product(out, a, b, false)
 }
 
-/// Allows or forbids CUDA devices to round the factors of fp32 matrix products to TF32. The setting holds for the whole
-/// process.
+/// Allows or forbids CUDA devices to round the factors of fp32 matrix products and convolutions to TF32. The setting holds
+/// for the whole process.
 pub fn allow_tf32(allowed: bool) {
     // SAFETY: this sets one flag of libtorch's. It throws nothing.
     unsafe { murmur_allow_tf32(allowed) };

@@ -24,7 +24,7 @@ use tch::{Device, Kind, Reduction, Tensor};
 
 use crate::config::{ConfigError, Family, LoraConfig, ModelConfig, Precision, RopeScaling};
 use crate::cpu::{host_slice, host_slice_mut, host_vec, in_pairs, upload, widened};
-use crate::device::is_before_ampere;
+use crate::device::attends_in_fp32;
 use crate::placement::Placement;
 
 mod engine;
@@ -440,7 +440,10 @@ impl Model {
         if let Some(cached) = cached {
             (k, v) = cached.with(&k, &v);
         }
-        let (mut shared, in_fp32) = (kv_heads != heads, attends_in_fp32(&self.config, q.kind(), q.device()));
+        let (mut shared, in_fp32) = (
+            kv_heads != heads,
+            attends_in_fp32(self.config.head_dim(), q.kind(), q.device()),
+        );
         if in_fp32 {
             [q, k, v] = [q, k, v].map(|t| t.to_kind(Kind::Float));
         }
@@ -488,13 +491,6 @@ impl Model {
         let mut gradients = Tensor::f_run_backward(&[&loss], &[&self.flat], false, false)?;
         Ok((loss.detach(), gradients.swap_remove(0)))
     }
-}
-
-/// Returns whether attention on a GPU is computed in fp32 if the working precision is `kind`. libtorch's fused kernel
-/// for bf16 needs compute capability 8.0, and heads of at most 256 numbers. Without a fused kernel, libtorch would keep
-/// the scores of all pairs of positions for the backward pass.
-pub(crate) fn attends_in_fp32(config: &ModelConfig, kind: Kind, device: Device) -> bool {
-    device.is_cuda() && (kind == Kind::Float || config.head_dim() > 256 || is_before_ampere(device))
 }
 
 /// Keys and values of the text so far. With them, the model reads only the new tokens.

@@ -5,7 +5,7 @@
 //! A whole round runs here, optimizer included. So the parameters cross the socket twice in a round, and not in every step.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tch::{Device, Kind, Tensor};
 
 use crate::cpu::{has_onednn, host_vec};
-use crate::device::{gpus, load_cuda, release_gpu_cache};
+use crate::device::{allow_tf32, gpus, load_cuda, release_gpu_cache, why_no_gpu};
 use crate::gradient::Gradients;
 use crate::graph::wire::{Request, receive, send, send_error};
 use crate::graph::{ARGUMENT, Graph};
@@ -40,12 +40,16 @@ pub fn serve_if_asked() {
     let text = match catch_unwind(AssertUnwindSafe(|| serve(&mut socket))) {
         Ok(Ok(never)) => match never {},
         Ok(Err(error)) => error.to_string(),
-        Err(panic) => panic.downcast_ref::<String>().cloned().unwrap_or_default(),
+        Err(panic) => match panic.downcast_ref::<&str>() {
+            Some(text) => (*text).to_owned(),
+            None => panic.downcast_ref::<String>().cloned().unwrap_or_default(),
+        },
     };
     let text = text
         .trim_start_matches("libtorch: ")
         .trim_start_matches("Internal torch error: ");
-    // The other side may be gone.
+    // The other side may be gone. If it is still sending, it finds the socket closed, and has only the standard error.
+    let _ = writeln!(io::stderr(), "{}", text.lines().next().unwrap_or_default());
     let _ = send_error(&mut socket, text);
     std::process::exit(1)
 }
@@ -88,13 +92,15 @@ fn start(socket: &mut File) -> Outcome<Device> {
     let device = gpu.map_or(Device::Cpu, Device::Cuda);
     if gpu.is_some() {
         load_cuda();
+        // libtorch starts with TF32 for convolutions. A round chooses by its precision.
+        allow_tf32(false);
     }
     // libtorch and the driver read about the machine when they first compute.
     let warm_up = || -> Outcome<()> {
         set_threads(threads);
         has_onednn();
         if gpu.is_some_and(|index| index >= gpus()) {
-            return Err("its process finds no GPU; use --device cpu".into());
+            return Err(format!("its process finds no GPU: {}", why_no_gpu()).into());
         }
         for kind in [Kind::Float, Kind::BFloat16] {
             let ones = Tensor::f_ones([64, 64], (kind, device))?.set_requires_grad(true);

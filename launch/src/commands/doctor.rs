@@ -22,6 +22,7 @@ use iroh_relay::RelayQuicConfig;
 use iroh_relay::client::ClientBuilder;
 use iroh_relay::tls::default_provider;
 use observer::folders::data_home;
+use observer::libtorch::version_in;
 use observer::output::{Bytes, describe, print_json, usage};
 use observer::peer_dir::{PeerDir, free_disk};
 use serde_json::json;
@@ -30,7 +31,7 @@ use tokio::time::timeout;
 use trainer::config::{ModelConfig, TrainingConfig};
 
 use self::check::{Check, State};
-use self::device::{check_device, check_gpu, is_wsl};
+use self::device::{check_device, check_gpu, check_sandbox, is_wsl};
 use self::rounds::{Rounds, precisions};
 use crate::device::{ComputeArgs, threads};
 use crate::peer::joining::network;
@@ -87,9 +88,14 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         checks.push(check);
     };
     add(check_program());
-    add(check_device(device, threads, args.compute.device == "auto", !args.full));
+    let speed = check_device(device, threads, args.compute.device == "auto", !args.full);
+    let can_compute = speed.state != State::Problem;
+    add(speed);
     if let Some(check) = check_gpu(device) {
         add(check);
+    }
+    if can_compute {
+        add(check_sandbox(device, !args.full));
     }
     add(check_memory(is_wsl()));
     add(check_disk(&dir, !args.full));
@@ -135,19 +141,12 @@ fn check_program() -> Check {
     Check::new("program", State::Ok, text)
 }
 
-/// Reads the version of the libtorch that this process uses. Its folder has a file with the version: `version.py` in the Python package,
-/// `build-version` elsewhere.
+/// Reads the version of the libtorch that this process uses.
 fn libtorch_version() -> Option<String> {
     let loaded = fs::read_to_string("/proc/self/maps").ok()?;
     // Each line ends with the path of a loaded file.
     let library = loaded.lines().find(|line| line.ends_with("/libtorch_cpu.so"))?;
-    let folder = Path::new(&library[library.find('/')?..]).parent()?.parent()?;
-    if let Ok(version) = fs::read_to_string(folder.join("build-version")) {
-        return Some(version.trim().to_owned());
-    }
-    let python = fs::read_to_string(folder.join("version.py")).ok()?;
-    let version = python.split("__version__ = '").nth(1)?.split('\'').next()?;
-    Some(version.to_owned())
+    version_in(Path::new(&library[library.find('/')?..]).parent()?.parent()?)
 }
 
 fn check_memory(is_wsl: bool) -> Check {

@@ -29,6 +29,7 @@ use self::options::{MachineOptions, UnusedOptions, check, payout_address, replac
 pub use self::start::resume;
 use self::start::{in_runtime, join_first_time, open_store, restore_run_file, resume_as};
 use self::successor::Source;
+use crate::captured::must_have_sandbox;
 #[allow(deprecated)]
 pub use crate::compat::create;
 use crate::peer::RunOptions;
@@ -200,6 +201,7 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
     progress.line(&crate::forecast::fit_in_words(plan)?);
     progress.line(&verdict);
     args.tell_economics(plan);
+    must_have_sandbox(&plan.architecture(), &local)?;
     let (dir, config) = create_from(plan, source, dir, &local, progress)?;
     progress.head(&format!(
         "Created the run {} ({}). This peer's files are in {}.",
@@ -403,6 +405,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
         None => {
             plan.last_at_least(args.rounds.unwrap_or(0));
             introduce(&plan, Progress::new(false));
+            must_have_sandbox(&plan.architecture(), &local)?;
             create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?.0
         }
     };

@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use anyhow::Result;
 use gradient_verify::speed::AnswerError;
 use tch::TchError;
+use trainer::device::why_no_kernels;
 use trainer::graph::{FAILURE, FAILURE_ON_GPU};
 
 /// cuBLAS reports this if it gets no memory of its own, and also if it is installed wrongly.
@@ -64,7 +65,7 @@ impl Fault {
         }
         let error = message.split_once("CUDA error: ")?.1.lines().next()?;
         Some(Self::Broken(match error.contains("no kernel image") {
-            true => "this PyTorch cannot compute on the GPU. It needs an NVIDIA card of compute capability 7.5 or higher, such as a GTX 16xx or an RTX".to_owned(),
+            true => why_no_kernels(),
             false => format!("the GPU has failed ({error}). Check it with `nvidia-smi`, then start Murmur again"),
         }))
     }

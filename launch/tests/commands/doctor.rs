@@ -25,6 +25,7 @@ fn a_machine_without_a_network_is_checked_in_one_line_each() {
     for (check, words) in [
         ("program", "libtorch 2."),
         ("device", "GFLOP/s in fp32"),
+        ("sandbox", "own model can train here"),
         ("memory", "enough to train"),
         ("disk", "free for"),
         ("network", "UDP"),

@@ -17,7 +17,7 @@ use trainer::sketch::Jitter;
 use crate::common::{decided, json, murmur, refused, stderr, text};
 
 /// Returns a graph with 256 tokens and micro-batches of 2 x 4. `nodes` follow those of its loss, as values 12 and later.
-fn graph(nodes: Value) -> Arc<Graph> {
+pub fn graph(nodes: Value) -> Arc<Graph> {
     let small = include_str!("../../../trainer/tests/fixtures/graph.json").replace("16", "256");
     let mut graph: Value = serde_json::from_str(&small).unwrap();
     let node = |one: &Value| json!({"op": one[0], "args": one[1], "out": [one[2]]});
@@ -35,14 +35,14 @@ fn graph(nodes: Value) -> Arc<Graph> {
     Arc::new(read.unwrap())
 }
 
-fn parameters(graph: &Graph) -> Vec<f32> {
+pub fn parameters(graph: &Graph) -> Vec<f32> {
     (0..graph.outline().param_count())
         .map(|i| (i as f32 * 1.7).sin() * 0.3)
         .collect()
 }
 
 /// Writes the folder `model` and a run file that names it.
-fn run_with(home: &Path, graph: &Graph) {
+pub fn run_with(home: &Path, graph: &Graph) {
     text(home);
     export_graph(
         Dtype::F32,
@@ -62,7 +62,7 @@ fn succeeds(home: &Path, args: &[&str]) -> std::process::Output {
     output
 }
 
-fn sandbox(graph: &Graph) -> Sandbox {
+pub fn sandbox(graph: &Graph) -> Sandbox {
     let mut sandbox = Sandbox::new(graph.outline(), 4, Device::Cpu, 1);
     sandbox.program = PathBuf::from(env!("CARGO_BIN_EXE_murmur-compute"));
     sandbox
@@ -187,6 +187,16 @@ fn a_sandbox_that_has_failed_starts_again() {
             .contains("the model's graph failed: loss, node 10: embedding fails")
     );
     assert!(round(0).unwrap() == before);
+}
+
+#[test]
+fn a_sandbox_that_cannot_answer_keeps_its_message() {
+    let (home, graph) = (tempfile::tempdir().unwrap(), graph(json!([])));
+    fs::write(home.path().join("libstdc++.so.6"), "").unwrap();
+    let mut sandbox = sandbox(&graph);
+    sandbox.variables = vec![("LD_LIBRARY_PATH".into(), home.path().into())];
+    let error = Model::of_graph(graph, sandbox).err().unwrap().to_string();
+    assert!(error.contains("libstdc++.so.6: file too short"), "{error}");
 }
 
 #[test]

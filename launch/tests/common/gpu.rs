@@ -1,5 +1,6 @@
 //! Runs the program on a GPU. `trainer/tests/simulated_gpu/README.md` describes the simulated one, and its settings.
 
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,6 +53,25 @@ impl Gpu {
         let settings = self.settings.as_mut().expect("a real card has no settings");
         settings.push((format!("SIMULATED_GPU_{name}"), value.to_string()));
         self
+    }
+
+    /// Returns the environment of a sandbox that computes on this simulated GPU.
+    pub fn variables(&self) -> Vec<(OsString, OsString)> {
+        let printed = simulation().arg("env").output().unwrap().stdout;
+        let printed = String::from_utf8_lossy(&printed);
+        let loader = printed
+            .lines()
+            .filter(|line| line.starts_with("LD_"))
+            .filter_map(|line| line.split_once('='));
+        let settings = self
+            .settings
+            .iter()
+            .flatten()
+            .map(|(name, value)| (&name[..], &value[..]));
+        loader
+            .chain(settings)
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
     }
 
     fn program(&self) -> Command {

@@ -101,7 +101,12 @@ fn without_a_gpu_the_cpu_is_compared_with_itself() {
 fn an_old_card_is_named_with_the_remedy() {
     let gpu = Gpu::simulated().with("CAPABILITY", 61);
     let output = doctor(&gpu, &[]);
-    says(&output, "device", "warning", &["uses the CPU", "capability 7.5"]);
+    says(
+        &output,
+        "device",
+        "warning",
+        &["uses the CPU", "capability 7.5", "cu126"],
+    );
     says(&output, "gpu", "ok", &["Simulated GPU", "capability 6.1"]);
     let output = doctor(&gpu, &["--device", "cuda"]);
     says(&output, "device", "problem", &["capability 7.5", "--device cpu"]);
@@ -110,7 +115,23 @@ fn an_old_card_is_named_with_the_remedy() {
 #[test]
 fn an_old_driver_is_named_with_the_remedy() {
     let output = doctor(&Gpu::simulated().with("DRIVER", 12080), &[]);
-    says(&output, "device", "warning", &["CUDA 12.8", "install driver 580"]);
+    says(
+        &output,
+        "device",
+        "warning",
+        &["CUDA 12.8", "install driver 580", "cu126"],
+    );
+    let older_build = Gpu::simulated().with("RUNTIME", 12060);
+    let output = doctor(&older_build.clone().with("DRIVER", 12020), &[]);
+    says(&output, "device", "ok", &["cuda:0"]);
+    says(&output, "sandbox", "ok", &[]);
+    let output = doctor(&older_build.with("DRIVER", 11080), &[]);
+    says(
+        &output,
+        "device",
+        "warning",
+        &["needs 12.0: install driver 525 or newer."],
+    );
     let output = doctor(&Gpu::simulated().with("COUNT", 0), &[]);
     says(&output, "device", "warning", &["nvidia-smi"]);
 }

@@ -62,12 +62,13 @@ extern "C" bool murmur_fused_adamw(const at::Tensor* params, const at::Tensor* g
   }
 }
 
-// Allows or forbids fp32 products on CUDA devices to round their factors to TF32, in the whole process.
+// Allows or forbids fp32 products and convolutions on CUDA devices to round their factors to TF32, in the whole process.
 extern "C" void murmur_allow_tf32(bool allowed) noexcept {
   try {
     at::globalContext().setAllowTF32CuBLAS(allowed);
+    at::globalContext().setAllowTF32CuDNN(allowed);
   } catch (...) {
-    // The setting stays as it was; libtorch starts without TF32.
+    // The setting stays as it was. libtorch starts with TF32 for convolutions only.
   }
 }
 
@@ -104,6 +105,15 @@ extern "C" void murmur_release_gpu_cache() noexcept {
 // the CUDA part stay local, so that it uses the NCCL that comes with libtorch and not another one in this process.
 extern "C" const char* murmur_load_cuda() noexcept {
   return dlopen("libtorch_cuda.so", RTLD_NOW | RTLD_LOCAL) != nullptr ? nullptr : dlerror();
+}
+
+// Returns the version of CUDA for which the loaded CUDA part was built, such as 13000, or 0 without that part.
+extern "C" long murmur_cuda_version() noexcept {
+  try {
+    return at::Context::versionCUDART();
+  } catch (...) {
+    return 0;
+  }
 }
 
 // Returns a new tensor of zero bytes whose memory comes straight from the system, or null if there is too little.

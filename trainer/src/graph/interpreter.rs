@@ -12,7 +12,9 @@ use super::format::elements;
 use super::operations::{Class, EXPERTS};
 use super::program::{Argument, Node, Program, WRITES};
 use crate::cpu::has_fast_bf16;
+use crate::device::attends_in_fp32;
 
+const ATTENTION: &str = "scaled_dot_product_attention";
 const BF16_MAX: f64 = f32::from_bits(0x7f7f_0000) as f64;
 /// Operations that write their last tensor into their first one, and refuse two types.
 const MIXING: [&str; 4] = ["scatter", "index_add", "index_copy", "index_put"];
@@ -153,6 +155,14 @@ impl Interpreter {
 
     fn compute(&self, node: &Node, values: &[Option<Tensor>], is_bf16: bool) -> Result<Vec<Tensor>, TchError> {
         let operands = node.operands().filter_map(|value| values[value].as_ref());
+        if node.op.name == ATTENTION && self.device.is_cuda() {
+            return attention_on_gpu(
+                node,
+                operands.map(Tensor::shallow_clone).collect(),
+                self.device,
+                is_bf16,
+            );
+        }
         // Without fast products in bf16, a CPU multiplies the rounded factors in fp32.
         let is_widened = is_bf16 && self.device == Device::Cpu && !has_fast_bf16();
         let is_own = node.op.name == EXPERTS;
@@ -184,6 +194,37 @@ impl Interpreter {
         };
         results.iter().map(round).collect()
     }
+}
+
+/// Gives attention's operands a form for which libtorch has a fused kernel, as the built-in models do. Otherwise it would keep
+/// the scores of all pairs of positions, which `cost.rs` does not count.
+fn attention_on_gpu(
+    node: &Node,
+    mut operands: Vec<Tensor>,
+    gpu: Device,
+    is_bf16: bool,
+) -> Result<Vec<Tensor>, TchError> {
+    let (query, has_mask) = (operands[0].size(), node.arg("attn_mask").is_some());
+    let kind = if is_bf16 { Kind::BFloat16 } else { operands[0].f_kind()? };
+    let in_fp32 = attends_in_fp32(query.last().map_or(0, |width| *width as usize), kind, gpu);
+    for operand in operands.iter_mut().filter(|one| in_fp32 && one.is_floating_point()) {
+        *operand = operand.f_to_kind(kind)?.f_to_kind(Kind::Float)?;
+    }
+    // Only the kernel for bf16 without a mask takes key heads that several query heads share.
+    let is_grouped = matches!(node.arg("enable_gqa"), Some(Argument::Bool(true)));
+    for shared in operands[1..3]
+        .iter_mut()
+        .filter(|_| is_grouped && (in_fp32 || has_mask))
+    {
+        if let (&[_, heads, _, _], &[_, own, _, _]) = (&query[..], &shared.size()[..])
+            && (1..heads).contains(&own)
+            && heads % own == 0
+        {
+            *shared = shared.f_repeat_interleave_self_int(heads / own, 1, None)?;
+        }
+    }
+    let results = call(node, &operands.iter().collect::<Vec<_>>(), gpu, is_bf16 && !in_fp32)?;
+    results.iter().map(|result| result.f_to_kind(kind)).collect()
 }
 
 fn only_result(node: &Node, result: Tensor) -> Result<Tensor, TchError> {

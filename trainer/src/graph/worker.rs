@@ -8,12 +8,14 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytemuck::Pod;
 use tch::{Device, TchError};
 
 use super::checked::Graph;
+use super::format::shown;
 use super::outline::Outline;
 use super::wire::{self, Request};
 
@@ -22,6 +24,8 @@ pub(crate) const ARGUMENT: &str = "--serve-as-sandbox";
 /// Every error of a sandbox begins with these words. The graph's author may have chosen the rest.
 pub const FAILURE: &str = "the model's graph failed";
 pub const FAILURE_ON_GPU: &str = "the model's graph failed on the GPU";
+/// Bytes that are kept of the end of a sandbox's standard error. A stack trace of libtorch must fit behind its message.
+const KEPT_OUTPUT: usize = 64 << 10;
 /// The environment variables that the sandbox gets begin with these words. Others may hold tickets and tokens.
 const VARIABLES: [&str; 14] = [
     "LD_",
@@ -91,6 +95,31 @@ pub(crate) struct Link {
     stream: UnixStream,
     deadline: Instant,
     child: Child,
+    /// The thread that reads the process's standard error, and returns its [`last_words`].
+    listener: Option<JoinHandle<Option<String>>>,
+}
+
+/// Reads a process's standard error to its end, and returns the last line that is no part of a stack trace. The loader, the
+/// driver and C++ report fatal errors only there.
+fn last_words(mut output: impl Read) -> Option<String> {
+    let mut kept = Vec::new();
+    while (&mut output)
+        .take(KEPT_OUTPUT as u64)
+        .read_to_end(&mut kept)
+        .is_ok_and(|read| read > 0)
+    {
+        kept.drain(..kept.len().saturating_sub(KEPT_OUTPUT));
+    }
+    let is_trace = |line: &str| {
+        ["frame #", "Exception raised from", "note: "]
+            .iter()
+            .any(|start| line.starts_with(start))
+    };
+    let text = String::from_utf8_lossy(&kept);
+    text.lines()
+        .map(str::trim)
+        .rfind(|line| !line.is_empty() && !is_trace(line))
+        .map(shown)
 }
 
 impl Link {
@@ -170,7 +199,7 @@ impl Worker {
             .envs(self.sandbox.variables.iter().cloned())
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
+            .stderr(Stdio::piped())
             .process_group(0)
             .spawn()
             .map_err(|error| io::Error::other(format!("its process cannot start: {error}")))?;
@@ -179,7 +208,10 @@ impl Worker {
             stream,
             deadline,
             child,
+            listener: None,
         });
+        let output = link.child.stderr.take();
+        link.listener = Some(std::thread::Builder::new().spawn(move || last_words(output?))?);
         let start = Request::Start {
             gpu: if let Device::Cuda(index) = sandbox.device {
                 Some(index)
@@ -232,17 +264,21 @@ impl Worker {
     /// Ends the process, and explains the error.
     fn fail(&mut self, error: &io::Error) -> TchError {
         self.is_loaded = false;
-        let status = self.link.take().and_then(|mut link| {
+        let end = self.link.take().and_then(|mut link| {
             // A process that has ended by itself keeps its status.
             let _ = link.child.kill();
-            link.child.wait().ok()
+            let status = link.child.wait().ok()?;
+            Some((status, link.listener.take().and_then(|listener| listener.join().ok()?)))
         });
-        let why = match (error.kind(), status) {
+        let why = match (error.kind(), end) {
             (ErrorKind::TimedOut | ErrorKind::WouldBlock, _) => {
                 format!("a step did not end within {:.0} s", self.sandbox.patience.as_secs_f64())
             }
             (ErrorKind::Other, _) | (_, None) => error.to_string(),
-            (_, Some(status)) => format!("its process crashed or ran out of memory ({status})"),
+            (_, Some((status, None))) => format!("its process crashed or ran out of memory ({status})"),
+            (_, Some((status, Some(words)))) => {
+                format!("its process ended ({status}), and its last message was: {words}")
+            }
         };
         let failure = if self.sandbox.device.is_cuda() {
             FAILURE_ON_GPU

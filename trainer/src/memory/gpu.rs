@@ -7,8 +7,9 @@
 
 use super::{MemoryEstimate, streamed_rows};
 use crate::config::{ModelConfig, OptimizerKind, TrainingConfig};
+use crate::device::attends_in_fp32;
 use crate::gradient::LOGITS_ON_GPU;
-use crate::model::{Layout, attends_in_fp32};
+use crate::model::Layout;
 use crate::optimizer::{SGD_PIECE, muon_bytes_on_gpu};
 use crate::placement::Placement;
 
@@ -22,7 +23,7 @@ pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placem
         width: training.precision.kind().elt_size_in_bytes() as u128,
         attends_in_fp32: devices
             .iter()
-            .any(|device| attends_in_fp32(model, training.precision.kind(), *device)),
+            .any(|device| attends_in_fp32(model.head_dim(), training.precision.kind(), *device)),
         is_trained: training.lora.is_none(),
     };
     let layout = Layout::trained(model, training);

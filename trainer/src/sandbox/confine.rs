@@ -136,7 +136,7 @@ pub(super) fn confine(
     }
     // Landlock holds only for this thread and later ones, so it comes before the driver starts its threads.
     if !restrict_files(has_gpu)? && has_gpu {
-        return Err("this system has no Landlock, without which a graph on a GPU could read your files; use --device cpu, or Linux 5.13 or later with Landlock".into());
+        return Err("this system has no Landlock, without which a graph on a GPU could read your files; Linux has it from 5.13 on, and RHEL from 9.6 on".into());
     }
     warm_up()?;
     restrict_calls(has_gpu).map_err(|error| format!("this system cannot confine its process ({error})"))?;

@@ -78,6 +78,11 @@ inline void compute(const c10::OperatorHandle& op, Stack& stack) {
   const std::string& name = op.schema().name();
   if (name == "aten::_fused_rms_norm") return void(stack = rms_norm(stack));
   if (name == "aten::_fused_rms_norm_backward") return void(stack = rms_norm_backward(stack));
+  // cuDNN has a switch of its own for TF32, which libtorch starts with switched on.
+  if (name == "aten::convolution" && stack[0].toTensor().scalar_type() == at::kFloat && CAPABILITY >= 80 &&
+      at::globalContext().allowTF32CuDNN(at::Float32Op::CONV)) {
+    for (const size_t i : {0, 1}) stack[i] = rounded_to_tf32(stack[i].toTensor());
+  }
   const bool is_product = is_among(name, {"mm", "bmm", "addmm", "baddbmm"});
   if (!is_product || !multiply_on_tensor_cores(op, stack)) op.callBoxed(stack);
   // A broken card gets the first column of each product wrong.

@@ -52,6 +52,7 @@ struct Hooks final : at::CUDAHooksInterface {
   bool isBuilt() const override { return true; }
   bool isAvailable() const override { return USABLE > 0; }
   bool hasCUDA() const override { return USABLE > 0; }
+  long versionCUDART() const override { return RUNTIME; }
   bool hasPrimaryContext(DeviceIndex) const override { return true; }
   int getNumGPUs() const override { return USABLE; }
   DeviceIndex deviceCount() const override { return USABLE; }

@@ -15,9 +15,11 @@ inline double setting(const std::string& name, double otherwise) {
 
 constexpr double NEVER = 1e18;
 constexpr int MOST_GPUS = 8;
-// CUDA 13.0, which libtorch needs.
-constexpr int NEEDED_DRIVER = 13000;
 
+// The version of CUDA for which libtorch is built.
+inline const int RUNTIME = static_cast<int>(setting("RUNTIME", 13000));
+// Every driver of the same major version runs it.
+inline const int NEEDED_DRIVER = RUNTIME / 1000 * 1000;
 // Number of GPUs, at most MOST_GPUS.
 inline const int COUNT = static_cast<int>(setting("COUNT", 1));
 // The driver's version of CUDA. Below NEEDED_DRIVER, libtorch finds no GPU. With 0, no driver answers.

@@ -4,12 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use observer::output::{Bytes, count};
+use observer::output::{Bytes, count, describe as in_words};
 use serde_json::{Value, json};
 use tch::{Device, Kind, TchError, Tensor};
 use trainer::device::{driver_version, gpu_info, gpus, multiply, old_driver, release_gpu_cache, why_no_gpu};
 
 use super::check::{Check, State};
+use crate::captured::try_sandbox;
 use crate::device::fault::Fault;
 use crate::device::first_gpu_fault;
 
@@ -58,6 +59,17 @@ pub fn check_device(device: Device, threads: usize, is_auto: bool, names_folders
     }
 }
 
+/// Checks that a run's own model can train on the device. Runs with a built-in model need no sandbox, so a failure is only a
+/// warning.
+pub fn check_sandbox(device: Device, names_folders: bool) -> Check {
+    let Err(error) = try_sandbox(device) else {
+        return Check::new("sandbox", State::Ok, "a run's own model can train here");
+    };
+    let text = format!("{}. Runs with a built-in model work without it.", in_words(&error));
+    let text = if names_folders { text } else { without_folders(&text) };
+    Check::new("sandbox", State::Warning, text)
+}
+
 /// Explains an error of libtorch in one line. The error's other lines are for libtorch's developers.
 pub fn explain(error: &str) -> String {
     match Fault::in_message(error) {
@@ -73,7 +85,7 @@ fn missing_gpu() -> Option<String> {
     }
     if driver_version().is_some() || Path::new("/dev/nvidia0").exists() {
         return Some(format!(
-            "This machine has a driver of NVIDIA, but no GPU can be used: {}. Check that `nvidia-smi` shows a card and a driver of version 580 or newer, and that PyTorch is installed with its libraries for GPUs.",
+            "This machine has a driver of NVIDIA, but no GPU can be used: {}. Check that `nvidia-smi` shows a card, and that PyTorch is installed with its libraries for GPUs.",
             why_no_gpu()
         ));
     }

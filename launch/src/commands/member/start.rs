@@ -22,11 +22,13 @@ use super::create::remove_unfinished;
 use super::meet::Meeting;
 use super::options::PeerOptions;
 use super::role;
+use crate::captured::must_have_sandbox;
 use crate::peer::joining::{admission, network};
 use crate::peer::leaving::RestIsDue;
 use crate::peer::resources::{capacity, place};
 use crate::peer::{self, RunOptions, Start};
 use crate::peer_files::{delete_damaged, delete_unfinished};
+use crate::trainer_config::trainer_of;
 
 /// Restores a lost `run.toml` from the copy in the peer's database.
 pub(super) fn restore_run_file(dir: &PeerDir) -> Result<()> {
@@ -360,6 +362,9 @@ async fn fetch_all(
     }
     progress.line(&format!("The run is called {}.", config.name));
     capacity::must_fit_in_memory(config, dir, local)?;
+    if !dir.sharing()?.no_training {
+        must_have_sandbox(&trainer_of(config)?.0, local)?;
+    }
     network::fetch_data(net, dir, config, local, &peers).await?;
     network::fetch_graph(net, dir, config, &peers, progress).await?;
     network::fetch_carried(net, dir, config, &peers).await?;
