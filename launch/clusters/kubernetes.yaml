@@ -1,7 +1,8 @@
 # One peer for each pod of a Job.
 #
-# It needs the image of launch/Dockerfile, which trains on the CPU, and a claim `murmur` with the access mode ReadWriteMany
-# and file locks. The volume holds run.toml and the text.
+# It needs the image of launch/Dockerfile, and a claim `murmur` with the access mode ReadWriteMany and file locks. The volume
+# holds run.toml and the text. For GPUs, build the image with `--build-arg GPU=1`, and give the container a limit such as
+# `nvidia.com/gpu: 1`.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -32,6 +33,9 @@ spec:
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsUser: 1000
+        # A new volume may belong to root. Its owner is changed once, so that the peers' keys stay private.
+        fsGroup: 1000
+        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: murmur
           # Load this image on every node, or name your own registry. A node without the image asks Docker Hub for this name.

@@ -2,20 +2,32 @@
 
     python on_ray.py /shared/run.toml /shared/run1 --tasks 16 --gpus 8
 
+The others go on if a task fails. The exit code is then 1.
+
 Every node needs the package murmur-train, the run file, its text and the folder.
 """
 
 import argparse
 import os
+import signal
+import sys
+from collections.abc import Callable
 
 import murmur
 import ray
 
-PREEMPTED = 143
+# A negative exit code is a signal.
+PREEMPTED = (143, -signal.SIGTERM, -signal.SIGHUP)
+# How often a task starts again after its peer has crashed.
+RESTARTS = 5
 
 
 class Preempted(Exception):
     """The peer was stopped before its work was done."""
+
+
+class Crashed(Exception):
+    """A signal has killed the peer, as on a node without memory or with a broken driver."""
 
 
 def train(run: str, folder: str, rounds: int | None, cpus: int, gpus: int) -> tuple[int, str]:
@@ -30,9 +42,26 @@ def train(run: str, folder: str, rounds: int | None, cpus: int, gpus: int) -> tu
                 # A task that came after the end has no records.
                 return -1, str(peer.dir)
     except murmur.Failed as error:
-        # A negative code is a signal, such as that of a node without memory.
-        kind = Preempted if error.code == PREEMPTED or error.code < 0 else RuntimeError
-        raise kind(str(error)[-2000:]) from None
+        kind = Preempted if error.code in PREEMPTED else Crashed if error.code < 0 else RuntimeError
+        raise kind(f"exit code {error.code}: {str(error)[-2000:]}") from None
+
+
+def run_all(start: Callable[[], ray.ObjectRef], count: int) -> list[tuple[int, str]]:
+    """Starts so many tasks, waits for all of them, and returns the results of those that succeed."""
+    restarts = {start(): 0 for _ in range(count)}
+    results = []
+    while restarts:
+        # `ray.get` on all tasks would raise at the first failure, and the end of this process would end the others.
+        (task,), _ = ray.wait(list(restarts))
+        used = restarts.pop(task)
+        try:
+            results.append(ray.get(task))
+        except ray.exceptions.RayError as error:
+            is_repeated = isinstance(error, Crashed) and used < RESTARTS
+            print(f"A task has failed, and {'starts again' if is_repeated else 'is given up'}: {error}", file=sys.stderr)
+            if is_repeated:
+                restarts[start()] = used + 1
+    return results
 
 
 def main() -> None:
@@ -46,8 +75,11 @@ def main() -> None:
     args = parser.parse_args()
     ray.init(address="auto")
     task = ray.remote(num_cpus=args.cpus, num_gpus=args.gpus, max_retries=-1, retry_exceptions=[Preempted])(train)
-    tasks = [task.remote(args.run, args.folder, args.rounds, args.cpus, args.gpus) for _ in range(args.tasks)]
-    print("The model is in:", max(ray.get(tasks))[1])
+    results = run_all(lambda: task.remote(args.run, args.folder, args.rounds, args.cpus, args.gpus), args.tasks)
+    if results:
+        print("The model is in:", max(results)[1])
+    if len(results) < args.tasks:
+        sys.exit(f"{args.tasks - len(results)} of {args.tasks} tasks have failed; their messages are above.")
 
 
 if __name__ == "__main__":

@@ -22,19 +22,21 @@ start_ray() {
   # A busy machine needs longer than Ray expects.
   export RAY_worker_register_timeout_seconds=180
   "$venv/bin/ray" get-auth-token --generate &>ray.log
-  "$venv/bin/ray" start --head --node-ip-address 127.0.0.1 --num-cpus 3 --num-gpus 0 --include-dashboard false \
+  "$venv/bin/ray" start --head --node-ip-address 127.0.0.1 --num-cpus 4 --num-gpus 0 --include-dashboard false \
     --object-store-memory 100000000 &>ray.log || fail "Ray does not start"
   "$venv/bin/ray" --version
 }
 
 submit() {
-  "$venv/bin/python" "$recipes/on_ray.py" run.toml run1 --tasks 3 --rounds "$ROUNDS" &>driver.log &
+  "$venv/bin/python" "$recipes/on_ray.py" run.toml run1 --tasks 4 --rounds "$ROUNDS" &>driver.log &
   driver=$!
 }
 
 # One peer gets SIGTERM, as on a node that shuts down. Several lose their workers and are killed, as on nodes that fail.
 requeue() {
   local workers
+  await "the broken task is given up" grep -q 'is given up' driver.log
+  touch requeued
   if (($# == 1)); then
     kill -TERM "$1"
   else
@@ -47,11 +49,18 @@ has_driver_ended() { ! kill -0 "$driver"; }
 
 finish() {
   await "the tasks end" has_driver_ended
-  wait "$driver" || fail "a task has failed"
+  ! wait "$driver" || fail "the driver hides that a task has failed"
+  grep -q '^1 of 4 tasks have failed' driver.log || fail "another task than the broken one has failed"
+  grep -q '^The model is in' driver.log || fail "the driver names no model"
+  (($(wc -l <crashes) == 6)) || fail "the broken task has not started exactly six times"
 }
 
 [[ -x "$venv/bin/ray" ]] || install_ray
 isolate "$@"
-prepare "$1"
+# A task of Ray has no number. So every peer after the first three is killed at once, until the trial requeues one.
+# shellcheck disable=SC2016 # the task expands this
+prepare "$1" 'if [[ "$*" == *--meet* && ! -e "$HOME/requeued" ]] && ! { mkdir "$HOME/first" || mkdir "$HOME/second" || mkdir "$HOME/third"; }; then
+  echo >>"$HOME/crashes" && kill -KILL $$
+fi'
 start_ray
 trial

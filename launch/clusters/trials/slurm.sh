@@ -39,7 +39,6 @@ SlurmdSpoolDir=$PWD/spool-%n
 SlurmdParameters=config_overrides
 # A requeued task waits until its credential has expired, by default for two minutes.
 AuthInfo=cred_expire=10
-KillWait=60
 MessageTimeout=60
 NodeName=node[1-3] NodeHostname=localhost NodeAddr=127.0.0.1 Port=[7001-7003] CPUs=1
 PartitionName=all Nodes=ALL Default=YES
@@ -55,7 +54,7 @@ END
 
 has_idle_nodes() { [[ "$(sinfo -h -t idle -o %D)" == 3 ]]; }
 
-submit() { sbatch --array=0-2 "$recipes/slurm.sh" run.toml run1 --rounds "$ROUNDS" --threads 1 --device cpu; }
+submit() { sbatch --array=0-3 "$recipes/slurm.sh" run.toml run1 --rounds "$ROUNDS" --threads 1 --device cpu; }
 
 requeue() {
   local pid jobs=()
@@ -71,10 +70,12 @@ finish() {
   await "the tasks end" is_queue_empty
   (($(scontrol -o show job | grep -c 'JobState=COMPLETED .* Restarts=[12] .* ExitCode=0:0') == 3)) ||
     fail "a task has failed, or was not requeued: $(scontrol -o show job)"
+  scontrol -o show job 1_3 | grep 'JobState=FAILED .* Restarts=0 .* ExitCode=2:0' >/dev/null || fail "the broken task has not failed"
 }
 
 [[ -e "$slurm/unpacked" ]] || unpack
 isolate "$@"
-prepare "$1"
+# shellcheck disable=SC2016 # the task expands this
+prepare "$1" '[[ "$SLURM_ARRAY_TASK_ID" != 3 ]] || set -- "${@/#cpu/cuda:99}"'
 start_slurm
 trial

@@ -1,9 +1,11 @@
 # shellcheck shell=bash
-# The trial that slurm.sh and ray.sh share. Three tasks train a tiny model. The engine requeues the founder, and then all tasks.
-# Each start has another address. In the end the peers must have one branch and equal models.
+# The trial that slurm.sh and ray.sh share. Three tasks train a tiny model, and a fourth fails at every start. The engine
+# requeues the founder, and then all tasks. Each start has another address. The shared folder lies on bindfs, which keeps deleted
+# files while they are open, as NFS does.
+# In the end the peers must have one branch and equal models.
 #
 # The script that sources this file defines `submit`, `requeue PID...` for the tasks of these peers, and `finish`, which waits
-# until all tasks have succeeded.
+# until all tasks have ended.
 
 readonly ROUNDS=${ROUNDS:-60} SLOTS=(0 1 2)
 recipes=$(readlink -f "$(dirname "${BASH_SOURCE[0]}")/..")
@@ -20,6 +22,7 @@ isolate() {
   [[ -z "${MURMUR_TRIAL:-}" ]] || return 0
   local alone=(unshare --net --uts --pid --fork --kill-child --mount-proc) code=0
   "${alone[@]}" true || cannot_run "needs root, for namespaces"
+  command -v bindfs >/dev/null || cannot_run "needs bindfs; apt install bindfs"
   MURMUR_TRIAL=$(mktemp -d)
   export MURMUR_TRIAL
   trap 'rm -rf "$MURMUR_TRIAL"' EXIT
@@ -27,7 +30,8 @@ isolate() {
   exit "$code"
 }
 
-# prepare MURMUR: writes the run, and a program `murmur` that listens at a random address of `lo`.
+# prepare MURMUR BROKEN: writes the run, and a program `murmur` that listens at a random address of `lo`. The shell
+# code BROKEN runs before it, and makes one task fail.
 prepare() {
   program=$1
   [[ "$(ip -o link | wc -l)" == 1 ]] || fail "the namespace has another network than lo"
@@ -36,10 +40,12 @@ prepare() {
   ip addr add 127.0.0.2/8 dev lo
   hostname localhost
   cd "$MURMUR_TRIAL" || exit
-  mkdir bin
+  mkdir bin server run1
+  bindfs server run1 || cannot_run "bindfs cannot mount a folder"
   export HOME=$PWD PATH=$PWD/bin:$PATH
   cat >bin/murmur <<END
 #!/bin/bash
+$2
 MURMUR_BIND=127.1.\$((RANDOM % 250)).\$((RANDOM % 250 + 1)):0 exec "$program" "\$@"
 END
   chmod +x bin/murmur
