@@ -7,4 +7,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v6
-      - run: .ci/run
+      # The gate installs its tools with micromamba.
+      - uses: mamba-org/setup-micromamba@v2
+      # Without root, it skips the tests that need namespaces, nftables or mounts.
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run

@@ -1,0 +1,39 @@
+# Builds the wheel for a tag, and attaches it to a draft of the release, so that contributors need no compiler.
+name: wheel
+on:
+  push:
+    tags: ["v*"]
+permissions:
+  contents: read
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    # This image has glibc 2.28, as RHEL 8 does. PyTorch needs no newer one.
+    container: quay.io/pypa/manylinux_2_28_x86_64
+    steps:
+      - uses: actions/checkout@v6
+      - uses: dtolnay/rust-toolchain@stable
+      - run: echo /opt/python/cp312-cp312/bin >>"$GITHUB_PATH"
+      - run: launch/murmur wheel dist
+      - name: Install the wheel and start it
+        run: |
+          python3 -m venv /tmp/env
+          /tmp/env/bin/pip install dist/murmur_train-*manylinux_2_28_x86_64.whl
+          /tmp/env/bin/murmur doctor --full --relay none
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheel
+          path: dist
+  release:
+    needs: build
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: wheel
+          path: dist
+      - run: gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --repo "$GITHUB_REPOSITORY"
+        env:
+          GH_TOKEN: ${{ github.token }}
