@@ -234,7 +234,7 @@ def _must_be_plain(model: torch.nn.Module) -> None:
 
 
 def _length(tensors: Any) -> float:
-    return float(sum(float(torch.linalg.vector_norm(one, dtype=torch.float64)) ** 2 for one in tensors) ** 0.5)
+    return float(sum(float(torch.linalg.vector_norm(one.detach(), dtype=torch.float64)) ** 2 for one in tensors) ** 0.5)
 
 
 def _own_backward(loss: torch.Tensor) -> str | None:
