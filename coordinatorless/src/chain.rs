@@ -14,6 +14,7 @@ mod checks;
 mod history;
 mod membership;
 mod money;
+pub(crate) mod open;
 mod state;
 mod steering;
 pub(crate) mod sums;
@@ -21,6 +22,8 @@ mod violation;
 
 pub use apply::{Draft, subject};
 pub use border::{annex, signatures};
+#[doc(hidden)]
+pub use checks::lottery;
 pub use checks::{audits, beacon, speed_tests, trace_proof};
 pub use history::cache::{NextState, StateCache};
 pub use history::{branches, forks, notes, verify};

@@ -12,6 +12,7 @@
 //! - `audits`: requests between auditors and audited members. `retry`: when a member's silence counts as a refusal.
 //! - `openings`: the parts of this peer's large accumulators that auditors may ask for.
 //! - `speed_tests`: the data with which members prove their results in speed tests.
+//! - `entry_test`: the computations of an open run's entry test.
 //! - `fetch`: contributions fetched from others. `providers`: which peers to ask first. `spreading`: shards that
 //!   neighbours pass on.
 //! - `sums`: sums by slice, and their audits. `pieces`: their inputs. `summer`: the trainer's part.
@@ -43,6 +44,8 @@ mod slices;
 mod steering;
 mod trainer;
 
+#[doc(hidden)]
+pub use checks::entry_test::Lottery;
 pub use checks::openings::read_sample;
 pub use context::{NodeConfig, NodeError};
 pub use disk::old_snapshots::{max_old_snapshots, old_snapshots};

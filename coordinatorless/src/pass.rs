@@ -56,6 +56,13 @@ pub struct Pass {
     signature: Signature,
 }
 
+impl Pass {
+    /// Whether the pass has expired by this machine's clock.
+    pub(crate) fn has_expired(&self) -> bool {
+        unix_time() >= self.terms.expires
+    }
+}
+
 fn pass_bytes(run: RunId, key: PeerId, terms: &Terms) -> Vec<u8> {
     [&run.0[..], &key.0, &terms.to_canonical()].concat()
 }

@@ -25,6 +25,7 @@
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
 //! | `audits` | audits that this peer must do |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
+//! | `entry_test` | in an open run: this peer's application, and the checks of the others' |
 //! | `regroup` | statements of members that continue without a quorum |
 //! | `sync` | requests for other peers' records |
 //!
@@ -72,6 +73,8 @@
 //! | R35 | summers sum the slices of a large run | `chain::seats`, `summing`, `sums` |
 //! | R36 | a record counts the members that its sums list | [`crate::chain::slices`], `sums` |
 //! | R37 | sums are audited | `chain::sum_audits`, `sum_checks`, `sum_reports` |
+//! | R38 | strangers enter an open run by a test | `chain::open::places`, `entry_test` |
+//! | R39 to R41 | only confirmed work votes there; audits have a budget, and disputes a jury | `chain::open` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -116,6 +119,7 @@ use crate::wire::Keys;
 use branches::regroup::Regrouping;
 use branches::sync::ChainSync;
 use checks::audits::Audits;
+use checks::entry_test::EntryTest;
 use checks::speed_tests::SpeedTests;
 use context::{Context, Outbox, Topology};
 use event::{Effect, Event, Timer};
@@ -183,6 +187,7 @@ pub struct State {
     leaving: Leaving,
     audits: Audits,
     speed_tests: SpeedTests,
+    entry_test: EntryTest,
     regrouping: Regrouping,
     sync: ChainSync,
     sums: Sums,
@@ -255,6 +260,7 @@ impl State {
             leaving: Leaving::default(),
             audits: Audits::default(),
             speed_tests: SpeedTests::default(),
+            entry_test: EntryTest::default(),
             regrouping,
             sync: ChainSync::default(),
             sums: Sums::default(),
@@ -286,7 +292,15 @@ impl State {
             Input::Event(event) => self.on_event(event),
             Input::Submitted(message) => self.on_submitted(message),
             Input::Done(done) => self.on_done(done),
+            Input::Tested(result) => {
+                let join = self.pool.own_request(&self.ctx);
+                if self.entry_test.on_result(&self.ctx, result, join, &mut self.out) {
+                    self.vote_on_ready_proposals();
+                }
+            }
         }
+        self.entry_test
+            .check_next(&self.ctx, self.proposals.applications(), &mut self.out);
         self.out.take()
     }
 
@@ -394,6 +408,7 @@ impl State {
         self.propose();
         self.regrouping.repeat_proof(&mut self.out);
         self.pool.repeat_evidence(&self.ctx, &mut self.out);
+        self.entry_test.repeat(&self.ctx, &mut self.out);
         self.speed_tests.repeat_claim(&self.ctx, &mut self.out);
         self.speed_tests.check_openings(&self.ctx, &self.peers, &mut self.out);
         if self

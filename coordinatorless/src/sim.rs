@@ -9,6 +9,8 @@
 mod adversary;
 mod check;
 mod conditions;
+#[doc(hidden)]
+pub mod crowd;
 mod fault;
 mod scenario;
 mod script;

@@ -90,7 +90,7 @@ impl ChainState {
     }
 
     /// Returns the state after `record`, and notices for users. The record must follow every rule.
-    pub(super) fn advance(&self, config: &RunConfig, record: &Record, entries: Entries<'_>) -> (Self, Vec<Notice>) {
+    pub(crate) fn advance(&self, config: &RunConfig, record: &Record, entries: Entries<'_>) -> (Self, Vec<Notice>) {
         let (mut next, mut notices) = (self.clone(), Vec::new());
         next.fork = None;
         let round = record.slot.round;
@@ -114,28 +114,35 @@ impl ChainState {
             false => next.count_work(config, record, base),
         }
         next.update_retry_queue(config, record, base);
+        let changes = |id: &PeerId| entries.membership.iter().any(|change| subject(change) == *id);
         next.change_members(round, &entries.membership, config, &mut notices);
+        next.update_places(config, round, entries.applications, changes, &mut notices);
 
         next.agreed.round = round;
         next.agreed.record = record.hash();
         next.agreed.seed = seed;
         if let Some(enactment) = entries.enactment {
             next.enact(config, enactment.amendment);
+            next.follow_opening(config);
         }
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
         // valid only on their own branch (R1), so this work cannot be audited here.
         if record.recovered.is_none() && !was_idle {
             audits::open_round(&mut next, record);
+            next.budget_audits(config);
+            next.fade_audits(config);
         }
-        match next.is_idle(config) {
+        // An open run has its entry test instead.
+        match next.is_idle(config) || next.has_open_rules() {
             true => next.agreed.speed_tests.clear(),
             false => speed_tests::apply_speed_tests(&mut next, config, record, &mut notices),
         }
         next.end_contested_time(config, record);
         next.vest(config);
-        assignment::normalise_speeds(&mut next.agreed.members);
+        next.normalise_speeds();
         next.follow_stall(config);
         next.update_voters(config);
+        next.draw_juries();
         next.update_size(config);
         next.update_statements(config, record);
         next.approach_end(config, self);
@@ -238,7 +245,7 @@ impl ChainState {
     fn count_work(&mut self, config: &RunConfig, record: &Record, base: &Self) {
         let assignment = base.assignment(config);
         let (round, batch) = (record.slot.round, base.batch_tokens(config));
-        let horizon = remembered_rounds(config);
+        let horizon = self.remembered_rounds(config);
         let forgives = base.rules(config).trusts_members();
         let working = assignment.members.iter().filter_map(|(id, _)| base.member(id));
         let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
@@ -286,8 +293,7 @@ impl ChainState {
         for change in changes {
             match change {
                 Change::Join(join, id, _) => {
-                    let account = self.ledger.open(*id);
-                    (account.address, account.signer) = (guests::payout_address(join), join.signer);
+                    self.note_addresses(*id, join);
                     if let Some(member) = self
                         .member_mut(id)
                         .filter(|one| one.status != MemberStatus::Inactive && rules.renews_joins())
@@ -298,6 +304,9 @@ impl ChainState {
                     }
                     self.take_seat(join, *id);
                     self.admit(*id, join.vrf_key, round.next(), config.verification.accumulator_zero);
+                    if join.visit().is_some() || !self.is_stranger(id) {
+                        self.trust(*id);
+                    }
                     notices.push(Notice::Joined(*id, round));
                 }
                 Change::Leave(_, id, _) if stays == Some(*id) => {
@@ -347,22 +356,29 @@ impl ChainState {
         // Work can be audited for `verdict_rounds`. A dispute may begin in the last of these, and lasts up to
         // `verdict_rounds` more.
         let disputed = config.verification.verdict_rounds.saturating_mul(2).saturating_add(1);
-        let (horizon, ledger) = (remembered_rounds(config).max(disputed), &self.ledger);
-        let (statements, stalled) = (&self.agreed.statements, self.stalled_voters());
+        let (horizon, stalled) = (self.remembered_rounds(config).max(disputed), self.stalled_voters());
+        let mut members = std::mem::take(&mut self.agreed.members);
         let forgotten = |member: &mut Member| {
             if member.status == MemberStatus::Active {
                 return false;
             }
             member.work.retain(|(at, _)| at.0 + horizon > round.0);
             // A signer that has left stays until a statement has replaced it.
-            let is_signer = member.has_left() && statements.is_signer(&member.id);
+            let is_signer = member.has_left() && self.agreed.statements.is_signer(&member.id);
             !is_signer
                 && !stalled.contains(&member.id)
                 && member.work.is_empty()
-                && (member.status == MemberStatus::Inactive || ledger.is_unused(&member.id))
+                && (member.status == MemberStatus::Inactive
+                    || self.ledger.is_unused(&member.id)
+                    || self.leaves_nothing(member))
         };
-        let gone: Vec<Member> = self.agreed.members.extract_if(.., forgotten).collect();
+        let gone: Vec<Member> = members.extract_if(.., forgotten).collect();
+        self.agreed.members = members;
         for member in gone {
+            if self.leaves_nothing(&member) {
+                self.ledger.discard(&member.id);
+                continue;
+            }
             self.ledger.forget_unused(&member.id);
             if member.is_confirmed() && self.rules(config).trusts_members() {
                 let mut standing = self.standing(member.id);
@@ -372,7 +388,18 @@ impl ChainState {
         }
     }
 
-    fn admit(&mut self, id: PeerId, vrf_key: [u8; 32], from: Round, zero: Hash) {
+    /// The number of rounds for which a member's work is remembered: as long as it gives weight or can be audited.
+    fn remembered_rounds(&self, config: &RunConfig) -> u64 {
+        let weighs = config.membership.weight_delay + self.weight_window(config) + 1;
+        weighs.max(config.verification.verdict_rounds + 1)
+    }
+
+    pub(super) fn note_addresses(&mut self, id: PeerId, join: &Join) {
+        let account = self.ledger.open(id);
+        (account.address, account.signer) = (guests::payout_address(join), join.signer);
+    }
+
+    pub(super) fn admit(&mut self, id: PeerId, vrf_key: [u8; 32], from: Round, zero: Hash) {
         if let Some(member) = self.member_mut(&id) {
             (member.status, member.vrf_key, member.joined, member.missed_rounds) =
                 (MemberStatus::Active, vrf_key, from, 0);
@@ -415,12 +442,6 @@ impl ChainState {
             member.status = MemberStatus::Banned;
         }
     }
-}
-
-/// The number of rounds for which a member's work is remembered: as long as it gives weight or can be audited.
-fn remembered_rounds(config: &RunConfig) -> u64 {
-    let weighs = config.membership.weight_delay + config.membership.weight_window + 1;
-    weighs.max(config.verification.verdict_rounds + 1)
 }
 
 /// Returns a function that gives the number of batches counted for a member. A batch has `batch` tokens.

@@ -10,7 +10,7 @@ mod messages;
 mod parts;
 pub mod signatures;
 
-pub(crate) use entries::{Entries, Entry, reports_entry, sums_entry};
+pub(crate) use entries::{Entries, Entry, applications_entry, reports_entry, sums_entry};
 pub(crate) use messages::{Message, name_message, request_message};
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 pub mod audits;
 pub mod beacon;
+#[doc(hidden)]
+pub mod lottery;
 pub(super) mod open_audits;
 pub(super) mod open_tests;
 pub mod speed_tests;

@@ -180,6 +180,7 @@ pub(super) fn shorten(record: &mut Record) {
         return;
     }
     let verdicts = std::mem::take(&mut record.verdicts);
+    while room(record).is_none() && record.halve_applications() {}
     if room(record).is_none() {
         record.changes.retain(Change::counts_sums);
         (record.evidence, record.speeds) = Default::default();

@@ -34,6 +34,8 @@ pub const JOIN_ROUNDS: u64 = 16;
 /// the others went on rejecting it, no record could be decided.
 pub const CENSORSHIP_VIEWS: View = 2;
 
+const MUST_APPLY: &str = "the run is open, so a stranger joins by the entry test";
+
 impl ChainState {
     /// Checks whether the next record may count this contribution.
     pub fn check_commit(
@@ -114,6 +116,7 @@ impl ChainState {
             Entry::Membership(change) => self.check_membership(config, change, scheme),
             Entry::Signature(member, signature) => self.check_signature(config, &(member, signature), scheme),
             Entry::Enactment(enactment) => self.check_enactment(config, &enactment, scheme),
+            Entry::Applications(all) => self.check_applications(config, &all, scheme),
             Entry::Sums(_) | Entry::Reports(_) => Err(RuleViolation::Shape("sums are checked with their record")),
         }
     }
@@ -132,6 +135,28 @@ impl ChainState {
     pub(crate) fn is_renewal(&self, config: &RunConfig, join: &Join, id: &PeerId) -> bool {
         let changes = |old: &Account| old.signer == join.signer && old.address != guests::payout_address(join);
         self.is_active(id) && self.ledger.get(id).is_some_and(changes) && self.rules(config).renews_joins()
+    }
+
+    /// Checks a key's request to join in the points that concern applications too.
+    pub(super) fn check_joiner(&self, join: &Join, id: &PeerId) -> Result<(), &'static str> {
+        if self.barred().contains(id) {
+            return Err("the members have removed it from the run");
+        }
+        // A member that joins again may still have weight from earlier work. If it could change its VRF key
+        // now, it could choose whom it audits (R24).
+        if self.member(id).is_some_and(|member| member.vrf_key != join.vrf_key) {
+            return Err("announces another VRF key than before");
+        }
+        match is_payout_address(&guests::payout_address(join)) {
+            true => Ok(()),
+            false => Err("payout address is not up to 64 printable ASCII characters"),
+        }
+    }
+
+    /// Whether a request to join is valid, or lacks nothing but an open run's entry test.
+    pub(crate) fn is_from_candidate(&self, config: &RunConfig, request: &Change, scheme: Scheme) -> bool {
+        let checked = self.check_change(config, request, scheme);
+        matches!(checked, Ok(()) | Err(RuleViolation::Refused { why: MUST_APPLY, .. }))
     }
 
     fn check_membership(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
@@ -154,13 +179,8 @@ impl ChainState {
                 if member.is_some_and(|member| join.slot.round < member.joined) && self.rules(config).renews_joins() {
                     return refuse("the member has joined since it signed this request");
                 }
-                if self.barred().contains(id) {
-                    return refuse("the members have removed it from the run");
-                }
-                // A member that joins again may still have weight from earlier work. If it could change its VRF key
-                // now, it could choose whom it audits (R24).
-                if member.is_some_and(|member| member.vrf_key != join.vrf_key) {
-                    return refuse("announces another VRF key than before");
+                if let Err(why) = self.check_joiner(join, id) {
+                    return refuse(why);
                 }
                 if self.active().count() >= self.max_members(config) && !renews {
                     return refuse("the run is full");
@@ -175,9 +195,6 @@ impl ChainState {
                 if let Err(why) = self.check_guest(config, join, *id, scheme) {
                     return refuse(why);
                 }
-                if !is_payout_address(&guests::payout_address(join)) {
-                    return refuse("payout address is not up to 64 printable ASCII characters");
-                }
                 let signed = Signed {
                     signer: *id,
                     body: Body::Join(join.clone()),
@@ -185,6 +202,8 @@ impl ChainState {
                 };
                 if signed.verify(scheme).is_err() {
                     refuse("invalid signature")
+                } else if !renews && join.visit().is_none() && self.must_apply(config, id) {
+                    refuse(MUST_APPLY)
                 } else {
                     Ok(())
                 }
@@ -308,6 +327,9 @@ impl ChainState {
         if let Some(enactment) = &entries.enactment {
             self.check_enactment(config, enactment, scheme)?;
         }
+        if let Some(applications) = &entries.applications {
+            self.check_applications(config, applications, scheme)?;
+        }
         self.check_sums(config, record, &entries.sums, scheme)?;
         self.check_reports(&entries.reports, scheme)?;
         self.check_evicted_weight(&record.changes)?;
@@ -404,8 +426,8 @@ impl ChainState {
             (Some(auditable), Some(selection)) if verdict.draw == 0 => {
                 let key = self.member(auditor).map(|member| member.vrf_key).unwrap_or_default();
                 let value = beacon::verify_selection(selection, &key, &auditable.seed, round, &verdict.member, scheme);
-                if !value.is_some_and(|value| auditable.selects(&config.verification, auditor, &verdict.member, value))
-                {
+                let drawn = self.selection(config, auditable);
+                if !value.is_some_and(|value| drawn.selects(auditor, &verdict.member, value)) {
                     return refuse("its proof does not show that it was selected");
                 }
             }

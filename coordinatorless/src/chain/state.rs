@@ -7,7 +7,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::checks::open_audits::{AuditableRound, Dispute};
 use super::checks::open_tests::SpeedTest;
 use super::membership::members::{MEAN_SPEED, Member, MemberStatus};
-use super::membership::weights::{MAX_VOTERS, weigh};
 use super::money::ledger::Ledger;
 use super::money::statements::Statements;
 use crate::config::RunConfig;
@@ -180,6 +179,7 @@ impl ChainState {
             ledger,
             fork: None,
         };
+        state.follow_opening(config);
         state.update_voters(config);
         state.agreed.statements.voters = state.signers();
         state
@@ -338,16 +338,10 @@ impl ChainState {
         let agreed = &self.agreed;
         // Work does not age in an idle run.
         let last = self.idle_after(config).unwrap_or(agreed.round);
-        let fresh = weigh(
-            config,
-            self.rules(config),
-            &agreed.members,
-            last.next(),
-            agreed.has_probation,
-        );
+        let fresh = self.weights_of(config, &agreed.members, last.next());
         self.agreed.has_probation = fresh.has_probation;
         // After a pause, all votes would otherwise go to those who are first to deliver.
-        let settling = config.membership.weight_delay + config.membership.weight_window;
+        let settling = config.membership.weight_delay + self.weight_window(config);
         let is_recent = |resumed: Round| last.0 < resumed.0.saturating_add(settling);
         let has_just_resumed = self.charter().resumed_in().is_some_and(is_recent) && !self.is_idle(config);
         if has_just_resumed {
@@ -365,7 +359,7 @@ impl ChainState {
                 let evidence = |id: &PeerId| (!self.is_on_probation(id), self.trusted_tokens(id) > 0);
                 let best = active.iter().map(evidence).max();
                 active.retain(|id| Some(evidence(id)) == best);
-                self.agreed.weights = active.into_iter().take(MAX_VOTERS).map(|id| (id, 1)).collect();
+                self.agreed.weights = self.last_resort_weights(active);
             }
         } else {
             self.agreed.weights = fresh.voters;

@@ -5,6 +5,7 @@ mod conservation;
 mod guests;
 mod handover;
 mod limits;
+mod open;
 mod probation;
 mod replays;
 mod scale;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use super::setting::settings;
+use super::setting::{is_default, settings};
 use super::{ConfigError, RunConfig, one_line, read_table};
 use crate::notice::printable;
 use crate::types::PeerId;
@@ -31,6 +31,10 @@ settings! {
         /// Keys that may invite guests.
         /// Anybody may join if there are none.
         pub inviters: Vec<PeerId> = Vec::new(), must are_few(&inviters) => few(), since 16, amended Followed;
+        /// Whether the ticket may be posted in public: strangers join by a test of their hardware, and vote once an audit confirms their work.
+        /// Inviters can still give passes, whose holders are trusted.
+        #[serde(skip_serializing_if = "is_default")]
+        pub open: bool = false, since 17, amended Followed;
     }
 }
 
@@ -54,6 +58,8 @@ pub mod keys {
     pub const SLICES_FROM: &str = "training.scale.slices_from";
     #[doc(hidden)]
     pub const BATCH_SEQUENCES: &str = "training.batch_sequences";
+    #[doc(hidden)]
+    pub const OPEN: &str = "training.steering.open";
     pub const TRACE_BOUND: &str = "verification.trace_bound";
 }
 
@@ -145,6 +151,12 @@ impl RunConfig {
         let Some(table) = self.training.get(STEERING) else {
             return Ok(());
         };
-        read_table::<SteeringConfig>("training.steering", table)?.check_bounds()
+        let steering: SteeringConfig = read_table("training.steering", table)?;
+        if steering.open && self.verification.audit_permille == 0 {
+            let bound = "false, in a run without audits (verification.audit_permille = 0)".to_owned();
+            let fix = "turn audits on, because only they can confirm a stranger's work";
+            return Err(ConfigError::out_of_bounds(keys::OPEN, "true".to_owned(), bound, fix));
+        }
+        steering.check_bounds()
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::dial::{VERSION, dial};
 use super::{LINK, alpn};
 use crate::chain::guests::GuestList;
-use crate::pass::{Credential, Guest, Refusal, unix_time};
+use crate::pass::{Credential, Guest, Refusal};
 use crate::types::{PeerId, RunId};
 use crate::wire::{Canonical, Keys};
 
@@ -126,8 +126,7 @@ fn check_credential(list: &GuestList, credential: &Credential) -> Result<(), Ref
         Credential::Visitor(member, _) => list.check_peer(member),
         Credential::Guest(guest) => {
             list.check_pass(&guest.pass)?;
-            let is_in_time = unix_time() < guest.pass.terms.expires;
-            is_in_time.then_some(()).ok_or(Refusal::Expired)
+            (!guest.pass.has_expired()).then_some(()).ok_or(Refusal::Expired)
         }
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::checks::audits::{AuditOutcome, Audits};
+use super::checks::entry_test::{EntryTest, Lottery};
 use super::checks::speed_tests::{SpeedOutcome, SpeedTests};
 use super::context::{Context, Next, NodeConfig, NodeError};
 use super::disk::loans::Loans;
@@ -46,7 +47,7 @@ use crate::net::{Net, NetEvent};
 use crate::notice::Notice;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
-use crate::protocol::step::{Heard, Input, Outputs};
+use crate::protocol::step::{Heard, Input, Outputs, TestResult, TestTask};
 use crate::protocol::{Setup, State, first_sequence};
 use crate::spread::Spread;
 use crate::store::Store;
@@ -108,6 +109,7 @@ const MAX_ASKED_STRANGERS: usize = 8;
 const SMALL_RUN: usize = 16;
 
 /// The outcome of a background task.
+#[allow(clippy::large_enum_variant)] // made once, handled at once, never stored
 enum TaskOutcome {
     Fetch((Hash, Round, FetchOutcome)),
     Sync(SyncOutcome),
@@ -117,6 +119,7 @@ enum TaskOutcome {
     Fork(ForkOutcome),
     Snapshot(SnapshotOutcome),
     Job(JobOutcome),
+    Tested(Option<TestResult>),
     /// This peer's contribution is stored, and the protocol may learn of it.
     Kept(Result<Box<Event>, NodeError>),
     Nothing,
@@ -144,6 +147,7 @@ struct Driver {
     storage: Storage,
     audits: Audits,
     speed_tests: SpeedTests,
+    entry_test: Option<EntryTest>,
     /// The id of the last training task that the trainer was given, and the task's round.
     training: (u64, Round),
     joiners: Joiners,
@@ -174,6 +178,7 @@ pub struct NodeBuilder {
     steering: Steering,
     naming: Naming,
     summer: Option<Arc<dyn Summer>>,
+    lottery: Option<Arc<dyn Lottery>>,
     is_server: bool,
     /// If not, each source comes with all its shards.
     pub(crate) lends_shards: bool,
@@ -186,6 +191,7 @@ impl NodeBuilder {
             steering: Steering::default(),
             naming: Naming::default(),
             summer: None,
+            lottery: None,
             is_server: false,
             lends_shards: true,
         }
@@ -204,6 +210,13 @@ impl NodeBuilder {
     /// Sets the computations for sums by slice.
     pub fn summer(mut self, summer: Arc<dyn Summer>) -> Self {
         self.summer = Some(summer);
+        self
+    }
+
+    /// Sets the computations for an open run's entry test.
+    #[doc(hidden)]
+    pub fn lottery(mut self, lottery: Arc<dyn Lottery>) -> Self {
+        self.lottery = Some(lottery);
         self
     }
 
@@ -291,6 +304,9 @@ impl Driver {
         let mut driver = Self {
             audits: Audits::new(store.traces()?, decided.subscribe()),
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),
+            entry_test: builder
+                .lottery
+                .map(|lottery| EntryTest::new(lottery, decided.subscribe())),
             fetcher: Fetcher::new(trainer.check.clone()),
             jobs: Jobs::new(decided.subscribe()),
             fork_search: ForkSearch::default(),
@@ -400,7 +416,12 @@ impl Driver {
 
     /// Hands an input to the protocol, and carries out what it returns.
     fn step(&mut self, input: Input<'_>) -> Result<(), NodeError> {
-        let Outputs { heard, effects, jobs } = self.state.step(self.now(), input);
+        let Outputs {
+            heard,
+            effects,
+            jobs,
+            tests,
+        } = self.state.step(self.now(), input);
         if self.state.is_key_in_use() {
             return Err(NodeError::KeyInUse);
         }
@@ -418,10 +439,24 @@ impl Driver {
             let next = self.jobs.start(&self.context, job);
             self.follow(next, TaskOutcome::Job)?;
         }
+        let tests: Vec<_> = tests.into_iter().filter_map(|task| self.start_test(task)).collect();
+        self.follow(tests, TaskOutcome::Tested)?;
         // All effects come first, because they may add many records. `proceed` then loads a snapshot instead of
         // applying each record.
         let next = self.sync.proceed(&self.context, self.tip());
         self.follow(next, TaskOutcome::Sync)
+    }
+
+    fn start_test(&self, task: TestTask) -> Option<Next<Option<TestResult>>> {
+        let test = self.entry_test.as_ref()?;
+        Some(match task {
+            TestTask::Play {
+                round,
+                challenge,
+                until,
+            } => test.play(round, challenge, self.deadline(until)),
+            TestTask::Check(challenge, one) => test.check(challenge, one),
+        })
     }
 
     fn is_large(&self) -> bool {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use super::event::Effect;
 use super::round::deadline::Deadline;
 use super::slices::jobs::Job;
-use super::step::{Heard, Outputs};
+use super::step::{Heard, Outputs, TestTask};
 use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
@@ -45,6 +45,9 @@ const WATCHERS: usize = 8;
 const RELAYERS: usize = 2;
 /// A peer repeats the votes of others to this many voters.
 const LISTENERS: usize = 16;
+/// With more voters than this, a peer repeats a verdict or an application only to this many, the first proposers of the round.
+/// Such a message waits for a whole round, and its copies for 128 voters could fill a home line.
+const REMINDED_VOTERS: usize = 8;
 
 /// The data that all parts of the protocol read: the agreed state, this peer's keys, and the time.
 pub(super) struct Context {
@@ -207,6 +210,17 @@ impl Context {
         });
     }
 
+    /// Sends a message again that waits for a record.
+    pub fn remind_proposers(&self, message: Signed, out: &mut Outbox) {
+        if self.rules().scales_records() && self.voters.len() > REMINDED_VOTERS {
+            let first = self.voters.proposers(self.height().1).take(REMINDED_VOTERS);
+            let to = first.map(|voter| voter.id).filter(|id| *id != self.me()).collect();
+            out.push(Effect::Multicast { to, message });
+        } else {
+            self.send(message, out);
+        }
+    }
+
     /// Signs a message and sends it to all members that need it.
     pub fn sign_and_send(&self, body: Body, out: &mut Outbox) -> Signed {
         let message = self.keys.sign(&body);
@@ -270,6 +284,10 @@ impl Outbox {
 
     pub fn order(&mut self, job: Job) {
         self.0.jobs.push(job);
+    }
+
+    pub fn order_test(&mut self, task: TestTask) {
+        self.0.tests.push(task);
     }
 
     pub fn pass_up(&mut self, heard: Heard) {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use super::event::{Effect, Event};
 use super::slices::jobs::{Done, Job};
-use crate::types::Join;
+use crate::chain::lottery::Proof;
+use crate::chain::open::places::SignedApplication;
+use crate::types::{Join, Micros, Round};
 use crate::wire::Signed;
 
 #[allow(clippy::large_enum_variant)] // made once, handled at once, never stored
@@ -16,6 +18,7 @@ pub(crate) enum Input<'a> {
     /// An amendment or a ballot of this peer's user.
     Submitted(&'a Signed),
     Done(Done),
+    Tested(TestResult),
 }
 
 /// The results of one input. A driver takes them in the order of the fields.
@@ -24,6 +27,26 @@ pub(crate) struct Outputs {
     pub heard: Option<Heard>,
     pub effects: Vec<Effect>,
     pub jobs: Vec<Job>,
+    pub tests: Vec<TestTask>,
+}
+
+/// A computation for an open run's entry test.
+pub(crate) enum TestTask {
+    /// Take the test of this round until this time.
+    Play {
+        round: Round,
+        challenge: [u8; 32],
+        until: Micros,
+    },
+    /// Recompute the proof of an application for this challenge.
+    Check([u8; 32], Box<SignedApplication>),
+}
+
+/// The result of a [`TestTask`], after its challenge.
+#[allow(clippy::large_enum_variant)] // made once, handled at once, never stored
+pub(crate) enum TestResult {
+    Played([u8; 32], Option<Proof>),
+    Checked([u8; 32], Box<SignedApplication>, bool),
 }
 
 /// A message that concerns the driver itself.

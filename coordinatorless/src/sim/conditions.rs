@@ -34,6 +34,9 @@ pub struct Conditions {
     /// Without machines, audits and speed tests take no time from training, and liars may gain any share of the votes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machines: Option<Machines>,
+    /// Whether the run is open, so that peers that join must take its entry test.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub open: bool,
 }
 
 /// The peers' hardware. A machine does one job at a time, a replay takes as long as training, and invented work takes no time.
@@ -75,6 +78,7 @@ impl Default for Conditions {
             scale: None,
             slices: None,
             machines: None,
+            open: false,
         }
     }
 }
@@ -107,6 +111,7 @@ impl Conditions {
             "scale",
             "slices",
             "machines",
+            "open",
         ]
         .into_iter()
         .filter_map(|key| file.remove_entry(key));
@@ -119,6 +124,9 @@ impl Conditions {
         let rules = Rules::of(conditions.protocol);
         if let Some(end) = conditions.end_tokens.filter(|end| *end == 0 || !rules.can_end()) {
             return refuse("end_tokens", end.to_string(), "at least 1, with protocol = 16 or later");
+        }
+        if conditions.open && !rules.can_open() {
+            return refuse("open", "true".to_owned(), "protocol = 17 or later");
         }
         if let Some(script) = &conditions.steering
             && (!rules.has_amendments() || !script.is_valid())

@@ -11,6 +11,7 @@ mod leaving;
 mod limits;
 mod lines;
 mod machines;
+mod open;
 mod records;
 mod regroup;
 mod reunion;

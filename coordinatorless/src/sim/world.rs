@@ -14,6 +14,7 @@
 //! | `machines` | shares each machine among its peers and their jobs |
 //! | `work` | training and audits |
 //! | `speed_tests` | speed tests |
+//! | `entry_test` | the entry test of an open run |
 //! | `faults` | faults of peers and links |
 //! | `duplicates` | two processes with one key |
 //! | `liars` | peers that attack the run |
@@ -22,6 +23,7 @@
 
 mod duplicates;
 mod effects;
+mod entry_test;
 mod faults;
 mod liars;
 mod lines;
@@ -72,7 +74,7 @@ use crate::protocol::State;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
 use crate::protocol::slices::jobs::JobKey;
-use crate::protocol::step::Input;
+use crate::protocol::step::{Input, TestResult};
 use crate::spread::MAX_SHARD;
 use crate::spread::{Note, Spread};
 use crate::types::*;
@@ -200,6 +202,12 @@ enum Item {
         key: Option<JobKey>,
         piece: Option<Hash>,
     },
+    /// A computation of an entry test ends.
+    Tested {
+        peer: usize,
+        life: u32,
+        result: Box<TestResult>,
+    },
     AskRecords {
         peer: usize,
         asker: usize,
@@ -316,12 +324,11 @@ impl World {
         let scenario = &scenario.expanded();
         let script = conditions.steering.clone().unwrap_or_default();
         let stewards: Vec<Keys> = (0..script.stewards).map(|at| scenario.keys(usize::MAX - at)).collect();
-        let steering = conditions.steering.as_ref().map(|_| {
+        let steering = (conditions.steering.is_some() || conditions.open).then(|| {
             let ids: Vec<String> = stewards.iter().map(|keys| keys.id().to_string()).collect();
-            (
-                STEERING.to_owned(),
-                toml::Table::from_iter([("stewards".to_owned(), ids.into())]).into(),
-            )
+            let open = conditions.open.then(|| ("open".to_owned(), true.into()));
+            let table = toml::Table::from_iter(open.into_iter().chain([("stewards".to_owned(), ids.into())]));
+            (STEERING.to_owned(), table.into())
         });
         let end = conditions.end_tokens.map(|end| (END_TOKENS.to_owned(), end.into()));
         let scale = conditions
@@ -618,6 +625,9 @@ impl World {
                 self.pulled(peer, shard, from, has_arrived);
             }
             Item::Piece { peer, life, key, piece } if self.peers[peer].life == life => self.on_piece(peer, key, piece),
+            Item::Tested { peer, life, result } if self.peers[peer].life == life => {
+                self.give(peer, Input::Tested(*result))
+            }
             Item::AskRecords { peer, asker, from } => self.answer_records(peer, asker, from),
             Item::Event { peer, life, event } => self.event(peer, life, *event),
             Item::RequestOpening {
@@ -640,7 +650,7 @@ impl World {
                     false => self.crash(peer),
                 }
             }
-            Item::Exit { .. } | Item::Note { .. } | Item::Pulled { .. } | Item::Piece { .. } => {}
+            Item::Exit { .. } | Item::Note { .. } | Item::Pulled { .. } | Item::Piece { .. } | Item::Tested { .. } => {}
         }
     }
 

@@ -212,7 +212,7 @@ fn bytes_in(folder: &Path) -> u64 {
 }
 
 /// Memory of this process, which runs all three peers, in bytes.
-fn resident() -> u64 {
+pub fn resident() -> u64 {
     let table = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = table.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());

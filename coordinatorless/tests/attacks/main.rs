@@ -9,10 +9,12 @@
 //! | `uploads.rs` | bandwidth |
 //! | `idle.rs` | the pace of rounds |
 //! | `slow_author.rs` | the pace of rounds, by a slow line |
+//! | `entries.rs` | the entry test of an open run |
 //! | `flood.rs` | everything at once |
 #![allow(clippy::unwrap_used, deprecated)]
 
 mod connections;
+mod entries;
 mod flood;
 mod gossip;
 mod idle;

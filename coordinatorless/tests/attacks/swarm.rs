@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
+use crate::entries::Pretended;
 use crate::stranger::SOON;
 
 /// The accumulator file that [`train`] writes. In a real run, it holds what a member has learned but not sent yet.
@@ -174,6 +175,12 @@ impl Peer {
                 log.lock().unwrap().push(notice);
             }
         });
+        let running = match config.steering().open {
+            true => node::NodeBuilder::new(node)
+                .lottery(Arc::new(Pretended(net.id())))
+                .run(),
+            false => node::run(node),
+        };
         Self {
             addr: net.addr().await,
             run: config.id(),
@@ -183,7 +190,7 @@ impl Peer {
             status,
             notices: heard,
             node: tokio::spawn(async move {
-                if let Err(error) = node::run(node).await {
+                if let Err(error) = running.await {
                     println!("a peer stopped: {error}");
                 }
             }),

@@ -36,6 +36,10 @@ pub enum Kind {
     Report = 9,
     /// An entry of a record: such reports.
     Reports = 10,
+    /// A message with a key's result of an open run's entry test.
+    Application = 11,
+    /// An entry of a record: such results.
+    Applications = 12,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -56,6 +60,14 @@ pub enum Part {
     Stall = 6,
     /// The excuses and confirmations of members that have taken breaks.
     Standings = 7,
+    /// The keys that an open run trusts.
+    Trusted = 8,
+    /// The tested and the audited tokens of an open run's members.
+    Efforts = 9,
+    /// An open run's adjustments to the draws of auditors.
+    Draws = 10,
+    /// The juries of an open run's disputes.
+    Juries = 11,
 }
 
 /// The first 31 bytes of a reserved account's id.
@@ -102,6 +114,8 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Sums,
         Kind::Report,
         Kind::Reports,
+        Kind::Application,
+        Kind::Applications,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }

@@ -2,6 +2,7 @@
 
 use super::annex::{self, Kind, Part};
 use super::signatures;
+use crate::chain::open::places::SignedApplication;
 use crate::chain::steering::amendments::{Amendment, Enactment};
 use crate::chain::sums::slices::SignedSum;
 use crate::chain::sums::sum_audits::SignedReport;
@@ -19,6 +20,8 @@ pub(crate) enum Entry<'a> {
     Enactment(Enactment),
     Sums(Vec<SignedSum>),
     Reports(Vec<SignedReport>),
+    /// The results of an entry test.
+    Applications(Vec<SignedApplication>),
 }
 
 impl<'a> Entry<'a> {
@@ -44,13 +47,17 @@ impl<'a> Entry<'a> {
                 .filter(|reports| is_exact(reports_entry(slot.run, reports)))
                 .map(Self::Reports)
                 .ok_or("its reports on sums cannot be read"),
+            Some(kind @ Kind::Applications) if rules.can_open() => content(change, kind)
+                .filter(|all| applications_entry(slot.run, all) == *change)
+                .map(Self::Applications)
+                .ok_or("its applications cannot be read"),
             _ => Ok(Self::Membership(change)),
         };
         read.map_err(RuleViolation::Shape)
     }
 }
 
-/// The entries of a record, by kind. Each of the last three kinds has an id of its own, and no id comes twice in a valid record.
+/// The entries of a record, by kind. Each of the last four kinds has an id of its own, and no id comes twice in a valid record.
 #[derive(Default)]
 pub(crate) struct Entries<'a> {
     pub membership: Vec<&'a Change>,
@@ -59,6 +66,8 @@ pub(crate) struct Entries<'a> {
     /// Without the sums of a record that this one recovers.
     pub sums: Vec<SignedSum>,
     pub reports: Vec<SignedReport>,
+    /// `None` unless the record ends an entry test.
+    pub applications: Option<Vec<SignedApplication>>,
 }
 
 impl<'a> Entries<'a> {
@@ -71,6 +80,7 @@ impl<'a> Entries<'a> {
                 Entry::Enactment(enactment) => all.enactment = Some(enactment),
                 Entry::Sums(sums) => all.sums = sums,
                 Entry::Reports(reports) => all.reports = reports,
+                Entry::Applications(results) => all.applications = Some(results),
             }
         }
         Ok(all)
@@ -105,6 +115,11 @@ pub(crate) fn reports_entry(run: RunId, reports: &Vec<SignedReport>) -> Option<C
     (!reports.is_empty()).then(|| entry(run, Kind::Reports, Part::SumDisputes, reports))
 }
 
+/// Returns the entry that ends an entry test with these results. There may be none.
+pub(crate) fn applications_entry(run: RunId, results: &Vec<SignedApplication>) -> Change {
+    entry(run, Kind::Applications, Part::Efforts, results)
+}
+
 impl Enactment {
     pub fn to_change(&self) -> Change {
         entry(self.amendment.run, Kind::Enactment, Part::Charter, self)
@@ -133,6 +148,25 @@ impl Record {
             None => self.find(Kind::Sums),
         };
         sums.unwrap_or_default()
+    }
+
+    /// The results of the entry test that this record ends.
+    pub(crate) fn applications(&self) -> Vec<SignedApplication> {
+        self.find(Kind::Applications).unwrap_or_default()
+    }
+
+    /// Keeps the half of the applications with the most work. Returns `false` if there are none.
+    pub(in crate::chain) fn halve_applications(&mut self) -> bool {
+        let (mut all, run) = (self.applications(), self.slot.run);
+        let is_entry = |change: &&mut Change| kind(change) == Some(Kind::Applications);
+        let Some(entry) = self.changes.iter_mut().find(is_entry).filter(|_| !all.is_empty()) else {
+            return false;
+        };
+        all.sort_by_key(SignedApplication::rank);
+        all.truncate(all.len() / 2);
+        all.sort_by_key(|one| one.applicant);
+        *entry = applications_entry(run, &all);
+        true
     }
 
     /// A request to join a run of protocol 15 may name any kind, but it is too short for an amendment or a sum.

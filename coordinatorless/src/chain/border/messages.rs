@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind};
 use super::signatures;
+use crate::chain::open::places::{Application, SignedApplication};
 use crate::chain::steering::amendments::{Amendment, Ballot};
 use crate::chain::sums::slices::{SignedSum, Sum};
 use crate::chain::sums::sum_audits::{Report, SignedReport};
@@ -37,6 +38,7 @@ pub(crate) enum Message<'a> {
     Request(Slot, Hash),
     Sum(SignedSum),
     Report(SignedReport),
+    Application(Box<SignedApplication>),
     /// A kind of a later release.
     Unknown,
 }
@@ -85,7 +87,15 @@ impl<'a> Message<'a> {
                     signature,
                 }))
             }
-            Some(Kind::Enactment | Kind::Sums | Kind::Reports) => None,
+            Some(kind @ Kind::Application) => {
+                let application = annex::open(join, kind).filter(|one: &Application| one.join.slot.run == run)?;
+                Some(Self::Application(Box::new(SignedApplication {
+                    applicant: signer,
+                    application,
+                    signature,
+                })))
+            }
+            Some(Kind::Enactment | Kind::Sums | Kind::Reports | Kind::Applications) => None,
             None => Some(Self::Unknown),
         }
     }
@@ -136,6 +146,12 @@ impl Ballot {
 impl Sum {
     pub(crate) fn body(&self) -> Body {
         Body::Join(annex::wrap(self.slot.run, Kind::Sum, self))
+    }
+}
+
+impl Application {
+    pub(crate) fn body(&self) -> Body {
+        Body::Join(annex::wrap(self.join.slot.run, Kind::Application, self))
     }
 }
 

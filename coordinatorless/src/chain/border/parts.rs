@@ -7,6 +7,9 @@ use super::annex::{self, Part};
 use crate::chain::membership::stall::Stall;
 use crate::chain::money::ledger::Ledger;
 use crate::chain::money::standing::Standing;
+use crate::chain::open::budget::Draw;
+use crate::chain::open::juries::Jury;
+use crate::chain::open::trust::Efforts;
 use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
 use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
@@ -46,9 +49,18 @@ parts! {
     SumDisputes: Vec<SumDispute>, sum_disputes, set_sum_disputes;
     Stall: Stall, stall, set_stall;
     Standings: Vec<Standing>, standings, set_standings;
+    Trusted: Vec<PeerId>, trusted, set_trusted;
+    Efforts: Efforts, efforts, set_efforts;
+    Draws: Vec<Draw>, draws, set_draws;
+    Juries: Vec<Jury>, juries, set_juries;
 }
 
 impl Ledger {
+    /// Whether [`Self::trusted`] is set. This is faster than decoding it.
+    pub(in crate::chain) fn has_trusted(&self) -> bool {
+        self.get(&Part::Trusted.id()).is_some()
+    }
+
     fn part<T: Canonical>(&self, part: Part) -> Result<Option<T>, WireError> {
         let account = self.get(&part.id());
         account
@@ -57,19 +69,36 @@ impl Ledger {
     }
 }
 
+/// The value of a part that this thread has decoded last, with its text.
+type Decoded<T> = RefCell<(String, Arc<T>)>;
+
 thread_local! {
-    /// The charter that this thread has decoded last, with its text. Many rules read the charter, and it seldom changes.
-    static DECODED: RefCell<(String, Arc<Charter>)> = RefCell::default();
+    /// Many rules read the charter, and it seldom changes.
+    static CHARTER: Decoded<Charter> = RefCell::default();
+    /// Every vote in a dispute is checked against the juries.
+    static JURIES: Decoded<Vec<Jury>> = RefCell::default();
+}
+
+impl Ledger {
+    /// Returns a part, which `decode` reads unless this thread has just done so.
+    fn shared<T: Default>(&self, part: Part, last: &Decoded<T>, decode: fn(&Self) -> Option<T>) -> Arc<T> {
+        let (text, (known, value)) = (
+            self.get(&part.id()).map_or("", |one| &one.address),
+            &mut *last.borrow_mut(),
+        );
+        if known != text {
+            (*known, *value) = (text.to_owned(), Arc::new(decode(self).unwrap_or_default()));
+        }
+        value.clone()
+    }
+
+    pub(in crate::chain) fn shared_juries(&self) -> Arc<Vec<Jury>> {
+        JURIES.with(|last| self.shared(Part::Juries, last, Self::juries))
+    }
 }
 
 impl ChainState {
     pub fn charter(&self) -> Arc<Charter> {
-        let text = self.ledger.get(&Part::Charter.id()).map_or("", |one| &one.address);
-        DECODED.with_borrow_mut(|(known, charter)| {
-            if known != text {
-                (*known, *charter) = (text.to_owned(), Arc::new(self.ledger.charter().unwrap_or_default()));
-            }
-            charter.clone()
-        })
+        CHARTER.with(|last| self.ledger.shared(Part::Charter, last, Ledger::charter))
     }
 }

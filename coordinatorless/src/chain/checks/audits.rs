@@ -54,6 +54,8 @@
 //! a new one. Voters may also get the opened parts of the accumulators from the accuser: hashes show that they are the
 //! member's. So once one auditor has these parts, the member gains nothing by refusing them to others.
 //!
+//! An open run changes the chances of audits, and lets a jury hear each dispute first (`chain::open`).
+//!
 //! **Limits.** A selected accomplice can vouch for a member. That ends the member's probation, but clears neither of
 //! them once a third one disputes the work. The accomplice can also shield this one round, by starting a harmless
 //! dispute first. A silent member gets ten seconds to return, so with rounds below two seconds the time for a verdict
@@ -69,8 +71,6 @@ use crate::notice::Notice;
 use crate::types::*;
 use crate::voters::Voters;
 
-/// A member with this many strikes is treated like a proven cheat: it is banned and loses its unvested points.
-pub const MAX_STRIKES: u32 = 3;
 /// Maximum number of open disputes over members that did not answer an auditor: they did not open their accumulators,
 /// or did not send their trace. Further accusations of this kind wait.
 const MAX_UNPROVEN_DISPUTES: usize = 8;
@@ -205,6 +205,7 @@ impl ChainState {
 
     /// Selects the verdicts that the next record has room for, and keeps their order. An accusation
     /// without a replay costs the accuser nothing but makes all voters send requests, so only a few such disputes may be open at a time.
+    /// An open run has no such limit, because only a jury sends requests there, and liars could fill it to shield their keys.
     pub(crate) fn verdicts_within<'a>(
         &self,
         limits: Limits,
@@ -212,6 +213,7 @@ impl ChainState {
     ) -> Vec<&'a SignedVerdict> {
         let unproven = self.agreed.disputes.iter().filter(|one| !one.required_replay());
         let (mut unproven, mut replayed, mut all) = (unproven.count(), 0, 0);
+        let has_juries = self.has_open_rules();
         let fits = |signed: &&SignedVerdict| {
             let verdict = &signed.verdict;
             let has_proof = verdict.replay_proof.is_some();
@@ -219,7 +221,7 @@ impl ChainState {
             let opens = accuses && !has_proof && self.dispute(verdict).is_none();
             let has_room = all < limits.verdicts
                 && (!has_proof || replayed < limits.replayed)
-                && (!opens || unproven < MAX_UNPROVEN_DISPUTES);
+                && (!opens || has_juries || unproven < MAX_UNPROVEN_DISPUTES);
             if has_room {
                 all += 1;
                 replayed += usize::from(has_proof);
@@ -265,7 +267,10 @@ impl ChainState {
         if verdict.draw > 0 {
             let weights = &self.agreed.weights;
             let votes = weights.binary_search_by_key(&auditor, |(id, _)| *id).is_ok();
-            let may_vote = votes && self.dispute(verdict).is_some_and(|open| open.awaits_vote_of(&auditor));
+            let may_vote = votes
+                && self
+                    .dispute(verdict)
+                    .is_some_and(|open| self.juries().ask(open, &auditor));
             return if may_vote { Ok(()) } else { Err(UNEXPECTED) };
         }
         let auditable = self.auditable(round);
@@ -344,11 +349,10 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
     if let Some(claim) = claim.filter(|_| matches && !is_published) {
         state.ledger.bounty_by(state.pay(config), auditor, now, claim.tokens);
         state.ledger.prove(member);
-        // Members on probation could otherwise confirm each other's invented work.
-        if !state.is_on_probation(&auditor)
-            && let Some(member) = state.member_mut(&member)
-        {
-            member.confirmed_tokens = member.confirmed_tokens.max(claim.tokens);
+        state.credit_audit(auditor, claim.tokens);
+        // Members on probation could otherwise confirm each other's invented work. In an open run they audit only if no other voter is left.
+        if !state.is_on_probation(&auditor) || state.has_open_rules() {
+            state.confirm(&member, claim.tokens, round);
         }
     }
     let mut disputes = state.agreed.disputes.iter_mut();
@@ -371,10 +375,16 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
 /// Applies the outcome of disputes with enough votes.
 fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, notices: &mut Vec<Notice>) {
     let voters = Voters::new(state.agreed.weights.clone(), state.agreed.seed, Vec::new());
+    let mut juries = state.juries();
     for open in std::mem::take(&mut state.agreed.disputes) {
         let (member, round) = (open.member, open.round);
-        let outcome = open.outcome(&voters);
-        if state.excuse(config, &open, outcome) {
+        let of_voters = open.outcome(&voters);
+        let outcome = of_voters.or_else(|| state.hear_jury(&mut juries, &open));
+        let is_excused = state.excuse(config, &open, outcome);
+        if is_excused || outcome.is_some_and(|found| found != Finding::Match) {
+            state.doubt(&member, now);
+        }
+        if is_excused {
             continue;
         }
         let Some(outcome) = outcome else {
@@ -390,10 +400,14 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
             state
                 .ledger
                 .bounty_by(state.pay(config), open.accuser, now, open.claim.tokens);
+            state.credit_audit(open.accuser, open.claim.tokens);
         }
         match outcome {
             Finding::Mismatch => {
-                let why = "more than a third of the weight found that it did not do the work it claimed";
+                let why = match of_voters {
+                    Some(_) => "more than a third of the weight found that it did not do the work it claimed",
+                    None => "a jury of voters found that it did not do the work it claimed",
+                };
                 state.slash_and_ban(member, round, why, notices);
                 let account = state.ledger.open(member);
                 if account.convicted == Round(0) {
@@ -404,7 +418,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
                 let why = "more than a third of the weight refuted three of its accusations";
                 strike(state, config, now, open.accuser, round, why, notices);
             }
-            Finding::Match => {}
+            Finding::Match => state.charge_accuser(&open),
             Finding::NotOpened | Finding::TraceWithheld => {
                 let points = match outcome {
                     Finding::NotOpened => {
@@ -476,7 +490,10 @@ fn close_old_rounds(state: &mut ChainState, config: &RunConfig, now: Round) {
     let (closed, open): (Vec<_>, Vec<_>) = disputes.into_iter().partition(|one| is_over(one.since));
     state.agreed.disputes = open;
     for one in closed {
-        state.ledger.void(one.member, one.round);
+        // The first voters of an open run are too light to decide a dispute over its founder, but any of them can begin one.
+        if !state.has_open_rules() || state.is_stranger(&one.member) {
+            state.ledger.void(one.member, one.round);
+        }
     }
 }
 

@@ -6,6 +6,9 @@ use crate::config::VerificationConfig;
 use crate::types::*;
 use crate::voters::Voters;
 
+/// A member with this many strikes is treated like a proven cheat: it is banned and loses its unvested points.
+pub const MAX_STRIKES: u32 = 3;
+
 /// A round that can still be audited, with the data that verdicts on it are checked against.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct AuditableRound {

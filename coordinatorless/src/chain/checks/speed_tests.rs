@@ -49,6 +49,7 @@
 //! But from its second round on, a member's quota follows what it delivers. A test uses only the first device of a
 //! peer, and a busy machine shows less than it has.
 
+use super::lottery::challenge;
 pub use super::open_tests::*;
 use crate::chain::membership::members::{MEAN_SPEED, Member, MemberStatus};
 use crate::chain::state::ChainState;
@@ -268,12 +269,6 @@ pub(in crate::chain) fn apply_speed_tests(
         state.fail_speed_test(&test.member, test.requested_in, notices);
     }
     start_speed_tests(state, config, &record.beacon.proposer);
-}
-
-/// The challenge that determines a test's computation. Not even the proposer knows it a round before: it depends on the
-/// record, and so on the contributions of others.
-fn challenge(seed: &[u8; 32], record: &Hash) -> [u8; 32] {
-    blake3::derive_key("murmur/v1/speed-challenge", &[&seed[..], &record.0[..]].concat())
 }
 
 /// Begins speed tests. Always tests new members, and now and then, as the state's seed decides, all others. Never tests

@@ -199,7 +199,12 @@ pub(in crate::chain) fn speed_on_arrival(speed: u64, missed: u32, fastest: u64) 
 
 /// Scales the speeds of active members so that their mean is [`MEAN_SPEED`].
 pub fn normalise_speeds(members: &mut [Member]) {
-    let active = || |member: &&mut Member| member.status == MemberStatus::Active;
+    normalise_among(members, |_| true);
+}
+
+/// Scales the speeds of those active members whose quotas follow their speeds.
+pub(in crate::chain) fn normalise_among(members: &mut [Member], follows_speed: impl Fn(&Member) -> bool) {
+    let active = || |member: &&mut Member| member.status == MemberStatus::Active && follows_speed(member);
     let (count, total) = members
         .iter_mut()
         .filter(active())

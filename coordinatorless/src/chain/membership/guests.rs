@@ -4,6 +4,8 @@
 //! ever. Members and former members need no pass. A barred pass, or one of a former inviter, admits nobody any more;
 //! its earlier guests stay.
 //!
+//! An open run admits everybody to its network. There a pass spares its holder the entry test, and makes it trusted.
+//!
 //! **Limits.**
 //! - A removed member keeps what it has, and a peer that lacks the removing record still serves it.
 //! - A pass expires by each member's clock. The chain checks only a round, about ten times as far away; until then, a
@@ -131,6 +133,12 @@ impl RunConfig {
 impl ChainState {
     /// The guest list for the next round; `None` in a public run.
     pub fn guest_list(&self, config: &RunConfig) -> Option<GuestList> {
+        self.passes(config).filter(|_| !self.is_open(config))
+    }
+
+    /// The list by which the next record checks passes, in a private run or an open one; `None` if the run has no inviters.
+    #[doc(hidden)]
+    pub fn passes(&self, config: &RunConfig) -> Option<GuestList> {
         let amended = self.amended(|amended| amended.inviters.clone());
         let inviters = BTreeSet::from_iter(amended.unwrap_or_else(|| config.steering().inviters));
         if inviters.is_empty() {
@@ -147,9 +155,10 @@ impl ChainState {
             .chain(config.genesis.iter().map(|founder| founder.id))
             .chain(seats.iter().map(|(guest, _)| *guest))
             .chain(inviters.iter().copied());
+        let trusted = self.ledger.trusted().filter(|_| self.is_open(config));
         Some(GuestList {
             round: self.agreed.round.next(),
-            known: known.collect(),
+            known: trusted.map_or_else(|| known.collect(), BTreeSet::from_iter),
             inviters,
             barred: banned.map(|member| member.id).chain(self.barred()).collect(),
             taken,
@@ -167,6 +176,14 @@ impl ChainState {
         list.is_some_and(|list| list.check_peer(id) == Err(Refusal::NoPass))
     }
 
+    /// Whether the peer `id` should show this pass when it asks to join. An open run also takes it without one, by the entry test.
+    pub(crate) fn wants_pass(&self, config: &RunConfig, id: &PeerId, pass: &Pass) -> bool {
+        let list = self
+            .passes(config)
+            .filter(|list| list.check_peer(id) == Err(Refusal::NoPass));
+        list.is_some_and(|list| list.check_pass(pass).is_ok() || !self.is_open(config))
+    }
+
     /// Checks that a request to join has a valid pass if it needs one, and none otherwise.
     pub(in crate::chain) fn check_guest(
         &self,
@@ -175,11 +192,12 @@ impl ChainState {
         id: PeerId,
         scheme: Scheme,
     ) -> Result<(), &'static str> {
-        let list = self.guest_list(config);
+        let list = self.passes(config);
         let list = list.filter(|list| list.check_peer(&id) == Err(Refusal::NoPass));
         match (list, join.visit().map(|visit| visit.guest)) {
             (None, None) => Ok(()),
             (None, Some(_)) => Err("has a pass, but needs none"),
+            (Some(_), None) if self.is_open(config) => Ok(()),
             (Some(_), None) => Err(Refusal::NoPass.reason()),
             (Some(list), Some(guest)) => match guest.is_signed(self.agreed.run, id, scheme) {
                 true => list.check_pass(&guest.pass).map_err(Refusal::reason),
@@ -190,14 +208,14 @@ impl ChainState {
 
     /// Drops those of the valid `changes` for which earlier ones leave no seat.
     pub fn keep_seated(&self, config: &RunConfig, changes: &mut Vec<Change>) {
-        if let Some(mut list) = self.guest_list(config) {
+        if let Some(mut list) = self.passes(config) {
             changes.retain(|change| list.seat(change));
         }
     }
 
     /// Checks that the guests of one record fit into their passes together.
     pub(in crate::chain) fn check_seats(&self, config: &RunConfig, changes: &[&Change]) -> Result<(), RuleViolation> {
-        let list = (!changes.is_empty()).then(|| self.guest_list(config)).flatten();
+        let list = (!changes.is_empty()).then(|| self.passes(config)).flatten();
         match list.is_none_or(|mut list| changes.iter().all(|change| list.seat(change))) {
             true => Ok(()),
             false => Err(RuleViolation::Shape("admits more guests than a pass has seats")),

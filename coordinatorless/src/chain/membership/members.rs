@@ -31,13 +31,13 @@ pub struct Member {
     /// in every round before round 1. 0 for members that joined later.
     pub genesis_tokens: u64,
     /// Work up to this round gives the member no weight, because it signed two contradicting votes for one slot
-    /// (branch, round and view; R22). 0 if it never did.
+    /// (branch, round and view; R22), or because an open run has not confirmed that work (R39). Otherwise 0.
     pub weightless_until: Round,
     /// Tokens that records counted for the member, by round, oldest first. Rounds are dropped once they neither give
     /// weight nor can be audited.
     pub work: Vec<(Round, u64)>,
     /// Tokens of the member's largest round that an audit has confirmed ([`crate::chain::weights`]); 0 before the first. The
-    /// first members of a run need no audit, and have `u64::MAX`.
+    /// first members of a run, and all that an open run trusts, need no audit, and have `u64::MAX`.
     pub confirmed_tokens: u64,
     /// Estimate of how much work the member does in a round, relative to the others. The mean over active members is
     /// [`MEAN_SPEED`].
@@ -58,6 +58,11 @@ impl Member {
     /// Whether an audit has confirmed any of the member's work, or it is one of the run's first members.
     pub fn is_confirmed(&self) -> bool {
         self.confirmed_tokens > 0
+    }
+
+    /// The tokens of the largest round that the chain remembers of the member.
+    pub(in crate::chain) fn largest_round(&self) -> Option<u64> {
+        self.work.iter().map(|(_, tokens)| *tokens).max()
     }
 
     /// Whether the member is away at its own request ([`crate::chain::handover`]).

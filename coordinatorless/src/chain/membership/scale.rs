@@ -4,7 +4,9 @@
 //! The size is the number of members that have worked lately, rounded up to 4, 6, 8, 12, 16, 24 and so on. It rises at
 //! once, because a line that is too full stops the run. It falls only when half of the members are gone.
 
-use super::assignment::{Assignment, quotas};
+use std::borrow::Cow;
+
+use super::assignment::{Assignment, normalise_among, quotas};
 use super::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
@@ -24,13 +26,18 @@ pub fn size_for(members: u64) -> u64 {
     }
 }
 
+/// Returns the batches that a member may try after it has `delivered` so many: a quarter more.
+pub(in crate::chain) fn next_quota(delivered: u64) -> u64 {
+    delivered.saturating_add(delivered / 4 + 1)
+}
+
 impl ChainState {
     /// The batches of every member in the next round (data assignment, R7).
     pub fn assignment(&self, config: &RunConfig) -> Assignment {
         let agreed = &self.agreed;
         let mut quotas = match self.is_idle(config) {
             true => self.active().map(|id| (id, 0)).collect(),
-            false => self.scaled_quotas(config),
+            false => self.next_quotas(config),
         };
         if self.rules(config).scales_records() {
             // Only a run that a library has given more founders can exceed this number.
@@ -41,44 +48,74 @@ impl ChainState {
     }
 
     /// The active members with recent work, each with the tokens of its largest recent round.
-    fn working(&self) -> impl Iterator<Item = (&Member, u64)> {
-        let active = self.agreed.members.iter();
-        active
-            .filter(|one| one.status == MemberStatus::Active)
-            .filter_map(|member| {
-                let recent = member
-                    .work
-                    .iter()
-                    .filter(|(at, _)| at.0 + RECENT_ROUNDS > self.agreed.round.0);
-                Some((member, recent.map(|(_, tokens)| *tokens).max()?))
-            })
+    pub(in crate::chain) fn working(&self) -> impl Iterator<Item = (&Member, u64)> {
+        self.agreed
+            .members
+            .iter()
+            .filter_map(|one| Some((one, self.lately(one)?)))
     }
 
-    /// Returns the batches that each working member adds to the next round, sorted by id: a quarter more than it has lately
+    /// The tokens of an active member's largest recent round.
+    fn lately(&self, member: &Member) -> Option<u64> {
+        let work = member.work.iter().rev();
+        let recent = work.take_while(|(at, _)| at.0 + RECENT_ROUNDS > self.agreed.round.0);
+        let largest = recent.map(|(_, tokens)| *tokens).max();
+        largest.filter(|_| member.status == MemberStatus::Active)
+    }
+
+    /// Returns the batches that each working one of `members` adds to the next round, sorted by id: a quarter more than it has lately
     /// delivered, up to `member_batches`. Members on probation are left out.
-    fn added_batches(&self, first: &RunConfig, most: u64) -> Vec<(PeerId, u64)> {
-        let trusted = self.working().filter(|(one, _)| !self.is_on_probation(&one.id));
-        let added = |delivered: u64| most.min(delivered.saturating_add(delivered / 4 + 1));
-        let batch = self.batch_tokens(first);
-        trusted.map(|(one, tokens)| (one.id, added(tokens / batch))).collect()
+    fn added_batches(&self, first: &RunConfig, members: &[Member], most: u64) -> Vec<(PeerId, u64)> {
+        let (trusted, batch) = (
+            members.iter().filter(|one| !self.is_on_probation(&one.id)),
+            self.batch_tokens(first),
+        );
+        let added = |one: &Member| Some((one.id, most.min(next_quota(self.lately(one)? / batch))));
+        trusted.filter_map(added).collect()
     }
 
-    /// Returns the quotas of the next round (R7), in the order of assignment.
+    /// Returns the quotas of the next round, in the order of assignment. An open run's strangers add their batches to those that
+    /// its trusted members share (R38).
+    fn next_quotas(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
+        let config = self.quota_settings(first);
+        let Some(trusted) = self.ledger.trusted() else {
+            return self.scaled_quotas(first, config, &self.agreed.members);
+        };
+        let active = self
+            .agreed
+            .members
+            .iter()
+            .filter(|one| one.status == MemberStatus::Active);
+        let (trusted, strangers): (Vec<_>, Vec<_>) = active.partition(|one| trusted.binary_search(&one.id).is_ok());
+        let scale = self.charter().scale(first, self.agreed.round.next());
+        let strangers = self.strangers_quotas(first, strangers, config.membership.largest_quota(&scale));
+        let trusted: Vec<Member> = trusted.into_iter().cloned().collect();
+        [self.scaled_quotas(first, config, &trusted), strangers].concat()
+    }
+
+    /// Keeps the mean speed of the members that share the batches of a round.
+    pub(in crate::chain) fn normalise_speeds(&mut self) {
+        let trusted = self.ledger.trusted();
+        let shares = |one: &Member| trusted.as_ref().is_none_or(|all| all.binary_search(&one.id).is_ok());
+        normalise_among(&mut self.agreed.members, shares);
+    }
+
+    /// Shares the batches of the next round among `members` (R7), in the order of assignment. `config` has that round's sizes of quotas.
     ///
     /// Members on probation get a quarter of all batches, so they add at most a third to those of the others. Invented work
     /// thus cannot outgrow real work, however large `member_batches` is. Every other member gets at least the batches that
     /// it adds: its relative speed cannot recover from missed rounds while all members finish their quotas.
-    fn scaled_quotas(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
-        let (mut config, next) = (self.quota_settings(first), self.agreed.round.next());
+    fn scaled_quotas(&self, first: &RunConfig, mut config: Cow<RunConfig>, members: &[Member]) -> Vec<(PeerId, u64)> {
+        let next = self.agreed.round.next();
         let most = self.charter().scale(first, next).member_batches;
-        let added = self.added_batches(first, most.min(config.membership.max_quota));
+        let added = self.added_batches(first, members, most.min(config.membership.max_quota));
         let trusted: u64 = added.iter().map(|(_, batches)| batches).sum();
-        let on_probation = (self.working().count() - added.len()) as u64;
+        let on_probation = (members.iter().filter_map(|one| self.lately(one)).count() - added.len()) as u64;
         let all = trusted + (on_probation * most).min(trusted / 3);
         if all > config.membership.round_batches {
             config.to_mut().membership.round_batches = all;
         }
-        let mut quotas = quotas(&config, &self.agreed.members, next, self.agreed.has_probation);
+        let mut quotas = quotas(&config, members, next, self.agreed.has_probation);
         for (id, quota) in &mut quotas {
             let own = added
                 .binary_search_by_key(id, |(id, _)| *id)

@@ -44,7 +44,7 @@ impl ChainState {
         if self.is_stalled(config) {
             let begun = || (now, self.agreed.weights.clone());
             let (since, weights) = frozen.map_or_else(begun, |stall| (stall.since, stall.weights));
-            let until = Round(now.0.saturating_add(rounds.weight_delay + rounds.weight_window));
+            let until = Round(now.0.saturating_add(rounds.weight_delay + self.weight_window(config)));
             self.ledger.set_stall(&Stall { since, until, weights });
         } else if frozen.is_some_and(|stall| stall.until <= now) && !self.is_idle(config) {
             self.ledger.set_stall(&Stall::default());

@@ -45,7 +45,7 @@ pub(crate) fn weigh(
     had_probation: bool,
 ) -> Weights {
     let active = members.iter().filter(|member| member.status == MemberStatus::Active);
-    let claims = active.map(|member| Claim::of(config, member, round));
+    let claims = active.map(|member| Claim::of(config, config.membership.weight_window, member, round, 0));
     let mut claims: Vec<Claim> = claims.filter(|claim| claim.backed + claim.rest > 0).collect();
     let confirmed = claims.iter().filter(|claim| claim.backed > 0).count();
     let sum = |part: fn(&Claim) -> u128| claims.iter().map(part).sum::<u128>();
@@ -78,15 +78,42 @@ pub(crate) fn weigh(
     cap(&mut weights[..backed], least);
     scale_down(&mut rest, weights.iter().sum::<u128>() / BACKED_TIMES);
     weights.iter_mut().zip(rest).for_each(|(weight, rest)| *weight += rest);
-    scale_down(&mut weights, MAX_TOTAL_WEIGHT);
+    Weights {
+        voters: voters(&claims, weights),
+        has_probation,
+    }
+}
 
+/// Computes the weights of an open run (R39), in which only backed work votes, and no cap applies. `audited` returns the
+/// tokens that a member has replayed lately.
+pub(in crate::chain) fn weigh_confirmed(
+    config: &RunConfig,
+    window: u64,
+    members: &[Member],
+    round: Round,
+    audited: impl Fn(&PeerId) -> u64,
+) -> Weights {
+    let active = members.iter().filter(|member| member.status == MemberStatus::Active);
+    let claims = active.map(|member| Claim::of(config, window, member, round, audited(&member.id)));
+    let mut claims: Vec<Claim> = claims.collect();
+    claims.sort_by_key(|claim| (Reverse(claim.backed), claim.id));
+    claims.truncate(MAX_VOTERS);
+    Weights {
+        voters: voters(&claims, claims.iter().map(|claim| claim.backed).collect()),
+        has_probation: true,
+    }
+}
+
+/// Pairs the members of `claims` with their weights, sorted by id.
+fn voters(claims: &[Claim], mut weights: Vec<u128>) -> Vec<(PeerId, u64)> {
+    scale_down(&mut weights, MAX_TOTAL_WEIGHT);
     let weights = weights
         .into_iter()
         .map(|weight| u64::try_from(weight).unwrap_or(u64::MAX));
     let ids = claims.iter().map(|claim| claim.id);
     let mut voters: Vec<(PeerId, u64)> = ids.zip(weights).filter(|(_, weight)| *weight > 0).collect();
     voters.sort();
-    Weights { voters, has_probation }
+    voters
 }
 
 /// A member's recent tokens, as the part that audits back and the rest.
@@ -97,9 +124,13 @@ struct Claim {
 }
 
 impl Claim {
-    fn of(config: &RunConfig, member: &Member, round: Round) -> Self {
-        let all = recent_tokens(config, member, round);
-        let backed = all.min(2 * u128::from(member.confirmed_tokens) * u128::from(config.membership.weight_window));
+    fn of(config: &RunConfig, window: u64, member: &Member, round: Round, audited: u64) -> Self {
+        let mut all = recent_tokens(config, window, member, round, |tokens| tokens);
+        if audited > 0 {
+            let largest = member.largest_round().unwrap_or(0);
+            all = (all + u128::from(audited)).min(recent_tokens(config, window, member, round, |_| largest));
+        }
+        let backed = all.min(2 * u128::from(member.confirmed_tokens) * u128::from(window));
         Self {
             id: member.id,
             backed,
@@ -108,15 +139,14 @@ impl Claim {
     }
 }
 
-/// The tokens that give a member weight in `round`: those of `weight_window` rounds, which end `weight_delay` rounds
+/// The tokens that give a member weight in `round`: those of `window` rounds, which end `weight_delay` rounds
 /// before it.
-fn recent_tokens(config: &RunConfig, member: &Member, round: Round) -> u128 {
-    let window = config.membership.weight_window;
+fn recent_tokens(config: &RunConfig, window: u64, member: &Member, round: Round, counted: impl Fn(u64) -> u64) -> u128 {
     let newest = round.0.saturating_sub(config.membership.weight_delay);
     let after = newest.saturating_sub(window).max(member.weightless_until.0);
     let worked = member.work.iter().filter(|(at, _)| at.0 > after && at.0 <= newest);
     let before_the_run = u128::from(member.genesis_tokens) * u128::from(window.saturating_sub(newest));
-    before_the_run + worked.map(|(_, tokens)| u128::from(*tokens)).sum::<u128>()
+    before_the_run + worked.map(|(_, tokens)| u128::from(counted(*tokens))).sum::<u128>()
 }
 
 /// Scales weights by one factor so that their sum is at most `limit`.

@@ -22,7 +22,6 @@
 use super::ledger::Ledger;
 use super::statements::{OpenStatement, Signer, Statement, weight_of};
 use crate::chain::membership::members::{Member, MemberStatus};
-use crate::chain::membership::weights::weigh;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
@@ -86,14 +85,7 @@ impl ChainState {
         };
         let members: Vec<Member> = members.map(activated).collect();
         let last = self.idle_after(config).unwrap_or(self.agreed.round);
-        weigh(
-            config,
-            self.rules(config),
-            &members,
-            last.next(),
-            self.agreed.has_probation,
-        )
-        .voters
+        self.weights_of(config, &members, last.next()).voters
     }
 
     /// Whether a member has more than a third of the weight, or would have after joining again.

@@ -147,7 +147,7 @@ impl Account {
 /// All accounts, sorted by id.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ledger {
-    /// All points ever granted.
+    /// All points that were ever granted to the accounts.
     pub issued: u128,
     pub accounts: Vec<Account>,
 }
@@ -188,6 +188,14 @@ impl Ledger {
     pub fn forget_unused(&mut self, id: &PeerId) {
         if self.is_unused(id) {
             self.accounts.retain(|account| account.id != *id);
+        }
+    }
+
+    /// Removes an account without final points, as if it had never earned any.
+    pub(in crate::chain) fn discard(&mut self, id: &PeerId) {
+        for account in self.accounts.extract_if(.., |account| account.id == *id) {
+            let granted = account.provisional_points() + account.slashed + account.unpaid;
+            self.issued = self.issued.saturating_sub(granted);
         }
     }
 

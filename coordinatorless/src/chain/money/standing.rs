@@ -1,7 +1,7 @@
 //! Trust and breaks (R29).
 //!
 //! **A member is trusted** until it fails to open its accumulators to an auditor. Its points vest without proofs, because a
-//! short run has too few audits to prove everybody.
+//! short run has too few audits to prove everybody. An open run does not trust its strangers in this way.
 //!
 //! **Breaks are free.** A member that signs off cannot answer the auditors of its last rounds. It cannot wait for them either:
 //! a round may take ten minutes, and Docker gives ten seconds. So the chain *excuses* such an audit. A mismatch still convicts.
@@ -48,7 +48,7 @@ impl ChainState {
     }
 
     pub(in crate::chain) fn trusts(&self, config: &RunConfig, account: &Account) -> bool {
-        account.proven_until == Round(0) && self.rules(config).trusts_members()
+        account.proven_until == Round(0) && self.rules(config).trusts_members() && !self.is_stranger(&account.id)
     }
 
     /// Ends a dispute without a penalty, if it is only about the silence of a member that has signed off or was barred.

@@ -13,7 +13,7 @@ use crate::node::exchange::refusals::Refusals;
 use crate::notice::Notice;
 use crate::protocol::event::Event;
 use crate::types::*;
-use crate::wire::{Scheme, Signed, WireError};
+use crate::wire::{Body, Scheme, Signed, WireError};
 
 /// A stranger's link is closed after this many invalid messages. An honest peer sends none.
 const MAX_INVALID: u64 = 8;
@@ -90,7 +90,18 @@ impl Driver {
                 return Ok(());
             }
         };
+        if self.has_expired_pass(&message) {
+            return Ok(());
+        }
         self.handle(Event::Message { from, message })
+    }
+
+    /// Whether this is a request to join an open run with a pass that has expired by this peer's clock. A private run refuses
+    /// such a pass at its door.
+    fn has_expired_pass(&self, message: &Signed) -> bool {
+        let Body::Join(join) = &message.body else { return false };
+        let is_expired = join.visit().is_some_and(|visit| visit.guest.pass.has_expired());
+        is_expired && self.state.chain().is_open(&self.context.config.run)
     }
 
     /// Handles a request to join. If it is valid, keeps a link to the peer that wants to join. Also passes the peer's
@@ -98,7 +109,7 @@ impl Driver {
     pub(super) fn hear_joiner(&mut self, message: &Signed, join: Join, is_direct: bool) {
         let (config, chain) = (&self.context.config.run, self.state.chain());
         let change = Change::Join(join, message.signer, message.signature);
-        if chain.check_change(config, &change, Scheme::Ed25519).is_err() {
+        if !chain.is_from_candidate(config, &change, Scheme::Ed25519) {
             return;
         }
         let before = self.joiners.ids();

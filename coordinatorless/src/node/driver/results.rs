@@ -155,7 +155,8 @@ impl Driver {
                 }
                 Ok(())
             }
-            TaskOutcome::Nothing => Ok(()),
+            TaskOutcome::Tested(Some(result)) => self.step(Input::Tested(result)),
+            TaskOutcome::Tested(None) | TaskOutcome::Nothing => Ok(()),
         }
     }
 }

@@ -83,8 +83,9 @@ impl Audits {
             let was_member = chain.member(&me).is_some_and(|member| member.joined <= round);
             let mut selected = Vec::new();
             if was_member && auditable.can_select(&me) {
+                let drawn = chain.selection(&ctx.config, auditable);
                 for member in decided.record.contributions.iter().map(|one| one.member) {
-                    let is_selected = |lot| auditable.selects(&ctx.config.verification, &me, &member, lot);
+                    let is_selected = |lot| drawn.selects(&me, &member, lot);
                     let lot = ctx.vrf.prove_selection(&auditable.seed, round, &member, is_selected);
                     selected.extend(lot.map(|lot| (member, lot)));
                 }
@@ -128,9 +129,9 @@ impl Audits {
 fn disputes(ctx: &Context) -> impl Iterator<Item = (Key, AuditTask)> {
     let (chain, me) = (&ctx.chain, ctx.me());
     let votes = chain.agreed.weights.binary_search_by_key(&me, |(id, _)| *id).is_ok();
-    let open = chain.agreed.disputes.iter();
+    let (open, juries) = (chain.agreed.disputes.iter(), chain.juries());
     let open = open
-        .filter(move |open| votes && open.awaits_vote_of(&me))
+        .filter(move |open| votes && juries.ask(open, &me))
         .filter(move |open| {
             // In a dispute about a withheld trace, voters ask the member for the trace. Until this deadline, the member
             // sends it only to auditors that sortition selected.

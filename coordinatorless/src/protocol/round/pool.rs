@@ -32,9 +32,6 @@ const MAX_WAITING: usize = 256;
 const REPEATED_EVIDENCE: usize = 4;
 /// Maximum number of own audit verdicts that this peer sends again in a second.
 const REPEATED_VERDICTS: usize = 4;
-/// With more voters than this, an auditor repeats its verdicts only to this many, the first proposers of the round. A
-/// verdict waits for a whole round, and its copies for 128 voters could fill a home line.
-const REMINDED_VOTERS: usize = 8;
 
 pub(in crate::protocol) struct Pool {
     /// The payout address with which this peer asks to join whenever it is not a member. `None`: it never asks to join.
@@ -76,15 +73,25 @@ impl Pool {
             .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
     }
 
+    /// This peer's request to join; `None` if it does not want to be a member.
+    pub fn own_request(&self, ctx: &Context) -> Option<Join> {
+        let has_left = ctx.leaving || ctx.is_through() || ctx.chain.has_ended(&ctx.config) || ctx.is_outdated();
+        let payout_address = self.join.clone().filter(|_| !has_left)?;
+        let slot = Slot {
+            round: ctx.chain.agreed.round,
+            ..ctx.slot()
+        };
+        Some(Join {
+            slot,
+            vrf_key: ctx.vrf.public(),
+            signer: signing_address(&ctx.keys),
+            payout_address,
+        })
+    }
+
     /// Asks to join the run if this peer wants to be a member but is not, or has another payout address (R18).
     pub fn ask_to_join(&mut self, ctx: &Context, out: &mut Outbox) {
-        let Some(payout_address) = self
-            .join
-            .clone()
-            .filter(|_| !ctx.leaving && !ctx.is_through() && !ctx.chain.has_ended(&ctx.config) && !ctx.is_outdated())
-        else {
-            return;
-        };
+        let Some(payout_address) = &self.join else { return };
         let is_outside = ctx
             .chain
             .member(&ctx.me())
@@ -93,25 +100,13 @@ impl Pool {
             .chain
             .ledger
             .get(&ctx.me())
-            .is_some_and(|own| own.address == payout_address);
+            .is_some_and(|own| own.address == *payout_address);
         if !is_outside && (is_known || payout_address.is_empty()) {
             return;
         }
-        let slot = Slot {
-            round: ctx.chain.agreed.round,
-            ..ctx.slot()
-        };
-        let vrf_key = ctx.vrf.public();
-        let join = Join {
-            slot,
-            vrf_key,
-            signer: signing_address(&ctx.keys),
-            payout_address,
-        };
-        let guest = self
-            .guest
-            .iter()
-            .filter(|_| ctx.chain.needs_pass(&ctx.config, &ctx.me()));
+        let Some(join) = self.own_request(ctx) else { return };
+        let is_wanted = |guest: &&Guest| ctx.chain.wants_pass(&ctx.config, &ctx.me(), &guest.pass);
+        let guest = self.guest.iter().filter(is_wanted);
         if is_outside {
             ctx.sign_and_send(Body::Join(guest.cloned().fold(join, guests::with_pass)), out);
         } else if ctx.chain.is_renewal(&ctx.config, &join, &ctx.me()) {
@@ -224,13 +219,7 @@ impl Pool {
                 body: Body::Verdict(signed.verdict.clone()),
                 signature: signed.signature,
             };
-            if ctx.rules().scales_records() && ctx.voters.len() > REMINDED_VOTERS {
-                let first = ctx.voters.proposers(ctx.height().1).take(REMINDED_VOTERS);
-                let to = first.map(|voter| voter.id).filter(|id| *id != ctx.me()).collect();
-                out.push(Effect::Multicast { to, message });
-            } else {
-                ctx.send(message, out);
-            }
+            ctx.remind_proposers(message, out);
         }
     }
 

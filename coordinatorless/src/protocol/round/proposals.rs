@@ -8,9 +8,11 @@ use super::forwarding::{self, Forwarding};
 use super::idle;
 use super::peers::Peers;
 use crate::agreement::{Agreement, AgreementTimer, Output, Timeouts};
+use crate::chain::open::places::SignedApplication;
 use crate::chain::rules::CENSORSHIP_VIEWS;
 use crate::chain::slices::SignedSum;
 use crate::fault_injection::{Bug, planted};
+use crate::protocol::checks::entry_test::EntryTest;
 use crate::protocol::checks::speed_tests::SpeedTests;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
@@ -34,6 +36,8 @@ struct PendingProposal {
     record: Arc<Record>,
     /// The record's sums in the form in which they are fetched.
     sums: Vec<Contribution>,
+    /// The results of an entry test, whose proofs a voter must recompute.
+    applications: Vec<SignedApplication>,
     /// This peer's own objection to the record, which other voters may not share. A polka (prevotes of more than 2/3 of
     /// the voting weight for the record) overrules the objection.
     objection: Option<String>,
@@ -193,6 +197,7 @@ impl Proposals {
             arrived: ctx.now,
             hash,
             sums: record.sums().iter().map(SignedSum::to_contribution).collect(),
+            applications: record.applications(),
             record,
             objection: objection.clone(),
         });
@@ -207,7 +212,7 @@ impl Proposals {
         ctx: &Context,
         peers: &Peers,
         (contributions, sums): (&Contributions, &Sums),
-        speed_tests: &SpeedTests,
+        (speed_tests, entry_test): (&SpeedTests, &EntryTest),
         is_hurried: bool,
     ) -> Vec<Hash> {
         let Some(model) = ctx.model else { return Vec::new() };
@@ -235,7 +240,9 @@ impl Proposals {
                     }
             };
             let is_unconfirmed = || speed_tests.unconfirmed(ctx, peers, &one.record).is_some();
-            one.objection.is_none() && !(judges && (omits() || is_unconfirmed()))
+            one.objection.is_none()
+                && !(judges && (omits() || is_unconfirmed()))
+                && entry_test.confirms(ctx, &one.applications)
         };
         let is_ready = |one: &&PendingProposal| {
             let mut named = one.update().iter();
@@ -254,10 +261,16 @@ impl Proposals {
         self.agreement.valid(ctx.now, record)
     }
 
-    /// Whether this peer objects to a pending proposal. Then a new vote may complete a polka that overrules the
-    /// objection.
+    /// Whether this peer objects to a pending proposal, or has not checked its applications yet. Then a new vote may complete a
+    /// polka that overrules this peer.
     pub fn has_objections(&self) -> bool {
-        self.pending.iter().any(|one| one.objection.is_some())
+        let has_doubts = |one: &PendingProposal| one.objection.is_some() || !one.applications.is_empty();
+        self.pending.iter().any(has_doubts)
+    }
+
+    /// The applications of each pending proposal, the newest proposal first.
+    pub fn applications(&self) -> impl Iterator<Item = &[SignedApplication]> {
+        self.pending.iter().rev().map(|one| &one.applications[..])
     }
 
     pub fn has_speed_tests(&self) -> bool {

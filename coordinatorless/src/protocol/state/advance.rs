@@ -50,6 +50,8 @@ impl State {
         self.pool.start_round(&self.ctx);
         self.amendments.start_round(&self.ctx);
         self.leaving.start_round(&self.ctx);
+        let wants_place = || self.pool.own_request(&self.ctx).is_some();
+        self.entry_test.start_round(&self.ctx, wants_place, &mut self.out);
         self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
         let outputs = self.proposals.start_round(&self.ctx, votes && !self.ctx.is_finished());
         self.run_engine(outputs);

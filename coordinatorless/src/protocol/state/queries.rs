@@ -125,6 +125,7 @@ impl State {
             + self.leaving.load()
             + self.audits.load()
             + self.speed_tests.load()
+            + self.entry_test.load()
             + self.regrouping.load()
             + self.sync.load()
             + self.sums.load()

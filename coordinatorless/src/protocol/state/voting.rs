@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::agreement::Output;
-use crate::chain::border::sums_entry;
+use crate::chain::border::{applications_entry, sums_entry};
 use crate::chain::{Draft, subject};
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Timer};
@@ -66,6 +66,8 @@ impl State {
             let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {
                 let complete = match self.ctx.is_idle() {
+                    // Nobody knows how many applicants are still computing.
+                    _ if self.entry_test.is_running() => None,
                     true => idle::complete_at(&self.ctx, &self.peers, &self.contributions),
                     false if self.ctx.is_sliced() => self.sums.complete_at(&self.ctx),
                     false => self.contributions.complete_at(&self.ctx, &self.peers),
@@ -103,6 +105,8 @@ impl State {
         changes.extend(self.amendments.enactment(ctx));
         changes.extend(sums_entry(ctx.slot().run, &sums));
         changes.extend(self.sum_reports.entry(ctx));
+        let tested = self.entry_test.results(ctx);
+        changes.extend(tested.map(|results| applications_entry(ctx.slot().run, &results)));
         changes.sort_by_key(subject);
         let draft = Draft {
             parent_view: ctx.parent_view,
@@ -186,7 +190,7 @@ impl State {
             ctx,
             peers,
             (&self.contributions, &self.sums),
-            &self.speed_tests,
+            (&self.speed_tests, &self.entry_test),
             self.leaving.is_hurried(),
         );
         for hash in ready {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn play(text: &str) -> Measured {
+pub(super) fn play(text: &str) -> Measured {
     let mut file: toml::Table = text.parse().unwrap();
     let conditions = Conditions::take(&mut file).unwrap();
     measure(&conditions, &Scenario::from_toml(&file.to_string()).unwrap())

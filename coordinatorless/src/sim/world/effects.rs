@@ -10,7 +10,13 @@ use crate::protocol::step::Outputs;
 use crate::types::*;
 
 impl World {
-    pub(super) fn carry_out(&mut self, peer: usize, Outputs { effects, jobs, .. }: Outputs) {
+    pub(super) fn carry_out(
+        &mut self,
+        peer: usize,
+        Outputs {
+            effects, jobs, tests, ..
+        }: Outputs,
+    ) {
         self.peers[peer].faults.disk_delay = 0;
         for effect in effects {
             if matches!(effect, Effect::Persist(_)) && self.loses_power(peer) {
@@ -19,6 +25,7 @@ impl World {
             self.effect(peer, effect);
         }
         self.start_jobs(peer, jobs);
+        tests.into_iter().for_each(|task| self.start_test(peer, task));
     }
 
     pub(super) fn effect(&mut self, at: usize, effect: Effect) {

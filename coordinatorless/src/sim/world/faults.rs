@@ -121,6 +121,7 @@ impl World {
             | Item::Fetched { peer, .. }
             | Item::Pulled { peer, .. }
             | Item::Piece { peer, .. }
+            | Item::Tested { peer, .. }
             | Item::AskRecords { peer, .. }
             | Item::RequestOpening { peer, .. }
             | Item::RequestTrace { peer, .. }

@@ -138,6 +138,7 @@ impl World {
             let said = state.step(now, Input::Event(event));
             outputs.effects.extend(liar.attack.on_effects(ctx!(), said.effects));
             outputs.jobs.extend(said.jobs);
+            outputs.tests.extend(said.tests);
         }
         let frames = liar.attack.frames(ctx!());
         self.carry_out(at, outputs);
@@ -174,11 +175,11 @@ impl World {
         self.attack(at, |attack, ctx| attack.on_done(ctx, done));
     }
 
-    /// Gives the result of a job to a peer's state, and carries out the effects, which a liar may change.
-    pub(super) fn give_done(&mut self, at: usize, done: Done) {
+    /// Gives the result of a computation to a peer's state, and carries out the effects, which a liar may change.
+    pub(super) fn give(&mut self, at: usize, result: Input<'_>) {
         let now = self.local(at);
         let Some(state) = &mut self.peers[at].state else { return };
-        let mut outputs = state.step(now, Input::Done(done));
+        let mut outputs = state.step(now, result);
         self.attack(at, |attack, ctx| {
             outputs.effects = attack.on_effects(ctx, std::mem::take(&mut outputs.effects))
         });

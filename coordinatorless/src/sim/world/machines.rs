@@ -47,6 +47,12 @@ impl World {
         Some(self.hardware.as_mut()?.bookings.entry(machine).or_default())
     }
 
+    /// The number of running peers on a peer's machine.
+    pub(super) fn keys_on_machine(&self, at: usize) -> u64 {
+        let is_there = |other: &usize| self.machine(*other) == self.machine(at) && self.peers[*other].state.is_some();
+        (0..self.peers.len()).filter(is_there).count().max(1) as u64
+    }
+
     /// The relative speed of a peer's machine.
     pub(super) fn speed(&self, at: usize) -> f64 {
         self.scenario.speeds.get(self.machine(at)).copied().unwrap_or(1.0)

@@ -6,6 +6,7 @@ use super::lines::{Cargo, Flow};
 use super::{Item, World};
 use crate::chain::slices::Sum;
 use crate::protocol::slices::jobs::{Check, Done, Job, JobKey};
+use crate::protocol::step::Input;
 use crate::sim::adversary::slices::spoilt;
 use crate::spread::MAX_SHARD;
 use crate::types::*;
@@ -228,7 +229,7 @@ impl World {
         let summers = self.chain(at).filter(|_| vanishing.is_some());
         let summers = summers.map(|chain| chain.summers(&self.config).of(0).to_vec());
         if vanishing.is_none_or(|one| one.announced) {
-            self.give_done(at, done);
+            self.give(at, Input::Done(done));
         }
         let Some((one, summers)) = vanishing.zip(summers) else {
             return;

@@ -18,7 +18,7 @@ const BLOB_BYTES: u64 = 50_000;
 const ENCODING: Micros = 1000;
 
 impl World {
-    fn batch_time(&self, at: usize) -> Micros {
+    pub(super) fn batch_time(&self, at: usize) -> Micros {
         (self.scenario.batch_secs / self.speed(at) * 1e6) as Micros
     }
 

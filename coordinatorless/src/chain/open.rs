@@ -1,0 +1,20 @@
+//! Open runs: runs whose ticket may be posted in public (R38 to R41).
+//!
+//! Keys cost nothing, and a record counts work before anybody has checked it. So an open run ties everything that a key can
+//! get to something that costs hardware:
+//!
+//! | a key gets | for | file |
+//! |---|---|---|
+//! | a place, and batches | the work that it shows in the *entry test*, which all newcomers take in the same round | `places` |
+//! | votes | its work since an audit first confirmed it | `trust` |
+//! | final points | three matching audits | `trust` |
+//!
+//! Liars could also win by using up the honest voters' time. So audits have a `budget`, and `juries` hear disputes.
+//!
+//! The *trusted* keys are exempt: the founders, the holders of a pass, and the members of a run that opens later. All other keys
+//! are *strangers*. A stranger is a *newcomer* as long as it needs the test.
+
+pub(super) mod budget;
+pub(super) mod juries;
+pub(crate) mod places;
+pub(super) mod trust;

@@ -1,0 +1,170 @@
+//! The chances of audits in an open run (R40).
+//!
+//! A newcomer's round is audited with a chance of one half, so that it soon votes, or is soon gone. A crowd of newcomers would
+//! then give each voter more audits than it has time for. Honest voters would fall behind, while liars vouch for each other
+//! without a replay. So the draw lowers each voter's chances until it expects half a round of audits.
+//!
+//! Confirmed members come first, with up to half of that budget. Liars can vouch for an accomplice, and its invented work must
+//! not hide in the crowd while it gives votes.
+//!
+//! An auditor can claim for free that a member opened nothing, and so make a jury replay the round. Nobody can tell which of the
+//! two lied, so nobody gets a strike. The replays come out of the accuser's budget.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::trust::{add_to, number_of};
+use crate::chain::checks::open_audits::{AuditableRound, Claim, Dispute};
+use crate::chain::membership::members::Member;
+use crate::chain::state::ChainState;
+use crate::config::{RunConfig, VerificationConfig};
+use crate::types::*;
+
+/// Audits for each 1,000 contributions of newcomers. With more, accomplices would earn too much by vouching (`economics`).
+const NEWCOMER_PERMILLE: u32 = 500;
+/// The share that stands for all of a voter's chances.
+const WHOLE: u128 = 1 << 20;
+
+/// The adjustments to the draw of one round's auditors.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Draw {
+    round: Round,
+    /// One for each claim of [`AuditableRound::work`].
+    claims: Vec<Audited>,
+    /// For each voter of [`AuditableRound::weights`], the shares of its chances that it keeps: for the work of unconfirmed
+    /// members, and for that of confirmed ones.
+    shares: Vec<[u32; 2]>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+struct Audited {
+    is_newcomer: bool,
+    is_confirmed: bool,
+}
+
+impl Audited {
+    fn permille(self, verification: &VerificationConfig) -> u128 {
+        let least = if self.is_newcomer { NEWCOMER_PERMILLE } else { 0 };
+        verification.audit_permille.max(least).into()
+    }
+}
+
+/// The selection of one round's auditors (R24), in any kind of run.
+pub(crate) struct Selection<'a> {
+    verification: &'a VerificationConfig,
+    auditable: &'a AuditableRound,
+    draw: Option<Draw>,
+}
+
+impl Selection<'_> {
+    /// Whether the auditor's VRF value `value` selects it to audit `member`.
+    pub fn selects(&self, auditor: &PeerId, member: &PeerId, value: u64) -> bool {
+        self.adjusted(auditor, member, value)
+            .is_some_and(|value| self.auditable.selects(self.verification, auditor, member, value))
+    }
+
+    /// Small values select, so dividing a value by a factor multiplies the chance by it.
+    fn adjusted(&self, auditor: &PeerId, member: &PeerId, value: u64) -> Option<u64> {
+        let Some(draw) = &self.draw else { return Some(value) };
+        let claim = self.auditable.work.binary_search_by_key(member, |claim| claim.member);
+        let voter = self.auditable.weights.binary_search_by_key(auditor, |(id, _)| *id);
+        let audited = draw.claims.get(claim.ok()?)?;
+        let share = draw.shares.get(voter.ok()?)?[usize::from(audited.is_confirmed)];
+        let usual = u128::from(self.verification.audit_permille) * WHOLE;
+        let adjusted = (u128::from(value) * usual).checked_div(audited.permille(self.verification) * u128::from(share));
+        adjusted?.try_into().ok()
+    }
+}
+
+impl ChainState {
+    pub(crate) fn selection<'a>(&self, config: &'a RunConfig, auditable: &'a AuditableRound) -> Selection<'a> {
+        let mut draws = self.ledger.draws().into_iter().flatten();
+        Selection {
+            verification: &config.verification,
+            auditable,
+            draw: draws.find(|draw| draw.round == auditable.round),
+        }
+    }
+
+    /// Adjusts the draw for the round that has just become auditable, if the run is open.
+    pub(in crate::chain) fn budget_audits(&mut self, config: &RunConfig) {
+        let Some((trusted, last)) = self.ledger.trusted().zip(self.agreed.auditable_rounds.last()) else {
+            return;
+        };
+        let season = self.season(config);
+        let kind = |claim: &Claim| {
+            let member = self.member(&claim.member);
+            let is_seasoned = member.is_some_and(|member| self.seasoned_tokens(member, season).is_some());
+            Audited {
+                is_newcomer: !is_seasoned && trusted.binary_search(&claim.member).is_err(),
+                is_confirmed: !self.is_on_probation(&claim.member),
+            }
+        };
+        let claims: Vec<Audited> = last.work.iter().map(kind).collect();
+        let total: u64 = last.weights.iter().map(|(_, weight)| weight).sum();
+        // The tokens of a claim that a voter expects to replay for 2^32 units of its weight.
+        let load = |at: usize| {
+            let (claim, permille) = (&last.work[at], claims[at].permille(&config.verification));
+            let others = u128::from(total - number_of(&last.weights, &claim.member));
+            ((u128::from(claim.tokens) * permille) << 32)
+                .checked_div(1000 * others)
+                .unwrap_or(0)
+        };
+        let mut all = [0; 2];
+        (0..claims.len()).for_each(|at| all[usize::from(claims[at].is_confirmed)] += load(at));
+        let mut efforts = self.efforts();
+        let shares = last.weights.iter().map(|(id, weight)| {
+            let mut others = all;
+            if let Ok(own) = last.work.binary_search_by_key(id, |claim| claim.member) {
+                others[usize::from(claims[own].is_confirmed)] -= load(own);
+            }
+            let mut budget = self.member(id).map_or(0, capacity).div_ceil(2);
+            if let Ok(at) = efforts.owed.binary_search_by_key(id, |(id, _)| *id) {
+                let paid = budget.min(efforts.owed[at].1);
+                (budget, efforts.owed[at].1) = (budget - paid, efforts.owed[at].1 - paid);
+            }
+            shares(
+                budget.into(),
+                others.map(|load| load.saturating_mul((*weight).into()) >> 32),
+            )
+        });
+        let draw = Draw {
+            round: last.round,
+            shares: shares.collect(),
+            claims,
+        };
+        let mut draws = self.ledger.draws().unwrap_or_default();
+        draws.retain(|old| old.round < draw.round && self.auditable(old.round).is_some());
+        draws.push(draw);
+        self.ledger.set_draws(&draws);
+        self.ledger.set_efforts(&efforts);
+    }
+
+    /// Takes the replays of a cleared dispute from its accuser's budget, if the run is open and the accusation cost no replay.
+    pub(in crate::chain) fn charge_accuser(&mut self, cleared: &Dispute) {
+        if self.has_open_rules() && cleared.accusation().replay {
+            let mut efforts = self.efforts();
+            let tokens = cleared.claim.tokens.saturating_mul(cleared.votes.len() as u64);
+            add_to(&mut efforts.owed, cleared.accuser, tokens);
+            self.ledger.set_efforts(&efforts);
+        }
+    }
+}
+
+/// The tokens that a member can replay in a whole round. At least half of an honest member's rounds are training, so one large
+/// round does not count for long.
+fn capacity(member: &Member) -> u64 {
+    let trained = member
+        .work
+        .iter()
+        .fold(0_u64, |sum, (_, tokens)| sum.saturating_add(*tokens));
+    let usual = trained.checked_div(member.work.len() as u64).unwrap_or(0);
+    let largest = member.largest_round().unwrap_or(0).min(member.confirmed_tokens);
+    largest.min(usual.saturating_mul(2))
+}
+
+/// Returns the shares of the two loads that fit into a budget together.
+fn shares(budget: u128, [unconfirmed, confirmed]: [u128; 2]) -> [u32; 2] {
+    let first = confirmed.min((budget / 2).max(budget.saturating_sub(unconfirmed)));
+    let share = |part: u128, load: u128| (part.min(load) * WHOLE).checked_div(load).unwrap_or(WHOLE) as u32;
+    [share(budget - first, unconfirmed), share(first, confirmed)]
+}

@@ -1,0 +1,291 @@
+//! The entry test of an open run, and the batches of its strangers (R38).
+//!
+//! Every eighth round is a test. All applicants and newcomers spend it on the [`lottery`](crate::chain::checks::lottery), while the other
+//! members train. Its numbers follow from the last record, and only the next record takes results, so nobody has to time the
+//! test. All keys take it at once, so 200 keys on one machine show that machine's speed together.
+//!
+//! A newcomer gets at most the batches that its last test is worth. A stranger needs no test once three audits have matched,
+//! and a quarter of the weight window has its work. Its recent work then takes the place of the test. Older work does not,
+//! or liars could save up batches under ever more keys.
+//!
+//! The chain checks only the form of an application. Voters recompute its proof before they vote for the record.
+//!
+//! **A lying proposer can leave applications out.** Unconfirmed keys then wait for the next test. A confirmed member without a
+//! result keeps half of its last one, or such proposers could stop the honest voters' work, and so take their weight.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::trust::number_of;
+use crate::chain::checks::lottery::{self, Proof};
+use crate::chain::membership::members::{Member, MemberStatus};
+use crate::chain::membership::scale::next_quota;
+use crate::chain::money::ledger::REQUIRED_PROOFS;
+use crate::chain::state::ChainState;
+use crate::chain::violation::RuleViolation;
+use crate::config::RunConfig;
+use crate::notice::Notice;
+use crate::types::*;
+use crate::wire::{Scheme, Signed};
+
+/// The number of rounds from one test to the next.
+const TEST_EVERY: u64 = 8;
+/// The most applications in a record. They take a quarter of it.
+pub(crate) const MAX_APPLICATIONS: usize = 256;
+/// A stranger needs no test if it has worked in so many rounds of the weight window.
+const SEASON_SHARE: u64 = 4;
+/// A newcomer's round is at most this many times as large as most voters' rounds, or they could not audit it in time.
+const AUDITABLE: u64 = 2;
+/// Unconfirmed members share a quarter of the batches only if the others deliver at least this many full quotas.
+const GROWN: u64 = 16;
+
+/// A key's result of the entry test.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Application {
+    /// The request to join, for the round of the test.
+    pub join: Join,
+    pub proof: Proof,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub(crate) struct SignedApplication {
+    pub applicant: PeerId,
+    pub application: Application,
+    pub signature: Signature,
+}
+
+impl SignedApplication {
+    pub fn message(&self) -> Signed {
+        Signed {
+            signer: self.applicant,
+            body: self.application.body(),
+            signature: self.signature,
+        }
+    }
+
+    /// Sorts the applications with the most work first.
+    pub fn rank(&self) -> impl Ord + use<> {
+        (Reverse(self.application.proof.rows), self.applicant)
+    }
+}
+
+impl ChainState {
+    /// The round of the next entry test; `None` unless the run is open and trains. A test is repeated until a record has its
+    /// results, because a hand-over or a regroup may cut its round short.
+    #[doc(hidden)]
+    pub fn next_test(&self, config: &RunConfig) -> Option<Round> {
+        let due = || Round(self.efforts().tested_in.0 + TEST_EVERY).max(self.agreed.round.next());
+        (self.has_open_rules() && !self.is_idle(config)).then(due)
+    }
+
+    /// Whether the next round is an entry test.
+    pub(crate) fn is_test(&self, config: &RunConfig) -> bool {
+        self.next_test(config) == Some(self.agreed.round.next())
+    }
+
+    /// The random bytes from which the numbers of the next round's test follow.
+    pub(crate) fn challenge(&self) -> [u8; 32] {
+        lottery::challenge(&self.agreed.seed, &self.agreed.record)
+    }
+
+    /// Whether this key needs the entry test to get batches.
+    #[doc(hidden)]
+    pub fn needs_test(&self, config: &RunConfig, id: &PeerId) -> bool {
+        let season = self.season(config);
+        let is_seasoned = |member| self.seasoned_tokens(member, season).is_some();
+        self.is_stranger(id) && !self.member(id).is_some_and(is_seasoned)
+    }
+
+    pub(super) fn season(&self, config: &RunConfig) -> u64 {
+        self.weight_window(config) / SEASON_SHARE
+    }
+
+    /// The tokens that a stranger's recent work entitles it to in a round; `None` for a newcomer.
+    pub(super) fn seasoned_tokens(&self, member: &Member, season: u64) -> Option<u64> {
+        let work = &member.work[member.work.partition_point(|(at, _)| *at <= member.weightless_until)..];
+        let is_proven = self.ledger.get(&member.id)?.proofs >= REQUIRED_PROOFS && member.is_confirmed();
+        let tokens = || work.iter().fold(0_u64, |sum, (_, tokens)| sum.saturating_add(*tokens)) / season;
+        (is_proven && work.len() as u64 >= season).then(tokens)
+    }
+
+    /// Whether a key can join only by the entry test, or with a pass. A stranger that has just left keeps its place.
+    pub(crate) fn must_apply(&self, config: &RunConfig, id: &PeerId) -> bool {
+        self.needs_test(config, id) && number_of(&self.efforts().tested, id) == 0
+    }
+
+    /// The tokens that a member with this proof could train on in a round.
+    pub(crate) fn worth(&self, config: &RunConfig, proof: &Proof) -> u64 {
+        u64::try_from(proof.operations() / u128::from(config.rewards.flops_per_token)).unwrap_or(u64::MAX)
+    }
+
+    /// Checks whether the next record may contain this application. Does not recompute its proof.
+    pub(crate) fn check_application(
+        &self,
+        config: &RunConfig,
+        signed: &SignedApplication,
+        scheme: Scheme,
+    ) -> Result<(), RuleViolation> {
+        let (id, Application { join, proof }) = (signed.applicant, &signed.application);
+        let checked = if !self.is_test(config) || join.slot != self.next_slot() {
+            Err("for another run or branch, or for a round without a test")
+        } else if !self.needs_test(config, &id) {
+            Err("the key needs no test")
+        } else if !self.is_open(config) && self.ledger.get(&id).is_none() {
+            Err("the run has closed again, and tests only the keys that it knows")
+        } else if self.worth(config, proof) < self.batch_tokens(config) {
+            Err("its work is worth less than one batch")
+        } else if self.member(&id).is_some_and(|one| one.status == MemberStatus::Banned) {
+            Err("the key is banned")
+        } else {
+            self.check_joiner(join, &id)
+        };
+        checked
+            .and_then(|()| signed.message().verify(scheme).map_err(|_| "invalid signature"))
+            .map_err(|why| RuleViolation::Refused {
+                what: "application",
+                member: id,
+                why,
+            })
+    }
+
+    /// Checks the results of a test that a record contains.
+    pub(in crate::chain) fn check_applications(
+        &self,
+        config: &RunConfig,
+        all: &[SignedApplication],
+        scheme: Scheme,
+    ) -> Result<(), RuleViolation> {
+        let is_sorted = all.windows(2).all(|pair| pair[0].applicant < pair[1].applicant);
+        if !self.is_test(config) || !is_sorted || all.len() > MAX_APPLICATIONS {
+            return Err(RuleViolation::Shape(
+                "has applications in a round without a test, or too many, or unsorted ones",
+            ));
+        }
+        all.iter()
+            .try_for_each(|one| self.check_application(config, one, scheme))
+    }
+
+    /// Takes the `results` of the test in `round`, if its record has any, and removes the newcomers with neither a result nor a vote. The
+    /// free places then go to the applicants with the most work, unless the record `changes` their membership in another way.
+    pub(in crate::chain) fn update_places(
+        &mut self,
+        config: &RunConfig,
+        round: Round,
+        results: Option<Vec<SignedApplication>>,
+        changes: impl Fn(&PeerId) -> bool,
+        notices: &mut Vec<Notice>,
+    ) {
+        if !self.has_open_rules() {
+            return;
+        }
+        let mut efforts = self.efforts();
+        if let Some(results) = &results {
+            let worth = |one: &SignedApplication| (one.applicant, self.worth(config, &one.application.proof));
+            let halved = |(id, tokens): &(PeerId, u64)| {
+                let is_kept = self.member(id)?.is_confirmed() && tokens / 2 >= self.batch_tokens(config);
+                is_kept.then_some((*id, tokens / 2))
+            };
+            let tested: BTreeMap<PeerId, u64> = efforts
+                .tested
+                .iter()
+                .filter_map(halved)
+                .chain(results.iter().map(worth))
+                .collect();
+            (efforts.tested_in, efforts.tested) = (round, tested.into_iter().collect());
+            self.ledger.set_efforts(&efforts);
+        }
+        let is_unfounded = |id: &PeerId| {
+            let is_due = self.is_on_probation(id) || (results.is_some() && self.needs_test(config, id));
+            is_due && number_of(&self.agreed.weights, id) == 0 && number_of(&efforts.tested, id) == 0
+        };
+        let (unfounded, others): (Vec<PeerId>, Vec<PeerId>) = self.active().partition(is_unfounded);
+        for id in unfounded.into_iter().filter(|_| !others.is_empty()) {
+            self.deactivate(&id);
+            notices.push(Notice::Evicted(id, round));
+        }
+        let mut results = results.unwrap_or_default();
+        results.sort_by_key(SignedApplication::rank);
+        let mut free = self.max_members(config).saturating_sub(self.active().count());
+        let window = u128::from(micros(self.settings(config).timing.train_secs).max(1));
+        for SignedApplication {
+            applicant: id,
+            application,
+            ..
+        } in results
+        {
+            if free > 0 && !changes(&id) && self.member(&id).is_none_or(|one| one.status == MemberStatus::Inactive) {
+                free -= 1;
+                self.note_addresses(id, &application.join);
+                self.admit(
+                    id,
+                    application.join.vrf_key,
+                    round.next(),
+                    config.verification.accumulator_zero,
+                );
+                notices.push(Notice::Joined(id, round));
+            }
+            if let Some(member) = self.member_mut(&id) {
+                member.proven_speed = u64::try_from(application.proof.operations() / window).unwrap_or(u64::MAX);
+            }
+        }
+    }
+
+    /// Returns the batches of the active `strangers` in the next round, in the order of assignment. `most` is a full quota.
+    pub(in crate::chain) fn strangers_quotas(
+        &self,
+        config: &RunConfig,
+        mut strangers: Vec<&Member>,
+        most: u64,
+    ) -> Vec<(PeerId, u64)> {
+        let (tested, batch, season) = (self.efforts().tested, self.batch_tokens(config), self.season(config));
+        let (is_test, auditable) = (self.is_test(config), self.auditable_tokens());
+        let quota = |member: &Member| {
+            let allowed = match self.seasoned_tokens(member, season) {
+                Some(tokens) => tokens,
+                None if is_test => return None,
+                None => number_of(&tested, &member.id).min(auditable),
+            };
+            let grown = member.largest_round().map_or(most, |tokens| next_quota(tokens / batch));
+            Some((allowed / batch).min(grown).clamp(1, most))
+        };
+        strangers.sort_by_key(|member| (member.missed_rounds, member.id));
+        let mut quotas: Vec<(PeerId, u64)> = (strangers.into_iter())
+            .filter_map(|member| Some((member.id, quota(member)?)))
+            .collect();
+        if let Some(limit) = self.unconfirmed_limit(batch, most) {
+            let unconfirmed = quotas.iter_mut().filter(|(id, _)| self.is_on_probation(id));
+            let unconfirmed: Vec<&mut u64> = unconfirmed.map(|(_, quota)| quota).collect();
+            let total = unconfirmed.iter().map(|quota| **quota).sum::<u64>().max(limit);
+            unconfirmed
+                .into_iter()
+                .for_each(|quota| *quota = (*quota * limit / total).max(1));
+        }
+        quotas
+    }
+
+    /// The batches that all unconfirmed members share: a third of those of the others. `None` while they do most of the work
+    /// or the run is small, because the limit would leave a young run's machines idle.
+    fn unconfirmed_limit(&self, batch: u64, most: u64) -> Option<u64> {
+        let delivered = |is_confirmed: bool| -> u64 {
+            let group = self.working().filter(|(one, _)| one.is_confirmed() == is_confirmed);
+            group.map(|(_, tokens)| tokens / batch).sum()
+        };
+        let confirmed = delivered(true);
+        (confirmed >= delivered(false).max(GROWN * most)).then_some(confirmed / 3)
+    }
+
+    /// The largest round of a newcomer that voters with half of the weight can audit.
+    fn auditable_tokens(&self) -> u64 {
+        let largest = |(id, weight): &(PeerId, u64)| Some((self.member(id)?.largest_round()?, *weight));
+        let mut voters: Vec<(u64, u64)> = self.agreed.weights.iter().filter_map(largest).collect();
+        voters.sort_unstable();
+        let (total, mut slower) = (voters.iter().map(|(_, weight)| weight).sum::<u64>(), 0);
+        let median = voters.into_iter().find(|(_, weight)| {
+            slower += weight;
+            2 * slower >= total
+        });
+        median.map_or(u64::MAX, |(tokens, _)| tokens.saturating_mul(AUDITABLE))
+    }
+}

@@ -1,0 +1,290 @@
+//! The rules of an open run, record by record.
+
+use super::*;
+use crate::chain::border::applications_entry;
+use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
+use crate::chain::open::places::{Application, SignedApplication};
+use crate::pass::{Invitation, Terms};
+
+const FOUNDER: usize = 0;
+
+/// An open run with one founder, just before its first test. The three other keys are strangers.
+fn open_run() -> Run {
+    let mut run = Run::new();
+    let inviter = run.keys[FOUNDER].id().to_string();
+    run.config.genesis.truncate(1);
+    run.config.training = toml::toml! { steering = { open = true, inviters = [inviter] } };
+    run.config.membership.round_batches = 8;
+    run.config.validate().unwrap();
+    run.chain = ChainState::genesis(&run.config);
+    while !run.chain.is_test(&run.config) {
+        run.step(Vec::new(), Vec::new());
+    }
+    run
+}
+
+impl Run {
+    fn id(&self, at: usize) -> PeerId {
+        self.keys[at].id()
+    }
+
+    fn quota(&self, at: usize) -> u64 {
+        self.chain.assignment(&self.config).quota(&self.id(at))
+    }
+
+    /// A record in which all members do their whole quotas.
+    fn full(&self, changes: Vec<Change>, mut verdicts: Vec<SignedVerdict>) -> Record {
+        let working = (0..4).filter(|at| self.quota(*at) > 0);
+        let work = working.map(|at| self.sign(at, self.commit(at, self.quota(at))));
+        verdicts.sort_by_key(audits::key);
+        self.record_of(work.collect(), changes, verdicts)
+    }
+
+    fn step(&mut self, changes: Vec<Change>, verdicts: Vec<SignedVerdict>) {
+        self.advance(&self.full(changes, verdicts));
+    }
+
+    fn join_of(&self, at: usize) -> Join {
+        Join {
+            slot: self.chain.next_slot(),
+            vrf_key: VrfKeys::derive(&self.keys[at]).public(),
+            signer: Address::default(),
+            payout_address: String::new(),
+        }
+    }
+
+    fn asking(&self, at: usize, join: Join) -> Change {
+        Change::Join(
+            join.clone(),
+            self.id(at),
+            self.keys[at].sign(&Body::Join(join)).signature,
+        )
+    }
+
+    /// An application whose work is worth so many batches.
+    fn application(&self, at: usize, batches: f64) -> SignedApplication {
+        let operations = batches * (self.config.data.batch_tokens() * self.config.rewards.flops_per_token) as f64;
+        let proof = Proof {
+            rows: (operations / ROW_OPERATIONS as f64).ceil() as u64,
+            winners: [0; WINNERS],
+        };
+        let application = Application {
+            join: self.join_of(at),
+            proof,
+        };
+        SignedApplication {
+            applicant: self.id(at),
+            signature: self.keys[at].sign(&application.body()).signature,
+            application,
+        }
+    }
+
+    fn results(&self, results: Vec<SignedApplication>) -> Record {
+        self.full(vec![applications_entry(self.chain.agreed.run, &results)], Vec::new())
+    }
+
+    /// Ends a test in which each of these keys shows four batches.
+    fn test(&mut self, keys: &[usize]) {
+        self.advance(&self.results(keys.iter().map(|at| self.application(*at, 4.0)).collect()));
+    }
+
+    /// Lets the run go on until the draw selects `auditor` for the last round of `member`, and returns that round with the proof.
+    fn until_drawn(&mut self, auditor: usize, member: usize) -> (Round, SortitionProof) {
+        for _ in 0..200 {
+            self.step(Vec::new(), Vec::new());
+            let last = self.chain.agreed.auditable_rounds.last().unwrap();
+            let (drawn, member) = (self.chain.selection(&self.config, last), self.id(member));
+            let hit = |value| drawn.selects(&self.id(auditor), &member, value);
+            if let Some(proof) =
+                VrfKeys::derive(&self.keys[auditor]).prove_selection(&last.seed, last.round, &member, hit)
+            {
+                return (last.round, proof);
+            }
+            if self.chain.is_test(&self.config) {
+                let newcomers: Vec<usize> = (1..4).filter(|at| self.chain.is_active(&self.id(*at))).collect();
+                let newcomers = newcomers
+                    .into_iter()
+                    .filter(|at| self.chain.needs_test(&self.config, &self.id(*at)));
+                self.test(&newcomers.collect::<Vec<_>>());
+            }
+        }
+        panic!("never drawn")
+    }
+
+    /// Lets the founder confirm a round of this member, and returns that round.
+    fn confirm(&mut self, member: usize) -> Round {
+        let (round, proof) = self.until_drawn(FOUNDER, member);
+        while self.chain.agreed.round <= audits::trace_request_deadline(&self.config.verification, round) {
+            assert_eq!(self.chain.voters().weight_of(&self.id(member)), 0);
+            self.step(Vec::new(), Vec::new());
+        }
+        self.step(
+            Vec::new(),
+            vec![self.matching_verdict(round, self.id(member), proof, FOUNDER)],
+        );
+        round
+    }
+
+    /// Lets `auditor` accuse `member`, and waits until the jury has had the accuser's vote.
+    fn accuse(&mut self, auditor: usize, member: usize, finding: Finding) {
+        let (round, proof) = self.until_drawn(auditor, member);
+        self.step(
+            Vec::new(),
+            vec![self.verdict(finding, round, self.id(member), Some(proof), auditor)],
+        );
+        (0..2).for_each(|_| self.step(Vec::new(), Vec::new()));
+    }
+}
+
+#[test]
+fn a_stranger_gets_the_batches_that_its_test_is_worth_and_loses_its_place_without_one() {
+    let mut run = open_run();
+    let plain = run.full(vec![run.asking(1, run.join_of(1))], Vec::new());
+    assert!(run.apply(&plain).unwrap_err().to_string().contains("entry test"));
+    let refused = |results| run.apply(&run.results(results)).unwrap_err().to_string();
+    assert!(refused(vec![run.application(1, 0.9)]).contains("less than one batch"));
+    assert!(refused(vec![run.application(FOUNDER, 4.0)]).contains("needs no test"));
+    assert!(refused(vec![run.application(1, 4.0); 2]).contains("unsorted"));
+    let stolen = SignedApplication {
+        applicant: run.id(2),
+        ..run.application(1, 4.0)
+    };
+    assert!(refused(vec![stolen]).contains("signature"));
+
+    let old = run.application(3, 4.0);
+    run.advance(&run.results(vec![run.application(1, 3.5), run.application(2, 500.0)]));
+    assert_eq!([0, 1, 2, 3].map(|at| run.quota(at)), [8, 3, 8, 0]);
+    assert!(run.apply(&run.results(Vec::new())).is_err(), "a round without a test");
+    (0..7).for_each(|_| run.step(Vec::new(), Vec::new()));
+    assert_eq!(
+        [0, 1, 2].map(|at| run.quota(at)),
+        [8, 0, 0],
+        "newcomers spend the round on the test"
+    );
+    assert!(run.apply(&run.results(vec![old])).is_err());
+    run.step(Vec::new(), Vec::new());
+    assert!(run.chain.is_test(&run.config), "a test without results is repeated");
+    run.test(&[2]);
+    assert_eq!([1, 2].map(|at| run.chain.is_active(&run.id(at))), [false, true]);
+    assert_eq!(ChainState::from_bytes(&run.chain.to_bytes()).unwrap(), run.chain);
+}
+
+#[test]
+fn a_pass_skips_the_test_and_the_audit() {
+    let mut run = open_run();
+    let pass = Invitation::new(
+        run.chain.agreed.run,
+        &run.keys[FOUNDER],
+        Terms::new(1, u64::MAX, Round(99)),
+        [9; 32],
+    );
+    let with_pass = |run: &Run, at: usize| {
+        run.asking(
+            at,
+            run.join_of(at)
+                .of_guest(pass.accept(run.chain.agreed.run, &run.keys[at])),
+        )
+    };
+    let mut changes = vec![
+        with_pass(&run, 1),
+        applications_entry(run.chain.agreed.run, &vec![run.application(1, 1.0)]),
+    ];
+    changes.sort_by_key(subject);
+    run.step(changes, Vec::new());
+    assert!(
+        run.apply(&run.full(vec![with_pass(&run, 2)], Vec::new())).is_err(),
+        "its seat is taken"
+    );
+    (0..5).for_each(|_| run.step(Vec::new(), Vec::new()));
+    assert!(run.chain.is_established(&run.id(1)) && !run.chain.is_stranger(&run.id(1)));
+    assert_eq!(run.chain.guest_list(&run.config), None);
+}
+
+#[test]
+fn only_work_since_the_first_match_votes_and_hiding_costs_it() {
+    let mut run = open_run();
+    run.test(&[1]);
+    (0..3).for_each(|_| run.step(Vec::new(), Vec::new()));
+    let matched = run.confirm(1);
+    let (id, newest) = (
+        run.id(1),
+        run.chain.agreed.round.0 + 1 - run.config.membership.weight_delay,
+    );
+    let work = run.chain.member(&id).unwrap().work.iter();
+    let since: u64 = work
+        .filter(|(at, _)| *at >= matched && at.0 <= newest)
+        .map(|(_, tokens)| tokens)
+        .sum();
+    assert!(since > 0 && run.chain.voters().weight_of(&id) == since);
+    assert_eq!(
+        run.chain.ledger.get(&id).unwrap().vested,
+        0,
+        "points need three matches"
+    );
+
+    run.accuse(FOUNDER, 1, Finding::NotOpened);
+    assert_eq!(run.chain.voters().weight_of(&id), 0);
+}
+
+#[test]
+fn a_lone_founder_bans_a_newcomer_whose_account_is_then_forgotten() {
+    let mut run = open_run();
+    run.test(&[1]);
+    run.accuse(FOUNDER, 1, Finding::Mismatch);
+    assert_eq!(run.chain.member(&run.id(1)).unwrap().status, MemberStatus::Banned);
+    (0..70).for_each(|_| run.step(Vec::new(), Vec::new()));
+    let founder = run.chain.ledger.get(&run.id(FOUNDER)).unwrap();
+    assert!(run.chain.member(&run.id(1)).is_none() && run.chain.ledger.get(&run.id(1)).is_none());
+    assert_eq!(run.chain.ledger.issued, founder.vested + founder.provisional_points());
+}
+
+#[test]
+fn a_jury_of_strangers_takes_nothing_from_the_founder() {
+    let mut run = open_run();
+    run.test(&[1]);
+    run.confirm(1);
+    run.accuse(1, FOUNDER, Finding::Mismatch);
+    assert_eq!(run.chain.agreed.disputes.len(), 1);
+    (0..8).for_each(|_| run.step(Vec::new(), Vec::new()));
+    let founder = run.chain.ledger.get(&run.id(FOUNDER)).unwrap();
+    assert!(run.chain.agreed.disputes.is_empty() && run.chain.is_established(&founder.id));
+    assert_eq!((founder.slashed, founder.unpaid), (0, 0));
+}
+
+#[test]
+fn a_voter_expects_half_a_round_of_audits_and_they_count_as_work() {
+    let mut run = open_run();
+    run.test(&[1, 2, 3]);
+    run.step(Vec::new(), Vec::new());
+    let last = run.chain.agreed.auditable_rounds.last().unwrap();
+    let drawn = run.chain.selection(&run.config, last);
+    let hits = |member: usize| {
+        (0..1000)
+            .filter(|at| drawn.selects(&run.id(FOUNDER), &run.id(member), u64::MAX / 1000 * at))
+            .count()
+    };
+    // The run audits everything, which would be twelve batches. The founder trains eight.
+    let expected = (1..4).map(hits).sum::<usize>() * 4;
+    assert!((3990..=4010).contains(&expected), "{expected} thousandths of a batch");
+
+    run.advance(&run.record_of(vec![run.sign(FOUNDER, run.commit(FOUNDER, 1))], Vec::new(), Vec::new()));
+    (0..run.config.membership.weight_delay).for_each(|_| run.step(Vec::new(), Vec::new()));
+    let (founder, batch) = (run.id(FOUNDER), run.config.data.batch_tokens());
+    let before = run.chain.voters().weight_of(&founder);
+    for (audited, gained) in [(batch, batch), (100 * batch, 7 * batch)] {
+        run.chain.credit_audit(founder, audited);
+        run.chain.update_voters(&run.config);
+        assert_eq!(run.chain.voters().weight_of(&founder), before + gained);
+    }
+}
+
+#[test]
+fn a_full_record_keeps_the_applications_with_the_most_work() {
+    let run = open_run();
+    let mut record = run.results(vec![run.application(1, 2.0), run.application(2, 9.0)]);
+    assert!(record.halve_applications());
+    assert_eq!(record.applications(), [run.application(2, 9.0)]);
+    assert!(record.halve_applications() && !record.halve_applications());
+    let next = run.apply(&record).unwrap().0;
+    assert!(!next.is_test(&run.config), "the test has ended all the same");
+}
