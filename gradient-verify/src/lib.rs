@@ -24,7 +24,7 @@
 //!
 //! **Speed tests.**
 //!
-//! 8. [`speed`]: a peer shows how many operations per second its machine can do.
+//! 8. `lottery`: a peer shows how many operations its machine has done. Runs of protocol 16 and older use [`speed`] instead.
 
 // Tests also call the deprecated functions, which must keep working.
 #![cfg_attr(test, allow(deprecated))]
@@ -32,6 +32,8 @@
 
 mod bytes;
 mod examination;
+#[doc(hidden)]
+pub mod lottery;
 mod merkle;
 pub mod noise;
 pub mod omissions;

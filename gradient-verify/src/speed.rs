@@ -1,4 +1,5 @@
-//! Speed tests: a peer shows how many operations per second its machine can do, by doing them.
+//! The speed tests of protocol 16 and older: a peer shows how many operations per second its machine can do, by doing them.
+//! Later protocols use `lottery`, which cannot be forged in the ways named below.
 //!
 //! **The work.** A challenge consists of chains of matrix products. Each chain has a first matrix `x_0` and a second
 //! matrix `b`, its *factor*. All their numbers follow from the peer's id and a random seed on which all peers agree.

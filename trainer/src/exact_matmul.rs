@@ -17,8 +17,11 @@ use crate::config::Precision;
 use crate::cpu::{Bf16, Buffer, Number, product, rows_per_job, run, vectorised};
 
 mod gpu;
+mod rounded;
 
 use gpu::{OnGpu, fetched};
+#[doc(hidden)]
+pub use rounded::RoundedProducts;
 
 /// A chain of exact matrix products on one device, with its current rows.
 pub struct Chain {
