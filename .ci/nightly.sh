@@ -109,6 +109,10 @@ nightly() {
     once "slices-$scenario" sim "coordinatorless/scenarios/slices/$scenario.toml" --seeds 1000
   done
   once slices-billion_disputes sim coordinatorless/scenarios/slices/billion_disputes.toml --rounds 22 --seeds 4
+  for scenario in day_one founder_dies; do
+    once "open-$scenario" sim "coordinatorless/scenarios/open/$scenario.toml" --seeds 200
+  done
+  once crowds crowds --seeds 200
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
   for protocol in $(seq 16 "$newest"); do
@@ -127,6 +131,7 @@ nightly() {
   for cheat in hide collude data copy garbage; do
     step "cheat-$cheat" in_root "$binary" demo --cheat "$cheat" --peers 7 --rounds 40 --kill none
   done
+  step demo-open in_root "$binary" demo --open --cheat collude --cheat collude
   tests_with damaged-files PROPTEST_CASES=100000 --lib fuzz::
   # The fuzz targets with libFuzzer itself. They have their own workspace, so cargo checks their dependencies again.
   step fuzz-targets in_root cargo check --release --locked --manifest-path launch/lab/fuzz/Cargo.toml

@@ -6,10 +6,12 @@
 
 pub mod cheat;
 pub mod losses;
+mod open;
 pub mod plot;
 mod report;
 mod rescue;
 mod script;
+mod story;
 pub mod summary;
 pub mod swarm;
 
@@ -35,6 +37,9 @@ pub struct DemoArgs {
     /// Show another story: the members ruin their model by vote, go back to an earlier one, add a text, and end the run.
     #[arg(long, conflicts_with_all = ["rounds", "kill", "cheat"])]
     rescue: bool,
+    /// Show an open run: strangers get in by its entry test and are paid, and cheats do not last. Without --cheat, two of them collude.
+    #[arg(long, conflicts_with_all = ["rounds", "kill", "rescue"])]
+    open: bool,
     /// Print the report as one JSON object, and the progress on stderr.
     #[arg(long)]
     json: bool,
@@ -75,6 +80,9 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     let progress = Progress::new(args.json);
     if args.rescue {
         return rescue::run(&args.swarm, &progress, args.json);
+    }
+    if args.open {
+        return open::run(&args.swarm, &progress, args.json);
     }
     let mut swarm = swarm::prepare(&args.swarm, &progress)?;
     let outcome = script::run(&args.script, &mut swarm, &progress);

@@ -43,6 +43,8 @@ use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
 use self::compute::contributions::Contributions;
+#[doc(hidden)]
+pub use self::compute::lottery;
 pub use self::compute::speed_test;
 use self::compute::threads::{Channels, Threads};
 use self::compute::{accumulators, slices, training};
@@ -55,7 +57,7 @@ use self::reporter::{ASK_THE_OTHERS, Reporter};
 use self::resources::capacity;
 use self::resources::in_memory::InMemory;
 use self::steering::Voter;
-use crate::device::threads;
+use crate::device::{devices, threads};
 
 /// Everything that [`run`] needs to start a peer. The peer's directory already holds the run's configuration and data.
 pub struct Start {
@@ -224,6 +226,11 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     let refusal = tokio::spawn(refusal);
     let leaving = Leaving::new(&dir, &net, can_rest.then_some(sharing));
     let listening = tokio::spawn(leaving.clone().listen(commands_sender));
+    let own_devices = match is_server {
+        true => Vec::new(),
+        false => devices(local.device.as_deref())?,
+    };
+    let entrant = lottery::Entrant::new(keys.id(), own_devices, threads(local.threads)?);
     let mut node = Node {
         config: node_config(&context, &dir, &keys, local, options.last_round),
         store,
@@ -251,6 +258,7 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
         .steering(steering)
         .naming(naming)
         .summer(summer)
+        .lottery(Arc::new(entrant))
         .serving_only(is_server)
         .run()
         .await;

@@ -118,6 +118,8 @@ impl Recipe {
             cores: wish.cores,
         };
         let mut sizing = Sizing::new(&plan, &machine, wish.members, tokens);
+        // Strangers would steer the slices that they sum, so an open run's founder must choose slices by hand.
+        sizing.may_slice = !wish.is_open;
         if plan.graph().is_none() {
             sizing.micro_batch = sizing.usual_work().sequences.min(at_once as u64);
         }

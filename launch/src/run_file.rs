@@ -32,6 +32,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use coordinatorless::chain::audits::{SKETCHED_STEPS, is_sampled};
 use coordinatorless::config::scale::{SCALE, ScaleConfig};
+use coordinatorless::config::steering::keys;
 use coordinatorless::config::{
     DataConfig, END_TOKENS, GenesisMember, PREDECESSOR, PROTOCOL, Predecessor, RunConfig, VerificationConfig,
 };
@@ -78,6 +79,7 @@ pub enum Text {
     Paths(Vec<PathBuf>),
 }
 
+const AMONG_STRANGERS: &str = "This is an open run: a stranger is paid only after three audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
 const AMONG_FRIENDS: &str = "This is a run among friends: all work is paid unless an audit fails. Audits catch cheats, but cheating under new keys can pay.";
 
 /// The oldest protocol that a new run can have.
@@ -107,6 +109,8 @@ pub struct RunPlan {
     pub training: TrainingConfig,
     /// Whether the founders are inviters, which makes the run private.
     pub is_private: bool,
+    /// Whether strangers join by an entry test. The founders are then inviters too.
+    pub(crate) is_open: bool,
     /// The table `[training]` as the run file has it.
     given: Table,
     /// The tables of [`Shared`], `protocol` and `mirrors` as the run file has them.
@@ -248,6 +252,10 @@ impl RunPlan {
             inherited.fill_in(&mut table, folder)?;
         }
         let stewards = Stewards::take(&mut table, inherited.map_or(&[], |inherited| &inherited.members))?;
+        let is_open = table.remove("open").map_or(Ok(false), |value| {
+            let wrong = || usage(format!("open = {value}: expected true or false"));
+            value.as_bool().ok_or_else(wrong)
+        })?;
         Self::fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
         let further = PlannedSets::take(&mut table, text, folder)?;
@@ -258,6 +266,7 @@ impl RunPlan {
         further.draft(plan.draft()?)?;
         Ok(Self {
             end,
+            is_open,
             stewards,
             further,
             ..plan
@@ -362,6 +371,7 @@ impl RunPlan {
             names_tokenizer: file.tokenizer.is_some(),
             training: file.training,
             is_private: false,
+            is_open: false,
             given,
             given_scale,
             scale: ScaleConfig::default(),
@@ -487,8 +497,13 @@ impl RunPlan {
             training,
             genesis,
         };
-        if self.is_private {
+        if self.is_private || self.is_open {
             config.invite_by_founders();
+        }
+        if self.is_open {
+            config = config
+                .with(&[(keys::OPEN.to_owned(), true.to_string())])
+                .map_err(usage)?;
         }
         config.validate().map_err(usage)?;
         Ok(config)
@@ -536,7 +551,7 @@ impl RunPlan {
                 let warn = |loophole: &Loophole| format!("Warning: some cheating pays in this run: {loophole}.");
                 let trust = coordinatorless::internal::Rules::of(self.draft()?.protocol)
                     .trusts_members()
-                    .then(|| AMONG_FRIENDS.to_owned());
+                    .then(|| if self.is_open { AMONG_STRANGERS } else { AMONG_FRIENDS }.to_owned());
                 let lines: Vec<String> = trust.into_iter().chain(loopholes.iter().map(warn)).collect();
                 Ok(match lines.is_empty() {
                     true => "Cheating does not pay in this run.".to_owned(),
@@ -584,7 +599,12 @@ impl RunPlan {
                 self.end.is_none_or(|end| end == config.end_tokens()),
             ),
         ];
-        if self.is_private && config.steering().inviters.is_empty() {
+        if self.is_open && !config.steering().open {
+            return Err(usage(
+                "it was not created as an open run, and --open cannot change that; choose another --dir, or leave the option out and propose --set open=true",
+            ));
+        }
+        if self.is_private && (config.steering().inviters.is_empty() || config.steering().open) {
             return Err(usage(
                 "it was created as a public run, and --private cannot change that; choose another --dir, or propose training.steering.inviters",
             ));

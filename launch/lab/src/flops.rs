@@ -2,13 +2,15 @@
 //! peer computes the matrix products of a challenge, commits to all results by one hash, and then opens some of them,
 //! which a verifier computes again.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
+use coordinatorless::node::Lottery;
 use coordinatorless::types::PeerId;
 use gradient_verify::speed::{ChainSpec, Challenge, SAMPLES, answer, max_depth, miss_probability, verify};
 use murmur::device::{device, threads};
+use murmur::peer::lottery::Entrant;
 use murmur::peer::speed_test::start;
 use observer::output::print_json;
 use serde::Serialize;
@@ -77,6 +79,31 @@ struct Row {
     verify_share: f64,
 }
 
+/// One lottery, played and verified.
+#[derive(Debug, Serialize)]
+struct Played {
+    gflops: f64,
+    verify_secs: f64,
+}
+
+fn played((device, threads): (Device, usize), seconds: f64) -> Result<Option<Played>> {
+    let (key, challenge) = (PeerId([1; 32]), [5; 32]);
+    let entrant = Entrant::new(key, vec![device], threads);
+    let deadline = Instant::now() + Duration::from_secs_f64(seconds);
+    let Some(proof) = entrant.play(&challenge, deadline, &|| true) else {
+        return Ok(None);
+    };
+    let began = Instant::now();
+    ensure!(
+        entrant.check(&challenge, &key, &proof),
+        "this device computes other rows than the verifier"
+    );
+    Ok(Some(Played {
+        gflops: proof.operations() as f64 / seconds / 1e9,
+        verify_secs: began.elapsed().as_secs_f64(),
+    }))
+}
+
 /// Answers challenges for one peer id and for several at once, verifies the answers and prints the report.
 pub fn run(args: &FlopsArgs) -> Result<()> {
     let device = device(Some(&args.device))?;
@@ -94,11 +121,19 @@ pub fn run(args: &FlopsArgs) -> Result<()> {
             &peak,
         )?);
     }
+    let lottery = played((device, threads), args.seconds)?;
     if args.json {
         return print_json(
-            &json!({"device": args.device, "threads": threads, "samples": SAMPLES, "missed_tenth": miss_probability(0.1, SAMPLES), "rows": rows}),
+            &json!({"lottery": lottery, "device": args.device, "threads": threads, "samples": SAMPLES, "missed_tenth": miss_probability(0.1, SAMPLES), "rows": rows}),
         );
     }
+    match &lottery {
+        Some(Played { gflops, verify_secs }) => {
+            println!("lottery: {gflops:.1} GFLOP/s shown, with a typical error of 18%; verified in {verify_secs:.3} s")
+        }
+        None => println!("lottery: the time was too short for a proof"),
+    }
+    println!("The chains of protocol 16 and older:");
     for row in &rows {
         let beside = match row.ids {
             1 => "alone".to_owned(),

@@ -5,6 +5,7 @@ mod algorithms;
 mod audits;
 mod calibrate;
 mod codec_speed;
+mod crowds;
 mod exchange;
 mod flops;
 mod graph_speed;
@@ -79,6 +80,9 @@ enum Command {
     /// Simulates growing runs: messages, agreement time, and how soon a crash is noticed (about 40 minutes, and 3.5 GB).
     #[command(after_help = "Example:\n  murmur-lab rounds --max-peers 128 --json")]
     Rounds(rounds::RoundsArgs),
+    /// Simulates the launch of an open run with 128 honest peers, and how much lying hardware it withstands (exit code 1 if it misses a target).
+    #[command(after_help = "Examples:\n  murmur-lab crowds --seeds 200\n  murmur-lab crowds --cards 14 --cards 32")]
+    Crowds(crowds::CrowdsArgs),
     /// Simulates cheats: how soon they are banned, and which share of their points they keep.
     #[command(after_help = "Example:\n  murmur-lab audits --runs 200")]
     Audits(audits::AuditsArgs),
@@ -145,6 +149,7 @@ fn main() -> ExitCode {
         Command::Algorithms(args) => algorithms::run(&args),
         Command::Sim(args) => sim::run(&args),
         Command::Rounds(args) => rounds::run(&args),
+        Command::Crowds(args) => crowds::run(&args),
         Command::Audits(args) => audits::run(&args),
         Command::Calibrate(args) => calibrate::run(&args),
         Command::Verdicts(args) => verdicts::run(&args),

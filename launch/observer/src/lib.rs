@@ -69,4 +69,6 @@ pub mod signals;
 #[doc(hidden)]
 pub mod slots;
 pub mod spinning;
+#[doc(hidden)]
+pub mod standing;
 pub mod typed;

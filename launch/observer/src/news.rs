@@ -49,8 +49,8 @@ pub fn news(event: &Event) -> Option<String> {
         Event::Health(health) => health.text.clone(),
         Event::MemberJoined { peer, round, .. } => format!("{} became a member in round {round}", peer.short()),
         Event::MemberLeft { peer, .. } => format!("{} left the run", peer.short()),
-        Event::MemberEvicted { peer, round, .. } => format!(
-            "{} delivered no work for too long and is no longer a member from round {} on",
+        Event::MemberEvicted { peer, round, reason } => format!(
+            "{} {reason} and is no longer a member from round {} on",
             peer.short(),
             round + 1
         ),

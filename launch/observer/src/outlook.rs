@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::health::time;
 use crate::output::{count, thousands};
 use crate::peer_dir::write_whole;
+use crate::standing::Standing;
 
 const FILE: &str = "outlook.json";
 
@@ -29,6 +30,7 @@ pub struct Outlook {
     pub text: Option<Copies>,
     /// Whether `murmur rest` works for this peer.
     pub can_rest: bool,
+    pub standing: Standing,
 }
 
 /// The blocks of a run's text, by the members that have them and are online.
@@ -55,6 +57,7 @@ impl Outlook {
             waiting_reason: account
                 .filter(|_| waiting_points > 0)
                 .map(|account| why_waiting(chain, config, account)),
+            standing: Standing::of(chain, config, me),
             ..Self::default()
         }
     }

@@ -25,6 +25,9 @@ pub struct InitArgs {
     /// Train only adapters (LoRA), which need far less memory and traffic.
     #[arg(long)]
     lora: bool,
+    /// Describe an open run, whose ticket may be posted in public.
+    #[arg(long)]
+    open: bool,
     /// Length of the run, such as 350B [default: 20 for each parameter of a new model, or two epochs for a trained one].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1000..=1 << 50))]
     tokens: Option<u64>,
@@ -59,6 +62,7 @@ impl InitArgs {
             tokenizer: self.tokenizer.as_ref().map(name),
             column: self.column.clone(),
             lora: self.lora,
+            is_open: self.open,
             length,
             members: self.members as usize,
             line: self.machine.line,

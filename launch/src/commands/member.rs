@@ -47,6 +47,9 @@ pub struct NewArgs {
     /// Admit only guests with a ticket from `murmur invite`, and show others nothing of the run.
     #[arg(long)]
     private: bool,
+    /// Make a run whose ticket may be posted in public: strangers take a test of their hardware, and vote once an audit confirms their work.
+    #[arg(long, conflicts_with = "private")]
+    open: bool,
     /// Show why cheating does not pay: how soon a cheat is caught, and what it loses.
     #[arg(long)]
     show_economics: bool,
@@ -144,9 +147,14 @@ impl PlanArgs {
 pub fn new(args: &NewArgs) -> Result<()> {
     let PlanArgs { run, dir, .. } = &args.plan;
     if args.show {
-        if !args.plan.sets.is_empty() || !args.stewards.is_empty() || args.private || args.plan.predecessor.is_some() {
+        if !args.plan.sets.is_empty()
+            || !args.stewards.is_empty()
+            || args.private
+            || args.open
+            || args.plan.predecessor.is_some()
+        {
             tracing::warn!(
-                "--show prints the run file as it is, without --set, --steward, --private and --continue; give them when you create the run"
+                "--show prints the run file as it is, without --set, --steward, --private, --open and --continue; give them when you create the run"
             );
         }
         print!("{}", run_text(run)?);
@@ -160,7 +168,11 @@ pub fn new(args: &NewArgs) -> Result<()> {
     let shared = args.meet.as_deref().and_then(meet::run_in);
     let (mut plan, source) = args.plan.load(shared.as_ref().map(PeerDir::path).or(dir.as_deref()))?;
     plan.add_stewards(&args.stewards)?;
-    plan.is_private |= args.private;
+    if args.private && plan.is_open && source.is_none() {
+        return Err(usage("--private: the run file says open = true; remove one of the two"));
+    }
+    plan.is_open = (plan.is_open || args.open) && !args.private;
+    plan.is_private = (plan.is_private || args.private) && !plan.is_open;
     if let Some(folder) = &args.meet {
         return new_in_folder(args, folder, &plan, source.as_ref());
     }

@@ -29,7 +29,7 @@ use crate::peer::context::batch_indices;
 use crate::run_file::codec_of;
 use crate::trainer_config::trainer_of;
 
-/// How a peer cheats. The help lists the main kinds, and `launch/README.md` lists the others that are not retired.
+/// How a peer cheats. The help lists the main kinds, and `launch/docs/src/older.md` lists the others that are not retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Cheat {
     /// Trains on every second batch and claims all.
@@ -113,6 +113,11 @@ impl Cheat {
     /// [`Cheat::Exit`] leaves before a verdict.
     pub fn is_banned(self) -> bool {
         !matches!(self, Self::Garbage | Self::Exit)
+    }
+
+    /// Returns whether the cheat is banned for its own work, and not for its verdicts on others.
+    pub(super) fn works_falsely(self) -> bool {
+        self.is_banned() && !matches!(self, Self::Accuse | Self::Guess | Self::Hide | Self::Trace)
     }
 
     /// Returns this cheat, or with a warning a similar one if this cheat would have to change the trainer itself.

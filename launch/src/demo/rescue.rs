@@ -4,21 +4,18 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
-use std::process::{Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use coordinatorless::config::steering::STEERING;
 use observer::amendments::{Amendments, PassedAmendment};
 use observer::commands::ledger;
 use observer::end::RunEnded;
-use observer::events::{Event, Tail};
-use observer::news::event_line;
 use observer::output::{Progress, count, print_json, usage};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::swarm::{self, Swarm, SwarmArgs};
+use super::story::Story;
+use super::swarm::{self, SwarmArgs};
 use crate::trainer_config::trainer_of;
 
 /// The run's settings beside the user's: frequent snapshots and audits, and a short end.
@@ -35,9 +32,6 @@ const TOO_HIGH: f64 = 1.0;
 const RUINED: f64 = 1.5;
 /// Number of rounds for which the run trains on both texts.
 const MIXED_ROUNDS: u64 = 10;
-/// The demo fails if one of its steps takes this many rounds.
-const MOST_ROUNDS: u64 = 200;
-
 #[derive(Debug, Default, Serialize)]
 struct Report {
     ok: bool,
@@ -52,15 +46,6 @@ struct Report {
     /// Each peer's last event.
     ends: Vec<RunEnded>,
     ledgers_verified: usize,
-}
-
-struct Story<'a> {
-    swarm: &'a mut Swarm,
-    progress: &'a Progress,
-    tail: Tail,
-    /// The first peer's rounds, with their tokens and training losses. A round without work has no loss.
-    rounds: Vec<(u64, u64, Option<f64>)>,
-    exits: Vec<Option<ExitStatus>>,
 }
 
 pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
@@ -88,13 +73,7 @@ pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
         peer.dir.write_run_config(&swarm.config)?;
         peer.start(&["peer"])?;
     }
-    let mut story = Story {
-        tail: Tail::new(swarm.peers[0].dir.path()),
-        exits: vec![None; swarm.peers.len()],
-        rounds: Vec::new(),
-        swarm: &mut swarm,
-        progress,
-    };
+    let mut story = Story::new(&mut swarm, progress);
     let report = story.play().map(|report| story.conclude(report));
     let report = report.with_context(|| format!("the demo stops; all files are kept in {}", swarm.folder.display()))?;
     if json {
@@ -201,11 +180,7 @@ impl Story<'_> {
             "The members passed {}.",
             count(report.amendments.len() as u64, "amendment")
         ));
-        for (holds, claim) in checks {
-            self.progress
-                .line(&format!("  {}  {claim}", if holds { "yes" } else { "NO " }));
-            report.faults.extend((!holds).then(|| format!("expected that {claim}")));
-        }
+        report.faults = self.judge(checks);
         report.ok = report.faults.is_empty();
         report
     }
@@ -213,36 +188,6 @@ impl Story<'_> {
     fn losses_after(&self, round: u64) -> impl Iterator<Item = f64> {
         let later = self.rounds.iter().filter(move |(other, ..)| *other > round);
         later.filter_map(|(_, _, loss)| *loss)
-    }
-
-    /// Runs a command for a peer, and returns the id of the amendment that it is about.
-    fn murmur(&self, at: usize, args: &[&str]) -> Result<String> {
-        let word = |arg: &&str| {
-            if arg.contains(' ') {
-                format!("'{arg}'")
-            } else {
-                (*arg).to_owned()
-            }
-        };
-        let words: Vec<String> = args.iter().map(word).collect();
-        self.progress
-            .note(&format!("peer-{}: murmur {}", at + 1, words.join(" ")));
-        let mut command = Command::new(std::env::current_exe()?);
-        command
-            .args(args)
-            .args(["--json", "--dir"])
-            .arg(self.swarm.peers[at].dir.path());
-        let output = command.stdin(Stdio::null()).output()?;
-        ensure!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-        let answer: Value = serde_json::from_slice(&output.stdout)?;
-        Ok(answer["id"]
-            .as_str()
-            .context("the command names no amendment")?
-            .to_owned())
     }
 
     /// Proposes the last model up to round `raised` that a peer still holds, of the multiples of `spacing`. Returns its
@@ -272,60 +217,6 @@ impl Story<'_> {
         match self.murmur(at, &["vote", &id[..10], "yes"]) {
             Err(error) if !has_passed() => Err(error),
             _ => Ok(()),
-        }
-    }
-
-    /// Waits until all peers know that an amendment has passed, and returns its round.
-    fn passed(&mut self, id: &str) -> Result<u64> {
-        let passed = self.until("the vote", |story| {
-            let find = |all: Amendments| all.passed.into_iter().find(|one| one.motion.id.to_string() == id);
-            let each = story
-                .swarm
-                .peers
-                .iter()
-                .map(|peer| find(Amendments::read(peer.dir.path())));
-            each.collect::<Option<Vec<_>>>()?.pop()
-        })?;
-        let effects = passed.motion.effects().join("; ");
-        self.progress
-            .note(&format!("passed in round {}: {effects}", passed.round));
-        Ok(passed.round)
-    }
-
-    /// Prints the first peer's rounds until `found` gives a value. `what` names the thing that the demo waits for.
-    fn until<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T> {
-        let timing = &self.swarm.config.timing;
-        // The rounds of a run's end are not logged, and they are the longest silence.
-        let patience = Duration::from_secs_f64(300.0 + 20.0 * timing.collect_secs);
-        let (began, mut moved) = (self.rounds.len(), Instant::now());
-        loop {
-            for line in self.tail.new_lines() {
-                if let Event::RoundDecided {
-                    round, tokens, loss, ..
-                } = line.event
-                {
-                    self.rounds.push((round, tokens, (tokens > 0).then_some(loss)));
-                    moved = Instant::now();
-                    self.progress
-                        .print(&event_line(&line.event, None, self.progress).unwrap_or_default());
-                }
-            }
-            for (peer, exit) in self.swarm.peers.iter_mut().zip(&mut self.exits) {
-                *exit = exit.or_else(|| peer.unexpected_end());
-                if let Some(status) = exit.filter(|_| RunEnded::read(peer.dir.path()).is_none()) {
-                    bail!(
-                        "{} stopped before the end ({status}):\n{}",
-                        peer.id.short(),
-                        peer.last_words()
-                    );
-                }
-            }
-            if let Some(found) = found(self) {
-                return Ok(found);
-            }
-            let is_in_time = moved.elapsed() < patience && (self.rounds.len() - began) as u64 <= MOST_ROUNDS;
-            ensure!(is_in_time, "it has waited in vain for {what}");
-            std::thread::sleep(Duration::from_millis(50));
         }
     }
 }

@@ -18,6 +18,7 @@ use observer::outlook::Outlook;
 use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{PeerDir, PeerFile};
 use observer::sets::SetEval;
+use observer::standing::Standing;
 use tokio::sync::{mpsc, watch};
 use trainer::eval::HeldOut;
 
@@ -280,7 +281,11 @@ impl Reporter {
                 self.write(Event::MemberJoined { peer, round: round.0, reason: "asked to take part".into() });
             }
             Notice::Evicted(peer, round) => {
-                self.tell(Event::MemberEvicted { peer, round: round.0, reason: "delivered no work for too long".into() });
+                let reason = match self.outlook.as_ref().is_some_and(|outlook| outlook.standing.is_open) {
+                    true => "has no recent work or no valid entry test",
+                    false => "delivered no work for too long",
+                };
+                self.tell(Event::MemberEvicted { peer, round: round.0, reason: reason.into() });
             }
             Notice::Left(peer, round) => {
                 self.checkup.left(&peer);
@@ -472,6 +477,7 @@ impl Reporter {
         self.sets.update(&self.dir, &self.context, &node.chain);
         self.learning.has_read(self.sets.sets());
         self.follow_amendments(&node.chain);
+        self.write_outlook(&node.chain);
         let health = self.judge_health(node);
         let is_idle = node.chain.is_idle(&self.context.config);
         let trains = |id| {
@@ -490,7 +496,6 @@ impl Reporter {
         }
         let (tokens_per_sec, points_per_sec) = self.averages.paces();
         self.write_about(&node.chain);
-        self.write_outlook(&node.chain);
         self.print_ticket_once(node, ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;
         let status = Status {
@@ -542,11 +547,25 @@ impl Reporter {
     }
 
     fn write_outlook(&mut self, chain: &ChainState) {
-        let outlook = Outlook {
+        let mut outlook = Outlook {
             text: copying::copies(&self.context).filter(|_| !chain.is_trained(&self.context.config)),
             can_rest: self.can_rest,
             ..Outlook::of(chain, &self.context.config, &self.me)
         };
+        let standing = &mut outlook.standing;
+        if self.checkup.is_server {
+            (standing.entry_test, standing.place) = (None, None);
+        }
+        let told = self.outlook.as_ref().and_then(|old| old.standing.place.as_ref());
+        // A peer that catches up passes through tests that are long over.
+        if let Some(place) = standing
+            .place
+            .as_ref()
+            .filter(|place| told != Some(place) && self.catch_up.is_none())
+        {
+            self.progress.note(place);
+        }
+        self.checkup.awaited_test = standing.entry_test.and(standing.place.clone());
         if self.outlook.as_ref() != Some(&outlook)
             && let Err(error) = self.outlook.insert(outlook).write(self.dir.path())
         {
@@ -575,7 +594,17 @@ impl Reporter {
         if let Some(ticket) = ticket.filter(|_| alone && !self.ticket_printed) {
             let invite = match node.chain.guest_list(&self.context.config) {
                 Some(_) => "The run is private. To invite others: murmur invite".to_owned(),
-                None => format!("Others can join with: murmur join {ticket}\nFor a newer ticket: murmur ticket"),
+                None => {
+                    let Standing {
+                        ticket: advice,
+                        founder,
+                        ..
+                    } = Standing::of(&node.chain, &self.context.config, &self.me);
+                    let founder = founder.unwrap_or_default();
+                    format!(
+                        "Others can join with: murmur join {ticket}\n{advice}\n{founder}\nFor a newer ticket: murmur ticket"
+                    )
+                }
             };
             self.progress.line(&format!(
                 "{invite} --dir {0}\nTo watch the run in a browser: murmur web --dir {0}",

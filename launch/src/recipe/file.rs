@@ -42,6 +42,13 @@ impl Recipe {
             "# Written by `murmur init`. This command tells what the run costs:\n#   murmur plan FILE --members {} --line {}/{} --card {}{speed}\n\n",
             wish.members, wish.line.down_mbit, wish.line.up_mbit, self.card.name
         ));
+        if wish.is_open {
+            file.set(
+                "open",
+                true,
+                "The ticket may be posted: strangers are tested and audited before they vote.",
+            );
+        }
         self.write_text(&mut file);
         self.write_model(&mut file);
         self.write_steps(&mut file);

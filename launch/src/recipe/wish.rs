@@ -11,6 +11,7 @@ pub struct Wish {
     pub tokenizer: Option<String>,
     pub column: Option<String>,
     pub lora: bool,
+    pub is_open: bool,
     pub length: Length,
     pub members: usize,
     pub line: Line,

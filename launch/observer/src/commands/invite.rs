@@ -4,6 +4,7 @@ use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::guests::GuestList;
+use coordinatorless::config::RunConfig;
 use coordinatorless::pass::{Invitation, Terms, unix_time};
 use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
@@ -39,12 +40,17 @@ pub struct InviteArgs {
 
 /// Returns the guest list after a peer's last record; `None` if its run is public.
 pub(super) fn guest_list(dir: &PeerDir) -> Result<Option<GuestList>> {
+    last_state(dir).map(|(state, config)| state.guest_list(&config))
+}
+
+/// Returns the state after a peer's last record, and its run's first settings.
+pub(super) fn last_state(dir: &PeerDir) -> Result<(ChainState, RunConfig)> {
     let agreed = dir.agreed_config()?;
     let state = match Store::open_read_only(dir.path()).map_err(usage)?.tip()? {
         Some(_) => state_after(dir, None)?,
         None => ChainState::genesis_of(agreed.id(), &agreed.settings),
     };
-    Ok(state.guest_list(&agreed.settings))
+    Ok((state, agreed.settings))
 }
 
 pub(super) fn ticket(args: &DirArg) -> Result<()> {
@@ -60,7 +66,7 @@ pub(super) fn ticket(args: &DirArg) -> Result<()> {
 /// Prints a ticket with a new pass.
 ///
 /// # Errors
-/// The peer is not running, or is no inviter of a private run (exit code 2).
+/// The peer is not running, or is no inviter of its run (exit code 2).
 pub fn run(args: &InviteArgs) -> Result<()> {
     if !(args.days > 0.0 && args.days <= MAX_DAYS) {
         return Err(usage(format!(
@@ -72,10 +78,16 @@ pub fn run(args: &InviteArgs) -> Result<()> {
     let status = Status::of(&dir)?;
     let ticket: Ticket = status.fresh_ticket(&dir)?.parse()?;
     let keys = dir.key()?;
-    let Some(list) = guest_list(&dir)? else {
-        return Err(usage(
-            "the run is public, so nobody needs an invitation; `murmur ticket` prints a ticket, and `murmur new --private` creates a private run",
-        ));
+    let (state, config) = last_state(&dir)?;
+    let Some(list) = state.passes(&config) else {
+        return Err(usage(match state.is_open(&config) {
+            true => {
+                "this open run has no inviters, so everybody takes its entry test; to give passes, propose --set inviters=ID"
+            }
+            false => {
+                "the run is public, so nobody needs an invitation; `murmur ticket` prints a ticket, and `murmur new --private` creates a private run"
+            }
+        }));
     };
     if !list.is_inviter(&keys.id()) {
         let inviters: Vec<String> = list.inviters().map(|id| id.short()).collect();
@@ -104,8 +116,12 @@ pub fn run(args: &InviteArgs) -> Result<()> {
         return print_json(&json!({"ticket": ticket, "pass": pass, "seats": terms.seats, "expires": terms.expires}));
     }
     println!("{ticket}");
+    let effect = match state.is_open(&config) {
+        true => "its holders skip the entry test, and vote without an audit",
+        false => "it opens the run's text and model",
+    };
     eprintln!(
-        "This ticket admits {} within {}. Keep it secret: it opens the run's text and model.\nTo withdraw it, bar its pass, and list all keys that are barred already: murmur propose --set barred={pass}",
+        "This ticket admits {} within {}. Keep it secret: {effect}.\nTo withdraw it, bar its pass, and list all keys that are barred already: murmur propose --set barred={pass}",
         count(u64::from(args.seats), "peer"),
         time(secs)
     );

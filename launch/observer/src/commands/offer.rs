@@ -11,7 +11,6 @@ use coordinatorless::evm::{Address, keccak, number};
 
 use self::journal::Journal;
 use self::once::{Offer, approval};
-use super::ledger::state_after;
 use super::payout::accepted::{Accepted, ledger_at_statement};
 use super::payout::contract::cost;
 use super::payout::sending::{Call, Outcome, SendArgs, announce, report, with_advice};
@@ -141,9 +140,16 @@ fn check(node: &Node, offer: &Offer, statement_cost: u128) -> Result<Token> {
 
 /// Returns the ticket to publish, and warns of what it opens.
 fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
+    let (state, config) = super::invite::last_state(dir)?;
+    let is_private = state.guest_list(&config).is_some();
+    if !is_private && !state.is_open(&config) {
+        complain(
+            "the run is neither open nor private, so strangers that get its ticket could invent work, outvote the members and take the money; first open it with `murmur propose --set open=true`",
+        );
+    }
     let ticket = match &args.ticket {
         Some(ticket) => ticket.clone(),
-        None if super::invite::guest_list(dir)?.is_some() => {
+        None if is_private => {
             return Err(usage(
                 "the run is private, so nobody could join with a published ticket; add --ticket none",
             ));
@@ -161,11 +167,6 @@ fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
     {
         complain(
             "the ticket names no relay, and is published without IP addresses, so `murmur work` may find no peer; --publish-address adds those of this peer",
-        );
-    }
-    if !state_after(dir, None)?.agreed.has_probation {
-        complain(
-            "the ticket lets everybody join, and new members of this run still vote without an audit, so strangers could take the money; `--ticket none` publishes no ticket",
         );
     }
     Ok(ticket.to_string())

@@ -217,13 +217,16 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals) {
             status.me.text.waited_secs
         );
     }
-    match (&status.ticket, status.has_probation) {
-        (None, _) => {}
-        (Some(_), true) => {
-            println!("ticket   new members share a tenth of the votes until audits confirm their work")
-        }
-        (Some(_), false) => {
-            println!("ticket   give it only to people that you trust: new members still vote without an audit")
+    if let Some(standing) = outlook.map(|outlook| &outlook.standing) {
+        let ticket = status.ticket.as_ref().map(|_| &standing.ticket);
+        let founder = ticket.and(standing.founder.as_ref());
+        for (label, text) in [
+            ("place", standing.place.as_ref()),
+            ("ticket", ticket),
+            ("founder", founder),
+        ] {
+            text.filter(|text| !text.is_empty())
+                .inspect(|text| println!("{label:<8} {text}"));
         }
     }
     println!("members");

@@ -63,6 +63,7 @@ pub(super) fn plan(
     // A public successor would serve the private model and text to everybody.
     let settings = source.legacy.settings.as_ref();
     plan.is_private = settings.is_some_and(|old| !old.steering().inviters.is_empty());
+    plan.is_open |= settings.is_some_and(|old| old.steering().open);
     Ok((plan, Some(source)))
 }
 

@@ -218,10 +218,18 @@ impl Change<'_> {
     }
 
     fn for_members(&self, old: &SteeringConfig, new: &SteeringConfig) -> Vec<String> {
-        let (was_public, is_public) = (old.inviters.is_empty(), new.inviters.is_empty());
+        let (was_public, is_public) = (old.inviters.is_empty() || old.open, new.inviters.is_empty() || new.open);
         let general = [
             (
-                is_public && !was_public,
+                new.open && !old.open,
+                "so the ticket may be posted: strangers take an entry test, and vote once an audit confirms their work. Every key that has worked so far stays trusted",
+            ),
+            (
+                old.open && !new.open && is_public,
+                "so nobody new can join, because the ticket has been public. To admit guests, name inviters",
+            ),
+            (
+                is_public && !was_public && !new.open,
                 "so the run becomes public: anybody can join without a pass, and fetch its model and text. To stay private, keep an inviter",
             ),
             (
@@ -338,7 +346,7 @@ mod tests {
         let acting = "protocol max_quota max_contribution_bytes collect_secs fetch_secs omission_secs train_secs \
             view_timeout_secs end_tokens grad_clip late late.beta late.outer_lr late.round embedding_lr_ratio optimizer.lr \
             ramp weight_decay member_batches decay_tokens shape inviters paused stewards barred wait_secs batch_sequences \
-            micro_batch mirrors";
+            micro_batch mirrors steering.open";
         amend("", "paused=true", |change| {
             let (_, training) = trainer_of(change.new).unwrap();
             for key in amendable_keys() {

@@ -137,7 +137,7 @@ fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, 
             Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())
         }
         MIRRORS => Some(items().collect::<Vec<_>>().into()),
-        _ if is_none && key != keys::PAUSED => None,
+        _ if is_none && ![keys::PAUSED, keys::OPEN].contains(&key) => None,
         _ => Some(typed_value(key, text)),
     })
 }

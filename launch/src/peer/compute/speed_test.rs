@@ -3,7 +3,10 @@
 //! which the member then proves. This module does that for this peer, and checks the proofs of other members. The
 //! training thread computes the products between two of its steps.
 //!
-//! The work consists of chains of matrix products, one chain for each matrix size. A *link* is one or more products of
+//! From protocol 17 on, the work is the [`lottery`](super::lottery). The claim names chains with as many operations as its proof
+//! shows, and the hash of that proof, which is then the opening.
+//!
+//! In older runs, the work consists of chains of matrix products, one chain for each matrix size. A *link* is one or more products of
 //! a chain, after which the result is hashed (`gradient_verify::speed`). The claim must reach the other members before
 //! the deadline, so computing ends after [`SHARE`] of the time. The matrices grow as long as one more link of the next
 //! size fits into the time. A slow machine shows its speed with small matrices.
@@ -14,10 +17,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
-use coordinatorless::chain::speed_tests::{MAX_ROW, SpeedTest};
+use coordinatorless::chain::lottery::Proof;
+use coordinatorless::chain::speed_tests::{AcceptedClaim, MAX_PRODUCTS, MAX_ROW, SpeedTest, operations};
+use coordinatorless::internal::Rules;
 use coordinatorless::node::{CheckSpeed, TrainerEvent};
 use coordinatorless::protocol::event::{SpeedAnswer, SpeedTask};
-use coordinatorless::types::{PeerId, Round, SpeedChain};
+use coordinatorless::types::{Hash, PeerId, Round, SpeedChain};
+use coordinatorless::wire::Canonical;
+use gradient_verify::lottery::Factor;
 use gradient_verify::speed::{
     Answer, Challenge, RUN_SAMPLES, StartChain, answer_while, max_depth, test_precision, verify,
 };
@@ -26,8 +33,10 @@ use tch::Device;
 use trainer::config::Precision;
 use trainer::exact_matmul::Chain;
 
+use super::lottery::{Factors, Game};
 use crate::device::fault::{Fault, catch};
 use crate::peer::context::RunContext;
+use crate::peer::settings::Settings;
 
 /// The share of the time until the deadline that is used for computing.
 const SHARE: f64 = 0.75;
@@ -67,6 +76,49 @@ pub fn start(device: Device) -> impl Fn(&[f32], &[f32], usize, u32, Precision) -
     }
 }
 
+/// The result of a test, which a peer keeps until it has opened it.
+enum Work {
+    Chains(Answer),
+    Lottery(Box<Proof>),
+}
+
+impl Work {
+    fn root(&self) -> Hash {
+        match self {
+            Self::Chains(answer) => answer.root(),
+            Self::Lottery(proof) => Hash::of(&Proof::to_canonical(proof)),
+        }
+    }
+
+    fn chains(&self) -> Vec<SpeedChain> {
+        match self {
+            Self::Chains(answer) => answer.challenge().chains().iter().map(SpeedChain::from).collect(),
+            Self::Lottery(proof) => {
+                let chain = |side: u32| {
+                    let products = proof.operations() / (2 * u128::from(side).pow(3));
+                    let products = products.min(MAX_PRODUCTS.into()) as u32;
+                    SpeedChain {
+                        side,
+                        products,
+                        depth: 1,
+                    }
+                };
+                vec![
+                    Some(chain(256))
+                        .filter(|small| small.products < MAX_PRODUCTS)
+                        .unwrap_or(chain(4096)),
+                ]
+            }
+        }
+    }
+}
+
+/// Whether the test that the record of this round has requested is a lottery.
+fn is_lottery(context: &RunContext, requested_in: Round) -> Result<bool> {
+    let settings = Settings::of(&context.config, &context.charters().present(), requested_in.next())?;
+    Ok(Rules::of(settings.config.protocol).tests_by_lottery())
+}
+
 /// Computes this peer's speed tests, and keeps the answers until it has proven the selected products.
 pub struct Prover {
     me: PeerId,
@@ -74,7 +126,9 @@ pub struct Prover {
     precision: Precision,
     /// The device that computes the answers: the first one of this peer.
     device: Device,
-    answers: VecDeque<(Round, Answer)>,
+    /// The run whose protocol chooses the work. Without one, the work is that of protocol 16.
+    run: Option<Arc<RunContext>>,
+    answers: VecDeque<(Round, Work)>,
     /// Why the GPU cannot be used any more.
     fault: Option<String>,
 }
@@ -86,9 +140,15 @@ impl Prover {
             me,
             precision,
             device,
+            run: None,
             answers: VecDeque::new(),
             fault: None,
         }
+    }
+
+    pub(super) fn in_run(mut self, run: Arc<RunContext>) -> Self {
+        self.run = Some(run);
+        self
     }
 
     /// Carries out a task. A failure is logged, and then there is no answer.
@@ -130,16 +190,30 @@ impl Prover {
 
     fn prove(&mut self, order: &SpeedTask, deadline: Instant) -> Result<Option<TrainerEvent>> {
         let begun = Instant::now();
+        let is_lottery = self
+            .run
+            .as_ref()
+            .map_or(Ok(false), |run| is_lottery(run, order.requested_in))?;
         let answer = self.compute(|device, start| {
             let time = deadline.saturating_duration_since(Instant::now()).mul_f64(SHARE);
-            prove(
-                self.me,
-                &order.seed,
-                test_precision(self.precision),
-                device,
-                time,
-                start,
-            )
+            if !is_lottery {
+                let answer = prove(
+                    self.me,
+                    &order.seed,
+                    test_precision(self.precision),
+                    device,
+                    time,
+                    start,
+                )?;
+                return Ok(answer.map(Work::Chains));
+            }
+            let game = Game {
+                deadline: Instant::now() + time,
+                factor: &Factor::new(&order.seed),
+                key: self.me,
+                is_wanted: &|| true,
+            };
+            Ok(game.play(device, 0)?.proof().map(Box::new).map(Work::Lottery))
         })?;
         let Some(answer) = answer else {
             return Err(anyhow!(
@@ -147,8 +221,8 @@ impl Prover {
                 deadline.saturating_duration_since(begun)
             ));
         };
-        let chains: Vec<SpeedChain> = answer.challenge().chains().iter().map(SpeedChain::from).collect();
-        tracing::debug!(asked = %order.requested_in, flops = answer.challenge().flops() as f64, secs = begun.elapsed().as_secs_f64(), "computed for a proof of speed");
+        let chains = answer.chains();
+        tracing::debug!(asked = %order.requested_in, flops = operations(&chains) as f64, secs = begun.elapsed().as_secs_f64(), "computed for a proof of speed");
         let done = TrainerEvent::SpeedAnswered(SpeedAnswer {
             branch: order.branch,
             requested_in: order.requested_in,
@@ -172,7 +246,10 @@ impl Prover {
                 "what was computed for it is gone; this peer was started again since"
             ));
         };
-        let opening = self.compute(|_, start| Ok(answer.open(&drawn.seed, RUN_SAMPLES, start)?))?;
+        let opening = match answer {
+            Work::Chains(answer) => self.compute(|_, start| Ok(answer.open(&drawn.seed, RUN_SAMPLES, start)?))?,
+            Work::Lottery(proof) => Proof::to_canonical(&proof),
+        };
         Ok(Some(TrainerEvent::SpeedOpened {
             key: test.key(),
             opening: Bytes::from(opening),
@@ -256,22 +333,34 @@ impl<'a> Pace<'a> {
 
 /// Returns a function that checks another member's proof of its speed.
 pub fn checker(context: &Arc<RunContext>) -> CheckSpeed {
-    let precision = context.training.precision;
+    let (precision, context, factors) = (context.training.precision, context.clone(), Factors::default());
     Arc::new(move |test, opening| {
         let (claim, drawn) = match (&test.claim, &test.opening) {
             (Some(claim), Some(drawn)) => (claim, drawn),
             _ => return Err("nothing was claimed or drawn".to_owned()),
         };
+        if is_lottery(&context, test.requested_in).map_err(|error| describe(&error))? {
+            return check_lottery(&factors.of(&test.seed), &test.member, claim, opening);
+        }
         let challenge = Challenge::of_run(test, precision).map_err(|error| error.to_string())?;
         let shown = verify(&challenge, &claim.root, &drawn.seed, RUN_SAMPLES, opening);
         shown.map(drop).map_err(|error| error.to_string())
     })
 }
 
+fn check_lottery(factor: &Factor, member: &PeerId, claim: &AcceptedClaim, opening: &[u8]) -> Result<(), String> {
+    let proof = Proof::from_canonical(opening).map_err(|error| error.to_string())?;
+    let is_claimed = Hash::of(opening) == claim.root && operations(&claim.chains) <= proof.operations();
+    match is_claimed && factor.check(member, &proof) {
+        true => Ok(()),
+        false => Err("its proof is false, or does not show the claimed work".to_owned()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use coordinatorless::chain::speed_tests::{AcceptedClaim, OpeningChallenge, operations};
+    use coordinatorless::chain::speed_tests::OpeningChallenge;
 
     const ME: PeerId = PeerId([3; 32]);
 
@@ -337,6 +426,32 @@ mod tests {
             ..test
         };
         assert!(!judge(&other, &opening), "another's id");
+    }
+
+    #[test]
+    fn a_lottery_proves_the_claim_that_names_it_and_no_larger_one() {
+        let (factor, calls) = (Factor::new(&[5; 32]), std::sync::atomic::AtomicU32::new(0));
+        let game = Game {
+            factor: &factor,
+            key: ME,
+            deadline: Instant::now() + Duration::from_secs(600),
+            is_wanted: &|| calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed) < 4,
+        };
+        let proof = game.play(Device::Cpu, 0).unwrap().proof().unwrap();
+        let (work, opening) = (Work::Lottery(Box::new(proof)), proof.to_canonical());
+        let mut claim = AcceptedClaim {
+            since: Round(8),
+            chains: work.chains(),
+            root: work.root(),
+        };
+        assert_eq!(operations(&claim.chains), proof.operations());
+        assert_eq!(check_lottery(&factor, &ME, &claim, &opening), Ok(()));
+        assert!(check_lottery(&factor, &PeerId([4; 32]), &claim, &opening).is_err());
+        claim.chains[0].products += 1;
+        assert!(check_lottery(&factor, &ME, &claim, &opening).is_err());
+        // Three seconds of a fast card.
+        let fast = Proof { rows: 1 << 26, ..proof };
+        assert_eq!(operations(&Work::Lottery(Box::new(fast)).chains()), fast.operations());
     }
 
     /// Simulates a speed test of `time` seconds on a machine with `rate` operations per second, whose first link takes

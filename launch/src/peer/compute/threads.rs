@@ -18,6 +18,7 @@ use super::auditor::{self, Backlog};
 use super::checkpoints::{CheckpointStore, Policy};
 use super::contributions::Contributions;
 use super::evaluation::{Budget, Evaluation, Evaluator};
+use super::priority::lower_priority;
 use super::turns::Turns;
 use super::{model, training};
 use crate::device::fault::catch;
@@ -25,11 +26,6 @@ use crate::device::{devices, threads};
 use crate::peer::context::RunContext;
 use crate::peer::resources::placed::Placed;
 use crate::peer::resources::{capacity, memory};
-
-/// The priority of the threads (nice value, from 0 to 19). If such a thread competes with an ordinary one for a core,
-/// it gets a quarter of the time instead of half.
-#[cfg(target_os = "linux")]
-const NICE: i32 = 5;
 
 /// How long a peer that stops waits for its threads.
 const PATIENCE: Duration = Duration::from_millis(600);
@@ -259,14 +255,4 @@ fn spawn(
         catch(work)
     })?;
     Ok(thread)
-}
-
-/// Lowers the priority of this thread, so that the protocol's threads go first. A late decision delays all members, a
-/// late gradient step only this peer. The threads of libtorch inherit the priority.
-fn lower_priority() {
-    // On Linux this concerns the calling thread alone. If it fails, training goes on with the usual priority.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        tracing::debug!(%error, "could not lower a computing thread's priority");
-    }
 }

@@ -164,7 +164,7 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
             kept_accumulators(&context.config),
             setup.threads,
         )?,
-        prover: Prover::new(setup.me, context.training.precision, setup.device),
+        prover: Prover::new(setup.me, context.training.precision, setup.device).in_run(context.clone()),
         waiting: None,
         diverged: DivergedRounds::default(),
         fault: None,

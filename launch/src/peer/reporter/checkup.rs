@@ -38,6 +38,8 @@ pub struct Checkup {
     has_relay: bool,
     /// Whether the peer only serves data.
     pub is_server: bool,
+    /// Says which entry test this peer waits for, or takes. It gets no work meanwhile.
+    pub awaited_test: Option<String>,
     /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
     /// addresses are stored.
     company: BTreeSet<PeerId>,
@@ -69,6 +71,7 @@ impl Checkup {
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
             is_server: false,
+            awaited_test: None,
             has_decided: false,
             missed: 0,
             reason: None,
@@ -97,7 +100,7 @@ impl Checkup {
     /// Notes whether a round counted this peer's work.
     pub fn count(&mut self, missed: Option<Missed>) {
         self.has_decided = true;
-        match missed.filter(|_| !self.is_server) {
+        match missed.filter(|_| !self.is_server && self.awaited_test.is_none()) {
             None => (self.missed, self.reason) = (0, None),
             Some(missed) => {
                 self.missed += 1;
@@ -156,6 +159,16 @@ impl Checkup {
         if self.is_server && health.cause == Cause::Healthy {
             "Healthy: this peer keeps the text, the model and the records, and does not train."
                 .clone_into(&mut health.text);
+        }
+        if let Some(text) = self
+            .awaited_test
+            .clone()
+            .filter(|_| matches!(health.cause, Cause::Healthy | Cause::Starting))
+        {
+            health = Diagnosis {
+                cause: Cause::Starting,
+                text,
+            };
         }
         if let Some(lack) = copying::lack(&self.context).filter(|_| health.cause == Cause::Healthy) {
             health = Diagnosis {

@@ -18,8 +18,10 @@ use crate::amendments::Amendments;
 use crate::events::{Event, Line, RoundTrained, Status, Tail};
 use crate::held_out::HeldOutLosses;
 use crate::news::news;
+use crate::outlook::Outlook;
 use crate::peer_dir::PeerDir;
 use crate::sets::{self, SetStatus};
+use crate::standing::Standing;
 
 /// How often the files are read.
 const POLL: Duration = Duration::from_millis(400);
@@ -50,6 +52,7 @@ pub struct Update {
     is_live: bool,
     /// Whether newcomers need an invitation.
     is_private: bool,
+    standing: Option<Standing>,
     status: Option<Status>,
     about: Option<About>,
     /// The data sets, if the run has several.
@@ -248,6 +251,7 @@ impl Update {
         self.news.extend(later.news.iter().cloned());
         self.news.drain(..self.news.len().saturating_sub(MOST_NEWS));
         self.losses.clone_from(&later.losses);
+        self.standing.clone_from(&later.standing);
         self.status.clone_from(&later.status);
         (self.is_live, self.is_private) = (later.is_live, later.is_private);
     }
@@ -352,7 +356,9 @@ impl Feed {
             let inviters = changes
                 .rfind(|change| change.key == "inviters")
                 .map_or(&inviters, |change| &change.new);
-            update.is_private = inviters.as_ref().is_some_and(|list| list != "[]");
+            update.standing = Outlook::read(self.dir.path()).map(|outlook| outlook.standing);
+            let is_open = update.standing.as_ref().is_some_and(|standing| standing.is_open);
+            update.is_private = inviters.as_ref().is_some_and(|list| list != "[]") && !is_open;
             {
                 let all = self.all();
                 update.names = Some(names).filter(|names| all.names.as_ref() != Some(names));
@@ -371,7 +377,12 @@ impl Feed {
                 // The page does not need the process id and the addresses, so they are not shown to watchers.
                 (status.pid, status.addresses) = (0, Vec::new());
             }
-            let state = (update.is_live, update.status.clone(), update.losses.clone());
+            let state = (
+                update.is_live,
+                update.status.clone(),
+                update.losses.clone(),
+                update.standing.clone(),
+            );
             let is_news = last.as_ref() != Some(&state) || !update.news.is_empty() || !update.rounds.is_empty();
             last = Some(state);
             let has_files = update.names.is_some() || update.amendments.is_some();

@@ -121,7 +121,7 @@ impl Keeper {
 
     fn write(&self, status: &NodeStatus, ticket: &Ticket) -> Result<()> {
         // The pass comes first, because a task joins as soon as it finds a ticket.
-        if let Some(list) = status.chain.guest_list(&self.config) {
+        if let Some(list) = status.chain.passes(&self.config) {
             self.folder.invite(&list, &self.keys, ticket)?;
         }
         self.folder.tickets().write(self.keys.id(), ticket)

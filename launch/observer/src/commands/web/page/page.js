@@ -101,6 +101,8 @@ function draw(update) {
   stage();
   members(status);
   at("private").hidden = !update.is_private;
+  const { ticket, founder, place } = update.standing ?? {};
+  at("standing").textContent = [ticket, founder, place].filter(Boolean).join(" ");
   join(update.is_private ? null : status.ticket);
   if (update.samples.length) samples();
   if (update.news.length) news();

@@ -1,0 +1,111 @@
+//! Tells users whether their run's ticket may be posted, when its founder may leave, and when a stranger's work counts.
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::ledger::REQUIRED_PROOFS;
+use coordinatorless::config::RunConfig;
+use coordinatorless::types::PeerId;
+use serde::{Deserialize, Serialize};
+
+use crate::output::count;
+
+/// Nearly every newcomer has its three matching audits after this many rounds of work, once the run has enough voters.
+const ROUNDS_TO_PROVE: u64 = 20;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Standing {
+    /// Whether strangers join by the entry test, so that the ticket may be posted.
+    pub is_open: bool,
+    /// Says who may get the ticket.
+    pub ticket: String,
+    /// Says whether the run needs its founders. Absent once they have left.
+    pub founder: Option<String>,
+    /// The round of the entry test that this peer waits for, or takes.
+    pub entry_test: Option<u64>,
+    /// Says when this peer's work counts and votes. Absent unless it is a newcomer in an open run.
+    pub place: Option<String>,
+}
+
+impl Standing {
+    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId) -> Self {
+        let test = chain.next_test(config).filter(|_| chain.needs_test(config, me));
+        let entry_test = test.filter(|round| !chain.is_active(me) || *round == chain.agreed.round.next());
+        Self {
+            is_open: chain.is_open(config),
+            ticket: ticket(chain, config).to_owned(),
+            founder: founder(chain, config),
+            entry_test: entry_test.map(|round| round.0),
+            place: test.map(|test| place(chain, config, me, test.0)),
+        }
+    }
+}
+
+fn ticket(chain: &ChainState, config: &RunConfig) -> &'static str {
+    if chain.is_open(config) {
+        "The ticket may be posted in public: strangers take a test of their hardware, and vote once an audit confirms their work."
+    } else if chain.guest_list(config).is_some() {
+        "The ticket admits nobody new, because the run is private. Guests need one from `murmur invite`."
+    } else if chain.has_open_rules() {
+        "The ticket admits nobody new, because the run has closed. An amendment can open it again, or name inviters."
+    } else if chain.agreed.has_probation {
+        "Do not post the ticket, because the run is not open. New members get a tenth of the votes and their pay without an audit."
+    } else {
+        "Give the ticket only to people that you trust, because the run is not open. New members vote without an audit."
+    }
+}
+
+fn founder(chain: &ChainState, config: &RunConfig) -> Option<String> {
+    let voters = chain.voters();
+    let founders = config.genesis.iter().filter(|founder| chain.is_active(&founder.id));
+    let (heaviest, total) = (
+        founders.map(|one| voters.weight_of(&one.id)).max()?,
+        voters.total().max(1),
+    );
+    // A hand-over needs heirs with more than a fifth of the votes.
+    let advice = if 5 * heaviest >= 4 * total {
+        "It should stay until the others have more than a fifth"
+    } else if 3 * heaviest >= total {
+        "It may leave with Ctrl-C. Until it has less than a third, a crash of it interrupts the run"
+    } else {
+        "The run goes on if it leaves or crashes"
+    };
+    let who = if config.genesis.len() == 1 {
+        "The founder"
+    } else {
+        "The largest founder"
+    };
+    Some(format!("{who} has {}% of the votes. {advice}.", 100 * heaviest / total))
+}
+
+fn place(chain: &ChainState, config: &RunConfig, me: &PeerId, test: u64) -> String {
+    let state = if !chain.is_active(me) {
+        format!(
+            "This peer takes the entry test in round {test}. If it passes, its work counts from round {}.",
+            test + 1
+        )
+    } else if chain.is_on_probation(me) {
+        "This peer's work counts. It votes once an audit has confirmed that work.".to_owned()
+    } else {
+        format!("This peer's work counts and gives it votes. As a newcomer, it spends round {test} on the entry test.")
+    };
+    let proofs = chain.ledger.get(me).map_or(0, |account| account.proofs);
+    let missing = REQUIRED_PROOFS.saturating_sub(proofs);
+    let warning = (missing > 0 && ends_soon(chain, config)).then(|| {
+        format!(
+            " The run ends soon, and pays nothing to this peer without {}.",
+            count(missing, "more matching audit")
+        )
+    });
+    state + &warning.unwrap_or_default()
+}
+
+fn ends_soon(chain: &ChainState, config: &RunConfig) -> bool {
+    let rounds = chain.agreed.auditable_rounds.iter();
+    let largest = rounds
+        .map(|round| round.work.iter().map(|claim| claim.tokens).sum::<u64>())
+        .max();
+    let soon = largest.unwrap_or(0).saturating_mul(ROUNDS_TO_PROVE);
+    chain
+        .end_tokens(config)
+        .is_some_and(|end| end.saturating_sub(chain.model_tokens()) < soon)
+}

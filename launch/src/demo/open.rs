@@ -1,0 +1,248 @@
+//! `murmur demo --open`: a founder opens its run, and strangers arrive. The honest ones are paid, and the cheats are banned.
+//!
+//! The report comes from the founder's records.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::ledger::REQUIRED_PROOFS;
+use coordinatorless::chain::members::MemberStatus;
+use coordinatorless::config::steering::STEERING;
+use coordinatorless::store::Store;
+use coordinatorless::types::{PeerId, Round};
+use coordinatorless::wire::Scheme;
+use observer::commands::ledger;
+use observer::end::RunEnded;
+use observer::output::{Progress, count, print_json, thousands, usage};
+use serde::Serialize;
+
+use super::cheat::Cheat;
+use super::story::Story;
+use super::swarm::{self, SwarmArgs};
+
+/// The run's settings beside the user's: short rounds, and a short end.
+const SETS: [&str; 5] = [
+    "training.max_inner_steps=4",
+    "membership.round_batches=4",
+    "timing.train_secs=5",
+    "timing.collect_secs=8",
+    "membership.finality_rounds=8",
+];
+/// The work of an honest stranger must count within this many rounds.
+const SOON: u64 = 16;
+
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    ok: bool,
+    faults: Vec<String>,
+    peers: Vec<Fate>,
+    /// The largest share of the votes that all cheats together have had.
+    cheats_votes: f64,
+}
+
+/// What became of a peer. A round is absent if its event never happened.
+#[derive(Debug, Default, Serialize)]
+struct Fate {
+    id: PeerId,
+    /// `founder`, `stranger` or `cheat`.
+    role: &'static str,
+    counted_in: Option<u64>,
+    voted_from: Option<u64>,
+    banned_in: Option<u64>,
+    final_points: u64,
+    lost_points: u64,
+}
+
+pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
+    let cheat = if args.cheat.is_empty() {
+        vec![Cheat::Collude]
+    } else {
+        args.cheat.clone()
+    };
+    if args.peers < 2 {
+        return Err(usage(
+            "--peers 1: this demo needs a founder and a stranger, so at least 2",
+        ));
+    }
+    if let Some(kind) = cheat.iter().find(|kind| !kind.works_falsely()) {
+        return Err(usage(format!(
+            "--cheat {}: this demo shows strangers whose work is false, such as skip, data, copy or collude",
+            kind.name()
+        )));
+    }
+    let args = SwarmArgs {
+        peers: args.peers + cheat.iter().map(|kind| kind.peers() as u64).sum::<u64>(),
+        text: args.text.clone(),
+        dir: args.dir.clone(),
+        cheat,
+        sets: SETS.map(str::to_owned).into_iter().chain(args.sets.clone()).collect(),
+        ..*args
+    };
+    let mut swarm = swarm::prepare(&args, progress)?;
+    let founder = swarm.peers[0].id;
+    swarm.config.genesis.retain(|member| member.id == founder);
+    let steward = founder.to_string();
+    let steering = toml::toml! { open = true stewards = [steward] wait_secs = 1.0 };
+    swarm.config.training.insert(STEERING.to_owned(), steering.into());
+    swarm.config.validate().map_err(usage)?;
+    for peer in &mut swarm.peers {
+        peer.dir.write_run_config(&swarm.config)?;
+        peer.start(&["peer", "--archive"])?;
+    }
+    let mut story = Story::new(&mut swarm, progress);
+    story.shows_audits = true;
+    let report = play(&mut story).and_then(|()| conclude(&story));
+    let report = report.with_context(|| format!("the demo stops; all files are kept in {}", swarm.folder.display()))?;
+    if json {
+        print_json(&report)?;
+    }
+    ensure!(
+        report.ok,
+        "the demo did not show what it should: {}",
+        report.faults.join("; ")
+    );
+    Ok(())
+}
+
+/// Returns the founder's last state; `None` if it has none yet.
+fn last_state(story: &Story<'_>) -> Option<ChainState> {
+    let store = Store::open_read_only(story.swarm.peers[0].dir.path()).ok()?;
+    let (_, bytes) = store.state_at_or_below(Round(u64::MAX)).ok()??;
+    ChainState::from_bytes(&bytes).ok()
+}
+
+/// Waits until the founder's state fulfils a condition, and returns that state.
+fn until(story: &mut Story<'_>, what: &str, holds: impl Fn(&Story<'_>, &ChainState) -> bool) -> Result<ChainState> {
+    let seen = std::cell::Cell::new(0);
+    story.until(what, |story| {
+        let is_new = seen.replace(story.rounds.len()) < story.rounds.len();
+        is_new.then(|| last_state(story))?.filter(|state| holds(story, state))
+    })
+}
+
+fn is_banned(state: &ChainState, id: &PeerId) -> bool {
+    state.member(id).is_some_and(|one| one.status == MemberStatus::Banned)
+}
+
+fn play(story: &mut Story<'_>) -> Result<()> {
+    let cheats: Vec<String> = story.swarm.cheats.keys().map(PeerId::short).collect();
+    story.progress.head(&format!(
+        "The founder, {}, trains alone, while {} wait for the entry test. These will cheat: {}.",
+        story.swarm.peers[0].id.short(),
+        count(story.swarm.peers.len() as u64 - 1, "stranger"),
+        cheats.join(", ")
+    ));
+    until(story, "the entry test", |_, state| state.active().count() > 1)?;
+    story
+        .progress
+        .head("Those that have passed the test train now. They vote only once an audit has confirmed their work.");
+    let state = until(story, "the audits", |story, state| {
+        let is_proven = |id: &PeerId| state.ledger.get(id).is_some_and(|one| one.proofs >= REQUIRED_PROOFS);
+        story.honest().skip(1).all(|peer| is_proven(&peer.id))
+            && story.swarm.cheats.keys().all(|id| is_banned(state, id))
+    })?;
+    story
+        .progress
+        .head("The cheats are banned, and every honest stranger has three matching audits. The founder ends the run.");
+    let set = format!("end_tokens={}", state.model_tokens());
+    let id = story.murmur(0, &["propose", "--yes", "--reason", "enough", "--set", &set])?;
+    story.passed(&id)?;
+    story.until("the end", |story| story.exits.iter().all(Option::is_some).then_some(()))
+}
+
+/// Follows the founder's records from the first on, and prints the result.
+fn conclude(story: &Story<'_>) -> Result<Report> {
+    let (swarm, mut report) = (&*story.swarm, Report::default());
+    let role = |id: &PeerId| match swarm.cheats.contains_key(id) {
+        true => "cheat",
+        false if *id == swarm.peers[0].id => "founder",
+        false => "stranger",
+    };
+    let fate = |id: PeerId| Fate {
+        id,
+        role: role(&id),
+        ..Fate::default()
+    };
+    report.peers = swarm.peers.iter().map(|peer| fate(peer.id)).collect();
+    let (store, mut state) = (
+        Store::open_read_only(swarm.peers[0].dir.path())?,
+        ChainState::genesis(&swarm.config),
+    );
+    while let Some(decided) = store.record(state.agreed.round.next())? {
+        state = state.apply(&swarm.config, &decided.record, Scheme::Ed25519)?.0;
+        let (round, voters) = (state.agreed.round, state.voters());
+        let lying: u64 = swarm.cheats.keys().map(|id| voters.weight_of(id)).sum();
+        report.cheats_votes = report.cheats_votes.max(lying as f64 / voters.total() as f64);
+        for fate in &mut report.peers {
+            let when = |holds: bool| holds.then_some(round.0);
+            fate.counted_in = fate
+                .counted_in
+                .or(when(state.member(&fate.id).is_some_and(|one| one.worked_in(round))));
+            fate.voted_from = fate.voted_from.or(when(voters.weight_of(&fate.id) > 0));
+            fate.banned_in = fate.banned_in.or(when(is_banned(&state, &fate.id)));
+            if let Some(account) = state.ledger.get(&fate.id) {
+                let points = |points: u128| u64::try_from(points).unwrap_or(u64::MAX);
+                fate.final_points = points(account.final_points());
+                fate.lost_points = points(account.provisional_points() + account.slashed + account.unpaid);
+            }
+        }
+    }
+    story.progress.head("The run has ended.");
+    for fate in &report.peers {
+        let steps = [
+            ("counted from", fate.counted_in),
+            ("voted after", fate.voted_from),
+            ("banned in", fate.banned_in),
+        ];
+        let steps = steps
+            .iter()
+            .filter_map(|(what, round)| Some(format!("{what} round {}", (*round)?)));
+        story.progress.line(&format!(
+            "  {} {:<8} {:>6} final points, {:>4} lost; {}",
+            fate.id.short(),
+            fate.role,
+            thousands(fate.final_points),
+            thousands(fate.lost_points),
+            steps.collect::<Vec<_>>().join(", ")
+        ));
+    }
+    let all = |role: &str, holds: fn(&Fate) -> bool| report.peers.iter().filter(|fate| fate.role == role).all(holds);
+    let is_paid = |fate: &Fate| fate.final_points > 0 && fate.banned_in.is_none();
+    let roots: BTreeSet<_> = story
+        .honest()
+        .map(|peer| RunEnded::read(peer.dir.path())?.model_root)
+        .collect();
+    let checks = [
+        (
+            all("stranger", |fate| fate.counted_in.is_some_and(|round| round <= SOON)),
+            format!("the work of every honest stranger counted within {SOON} rounds"),
+        ),
+        (
+            all("founder", is_paid) && all("stranger", is_paid),
+            "the founder and every honest stranger were paid".into(),
+        ),
+        (
+            all("cheat", |fate| fate.banned_in.is_some() && fate.final_points == 0),
+            "every cheat was banned, and got nothing".into(),
+        ),
+        (
+            3.0 * report.cheats_votes < 1.0,
+            format!(
+                "the cheats had at most {:.0}% of the votes",
+                100.0 * report.cheats_votes
+            ),
+        ),
+        (
+            roots.len() == 1 && !roots.contains(&None),
+            "all honest peers have the same model".into(),
+        ),
+        (
+            story.honest().all(|peer| ledger::verify(&peer.dir).is_ok()),
+            "`murmur ledger verify` passes for each of them".into(),
+        ),
+    ];
+    report.faults = story.judge(checks);
+    report.ok = report.faults.is_empty();
+    Ok(report)
+}

@@ -1,0 +1,117 @@
+//! Computes and checks proofs of work ([`gradient_verify::lottery`]), for the entry test of an open run and for speed tests.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use coordinatorless::chain::lottery::{DEPTH, Proof, SIDE, WINNERS};
+use coordinatorless::node::Lottery;
+use coordinatorless::types::PeerId;
+use gradient_verify::lottery::{FIRST, Factor, LAST, MODULUS, Winners};
+use observer::output::describe;
+use tch::Device;
+use trainer::exact_matmul::RoundedProducts;
+use trainer::local_round::set_threads;
+
+use super::priority::lower_priority;
+use crate::device::fault::catch;
+
+/// The number of rows that a device computes at once doubles while they take less than this.
+const BATCH_TIME: Duration = Duration::from_millis(50);
+/// The most rows at once. They take 200 MB of a GPU.
+const MOST_ROWS: u64 = 8192;
+/// Each device of a peer has this many counters for itself.
+const DEVICE_COUNTERS: u64 = 1 << 48;
+
+/// One peer's part in a test.
+#[derive(Clone, Copy)]
+pub struct Game<'a> {
+    pub factor: &'a Factor,
+    pub key: PeerId,
+    pub deadline: Instant,
+    pub is_wanted: &'a (dyn Fn() -> bool + Sync),
+}
+
+impl Game<'_> {
+    /// Computes rows on a device, from the counter `first` on, for as long as they end before the deadline.
+    ///
+    /// # Errors
+    /// The device has failed.
+    pub fn play(&self, device: Device, first: u64) -> Result<Winners> {
+        let products = RoundedProducts::new(self.factor.columns(), SIDE, MODULUS, device)?;
+        let (mut winners, mut next, mut rows, mut took) = (Winners::default(), first, WINNERS as u64, Duration::ZERO);
+        while Instant::now() + took < self.deadline && (self.is_wanted)() {
+            let began = Instant::now();
+            self.factor.play(&self.key, next..next + rows, &mut winners, |values| {
+                products.through(values, FIRST, DEPTH, LAST)
+            })?;
+            (next, took) = (next + rows, began.elapsed());
+            if took < BATCH_TIME && rows < MOST_ROWS {
+                (rows, took) = (2 * rows, 2 * took);
+            }
+        }
+        Ok(winners)
+    }
+}
+
+/// The factor of the latest challenge, which all its proofs share.
+#[derive(Default)]
+pub struct Factors(Mutex<Option<Arc<Factor>>>);
+
+impl Factors {
+    pub fn of(&self, challenge: &[u8; 32]) -> Arc<Factor> {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|factor| factor.challenge() != challenge);
+        last.get_or_insert_with(|| Arc::new(Factor::new(challenge))).clone()
+    }
+}
+
+/// Takes the entry tests of an open run.
+pub struct Entrant {
+    me: PeerId,
+    devices: Vec<Device>,
+    threads: usize,
+    factors: Factors,
+}
+
+impl Entrant {
+    pub fn new(me: PeerId, devices: Vec<Device>, threads: usize) -> Self {
+        Self {
+            me,
+            devices,
+            threads,
+            factors: Factors::default(),
+        }
+    }
+}
+
+impl Lottery for Entrant {
+    fn play(&self, challenge: &[u8; 32], deadline: Instant, is_wanted: &(dyn Fn() -> bool + Sync)) -> Option<Proof> {
+        let game = Game {
+            factor: &self.factors.of(challenge),
+            key: self.me,
+            deadline,
+            is_wanted,
+        };
+        let play = |device: Device, first: u64| {
+            lower_priority();
+            set_threads((self.threads / self.devices.len()).max(1));
+            let winners = catch(|| game.play(device, first));
+            let warn =
+                |error: &anyhow::Error| tracing::warn!("a device takes no part in the entry test: {}", describe(error));
+            winners.inspect_err(warn).ok()
+        };
+        std::thread::scope(|scope| {
+            let each = (0..).zip(&self.devices);
+            let threads: Vec<_> = each
+                .map(|(at, device)| scope.spawn(move || play(*device, at * DEVICE_COUNTERS)))
+                .collect();
+            let winners = threads.into_iter().filter_map(|thread| thread.join().ok()?);
+            winners.reduce(Winners::and)?.proof()
+        })
+    }
+
+    fn check(&self, challenge: &[u8; 32], key: &PeerId, proof: &Proof) -> bool {
+        self.factors.of(challenge).check(key, proof)
+    }
+}
