@@ -1,7 +1,7 @@
 //! Simulates the launch of an open run record by record: a founder, a crowd of honest strangers, and liars with hardware and any
 //! number of keys.
 //!
-//! [`measure`](super::measure) needs minutes for one seed of so many peers. This simulator has no messages, so it needs a second.
+//! [`measure`](super::measure) needs minutes for one seed of so many peers. This simulator has no messages, so it needs seconds.
 //! The chain's own code assigns the batches, draws auditors and juries, weighs the votes, and keeps the ledger. Everything else is a model:
 //!
 //! - A card trains [`CARD`] batches in a round, and a replay takes as long as training. Audits come before training.

@@ -41,7 +41,7 @@ struct Report {
     cheats_votes: f64,
 }
 
-/// What became of a peer. A round is absent if its event never happened.
+/// A peer's outcome in the demo. A round is absent if its event never happened.
 #[derive(Debug, Default, Serialize)]
 struct Fate {
     id: PeerId,

@@ -44,7 +44,7 @@ const VARIABLES: [&str; 14] = [
     "SIMULATED_GPU_",
 ];
 
-/// Where a graph runs, and its limits.
+/// The place in which a graph runs, and its limits.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Sandbox {

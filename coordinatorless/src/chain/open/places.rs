@@ -11,7 +11,8 @@
 //! The chain checks only the form of an application. Voters recompute its proof before they vote for the record.
 //!
 //! **A lying proposer can leave applications out.** Unconfirmed keys then wait for the next test. A confirmed member without a
-//! result keeps half of its last one, or such proposers could stop the honest voters' work, and so take their weight.
+//! result keeps half of its last one, if that is worth a batch. Otherwise such proposers could stop the honest voters' work, and
+//! so take their weight.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -110,7 +111,7 @@ impl ChainState {
         (is_proven && work.len() as u64 >= season).then(tokens)
     }
 
-    /// Whether a key can join only by the entry test, or with a pass. A stranger that has just left keeps its place.
+    /// Whether a key can join only by the entry test, or with a pass. A stranger with a result of the last test may return without one.
     pub(crate) fn must_apply(&self, config: &RunConfig, id: &PeerId) -> bool {
         self.needs_test(config, id) && number_of(&self.efforts().tested, id) == 0
     }
