@@ -6,7 +6,7 @@
 //! The products need fused multiply-add ([`Vectors`]). Their bits are the same with AVX2 and AVX-512, and for any number
 //! of threads.
 
-use super::{rows_per_job, run};
+use super::{rows_per_job, run, vectorised};
 
 mod attention;
 mod kernel;
@@ -48,6 +48,7 @@ pub(crate) struct Tiles<'a> {
     height: usize,
     /// The number of panels in a matrix.
     width: usize,
+    vectors: Vectors,
 }
 
 /// A tile's matrix, row of tiles and panel.
@@ -56,7 +57,11 @@ type Position = (usize, usize, usize);
 impl<'a> Tiles<'a> {
     /// Divides the scratch memory `room` into tiles, without clearing it. The first result holds the matrices of `shape`,
     /// with their shorter side as columns. Each of the `N` others holds as many square matrices of that side.
-    pub(crate) fn with_squares<const N: usize>(shape: Shape, room: &'a mut [f32]) -> (Self, [Self; N]) {
+    pub(crate) fn with_squares<const N: usize>(
+        shape: Shape,
+        room: &'a mut [f32],
+        vectors: Vectors,
+    ) -> (Self, [Self; N]) {
         let (matrices, (height, width)) = (shape.matrices, shape.tiles());
         let mut rest: &mut [Tile] = room.as_chunks_mut().0.as_chunks_mut().0;
         let mut take = |height: usize| {
@@ -67,6 +72,7 @@ impl<'a> Tiles<'a> {
                 matrices,
                 height,
                 width,
+                vectors,
             }
         };
         (take(height), [width; N].map(take))
@@ -74,17 +80,16 @@ impl<'a> Tiles<'a> {
 
     /// Copies matrices into these tiles, each times its factor. Matrices with more columns than rows are transposed.
     pub(crate) fn copy_from(&mut self, values: &[f32], Shape { rows, columns, .. }: Shape, factors: &[f32]) {
-        let is_wide = columns > rows;
+        let vectors = self.vectors;
         self.each_tile(|(matrix, down, across), tile| {
-            *tile = Tile::default();
-            let (down, across) = if is_wide { (across, down) } else { (down, across) };
-            let source = values[matrix * rows * columns..][..rows * columns].chunks(columns);
-            for (to, from) in tile.iter_mut().zip(source.skip(down * SIDE)) {
-                let pairs = to.iter_mut().zip(&from[across * SIDE..]);
-                pairs.for_each(|(to, from)| *to = from * factors[matrix]);
-            }
-            if is_wide {
-                *tile = transposed(tile);
+            let (values, factor) = (&values[matrix * rows * columns..][..rows * columns], factors[matrix]);
+            let part = |down: usize, across: usize| &values[(down * columns + across) * SIDE..];
+            if columns > rows {
+                let mut wide = Tile::default();
+                load(&mut wide, part(across, down), columns, columns - down * SIDE, factor);
+                vectors.transpose(tile, &wide);
+            } else {
+                load(tile, part(down, across), columns, columns - across * SIDE, factor);
             }
         });
     }
@@ -93,14 +98,20 @@ impl<'a> Tiles<'a> {
     pub(crate) fn copy_to(&self, values: &mut [f32], Shape { rows, columns, .. }: Shape) {
         let view = self.view();
         let copy = |matrix: usize, down: usize, band: &mut [f32]| {
+            let mut wide = Tile::default();
             for across in 0..columns.div_ceil(SIDE) {
-                let tile = match columns > rows {
-                    true => transposed(&view.panel(matrix, down)[across]),
-                    false => view.panel(matrix, across)[down],
+                let tile = if columns > rows {
+                    view.vectors.transpose(&mut wide, &view.panel(matrix, down)[across]);
+                    &wide
+                } else {
+                    &view.panel(matrix, across)[down]
                 };
                 for (to, from) in band.chunks_mut(columns).zip(tile) {
-                    let pairs = to[across * SIDE..].iter_mut().zip(from);
-                    pairs.for_each(|(to, from)| *to = from);
+                    let to = &mut to[across * SIDE..];
+                    match to.first_chunk_mut() {
+                        Some(whole) => *whole = *from,
+                        None => to.copy_from_slice(&from[..to.len()]),
+                    }
                 }
             }
         };
@@ -113,15 +124,17 @@ impl<'a> Tiles<'a> {
     }
 
     /// Multiplies these matrices from the right by square ones.
-    pub(crate) fn multiply_by(&mut self, squares: &Self, vectors: Vectors) {
-        let (right, height, width) = (squares.view(), self.height, self.width);
+    pub(crate) fn multiply_by(&mut self, squares: &Self) {
+        let (right, height, width, vectors) = (squares.view(), self.height, self.width, self.vectors);
         let multiply = |matrix: usize, mut panels: Vec<&mut [Tile]>| {
-            let downs = 0..panels[0].len();
-            let rows: Vec<Vec<Tile>> = downs
-                .map(|down| panels.iter().map(|panel| panel[down]).collect())
-                .collect();
+            let mut rows = Vec::with_capacity(BAND * width);
+            for down in 0..panels[0].len() {
+                panels
+                    .iter()
+                    .for_each(|panel| rows.extend_from_slice(&panel[down..=down]));
+            }
             for (across, panel) in panels.iter_mut().enumerate() {
-                for (tile, row) in panel.iter_mut().zip(&rows) {
+                for (tile, row) in panel.iter_mut().zip(rows.chunks(width)) {
                     vectors.product::<false>(tile, row, right.panel(matrix, across));
                 }
             }
@@ -137,8 +150,8 @@ impl<'a> Tiles<'a> {
     }
 
     /// Computes the products `transposed(a) b`, which must be symmetric, and stores their lower tiles in these squares.
-    pub(crate) fn lower_half(&mut self, a: &Self, b: &Self, vectors: Vectors) -> LowerHalf<'_> {
-        let (a, b) = (a.view(), b.view());
+    pub(crate) fn lower_half(&mut self, a: &Self, b: &Self) -> LowerHalf<'_> {
+        let (a, b, vectors) = (a.view(), b.view(), self.vectors);
         self.each_tile(|(matrix, down, across), tile| {
             if down >= across {
                 vectors.product::<true>(tile, a.panel(matrix, down), b.panel(matrix, across));
@@ -149,17 +162,15 @@ impl<'a> Tiles<'a> {
 
     /// Sets these squares to the whole of the symmetric matrices `half`.
     pub(crate) fn mirror(&mut self, half: LowerHalf<'_>) {
-        self.each_tile(|at, tile| *tile = half.tile(at));
+        self.each_tile(|at, tile| half.copy(at, tile));
     }
 
     /// Sets these squares to `a + b x + c square`.
     pub(crate) fn polynomial(&mut self, [a, b, c]: [f32; 3], x: &Self, square: LowerHalf<'_>) {
         let x = x.view();
         self.each_tile(|at @ (matrix, down, across), tile| {
-            *tile = square.tile(at);
-            let x = x.panel(matrix, across)[down].as_flattened();
-            let pairs = tile.as_flattened_mut().iter_mut().zip(x);
-            pairs.for_each(|(value, x)| *value = c * *value + b * x);
+            square.copy(at, tile);
+            mix(tile, c, &x.panel(matrix, across)[down], b);
             if down == across {
                 (0..SIDE).for_each(|i| tile[i][i] += a);
             }
@@ -171,6 +182,7 @@ impl<'a> Tiles<'a> {
             tiles: self.tiles,
             height: self.height,
             width: self.width,
+            vectors: self.vectors,
         }
     }
 
@@ -181,10 +193,12 @@ impl<'a> Tiles<'a> {
         let jobs = self.tiles.chunks_mut(per_job * height).enumerate();
         let jobs = jobs.map(|(job, tiles)| {
             move || {
+                let panels = (job * per_job..).zip(tiles.chunks_mut(height));
+                let mut panels = Vec::from_iter(panels.map(|(panel, tiles)| (panel / width, panel % width, tiles)));
                 // Neighbouring panels of a product read the same part of its left factor, which then comes from the cache.
                 for down in 0..height {
-                    for (panel, tiles) in (job * per_job..).zip(tiles.chunks_mut(height)) {
-                        each((panel / width, down, panel % width), &mut tiles[down]);
+                    for (matrix, across, tiles) in &mut panels {
+                        each((*matrix, down, *across), &mut tiles[down]);
                     }
                 }
             }
@@ -199,6 +213,7 @@ struct View<'a> {
     tiles: &'a [Tile],
     height: usize,
     width: usize,
+    vectors: Vectors,
 }
 
 impl<'a> View<'a> {
@@ -212,14 +227,36 @@ impl<'a> View<'a> {
 pub(crate) struct LowerHalf<'a>(View<'a>);
 
 impl LowerHalf<'_> {
-    fn tile(self, (matrix, down, across): Position) -> Tile {
+    fn copy(self, (matrix, down, across): Position, to: &mut Tile) {
         match down >= across {
-            true => self.0.panel(matrix, across)[down],
-            false => transposed(&self.0.panel(matrix, down)[across]),
+            true => *to = self.0.panel(matrix, across)[down],
+            false => self.0.vectors.transpose(to, &self.0.panel(matrix, down)[across]),
         }
     }
 }
 
-fn transposed(tile: &Tile) -> Tile {
-    std::array::from_fn(|row| std::array::from_fn(|column| tile[column][row]))
+vectorised! {
+    /// Sets `tile` to `factor` times the first rows and columns of `values`, and fills it up with zeros. The rows begin
+    /// `stride` values apart, and have `columns` values left.
+    fn load(tile: &mut Tile, values: &[f32], stride: usize, columns: usize, factor: f32) {
+        for (row, to) in tile.iter_mut().enumerate() {
+            let from = values.get(row * stride..).unwrap_or_default();
+            match from.first_chunk::<SIDE>().filter(|_| columns >= SIDE) {
+                Some(whole) => *to = std::array::from_fn(|column| whole[column] * factor),
+                None => {
+                    *to = [0.0; SIDE];
+                    to.iter_mut().zip(from).take(columns).for_each(|(to, from)| *to = from * factor);
+                }
+            }
+        }
+    }
+}
+
+vectorised! {
+    /// Sets `tile` to `keep * tile + factor * other`.
+    fn mix(tile: &mut Tile, keep: f32, other: &Tile, factor: f32) {
+        for (value, other) in tile.as_flattened_mut().iter_mut().zip(other.as_flattened()) {
+            *value = keep * *value + factor * other;
+        }
+    }
 }

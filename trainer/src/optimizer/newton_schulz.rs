@@ -49,23 +49,23 @@ pub(super) fn room_in_tiles(shape: Shape) -> usize {
 /// Does the same as [`orthogonalise`] in fp32 and in place, for wide and tall matrices. It overwrites `room`.
 pub(super) fn orthogonalise_in_tiles(values: &mut [f32], shape: Shape, room: &mut [f32], vectors: Vectors) {
     let Shape { rows, columns, .. } = shape;
-    let (mut x, [mut gram, mut z, mut all, mut spare]) = Tiles::with_squares(shape, room);
+    let (mut x, [mut gram, mut z, mut all, mut spare]) = Tiles::with_squares(shape, room, vectors);
     x.copy_from(values, shape, &inverse_norms(values, shape));
     let coefficients = <[f64; 3]>::from(COEFFICIENTS).map(|coefficient| coefficient as f32);
     for &iterations in groups(rows.min(columns) as i64, rows.max(columns) as i64) {
-        gram.mirror(spare.lower_half(&x, &x, vectors));
+        gram.mirror(spare.lower_half(&x, &x));
         for done in 1..=iterations {
-            z.polynomial(coefficients, &gram, spare.lower_half(&gram, &gram, vectors));
+            z.polynomial(coefficients, &gram, spare.lower_half(&gram, &gram));
             if done < iterations {
-                gram.mirror(spare.lower_half(&z, &gram, vectors));
-                gram.mirror(spare.lower_half(&gram, &z, vectors));
+                gram.mirror(spare.lower_half(&z, &gram));
+                gram.mirror(spare.lower_half(&gram, &z));
             }
             match done {
                 1 => std::mem::swap(&mut all, &mut z),
-                _ => all.mirror(spare.lower_half(&z, &all, vectors)),
+                _ => all.mirror(spare.lower_half(&z, &all)),
             }
         }
-        x.multiply_by(&all, vectors);
+        x.multiply_by(&all);
     }
     x.copy_to(values, shape);
 }

@@ -3,7 +3,7 @@
 //! A job computes no tile beyond the diagonal, and its scores stay in the cache. A tile of scores has a row for each key and
 //! a column for each query, so one vector computes the softmax of 16 queries.
 
-use super::{SIDE, Tile, Vectors, transposed};
+use super::{SIDE, Tile, Vectors};
 use crate::cpu::passes::{Heads, ln};
 use crate::cpu::{Number, exp, run, vectorised};
 
@@ -146,7 +146,10 @@ impl TiledAttention {
     /// Returns a head's tiles row by row, each transposed.
     fn in_transposed_rows<N: Number>(self, head: &[N]) -> Vec<Tile> {
         let mut tiles = self.in_rows(head);
-        tiles.iter_mut().for_each(|tile| *tile = transposed(tile));
+        for tile in &mut tiles {
+            let plain = *tile;
+            self.vectors.transpose(tile, &plain);
+        }
         tiles
     }
 
@@ -162,10 +165,14 @@ impl TiledAttention {
         for (position, row) in head.chunks_mut(self.h.hd).enumerate() {
             let mut parts = tiles[position / SIDE * wide..]
                 .iter()
-                .map(|tile| tile[position % SIDE].map(N::narrow));
+                .map(|tile| &tile[position % SIDE]);
             let (whole, rest) = row.as_chunks_mut::<SIDE>();
-            whole.iter_mut().zip(&mut parts).for_each(|(to, from)| *to = from);
-            rest.iter_mut().zip(parts.flatten()).for_each(|(to, from)| *to = from);
+            for (to, from) in whole.iter_mut().zip(&mut parts) {
+                *to = std::array::from_fn(|lane| N::narrow(from[lane]));
+            }
+            if let Some(last) = parts.next() {
+                rest.iter_mut().zip(last).for_each(|(to, from)| *to = N::narrow(*from));
+            }
         }
     }
 }
