@@ -187,8 +187,12 @@ pub(super) fn cross_entropy(
             &targets,
             &Tensor::f_full([targets.size()[0], 1], -1.0, (Kind::Float, scores.device()))?,
         )?;
-        let _ = scores.f_mul_(&counts.f_mul_scalar(scale)?)?;
-        let dlogits = scores.f_to_kind(kind)?;
+        // On a GPU, the product rounds as it writes, which saves a pass over the logits. A CPU would make a further copy.
+        let factors = counts.f_mul_scalar(scale)?;
+        let dlogits = match (scores.device(), kind) {
+            (Device::Cpu, _) | (_, Kind::Float) => scores.f_mul_(&factors)?.f_to_kind(kind)?,
+            (device, _) => scores.f_mul_out(&Tensor::f_empty(scores.size(), (kind, device))?, &factors)?,
+        };
         let dlogits = widened(&dlogits);
         part(&dhidden).f_copy_(&dlogits.f_matmul(&wide_head)?)?;
         let share = dlogits.tr().f_matmul(&wide_x)?.f_to_kind(kind)?;
