@@ -1,7 +1,7 @@
 //! Measures the loss of the agreed model on the held-out text of each data set.
 //!
 //! Every peer measures three models: the run's first, the first with work of its own, and the last. The sample is so
-//! small that these take 2% of a member's work in a run of thirty rounds.
+//! small that these take 2% of a member's work in a run of thirty rounds, or at most three seconds.
 //! Further evaluations happen as far as the [`Budget`] allows.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,8 +32,9 @@ const MOST_SEQUENCES: u64 = 200;
 const MOST_TOKENS_IN_TURN: u64 = 32_768;
 /// A smaller sample could not tell a better model from a worse one.
 const FEWEST_TOKENS: u64 = 1024;
-/// An evaluation of this many operations takes about a second on one core, which every run can afford.
-const CHEAP: u64 = 60_000_000_000;
+/// An evaluation may take the first of these operations in any run, and the second, about a second on one core, unless the
+/// run is very short.
+const CHEAP: [u64; 2] = [8_000_000_000, 60_000_000_000];
 /// A further set is measured on this many times fewer sequences than the first one, since there may be fifteen.
 const FEWER: u64 = 4;
 /// The longest wait for the held-out text of the first set, and for that of all further sets together.
@@ -187,11 +188,12 @@ fn run_tokens(context: &RunContext) -> u64 {
 /// that all members measure the same text.
 fn sample_size(context: &RunContext, run_tokens: Option<u64>) -> u64 {
     let (model, training) = (context.architecture(), &context.training);
-    let cheap = 3 * CHEAP / model.flops_per_token_at(training.seq_len).max(1);
+    let [always, usually] = CHEAP.map(|flops| 3 * flops / model.flops_per_token_at(training.seq_len).max(1));
+    let cheap = |tokens: u64| (tokens / 40).clamp(always, usually);
     // A token takes a third of the operations of training. So three evaluations take 2% of the work of one of four
     // members, and one evaluation takes a fifth of a round.
     let of_round = u64::from(training.max_inner_steps) * training.tokens_per_step() * 3 / 5;
-    let affordable = |tokens: u64| (tokens / 200).min(of_round).max(cheap).max(FEWEST_TOKENS);
+    let affordable = |tokens: u64| (tokens / 200).min(of_round).max(cheap(tokens)).max(FEWEST_TOKENS);
     let mut tokens = run_tokens.map_or(u64::MAX, affordable);
     if takes_turns(model, training, None) {
         tokens = tokens.min(MOST_TOKENS_IN_TURN);
