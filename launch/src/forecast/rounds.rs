@@ -138,11 +138,11 @@ impl<'a> Sizing<'a> {
     }
 
     /// Returns [`Self::usual_work`] in fewer and larger steps, if Muon would take much more than a third of each. The batch
-    /// grows at most fourfold, and the run keeps a fifth of its [`fewest_rounds`].
+    /// grows at most fourfold, and the run keeps about a fifth of its [`fewest_rounds`].
     pub fn quick_work(&self) -> Work {
         let usual = self.usual_work().sequences;
         let wanted = (2.0 * self.muon_tokens()) as u64 / self.plan.training.seq_len as u64;
-        self.work_of(wanted.min(self.room()).clamp(usual, 4 * usual))
+        self.work_of(wanted.min(self.exact_room().round() as u64).clamp(usual, 4 * usual))
     }
 
     /// Returns the tokens whose passes take as many operations as one step of Muon.
@@ -225,7 +225,12 @@ impl<'a> Sizing<'a> {
 
     /// Returns the most sequences that a member can train in a round, if the run is to have enough rounds.
     fn room(&self) -> u64 {
-        self.tokens / fewest_rounds(self.plan) / self.members as u64 / self.plan.training.seq_len as u64
+        self.exact_room() as u64
+    }
+
+    fn exact_room(&self) -> f64 {
+        let sequences = self.tokens as f64 / self.plan.training.seq_len as f64;
+        sequences / (fewest_rounds(self.plan) as f64 * self.members as f64)
     }
 
     fn whole_batch(&self, sequences: u64) -> u64 {

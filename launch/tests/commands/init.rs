@@ -81,7 +81,12 @@ fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     text(home);
-    for (tokens, batch, lr) in [(100_000, 1, 0.0088), (320_000, 3, 0.015), (700_000, 4, 0.018)] {
+    for (tokens, batch, lr) in [
+        (100_000, 1, 0.0088),
+        (180_000, 2, 0.013),
+        (320_000, 3, 0.015),
+        (700_000, 4, 0.018),
+    ] {
         let file = init(
             home,
             &format!("--model demo --text text.txt --tokens {tokens} --card cpu"),
