@@ -6,8 +6,8 @@
 
 One PyTorch process with all cores tries three learning rates. Its best loss is the goal, and the other tools scale its
 rate by the root of their batch. Each of them tries three settings, and enters each course with the most promising one.
-Murmur takes what `murmur init` writes. A heat stops at three times the winner's time, and does not begin if its bytes
-and half of its computing would need longer.
+Murmur takes what `murmur init` writes, and has one try, which only sizes its heats. A heat stops at three times the
+winner's time, and does not begin if its bytes and half of its computing would need longer.
 
 Needs root, iproute2 and nftables, and the machine to itself. Prints a table, and writes DIR/race.svg. The race goes on
 after a stop, since DIR keeps each heat's result and logs.
@@ -111,10 +111,14 @@ class Race:
             return Result(heat, f"not run: its bytes need about {line_secs(best):.0f} s", [])
         return self.to_goal(heat)
 
-    def course(self, heat: Heat) -> list[Result]:
+    def course(self, mbit: float, kills: bool, tools: list[str]) -> list[Result]:
         """Runs Murmur's heat, and then the other tools on the same lines."""
+        tried = self.run(Heat(MURMUR, {}, self.tokens, seed=1), marks=(1.0,))
+        if tried.end != "done":
+            sys.exit(f"the try of {MURMUR} failed; its logs are in {self.home}")
+        heat = Heat(MURMUR, {"line": mbit}, int(MARGIN * self.expected(tried).tokens), seed=2, mbit=mbit, kills=kills)
         results = [self.to_goal(heat)]
-        for arm in TRIES:
+        for arm in tools:
             times = [3 * point.secs for result in results if (point := result.at_loss(self.goal))]
             results.append(self.enter(arm, replace(heat, most_secs=min(times, default=heat.most_secs))))
         return results
@@ -146,6 +150,7 @@ def main() -> None:
     parser.add_argument("murmur", type=Path, help="the program")
     parser.add_argument("dir", type=Path, help="a folder for the results")
     parser.add_argument("--tokens", type=int, default=147_456, help="the tokens of the one process, which set the goal")
+    parser.add_argument("--tools", nargs="*", choices=TRIES, default=list(TRIES), help="the other tools [default: all]")
     args = parser.parse_args()
     if not 20_000 <= args.tokens <= 2_000_000:
         parser.error("--tokens must be from 20000 to 2000000, so that the text suffices for all arms")
@@ -157,9 +162,9 @@ def main() -> None:
     args.dir.mkdir(parents=True, exist_ok=True)
     race = Race(args.murmur.resolve(), args.dir.resolve(), args.tokens)
     print(f"The goal is a loss of {race.goal:.3f}. One process needs {race.cell(race.alone)}.\n")
-    print("| lines |", " | ".join([MURMUR, *TRIES]), "|\n" + "|---" * (2 + len(TRIES)) + "|")
+    print("| lines |", " | ".join([MURMUR, *args.tools]), "|\n" + "|---" * (2 + len(args.tools)) + "|")
     for mbit, kills in COURSES:
-        results = race.course(Heat(MURMUR, {"line": mbit}, race.tokens, seed=2, mbit=mbit, kills=kills))
+        results = race.course(mbit, kills, args.tools)
         print(f"| {mbit} Mbit/s{', one killed' * kills} |", " | ".join(map(race.cell, results)), "|", flush=True)
         if (mbit, kills) == DRAWN:
             race.draw(results)
