@@ -22,7 +22,7 @@ pub struct Examiner<'a, E> {
     pub params: &'a mut dyn FnMut() -> Result<Vec<f32>, E>,
 }
 
-/// The result of [`examine`].
+/// The result of [`examine_round`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Examination {
@@ -33,13 +33,18 @@ pub struct Examination {
     pub weighed: Weighed,
 }
 
-/// Audits a member's round.
+/// Audits a member's round. Its optimizer began with `state`, which is empty unless the run has
+/// `training.scale.first_momentum`.
 ///
 /// # Errors
 /// A [`ReplayError`], or an error of [`Examiner::params`].
-pub fn examine<E: From<ReplayError>>(audit: Audit<'_>, examiner: Examiner<'_, E>) -> Result<Examination, E> {
+pub fn examine_round<'a, E: From<ReplayError>>(
+    audit: Audit<'a>,
+    state: &'a [f32],
+    examiner: Examiner<'_, E>,
+) -> Result<Examination, E> {
     let (round, is_dispute) = (audit.order.work.round.0, audit.order.draw > 0);
-    let mut replayed = Replayed::of(audit, examiner.sketched_steps)?;
+    let mut replayed = Replayed::of(audit, state, examiner.sketched_steps)?;
     let (gap, steps) = (replayed.gap.clone(), replayed.replay.steps);
     let mut weighed = if replayed.replay.selection_ok {
         // The accuser has measured this very round. The noise of another must not refute it.

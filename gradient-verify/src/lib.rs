@@ -14,7 +14,7 @@
 //! 4. [`noise`]: if they differ, measure how far rounding alone moves this round, and decide between match and
 //!    mismatch. If that stays unclear, [`omissions`] looks for parts of batches that the member left out.
 //!
-//! [`examine()`] takes all four steps.
+//! [`examine_round()`] takes all four steps.
 //!
 //! **Proofs for others.** A proof file lets any machine with the same model check a result:
 //!
@@ -31,6 +31,7 @@
 #![allow(missing_docs)] // Items with clear names need no doc comment.
 
 mod bytes;
+mod compat;
 mod examination;
 #[doc(hidden)]
 pub mod lottery;
@@ -44,7 +45,9 @@ pub mod speed;
 pub mod verdict;
 
 pub use bytes::DecodeError;
-pub use examination::{Examination, Examiner, examine};
+#[allow(deprecated)]
+pub use compat::examine;
+pub use examination::{Examination, Examiner, examine_round};
 pub use openings::{OpeningError, accumulator_bytes};
 pub use replay::{Audit, ReplayError, replay};
 pub use verdict::{Replay, explain, judge, malformed, verdict};

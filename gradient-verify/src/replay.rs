@@ -149,7 +149,8 @@ impl ReplayError {
 /// Repeats the member's training once and compares the result with its claim. Passes over sketches behind whole
 /// accumulators.
 ///
-/// [`examine`](crate::examine()) does the whole audit, and also takes leaves with sketches.
+/// [`examine_round`](crate::examine_round()) does the whole audit. It also takes leaves with sketches, and rounds whose
+/// optimizer does not begin with zeros.
 ///
 /// # Errors
 /// All bytes are checked before the training starts. See [`ReplayError`].
@@ -160,7 +161,7 @@ pub fn replay(audit: Audit<'_>) -> Result<Replay, ReplayError> {
     } else {
         0
     };
-    Ok(Replayed::of(audit, sketched_steps)?.replay)
+    Ok(Replayed::of(audit, &[], sketched_steps)?.replay)
 }
 
 /// Replays only the first step, and returns whether the member's sketch of it is a guess. Rounding cannot explain that, so a
@@ -174,7 +175,8 @@ pub fn is_first_step_a_guess(audit: &mut Audit<'_>, sketched_steps: usize) -> Re
     let root = &audit.order.contribution.commit.accumulator_after;
     let claimed = Opened::new(&asked, Which::After, audit.accumulator_after, root)?.sketches();
     audit.model.load_flat(&audit.params).map_err(LocalError::from)?;
-    let (_, sketches) = take_steps(audit, 1, |model, training, inputs| {
+    // The first gradient does not depend on the optimizer.
+    let (_, sketches) = take_steps(audit, &[], 1, |model, training, inputs| {
         sketched_round(model, training, inputs, None)
     })?;
     Ok(Gap::new(0.0, &claimed, &sketches).begins_with_guess())
@@ -193,6 +195,8 @@ fn asked<'a>(audit: &Audit<'a>, parts: &[Range<usize>], sketched_steps: usize) -
 /// A round that was replayed, with what it takes to replay it again.
 pub(crate) struct Replayed<'a> {
     audit: Audit<'a>,
+    /// The state with which the optimizer begins.
+    state: &'a [f32],
     parts: Vec<Range<usize>>,
     /// The agreed parameters and the replayed pseudo-gradient, both within `parts`.
     start: Vec<f32>,
@@ -209,7 +213,7 @@ pub(crate) struct Replayed<'a> {
 
 impl<'a> Replayed<'a> {
     /// Checks all bytes, and replays the round. The accumulators end with the sketches of `sketched_steps` steps.
-    pub(crate) fn of(mut audit: Audit<'a>, sketched_steps: usize) -> Result<Self, ReplayError> {
+    pub(crate) fn of(mut audit: Audit<'a>, state: &'a [f32], sketched_steps: usize) -> Result<Self, ReplayError> {
         let (codec, params) = (audit.codec, std::mem::take(&mut audit.params));
         let commit = &audit.order.contribution.commit;
         let models = [
@@ -232,7 +236,7 @@ impl<'a> Replayed<'a> {
         load(audit.model, params)?;
         let sent = within(&parts, &codec.to_dense(audit.shards)?);
 
-        let (round, mut sketches, delta) = train(&mut audit, (&parts, &start), steps, None)?;
+        let (round, mut sketches, delta) = train(&mut audit, state, (&parts, &start), steps, None)?;
         sketches.truncate(sketched_steps);
         let claim = Claim {
             before,
@@ -264,6 +268,7 @@ impl<'a> Replayed<'a> {
             claimed,
             probed: Vec::new(),
             audit,
+            state,
             parts,
             start,
             delta,
@@ -276,7 +281,7 @@ impl<'a> Replayed<'a> {
     pub(crate) fn probe(&mut self, params: Vec<f32>, jitter: Jitter) -> Result<Gap, ReplayError> {
         let (compared, steps) = ((&self.parts[..], &self.start[..]), self.replay.steps);
         load(self.audit.model, params)?;
-        let (_, sketches, delta) = train(&mut self.audit, compared, steps, Some(jitter))?;
+        let (_, sketches, delta) = train(&mut self.audit, self.state, compared, steps, Some(jitter))?;
         let whole = distance(&rounded(self.audit.codec, delta)?, &self.delta, &self.start);
         let gap = Gap::new(whole, &sketches, &self.sketches);
         self.probed.push(sketches);
@@ -286,7 +291,7 @@ impl<'a> Replayed<'a> {
     /// Replays the round again from the agreed `params`, with each batch in parts.
     pub(crate) fn in_parts(&mut self, params: Vec<f32>) -> Result<Vec<PartSums>, ReplayError> {
         load(self.audit.model, params)?;
-        take_steps(&mut self.audit, self.replay.steps, round_in_parts)
+        take_steps(&mut self.audit, self.state, self.replay.steps, round_in_parts)
     }
 }
 
@@ -342,13 +347,14 @@ fn load(model: &mut Model, params: Vec<f32>) -> Result<(), LocalError> {
 /// Lets `round` train the model for exactly `steps` steps, without a time limit.
 fn take_steps<T>(
     audit: &mut Audit<'_>,
+    state: &[f32],
     steps: u32,
     round: impl FnOnce(&mut Model, &TrainingConfig, RoundInputs<'_>) -> Result<T, LocalError>,
 ) -> Result<T, ReplayError> {
     let mut missing = None;
     let inputs = RoundInputs {
         params: None,
-        state: &[],
+        state,
         tokens_seen: audit.order.work.tokens_seen,
         batches: &mut |step| {
             let batch = (audit.batches)(step);
@@ -368,11 +374,12 @@ fn take_steps<T>(
 /// Trains the model for `steps` steps. Also returns the pseudo-gradient within `parts`, where the parameters were `start`.
 fn train(
     audit: &mut Audit<'_>,
+    state: &[f32],
     (parts, start): (&[Range<usize>], &[f32]),
     steps: u32,
     jitter: Option<Jitter>,
 ) -> Result<(LocalRound, Vec<Sketch>, Vec<f32>), ReplayError> {
-    let (round, sketches) = take_steps(audit, steps, |model, training, inputs| {
+    let (round, sketches) = take_steps(audit, state, steps, |model, training, inputs| {
         sketched_round(model, training, inputs, jitter)
     })?;
     let end = audit.model.with_flat(|local| within(parts, local));

@@ -12,7 +12,7 @@ use trainer::codec::AnyCodec;
 use trainer::config::{ModelConfig, TrainingConfig};
 
 use crate::commands::member::create_telling;
-use crate::peer::context::RunContext;
+use crate::peer::context::{ReadShards, RunContext};
 use crate::run_file::{RunPlan, audited_leaves, codec_of, memory_of};
 use crate::vocabulary::Vocabulary;
 
@@ -32,6 +32,14 @@ pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
 }
 
 impl RunContext {
+    /// Returns the agreed state from a snapshot and the records since. `read` gives the shards of one record at a time.
+    ///
+    /// # Errors
+    /// The bytes are no snapshot of this model, or a contribution does not decode.
+    pub fn rebuild_streaming(&self, source: ModelSource, read: ReadShards<'_>) -> Result<Vec<f32>> {
+        Ok(self.round_start(source, read)?.agreed)
+    }
+
     #[deprecated(note = "use `rebuild_streaming`")]
     pub fn rebuild(&self, source: ModelSource) -> Result<Vec<f32>> {
         self.rebuild_streaming(source, &|step| Ok(step.clone()))

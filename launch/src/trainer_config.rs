@@ -3,12 +3,13 @@
 use anyhow::Result;
 use coordinatorless::chain::audits::{SKETCHED_STEPS, sketched_steps};
 use coordinatorless::config::RunConfig;
+use coordinatorless::config::scale::ScaleConfig;
 use coordinatorless::released::fill_absent;
 use coordinatorless::types::{Hash, MAX_STEPS};
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::architecture::Architecture;
-use trainer::config::{InnerState, LateConfig, ModelConfig, TrainingConfig};
+use trainer::config::{InnerState, LateConfig, ModelConfig, OptimizerKind, TrainingConfig};
 
 /// Key in a run's `[model]` table for the hash of the model that the run starts from (its model root).
 pub const START_KEY: &str = "start";
@@ -80,6 +81,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingC
         )));
     }
     must_be_auditable(&training, config.verification.audit_permille)?;
+    must_take_first_momentum(&training, &config.scale())?;
     must_have_base(&training, config.model.contains_key(START_KEY))?;
     Ok((model, training))
 }
@@ -168,6 +170,22 @@ pub fn must_be_auditable(training: &TrainingConfig, audit_permille: u32) -> Resu
     if training.optimizer.state == InnerState::Carry && audit_permille > 0 {
         return Err(usage(format!(
             "verification.audit_permille = {audit_permille}: with training.optimizer.state = \"carry\" it must be 0, because auditors do not have the optimizer's state. Use state = \"reset\"; or, if you trust all peers, audit_permille = 0 and --unsafe-economics"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns whether members step with Muon, and keep no state of it between rounds.
+pub(crate) fn has_fresh_muon(training: &TrainingConfig) -> bool {
+    (training.optimizer.kind, training.optimizer.state) == (OptimizerKind::Muon, InnerState::Reset)
+}
+
+/// Refuses a first momentum that the run's optimizer cannot take.
+pub(crate) fn must_take_first_momentum(training: &TrainingConfig, scale: &ScaleConfig) -> Result<()> {
+    if scale.first_momentum > 0.0 && !has_fresh_muon(training) {
+        return Err(usage(format!(
+            "training.scale.first_momentum = {}: it needs training.optimizer.kind = \"muon\" and state = \"reset\"; leave it out",
+            scale.first_momentum
         )));
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 mod cli;
 mod doctor;
+mod first_momentum;
 pub(crate) mod graph;
 mod hub;
 mod init;

@@ -3,11 +3,11 @@
 //! the trained ones.
 //!
 //! A round depends only on what all peers know: the agreed parameters, the sequences, and the learning rate, which
-//! follows from the number of tokens on which the run has trained. The optimizer starts from zero, so an auditor (a
-//! peer that checks the work of another) can repeat the steps without data from the peer. (With `state = "carry"` the
-//! optimizer continues with the peer's own state, and others cannot repeat the round.) The repetition gives the same
-//! bits on one CPU with the same number of threads. Other machines round differently, and the difference grows from step
-//! to step; [`crate::sketch`] says what still agrees then.
+//! follows from the number of tokens on which the run has trained. The optimizer starts from zero or from the
+//! last agreed update, so an auditor (a peer that checks the work of another) can repeat the steps without data from
+//! the peer. (With `state = "carry"` the optimizer continues with the peer's own state, and others cannot repeat the
+//! round.) The repetition gives the same bits on one CPU with the same number of threads. Other machines round
+//! differently, and the difference grows from step to step; [`crate::sketch`] says what still agrees then.
 //!
 //! **Trace.** The peer keeps the loss and the gradient norm of each step and hashes them. The hashes are the leaves of
 //! a Merkle tree (a tree of hashes, each over its two children), whose root the peer publishes. Loss and norm depend on
@@ -25,7 +25,7 @@
 //! moves up unchanged, and `top` is the node that remains. The number of steps makes the roots of trees of different
 //! sizes differ.
 
-use tch::{Device, TchError, Tensor};
+use tch::{TchError, Tensor};
 
 #[allow(deprecated)]
 pub use crate::compat::local_round;
@@ -33,7 +33,7 @@ use crate::config::{ConfigError, InnerState, TrainingConfig};
 use crate::gradient::{Gradients, has_cpu_backward, targets_of};
 use crate::memory::MemoryEstimate;
 use crate::model::Model;
-use crate::optimizer::{Optimizer, clip_scale, learning_rate};
+use crate::optimizer::{Optimizer, clip_scale, learning_rate, norm_of};
 use crate::sketch::{Jitter, PARTS, PartSums, Sketch, StepSums};
 
 mod sandboxed;
@@ -297,30 +297,9 @@ impl Stepper {
     }
 }
 
-/// Returns the L2 norm of a flat tensor. On a CPU, libtorch sums all squares in fp32, which loses 2% of the norm of 135
-/// million values. Auditors on other machines would get other numbers, so this function sums short pieces.
-fn norm_of(flat: &Tensor) -> f64 {
-    let pieces = match flat.device() {
-        Device::Cpu => flat.split(1 << 20, 0),
-        _ => vec![flat.shallow_clone()],
-    };
-    pieces
-        .iter()
-        .map(|piece| piece.norm().double_value(&[]).powi(2))
-        .sum::<f64>()
-        .sqrt()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_norm_of_a_long_gradient_is_accurate() {
-        let gradient = Tensor::randn([40_000_000], (tch::Kind::Float, Device::Cpu));
-        let exact = gradient.square().sum(tch::Kind::Double).sqrt().double_value(&[]);
-        assert!((norm_of(&gradient) / exact - 1.0).abs() < 1e-4);
-    }
 
     #[test]
     fn the_trace_root_binds_every_step_their_order_and_their_number() {

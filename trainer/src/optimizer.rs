@@ -4,8 +4,9 @@
 //! `sgd`, all parameters use one rule. Norms and biases have no weight decay. Embeddings can have their own eps
 //! and rate ([`TrainingConfig::best_optimizer`] says why).
 //!
-//! The state starts from zero in every round, so others can repeat a round without data from the peer that ran it. With
-//! `state = "carry"` it continues from the last round in which this peer's work was counted ([`Optimizer::state`]).
+//! The state starts from zero in every round, or with a [first momentum](first_momentum) that all peers know. So others can repeat a
+//! round without data from the peer that ran it. With `state = "carry"` it continues from the last round in which this
+//! peer's work was counted ([`Optimizer::state`]).
 //!
 //! Tests compare each rule with a plain, slow reference, and with PyTorch (`tests/optimizers.rs`).
 //!
@@ -18,7 +19,7 @@
 
 use std::ops::Range;
 
-use tch::{TchError, Tensor};
+use tch::{Device, TchError, Tensor};
 
 use crate::config::{
     InnerState, ModelConfig, OptimizerConfig, OptimizerKind, Precision, ScheduleConfig, ScheduleShape, TrainingConfig,
@@ -28,12 +29,14 @@ use crate::model::Layout;
 use crate::placement::Placement;
 
 mod adamw;
+mod first_momentum;
 mod group;
 mod muon;
 mod newton_schulz;
 mod sgd;
 
 use adamw::AdamW;
+pub use first_momentum::FirstMomentum;
 use group::Group;
 use muon::Muon;
 pub use muon::muon_operations;
@@ -138,7 +141,8 @@ impl Optimizer {
         state
     }
 
-    /// Restores a state that [`Self::state`] returned.
+    /// Restores a state that [`Self::state`] returned. In a state without steps, Muon's momentum is relative: the first
+    /// step multiplies it by the norm of the matrices' gradient.
     ///
     /// # Errors
     /// The state has another length, or libtorch fails.
@@ -151,7 +155,8 @@ impl Optimizer {
             )));
         };
         match &mut self.rule {
-            Rule::AdamW(adamw, _) | Rule::Muon(_, adamw, _) => adamw.steps = *steps as i32,
+            Rule::AdamW(adamw, _) => adamw.steps = *steps as i32,
+            Rule::Muon(muon, adamw, _) => (adamw.steps, muon.is_relative) = (*steps as i32, *steps == 0.0),
             Rule::Sgd(..) => (),
         }
         for tensor in self.tensors() {
@@ -180,6 +185,20 @@ impl TrainingConfig {
             InnerState::Carry => Optimizer::state_len(&self.optimizer, &Layout::trained(model, self)),
         }
     }
+}
+
+/// Returns the L2 norm of a flat tensor. On a CPU, libtorch sums all squares in fp32, which loses 2% of the norm of 135
+/// million values. Auditors on other machines would get other numbers, so this function sums short pieces.
+pub(crate) fn norm_of(flat: &Tensor) -> f64 {
+    let pieces = match flat.device() {
+        Device::Cpu => flat.split(1 << 20, 0),
+        _ => vec![flat.shallow_clone()],
+    };
+    pieces
+        .iter()
+        .map(|piece| piece.norm().double_value(&[]).powi(2))
+        .sum::<f64>()
+        .sqrt()
 }
 
 /// Returns the factor that reduces a gradient of L2 norm `norm` to `limit`, or 1 if `norm` is not above `limit`.
@@ -313,6 +332,13 @@ mod tests {
             ..RUN
         };
         assert_eq!(rate_ratio(&all_warm_up, 11_000), 0.1);
+    }
+
+    #[test]
+    fn the_norm_of_a_long_gradient_is_accurate() {
+        let gradient = Tensor::randn([40_000_000], (tch::Kind::Float, Device::Cpu));
+        let exact = gradient.square().sum(tch::Kind::Double).sqrt().double_value(&[]);
+        assert!((norm_of(&gradient) / exact - 1.0).abs() < 1e-4);
     }
 
     #[test]

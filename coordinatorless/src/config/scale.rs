@@ -29,6 +29,11 @@ settings! {
         /// higher value lets it rise further, and 0 turns that off.
         // The value stands for the noise of a contribution.
         pub outer_noise: f64 = 0.0, within 0.0..=4.0, chosen "0.6; 0 with `outer_lr`", since 16, amended Followed;
+        /// Muon begins a round with the run's last update as its momentum, so that members go on in the direction that
+        /// they have found together. That momentum gets this share of the first gradient's norm. With 0, it begins with none.
+        #[serde(skip_serializing_if = "is_default")]
+        pub first_momentum: f64 = 0.0, within 0.0..=0.5, fix "0.015 is usual, and 0.05 can already harm the model",
+            chosen "0.015 for a new model below 50M parameters in `fp32`; else 0", since 17;
         /// From this many working members on, the run sums by slice, so that a member's traffic stops growing. With 0,
         /// it never does. The run rounds its number of members down to 1, 5, 7, 9, 13, 17, 25, 33, 49 and so on.
         // These are the steps of the run's size (R35).

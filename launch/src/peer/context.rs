@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::config::mix::Mix;
 use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::net::Net;
-use coordinatorless::node::{AccumulatorShape, Charters, ModelSource, RecordWithShards};
+use coordinatorless::node::{AccumulatorShape, Charters, RecordWithShards};
 use coordinatorless::types::{BatchIndex, Branch, DataRange, Hash, Round, RunId};
 use datasets::{Order, Vocabulary};
 use observer::output::usage;
@@ -35,7 +35,7 @@ use crate::peer_files::{dataset, vocabulary};
 use crate::run_file::codec_of;
 use crate::trainer_config::{start_root, trainer_of};
 
-/// Takes a record of a [`ModelSource`], and returns it with its shards.
+/// Takes a record of a [`ModelSource`](coordinatorless::node::ModelSource), and returns it with its shards.
 pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShards>;
 
 /// Everything that follows from the agreed configuration and the data that it names.
@@ -287,33 +287,6 @@ impl RunContext {
 
     pub(super) fn threads(&self) -> usize {
         self.threads
-    }
-
-    /// Returns the agreed state from a snapshot and the records since.
-    /// `read` gives the shards of one record at a time.
-    ///
-    /// # Errors
-    /// The bytes are no snapshot of this model, or a contribution does not decode.
-    pub fn rebuild_streaming(&self, source: ModelSource, read: ReadShards<'_>) -> Result<Vec<f32>> {
-        let mut agreed = match source.snapshot {
-            Some(bytes) => checkpoint::from_safetensors(&self.agreed, &bytes).context("the snapshot cannot be read")?,
-            None => self.genesis()?,
-        };
-        // The record of the next round contains the hash of this model (model root), so this check refuses a wrong
-        // model from the disk or a peer.
-        if let Some(step) = source.records.first() {
-            let (found, expected) = (self.root(&agreed), step.decided.record.model_root);
-            if found != expected {
-                bail!(
-                    "the model after round {} is not the one that was agreed: expected {expected}, found {found}; a snapshot was changed, or this build differs from the others'",
-                    source.round
-                );
-            }
-        }
-        for step in &source.records {
-            self.apply(&mut agreed, &read(step)?)?;
-        }
-        Ok(agreed)
     }
 
     /// Returns the hash of an agreed state (model root).

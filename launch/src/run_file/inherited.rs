@@ -15,6 +15,7 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
 
 use super::model::{continued, vocabulary};
+use super::scale::FIRST_MOMENTUM_SINCE;
 use super::table::default;
 
 /// The settings outside `[training]` that decide how much a round learns.
@@ -48,6 +49,17 @@ const DEPENDENT: [(&[&str], &[&str]); 6] = [
     (&["seq_len", "batch_sequences"], &["optimizer.embedding_eps"]),
     (&["batch_sequences"], &["micro_batch"]),
     (&["schedule.shape"], &["schedule.decay_tokens"]),
+];
+
+/// A successor that changes one of these settings does not inherit `training.scale.first_momentum`.
+const UNDER_FIRST_MOMENTUM: [&str; 7] = [
+    "algorithm",
+    "compression.algorithm",
+    "outer_momentum",
+    "precision",
+    "optimizer.kind",
+    "optimizer.momentum",
+    "optimizer.state",
 ];
 
 /// The settings that a successor inherits.
@@ -84,6 +96,8 @@ impl Inherited {
                 default(file, table, key, value.clone());
             }
         }
+        let protocol = file.get("protocol").and_then(Value::as_integer);
+        let is_older = protocol.is_some_and(|protocol| protocol < FIRST_MOMENTUM_SINCE.into());
         let training = file.entry("training").or_insert_with(|| Table::new().into());
         // The reader of the file reports a value that is no table.
         let Some(training) = training.as_table_mut() else {
@@ -94,6 +108,13 @@ impl Inherited {
         if let Some(mut scale) = get(&self.stored, "training.scale").and_then(Value::as_table).cloned() {
             // These two follow from the successor's model.
             scale.retain(|key, _| key != "slices" && key != "sum_bytes");
+            if is_older
+                || UNDER_FIRST_MOMENTUM
+                    .iter()
+                    .any(|setting| self.changes(training, setting))
+            {
+                scale.remove("first_momentum");
+            }
             inherited.insert(SCALE.to_owned(), scale.into());
         }
         fill(training, inherited);

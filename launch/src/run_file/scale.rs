@@ -6,14 +6,20 @@ use coordinatorless::config::scale::{MAX_SUM_BYTES, ScaleConfig};
 use observer::output::usage;
 use toml::Table;
 use trainer::codec::{AnyCodec, Codec, Slices};
+use trainer::config::{OptimizerConfig, Precision};
 use trainer::scale::{SLICES, sliced_k, sum_k};
 
-use super::RunPlan;
+use super::{LARGE_MODEL, RunPlan};
+use crate::trainer_config::{has_fresh_muon, must_take_first_momentum};
 
 /// The upload of a home line, in Mbit/s.
 const HOME_LINE: f64 = 20.0;
 /// See `launch/lab/results/learning.md`.
 const OUTER_NOISE: f64 = 0.6;
+/// Long runs of small models gain a little more from three times this share, but short rounds lose by that.
+const FIRST_MOMENTUM: f64 = 0.015;
+/// The first protocol with that setting.
+pub(super) const FIRST_MOMENTUM_SINCE: u16 = 17;
 /// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
 pub const EXCHANGE_SHARE: f64 = 0.2;
 /// A model with so many blocks (8.4M parameters) gets the settings of slices, so that an amendment can turn them on.
@@ -57,7 +63,24 @@ impl RunPlan {
                 best.line_mbit = HOME_LINE;
             }
         }
-        self.with_slices(self.with_given_scale(best)?)
+        if self.suits_first_momentum() {
+            best.first_momentum = FIRST_MOMENTUM;
+        }
+        let best = self.with_given_scale(best)?;
+        must_take_first_momentum(&self.training, &best)?;
+        self.with_slices(best)
+    }
+
+    /// Returns whether the run is of the kind in which a first momentum was measured. The bounds of audits in bf16 and TF32
+    /// were measured without one. A successor keeps its predecessor's choice.
+    fn suits_first_momentum(&self) -> bool {
+        let (training, optimizer) = (&self.training, &self.training.optimizer);
+        let is_new = self.fine_tuning.is_none() && self.predecessor.is_none() && training.lora.is_none();
+        let is_small = self.graph.is_none() && self.model.param_count() < LARGE_MODEL;
+        let has_usual_muon = has_fresh_muon(training) && optimizer.momentum <= OptimizerConfig::default().momentum;
+        let has_usual_exchange = training.compression.codec().is_sparse() && training.outer_momentum == 0.0;
+        let is_exact = training.precision == Precision::Fp32;
+        self.protocol >= FIRST_MOMENTUM_SINCE && is_new && is_small && has_usual_muon && has_usual_exchange && is_exact
     }
 
     /// Adds the settings for sums by slice that the run file leaves open, and checks those that it names.
@@ -129,6 +152,37 @@ mod tests {
         ] {
             let message = refused("", &[&format!("training.scale.{wrong}")]);
             assert!(message.contains(words), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_small_new_model_gets_a_first_momentum_and_other_runs_must_ask_for_it() {
+        let share = |sets: &[&str]| parse("", sets).unwrap().draft().unwrap().scale().first_momentum;
+        assert_eq!([share(&[]), share(&["model=5m", "training.outer_lr=2"])], [0.015; 2]);
+        for other in [
+            "protocol=16",
+            "model=135m",
+            "training.precision=bf16",
+            "training.algorithm=diloco",
+            "training.optimizer.kind=adamw",
+            "training.optimizer.momentum=0.95",
+            "training.scale.first_momentum=0",
+        ] {
+            assert_eq!(share(&[other]), 0.0, "{other}");
+        }
+        let asked = "training.scale.first_momentum=0.01";
+        assert_eq!(share(&[asked, "model=135m"]), 0.01);
+        for (wrong, words) in [
+            ("protocol=16", "in a run of protocol 16"),
+            ("training.optimizer.kind=sgd", "needs training.optimizer.kind"),
+            ("training.optimizer.state=carry", "state = \"reset\""),
+            ("training.scale.first_momentum=1", "0 to 0.5"),
+        ] {
+            let message = refused("verification.audit_permille = 0", &[asked, wrong]);
+            assert!(
+                message.contains("first_momentum") && message.contains(words),
+                "{message}"
+            );
         }
     }
 

@@ -15,8 +15,8 @@ pub struct RoundInputs<'a> {
     /// `None` if the caller has loaded them into the model. The caller then also takes the result from the model
     /// ([`Model::with_pseudo_gradient`]), which saves up to two vectors of the model's size.
     pub params: Option<&'a [f32]>,
-    /// The optimizer's state after the last round in which this peer's work was counted, if the run keeps the state
-    /// between rounds. Empty for a fresh optimizer.
+    /// The state with which the optimizer begins. If the run keeps it between rounds, that is the state after the last
+    /// round in which this peer's work was counted. Empty for a fresh optimizer.
     pub state: &'a [f32],
     /// Number of tokens on which all peers together have trained before this round. It sets the round's learning
     /// rate.

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use tch::{Device, Kind, TchError, Tensor};
 
 use super::newton_schulz::{THIN, operations, orthogonalise, orthogonalise_in_tiles, room_in_tiles};
+use super::norm_of;
 use crate::config::{OptimizerConfig, Precision};
 use crate::cpu::tiles::{Shape, Vectors};
 use crate::cpu::{Buffer, host_slice, host_slice_mut, run, vectorised};
@@ -88,6 +89,8 @@ pub(super) struct Muon {
     weight_decay: f64,
     /// Decaying mean of the gradient, `[blocks * block_len]`.
     pub(super) mean: Tensor,
+    /// Whether `mean` must still be multiplied by the norm of the first gradient.
+    pub(super) is_relative: bool,
     batches: Vec<Batch>,
     /// Working precision of the iteration.
     kind: Kind,
@@ -111,6 +114,7 @@ impl Muon {
             momentum: config.momentum,
             weight_decay: config.weight_decay,
             mean: placement.zeros(layout.matrices.len(), Kind::Float)?,
+            is_relative: false,
             batches: batches(layout, most_elements(placement)),
             kind,
             device,
@@ -121,6 +125,10 @@ impl Muon {
 
     /// Runs one step on the blocks' matrices. `params` and `gradient` are flat, `[total]`, and `params` owns its memory.
     pub(super) fn step(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {
+        if std::mem::take(&mut self.is_relative) {
+            let norm = norm_of(&gradient.f_narrow(0, self.start, self.mean.numel() as i64)?);
+            let _ = self.mean.f_mul_scalar_(scale * norm)?;
+        }
         let has_tiles = self.step_in_tiles(params, gradient, scale, lr)?;
         let params = params.detach();
         let in_fp32 = (Kind::Float, params.device());

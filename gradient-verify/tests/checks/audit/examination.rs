@@ -1,8 +1,9 @@
 //! Whole audits of members that store sketches behind their accumulators.
 
 use gradient_verify::noise::{NoiseMemory, Outcome};
-use gradient_verify::{Examination, Examiner, examine};
+use gradient_verify::{Examination, Examiner, examine, examine_round};
 use trainer::local_round::sketched_round;
+use trainer::optimizer::FirstMomentum;
 use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch};
 
 use super::*;
@@ -24,10 +25,14 @@ fn batch(salt: u32) -> Vec<Vec<u32>> {
 
 /// Returns the round of a member that rounds differently from the auditor, and trains on these batches.
 fn member(batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>) -> Case {
+    member_from(&[], batches)
+}
+
+fn member_from(state: &[f32], batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>) -> Case {
     set_threads(1);
     let inputs = RoundInputs {
         params: Some(&theta()),
-        state: &[],
+        state,
         tokens_seen: 5000,
         batches,
         keep_going: &mut |_| true,
@@ -48,6 +53,16 @@ fn member(batches: &mut dyn FnMut(u32) -> Option<Vec<Vec<u32>>>) -> Case {
 }
 
 fn examined(
+    case: &Case,
+    bound: f64,
+    leaves: Option<&[u64]>,
+    memory: &mut NoiseMemory,
+) -> Result<Examination, ReplayError> {
+    examined_from(&[], case, bound, leaves, memory)
+}
+
+fn examined_from(
+    state: &[f32],
     case: &Case,
     bound: f64,
     leaves: Option<&[u64]>,
@@ -76,7 +91,10 @@ fn examined(
         params: &mut || Ok(theta()),
     };
     let is_guess = gradient_verify::replay::is_first_step_a_guess(&mut audit, SKETCHED)?;
-    let found = examine(audit, examiner)?;
+    let found = match state {
+        [] => examine(audit, examiner)?,
+        _ => examine_round(audit, state, examiner)?,
+    };
     assert_eq!(
         is_guess,
         found.gap.steps[0].inputs > 0.36,
@@ -103,6 +121,23 @@ fn an_honest_round_beyond_the_bound_matches_after_a_probe_whole_or_by_leaves() {
         let words = found.explain(&case.order, 1e-9);
         assert!(words.contains("rounding alone") && words.ends_with("it did the work it claimed"));
     }
+}
+
+#[test]
+fn replays_and_probes_begin_with_the_first_momentum_and_it_hides_no_false_step() {
+    let (layout, earlier) = (
+        trainer::model::Layout::new(&tiny()),
+        trainer::model::init_flat(&tiny(), 77),
+    );
+    let state = FirstMomentum::before(&layout, &earlier).after(&theta(), 0.05);
+    let found = |case: &Case, bound| examined_from(&state, case, bound, None, &mut NoiseMemory::default()).unwrap();
+    let honest = found(&member_from(&state, &mut |step| Some(batch(step))), 1e-9);
+    assert_eq!(honest.weighed.outcome, Outcome::Match);
+    assert!(honest.weighed.noise.unwrap().whole < BOUND && honest.replay.distance < BOUND);
+    let without = found(&member(&mut |step| Some(batch(step))), BOUND);
+    assert_eq!(without.weighed.outcome, Outcome::Mismatch);
+    let cheat = member_from(&state, &mut |step| Some(batch(if step == 7 { 99 } else { step })));
+    assert_eq!(found(&cheat, 0.9).false_steps(), [7]);
 }
 
 #[test]

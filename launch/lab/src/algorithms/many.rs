@@ -14,6 +14,8 @@ use trainer::sums::sum;
 pub struct Many {
     /// As `training.scale.outer_noise` of a run.
     pub outer_noise: f64,
+    /// As `training.scale.first_momentum` of a run.
+    pub first_momentum: f64,
     /// The k with which workers send, as if their lines were too slow for the arm's k.
     k: Option<usize>,
     /// Workers sum by slice, and compress the sums with this k.

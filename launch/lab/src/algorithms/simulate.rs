@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use coordinatorless::config::StorageConfig;
 use datasets::{BlockError, Dataset, Order};
 use serde::{Deserialize, Serialize};
 use tch::Device;
@@ -14,7 +15,7 @@ use trainer::eval::validation_loss;
 use trainer::gradient::Gradients;
 use trainer::local_round::{LocalError, RoundInputs, sketched_round};
 use trainer::model::{Model, init_flat};
-use trainer::outer_step::mean;
+use trainer::optimizer::FirstMomentum;
 
 use super::algorithm::{Algorithm, algorithm};
 use super::attack::Attack;
@@ -161,8 +162,8 @@ pub(super) struct Run<'a> {
     /// For each worker, its accumulator and then the state of its inner optimizer. Honest workers come first, then
     /// attackers.
     workers: Vec<Vec<f32>>,
-    /// The state with which all workers' inner optimizers begin the next round, if an experiment sets one.
-    first_state: Option<Vec<f32>>,
+    /// The state with which all workers' inner optimizers begin the next round, unless they carry their own.
+    first_state: Vec<f32>,
     recorder: Option<Recorder<'a>>,
     tokens: u64,
     /// Batches assigned so far.
@@ -202,7 +203,7 @@ impl<'a> Run<'a> {
             task,
             data,
             recorder,
-            first_state: None,
+            first_state: Vec::new(),
             tokens: 0,
             batches: 0,
             exchanges: 0,
@@ -280,7 +281,12 @@ impl<'a> Run<'a> {
         }
         let tokens = honest.len() as u64 * u64::from(steps) * self.training.tokens_per_step();
         let contributions = self.encode(&present, found)?;
+        // As in a real run, the round after a snapshot has no first momentum.
+        let (share, layout) = (self.task.many()?.first_momentum, self.model.layout().clone());
+        let has_snapshot = (self.exchanges + 1).is_multiple_of(StorageConfig::default().snapshot_rounds);
+        let momentum = (share > 0.0 && !has_snapshot).then(|| FirstMomentum::before(&layout, &self.agreed));
         let update = self.advance(&contributions, tokens)?;
+        self.first_state = momentum.map_or_else(Vec::new, |momentum| momentum.after(&self.agreed, share));
         self.kept.count(update.shares(), honest.len());
         if let Some(variant) = self.task.kind.variant() {
             self.finish_exchange(variant, &present, &update);
@@ -379,7 +385,6 @@ impl<'a> Run<'a> {
 
     /// Does what an experiment adds after the outer step.
     fn finish_exchange(&mut self, variant: Variant, present: &[usize], update: &Update) {
-        self.first_state = variant.first_state(self.model.layout(), &mean(update));
         for worker in present {
             let accumulator = &mut self.workers[*worker][..update.sums().len()];
             if variant.clear {
@@ -427,7 +432,10 @@ impl<'a> Run<'a> {
         let variant = self.task.kind.variant().unwrap_or_default();
         let inputs = RoundInputs {
             params: Some(&variant.start(&self.agreed[..params], &self.workers[worker])),
-            state: self.first_state.as_deref().unwrap_or(&self.workers[worker][params..]),
+            state: match &self.workers[worker][params..] {
+                [] => &self.first_state,
+                carried => carried,
+            },
             tokens_seen: self.tokens,
             batches: &mut |step| batches.get(step as usize).cloned(),
             keep_going: &mut |_| true,

@@ -6,9 +6,7 @@
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use trainer::codec::{Codec, SparseCodec};
-use trainer::config::OptimizerConfig;
 use trainer::model::Layout;
-use trainer::optimizer::Optimizer;
 
 /// Bytes of a contribution that belong to no chunk: the header of its shard and that of its block.
 const HEADER_BYTES: usize = 9;
@@ -32,9 +30,6 @@ pub struct Variant {
     pub by_energy: bool,
     /// Rounds the accumulator to eight bits after each round.
     pub int8: bool,
-    /// Muon begins each round with the last agreed update as its momentum, scaled to this L2 norm.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub first_momentum: Option<f32>,
 }
 
 impl Variant {
@@ -42,21 +37,6 @@ impl Variant {
     pub fn start(&self, agreed: &[f32], accumulator: &[f32]) -> Vec<f32> {
         let moved = |(agreed, unsent): (&f32, &f32)| agreed - self.own_progress * unsent;
         agreed.iter().zip(accumulator).map(moved).collect()
-    }
-
-    /// Returns the state with which Muon begins the round after this `update`, if that is not zeros.
-    pub fn first_state(&self, layout: &Layout, update: &[f32]) -> Option<Vec<f32>> {
-        let matrices = &update[layout.matrices.clone()];
-        let norm = matrices
-            .iter()
-            .map(|value| f64::from(*value).powi(2))
-            .sum::<f64>()
-            .sqrt() as f32;
-        let factor = self.first_momentum.filter(|_| norm > 0.0)? / norm;
-        // The number of steps comes before the momentum, and AdamW's moments come after it.
-        let mut state = Vec::from_iter([0.0].into_iter().chain(matrices.iter().map(|value| factor * value)));
-        state.resize(Optimizer::state_len(&OptimizerConfig::default(), layout), 0.0);
-        Some(state)
     }
 
     /// Returns the values that a worker sends and their number of bytes. `values` holds the worker's decayed

@@ -83,6 +83,12 @@ impl Change<'_> {
                 "so the outer rate, with training.late, goes from {before:.3} to {after:.3} now"
             ));
         }
+        if self.new.scale().first_momentum > 0.0 && new.optimizer.momentum > old.optimizer.momentum {
+            lines.push(
+                "so each round also follows the last update for longer (training.scale.first_momentum), which can harm the model"
+                    .to_owned(),
+            );
+        }
         let [before, after] = [self.old, self.new].map(|config| config.mix().batch_sequences());
         if before != after {
             lines.push(format!(
@@ -332,6 +338,7 @@ mod tests {
                 "training.optimizer.momentum=0.5",
                 "no effect",
             ),
+            ("", "training.optimizer.momentum=0.95", "can harm the model"),
             ("", "end_tokens=1000", "before its schedule"),
         ] {
             amend(file, set, |change| {

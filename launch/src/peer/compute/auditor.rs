@@ -251,7 +251,7 @@ impl Setup {
         }
         let earlier = |step: &_| self.contributions.read(step);
         // The CPU rebuilds the round's model, which may take a minute. The card can train meanwhile.
-        let rebuild = || self.context.rebuild_streaming(source.clone(), &earlier);
+        let rebuild = || self.context.round_start(source.clone(), &earlier);
         let mut rebuilt = self.can_spare_card().then(rebuild).transpose()?;
         let mut model = self.model.take();
         let steps = order.contribution.commit.tokens / settings.training.tokens_per_step();

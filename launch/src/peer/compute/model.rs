@@ -76,6 +76,8 @@ struct AgreedModel {
     setup: Setup,
     /// The agreed state. It is copied before a change if another thread still reads it.
     agreed: Arc<Vec<f32>>,
+    /// The state with which the optimizer begins the next round.
+    optimizer: Arc<Vec<f32>>,
     at: Option<ModelVersion>,
     saved: Option<ModelVersion>,
     saved_at: Instant,
@@ -98,6 +100,7 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
     set_threads(setup.threads);
     let mut model = AgreedModel {
         agreed: Arc::default(),
+        optimizer: Arc::default(),
         at: None,
         saved: None,
         saved_at: Instant::now(),
@@ -165,6 +168,7 @@ impl AgreedModel {
                     task,
                     deadline,
                     agreed: Arc::downgrade(&self.agreed),
+                    optimizer: self.optimizer.clone(),
                 })
             }
             TrainerCommand::Speed { task, deadline } => {
@@ -182,11 +186,12 @@ impl AgreedModel {
         // A rollback is saved at once, like a round without work: the run may be paused.
         let has_no_work = last.map_or(self.at.is_some(), |record| record.work().next().is_none());
         let read = |step: &_| self.setup.contributions.read(step);
-        let rebuilt = self.setup.context.rebuild_streaming(source, &read)?;
+        let rebuilt = self.setup.context.round_start(source, &read)?;
+        self.optimizer = Arc::new(rebuilt.optimizer);
         // A round in progress fails if its agreed state is replaced, so an equal state stays.
-        let model_root = self.setup.context.root(&rebuilt);
+        let model_root = self.setup.context.root(&rebuilt.agreed);
         if self.at.is_none_or(|at| at.model_root != model_root) {
-            self.agreed = Arc::new(rebuilt);
+            self.agreed = Arc::new(rebuilt.agreed);
         }
         let at = ModelVersion {
             branch,
@@ -203,9 +208,10 @@ impl AgreedModel {
         let (record, slot) = (&step.decided.record, step.decided.record.slot);
         let has_no_work = record.work().next().is_none();
         let is_idle = has_no_work && !record.contributions.is_empty();
+        self.optimizer = Arc::default();
         if !has_no_work {
             let agreed: &mut Vec<f32> = Arc::make_mut(&mut self.agreed);
-            self.setup.context.apply(agreed, step)?;
+            self.optimizer = Arc::new(self.setup.context.advance(agreed, step)?);
             at.model_root = self.setup.context.root(agreed);
             at.round = slot.round.0;
         }

@@ -95,6 +95,8 @@ pub struct Job {
     /// The agreed state to start from. If the round ends without this peer, the model's thread changes the state in
     /// place, and this reference expires.
     pub agreed: Weak<Vec<f32>>,
+    /// The state with which the optimizer begins, unless this peer carries its own.
+    pub optimizer: Arc<Vec<f32>>,
 }
 
 impl Job {
@@ -311,11 +313,10 @@ impl Trainer {
         let settings = context.settings(task.branch, task.round)?;
         replicas.load_flat(context.parameters(&job.agreed()?))?;
         let state = match context.architecture().carried(&context.training) {
-            0 => Vec::new(),
+            0 => job.optimizer.clone(),
             _ => {
-                self.accumulators
-                    .read(task.accumulator, |values| values[context.layout.total..].to_vec())
-                    .0
+                let carried = |values: &[f32]| Arc::new(values[context.layout.total..].to_vec());
+                self.accumulators.read(task.accumulator, carried).0
             }
         };
         let batches: Vec<BatchIndex> = batch_indices(&task.batches)

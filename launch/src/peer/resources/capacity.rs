@@ -31,6 +31,7 @@ use trainer::architecture::Architecture;
 use trainer::codec::Codec;
 use trainer::config::TrainingConfig;
 use trainer::graph::Graph;
+use trainer::optimizer::FirstMomentum;
 use trainer::placement::Placement;
 
 use super::ladder::{Ladder, Room};
@@ -151,9 +152,15 @@ pub(super) fn memory_for(
     stream_blocks: Option<bool>,
 ) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
-    Ok(Ladder::new(&model, graph, &training, devices, stream_blocks)?
-        .rung()
-        .on_host)
+    let ladder = Ladder::new(&model, graph, &training, devices, stream_blocks)?;
+    Ok(ladder.rung().on_host.saturating_add(first_momentum_bytes(config)?))
+}
+
+/// Returns the bytes of two first states of the optimizer: that of the present round, and that of an audit or a new load.
+fn first_momentum_bytes(config: &RunConfig) -> Result<u64> {
+    let (model, training) = trainer_of(config)?;
+    let values = FirstMomentum::state_len(&model.trained_layout(&training)) as u64;
+    Ok(8 * values * u64::from(config.scale().first_momentum > 0.0))
 }
 
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
@@ -190,7 +197,8 @@ pub fn must_fit_in_memory(
     if dir.sharing()?.no_training {
         // The peer has the agreed state, and a second one while it loads a snapshot.
         let (model, training) = trainer_of(config)?;
-        return compare_memory(8 * model.agreed_layout(&training).total as u64, memory::free());
+        let needed = 8 * model.agreed_layout(&training).total as u64 + first_momentum_bytes(config)?;
+        return compare_memory(needed, memory::free());
     }
     let devices = devices(local.device.as_deref())?;
     must_compute(&devices)?;
@@ -336,10 +344,11 @@ mod tests {
 
     #[test]
     fn a_processor_needs_memory_to_train_and_a_gpu_has_its_own() {
-        let small = run(&[]);
+        let (small, with_momentum) = (run(&["training.scale.first_momentum=0"]), run(&[]));
         let needs = |config, device| memory_for(config, None, &[device], None).unwrap();
         let model = 4 * 885_888;
         assert_eq!(needs(&small, Device::Cuda(0)), 2 * model);
+        assert_eq!(needs(&with_momentum, Device::Cuda(0)) / model, 4);
         assert!(needs(&small, Device::Cpu) > 4 * model);
         let long = run(&["training.batch_sequences=4096", "training.seq_len=4096"]);
         assert!(needs(&long, Device::Cpu) > 1 << 34);

@@ -193,6 +193,12 @@ impl<'a> RoundData<'a> {
         let mut root = record(store, at.next())?.record.model_root;
         let snapshot = loop {
             let snapshot = self.mapped_snapshot(root).filter(|_| at > Round(0));
+            // A round without work can leave a snapshot of the model before it, but that lacks the first momentum.
+            let needs_record = at == base && !at.0.is_multiple_of(self.spacing) && {
+                let last = record(store, at)?.record;
+                last.restore().is_none() && last.work().next().is_some()
+            };
+            let snapshot = snapshot.filter(|_| !needs_record);
             if snapshot.is_some() || at == Round(0) {
                 break snapshot;
             }

@@ -11,11 +11,12 @@ use coordinatorless::node::{AccumulatorOpening, ModelSource};
 use coordinatorless::types::{BatchIndex, Finding, Hash, Trace, Verdict};
 use gradient_verify::noise::{NoiseMemory, Outcome};
 use gradient_verify::replay::is_first_step_a_guess;
-use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine, malformed};
+use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine_round, malformed};
 use trainer::codec::{DecodeError, Slices};
 use trainer::model::Model;
 
 use crate::peer::context::{ReadShards, RunContext, batch_indices};
+use crate::peer::round_start::RoundStart;
 
 /// How long an audit or an evaluation waits for text that has to be fetched.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -39,7 +40,7 @@ pub struct Evidence<'a> {
 }
 
 /// Audits a round, and returns the verdict with the replayed trace. Returns `None` if rounding leaves the case open.
-/// `rebuilt` is the model of `source`, if the caller has computed it already.
+/// `rebuilt` is what follows from `source`, if the caller has computed it already.
 ///
 /// # Errors
 /// This peer or the network may be at fault, so nobody may be accused.
@@ -47,7 +48,7 @@ pub fn audit(
     context: &RunContext,
     model: &mut Model,
     source: &ModelSource,
-    rebuilt: Option<Vec<f32>>,
+    rebuilt: Option<RoundStart>,
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Option<(Verdict, Option<Trace>)>> {
@@ -57,13 +58,19 @@ pub fn audit(
         .accusation
         .is_some_and(|accused| accused.finding == Finding::Mismatch);
     let glances = is_accused && settings.config.timing.train_secs >= LONG_SECS;
-    let judge = |mut audit: Audit<'_>, examiner: Examiner<'_, anyhow::Error>| match glances
-        && is_first_step_a_guess(&mut audit, examiner.sketched_steps)?
-    {
-        true => Ok(None),
-        false => examine(audit, examiner).map(Some),
-    };
-    let found = match with_audit(context, model, source, rebuilt, evidence, memory, judge) {
+    let found = with_audit(
+        context,
+        model,
+        source,
+        rebuilt,
+        evidence,
+        memory,
+        |mut audit, state, examiner| match glances && is_first_step_a_guess(&mut audit, examiner.sketched_steps)? {
+            true => Ok(None),
+            false => examine_round(audit, state, examiner).map(Some),
+        },
+    );
+    let found = match found {
         Ok(Some(found)) => found,
         Ok(None) => {
             tracing::info!(
@@ -97,7 +104,15 @@ pub fn examined(
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Examination> {
-    with_audit(context, model, source, None, evidence, memory, examine)
+    with_audit(
+        context,
+        model,
+        source,
+        None,
+        evidence,
+        memory,
+        |audit, state, examiner| examine_round(audit, state, examiner),
+    )
 }
 
 /// Gathers everything that a replay needs, and gives it to `judge`.
@@ -105,10 +120,10 @@ fn with_audit<T>(
     context: &RunContext,
     model: &mut Model,
     source: &ModelSource,
-    mut rebuilt: Option<Vec<f32>>,
+    rebuilt: Option<RoundStart>,
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
-    judge: impl FnOnce(Audit<'_>, Examiner<'_, anyhow::Error>) -> Result<T>,
+    judge: impl for<'a> FnOnce(Audit<'a>, &'a [f32], Examiner<'_, anyhow::Error>) -> Result<T>,
 ) -> Result<T> {
     let Evidence {
         order,
@@ -118,11 +133,10 @@ fn with_audit<T>(
         goes_on,
     } = evidence;
     let settings = context.settings(order.work.branch, order.work.round)?;
-    let mut params = || {
-        let rebuild = || context.rebuild_streaming(source.clone(), earlier);
-        let mut agreed = rebuilt.take().map_or_else(rebuild, Ok)?;
+    let rebuild = || context.round_start(source.clone(), earlier);
+    let params_of = |mut agreed: Vec<f32>| {
         agreed.truncate(context.layout.total);
-        Ok(agreed)
+        agreed
     };
     let indices: Vec<BatchIndex> = batch_indices(&order.work.batches)
         .take(settings.training.max_inner_steps as usize)
@@ -144,11 +158,12 @@ fn with_audit<T>(
     let mix = settings.config.mix();
     let text = context.batches(&mix);
     text.fetch_ahead(indices.iter().copied());
+    let start = rebuilt.map_or_else(rebuild, Ok)?;
     let audit = Audit {
         model,
         training: &settings.training,
         codec: &settings.codec,
-        params: params()?,
+        params: params_of(start.agreed),
         order,
         batches: &mut |step| {
             let batch = text.tokens(
@@ -170,9 +185,9 @@ fn with_audit<T>(
         sketched_steps: sketched_steps(&context.config) as usize,
         seed: rand::random(),
         memory,
-        params: &mut params,
+        params: &mut || Ok(params_of(rebuild()?.agreed)),
     };
-    judge(audit, examiner)
+    judge(audit, &start.optimizer, examiner)
 }
 
 /// Whether an error of [`examined`] proves that the member's signed commit is wrong.
