@@ -6,7 +6,7 @@
 use super::swarm::{Algorithm, SwarmArgs};
 
 /// The steps of a round, and the sequences of 128 tokens in each.
-const STEPS: u64 = 100;
+const STEPS: u64 = 80;
 const SEQUENCES: u64 = 4;
 /// The tables whose settings leave the training as it is.
 const OTHER_TABLES: [&str; 4] = ["timing.", "verification.", "rewards.", "storage."];
@@ -20,19 +20,24 @@ pub fn tuned(args: &SwarmArgs, rounds: u64) -> SwarmArgs {
         && args.sets.iter().all(is_other)
     {
         let tokens = rounds * STEPS * SEQUENCES * 128;
-        tuned.sets.extend([
+        let own = [
             format!("membership.round_batches={STEPS}"),
             format!("training.batch_sequences={SEQUENCES}"),
             "training.compression.k=1024".to_owned(),
             "training.compression.beta=0.8".to_owned(),
             "training.outer_lr=1.9".to_owned(),
-            "training.optimizer.lr=0.007".to_owned(),
+            "training.optimizer.lr=0.008".to_owned(),
+            "training.scale.first_momentum=0.04".to_owned(),
+            // The round after a snapshot has no first momentum.
+            "storage.snapshot_rounds=15".to_owned(),
             "training.schedule.shape=wsd".to_owned(),
+            // A warm-up would waste a whole round, and the first steps of each round are smaller anyway.
+            "training.schedule.warmup_tokens=0".to_owned(),
             "training.schedule.min_ratio=0.01".to_owned(),
             format!("training.schedule.total_tokens={tokens}"),
-            format!("training.schedule.warmup_tokens={}", tokens / 30),
             format!("training.schedule.decay_tokens={}", tokens / 10 * 9),
-        ]);
+        ];
+        tuned.sets.splice(..0, own);
     }
     tuned
 }
@@ -46,17 +51,29 @@ mod tests {
     use super::*;
     use crate::run_file::{DEMO_RUN, RunPlan};
 
-    fn tokens_and_k(line: &str, rounds: u64) -> (u64, usize) {
+    fn plan(line: &str, rounds: u64) -> RunPlan {
         let matches = SwarmArgs::augment_args(Command::new("demo")).get_matches_from(line.split(' '));
         let sets = tuned(&SwarmArgs::from_arg_matches(&matches).unwrap(), rounds).sets;
-        let training = RunPlan::parse(DEMO_RUN, &sets, Path::new("")).unwrap().training;
+        RunPlan::parse(DEMO_RUN, &sets, Path::new("")).unwrap()
+    }
+
+    fn tokens_and_k(line: &str, rounds: u64) -> (u64, usize) {
+        let training = plan(line, rounds).training;
         (training.schedule.total_tokens, training.compression.k)
     }
 
     #[test]
     fn the_schedule_follows_the_rounds_unless_the_user_changes_the_training() {
-        assert_eq!(tokens_and_k("demo", 30), (1_536_000, 1024));
-        assert_eq!(tokens_and_k("demo --set timing.train_secs=9", 1), (51_200, 1024));
+        assert_eq!(tokens_and_k("demo", 30), (1_228_800, 1024));
+        assert_eq!(tokens_and_k("demo --set timing.train_secs=9", 1), (40_960, 1024));
+        assert_eq!(
+            plan("demo --set storage.snapshot_rounds=3", 30)
+                .draft()
+                .unwrap()
+                .storage
+                .snapshot_rounds,
+            3
+        );
         for line in [
             "demo --set model.layers=2",
             "demo --cheat skip",
