@@ -68,7 +68,7 @@ mod tests {
         let state = FirstMomentum::before(&layout, &before).after(&after, 0.25);
         optimizer.load_state(&state).unwrap();
         let (update, clipped) = (matrices(&before) - matrices(&after), matrices(&gradient) * 0.5);
-        let mut expected = &update * (0.25 * clipped.norm() / update.norm());
+        let mut expected: Tensor = &update * (clipped.norm() * 0.25 / update.norm());
         for _ in 0..2 {
             let (mut params, gradient) = (Tensor::from_slice(&after), Tensor::from_slice(&gradient));
             optimizer.step(&mut params, &gradient, 0.5, 0.01).unwrap();
