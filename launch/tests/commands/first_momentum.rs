@@ -23,8 +23,8 @@ fn rounds_have_a_first_momentum_unless_a_snapshot_comes_before_and_replays_give_
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     tiny_run(home);
-    // Each run has another order of the data, so all sequences of 33 tokens must be equal.
-    fs::write(home.join("text.txt"), "lazy dogs, ".repeat(30_000)).unwrap();
+    // Each run has another order of the data, so all its sequences must be equal.
+    fs::write(home.join("text.txt"), "quick lazy dogs ".repeat(20_000)).unwrap();
     let without = models(home, "without", &["training.scale.first_momentum=0"]);
     assert_eq!(without.len(), 5);
     assert_eq!(models(home, "released", &["protocol=16"]), without);

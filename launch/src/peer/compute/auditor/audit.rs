@@ -104,15 +104,7 @@ pub fn examined(
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Examination> {
-    with_audit(
-        context,
-        model,
-        source,
-        None,
-        evidence,
-        memory,
-        |audit, state, examiner| examine_round(audit, state, examiner),
-    )
+    with_audit(context, model, source, None, evidence, memory, examine_round)
 }
 
 /// Gathers everything that a replay needs, and gives it to `judge`.
