@@ -19,7 +19,7 @@
 
 use std::ops::Range;
 
-use tch::{Device, TchError, Tensor};
+use tch::{TchError, Tensor};
 
 use crate::config::{
     InnerState, ModelConfig, OptimizerConfig, OptimizerKind, Precision, ScheduleConfig, ScheduleShape, TrainingConfig,
@@ -33,6 +33,7 @@ mod first_momentum;
 mod group;
 mod muon;
 mod newton_schulz;
+mod norm;
 mod sgd;
 
 use adamw::AdamW;
@@ -41,6 +42,7 @@ use group::Group;
 use muon::Muon;
 pub use muon::muon_operations;
 pub(crate) use muon::{muon_bytes_of_graph, muon_bytes_on_gpu, muon_temporary_bytes};
+pub(crate) use norm::norm_of;
 pub(crate) use sgd::SGD_PIECE;
 use sgd::Sgd;
 
@@ -119,10 +121,10 @@ impl Optimizer {
 impl Optimizer {
     /// Returns the length of the state.
     pub fn state_len(config: &OptimizerConfig, layout: &Layout) -> usize {
-        1 + match config.kind {
-            OptimizerKind::AdamW => 2 * layout.total,
-            OptimizerKind::Sgd => layout.total,
-            OptimizerKind::Muon => layout.total + layout.matrices.start,
+        match config.kind {
+            OptimizerKind::AdamW => 1 + 2 * layout.total,
+            OptimizerKind::Sgd => 1 + layout.total,
+            OptimizerKind::Muon => FirstMomentum::state_len(layout),
         }
     }
 
@@ -185,20 +187,6 @@ impl TrainingConfig {
             InnerState::Carry => Optimizer::state_len(&self.optimizer, &Layout::trained(model, self)),
         }
     }
-}
-
-/// Returns the L2 norm of a flat tensor. On a CPU, libtorch sums all squares in fp32, which loses 2% of the norm of 135
-/// million values. Auditors on other machines would get other numbers, so this function sums short pieces.
-pub(crate) fn norm_of(flat: &Tensor) -> f64 {
-    let pieces = match flat.device() {
-        Device::Cpu => flat.split(1 << 20, 0),
-        _ => vec![flat.shallow_clone()],
-    };
-    pieces
-        .iter()
-        .map(|piece| piece.norm().double_value(&[]).powi(2))
-        .sum::<f64>()
-        .sqrt()
 }
 
 /// Returns the factor that reduces a gradient of L2 norm `norm` to `limit`, or 1 if `norm` is not above `limit`.
@@ -332,13 +320,6 @@ mod tests {
             ..RUN
         };
         assert_eq!(rate_ratio(&all_warm_up, 11_000), 0.1);
-    }
-
-    #[test]
-    fn the_norm_of_a_long_gradient_is_accurate() {
-        let gradient = Tensor::randn([40_000_000], (tch::Kind::Float, Device::Cpu));
-        let exact = gradient.square().sum(tch::Kind::Double).sqrt().double_value(&[]);
-        assert!((norm_of(&gradient) / exact - 1.0).abs() < 1e-4);
     }
 
     #[test]

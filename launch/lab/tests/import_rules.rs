@@ -100,6 +100,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "speed",
             "lottery",
             "proof",
+            "compat",
         ],
     ),
     (

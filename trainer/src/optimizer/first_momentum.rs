@@ -5,8 +5,6 @@
 //! share of it therefore steers the weak directions, and leaves the strong ones to the gradient. A large share would make
 //! the model repeat its updates. `launch/lab/results/learning.md` has the measurements.
 
-use super::Optimizer;
-use crate::config::OptimizerConfig;
 use crate::model::Layout;
 
 /// Remembers the agreed parameters during an outer step, in the memory of the state that follows from that step.
@@ -27,10 +25,10 @@ impl<'a> FirstMomentum<'a> {
     /// Returns the number of values in the state.
     #[doc(hidden)]
     pub fn state_len(layout: &Layout) -> usize {
-        Optimizer::state_len(&OptimizerConfig::default(), layout)
+        1 + layout.total + layout.matrices.start
     }
 
-    /// Takes the parameters after the step, and returns a state for [`Optimizer::load_state`] whose momentum has the norm
+    /// Takes the parameters after the step, and returns a state for `Optimizer::load_state` whose momentum has the norm
     /// `share`. It is empty if the matrices have not moved. All machines get the same bits.
     pub fn after(mut self, params: &[f32], share: f64) -> Vec<f32> {
         let momentum = &mut self.state[1..=self.layout.matrices.len()];
@@ -56,8 +54,9 @@ mod tests {
     use tch::{Device, Tensor};
 
     use super::*;
-    use crate::config::{ModelConfig, Precision};
+    use crate::config::{ModelConfig, OptimizerConfig, Precision};
     use crate::model::init_flat;
+    use crate::optimizer::Optimizer;
 
     #[test]
     fn the_momentum_follows_the_update_and_has_its_share_of_the_first_clipped_gradient() {

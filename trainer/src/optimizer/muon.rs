@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use tch::{Device, Kind, TchError, Tensor};
 
 use super::newton_schulz::{THIN, operations, orthogonalise, orthogonalise_in_tiles, room_in_tiles};
-use super::norm_of;
+use super::norm::norm_of;
 use crate::config::{OptimizerConfig, Precision};
 use crate::cpu::tiles::{Shape, Vectors};
 use crate::cpu::{Buffer, host_slice, host_slice_mut, run, vectorised};
