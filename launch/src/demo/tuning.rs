@@ -31,7 +31,7 @@ pub fn tuned(args: &SwarmArgs, rounds: u64) -> SwarmArgs {
             // The round after a snapshot has no first momentum.
             "storage.snapshot_rounds=15".to_owned(),
             "training.schedule.shape=wsd".to_owned(),
-            // A warm-up would waste a whole round, and the first steps of each round are smaller anyway.
+            // The demo needs no warm-up, because the first steps of each round are smaller anyway.
             "training.schedule.warmup_tokens=0".to_owned(),
             "training.schedule.min_ratio=0.01".to_owned(),
             format!("training.schedule.total_tokens={tokens}"),

@@ -1,7 +1,7 @@
 //! Measures the loss of the agreed model on the held-out text of each data set.
 //!
 //! Every peer measures three models: the run's first, the first with work of its own, and the last. The sample is so
-//! small that these take 2% of a member's work in a run of thirty rounds, or at most three seconds.
+//! small that these take 2% of a member's work in a run of thirty rounds, or a few seconds if that is more.
 //! Further evaluations happen as far as the [`Budget`] allows.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,8 +32,8 @@ const MOST_SEQUENCES: u64 = 200;
 const MOST_TOKENS_IN_TURN: u64 = 32_768;
 /// A smaller sample could not tell a better model from a worse one.
 const FEWEST_TOKENS: u64 = 1024;
-/// An evaluation may take the first of these operations in any run, and the second, about a second on one core, unless the
-/// run is very short.
+/// The operations that an evaluation may always take: in a very short run, and in any other. The second number takes about
+/// a second on one core.
 const CHEAP: [u64; 2] = [8_000_000_000, 60_000_000_000];
 /// A further set is measured on this many times fewer sequences than the first one, since there may be fifteen.
 const FEWER: u64 = 4;
