@@ -3,6 +3,7 @@
 
 pub mod cable;
 pub mod gpu;
+mod logs;
 pub mod netns;
 
 use std::fs;
@@ -34,6 +35,7 @@ pub fn bound_command(home: &Path, args: &[&str]) -> Command {
 }
 
 fn away(home: &Path, mut command: Command, args: &[&str]) -> Command {
+    logs::show_on_failure(home);
     command
         .args(args)
         .current_dir(home)
@@ -242,18 +244,13 @@ pub fn signal(peer: &Running, signal: Signal) {
     kill_process(Pid::from_child(&peer.0), signal).unwrap();
 }
 
-/// Waits until a condition holds, and returns the seconds that this took. After `secs`, fails with all peers' output.
+/// Waits until a condition holds, and returns the seconds that this took. Fails after `secs`.
 pub fn until(home: &Path, what: &str, secs: u64, holds: impl Fn() -> bool) -> f64 {
-    let logs = || {
-        let files = fs::read_dir(home).unwrap().flatten();
-        let names = files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".log")?.to_owned()));
-        let logs = names.map(|name| format!("{name}: {}", said(home, &name)));
-        logs.collect::<Vec<_>>().join("\n")
-    };
+    logs::show_on_failure(home);
     let begun = Instant::now();
     while !holds() {
         let is_in_time = begun.elapsed().as_secs() < secs;
-        assert!(is_in_time, "not within {secs} s: {what}\n{}", logs());
+        assert!(is_in_time, "not within {secs} s: {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
     begun.elapsed().as_secs_f64()
