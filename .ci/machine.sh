@@ -25,7 +25,7 @@ obstacle() {
     "needs bindfs") can_bindfs || echo "needs root, /dev/fuse and bindfs; apt install bindfs" ;;
     "needs browser") has_browser || echo "needs chromedriver, and axe.min.js in MURMUR_AXE; .ci/run installs both" ;;
     "needs pypi") reaches_pypi || echo "pip cannot reach its package index" ;;
-    "needs release") [[ -x "${MURMUR_RELEASED:-}" ]] || echo "needs the last release's program in MURMUR_RELEASED; launch/murmur nightly builds it" ;;
+    "needs release") [[ -d "${MURMUR_RELEASES:-}" ]] || echo "needs a folder with protocol-N/murmur in MURMUR_RELEASES; launch/murmur nightly builds it" ;;
     "needs cuda libraries") [[ -e "${MURMUR_CUDA_LIBRARIES:+${MURMUR_CUDA_LIBRARIES##*:}/libcuda.so.1}" ]] ||
       echo "needs the folders of libtorch_cuda.so and libcuda.so.1 in MURMUR_CUDA_LIBRARIES; launch/murmur nightly fetches them" ;;
     "needs no nccl") ! has_nccl || echo "needs a machine without NCCL" ;;

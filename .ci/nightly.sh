@@ -10,8 +10,8 @@ source "$root/.ci/machine.sh"
 # shellcheck source=rust_tests.sh
 source "$root/.ci/rust_tests.sh"
 
-# The commit whose peers are updated to this one in a test.
-readonly LAST_RELEASE=f6cd1576
+# The commits of the releases whose peers must train with today's, by protocol.
+readonly RELEASES=([16]=f6cd1576 [17]=a5a3c5a7)
 # The oldest and the newest PyTorch with which the book says that capturing works.
 readonly CAPTURING_TORCH=(2.8.0 2.16.0)
 
@@ -20,6 +20,13 @@ once() { step "$1" in_root "$lab" "${@:2}"; }
 
 # tests_with NAME VARIABLE=VALUE ARGS...: runs `cargo test ARGS` with a variable that makes these tests longer.
 tests_with() { if is_wanted "$1"; then count_tests "$1" 1 env "$2" cargo test "${WORKSPACE[@]}" "${@:3}"; fi; }
+
+build_releases() {
+  local protocol
+  for protocol in "${!RELEASES[@]}"; do
+    "$root/launch/tests/released/build.sh" "${RELEASES[protocol]}" "$MURMUR_RELEASES/protocol-$protocol"
+  done
+}
 
 check_wheel_with_transformers() {
   # shellcheck source=../launch/python/wheel.sh
@@ -86,8 +93,8 @@ nightly() {
 
   # Listing the tests would build them too, but would print nothing meanwhile.
   step build in_root cargo test "${WORKSPACE[@]}" --no-run
-  export MURMUR_RELEASED="${MURMUR_RELEASED:-$cache/releases/$LAST_RELEASE/murmur}"
-  step "last release" "$root/launch/tests/released/build.sh" "$LAST_RELEASE" "${MURMUR_RELEASED%/*}"
+  export MURMUR_RELEASES="${MURMUR_RELEASES:-$cache/releases}"
+  step "last release" build_releases
   export MURMUR_CUDA_LIBRARIES="$cache/cuda/torch/lib:$cache/cuda/driver/cuda-compat"
   step "libraries of CUDA" fetch_cuda "$cache/cuda"
   # These are the tests that the gate names as too long. `rust_tests` prints them as one step, named "tests".
@@ -102,11 +109,12 @@ nightly() {
   step "cluster: Slurm" "$root/launch/clusters/trials/slurm.sh" "$binary" "$cache/clusters"
   step "cluster: Ray" "$root/launch/clusters/trials/ray.sh" "$binary" "$cache/clusters"
 
+  newest=$(sed -n 's/^pub const PROTOCOL: u16 = \(.*\);$/\1/p' "$root/coordinatorless/src/config/protocol.rs")
   for scenario in smoke churn partition regroup byzantine restart clocks; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100
+    once "$scenario-$newest" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100 --protocol "$newest"
   done
   # Accidents of whole computers and networks, under the oldest rules and under those of new runs.
-  newest=$(sed -n 's/^pub const PROTOCOL: u16 = \(.*\);$/\1/p' "$root/coordinatorless/src/config/protocol.rs")
   for scenario in twins evening long_cut moved; do
     once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000
     once "$scenario-$newest" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000 --protocol "$newest"

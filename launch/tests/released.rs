@@ -3,6 +3,7 @@
 
 mod protocol_15;
 mod protocol_16;
+mod protocol_17;
 mod protocol_8;
 
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use std::process::Command;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{json, murmur, stderr};
+use crate::common::{decided, events, json, murmur, refused, stderr, until, up, wait};
 
 fn unpack(release: &str) -> TempDir {
     let home = tempfile::tempdir().unwrap();
@@ -144,5 +145,45 @@ fn introduce(home: &Path, name: &str) {
 /// Waits until the peer has started again. Until then, its status is that of the stopped peer.
 fn wait_for_start(home: &Path, name: &str, pid: u32) {
     let is_new = || report(home, &format!("status --dir {name}"))["pid"] == pid;
-    crate::common::until(home, "the peer starts", 150, is_new);
+    until(home, "the peer starts", 150, is_new);
+}
+
+/// Checks that the three members go on with equal models, and that the open amendment passes with the ballot of `b`.
+fn assert_continues_with_its_ballot(home: &Path) {
+    let a = up(home, "a", &["join"]);
+    wait_for_start(home, "a", a.0.id());
+    let _others = ["b", "c"].map(|name| {
+        introduce(home, name);
+        let peer = up(home, name, &["join"]);
+        wait_for_start(home, name, peer.0.id());
+        peer
+    });
+    let id = expected(home, "proposed")["id"].as_str().unwrap().to_owned();
+    let yes = |name: &str| report(home, &format!("status --dir {name}"))["amendments"]["open"][0]["yes"].as_f64();
+    let goal = expected(home, "a-ledger")["round"].as_u64().unwrap() + 10;
+    wait(home, "a", &[&format!("round>={goal}"), "members>=3"]);
+    until(home, "the stored ballot", 150, || {
+        yes("a") > Some(0.0) && yes("b") > Some(0.0)
+    });
+    refused(
+        home,
+        &words(&format!("vote {id} no --dir b")),
+        2,
+        &["already voted yes"],
+    );
+    until(home, "the amendment passes", 150, || {
+        for name in ["a", "c"] {
+            murmur(home, &["vote", &id, "yes", "--dir", name]);
+        }
+        events(home, "b", "amendment_passed")
+            .iter()
+            .any(|event| event["id"] == id)
+    });
+    let last = decided(home, "b").pop().unwrap()["round"].as_u64().unwrap() + 5;
+    let roots = ["a", "b", "c"].map(|name| {
+        wait(home, name, &[&format!("round>={}", last + 1)]);
+        let event = decided(home, name).into_iter().rfind(|event| event["round"] == last);
+        event.unwrap()["model_root"].clone()
+    });
+    assert!(roots.iter().all(|root| *root == roots[0]), "{roots:?}");
 }

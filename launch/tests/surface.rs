@@ -16,13 +16,14 @@ use std::process::Output;
 
 use crate::common::{murmur, stderr};
 
-/// Returns the folders of all releases.
+/// Returns the folders of all releases, oldest first.
 fn releases() -> Vec<PathBuf> {
     let entries = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/surface")).unwrap();
-    let folders: Vec<PathBuf> = entries
+    let mut folders: Vec<PathBuf> = entries
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.is_dir())
         .collect();
+    folders.sort_by_key(|path| (path.as_os_str().len(), path.clone()));
     assert!(folders.len() >= 2, "{folders:?}");
     folders
 }
@@ -30,12 +31,15 @@ fn releases() -> Vec<PathBuf> {
 /// Returns the lines that a list has in any release.
 fn released(list: &str) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
-    for file in releases().iter().map(|release| release.join(list)) {
+    // A release lacks the list only if all earlier ones do.
+    let files = releases().into_iter().map(|release| release.join(list));
+    for file in files.skip_while(|file| !file.exists()) {
         let text = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         assert!(lines.clone().count() > 0, "{} is empty", file.display());
         all.extend(lines.map(str::to_owned));
     }
+    assert!(!all.is_empty(), "no release has {list}");
     all
 }
 

@@ -3,8 +3,7 @@
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 
-use super::{assert_opens, assert_says, expected, introduce, report, unpack, wait_for_start, words};
-use crate::common::{decided, events, murmur, refused, until, up, wait};
+use super::{assert_continues_with_its_ballot, assert_opens, assert_says, expected, report, unpack};
 
 #[test]
 fn points_model_guests_sums_and_amendments_open() {
@@ -23,42 +22,5 @@ fn points_model_guests_sums_and_amendments_open() {
 
 #[test]
 fn members_continue_the_run_and_its_stored_ballot_counts() {
-    let home = unpack("protocol-16");
-    let home = home.path();
-    let a = up(home, "a", &["join"]);
-    wait_for_start(home, "a", a.0.id());
-    let _guests = ["b", "c"].map(|name| {
-        introduce(home, name);
-        let peer = up(home, name, &["join"]);
-        wait_for_start(home, name, peer.0.id());
-        peer
-    });
-    let id = expected(home, "proposed")["id"].as_str().unwrap().to_owned();
-    let yes = |name: &str| report(home, &format!("status --dir {name}"))["amendments"]["open"][0]["yes"].as_f64();
-    let goal = expected(home, "a-ledger")["round"].as_u64().unwrap() + 10;
-    wait(home, "a", &[&format!("round>={goal}"), "members>=3"]);
-    until(home, "the stored ballot", 150, || {
-        yes("a") > Some(0.0) && yes("b") > Some(0.0)
-    });
-    refused(
-        home,
-        &words(&format!("vote {id} no --dir b")),
-        2,
-        &["already voted yes"],
-    );
-    until(home, "the amendment passes", 150, || {
-        for name in ["a", "c"] {
-            murmur(home, &["vote", &id, "yes", "--dir", name]);
-        }
-        events(home, "b", "amendment_passed")
-            .iter()
-            .any(|event| event["id"] == id)
-    });
-    let last = decided(home, "b").pop().unwrap()["round"].as_u64().unwrap() + 5;
-    let roots = ["a", "b", "c"].map(|name| {
-        wait(home, name, &[&format!("round>={}", last + 1)]);
-        let event = decided(home, name).into_iter().rfind(|event| event["round"] == last);
-        event.unwrap()["model_root"].clone()
-    });
-    assert!(roots.iter().all(|root| *root == roots[0]), "{roots:?}");
+    assert_continues_with_its_ballot(unpack("protocol-16").path());
 }

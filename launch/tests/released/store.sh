@@ -6,7 +6,9 @@
 # text, a ticket, and in expected/ what the program said of them. Each OPTION goes to `murmur new`. The keys are for
 # tests only.
 #
-# From protocol 16 on, the run is private and sums by slice. One amendment passes, and one stays open with the ballot of b.
+# From protocol 16 on, one amendment passes, and one stays open with the ballot of b. Without the option --open, the
+# run is then private and sums by slice. With it, add `--set rewards.flops_per_token=1000000`, so that a slow machine
+# passes the entry test.
 set -euo pipefail
 murmur=$(readlink -f "$1") archive=$(readlink -f "$2")
 shift 2
@@ -58,19 +60,21 @@ rounds() { await a "round>=$(($(status 'it["round"]') + $1))"; }
 # say NAME ARGS...: keeps what a command reports.
 say() { "$murmur" "${@:2}" --json >"expected/$1.json"; }
 
-is_steered=false
+is_steered=false is_private=false
 if "$murmur" propose --help &>/dev/null; then
   is_steered=true
-  set -- --private --name first --set training.scale.slices_from=1 "$@"
+  [[ " $* " == *" --open "* ]] || is_private=true
+  set -- --name first "$@"
 fi
+if "$is_private"; then set -- --private --set training.scale.slices_from=1 "$@"; fi
 
 peer a new run.toml --unsafe-economics "$@"
 a=$!
 # The release of protocol 8 cannot wait for a peer that has not started.
 while [[ ! -e a/status.json ]] && kill -0 "$a"; do sleep 0.1; done
 await a 'round>=1'
-if "$is_steered"; then
-  "$murmur" propose --dir a --set training.optimizer.lr=0.002 --reason passes --yes
+if "$is_steered"; then "$murmur" propose --dir a --set training.optimizer.lr=0.002 --reason passes --yes; fi
+if "$is_private"; then
   "$murmur" invite --dir a --seats 2 --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["ticket"])' >ticket.txt
 else
   "$murmur" ticket --dir a >ticket.txt

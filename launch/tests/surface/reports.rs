@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::fields::Fields;
 use super::{in_parallel, run, warned_once};
-use crate::common::{events, json, stderr, text, tiny_run};
+use crate::common::{ends_within, events, json, stderr, text, tiny_run, until, up, wait};
 
 /// Runs commands side by side, and adds their reports. Each command comes after the name of its report.
 fn add_reports(fields: &mut Fields, home: &Path, commands: &[(&str, &str)]) {
@@ -62,6 +62,7 @@ fn reports_about_a_peer_and_its_model_have_their_released_fields() {
         ("offer", &offer),
         ("audit --round", &round),
         ("doctor", "doctor --device cpu --relay none"),
+        ("plan", "plan run.toml --set training.end_tokens=1000000"),
         ("data prepare", "data prepare text.txt --out prepared"),
         ("data batches", "data batches peer --tokens"),
         ("generate", "generate --dir peer line --max-tokens 8 --prove text.proof"),
@@ -76,6 +77,7 @@ fn reports_about_a_peer_and_its_model_have_their_released_fields() {
     add_reports(&mut fields, home, &first);
     let second = [
         ("data inspect", "data inspect prepared"),
+        ("data show", "data show prepared"),
         ("data verify", "data verify prepared"),
         ("data check", "data check prepared text.txt"),
         ("audit of a text", "audit text.proof --dir peer"),
@@ -88,6 +90,38 @@ fn reports_about_a_peer_and_its_model_have_their_released_fields() {
     let ledger = json(&run(home, "ledger show --dir peer --json"));
     assert_eq!(ledger["members"][0]["address"], "mine", "{ledger}");
     warned_once(&run(home, "eval --dir peer line --sequences 2"), "--sequences");
+}
+
+#[test]
+fn reports_and_events_of_a_steered_run_have_their_released_fields() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let mut peer = up(home, "a", &["new", "run.toml", "--private", "--unsafe-economics"]);
+    wait(home, "a", &["round>=1"]);
+    let mut fields = Fields::default();
+    let change = "propose --dir a --yes --reason test --set training.grad_clip=0.5";
+    add_reports(&mut fields, home, &[("invite", "invite --dir a"), ("propose", change)]);
+    until(home, "the amendment passes", 150, || {
+        !events(home, "a", "amendment_passed").is_empty()
+    });
+    add_reports(
+        &mut fields,
+        home,
+        &[(
+            "propose an end",
+            "propose --dir a --yes --reason test --set end_tokens=1",
+        )],
+    );
+    assert_eq!(ends_within(&mut peer.0, 150), Some(0));
+    for kind in ["round_trained", "amendment_passed", "run_ended"] {
+        fields.add(&format!("event {kind}"), &events(home, "a", kind)[0]);
+    }
+    let status = json(&run(home, "status --dir a --json"));
+    for part in ["amendments", "ended"] {
+        fields.add(&format!("status {part}"), &status[part]);
+    }
+    fields.must_include("fields-steered.txt");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The members of a run of protocol 16 update their programs one by one, and then vote for the next protocol.
+//! The members of a run update their programs one by one, and then vote for the next protocol.
 
 use std::path::Path;
 use std::process::Command;
@@ -144,10 +144,54 @@ fn members_vote_for_the_next_protocol_and_then_for_another_batch() {
     swarm.change_rules(&NAMES[..2]);
 }
 
+/// Returns the path of the program with which a protocol was released.
+fn released_program(protocol: u16) -> String {
+    format!(
+        "{}/protocol-{protocol}/murmur",
+        std::env::var("MURMUR_RELEASES").unwrap()
+    )
+}
+
+#[test]
+#[ignore = "nightly, needs release"]
+fn peers_of_the_last_release_and_of_today_audit_each_other_across_an_amendment() {
+    let released = released_program(17);
+    for (founder, newcomer) in [(&*released, TODAY), (TODAY, &*released)] {
+        let home = tempfile::tempdir().unwrap();
+        let home = home.path();
+        let swarm = Swarm { home };
+        // Muon has a first momentum, which both programs must rebuild alike.
+        run_file(home, "update", &REST.replace("adamw", "muon"));
+        let _a = swarm.start(
+            founder,
+            "a",
+            "127.0.0.1:0",
+            "new run.toml --unsafe-economics --set protocol=17",
+        );
+        let _b = swarm.start(newcomer, "b", "127.0.0.1:0", &swarm.join_by("a"));
+        let amended = swarm.pass(&swarm.propose(founder, "training.batch_sequences=7"), &["b"]);
+        for name in ["a", "b"] {
+            let id = swarm.status(name)["me"]["id"].clone();
+            until(home, "a matching audit", 200, || {
+                let audits = events(home, "a", "audit");
+                assert!(audits.iter().all(|audit| audit["verdict"] != "mismatch"), "{audits:?}");
+                let mut later = audits.iter().filter(|audit| audit["round"].as_u64() > Some(amended));
+                later.any(|audit| audit["member"] == id && audit["verdict"] == "match")
+            });
+        }
+        let last = decided(home, "b").pop().unwrap();
+        until(home, "the same model", 150, || {
+            decided(home, "a")
+                .iter()
+                .any(|round| round["model_root"] == last["model_root"])
+        });
+    }
+}
+
 #[test]
 #[ignore = "nightly, needs release"]
 fn peers_of_the_release_are_updated_one_by_one_with_a_ballot_open() {
-    let (home, released) = (tempfile::tempdir().unwrap(), &std::env::var("MURMUR_RELEASED").unwrap());
+    let (home, released) = (tempfile::tempdir().unwrap(), &released_program(16));
     let (home, ports) = (home.path(), NAMES.map(|_| free_port()));
     let swarm = Swarm { home };
     run_file(home, "update", REST);

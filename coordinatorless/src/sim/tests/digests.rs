@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use super::scenarios::affordable;
@@ -25,22 +25,29 @@ const RENEW: &str = "MURMUR_RENEW_DIGESTS";
 /// Digests of records and messages, by scenario file and seed.
 type Digests = BTreeMap<(String, u64), (String, String)>;
 
+/// Returns the scenario files in a folder and below it.
+fn files_in(folder: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    paths
+        .flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] })
+        .filter(|path| path.extension() == Some("toml".as_ref()))
+        .collect()
+}
+
 /// Returns all scenarios that can run under a protocol, by name.
 fn shipped(protocol: u16) -> Vec<(String, Conditions, Scenario)> {
     let mut all = Vec::new();
-    for folder in ["", "regressions/", "end/", "friends/", "lines/", "slices/", "steering/"] {
-        let files = fs::read_dir(Path::new(SCENARIOS).join(folder)).unwrap();
-        for path in files.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
-            let stem = path.file_stem().unwrap().to_string_lossy();
-            let mut file: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
-            let conditions = Conditions::take(&mut file).unwrap();
-            let scenario = affordable(&file.to_string());
-            // `upgrade` plays two protocols.
-            if conditions.protocol <= protocol && (scenario.peers <= LARGEST || folder.is_empty()) && stem != "upgrade"
-            {
-                let name = format!("{}{stem}", folder.trim_start_matches("regressions/"));
-                all.push((name, Conditions { protocol, ..conditions }, scenario));
-            }
+    for path in files_in(SCENARIOS.as_ref()) {
+        let name = path.strip_prefix(SCENARIOS).unwrap().with_extension("");
+        let name = name.to_str().unwrap();
+        let mut file: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
+        let conditions = Conditions::take(&mut file).unwrap();
+        let scenario = affordable(&file.to_string());
+        let is_measurement = scenario.peers > LARGEST && name.contains('/');
+        // `upgrade` plays two protocols.
+        if conditions.protocol <= protocol && !is_measurement && name != "steering/upgrade" {
+            let name = name.trim_start_matches("regressions/").to_owned();
+            all.push((name, Conditions { protocol, ..conditions }, scenario));
         }
     }
     all
@@ -56,7 +63,7 @@ fn seeds(protocol: u16, scenario: &Scenario) -> u64 {
     }
 }
 
-/// Runs all scenarios, on all cores. Each must keep every promise.
+/// Runs all scenarios, on all cores. Each must keep every promise, except the takeovers, which show how a run is lost.
 fn run_all(protocol: u16) -> Digests {
     let all = shipped(protocol);
     let jobs = all
@@ -74,7 +81,8 @@ fn run_all(protocol: u16) -> Digests {
                 },
             )
             .report;
-            assert!(report.ok, "{name} seed {seed}: {:#?}", report.violations);
+            let may_fail = name.starts_with("takeovers/");
+            assert!(report.ok || may_fail, "{name} seed {seed}: {:#?}", report.violations);
             let found = (report.digest.short(), report.messages_digest.short());
             digests.lock().unwrap().insert((name.clone(), seed), found);
         }

@@ -88,7 +88,10 @@ fn each_scenario_keeps_every_promise_with_five_random_seeds() {
     for scenario in seven() {
         let seed = since.as_nanos() as u64 >> 8;
         println!("{}: seeds {seed} to {}", scenario.name, seed + 4);
-        all_hold(OLDEST_PROTOCOL, &Scenario { seed, ..scenario }, 5);
+        let scenario = Scenario { seed, ..scenario };
+        for protocol in [OLDEST_PROTOCOL, PROTOCOL] {
+            all_hold(protocol, &scenario, 5);
+        }
     }
 }
 
@@ -116,20 +119,28 @@ fn thirty_storms_of_liars_break_no_promise() {
 
 #[test]
 fn clocks_that_jump_by_hours_cause_no_evictions_and_no_regroup() {
+    [OLDEST_PROTOCOL, PROTOCOL].into_iter().for_each(assert_clocks_may_jump);
+}
+
+fn assert_clocks_may_jump(protocol: u16) {
+    let conditions = Conditions {
+        protocol,
+        ..Conditions::default()
+    };
     let scenario = Scenario::from_toml(include_str!("../../../scenarios/clocks.toml")).unwrap();
-    all_hold(OLDEST_PROTOCOL, &scenario, 20);
+    all_hold(protocol, &scenario, 20);
     for seed in 1..=5 {
         let scenario = Scenario {
             seed,
             ..scenario.clone()
         };
-        let report = run(&scenario);
+        let report = measure(&conditions, &scenario).report;
         let (alarms, looks) = report.false_alarms;
         assert!(
             looks > 3000 && alarms * 1000 < looks,
             "seed {seed}: {alarms} of {looks}"
         );
-        let mut world = World::new(&scenario);
+        let mut world = World::under(&conditions, &scenario);
         world.run();
         let last = world.records(0).last().unwrap();
         assert_eq!(last.record.slot.branch, 0, "seed {seed}");
