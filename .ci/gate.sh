@@ -14,6 +14,8 @@ source "$root/.ci/machine.sh"
 source "$root/.ci/rust_tests.sh"
 # shellcheck source=linters.sh
 source "$root/.ci/linters.sh"
+# shellcheck source=changed.sh
+source "$root/.ci/changed.sh"
 
 # The tests of the codecs, the sum, the outer step, the initial model and stored proofs.
 readonly SAME_BITS='package(trainer) & (binary(exchange) + test(/^model::layout::/)) + package(gradient-verify) & test(/^formats::/)'
@@ -35,7 +37,7 @@ shown_commands_exist() {
   while read -ra words; do
     path=("$binary" "${words[0]}")
     case "${words[0]}" in
-      test | wheel | nightly) continue ;;
+      test | wheel | nightly | incremental) continue ;;
       data | ledger | payout | service) [[ "${words[1]:--}" == -* ]] || path+=("${words[1]}") ;;
       lab) path=("$lab" "${words[1]:---help}") ;;
     esac
@@ -66,33 +68,27 @@ check_formatting() {
   in_root cargo fmt --all --check
 }
 
-build_all() {
-  ensure_built
-  in_root cargo test "${WORKSPACE[@]}" --no-run --quiet
+build_tests() {
+  up_to_date || begin_build
+  in_root cargo test "${programs[@]}" --no-run --quiet
+  # The tests of `murmur` start murmur-lab, and those of murmur-lab start `murmur`.
+  if [[ "${programs[-1]}" =~ ^(program|commands)$ ]]; then in_root cargo build "${WORKSPACE[@]}" --quiet; fi
 }
 
 check_with_clippy() {
   has_cargo clippy || cannot_run "needs clippy; rustup component add clippy"
-  in_root nice -n 19 cargo clippy "${WORKSPACE[@]}" --all-targets --quiet -- -D warnings
+  in_root cargo clippy "${WORKSPACE[@]}" --all-targets --quiet -- -D warnings
 }
 
 check_with_rustdoc() {
   in_root env RUSTDOC="$root/.ci/rustdoc.sh" RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
-    nice -n 19 cargo doc "${WORKSPACE[@]}" --no-deps --quiet
+    cargo doc "${WORKSPACE[@]}" --no-deps --quiet
 }
 
 check_public_items() {
   check_with_rustdoc
   "$root/.ci/public_items.py" ${MURMUR_RENEW_ITEMS:+--renew} "$root/.config/public-items" \
     "${release%/release}"/doc/{coordinatorless,datasets,gradient_verify,murmur,observer,trainer}.json
-}
-
-# Runs clippy in the time that tests and contracts leave idle. When its step comes, cargo has the results ready,
-# or finds the warnings again.
-prepare_lints() {
-  # The test runner needs cargo's lock when it starts, and should get it first.
-  sleep 45
-  check_with_clippy
 }
 
 need_deny() { has_cargo deny || cannot_run "needs cargo-deny; cargo install --locked cargo-deny"; }
@@ -135,18 +131,42 @@ check_own_model() {
 # left_to_nightly NAME: names a step that only the nightly run has.
 left_to_nightly() { if is_wanted "$1"; then skip "$1" "$NIGHTLY"; fi; }
 
-# gate [--all|--rest|WORD]: runs the quick tests. --rest runs all else, --all both, and WORD the tests and steps with it in their names.
+# Prints the number of lines of Rust outside tests. A file's unit tests stand at its end.
+count_product_lines() {
+  (cd "$root" && find . \( -name target -o -name tests -o -name tests.rs -o -name '.?*' \) -prune -o -name '*.rs' -exec awk '
+    FNR == 1 { in_tests = 0 }
+    !in_tests && previous == "#[cfg(test)]" && /mod tests \{$/ { in_tests = 1; lines-- }
+    { previous = $0; lines += !in_tests }
+    END { print lines }
+  ' {} +) | awk '{ lines += $1 } END { print lines }'
+}
+
+# gate [--all|--rest|--changed [COMMIT]|WORD]: runs the quick tests. --rest runs all else, and --all both. --changed adds what the
+# changed files need. WORD runs the tests and steps with it in their names, and PROGRAM::WORD builds only that test program.
 gate() {
-  (($# <= 1)) || {
-    say "test takes --all, --rest or one word; got: $*"
-    exit 2
-  }
-  [[ "${1:-}" =~ ^--(all|rest)$ ]] || word=${1:-}
+  local mode=${1:---quick} changed
+  case "$#:$mode" in
+    0:* | 1:--all | 1:--rest) ;;
+    [12]:--changed)
+      changed=$(changed_files "${2:-}") || {
+        say "git cannot tell which files have changed. Name a commit of this checkout, or use --all."
+        exit 2
+      }
+      [[ -n "$changed" ]] || say "no file has changed, so no slow test runs. To include commits, name their base: --changed HEAD~3"
+      ;;
+    1:[!-]*) word=$1 ;;
+    *)
+      say "test takes --all, --rest, --changed [COMMIT] or one word; got: $*"
+      exit 2
+      ;;
+  esac
   need_cargo
   need_compiler
+  [[ "$word" != *::* ]] || select_program "${word%%::*}"
+  [[ "${programs[-1]}" == --tests ]] || beginnings=("${word%%::*}::") word=${word#*::}
 
   # The build counts only if it fails, so that a word that matches nothing leaves nothing counted.
-  capture "build" build_all
+  capture "build" build_tests
   if ((code != 0)); then
     fail_with_output "build"
     skip "all tests and all other steps" "the build failed"
@@ -154,18 +174,40 @@ gate() {
     return
   fi
 
-  if (($# == 0)) || [[ "$1" == --all ]]; then rust_tests quick; fi
-  if (($# == 0)); then
-    echo
-    echo "  \`launch/murmur test --all\` adds $left_out slower tests (more swarms, attacks, storms, the simulated GPU), the linters, the"
-    echo "  contracts, the book and the Python package. It downloads tools, and some of its tests need root."
-  else
-    further_steps
-  fi
+  if [[ "$mode" =~ ^--(quick|all|changed)$ ]]; then rust_tests quick; fi
+  if [[ "$mode" == --changed ]]; then select_checks "$changed"; fi
+  case "$mode" in
+    --quick)
+      echo
+      echo "  \`launch/murmur test --all\` adds $left_out slower tests (more swarms, attacks, storms, the simulated GPU), the linters, the"
+      echo "  contracts, the book and the Python package. It downloads tools, and some of its tests need root."
+      ;;
+    --*)
+      beside in_idle_time computing_steps
+      beside steps_with_peers
+      rust_tests rest
+      say "waiting for the steps that run beside the tests"
+      gather
+      printf '%s\n' "${times[@]}" | print_slowest "the slowest steps"
+      printf '\n  Murmur has %d lines of Rust outside its tests.\n' "$(count_product_lines)"
+      ;;
+    *)
+      rust_tests all
+      computing_steps
+      steps_with_peers
+      ;;
+  esac
   summary
 }
 
-further_steps() {
+# in_idle_time COMMAND...: lowers this shell's priority for good, so that the command does not slow real peers down.
+in_idle_time() {
+  renice -n 19 -p "$BASHPID" >/dev/null
+  "$@"
+}
+
+# The steps that have no deadlines. Those that hold cargo's lock come late, because the test runner needs it when it starts.
+computing_steps() {
   step "formatting (rustfmt)" check_formatting
   lint_steps
   step "the gate notices failures" "$root/.ci/selftest"
@@ -178,22 +220,17 @@ further_steps() {
   if is_wanted "docs: examples in comments"; then
     count_tests "docs: examples in comments" 1 cargo test "${WORKSPACE[@]}" --no-fail-fast --doc
   fi
-
-  if [[ -n "$word" ]]; then
-    rust_tests all
-  else
-    prepare_lints &>/dev/null &
-    rust_tests rest
-  fi
-  step "contracts: their own tests" "$root/launch/contracts/test.sh"
-  step "contracts: a run pays its members on a local chain" "$root/launch/contracts/pay.sh" "$binary" --short
-  left_to_nightly "contracts: a contract follows a run whose members are all replaced"
-  step "contracts: a machine finds the run that pays best" "$root/launch/contracts/work.sh" "$binary"
-  wait # the next steps need cargo's lock
   step "lint: Rust (clippy)" check_with_clippy
   step "lint: Rust's documentation (rustdoc), and public items against the releases" check_public_items
   numeric_tests "numeric tests of what all peers must compute alike" "$SAME_BITS"
   left_to_nightly "numeric tests of all of trainer and gradient-verify, with older instructions"
-  step "own model: a module written by hand is captured, and trains on three peers" check_own_model
+}
+
+steps_with_peers() {
   step "wheel: the Python package trains in a new environment" check_wheel
+  step "contracts: their own tests" "$root/launch/contracts/test.sh"
+  step "contracts: a run pays its members on a local chain" "$root/launch/contracts/pay.sh" "$binary" --short
+  left_to_nightly "contracts: a contract follows a run whose members are all replaced"
+  step "contracts: a machine finds the run that pays best" "$root/launch/contracts/work.sh" "$binary"
+  step "own model: a module written by hand is captured, and trains on three peers" check_own_model
 }

@@ -8,15 +8,34 @@
 readonly NIGHTLY="too long for the gate; run by launch/murmur nightly"
 # With `-p`, cargo would select other features and compile dependencies a second time.
 readonly WORKSPACE=(--release --locked --workspace)
+# Cargo's options for the test programs to build and run.
+programs=("${WORKSPACE[@]}" --tests)
+# Nextest starts each test through this script.
+runner="$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/run_test"
 
 # in_root COMMAND...
 in_root() { (cd "$root" && CARGO_TARGET_DIR="${release%/release}" "$@"); }
 
 has_cargo() { in_root cargo "$1" --version &>/dev/null; }
 
+# select_program NAME: narrows `programs` to the test program of this name, if there is one.
+select_program() {
+  local options
+  read -ra options < <(in_root cargo metadata --locked --no-deps --format-version 1 | python3 -c '
+import json, sys
+for package in json.load(sys.stdin)["packages"]:
+    for target in package["targets"]:
+        if target["test"] and target["name"].replace("-", "_") == sys.argv[1]:
+            kind, name = target["kind"][0], target["name"]
+            # The lab has no library, but needs all other crates. With it, cargo selects the features of the whole workspace.
+            print("--lib -p murmur-lab -p " + package["name"] if kind == "lib" else f"--workspace --{kind} {name}")
+print()' "$1")
+  ((${#options[@]} == 0)) || programs=(--release --locked "${options[@]}")
+}
+
 # Prints a line for each test: its binary, and its name.
 list_tests() {
-  in_root cargo test "${WORKSPACE[@]}" --color never --tests -- --list --format terse 2>&1 | awk '
+  in_root cargo test "${programs[@]}" --color never -- --list --format terse 2>&1 | awk '
     $1 == "Running" { binary = $NF; sub(/.*\//, "", binary); sub(/-[0-9a-f]+\)$/, "", binary) }
     NF == 2 && sub(/: test$/, "") { print binary, $0 }
   '
@@ -48,8 +67,9 @@ count_tests() {
     skip "$test" "marked as ignored"
   done < <(sed -n 's/^test \(.*\) \.\.\. ignored.*/\1/p' <<<"$output")
   if ((bad > 0)); then
-    # Repeats the first lines of each panic, because some runners show only the end of a long log.
+    # Repeats the first lines of each panic and the peers' logs, because some runners show only the end of a long log.
     panics=$(sed -nE '/^ *thread .* panicked at /{N;N;s/(^|\n) */\1    /gp}' <<<"$output" | cut -c1-400 | sed -n 1,30p)
+    panics+=$(awk '/^ *[^ ]+\.log \| / && ++lines <= 150 { sub(/^ */, ""); printf "\n    %.240s", $0 }' <<<"$output")
     failures+=("$name: $bad failed"$'\n'"${panics:+$panics$'\n'}$(sed -nE 's/^test (.*) \.\.\. FAILED$/    \1/p
       /^ *Summary \[/,$ s/^ *[A-Z][A-Z +-]* \[[^]]*\] (\([^)]*\) )?/    /p' <<<"$output" | sort -u)")
   elif ((code != 0)); then
@@ -64,18 +84,20 @@ run_tests() {
   local name=$1
   shift
   if has_cargo nextest; then
-    # One test more than there are cores, because the one with real peers often waits.
-    count_tests "$name" $# cargo nextest run "${WORKSPACE[@]}" --test-threads $(($(nproc) + 1)) --run-ignored all -- --exact "$@"
+    : >"$release/test-times.txt"
+    count_tests "$name" $# env TEST_TIMES="$release/test-times.txt" cargo nextest run "${programs[@]}" \
+      --config "target.'cfg(unix)'.runner = ['''$runner''']" --run-ignored all -- --exact "$@"
+    print_slowest "the slowest tests" <"$release/test-times.txt" >&2
   else
     # Side by side, tests with real peers starve one another, and only nextest can keep them apart.
-    count_tests "$name" $# cargo test "${WORKSPACE[@]}" --no-fail-fast --tests -- --test-threads 1 --include-ignored --exact "$@"
+    count_tests "$name" $# cargo test "${programs[@]}" --no-fail-fast -- --test-threads 1 --include-ignored --exact "$@"
   fi
 }
 
 # run_quick_tests TEST...: runs these tests side by side, and then those with real peers one at a time. Nextest would be slower,
 # because it loads libtorch again for each test.
 run_quick_tests() {
-  local test plain=() swarms=() run=(cargo test "${WORKSPACE[@]}" --no-fail-fast --tests -- --exact)
+  local test plain=() swarms=() run=(cargo test "${programs[@]}" --no-fail-fast -- --exact)
   for test; do
     if [[ "$test" == swarms::* ]]; then swarms+=("$test"); else plain+=("$test"); fi
   done
@@ -126,7 +148,7 @@ rust_tests() {
     run_quick_tests "${selected[@]}"
   elif ((${#selected[@]} > 0)); then
     run_tests "tests" "${selected[@]}"
-  elif [[ -z "$word" ]]; then
+  elif [[ -z "$word" ]] && ((${#beginnings[@]} == 0)); then
     fail "no test was selected"
   fi
 }
@@ -152,6 +174,6 @@ with_instructions() {
     skip "$name" "needs cargo-nextest; cargo install --locked cargo-nextest"
   else
     count_tests "$name" 1 env ATEN_CPU_CAPABILITY="$2" MKL_ENABLE_INSTRUCTIONS="$3" ONEDNN_MAX_CPU_ISA="$4" \
-      cargo nextest run "${WORKSPACE[@]}" --status-level slow -E "$filter"
+      cargo nextest run "${WORKSPACE[@]}" --test-threads num-cpus --status-level slow -E "$filter"
   fi
 }
