@@ -22,6 +22,7 @@ macro_rules! id32 {
         impl Ord for $name {
             /// Orders ids by their bytes. Compares the first eight bytes as one integer: they nearly always differ, and
             /// this is faster than `memcmp`.
+            #[inline]
             fn cmp(&self, other: &Self) -> std::cmp::Ordering {
                 let head = |id: &Self| id.0.first_chunk().map_or(0, |head| u64::from_be_bytes(*head));
                 head(self).cmp(&head(other)).then_with(|| self.0.cmp(&other.0))
