@@ -202,7 +202,7 @@ gate() {
 
 # in_idle_time COMMAND...: lowers this shell's priority for good, so that the command does not slow real peers down.
 in_idle_time() {
-  renice -n 19 -p "$BASHPID" >/dev/null
+  chrt --idle --pid 0 "$BASHPID"
   "$@"
 }
 

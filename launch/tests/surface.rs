@@ -2,7 +2,8 @@
 //! and events. Each folder `surface/protocol-N` has the lists of one release. A line that starts with `#` is a comment.
 //!
 //! To add a release, copy the newest folder and add the new settings to its `settings.txt`. Then let these tests write
-//! the other lists from the program: `MURMUR_RECORD_SURFACE=protocol-N launch/murmur test surface`.
+//! the other lists from the program: `MURMUR_RECORD_SURFACE=protocol-N launch/murmur test surface`. Compare them with
+//! the copies, and leave out fields that depend on the timing of a run.
 
 mod command_line;
 mod fields;
