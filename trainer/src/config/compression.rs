@@ -63,11 +63,10 @@ settings! {
         /// in a round.
         // Small models need more: with 256 of 4096 they learn much more than with 64.
         pub k: usize = 256, within 1..=chunk, fix "64 to 256 are usual", amended Followed;
-        /// If this is set, k changes evenly from `k` in round 1 to this value in round `k_rounds`. For the same
-        /// traffic, a run learns more if it sends more at the beginning.
+        /// If this is set, k changes evenly from `k` in round 1 to this value in round `k_rounds`. With the default
+        /// codec, a falling k has gained nothing over a constant one.
         #[serde(skip_serializing_if = "is_default")]
-        pub k_last: Option<usize> = None, within 1..=chunk, fix "a seventh of k is a good choice; or leave it out",
-            amended Followed;
+        pub k_last: Option<usize> = None, within 1..=chunk, amended Followed;
         /// k reaches `k_last` in this round.
         #[serde(skip_serializing_if = "is_default")]
         pub k_rounds: u64 = 0,
