@@ -5,11 +5,15 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use crate::chain::annex::{self, Part};
+use crate::chain::assignment::share_batches;
 use crate::chain::ledger::{Ledger, Pay};
 use crate::chain::limits::Limits;
 use crate::chain::members::Member;
 use crate::chain::weights::{Weights, weigh};
 use crate::chain::{ChainState, signatures};
+use crate::config::mix::Mix;
+use crate::config::scale::ScaleConfig;
+use crate::config::steering::SteeringConfig;
 use crate::config::{OLDEST_PROTOCOL, RewardConfig, Rules, RunConfig};
 use crate::evm::EvmSignature;
 use crate::net::{Admission, Net, NetConfig, NetError, NetEvent};
@@ -42,7 +46,25 @@ pub fn weights(config: &RunConfig, members: &[Member], round: Round, had_probati
     weigh(config, Rules::of(config.protocol), members, round, had_probation)
 }
 
+/// Shares `membership.round_batches` among the members that train in `round`, in the order of assignment.
+pub fn quotas(config: &RunConfig, members: &[Member], round: Round, has_probation: bool) -> Vec<(PeerId, u64)> {
+    share_batches(&config.membership, members, round, has_probation)
+}
+
 impl RunConfig {
+    pub fn scale(&self) -> ScaleConfig {
+        self.to_typed().scale
+    }
+
+    pub fn steering(&self) -> SteeringConfig {
+        self.to_typed().steering
+    }
+
+    /// The run's data sets and their weights. [`Self::validate`] refuses settings from which they cannot be read.
+    pub fn mix(&self) -> Mix {
+        self.to_typed().mix
+    }
+
     #[deprecated(note = "holds from protocol 16 on; see `ChainState::protocol`")]
     pub fn adapts_deadline(&self) -> bool {
         Rules::of(self.protocol).adapts_deadline()

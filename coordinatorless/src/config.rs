@@ -16,6 +16,7 @@ pub(crate) mod protocol;
 pub mod scale;
 pub mod setting;
 pub mod steering;
+mod typed;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,8 @@ pub use agreed::AgreedConfig;
 pub use predecessor::{PREDECESSOR, Predecessor};
 pub use protocol::{OLDEST_PROTOCOL, PROTOCOL, is_continued};
 pub(crate) use protocol::{Rules, other_protocol};
+#[doc(hidden)]
+pub use typed::TypedSettings;
 
 /// Largest configuration accepted from a peer, in bytes.
 pub const MAX_CONFIG: usize = 256 << 10;
@@ -354,11 +357,6 @@ impl RunConfig {
             .filter(|tokens| *tokens > 0 && Rules::of(self.protocol).can_end())
     }
 
-    /// The run's data sets and their weights. [`Self::validate`] refuses settings from which they cannot be read.
-    pub fn mix(&self) -> mix::Mix {
-        self.checked_mix().unwrap_or_else(|_| self.single_set())
-    }
-
     fn single_set(&self) -> mix::Mix {
         let main = mix::DataSet::new(self.data.manifest, self.data.sequences);
         mix::Mix::single(main, self.data.batch_sequences)
@@ -373,23 +371,6 @@ impl RunConfig {
             None => Ok(mix),
             Some(table) => mix.with(table),
         }
-    }
-
-    /// Returns the trainer's part of `[training]`. The rest are this crate's settings for which `RunConfig` has no field.
-    #[doc(hidden)]
-    pub fn trainer_table(&self) -> toml::Table {
-        let own = [
-            END_TOKENS,
-            SKETCHED_STEPS,
-            steering::STEERING,
-            scale::SCALE,
-            mix::DATA,
-            mix::BATCHES,
-        ];
-        let mut table = self.training.clone();
-        // A predecessor that cannot be read stays, and is refused as an unknown setting.
-        table.retain(|key, _| !own.contains(&key) && (key != PREDECESSOR || self.predecessor().is_none()));
-        table
     }
 
     /// Refuses the settings that came with a later protocol than this run's.

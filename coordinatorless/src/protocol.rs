@@ -226,9 +226,7 @@ impl State {
             topology: Topology::default(),
             assignment: chain.assignment(&setup.config),
             seats: Default::default(),
-            timing: setup.config.timing.clone(),
-            steering: setup.config.steering(),
-            amended: Hash::default(),
+            settings: chain.typed_settings(&setup.config),
             newest_protocol: PROTOCOL,
             model: None,
             parent_view,
@@ -243,7 +241,6 @@ impl State {
             config: setup.config,
             keys: setup.keys,
         };
-        ctx.follow_charter();
         let mut regrouping = Regrouping::default();
         if let Some(branch) = regrouping.recall(&ctx, log.statements, log.began) {
             ctx.voters = Arc::new(branch.voters());

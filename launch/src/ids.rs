@@ -9,7 +9,7 @@ use coordinatorless::types::PeerId;
 
 /// Returns the ids that a run's `settings` name, and those of the present and former members in `chain`.
 pub fn known_ids(settings: &RunConfig, chain: Option<&ChainState>) -> Vec<PeerId> {
-    let steering = settings.steering();
+    let steering = settings.to_typed().steering;
     let mut ids = [steering.stewards, steering.inviters, steering.barred].concat();
     ids.extend(settings.genesis.iter().map(|founder| founder.id));
     if let Some(chain) = chain {

@@ -62,7 +62,8 @@ pub fn after_rounds(training: &TrainingConfig, rounds: u64) -> TrainingConfig {
 /// See [`trainer_of`].
 pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingConfig)> {
     let model = architecture_of(&config.model)?;
-    let training = fill_absent("training", &config.trainer_table());
+    let typed = config.to_typed();
+    let training = fill_absent("training", &typed.trainer);
     let sketched = config.training.get(SKETCHED_STEPS);
     let training: TrainingConfig = training.try_into().map_err(|error| unknown("training", &error))?;
     // The optimizer's state would lie where auditors look for the sketches.
@@ -73,7 +74,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingC
         )));
     }
     model.validate(&training).map_err(usage)?;
-    let (seq, batch) = (config.data.seq_len as usize, config.mix().batch_sequences() as usize);
+    let (seq, batch) = (config.data.seq_len as usize, typed.mix.batch_sequences() as usize);
     if (training.seq_len, training.batch_sequences) != (seq, batch) {
         return Err(usage(format!(
             "the run's settings are contradictory: [training] has batches of {} x {} tokens, [data] has {batch} x {seq}; this run cannot be joined",
@@ -81,7 +82,7 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingC
         )));
     }
     must_be_auditable(&training, config.verification.audit_permille)?;
-    must_take_first_momentum(&training, &config.scale())?;
+    must_take_first_momentum(&training, &typed.scale)?;
     must_have_base(&training, config.model.contains_key(START_KEY))?;
     Ok((model, training))
 }

@@ -69,33 +69,27 @@ impl ScaleConfig {
 }
 
 impl RunConfig {
-    pub fn scale(&self) -> ScaleConfig {
+    pub(crate) fn read_scale(&self) -> Result<ScaleConfig, ConfigError> {
         let table = self.training.get(SCALE);
-        table
-            .and_then(|table| ScaleConfig::read(table).ok())
-            .unwrap_or_default()
+        table.map_or(Ok(ScaleConfig::default()), ScaleConfig::read)
     }
 
     /// The most batches that a member can get in a round.
     pub fn largest_quota(&self) -> u64 {
-        self.membership.largest_quota(&self.scale())
+        self.membership.largest_quota(&self.to_typed().scale)
     }
 
     pub(super) fn check_scale(&self) -> Result<(), ConfigError> {
-        match self.training.get(SCALE) {
-            Some(table) => match ScaleConfig::read(table)? {
-                scale if scale.slices_from > 0 && (scale.slices == 0 || scale.sum_bytes == 0) => {
-                    Err(ConfigError::Value {
-                        field: "training.scale.slices_from",
-                        found: scale.slices_from.to_string(),
-                        bound: "0, in a run without training.scale.slices and sum_bytes".to_owned(),
-                        fix: "name slices_from when you create the run, or its successor",
-                    })
-                }
-                _ => Ok(()),
-            },
-            None => Ok(()),
+        let scale = self.read_scale()?;
+        if scale.slices_from > 0 && (scale.slices == 0 || scale.sum_bytes == 0) {
+            return Err(ConfigError::Value {
+                field: "training.scale.slices_from",
+                found: scale.slices_from.to_string(),
+                bound: "0, in a run without training.scale.slices and sum_bytes".to_owned(),
+                fix: "name slices_from when you create the run, or its successor",
+            });
         }
+        Ok(())
     }
 }
 

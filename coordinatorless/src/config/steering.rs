@@ -108,15 +108,16 @@ pub fn read_value(text: &str) -> Result<Option<Value>, String> {
 }
 
 impl RunConfig {
-    pub fn steering(&self) -> SteeringConfig {
-        let table = self.training.get(STEERING).cloned();
-        table.and_then(|table| table.try_into().ok()).unwrap_or_default()
+    pub(crate) fn read_steering(&self) -> Result<SteeringConfig, ConfigError> {
+        let read = |table| read_table("training.steering", table);
+        self.training.get(STEERING).map_or(Ok(SteeringConfig::default()), read)
     }
 
     /// Returns a setting by its full key, such as `timing.train_secs`.
     pub fn value(&self, key: &str) -> Option<Value> {
         // The file leaves out some settings of these tables, or the whole table.
-        let mut own = self.scale().describe().into_iter().chain(self.steering().describe());
+        let typed = self.to_typed();
+        let mut own = typed.scale.describe().into_iter().chain(typed.steering.describe());
         if let Some(setting) = own.find(|setting| setting.key == key) {
             return Value::try_from(setting.value).ok();
         }
@@ -148,10 +149,7 @@ impl RunConfig {
     }
 
     pub(super) fn check_steering(&self) -> Result<(), ConfigError> {
-        let Some(table) = self.training.get(STEERING) else {
-            return Ok(());
-        };
-        let steering: SteeringConfig = read_table("training.steering", table)?;
+        let steering = self.read_steering()?;
         if steering.open && self.verification.audit_permille == 0 {
             let bound = "false, in a run without audits (verification.audit_permille = 0)".to_owned();
             let fix = "turn audits on, because only they can confirm a stranger's work";

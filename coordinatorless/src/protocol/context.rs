@@ -27,8 +27,7 @@ use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
 use crate::chain::sums::seats::{SUMMERS, Seats};
 use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
-use crate::config::steering::SteeringConfig;
-use crate::config::{Rules, RunConfig, TimingConfig};
+use crate::config::{Rules, RunConfig, TypedSettings};
 use crate::notice::Notice;
 use crate::spread::Neighbours;
 use crate::types::*;
@@ -53,12 +52,8 @@ const REMINDED_VOTERS: usize = 8;
 pub(super) struct Context {
     /// The run's first settings.
     pub config: Arc<RunConfig>,
-    /// The deadlines of the round in progress.
-    pub timing: TimingConfig,
-    /// The stewards of the round in progress.
-    pub steering: SteeringConfig,
-    /// The last amendment that `timing` and `steering` contain.
-    pub amended: Hash,
+    /// The settings of the round in progress.
+    pub settings: Arc<TypedSettings>,
     /// The newest protocol that this peer's program knows.
     pub newest_protocol: u16,
     pub keys: Keys,
@@ -98,15 +93,6 @@ pub(super) struct Context {
 impl Context {
     pub fn me(&self) -> PeerId {
         self.keys.id()
-    }
-
-    /// Takes the settings of the round after `chain`.
-    pub fn follow_charter(&mut self) {
-        let last = self.chain.charter().last_id();
-        if std::mem::replace(&mut self.amended, last) != last {
-            let settings = self.chain.settings(&self.config);
-            (self.timing, self.steering) = (settings.timing.clone(), settings.steering());
-        }
     }
 
     /// The rules of the round in progress.

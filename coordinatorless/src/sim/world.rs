@@ -66,7 +66,7 @@ use crate::chain::speed_tests::Key;
 use crate::chain::trace_proof::{OpeningWindow, Traces};
 use crate::chain::{ChainState, StateCache};
 use crate::config::Rules;
-use crate::config::scale::SCALE;
+use crate::config::scale::{SCALE, ScaleConfig};
 use crate::config::steering::STEERING;
 use crate::config::steering::keys;
 use crate::config::{END_TOKENS, RunConfig};
@@ -257,6 +257,7 @@ enum Item {
 pub(super) struct World {
     scenario: Scenario,
     config: Arc<RunConfig>,
+    scale: ScaleConfig,
     genesis: ChainState,
     cache: Arc<StateCache>,
     rng: ChaCha12Rng,
@@ -361,6 +362,7 @@ impl World {
         let trouble = conditions.slices.clone().unwrap_or_default();
         let mut world = Self {
             genesis: ChainState::genesis(&config),
+            scale: config.to_typed().scale,
             config,
             cache: Arc::default(),
             rng: ChaCha12Rng::seed_from_u64(scenario.seed),

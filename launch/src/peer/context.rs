@@ -91,7 +91,7 @@ impl RunContext {
             run,
             charters: Charters::default(),
             start,
-            sets: Sets::new(dir.data(), run, data.manifest().clone(), config.mix()),
+            sets: Sets::new(dir.data(), run, data.manifest().clone(), config.to_typed().mix),
             layout: model.trained_layout(&training),
             agreed: model.agreed_layout(&training),
             codec: codec_of(&model, &training)?,
@@ -179,12 +179,12 @@ impl RunContext {
     /// # Errors
     /// A part of the text is not on this machine, and no peer delivers it in time.
     pub fn batch(&self, index: BatchIndex, deadline: Instant) -> Result<Vec<Vec<u32>>> {
-        self.batches(&self.config.mix()).tokens(index, deadline)
+        self.batches(&self.config.to_typed().mix).tokens(index, deadline)
     }
 
     /// Starts to fetch the text of these batches in the background, before training needs it.
     pub fn fetch_ahead(&self, batches: impl IntoIterator<Item = BatchIndex>) {
-        self.batches(&self.config.mix()).fetch_ahead(batches);
+        self.batches(&self.config.to_typed().mix).fetch_ahead(batches);
     }
 
     /// Returns the indices of a batch's sequences within the training data of a run with one set.

@@ -23,8 +23,10 @@ impl RunContext {
     /// # Errors
     /// See [`Self::apply`].
     pub(crate) fn advance(&self, agreed: &mut [f32], step: &RecordWithShards) -> Result<Vec<f32>> {
-        let (record, share) = (&step.decided.record, self.config.scale().first_momentum);
-        let has_snapshot = record.slot.round.0.is_multiple_of(self.config.storage.snapshot_rounds);
+        let slot = step.decided.record.slot;
+        let charter = self.charters().of(slot.branch);
+        let share = charter.typed_settings(&self.config, slot.round).scale.first_momentum;
+        let has_snapshot = slot.round.0.is_multiple_of(self.config.storage.snapshot_rounds);
         let momentum = (share > 0.0 && !has_snapshot).then(|| FirstMomentum::before(&self.layout, agreed));
         self.apply(agreed, step)?;
         Ok(momentum.map_or_else(Vec::new, |momentum| momentum.after(agreed, share)))

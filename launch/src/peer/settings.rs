@@ -4,7 +4,7 @@
 use anyhow::{Context, Result};
 use coordinatorless::chain::charter::Charter;
 use coordinatorless::chain::scale::size_for;
-use coordinatorless::config::RunConfig;
+use coordinatorless::config::{RunConfig, TypedSettings};
 use coordinatorless::types::Round;
 use trainer::aggregate::Filter;
 use trainer::codec::{AnyCodec, Slices};
@@ -20,6 +20,7 @@ use crate::trainer_config::trainer_of;
 #[non_exhaustive]
 pub struct Settings {
     pub config: RunConfig,
+    pub(crate) typed: TypedSettings,
     pub training: TrainingConfig,
     /// The codec of this round.
     pub codec: AnyCodec,
@@ -47,9 +48,10 @@ impl Settings {
     /// # Errors
     /// This program cannot train the run.
     pub fn with_members(first: &RunConfig, members: u64) -> Result<Self> {
-        let (mut config, added) = (first.clone(), first.scale().member_batches.saturating_mul(members));
+        let scale = first.to_typed().scale;
+        let (mut config, added) = (first.clone(), scale.member_batches.saturating_mul(members));
         config.membership.round_batches = config.membership.round_batches.max(added);
-        let (size, from) = (size_for(members), first.scale().slices_from);
+        let (size, from) = (size_for(members), scale.slices_from);
         Self::with_size(config, 1, size, from > 0 && size >= size_for(from))
     }
 
@@ -58,7 +60,8 @@ impl Settings {
         let planned = codec_of(&model, &training)?
             .in_round(&training, training_round)
             .into_owned();
-        let scale = config.scale();
+        let typed = config.to_typed();
+        let scale = typed.scale;
         let slices = is_sliced.then(|| slices_for(&planned, &scale, size, training_round));
         let slices = slices.map(|slices| slices.context("training.scale.slices does not suit the model"));
         let slices = slices.transpose()?;
@@ -75,6 +78,7 @@ impl Settings {
         }
         Ok(Self {
             config,
+            typed,
             training,
             codec,
             slices,
@@ -97,7 +101,7 @@ impl Settings {
 
     /// Returns the factor on the outer rate for contributions of so many tokens each.
     pub(crate) fn outer_factor(&self, tokens: &[u64]) -> f64 {
-        outer_factor(&self.planned, &self.codec, tokens, self.config.scale().outer_noise)
+        outer_factor(&self.planned, &self.codec, tokens, self.typed.scale.outer_noise)
     }
 }
 

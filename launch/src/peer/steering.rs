@@ -109,7 +109,7 @@ impl Voter {
         let context = self.setup.context.clone();
         let (settings, mut open) = (chain.settings(&context.config), self.setup.steering.open());
         open.retain(|one| !withdrawal::is_withdrawal(&one.amendment, &settings));
-        let steering = settings.steering();
+        let steering = &chain.typed_settings(&context.config).steering;
         let mut shown = Amendments::default();
         shown.follows = self.setup.follows.clone().unwrap_or_else(|| steering.stewards.clone());
         let elapsed = micros(self.began.0.elapsed().as_secs_f64());
@@ -134,7 +134,7 @@ impl Voter {
         let open: Vec<Hash> = open.iter().map(|one| one.id).collect();
         let passed: Vec<Hash> = shown.passed.iter().map(|one| one.motion.id).collect();
         self.setup.steering.submit(self.outbox.messages(&open, &passed));
-        (shown.stewards, shown.paused) = (steering.stewards, chain.is_paused());
+        (shown.stewards, shown.paused) = (steering.stewards.clone(), chain.is_paused());
         shown.discarded_tokens = chain.agreed.tokens - chain.model_tokens();
         shown.end_tokens = chain.end_tokens(&context.config);
         if shown != self.shown {

@@ -3,7 +3,8 @@
 //! the same assignment.
 
 use super::members::{MEAN_SPEED, Member, MemberStatus};
-use crate::config::RunConfig;
+pub use crate::compat::quotas;
+use crate::config::MembershipConfig;
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
 
@@ -131,7 +132,12 @@ fn split(range: DataRange, at_most: u64) -> (DataRange, Option<DataRange>) {
 /// The number of batches for each member that trains in `round`, in the order of assignment. Members that missed the
 /// fewest rounds come first, so they get the batches that others did not deliver in earlier rounds.
 /// `has_probation` says whether the run limits members without confirmed work ([`crate::chain::weights`]).
-pub fn quotas(config: &RunConfig, members: &[Member], round: Round, has_probation: bool) -> Vec<(PeerId, u64)> {
+pub(crate) fn share_batches(
+    sizes: &MembershipConfig,
+    members: &[Member],
+    round: Round,
+    has_probation: bool,
+) -> Vec<(PeerId, u64)> {
     let mut ready: Vec<&Member> = members
         .iter()
         .filter(|member| member.status == MemberStatus::Active && member.joined <= round)
@@ -155,13 +161,13 @@ pub fn quotas(config: &RunConfig, members: &[Member], round: Round, has_probatio
         limit_group(&mut speeds, |member| !member.is_confirmed(), limit);
     }
     let total = speeds.iter().map(|(_, speed)| speed).sum::<u128>().max(1);
-    let batches = u128::from(config.membership.round_batches);
+    let batches = u128::from(sizes.round_batches);
     speeds
         .into_iter()
         .map(|(member, speed)| {
             let share = (batches * speed + total / 2) / total;
             let share = u64::try_from(share).unwrap_or(u64::MAX);
-            (member.id, share.clamp(1, config.membership.max_quota))
+            (member.id, share.clamp(1, sizes.max_quota))
         })
         .collect()
 }

@@ -119,7 +119,7 @@ pub fn with_pass(join: Join, guest: Guest) -> Join {
 impl RunConfig {
     /// Makes a new run private, with its founders as the inviters, unless it names inviters already.
     pub fn invite_by_founders(&mut self) {
-        if !self.steering().inviters.is_empty() {
+        if !self.to_typed().steering.inviters.is_empty() {
             return;
         }
         let steering = self.training.entry(STEERING).or_insert_with(|| Table::new().into());
@@ -139,8 +139,7 @@ impl ChainState {
     /// The list by which the next record checks passes, in a private run or an open one; `None` if the run has no inviters.
     #[doc(hidden)]
     pub fn passes(&self, config: &RunConfig) -> Option<GuestList> {
-        let amended = self.amended(|amended| amended.inviters.clone());
-        let inviters = BTreeSet::from_iter(amended.unwrap_or_else(|| config.steering().inviters));
+        let inviters = BTreeSet::from_iter(self.typed_settings(config).steering.inviters.clone());
         if inviters.is_empty() {
             return None;
         }

@@ -4,9 +4,7 @@
 //! The size is the number of members that have worked lately, rounded up to 4, 6, 8, 12, 16, 24 and so on. It rises at
 //! once, because a line that is too full stops the run. It falls only when half of the members are gone.
 
-use std::borrow::Cow;
-
-use super::assignment::{Assignment, normalise_among, quotas};
+use super::assignment::{Assignment, normalise_among, share_batches};
 use super::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
@@ -77,9 +75,8 @@ impl ChainState {
     /// Returns the quotas of the next round, in the order of assignment. An open run's strangers add their batches to those that
     /// its trusted members share (R38).
     fn next_quotas(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
-        let config = self.quota_settings(first);
         let Some(trusted) = self.ledger.trusted() else {
-            return self.scaled_quotas(first, config, &self.agreed.members);
+            return self.scaled_quotas(first, &self.agreed.members);
         };
         let active = self
             .agreed
@@ -87,10 +84,10 @@ impl ChainState {
             .iter()
             .filter(|one| one.status == MemberStatus::Active);
         let (trusted, strangers): (Vec<_>, Vec<_>) = active.partition(|one| trusted.binary_search(&one.id).is_ok());
-        let scale = self.charter().scale(first, self.agreed.round.next());
-        let strangers = self.strangers_quotas(first, strangers, config.membership.largest_quota(&scale));
+        let settings = self.typed_settings(first);
+        let strangers = self.strangers_quotas(first, strangers, settings.membership.largest_quota(&settings.scale));
         let trusted: Vec<Member> = trusted.into_iter().cloned().collect();
-        [self.scaled_quotas(first, config, &trusted), strangers].concat()
+        [self.scaled_quotas(first, &trusted), strangers].concat()
     }
 
     /// Keeps the mean speed of the members that share the batches of a round.
@@ -100,22 +97,20 @@ impl ChainState {
         normalise_among(&mut self.agreed.members, shares);
     }
 
-    /// Shares the batches of the next round among `members` (R7), in the order of assignment. `config` has that round's sizes of quotas.
+    /// Shares the batches of the next round among `members` (R7), in the order of assignment.
     ///
     /// Members on probation get a quarter of all batches, so they add at most a third to those of the others. Invented work
     /// thus cannot outgrow real work, however large `member_batches` is. Every other member gets at least the batches that
     /// it adds: its relative speed cannot recover from missed rounds while all members finish their quotas.
-    fn scaled_quotas(&self, first: &RunConfig, mut config: Cow<RunConfig>, members: &[Member]) -> Vec<(PeerId, u64)> {
-        let next = self.agreed.round.next();
-        let most = self.charter().scale(first, next).member_batches;
-        let added = self.added_batches(first, members, most.min(config.membership.max_quota));
+    fn scaled_quotas(&self, first: &RunConfig, members: &[Member]) -> Vec<(PeerId, u64)> {
+        let (settings, next) = (self.typed_settings(first), self.agreed.round.next());
+        let (mut sizes, most) = (settings.membership.clone(), settings.scale.member_batches);
+        let added = self.added_batches(first, members, most.min(sizes.max_quota));
         let trusted: u64 = added.iter().map(|(_, batches)| batches).sum();
         let on_probation = (members.iter().filter_map(|one| self.lately(one)).count() - added.len()) as u64;
         let all = trusted + (on_probation * most).min(trusted / 3);
-        if all > config.membership.round_batches {
-            config.to_mut().membership.round_batches = all;
-        }
-        let mut quotas = quotas(&config, members, next, self.agreed.has_probation);
+        sizes.round_batches = sizes.round_batches.max(all);
+        let mut quotas = share_batches(&sizes, members, next, self.agreed.has_probation);
         for (id, quota) in &mut quotas {
             let own = added
                 .binary_search_by_key(id, |(id, _)| *id)
@@ -128,7 +123,7 @@ impl ChainState {
     /// Sets the size for the next round.
     pub(in crate::chain) fn update_size(&mut self, first: &RunConfig) {
         let (charter, next) = (self.charter(), self.agreed.round.next());
-        let scale = charter.scale(first, next);
+        let scale = self.typed_settings(first).scale;
         if (scale.line_mbit == 0.0 && scale.slices == 0) || self.is_idle(first) {
             return;
         }

@@ -230,7 +230,7 @@ impl ChainState {
         let mut free = self.max_members(config).saturating_sub(self.active().count());
         let mut small = self.displaceable(config);
         small.retain(|(_, id)| !changes(id));
-        let window = u128::from(micros(self.settings(config).timing.train_secs).max(1));
+        let window = u128::from(micros(self.typed_settings(config).timing.train_secs).max(1));
         for signed in results {
             let (id, Application { join, proof }) = (signed.applicant, signed.application);
             let wants_place = !changes(&id) && self.member(&id).is_none_or(|one| one.status == MemberStatus::Inactive);

@@ -61,8 +61,7 @@ impl ChainState {
     /// Whether strangers may join by the entry test in the next round.
     #[doc(hidden)]
     pub fn is_open(&self, first: &RunConfig) -> bool {
-        self.amended(|amended| amended.open)
-            .unwrap_or_else(|| first.steering().open)
+        self.typed_settings(first).steering.open
     }
 
     /// Whether the run is open, or has been.

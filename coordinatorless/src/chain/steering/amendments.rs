@@ -23,7 +23,7 @@ use crate::chain::membership::scale::size_for;
 use crate::chain::state::ChainState;
 use crate::chain::violation::RuleViolation;
 use crate::config::steering::{check_amendable, keys, needs_vote_by_hand};
-use crate::config::{PROTOCOL, RunConfig};
+use crate::config::{PROTOCOL, RunConfig, TypedSettings};
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
 use crate::wire::{Canonical, Keys, Scheme, Signed};
@@ -174,11 +174,11 @@ impl Record {
 /// Whether a majority that returns could not undo an amendment, or would be at the mercy of its authors. A minority
 /// that goes on alone has all the weight of its branch, so it must not pass such an amendment. It may pause and end the run
 /// if it `may_finish`.
-fn outlasts_minority(amendment: &Amendment, before: &RunConfig, after: &RunConfig, may_finish: bool) -> bool {
-    let ends_sooner = !may_finish && after.end_tokens().unwrap_or(u64::MAX) < before.end_tokens().unwrap_or(u64::MAX);
-    let (mut old, new) = (before.steering(), after.steering());
+fn outlasts_minority(amendment: &Amendment, before: &TypedSettings, after: &TypedSettings, may_finish: bool) -> bool {
+    let ends_sooner = !may_finish && after.end_tokens.unwrap_or(u64::MAX) < before.end_tokens.unwrap_or(u64::MAX);
+    let (mut old, new) = (before.steering.clone(), &after.steering);
     old.paused = new.paused && (old.paused || may_finish);
-    amendment.needs_votes_by_hand() || amendment.sets(keys::PROTOCOL) || ends_sooner || old != new
+    amendment.needs_votes_by_hand() || amendment.sets(keys::PROTOCOL) || ends_sooner || old != *new
 }
 
 /// The number of rounds for which an amendment may be open.
@@ -217,8 +217,8 @@ impl ChainState {
         if amendment.only_pauses() && self.is_paused() {
             return Err("the run is paused already".to_owned());
         }
-        let present = self.settings(first);
-        let following = batches::consequences(&present, self.agreed.next_batch, &amendment.set)?;
+        let present = self.typed_settings(first);
+        let following = batches::consequences(self, first, &amendment.set)?;
         let added: usize = following.iter().map(|setting| setting.to_canonical().len()).sum();
         let is_full = charter.to_canonical().len() + amendment.to_canonical().len() + added > MAX_CHARTER;
         if is_full && !(self.is_paused() && amendment.only_sets_paused(false)) {
@@ -228,8 +228,9 @@ impl ChainState {
         if !amendment.restore.is_none_or(is_earlier) {
             return Err("it goes back to a round that is not over yet".to_owned());
         }
-        sets::check(&present, self.agreed.next_batch, &amendment.set)?;
-        let amended = present.with(amendment.set.iter().chain(&following))?;
+        sets::check(&present.mix, self.agreed.next_batch, &amendment.set)?;
+        let amended = self.settings(first).with(amendment.set.iter().chain(&following))?;
+        let typed = amended.to_typed();
         if amendment.sets(keys::PROTOCOL) && present.protocol.checked_add(1) != Some(amended.protocol) {
             return Err(format!(
                 "protocol {} does not follow protocol {}",
@@ -238,7 +239,7 @@ impl ChainState {
         }
         let orphaned = self.orphaned_in(first);
         let may_finish = orphaned.is_some_and(|round| round <= next);
-        if self.agreed.contested.is_some() && outlasts_minority(amendment, &present, &amended, may_finish) {
+        if self.agreed.contested.is_some() && outlasts_minority(amendment, &present, &typed, may_finish) {
             let until = orphaned.map_or(String::new(), |round| format!(" before round {round}"));
             return Err(format!(
                 "while a minority goes on alone, it can change training, but cannot pause or end the run{until}, or change its members, stewards, audits or protocol"
@@ -250,7 +251,7 @@ impl ChainState {
         };
         known.validate().map_err(|error| error.to_string())?;
         let places = limits::max_commits(amended.storage.max_contribution_bytes);
-        let (from, size) = (amended.scale().slices_from, charter.size(self.agreed.round.next()));
+        let (from, size) = (typed.scale.slices_from, charter.size(self.agreed.round.next()));
         let stays_sliced = (1..=places as u64).contains(&from) && size >= size_for(from);
         if (amendment.sets(keys::MAX_CONTRIBUTION) || (amendment.sets(keys::SLICES_FROM) && !stays_sliced))
             && places < self.active().count().saturating_add(self.limits(first).changes)
@@ -259,7 +260,7 @@ impl ChainState {
                 "a record could count only {places} such long contributions, which is too few for this run's members"
             ));
         }
-        let barred = amended.steering().barred;
+        let barred = typed.steering.barred;
         if self.agreed.weights.iter().all(|(id, _)| barred.contains(id)) {
             return Err("it would remove all voters".to_owned());
         }
@@ -279,7 +280,7 @@ impl ChainState {
 
     /// Whether this key may propose an amendment: that of a steward or an established voter.
     pub fn may_propose(&self, first: &RunConfig, id: &PeerId) -> bool {
-        self.is_established(id) || self.settings(first).steering().stewards.contains(id)
+        self.is_established(id) || self.typed_settings(first).steering.stewards.contains(id)
     }
 
     /// The members whose ballots count in the next record, with their weights, sorted. In an idle run, those that have
@@ -380,7 +381,7 @@ impl ChainState {
         let discarded = amendment
             .restore
             .map(|old| self.agreed.tokens.saturating_sub(old.tokens));
-        let following = batches::consequences(&self.settings(first), self.agreed.next_batch, &amendment.set)
+        let following = batches::consequences(self, first, &amendment.set)
             .unwrap_or_else(|reason| unreachable!("an amendment passes only with a valid size: {reason}"));
         if !following.is_empty() {
             self.agreed.retry_queue.clear();

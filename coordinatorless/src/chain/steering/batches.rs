@@ -5,15 +5,15 @@
 //! stage keeps its place in the text, and so gets another first batch.
 
 use super::sets::{STAGE, is_data_key};
+use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::config::mix::{BATCHES, batch_size};
 use crate::config::steering::{keys, read_value};
-use crate::types::BatchIndex;
 
-/// Returns the settings that follow from an amendment's `set` if it passes before the batch `next`; none if it keeps the size.
+/// Returns the settings that follow from an amendment's `set` if it passes at `state`; none if it keeps the size.
 pub(in crate::chain) fn consequences(
-    present: &RunConfig,
-    next: BatchIndex,
+    state: &ChainState,
+    first: &RunConfig,
     set: &[(String, String)],
 ) -> Result<Vec<(String, String)>, String> {
     let Some((_, text)) = set.iter().find(|(key, _)| key == keys::BATCH_SEQUENCES) else {
@@ -22,8 +22,8 @@ pub(in crate::chain) fn consequences(
     if set.iter().any(|(key, _)| is_data_key(key)) {
         return Err("the size of a batch and the mix of texts need an amendment each".to_owned());
     }
-    let size = batch_size(&read_value(text)?.ok_or("a batch needs a size")?, present.data.seq_len)?;
-    let mix = present.mix();
+    let size = batch_size(&read_value(text)?.ok_or("a batch needs a size")?, first.data.seq_len)?;
+    let (mix, next) = (&state.typed_settings(first).mix, state.agreed.next_batch);
     let planned = || mix.stages().filter(|(from, _)| *from > next);
     let mut all = vec![(format!("training.{BATCHES}.{next}"), size.to_string())];
     all.extend(planned().map(|(from, _)| (format!("{STAGE}{from}"), String::new())));

@@ -5,16 +5,16 @@
 //! [`ChainState`] take these first settings, and consult the charter themselves.
 
 use std::borrow::Cow;
-use std::sync::OnceLock;
+use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::amended::Amended;
+use super::decoded::{self, BLANK, Decoded};
 use crate::chain::membership::scale::{FIRST_SIZE, size_for};
 use crate::chain::money::ledger::Pay;
 use crate::chain::state::ChainState;
-use crate::config::scale::{ScaleConfig, Slicing};
-use crate::config::{Rules, RunConfig};
+use crate::config::scale::Slicing;
+use crate::config::{Rules, RunConfig, TypedSettings};
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
 
@@ -70,20 +70,8 @@ pub struct Charter {
     /// Each size (R34) with its first round, oldest first.
     sizes: Vec<(Round, u64)>,
     #[rkyv(with = rkyv::with::Skip)]
-    parsed: Parsed,
+    decoded: Decoded,
 }
-
-/// The settings before the first amendment of a charter, and after each. They are parsed once, and never stored.
-#[derive(Clone, Debug, Default)]
-struct Parsed(OnceLock<Option<Vec<Amended>>>);
-
-impl PartialEq for Parsed {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for Parsed {}
 
 impl Charter {
     /// All amendments, oldest first.
@@ -116,6 +104,13 @@ impl Charter {
         }
     }
 
+    /// Returns the settings of `round` in their types. They are decoded once for each amendment.
+    #[doc(hidden)]
+    pub fn typed_settings(&self, first: &RunConfig, round: Round) -> Arc<TypedSettings> {
+        self.decoded
+            .after(first, self.in_force(round).iter().map(|one| &one.set))
+    }
+
     /// Returns the number that `round` would have in a run without pauses. Settings that change from round to round
     /// follow this number.
     pub fn training_round(&self, round: Round) -> u64 {
@@ -143,19 +138,7 @@ impl Charter {
 
     /// The most bytes of a contribution to `round`.
     pub fn max_contribution_bytes(&self, first: &RunConfig, round: Round) -> u64 {
-        let amended = self.amended(round).max_contribution_bytes;
-        amended.unwrap_or(first.storage.max_contribution_bytes)
-    }
-
-    /// Returns the table `[training.scale]` of `round`, as far as the chain reads it.
-    pub(in crate::chain) fn scale(&self, first: &RunConfig, round: Round) -> ScaleConfig {
-        let (first, amended) = (first.scale(), self.amended(round));
-        ScaleConfig {
-            member_batches: amended.member_batches.unwrap_or(first.member_batches),
-            line_mbit: amended.line_mbit.unwrap_or(first.line_mbit),
-            slices_from: amended.slices_from.unwrap_or(first.slices_from),
-            ..first
-        }
+        self.typed_settings(first, round).storage.max_contribution_bytes
     }
 
     /// The number of members for which the contributions to `round` are made ([`crate::chain::scale`]).
@@ -166,7 +149,7 @@ impl Charter {
 
     /// The slices of `round`, if the run is large enough to sum by slice (R35).
     pub fn slicing(&self, first: &RunConfig, round: Round) -> Option<Slicing> {
-        let scale = self.scale(first, round);
+        let scale = self.typed_settings(first, round).scale;
         let from = scale.slices_from;
         (from > 0 && scale.slices > 0 && self.size(round) >= size_for(from)).then_some(Slicing {
             count: scale.slices as usize,
@@ -192,44 +175,23 @@ impl Charter {
         Self {
             passed: self.passed.clone(),
             sizes: [kept, &[(round, size)]].concat(),
-            parsed: self.parsed.clone(),
+            decoded: self.decoded.clone(),
         }
-    }
-
-    fn parsed(&self) -> Option<&[Amended]> {
-        let parse = || {
-            let mut all = vec![Amended::default()];
-            for passed in &self.passed {
-                all.push(all.last()?.clone().with(&passed.set)?);
-            }
-            Some(all)
-        };
-        self.parsed.0.get_or_init(parse).as_deref()
     }
 
     /// Whether every setting that the chain reads has its type.
     pub(in crate::chain) fn is_readable(&self) -> bool {
-        self.parsed().is_some()
-    }
-
-    /// Returns what amendments have changed before `round`.
-    pub(in crate::chain) fn amended(&self, round: Round) -> &Amended {
-        let all = self.parsed();
-        &all.unwrap_or_else(|| unreachable!("amendments and stored states are checked"))[self.in_force(round).len()]
+        self.passed.iter().all(|one| decoded::is_readable(&one.set))
     }
 
     /// The rules of `round`.
     pub(crate) fn rules(&self, first: &RunConfig, round: Round) -> Rules {
-        Rules::of(self.amended(round).protocol.unwrap_or(first.protocol))
+        Rules::of(self.typed_settings(first, round).protocol)
     }
 
     /// The tokens in a batch of `round`.
     pub(crate) fn batch_tokens(&self, first: &RunConfig, round: Round) -> u64 {
-        let sequences = self
-            .amended(round)
-            .batch_sequences
-            .unwrap_or(first.data.batch_sequences);
-        u64::from(sequences) * u64::from(first.data.seq_len)
+        self.typed_settings(first, round).mix.batch_sequences() * u64::from(first.data.seq_len)
     }
 
     pub(in crate::chain) fn with(&self, passed: Passed) -> Self {
@@ -237,7 +199,7 @@ impl Charter {
         Self {
             passed,
             sizes: self.sizes.clone(),
-            parsed: Parsed::default(),
+            decoded: Decoded::default(),
         }
     }
 }
@@ -260,7 +222,7 @@ impl ChainState {
 
     /// The protocol of the next round.
     pub fn protocol(&self, first: &RunConfig) -> u16 {
-        self.amended(|amended| amended.protocol).unwrap_or(first.protocol)
+        self.typed_settings(first).protocol
     }
 
     /// The rules of the next round.
@@ -279,42 +241,29 @@ impl ChainState {
         self.charter().batch_tokens(first, self.agreed.round.next())
     }
 
-    /// Reads one of the next round's amended settings.
-    pub(in crate::chain) fn amended<T>(&self, read: impl FnOnce(&Amended) -> T) -> T {
-        read(self.charter().amended(self.agreed.round.next()))
+    /// Returns the settings of the next round in their types.
+    #[doc(hidden)]
+    pub fn typed_settings(&self, first: &RunConfig) -> Arc<TypedSettings> {
+        self.charter().typed_settings(first, self.agreed.round.next())
     }
 
     /// The number of tokens in the model at which training ends (R31).
     pub fn end_tokens(&self, first: &RunConfig) -> Option<u64> {
-        self.amended(|amended| amended.end_tokens)
-            .unwrap_or_else(|| first.end_tokens())
+        self.typed_settings(first).end_tokens
     }
 
     /// Whether an amendment has paused the run.
     pub fn is_paused(&self) -> bool {
-        self.amended(|amended| amended.paused)
+        self.typed_settings(&BLANK).steering.paused
     }
 
     /// The keys that an amendment has barred from the run.
     pub fn barred(&self) -> Vec<PeerId> {
-        self.amended(|amended| amended.barred.clone())
+        self.typed_settings(&BLANK).steering.barred.clone()
     }
 
     /// The bound on the traces of an audit of `round`.
     pub fn trace_bound(&self, first: &RunConfig, round: Round) -> f64 {
-        let amended = self.charter().amended(round).trace_bound;
-        amended.unwrap_or(first.verification.trace_bound)
-    }
-
-    /// Returns `first` with the next round's sizes of quotas. This is faster than [`Self::settings`].
-    pub(in crate::chain) fn quota_settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
-        let mut config = Cow::Borrowed(first);
-        if let Some(batches) = self.amended(|amended| amended.round_batches) {
-            config.to_mut().membership.round_batches = batches;
-        }
-        if let Some(quota) = self.amended(|amended| amended.max_quota) {
-            config.to_mut().membership.max_quota = quota;
-        }
-        config
+        self.charter().typed_settings(first, round).verification.trace_bound
     }
 }

@@ -7,8 +7,7 @@
 //!
 //! Each set costs every member at least one block of 1 MiB in a round.
 
-use crate::config::RunConfig;
-use crate::config::mix::{MAX_STAGES, NOW, batch_of, check_name};
+use crate::config::mix::{MAX_STAGES, Mix, NOW, batch_of, check_name};
 use crate::notice::printable;
 use crate::types::BatchIndex;
 
@@ -21,13 +20,8 @@ pub fn is_data_key(key: &str) -> bool {
     key.starts_with(SET) || key.starts_with(STAGE)
 }
 
-/// Checks the keys of an amendment against the `present` settings. [`RunConfig::validate`] checks their values.
-pub(in crate::chain) fn check(
-    present: &RunConfig,
-    next_batch: BatchIndex,
-    set: &[(String, String)],
-) -> Result<(), String> {
-    let mix = present.mix();
+/// Checks the keys of an amendment against the present mix. `RunConfig::validate` checks their values.
+pub(in crate::chain) fn check(mix: &Mix, next_batch: BatchIndex, set: &[(String, String)]) -> Result<(), String> {
     for name in set.iter().filter_map(|(key, _)| key.strip_prefix(SET)) {
         check_name(name)?;
         if mix.set(name).is_some() {

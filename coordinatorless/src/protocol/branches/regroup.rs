@@ -231,7 +231,7 @@ impl Regrouping {
         if ctx.voters.quorum(weight) || !idle::may_regroup(ctx, &alive) {
             return false;
         }
-        let (time, membership) = (&ctx.timing, &ctx.config.membership);
+        let (time, membership) = (&ctx.settings.timing, &ctx.config.membership);
         let is_minority = weight.saturating_mul(2) < ctx.voters.total();
         let factor = if is_minority {
             membership.regroup_minority_factor

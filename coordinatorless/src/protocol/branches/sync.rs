@@ -227,7 +227,7 @@ pub(in crate::protocol) fn check_next(
 /// hears nobody yet, and liars could claim at once that only they are left. The others that it hears have no more weight
 /// than the branch, or one liar could lead them all away. And a peer with weight never follows members that have none.
 fn may_switch_to(ctx: &Context, peers: &Peers, share: u64) -> bool {
-    let time = &ctx.timing;
+    let time = &ctx.settings.timing;
     let overdue = micros(time.collect_secs + time.fetch_secs + ctx.config.membership.regroup_secs);
     if ctx.now < ctx.deadline.overdue_from() + overdue / 2 {
         return false;

@@ -46,8 +46,8 @@ impl EntryTest {
         }
         let challenge = *self.challenge.insert(ctx.chain.challenge());
         if !ctx.is_server && ctx.chain.needs_test(&ctx.config, &ctx.me()) && wants_place() {
-            let train = micros(ctx.timing.train_secs);
-            let time = micros(ctx.timing.collect_secs).saturating_sub(DELIVERY);
+            let train = micros(ctx.settings.timing.train_secs);
+            let time = micros(ctx.settings.timing.collect_secs).saturating_sub(DELIVERY);
             out.order_test(TestTask::Play {
                 round: ctx.height().1,
                 challenge,
@@ -120,7 +120,7 @@ impl EntryTest {
         let has_room = self.waiting.len() < MAX_APPLICATIONS + if ctx.is_member(&id) { MAX_MEMBERS } else { 0 };
         let is_wanted = self.is_running() && ctx.voters.weight_of(&ctx.me()) > 0 && !self.refused.contains(&id);
         // Liars could otherwise delay the round, and compute for longer than the others.
-        let is_in_time = ctx.now <= ctx.round_began + 2 * micros(ctx.timing.collect_secs);
+        let is_in_time = ctx.now <= ctx.round_began + 2 * micros(ctx.settings.timing.collect_secs);
         // The applicant may be a record behind or ahead, so an invalid application is no offence.
         if is_wanted
             && is_in_time
@@ -214,7 +214,7 @@ impl EntryTest {
 
     /// The results for this peer's proposal; `None` unless the applicants have had their time.
     pub fn results(&self, ctx: &Context) -> Option<Vec<SignedApplication>> {
-        let is_over = ctx.now >= ctx.round_began + micros(ctx.timing.train_secs);
+        let is_over = ctx.now >= ctx.round_began + micros(ctx.settings.timing.train_secs);
         (self.is_running() && is_over).then(|| self.accepted.values().cloned().collect())
     }
 

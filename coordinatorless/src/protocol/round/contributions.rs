@@ -71,7 +71,7 @@ impl Training {
         let Some(model_root) = ctx.model.filter(|_| self.local.is_none()) else {
             return;
         };
-        let until = ctx.now + micros(ctx.timing.train_secs);
+        let until = ctx.now + micros(ctx.settings.timing.train_secs);
         let task = ctx.chain.training_task(&ctx.config, &ctx.me(), until);
         if task.batches.is_empty() {
             return;
@@ -529,7 +529,7 @@ impl Contributions {
     /// Whether a record leaves out a contribution that had been available for `omission_secs` when the record arrived
     /// (no censorship, R12).
     pub fn is_omitted_by(&self, ctx: &Context, record: &Record, arrived: Micros) -> bool {
-        let patience = micros(ctx.timing.omission_secs);
+        let patience = micros(ctx.settings.timing.omission_secs);
         let named = |member: &PeerId| {
             record
                 .contributions

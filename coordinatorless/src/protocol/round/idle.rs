@@ -97,7 +97,7 @@ pub(in crate::protocol) fn may_regroup(ctx: &Context, alive: &[PeerId]) -> bool 
 /// Whether this peer should stop waiting for the end: it has had too few members for a record for as long as the run
 /// waits for absent ones.
 pub(in crate::protocol) fn is_stranded(ctx: &Context, peers: &Peers, now: Micros) -> bool {
-    let (config, time) = (&ctx.config, &ctx.timing);
+    let (config, time) = (&ctx.config, &ctx.settings.timing);
     if !ctx.chain.is_trained(config) || ctx.chain.has_ended(config) {
         return false;
     }

@@ -89,7 +89,7 @@ impl Leaving {
 
     /// Whether the first proposer of a hurried round has had enough time.
     pub fn is_proposal_overdue(&self, ctx: &Context) -> bool {
-        let patience = micros(ctx.timing.view_timeout_secs) + PROPOSER_GRACE;
+        let patience = micros(ctx.settings.timing.view_timeout_secs) + PROPOSER_GRACE;
         self.hurried_since.is_some_and(|since| ctx.now >= since + patience)
     }
 

@@ -130,7 +130,7 @@ impl Proposals {
         if (timer.branch, timer.round) != ctx.height() {
             return Vec::new();
         }
-        let due = ctx.deadline.at() + micros(ctx.timing.fetch_secs);
+        let due = ctx.deadline.at() + micros(ctx.settings.timing.fetch_secs);
         if timer.awaits_first_proposal() && ctx.deadline.has_moved() && ctx.now < due {
             return vec![Output::SetTimer(timer, due)];
         }
@@ -328,8 +328,8 @@ impl Proposals {
 
 fn timeouts(ctx: &Context) -> Timeouts {
     Timeouts {
-        propose_first: micros(ctx.timing.collect_secs + ctx.timing.fetch_secs),
-        view: micros(ctx.timing.view_timeout_secs),
+        propose_first: micros(ctx.settings.timing.collect_secs + ctx.settings.timing.fetch_secs),
+        view: micros(ctx.settings.timing.view_timeout_secs),
         view_delta: SECOND / 2,
     }
 }

@@ -124,8 +124,9 @@ impl OwnCheck {
             None => (sum.slot.round, half),
         };
         let is_late = ctx.chain.agreed.round.0 >= since.0.saturating_add(rounds);
-        self.finding
-            .or((is_late && ctx.now >= self.began + micros(ctx.timing.fetch_secs)).then_some(Finding::NotOpened))
+        self.finding.or(
+            (is_late && ctx.now >= self.began + micros(ctx.settings.timing.fetch_secs)).then_some(Finding::NotOpened),
+        )
     }
 }
 

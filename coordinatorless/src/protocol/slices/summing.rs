@@ -38,7 +38,7 @@ impl Summing {
         };
         let mut seats: Vec<OpenSeat> = (0..ctx.seats.slices()).filter_map(own).collect();
         seats.sort_by_key(|one| one.seat.1);
-        let deadline = Deadline::new(&ctx.timing, ctx.now);
+        let deadline = Deadline::new(&ctx.settings.timing, ctx.now);
         Self { seats, deadline }
     }
 

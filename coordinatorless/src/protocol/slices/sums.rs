@@ -99,11 +99,11 @@ impl Sums {
             .collect();
         let latest = ctx.deadline.latest();
         if contributions.available_count() > 0 {
-            let last = latest.saturating_sub(SUMMERS as u64 * micros(ctx.timing.collect_secs));
+            let last = latest.saturating_sub(SUMMERS as u64 * micros(ctx.settings.timing.collect_secs));
             self.follow_spreading(ctx, contributions, &hopeless, last);
         }
         let (since, until) = (self.spreading_since.unwrap_or(ctx.now), self.spreading_until);
-        let grace = micros(ctx.timing.fetch_secs).max(LEAST_GRACE) + until.saturating_sub(since) * 3 / 2;
+        let grace = micros(ctx.settings.timing.fetch_secs).max(LEAST_GRACE) + until.saturating_sub(since) * 3 / 2;
         let grace = grace.min(latest.saturating_sub(until) / SUMMERS as u64);
         let turns = hopeless.iter().enumerate().map(|(slice, hopeless)| {
             let mut turns = [0; SUMMERS + 1];
@@ -214,7 +214,7 @@ impl Sums {
         let judged_at = turns.filter(|_| !counted.is_empty()).fold(arrived, Micros::max);
         let is_old = |seat: Seat| {
             let since = self.announced.get(&seat).and_then(|one| one.usable_since);
-            since.is_some_and(|since| since + micros(ctx.timing.omission_secs) <= judged_at)
+            since.is_some_and(|since| since + micros(ctx.settings.timing.omission_secs) <= judged_at)
         };
         let omitted = self.chosen.iter().map(|(slice, rank)| (*slice, *rank));
         let omitted = omitted.filter(|(slice, rank)| *rank < ranks[*slice] && is_old((*slice, *rank)));

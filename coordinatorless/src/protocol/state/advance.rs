@@ -33,7 +33,7 @@ impl State {
     /// nothing.
     pub(in crate::protocol) fn start_round(&mut self, votes: bool) {
         let ctx = &mut self.ctx;
-        ctx.follow_charter();
+        ctx.settings = ctx.chain.typed_settings(&ctx.config);
         ctx.voters = Arc::new(ctx.chain.voters());
         ctx.topology = Topology::new(&ctx.chain, &ctx.voters, &ctx.me()).after(&ctx.topology);
         ctx.assignment = ctx.chain.assignment(&ctx.config);
@@ -42,7 +42,7 @@ impl State {
         // A member sends all sums once on average, and its own pieces take less.
         let slicing = ctx.chain.slicing(&ctx.config);
         let bytes = slicing.map_or(0, |slicing| 2 * slicing.count as u64 * slicing.sum_bytes);
-        ctx.deadline = Deadline::new(&ctx.timing, ctx.now).expecting(bytes);
+        ctx.deadline = Deadline::new(&ctx.settings.timing, ctx.now).expecting(bytes);
         ctx.observing = !votes;
         self.start_slices();
         self.peers.start_round(&self.ctx);

@@ -116,7 +116,7 @@ impl Amendments {
     /// taken, a steward or a heavier voter displaces the lightest author.
     fn make_room(&mut self, ctx: &Context, new: &Amendment) -> bool {
         let rank = |one: &Amendment| {
-            let is_steward = ctx.steering.stewards.contains(&one.author);
+            let is_steward = ctx.settings.steering.stewards.contains(&one.author);
             (is_steward, ctx.voters.weight_of(&one.author), one.expires, one.id())
         };
         let all = || self.open.values().map(|open| &open.amendment);
@@ -172,10 +172,10 @@ impl Amendments {
 
 /// Does the same as `ChainState::may_propose`, without reading the settings again.
 fn may_propose(ctx: &Context, id: &PeerId) -> bool {
-    ctx.chain.is_established(id) || ctx.steering.stewards.contains(id)
+    ctx.chain.is_established(id) || ctx.settings.steering.stewards.contains(id)
 }
 
 /// Whether a key's ballots are worth keeping and repeating. Anybody can make any number of members without work.
 fn may_vote(ctx: &Context, id: &PeerId) -> bool {
-    ctx.voters.weight_of(id) > 0 || ctx.chain.trusted_tokens(id) > 0 || ctx.steering.stewards.contains(id)
+    ctx.voters.weight_of(id) > 0 || ctx.chain.trusted_tokens(id) > 0 || ctx.settings.steering.stewards.contains(id)
 }

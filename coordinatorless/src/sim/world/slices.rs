@@ -25,7 +25,7 @@ struct Wanted {
 
 impl World {
     fn slice_count(&self) -> usize {
-        self.config.scale().slices as usize
+        self.scale.slices as usize
     }
 
     fn piece(one: &Contribution, (slice, count): (usize, usize), others: &[PeerId]) -> Wanted {
@@ -176,10 +176,7 @@ impl World {
                 (!found.is_empty()).then_some(Done::Fetched(one, found))
             }
             Job::Sum(mut sum, inputs) => {
-                (sum.shards, sum.len) = (
-                    self.right_shards(&self.peers[at].keys.id(), &sum),
-                    self.config.scale().sum_bytes,
-                );
+                (sum.shards, sum.len) = (self.right_shards(&self.peers[at].keys.id(), &sum), self.scale.sum_bytes);
                 self.lists
                     .insert(sum.inputs, crate::wire::Canonical::to_canonical(&inputs));
                 self.peers[at].disk.shards.insert(sum.inputs);
@@ -203,9 +200,7 @@ impl World {
     fn right_shards(&self, summer: &PeerId, sum: &Sum) -> Vec<Hash> {
         let seed = [&summer.0[..], &sum.inputs.0, &sum.slice.to_le_bytes()].concat();
         let shard = |at: u64| Hash::of(&[&seed[..], &at.to_le_bytes()].concat());
-        (0..self.config.scale().sum_bytes.div_ceil(MAX_SHARD))
-            .map(shard)
-            .collect()
+        (0..self.scale.sum_bytes.div_ceil(MAX_SHARD)).map(shard).collect()
     }
 
     /// Gives the result of a job to a peer's state. Summers may vanish around their announcement.

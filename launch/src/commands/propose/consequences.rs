@@ -38,7 +38,7 @@ impl Change<'_> {
             is_idle.then(|| format!("but {key} has no effect, because {why}"))
         }));
         lines.extend(self.for_run(&new));
-        lines.extend(self.for_members(&self.old.steering(), &self.new.steering()));
+        lines.extend(self.for_members(&self.old.to_typed().steering, &self.new.to_typed().steering));
         if [self.old, self.new].map(|config| Rules::of(config.protocol).trusts_members()) == [false, true] {
             lines.push("so points that wait for their first three audits become final without them, also those of former members".to_owned());
         }
@@ -83,13 +83,13 @@ impl Change<'_> {
                 "so the outer rate, with training.late, goes from {before:.3} to {after:.3} now"
             ));
         }
-        if self.new.scale().first_momentum > 0.0 && new.optimizer.momentum > old.optimizer.momentum {
+        if self.new.to_typed().scale.first_momentum > 0.0 && new.optimizer.momentum > old.optimizer.momentum {
             lines.push(
                 "so each round also follows the last update for longer (training.scale.first_momentum), which can harm the model"
                     .to_owned(),
             );
         }
-        let [before, after] = [self.old, self.new].map(|config| config.mix().batch_sequences());
+        let [before, after] = [self.old, self.new].map(|config| config.to_typed().mix.batch_sequences());
         if before != after {
             lines.push(format!(
                 "so a step takes about {:.2} times as long; members take as many steps as fit into timing.train_secs = {}",
@@ -139,7 +139,7 @@ impl Change<'_> {
 
     /// Returns whether something keeps a setting from acting, and what. `None`: nothing can.
     fn obstacle(&self, key: &str, training: &TrainingConfig) -> Option<(bool, &'static str)> {
-        let (kind, schedule, scale) = (training.optimizer.kind, &training.schedule, self.new.scale());
+        let (kind, schedule, scale) = (training.optimizer.kind, &training.schedule, self.new.to_typed().scale);
         let (is_dense, is_constant) = (
             !training.compression.codec().is_sparse(),
             schedule.shape == ScheduleShape::Constant,

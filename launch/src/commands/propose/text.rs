@@ -65,7 +65,7 @@ impl TextArgs {
         if !chain.may_propose(&first, &keys.id()) {
             return Ok(change);
         }
-        let (mix, next) = (chain.settings(&first).mix(), chain.agreed.next_batch);
+        let (mix, next) = (chain.typed_settings(&first).mix.clone(), chain.agreed.next_batch);
         if let Some(from) = self.from_batch.filter(|from| *from < next) {
             return Err(usage(format!(
                 "--from-batch {from}: at least {next}, because the batches before it are assigned"

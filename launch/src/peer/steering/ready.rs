@@ -50,7 +50,7 @@ pub fn check(
     }
     let longest = must_train(&new)?;
     let (batch, most) = (
-        new.mix().batch_sequences(),
+        new.to_typed().mix.batch_sequences(),
         MOST_GROWTH * u64::from(first.data.batch_sequences),
     );
     if batch > most && trainer_of(first)?.0.outline().is_some() {

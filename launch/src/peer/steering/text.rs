@@ -14,7 +14,7 @@ use crate::peer::resources::capacity::{must_fit_on_disk, text_on_disk};
 /// # Errors
 /// Nobody has a set, or it does not fit the run or this peer's disk.
 pub async fn fetch(context: &RunContext, dir: &PeerDir, amendment: &Amendment, amended: &RunConfig) -> Result<()> {
-    let mix = amended.mix();
+    let mix = amended.to_typed().mix;
     let is_new = |name: &str| amendment.sets(&format!("{SET}{name}"));
     let new: Vec<_> = mix.further_sets().filter(|(name, _)| is_new(name)).collect();
     for (name, proposed) in new {
