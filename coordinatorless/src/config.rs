@@ -18,10 +18,13 @@ pub mod setting;
 pub mod steering;
 mod typed;
 
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::setting::settings;
+use self::setting::{Setting, settings};
 use crate::evm::Address;
 use crate::notice::printable;
 use crate::types::{Hash, MAX_STEPS, PeerId, RunId};
@@ -40,8 +43,31 @@ pub const MAX_CONFIG: usize = 256 << 10;
 pub const END_TOKENS: &str = "end_tokens";
 pub(crate) const SKETCHED_STEPS: &str = "sketched_steps";
 
-/// The settings that the oldest protocol lacks, each with its first protocol. All lie within `[training]`.
-const SINCE: &str = include_str!("config/since.txt");
+/// First settings with nothing but defaults. Over these, a value can only come from an amendment.
+pub(crate) static BLANK: LazyLock<RunConfig> = LazyLock::new(|| {
+    let zeros = Hash::default();
+    let text = format!(
+        "protocol = 0\n name = ''\n nonce = ''\n genesis = []\n model = {{}}\n training = {{}}
+        data = {{ manifest = '{zeros}', sequences = 1, seq_len = 1, batch_sequences = 1, tokenizer = '' }}"
+    );
+    toml::from_str(&text).unwrap_or_else(|error| unreachable!("these settings are complete: {error}"))
+});
+
+/// The definitions of this crate's settings.
+static DEFINED: LazyLock<Vec<Setting>> = LazyLock::new(|| BLANK.to_typed().describe());
+
+/// Returns the keys that the oldest protocol lacks, each after its first protocol. All lie within `[training]`.
+fn later_keys() -> BTreeSet<(u16, &'static str)> {
+    let tables = ["training.data", "training.scale", "training.steering"].map(|key| (16, key));
+    let settings = DEFINED.iter().filter_map(|setting| Some((setting.since?, setting.key)));
+    settings.chain(tables).chain([(17, "training.batches")]).collect()
+}
+
+/// Returns whether a setting, named by its full key, came with a later protocol than this one.
+#[doc(hidden)]
+pub fn is_too_new(key: &str, protocol: u16) -> bool {
+    DEFINED.iter().any(|one| one.key == key && one.since > Some(protocol))
+}
 
 /// A run's configuration, the same for all its members.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -375,11 +401,11 @@ impl RunConfig {
 
     /// Refuses the settings that came with a later protocol than this run's.
     fn check_ages(&self) -> Result<(), ConfigError> {
-        for (key, since) in SINCE.lines().filter_map(|line| line.split_once(" since ")) {
+        for (since, key) in later_keys() {
             let mut names = key.split('.').skip(1);
             let first = names.next().and_then(|name| self.training.get(name));
             if let Some(found) = first.and_then(|first| names.try_fold(first, |table, name| table.get(name)))
-                && since.parse().is_ok_and(|since: u16| since > self.protocol)
+                && since > self.protocol
             {
                 let bound = format!("left out, in a run of protocol {}", self.protocol);
                 let fix = "remove it, or take a later protocol";
@@ -587,6 +613,31 @@ mod tests {
         );
         let error = AgreedConfig::read(of(PROTOCOL + 1).as_bytes(), None).unwrap_err();
         assert!(error.to_string().contains("install a newer version"), "{error}");
+    }
+
+    #[test]
+    fn released_protocols_have_and_amend_the_settings_that_they_were_released_with() {
+        let released: Vec<&str> = include_str!("config/released.txt").lines().skip(1).collect();
+        let since = |line: &str| line.rsplit(' ').next().unwrap().parse::<u16>().unwrap();
+        let last = released.iter().map(|line| since(line)).max().unwrap();
+        let had = later_keys().into_iter().map(|(since, key)| {
+            assert!(key.starts_with("training."), "{key}: the other tables cannot grow");
+            format!("has {key} since {since}")
+        });
+        let amended = steering::amendable_keys().map(|key| {
+            let since = (0..=PROTOCOL).find(|protocol| steering::check_amendable(key, *protocol).is_ok());
+            let how = if steering::needs_vote_by_hand(key) {
+                " by hand"
+            } else {
+                ""
+            };
+            format!("amends {key}{how} since {}", since.unwrap())
+        });
+        let found: Vec<String> = had.chain(amended).filter(|line| since(line) <= last).collect();
+        assert_eq!(
+            found, released,
+            "a new setting needs `since` with a protocol after {last}"
+        );
     }
 
     #[test]

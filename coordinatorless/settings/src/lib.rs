@@ -25,6 +25,7 @@ use serde_json::Value;
 /// | `since PROTOCOL` | the first protocol with this setting; runs of earlier ones refuse the key |
 /// | `amended HOW` | that members may amend the setting: a variant of [`Amended`] |
 /// | `amended HOW since PROTOCOL` | the same, for a setting that earlier protocols have, but cannot amend |
+/// | `acts always` | that an amendment of the setting has an effect in every run; else `murmur propose` must name the obstacle |
 #[macro_export]
 #[allow(clippy::crate_in_macro_def)]
 macro_rules! settings {
@@ -39,7 +40,8 @@ macro_rules! settings {
                 $(, fix $fix:literal)?
                 $(, chosen $chosen:literal)?
                 $(, since $since:literal)?
-                $(, amended $amended:ident $(since $amended_since:literal)?)?;
+                $(, amended $amended:ident $(since $amended_since:literal)?)?
+                $(, acts $acts:ident)?;
         )*}
     ) => {
         $(#[$attribute])*
@@ -97,6 +99,7 @@ macro_rules! settings {
                     setting.amended = [$(Some($crate::Amended::$amended),)? None][0];
                     setting.since = [$(Some($since),)? None][0];
                     setting.amended_since = [$($(Some($amended_since),)?)? setting.since][0];
+                    $(setting.always_acts = stringify!($acts) == "always";)?
                     setting
                 }),*]
             }
@@ -122,6 +125,8 @@ pub struct Setting {
     pub since: Option<u16>,
     /// The first protocol in which members may amend the setting; `None` if all with amendments allow that.
     pub amended_since: Option<u16>,
+    #[doc(hidden)]
+    pub always_acts: bool,
 }
 
 /// How the members of a run may change a setting (R32). No such setting may change the shape of a tensor.

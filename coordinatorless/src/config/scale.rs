@@ -21,7 +21,8 @@ settings! {
         /// Each member adds up to this many steps to a round, so rounds grow with the run. With 0, every round has
         /// `membership.round_batches` steps.
         // A member adds a quarter more than it has delivered lately. A round has at least `membership.round_batches`.
-        pub member_batches: u64 = 0, within 0..=MAX_STEPS, chosen "`max_quota`; 0 with `round_batches`", since 16, amended Followed;
+        pub member_batches: u64 = 0, within 0..=MAX_STEPS, chosen "`max_quota`; 0 with `round_batches`",
+            since 16, amended Followed, acts always;
         /// The run expects members to upload this many Mbit/s. With five or more members, k falls until the exchange
         /// takes a fifth of `timing.train_secs`, but not below 16. With 0, k stays fixed.
         pub line_mbit: f64 = 0.0, within 0.0..=1e6, chosen "20; 0 with `k` or `outer_lr`", since 16, amended Followed;

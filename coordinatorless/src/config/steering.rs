@@ -1,10 +1,13 @@
 //! The settings with which members steer a run, and the settings that an amendment may change (R32).
 
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use super::setting::{is_default, settings};
-use super::{ConfigError, RunConfig, one_line, read_table};
+use super::setting::{Amended, is_default, settings};
+use super::{ConfigError, DEFINED, RunConfig, one_line, read_table};
 use crate::notice::printable;
 use crate::types::PeerId;
 
@@ -20,21 +23,21 @@ settings! {
     pub struct SteeringConfig in "training.steering" {
         /// Keys that may propose amendments, and whose votes a peer follows unless its user names others.
         /// They have no weight.
-        pub stewards: Vec<PeerId> = Vec::new(), must are_few(&stewards) => few(), since 16, amended Followed;
+        pub stewards: Vec<PeerId> = Vec::new(), must are_few(&stewards) => few(), since 16, amended Followed, acts always;
         /// Seconds for which a peer lets its user object before it follows these votes; at most a week.
-        pub wait_secs: f64 = 3600.0, within 0.0..=604_800.0, since 16, amended ByHand;
+        pub wait_secs: f64 = 3600.0, within 0.0..=604_800.0, since 16, amended ByHand, acts always;
         /// Whether nobody trains.
-        pub paused: bool = false, since 16, amended Followed;
+        pub paused: bool = false, since 16, amended Followed, acts always;
         /// Members that the others have removed.
         /// They keep their points.
-        pub barred: Vec<PeerId> = Vec::new(), since 16, amended ByHand;
+        pub barred: Vec<PeerId> = Vec::new(), since 16, amended ByHand, acts always;
         /// Keys that may invite guests.
         /// Anybody may join if there are none.
-        pub inviters: Vec<PeerId> = Vec::new(), must are_few(&inviters) => few(), since 16, amended Followed;
+        pub inviters: Vec<PeerId> = Vec::new(), must are_few(&inviters) => few(), since 16, amended Followed, acts always;
         /// Whether the ticket may be posted in public: strangers join by a test of their hardware, and vote once an audit confirms their work.
         /// Inviters can still give passes, whose holders are trusted.
         #[serde(skip_serializing_if = "is_default")]
-        pub open: bool = false, since 17, amended Followed;
+        pub open: bool = false, since 17, amended Followed, acts always;
     }
 }
 
@@ -63,34 +66,39 @@ pub mod keys {
     pub const TRACE_BOUND: &str = "verification.trace_bound";
 }
 
-/// The settings that an amendment may change, one on each line. This crate cannot see the definitions of the trainer's
-/// settings, so `launch/src/run_file/reference.rs` writes the file from the definitions of both crates.
-const AMENDABLE: &str = include_str!("amendable.txt");
+/// The first protocol with amendments.
+const FIRST_AMENDED: u16 = 16;
 
-/// Reads the lines of [`AMENDABLE`]: the key, whether only votes by hand may change it, and from which protocol on.
-fn amendable() -> impl Iterator<Item = (&'static str, bool, u16)> {
-    AMENDABLE.lines().filter_map(|line| {
-        let (line, since) = line.split_once(" since ")?;
-        let key = line.trim_end_matches(" by hand");
-        Some((key, key != line, since.parse().ok()?))
-    })
-}
+/// The settings that an amendment may change: from which protocol on, how, and the key. This crate cannot see the
+/// definitions of the trainer's settings, so `launch/src/run_file/reference.rs` lists those in a file.
+static AMENDABLE: LazyLock<BTreeSet<(u16, Amended, &str)>> = LazyLock::new(|| {
+    let listed = include_str!("amendable.txt").lines().filter_map(|line| {
+        let (key, since) = line.split_once(" since ")?;
+        Some((since.parse().ok()?, Amended::Followed, key))
+    });
+    let defined = DEFINED
+        .iter()
+        .filter_map(|one| Some((one.amended_since.unwrap_or(FIRST_AMENDED), one.amended?, one.key)));
+    defined.chain(listed).collect()
+});
 
 /// Returns the keys of all settings that an amendment may change under the newest protocol.
 pub fn amendable_keys() -> impl Iterator<Item = &'static str> {
-    amendable().map(|(key, ..)| key)
+    AMENDABLE.iter().map(|(.., key)| *key)
 }
 
 /// Whether only a vote by hand may change this setting.
 pub fn needs_vote_by_hand(key: &str) -> bool {
-    amendable().any(|(other, by_hand, _)| other == key && by_hand)
+    DEFINED
+        .iter()
+        .any(|one| one.key == key && one.amended == Some(Amended::ByHand))
 }
 
 /// Checks that an amendment may change a setting under this protocol.
 pub(crate) fn check_amendable(key: &str, protocol: u16) -> Result<(), String> {
-    match amendable().find(|(other, ..)| *other == key) {
+    match AMENDABLE.iter().find(|(.., other)| *other == key) {
         None => Err(format!("no amendment can change {}", printable(key))),
-        Some((.., since)) if since > protocol => Err(format!(
+        Some(&(since, ..)) if since > protocol => Err(format!(
             "{key} can change from protocol {since} on, and this run has protocol {protocol}. Once the members have updated Murmur, propose --set protocol={}",
             protocol + 1
         )),

@@ -2,6 +2,7 @@
 
 use super::mix::{BATCHES, DATA, Mix};
 use super::scale::{SCALE, ScaleConfig};
+use super::setting::Setting;
 use super::steering::{STEERING, SteeringConfig};
 use super::{
     END_TOKENS, MembershipConfig, PREDECESSOR, RunConfig, SKETCHED_STEPS, StorageConfig, TimingConfig,
@@ -23,6 +24,21 @@ pub struct TypedSettings {
     pub end_tokens: Option<u64>,
     /// The rest of `[training]`, whose types only the trainer knows.
     pub trainer: toml::Table,
+}
+
+impl TypedSettings {
+    /// Describes the settings of all typed tables, with the values that they have.
+    pub fn describe(&self) -> Vec<Setting> {
+        let tables = [
+            self.scale.describe(),
+            self.steering.describe(),
+            self.timing.describe(),
+            self.membership.describe(),
+            self.verification.describe(),
+            self.storage.describe(),
+        ];
+        tables.concat()
+    }
 }
 
 impl RunConfig {

@@ -1,5 +1,5 @@
-//! Checks the files that follow from the definitions of settings: the tables of the book's page, and the lists of the
-//! settings that each protocol has, and lets members amend. With `MURMUR_RENEW_SETTINGS=1`, the tests write them again.
+//! Checks the files that follow from the definitions of settings: the tables of the book's page, and the list of the
+//! trainer's settings that members may amend. With `MURMUR_RENEW_SETTINGS=1`, the tests write them again.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,7 +29,8 @@ const UNLISTED: [&str; 7] = [
     "storage.max_contribution_bytes",
 ];
 
-const HEAD: &str = "# Written by launch/src/run_file/reference.rs. The lines of a released protocol never change: they are part of its rules.\n";
+const HEAD: &str =
+    "# Written by launch/src/run_file/reference.rs: the amendable settings that no table of this crate defines.\n";
 /// The first protocol with amendments.
 const FIRST_AMENDED: u16 = 16;
 
@@ -101,39 +102,24 @@ fn the_reference_has_the_settings_as_they_are_defined() {
 
 #[test]
 fn members_may_amend_the_settings_whose_definitions_say_so() {
-    let defined = rows().into_iter();
+    let own = super::tests::parse("", &[])
+        .unwrap()
+        .draft()
+        .unwrap()
+        .to_typed()
+        .describe();
+    let defined = rows()
+        .into_iter()
+        .filter(|row| own.iter().all(|one| one.key != row.key));
+    let defined = defined.inspect(|row| assert_eq!(row.since, None, "{}: this table cannot grow", row.key));
     let defined = defined.filter_map(|row| Some((row.amended_since.unwrap_or(FIRST_AMENDED), row.amended?, row.key)));
     // These stand in no table of settings.
     let others = [keys::PROTOCOL, keys::END_TOKENS].map(|key| (FIRST_AMENDED, Amended::Followed, key));
     let others = others.into_iter().chain([(17, Amended::Followed, "data.mirrors")]);
-    let (mut wanted, mut released) = (HEAD.to_owned(), 0);
-    for (since, how, key) in BTreeSet::from_iter(defined.chain(others)) {
-        wanted += &format!(
-            "{key}{} since {since}\n",
-            if how == Amended::ByHand { " by hand" } else { "" }
-        );
-        released += usize::from(since == FIRST_AMENDED);
-    }
-    assert_eq!(
-        released, 46,
-        "a new amendable setting needs `since` with the newest protocol"
-    );
-    must_be_current("coordinatorless/src/config/amendable.txt", &wanted);
-}
-
-#[test]
-fn runs_know_the_first_protocol_of_each_setting() {
-    let defined = rows().into_iter().filter_map(|row| Some((row.since?, row.key)));
     let mut wanted = HEAD.to_owned();
-    let tables = [
-        (16, "training.data"),
-        (16, "training.scale"),
-        (16, "training.steering"),
-        (17, "training.batches"),
-    ];
-    for (since, key) in BTreeSet::from_iter(defined.chain(tables)) {
-        assert!(key.starts_with("training."), "{key}: the other tables cannot grow");
+    for (since, how, key) in BTreeSet::from_iter(defined.chain(others)) {
+        assert_eq!(how, Amended::Followed, "{key}: the file cannot ask for votes by hand");
         wanted += &format!("{key} since {since}\n");
     }
-    must_be_current("coordinatorless/src/config/since.txt", &wanted);
+    must_be_current("coordinatorless/src/config/amendable.txt", &wanted);
 }

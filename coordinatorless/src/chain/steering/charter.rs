@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::decoded::{self, BLANK, Decoded};
+use super::decoded::{self, Decoded};
 use crate::chain::membership::scale::{FIRST_SIZE, size_for};
 use crate::chain::money::ledger::Pay;
 use crate::chain::state::ChainState;
 use crate::config::scale::Slicing;
-use crate::config::{Rules, RunConfig, TypedSettings};
+use crate::config::{BLANK, Rules, RunConfig, TypedSettings};
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
 

@@ -1,24 +1,13 @@
 //! Decodes the settings that follow from a charter's amendments, once for each amendment.
 
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::sets::is_data_key;
 use crate::config::steering::amendable_keys;
-use crate::config::{END_TOKENS, RunConfig, TypedSettings};
-use crate::types::Hash;
+use crate::config::{BLANK, END_TOKENS, RunConfig, TypedSettings};
 
 /// The number of decoded settings that a charter keeps. Audits need those of earlier rounds too.
 const KEPT: usize = 8;
-
-/// First settings with nothing but defaults. Over these, a value can only come from an amendment.
-pub(super) static BLANK: LazyLock<RunConfig> = LazyLock::new(|| {
-    let zeros = Hash::default();
-    let text = format!(
-        "protocol = 0\n name = ''\n nonce = ''\n genesis = []\n model = {{}}\n training = {{}}
-        data = {{ manifest = '{zeros}', sequences = 1, seq_len = 1, batch_sequences = 1, tokenizer = '' }}"
-    );
-    toml::from_str(&text).unwrap_or_else(|error| unreachable!("these settings are complete: {error}"))
-});
 
 /// The settings that a charter has decoded last. They are no part of its value, and are never stored.
 #[derive(Clone, Debug, Default)]

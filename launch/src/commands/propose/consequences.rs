@@ -352,16 +352,17 @@ mod tests {
     fn every_amendable_setting_always_acts_or_has_its_obstacle_named() {
         let acting = "protocol max_quota max_contribution_bytes collect_secs fetch_secs omission_secs train_secs \
             view_timeout_secs end_tokens grad_clip late late.beta late.outer_lr late.round embedding_lr_ratio optimizer.lr \
-            ramp weight_decay member_batches decay_tokens shape inviters paused stewards barred wait_secs batch_sequences \
-            micro_batch mirrors steering.open";
+            ramp weight_decay decay_tokens shape batch_sequences micro_batch mirrors";
         amend("", "paused=true", |change| {
             let (_, training) = trainer_of(change.new).unwrap();
+            let defined = change.new.to_typed().describe();
             for key in amendable_keys() {
-                let acts = acting.split(' ').any(|end| key.ends_with(end));
+                let acts = acting.split(' ').any(|end| key.ends_with(end))
+                    || defined.iter().any(|one| one.key == key && one.always_acts);
                 assert_eq!(
                     acts,
                     change.obstacle(key, &training).is_none(),
-                    "{key}: list it here, or in `obstacle`"
+                    "{key}: define it with `acts always`, or list it in `obstacle`"
                 );
             }
         });

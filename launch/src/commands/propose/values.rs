@@ -36,7 +36,7 @@ pub fn read(sets: &[String], present: &RunConfig, members: &[PeerId]) -> Result<
         let wrong = |why: String| usage(format!("--set {}: {why}", printable(set)));
         let (name, text) = set.split_once('=').unwrap_or_default();
         let key = full_key(name.trim(), present).map_err(wrong)?;
-        let value = value_of(key, text.trim(), members).map_err(wrong)?;
+        let value = value_of(key, text.trim(), present, members).map_err(wrong)?;
         all.insert(key.to_owned(), value.map(|value| value.to_string()).unwrap_or_default());
     }
     add_consequences(&mut all, present);
@@ -123,7 +123,7 @@ fn edit_distance(from: &str, to: &str) -> usize {
     row[to.len()]
 }
 
-fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, String> {
+fn value_of(key: &str, text: &str, present: &RunConfig, members: &[PeerId]) -> Result<Option<Value>, String> {
     let is_none = ["none", "never", "off", "false"]
         .iter()
         .any(|word| text.trim_matches(['"', '\'']).eq_ignore_ascii_case(word));
@@ -137,7 +137,7 @@ fn value_of(key: &str, text: &str, members: &[PeerId]) -> Result<Option<Value>, 
             Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())
         }
         MIRRORS => Some(items().collect::<Vec<_>>().into()),
-        _ if is_none && ![keys::PAUSED, keys::OPEN].contains(&key) => None,
+        _ if is_none && !present.value(key).is_some_and(|value| value.is_bool()) => None,
         _ => Some(typed_value(key, text)),
     })
 }
