@@ -10,6 +10,7 @@ mod probation;
 mod replays;
 mod scale;
 mod sets;
+mod settings;
 mod speeds;
 mod statements;
 mod strangers;
