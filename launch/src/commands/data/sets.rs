@@ -29,10 +29,10 @@ pub(super) fn present_mix(dir: &PeerDir, first: &RunConfig) -> Result<Mix> {
         Some(records) => records?.store.state_at_or_below(Round(u64::MAX))?,
     };
     let Some((_, bytes)) = stored else {
-        return Ok(first.mix());
+        return Ok(first.to_typed().mix);
     };
     let chain = ChainState::from_bytes(&bytes).context("the peer's state cannot be read")?;
-    Ok(chain.settings(first).mix())
+    Ok(chain.typed_settings(first).mix.clone())
 }
 
 /// Lets `prepare` write the tokens of `sources` to a folder, and makes that folder a set within `data`.

@@ -357,7 +357,7 @@ async fn fetch_all(
     peers.sort_by_key(|peer| !reached.contains(peer));
     let config = &agreed.settings;
     // A former member of a private run may come without a pass.
-    if !config.steering().inviters.is_empty() {
+    if !config.to_typed().steering.inviters.is_empty() {
         net.set_access(Access::Closed);
     }
     progress.line(&format!("The run is called {}.", config.name));

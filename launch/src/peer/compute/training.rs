@@ -323,8 +323,7 @@ impl Trainer {
             .take(settings.training.max_inner_steps as usize)
             .collect();
         let expected = expected_next(&task.batches, &mut self.last_start);
-        let mix = settings.config.mix();
-        let text = context.batches(&mix);
+        let text = context.batches(&settings.typed.mix);
         text.fetch_ahead(batches.iter().copied().chain(expected));
         let mut lacking = None;
         let timing = &settings.config.timing;

@@ -127,7 +127,7 @@ fn is_private(dir: &PeerDir) -> Result<bool> {
     let config = dir.run_config()?;
     Ok(match state_after(dir, None) {
         Ok(state) => state.guest_list(&config).is_some(),
-        Err(_) => !config.steering().inviters.is_empty(),
+        Err(_) => !config.to_typed().steering.inviters.is_empty(),
     })
 }
 

@@ -55,7 +55,7 @@ impl SetReport {
         if self.record.replace(agreed.record) != Some(agreed.record) {
             let present = chain.settings(&context.config);
             context.sets().follow_mirrors(&present.data.mirrors, &context.text);
-            let mix = context.sets().follow(present.mix(), &context.text);
+            let mix = context.sets().follow(present.to_typed().mix, &context.text);
             self.write(dir, &mix, agreed, context.config.data.seq_len);
         }
     }

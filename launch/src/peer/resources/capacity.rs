@@ -160,7 +160,7 @@ pub(super) fn memory_for(
 fn first_momentum_bytes(config: &RunConfig) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     let values = FirstMomentum::state_len(&model.trained_layout(&training)) as u64;
-    Ok(8 * values * u64::from(config.scale().first_momentum > 0.0))
+    Ok(8 * values * u64::from(config.to_typed().scale.first_momentum > 0.0))
 }
 
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer

@@ -147,8 +147,7 @@ fn with_audit<T>(
     let joined = joined.transpose()?;
     let (order, shards) = (&order, joined.as_deref().unwrap_or(shards));
     let shards: Vec<&[u8]> = shards.iter().map(AsRef::as_ref).collect();
-    let mix = settings.config.mix();
-    let text = context.batches(&mix);
+    let text = context.batches(&settings.typed.mix);
     text.fetch_ahead(indices.iter().copied());
     let start = rebuilt.map_or_else(rebuild, Ok)?;
     let audit = Audit {
