@@ -598,19 +598,19 @@ impl RunPlan {
             ),
             (
                 "[training.scale]",
-                self.with_given_scale(config.scale())? == config.scale(),
+                self.with_given_scale(config.to_typed().scale)? == config.to_typed().scale,
             ),
             (
                 "training.end_tokens",
                 self.end.is_none_or(|end| end == config.end_tokens()),
             ),
         ];
-        if self.is_open && !config.steering().open {
+        if self.is_open && !config.to_typed().steering.open {
             return Err(usage(
                 "it was not created as an open run, and --open cannot change that; choose another --dir, or leave the option out and propose --set open=true",
             ));
         }
-        if self.is_private && (config.steering().inviters.is_empty() || config.steering().open) {
+        if self.is_private && (config.to_typed().steering.inviters.is_empty() || config.to_typed().steering.open) {
             return Err(usage(
                 "it was created as a public run, and --private cannot change that; choose another --dir, or propose training.steering.inviters",
             ));

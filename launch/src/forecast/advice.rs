@@ -85,7 +85,7 @@ impl<'a> Adviser<'a> {
         }
         if let Some(rounds) = base
             .rounds
-            .filter(|rounds| *rounds < OPEN_ROUNDS && self.config.steering().open)
+            .filter(|rounds| *rounds < OPEN_ROUNDS && self.config.to_typed().steering.open)
         {
             all.push(format!(
                 "This open run has only {}. Strangers join from round 8 on, and are paid only after three audits, so many would get nothing. Plan {OPEN_ROUNDS} rounds or more, or give people passes with `murmur invite`.",
@@ -105,7 +105,7 @@ impl<'a> Adviser<'a> {
                 "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster, or sum by slice (training.scale.slices_from)."
             ));
         }
-        let is_fixed = self.variants.names("training.outer_lr") && self.config.scale().line_mbit == 0.0;
+        let is_fixed = self.variants.names("training.outer_lr") && self.config.to_typed().scale.line_mbit == 0.0;
         if is_fixed && base.k.is_some() && base.members > 4 && base.training_share < GOOD_SHARE {
             all.push("The run file names training.outer_lr, so neither k nor that rate follows the number of members, and they wait for large updates. Leave the setting out.".to_owned());
         }
@@ -177,7 +177,7 @@ impl<'a> Adviser<'a> {
 
     /// Returns the rounds that suit the line, with at most so many steps.
     fn rounds_of(&self, most_steps: u64) -> Option<Advice> {
-        let (training, timing, scale) = (&self.plan.training, &self.config.timing, self.config.scale());
+        let (training, timing, scale) = (&self.plan.training, &self.config.timing, self.config.to_typed().scale);
         let usual_tokens = TOKENS_PER_PARAMETER * self.plan.architecture().param_count() as u64;
         let tokens = planned_tokens(self.plan, &self.config).unwrap_or(usual_tokens);
         let mut sizing = Sizing::new(self.plan, self.machine, self.base.members, tokens);
@@ -234,7 +234,7 @@ impl<'a> Adviser<'a> {
 
     /// Lets k follow the members' line, if the run fits k to another one.
     fn other_line(&self) -> Option<Advice> {
-        let (mbit, present) = (self.machine.line.setting(), self.config.scale().line_mbit);
+        let (mbit, present) = (self.machine.line.setting(), self.config.to_typed().scale.line_mbit);
         let what = match mbit as f64 > present {
             _ if present == 0.0 || self.base.slices.is_some() => return None,
             true => "Larger updates, which this line can carry, and from which a model learns more in each round",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use coordinatorless::config::scale::SCALE;
-use coordinatorless::config::{END_TOKENS, Predecessor};
+use coordinatorless::config::{END_TOKENS, Predecessor, is_too_new};
 use coordinatorless::types::PeerId;
 use datasets::Vocabulary;
 use observer::output::usage;
@@ -15,7 +15,6 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
 
 use super::model::{continued, vocabulary};
-use super::scale::FIRST_MOMENTUM_SINCE;
 use super::table::default;
 
 /// The settings outside `[training]` that decide how much a round learns.
@@ -97,7 +96,7 @@ impl Inherited {
             }
         }
         let protocol = file.get("protocol").and_then(Value::as_integer);
-        let is_older = protocol.is_some_and(|protocol| protocol < FIRST_MOMENTUM_SINCE.into());
+        let protocol = protocol.and_then(|named| named.try_into().ok()).unwrap_or(u16::MAX);
         let training = file.entry("training").or_insert_with(|| Table::new().into());
         // The reader of the file reports a value that is no table.
         let Some(training) = training.as_table_mut() else {
@@ -108,10 +107,10 @@ impl Inherited {
         if let Some(mut scale) = get(&self.stored, "training.scale").and_then(Value::as_table).cloned() {
             // These two follow from the successor's model.
             scale.retain(|key, _| key != "slices" && key != "sum_bytes");
-            if is_older
-                || UNDER_FIRST_MOMENTUM
-                    .iter()
-                    .any(|setting| self.changes(training, setting))
+            scale.retain(|key, _| !is_too_new(&format!("training.scale.{key}"), protocol));
+            if UNDER_FIRST_MOMENTUM
+                .iter()
+                .any(|setting| self.changes(training, setting))
             {
                 scale.remove("first_momentum");
             }

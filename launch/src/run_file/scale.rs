@@ -1,8 +1,8 @@
 //! Chooses the table `[training.scale]` of a new run. A setting follows the number of members unless the run file fixes it.
 
 use anyhow::Result;
-use coordinatorless::config::TimingConfig;
 use coordinatorless::config::scale::{MAX_SUM_BYTES, ScaleConfig};
+use coordinatorless::config::{TimingConfig, is_too_new};
 use observer::output::usage;
 use toml::Table;
 use trainer::codec::{AnyCodec, Codec, Slices};
@@ -18,8 +18,6 @@ const HOME_LINE: f64 = 20.0;
 const OUTER_NOISE: f64 = 0.6;
 /// Long runs of small models gain a little more from three times this share, but short rounds lose by that.
 const FIRST_MOMENTUM: f64 = 0.015;
-/// The first protocol with that setting.
-pub(super) const FIRST_MOMENTUM_SINCE: u16 = 17;
 /// The exchange of a round may take this share of `timing.train_secs`, so that members train four fifths of the time.
 pub const EXCHANGE_SHARE: f64 = 0.2;
 /// A model with so many blocks (8.4M parameters) gets the settings of slices, so that an amendment can turn them on.
@@ -80,7 +78,8 @@ impl RunPlan {
         let has_usual_muon = has_fresh_muon(training) && optimizer.momentum <= OptimizerConfig::default().momentum;
         let has_usual_exchange = training.compression.codec().is_sparse() && training.outer_momentum == 0.0;
         let is_exact = training.precision == Precision::Fp32;
-        self.protocol >= FIRST_MOMENTUM_SINCE && is_new && is_small && has_usual_muon && has_usual_exchange && is_exact
+        let is_known = !is_too_new("training.scale.first_momentum", self.protocol);
+        is_known && is_new && is_small && has_usual_muon && has_usual_exchange && is_exact
     }
 
     /// Adds the settings for sums by slice that the run file leaves open, and checks those that it names.

@@ -168,7 +168,7 @@ impl PlannedSets {
         let mut bare = config.clone();
         bare.training.remove(DATA);
         self.draft(bare).is_ok_and(|planned| {
-            let mixes = [planned.mix(), config.mix()];
+            let mixes = [planned.to_typed().mix, config.to_typed().mix];
             let names = mixes
                 .each_ref()
                 .map(|mix| mix.sets().map(|(name, _)| name).collect::<BTreeSet<_>>());
@@ -189,7 +189,7 @@ mod tests {
         let plan = parse(&[SET, STAGE].concat(), &[]).unwrap();
         assert_eq!(plan.further.sets[0].text, [std::path::Path::new("/runs/src")]);
         let config = plan.further.draft(plan.draft().unwrap()).unwrap();
-        let starts: Vec<u64> = config.mix().stages().map(|(from, _)| from).collect();
+        let starts: Vec<u64> = config.to_typed().mix.stages().map(|(from, _)| from).collect();
         assert_eq!(starts, [0, 1_000_000_u64.div_ceil(config.data.batch_tokens())]);
         plan.must_fit(&config).unwrap();
         let error = parse("", &[]).unwrap().must_fit(&config).unwrap_err();

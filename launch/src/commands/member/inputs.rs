@@ -38,7 +38,7 @@ pub(super) fn compare(plan: &RunPlan, dir: &PeerDir, config: &RunConfig) -> Resu
         &dir.data(),
     )?);
     for set in plan.further().sets() {
-        if let Some(stored) = config.mix().set(&set.name) {
+        if let Some(stored) = config.to_typed().mix.set(&set.name) {
             let (text, data) = (Text::Paths(set.text.clone()), folder(&dir.data(), stored.manifest));
             warnings.extend(compare_text(&text, &set.reading(), plan.held_out_permille, &data)?);
         }

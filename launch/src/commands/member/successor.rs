@@ -62,8 +62,8 @@ pub(super) fn plan(
     let mut plan = RunPlan::load_with(run, sets, Some(&source.inherited))?;
     // A public successor would serve the private model and text to everybody.
     let settings = source.legacy.settings.as_ref();
-    plan.is_private = settings.is_some_and(|old| !old.steering().inviters.is_empty());
-    plan.is_open |= settings.is_some_and(|old| old.steering().open);
+    plan.is_private = settings.is_some_and(|old| !old.to_typed().steering.inviters.is_empty());
+    plan.is_open |= settings.is_some_and(|old| old.to_typed().steering.open);
     Ok((plan, Some(source)))
 }
 
@@ -79,7 +79,7 @@ fn own_settings(dir: &PeerDir, from: &PeerDir) -> Result<Inherited> {
         Some((config, predecessor)) => Ok(Inherited {
             text: Some(dir.data()),
             // Later members must not make the same digits ambiguous.
-            members: config.steering().stewards,
+            members: config.to_typed().steering.stewards,
             ..inherit(dir, &config, predecessor)?
         }),
         None => Err(usage(format!(
