@@ -186,7 +186,15 @@ impl Charter {
 
     /// The rules of `round`.
     pub(crate) fn rules(&self, first: &RunConfig, round: Round) -> Rules {
-        Rules::of(self.typed_settings(first, round).protocol)
+        Rules::of(self.protocol(first, round))
+    }
+
+    /// The protocol of `round`. Nearly every message asks for it, so only runs with amendments look their settings up.
+    fn protocol(&self, first: &RunConfig, round: Round) -> u16 {
+        match self.in_force(round) {
+            [] => first.protocol,
+            _ => self.typed_settings(first, round).protocol,
+        }
     }
 
     /// The tokens in a batch of `round`.
@@ -222,7 +230,7 @@ impl ChainState {
 
     /// The protocol of the next round.
     pub fn protocol(&self, first: &RunConfig) -> u16 {
-        self.typed_settings(first).protocol
+        self.charter().protocol(first, self.agreed.round.next())
     }
 
     /// The rules of the next round.
