@@ -6,7 +6,7 @@ use trainer::sketch::Jitter;
 
 use crate::noise::{Gap, NoiseMemory, Outcome, Weighed, weigh};
 use crate::omissions::Sketches;
-use crate::replay::{Audit, ReplayError, Replayed};
+use crate::replay::{AuditedRound, ReplayError, Replayed};
 use crate::verdict::{Replay, about, explain, nanos, percent};
 
 /// The auditor's settings and memory for one audit.
@@ -18,11 +18,12 @@ pub struct Examiner<'a, E> {
     /// Selects the jitter. It should be random, so that the voters in a dispute measure independently.
     pub seed: u64,
     pub memory: &'a mut NoiseMemory,
-    /// Returns [`Audit::params`] again. A replay frees them, since a large model has no room for a copy.
+    /// Returns [`Audit::params`](crate::Audit::params) again. A replay frees them, since a large model has no room
+    /// for a copy.
     pub params: &'a mut dyn FnMut() -> Result<Vec<f32>, E>,
 }
 
-/// The result of [`examine_round`].
+/// The result of [`AuditedRound::examine`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Examination {
@@ -33,40 +34,37 @@ pub struct Examination {
     pub weighed: Weighed,
 }
 
-/// Audits a member's round. Its optimizer began with `state`, which is empty unless the run has
-/// `training.scale.first_momentum`.
-///
-/// # Errors
-/// A [`ReplayError`], or an error of [`Examiner::params`].
-pub fn examine_round<'a, E: From<ReplayError>>(
-    audit: Audit<'a>,
-    state: &'a [f32],
-    examiner: Examiner<'_, E>,
-) -> Result<Examination, E> {
-    let (round, is_dispute) = (audit.order.work.round.0, audit.order.draw > 0);
-    let mut replayed = Replayed::of(audit, state, examiner.sketched_steps)?;
-    let (gap, steps) = (replayed.gap.clone(), replayed.replay.steps);
-    let mut weighed = if replayed.replay.selection_ok {
-        // The accuser has measured this very round. The noise of another must not refute it.
-        let known = examiner.memory.recall(round, steps).filter(|_| !is_dispute);
-        weigh(&gap, examiner.bound, known.as_ref(), &mut |number| {
-            let seed = examiner.seed;
-            Ok::<_, E>(replayed.probe((examiner.params)()?, Jitter { seed, number })?)
-        })?
-    } else {
-        Weighed::plainly(Outcome::Mismatch)
-    };
-    if weighed.needs_parts(&gap, is_dispute) {
-        let parts = replayed.in_parts((examiner.params)()?)?;
-        let (member, probes) = (&replayed.claimed, &replayed.probed);
-        weighed.settle(&Sketches { member, probes }, &parts);
+impl AuditedRound<'_> {
+    /// Audits this round.
+    ///
+    /// # Errors
+    /// A [`ReplayError`], or an error of [`Examiner::params`].
+    pub fn examine<E: From<ReplayError>>(self, examiner: Examiner<'_, E>) -> Result<Examination, E> {
+        let (round, is_dispute) = (self.audit.order.work.round.0, self.audit.order.draw > 0);
+        let mut replayed = Replayed::of(self, examiner.sketched_steps)?;
+        let (gap, steps) = (replayed.gap.clone(), replayed.replay.steps);
+        let mut weighed = if replayed.replay.selection_ok {
+            // The accuser has measured this very round. The noise of another must not refute it.
+            let known = examiner.memory.recall(round, steps).filter(|_| !is_dispute);
+            weigh(&gap, examiner.bound, known.as_ref(), &mut |number| {
+                let seed = examiner.seed;
+                Ok::<_, E>(replayed.probe((examiner.params)()?, Jitter { seed, number })?)
+            })?
+        } else {
+            Weighed::plainly(Outcome::Mismatch)
+        };
+        if weighed.needs_parts(&gap, is_dispute) {
+            let parts = replayed.in_parts((examiner.params)()?)?;
+            let (member, probes) = (&replayed.claimed, &replayed.probed);
+            weighed.settle(&Sketches { member, probes }, &parts);
+        }
+        examiner.memory.keep(round, steps, &weighed);
+        Ok(Examination {
+            replay: replayed.replay,
+            gap,
+            weighed,
+        })
     }
-    examiner.memory.keep(round, steps, &weighed);
-    Ok(Examination {
-        replay: replayed.replay,
-        gap,
-        weighed,
-    })
 }
 
 impl Examination {

@@ -14,7 +14,7 @@
 //! 4. [`noise`]: if they differ, measure how far rounding alone moves this round, and decide between match and
 //!    mismatch. If that stays unclear, [`omissions`] looks for parts of batches that the member left out.
 //!
-//! [`examine_round()`] takes all four steps.
+//! [`AuditedRound::examine`] takes all four steps.
 //!
 //! **Proofs for others.** A proof file lets any machine with the same model check a result:
 //!
@@ -46,8 +46,8 @@ pub mod verdict;
 
 pub use bytes::DecodeError;
 #[allow(deprecated)]
-pub use compat::examine;
-pub use examination::{Examination, Examiner, examine_round};
+pub use compat::{examine, examine_round};
+pub use examination::{Examination, Examiner};
 pub use openings::{OpeningError, accumulator_bytes};
-pub use replay::{Audit, ReplayError, replay};
+pub use replay::{Audit, AuditedRound, ReplayError, replay};
 pub use verdict::{Replay, explain, judge, malformed, verdict};

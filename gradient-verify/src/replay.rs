@@ -51,16 +51,32 @@ use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, CodecError, DecodeError,
 use trainer::config::TrainingConfig;
 use trainer::local_round::{LocalError, LocalRound, RoundInputs, round_in_parts, sketched_round};
 use trainer::model::Model;
-use trainer::sketch::{Jitter, PartSums, SKETCH_VALUES, Sketch};
+use trainer::sketch::{Jitter, PartSums, Sketch};
 
 use self::claim::{Asked, Claim, Opened};
+pub use crate::compat::replay;
 use crate::noise::Gap;
 use crate::openings::{OpeningError, Which};
 use crate::verdict::{Replay, distance};
 
 mod claim;
 
-/// A member's round and everything needed to replay it.
+/// A member's round and everything needed to replay it. [`Audit`] is closed, so each further fact is a field here.
+#[non_exhaustive]
+pub struct AuditedRound<'a> {
+    pub audit: Audit<'a>,
+    /// The state with which the optimizer began. It is empty unless the run has `training.scale.first_momentum`.
+    pub optimizer: &'a [f32],
+}
+
+impl<'a> AuditedRound<'a> {
+    #[must_use]
+    pub fn new(audit: Audit<'a>, optimizer: &'a [f32]) -> Self {
+        Self { audit, optimizer }
+    }
+}
+
+/// The model, the data and the member's bytes of an [`AuditedRound`].
 pub struct Audit<'a> {
     /// A model of the run's shape. Its parameters are overwritten. Its device and threads affect the last bits of the
     /// result.
@@ -146,37 +162,19 @@ impl ReplayError {
     }
 }
 
-/// Repeats the member's training once and compares the result with its claim. Passes over sketches behind whole
-/// accumulators.
-///
-/// [`examine_round`](crate::examine_round()) does the whole audit. It also takes leaves with sketches, and rounds whose
-/// optimizer does not begin with zeros.
-///
-/// # Errors
-/// All bytes are checked before the training starts. See [`ReplayError`].
-pub fn replay(audit: Audit<'_>) -> Result<Replay, ReplayError> {
-    let behind = audit.accumulator_after.len().saturating_sub(4 * audit.codec.params());
-    let sketched_steps = if audit.leaves.is_none() {
-        behind / (4 * SKETCH_VALUES)
-    } else {
-        0
-    };
-    Ok(Replayed::of(audit, &[], sketched_steps)?.replay)
-}
-
 /// Replays only the first step, and returns whether the member's sketch of it is a guess. Rounding cannot explain that, so a
 /// voter can confirm an accusation without the other steps.
 ///
 /// # Errors
 /// See [`ReplayError`].
 #[doc(hidden)]
-pub fn is_first_step_a_guess(audit: &mut Audit<'_>, sketched_steps: usize) -> Result<bool, ReplayError> {
+pub fn is_first_step_a_guess(audited: &mut AuditedRound<'_>, sketched_steps: usize) -> Result<bool, ReplayError> {
+    let audit = &mut audited.audit;
     let asked = asked(audit, &parts(audit.codec, audit.leaves)?, sketched_steps);
     let root = &audit.order.contribution.commit.accumulator_after;
     let claimed = Opened::new(&asked, Which::After, audit.accumulator_after, root)?.sketches();
     audit.model.load_flat(&audit.params).map_err(LocalError::from)?;
-    // The first gradient does not depend on the optimizer.
-    let (_, sketches) = take_steps(audit, &[], 1, |model, training, inputs| {
+    let (_, sketches) = take_steps(audited, 1, |model, training, inputs| {
         sketched_round(model, training, inputs, None)
     })?;
     Ok(Gap::new(0.0, &claimed, &sketches).begins_with_guess())
@@ -194,9 +192,7 @@ fn asked<'a>(audit: &Audit<'a>, parts: &[Range<usize>], sketched_steps: usize) -
 
 /// A round that was replayed, with what it takes to replay it again.
 pub(crate) struct Replayed<'a> {
-    audit: Audit<'a>,
-    /// The state with which the optimizer begins.
-    state: &'a [f32],
+    audited: AuditedRound<'a>,
     parts: Vec<Range<usize>>,
     /// The agreed parameters and the replayed pseudo-gradient, both within `parts`.
     start: Vec<f32>,
@@ -213,7 +209,8 @@ pub(crate) struct Replayed<'a> {
 
 impl<'a> Replayed<'a> {
     /// Checks all bytes, and replays the round. The accumulators end with the sketches of `sketched_steps` steps.
-    pub(crate) fn of(mut audit: Audit<'a>, state: &'a [f32], sketched_steps: usize) -> Result<Self, ReplayError> {
+    pub(crate) fn of(mut audited: AuditedRound<'a>, sketched_steps: usize) -> Result<Self, ReplayError> {
+        let audit = &mut audited.audit;
         let (codec, params) = (audit.codec, std::mem::take(&mut audit.params));
         let commit = &audit.order.contribution.commit;
         let models = [
@@ -227,7 +224,7 @@ impl<'a> Replayed<'a> {
         let steps = claimed_steps(audit.order, audit.training)?;
         check_shards(commit, audit.shards)?;
         let parts = parts(codec, audit.leaves)?;
-        let asked = asked(&audit, &parts, sketched_steps);
+        let asked = asked(audit, &parts, sketched_steps);
         let open = |which, bytes, root| Opened::new(&asked, which, bytes, root);
         let before = open(Which::Before, audit.accumulator_before, &commit.accumulator_before)?;
         let after = open(Which::After, audit.accumulator_after, &commit.accumulator_after)?;
@@ -236,7 +233,7 @@ impl<'a> Replayed<'a> {
         load(audit.model, params)?;
         let sent = within(&parts, &codec.to_dense(audit.shards)?);
 
-        let (round, mut sketches, delta) = train(&mut audit, state, (&parts, &start), steps, None)?;
+        let (round, mut sketches, delta) = train(&mut audited, (&parts, &start), steps, None)?;
         sketches.truncate(sketched_steps);
         let claim = Claim {
             before,
@@ -244,8 +241,8 @@ impl<'a> Replayed<'a> {
             sent: &sent,
             parts: &parts,
         };
-        let reproduced = || match audit.leaves {
-            None => claim.is_reproduced(codec, audit.shards, &delta),
+        let reproduced = || match asked.leaves {
+            None => claim.is_reproduced(codec, audited.audit.shards, &delta),
             Some(_) => claim.is_reproduced_in_part(codec, &delta),
         };
         let mut replay = Replay {
@@ -267,8 +264,7 @@ impl<'a> Replayed<'a> {
             gap: Gap::new(replay.distance, &claimed, &sketches),
             claimed,
             probed: Vec::new(),
-            audit,
-            state,
+            audited,
             parts,
             start,
             delta,
@@ -280,9 +276,9 @@ impl<'a> Replayed<'a> {
     /// Replays the round again from the agreed `params`, and returns the gap from the first replay.
     pub(crate) fn probe(&mut self, params: Vec<f32>, jitter: Jitter) -> Result<Gap, ReplayError> {
         let (compared, steps) = ((&self.parts[..], &self.start[..]), self.replay.steps);
-        load(self.audit.model, params)?;
-        let (_, sketches, delta) = train(&mut self.audit, self.state, compared, steps, Some(jitter))?;
-        let whole = distance(&rounded(self.audit.codec, delta)?, &self.delta, &self.start);
+        load(self.audited.audit.model, params)?;
+        let (_, sketches, delta) = train(&mut self.audited, compared, steps, Some(jitter))?;
+        let whole = distance(&rounded(self.audited.audit.codec, delta)?, &self.delta, &self.start);
         let gap = Gap::new(whole, &sketches, &self.sketches);
         self.probed.push(sketches);
         Ok(gap)
@@ -290,8 +286,8 @@ impl<'a> Replayed<'a> {
 
     /// Replays the round again from the agreed `params`, with each batch in parts.
     pub(crate) fn in_parts(&mut self, params: Vec<f32>) -> Result<Vec<PartSums>, ReplayError> {
-        load(self.audit.model, params)?;
-        take_steps(&mut self.audit, self.state, self.replay.steps, round_in_parts)
+        load(self.audited.audit.model, params)?;
+        take_steps(&mut self.audited, self.replay.steps, round_in_parts)
     }
 }
 
@@ -346,15 +342,14 @@ fn load(model: &mut Model, params: Vec<f32>) -> Result<(), LocalError> {
 
 /// Lets `round` train the model for exactly `steps` steps, without a time limit.
 fn take_steps<T>(
-    audit: &mut Audit<'_>,
-    state: &[f32],
+    AuditedRound { audit, optimizer }: &mut AuditedRound<'_>,
     steps: u32,
     round: impl FnOnce(&mut Model, &TrainingConfig, RoundInputs<'_>) -> Result<T, LocalError>,
 ) -> Result<T, ReplayError> {
     let mut missing = None;
     let inputs = RoundInputs {
         params: None,
-        state,
+        state: optimizer,
         tokens_seen: audit.order.work.tokens_seen,
         batches: &mut |step| {
             let batch = (audit.batches)(step);
@@ -373,16 +368,15 @@ fn take_steps<T>(
 
 /// Trains the model for `steps` steps. Also returns the pseudo-gradient within `parts`, where the parameters were `start`.
 fn train(
-    audit: &mut Audit<'_>,
-    state: &[f32],
+    audited: &mut AuditedRound<'_>,
     (parts, start): (&[Range<usize>], &[f32]),
     steps: u32,
     jitter: Option<Jitter>,
 ) -> Result<(LocalRound, Vec<Sketch>, Vec<f32>), ReplayError> {
-    let (round, sketches) = take_steps(audit, state, steps, |model, training, inputs| {
+    let (round, sketches) = take_steps(audited, steps, |model, training, inputs| {
         sketched_round(model, training, inputs, jitter)
     })?;
-    let end = audit.model.with_flat(|local| within(parts, local));
+    let end = audited.audit.model.with_flat(|local| within(parts, local));
     let delta: Vec<f32> = end.into_iter().zip(start).map(|(end, start)| start - end).collect();
     let mut indexed = parts.iter().cloned().flatten().zip(&delta);
     match indexed.find(|(_, value)| !value.is_finite()) {

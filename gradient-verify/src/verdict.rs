@@ -228,7 +228,7 @@ pub struct Replay {
 
 /// Returns [`Finding::Match`] if the distance is within `bound` and the member sent the values that the codec selects.
 /// Distance and bound are compared in billionths, the unit of the verdict. Rounding alone can exceed any bound in a long
-/// round, so peers accuse only after [`examine_round`](crate::examine_round()).
+/// round, so peers accuse only after [`examine`](crate::AuditedRound::examine).
 #[must_use]
 pub fn judge(replay: &Replay, bound: f64) -> Finding {
     if replay.selection_ok && nanos(replay.distance) <= nanos(bound) {

@@ -1,7 +1,7 @@
 //! Whole audits of members that store sketches behind their accumulators.
 
 use gradient_verify::noise::{NoiseMemory, Outcome};
-use gradient_verify::{Examination, Examiner, examine, examine_round};
+use gradient_verify::{AuditedRound, Examination, Examiner, examine, examine_round};
 use trainer::local_round::sketched_round;
 use trainer::optimizer::FirstMomentum;
 use trainer::sketch::{Jitter, SKETCH_VALUES, Sketch};
@@ -70,7 +70,7 @@ fn examined_from(
 ) -> Result<Examination, ReplayError> {
     let shown = |bytes: &Vec<u8>| leaves.map_or(bytes.clone(), |leaves| prove_leaves(bytes, leaves).unwrap());
     let shards: Vec<&[u8]> = case.shards.iter().map(Vec::as_slice).collect();
-    let mut audit = Audit {
+    let audit = Audit {
         model: &mut Model::new(&tiny(), Device::Cpu).unwrap(),
         training: &training(),
         codec: &case.codec,
@@ -90,10 +90,11 @@ fn examined_from(
         memory,
         params: &mut || Ok(theta()),
     };
-    let is_guess = gradient_verify::replay::is_first_step_a_guess(&mut audit, SKETCHED)?;
+    let mut round = AuditedRound::new(audit, state);
+    let is_guess = gradient_verify::replay::is_first_step_a_guess(&mut round, SKETCHED)?;
     let found = match state {
-        [] => examine(audit, examiner)?,
-        _ => examine_round(audit, state, examiner)?,
+        [] => examine(round.audit, examiner)?,
+        _ => examine_round(round.audit, state, examiner)?,
     };
     assert_eq!(
         is_guess,
@@ -123,13 +124,35 @@ fn an_honest_round_beyond_the_bound_matches_after_a_probe_whole_or_by_leaves() {
     }
 }
 
+fn momentum(share: f64) -> Vec<f32> {
+    let layout = trainer::model::Layout::new(&tiny());
+    FirstMomentum::before(&layout, &init_flat(&tiny(), 77)).after(&theta(), share)
+}
+
+#[test]
+fn an_auditor_that_knows_neither_run_nor_momentum_accuses_no_honest_member() {
+    for share in [0.015, 0.5] {
+        let case = member_from(&momentum(share), &mut |step| Some(batch(step)));
+        for leaves in [None, Some(&sample()[..])] {
+            let error = examined(&case, BOUND, leaves, &mut NoiseMemory::default()).unwrap_err();
+            assert!(
+                !error.blames_member() && error.to_string().contains("first_momentum"),
+                "{error}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_false_first_step_convicts_whatever_the_momentum() {
+    let case = member_from(&momentum(0.015), &mut |step| Some(batch(step + 1)));
+    let found = examined(&case, BOUND, None, &mut NoiseMemory::default()).unwrap();
+    assert_eq!(found.weighed.outcome, Outcome::Mismatch);
+}
+
 #[test]
 fn replays_and_probes_begin_with_the_first_momentum_and_it_hides_no_false_step() {
-    let (layout, earlier) = (
-        trainer::model::Layout::new(&tiny()),
-        trainer::model::init_flat(&tiny(), 77),
-    );
-    let state = FirstMomentum::before(&layout, &earlier).after(&theta(), 0.05);
+    let state = momentum(0.05);
     let found = |case: &Case, bound| examined_from(&state, case, bound, None, &mut NoiseMemory::default()).unwrap();
     let honest = found(&member_from(&state, &mut |step| Some(batch(step))), 1e-9);
     assert_eq!(honest.weighed.outcome, Outcome::Match);
@@ -204,5 +227,9 @@ fn a_single_replay_passes_over_sketches() {
     case.before.extend(&sketches);
     case.order.contribution.commit.accumulator_before = Hash::of(&case.before);
     let after = [&case.after[..], &sketches].concat();
-    assert!(case.keeping(after).replay().unwrap().exact);
+    let case = case.keeping(after);
+    assert!(case.replay().unwrap().exact);
+    // This run is unknown, so a difference may be due to a first momentum.
+    let error = case.replay_with(&mut |step| Some(super::batch(step / 2))).unwrap_err();
+    assert!(error.to_string().contains("first_momentum"), "{error}");
 }

@@ -11,7 +11,7 @@ use coordinatorless::node::{AccumulatorOpening, ModelSource};
 use coordinatorless::types::{BatchIndex, Finding, Hash, Trace, Verdict};
 use gradient_verify::noise::{NoiseMemory, Outcome};
 use gradient_verify::replay::is_first_step_a_guess;
-use gradient_verify::{Audit, Examination, Examiner, ReplayError, examine_round, malformed};
+use gradient_verify::{Audit, AuditedRound, Examination, Examiner, ReplayError, malformed};
 use trainer::codec::{DecodeError, Slices};
 use trainer::model::Model;
 
@@ -65,9 +65,9 @@ pub fn audit(
         rebuilt,
         evidence,
         memory,
-        |mut audit, state, examiner| match glances && is_first_step_a_guess(&mut audit, examiner.sketched_steps)? {
+        |mut round, examiner| match glances && is_first_step_a_guess(&mut round, examiner.sketched_steps)? {
             true => Ok(None),
-            false => examine_round(audit, state, examiner).map(Some),
+            false => round.examine(examiner).map(Some),
         },
     );
     let found = match found {
@@ -104,7 +104,9 @@ pub fn examined(
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Examination> {
-    with_audit(context, model, source, None, evidence, memory, examine_round)
+    with_audit(context, model, source, None, evidence, memory, |round, examiner| {
+        round.examine(examiner)
+    })
 }
 
 /// Gathers everything that a replay needs, and gives it to `judge`.
@@ -115,7 +117,7 @@ fn with_audit<T>(
     rebuilt: Option<RoundStart>,
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
-    judge: impl for<'a> FnOnce(Audit<'a>, &'a [f32], Examiner<'_, anyhow::Error>) -> Result<T>,
+    judge: impl FnOnce(AuditedRound<'_>, Examiner<'_, anyhow::Error>) -> Result<T>,
 ) -> Result<T> {
     let Evidence {
         order,
@@ -178,7 +180,7 @@ fn with_audit<T>(
         memory,
         params: &mut || Ok(params_of(rebuild()?.agreed)),
     };
-    judge(audit, &start.optimizer, examiner)
+    judge(AuditedRound::new(audit, &start.optimizer), examiner)
 }
 
 /// Whether an error of [`examined`] proves that the member's signed commit is wrong.
