@@ -20,7 +20,7 @@ mod learning;
 pub(crate) mod leaving;
 mod reporter;
 pub(crate) mod resources;
-pub(crate) mod round_start;
+pub mod round_start;
 pub mod settings;
 pub(crate) mod steering;
 

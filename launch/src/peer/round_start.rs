@@ -11,7 +11,8 @@ use trainer::optimizer::FirstMomentum;
 
 use super::context::{ReadShards, RunContext};
 
-pub(crate) struct RoundStart {
+#[non_exhaustive]
+pub struct RoundStart {
     pub agreed: Vec<f32>,
     /// The optimizer's state, unless members carry their own. Empty stands for zeros.
     pub optimizer: Vec<f32>,
@@ -22,7 +23,7 @@ impl RunContext {
     ///
     /// # Errors
     /// See [`Self::apply`].
-    pub(crate) fn advance(&self, agreed: &mut [f32], step: &RecordWithShards) -> Result<Vec<f32>> {
+    pub fn advance(&self, agreed: &mut [f32], step: &RecordWithShards) -> Result<Vec<f32>> {
         let slot = step.decided.record.slot;
         let charter = self.charters().of(slot.branch);
         let share = charter.typed_settings(&self.config, slot.round).scale.first_momentum;
@@ -37,7 +38,7 @@ impl RunContext {
     ///
     /// # Errors
     /// The bytes are no snapshot of this model, or a contribution does not decode.
-    pub(crate) fn round_start(&self, source: ModelSource, read: ReadShards<'_>) -> Result<RoundStart> {
+    pub fn round_start(&self, source: ModelSource, read: ReadShards<'_>) -> Result<RoundStart> {
         let mut agreed = match source.snapshot {
             Some(bytes) => checkpoint::from_safetensors(&self.agreed, &bytes).context("the snapshot cannot be read")?,
             None => self.genesis()?,

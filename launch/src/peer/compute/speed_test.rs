@@ -146,7 +146,8 @@ impl Prover {
         }
     }
 
-    pub(super) fn in_run(mut self, run: Arc<RunContext>) -> Self {
+    /// Lets the run choose the work. Without this, the voters of a run of protocol 17 or later refuse the proofs.
+    pub fn in_run(mut self, run: Arc<RunContext>) -> Self {
         self.run = Some(run);
         self
     }
