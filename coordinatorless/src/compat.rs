@@ -23,7 +23,7 @@ use crate::protocol::step::Input;
 use crate::types::*;
 use crate::wire::{Canonical, Signed};
 
-/// For drivers of other programs. They get no jobs, so they cannot sum by slice.
+/// For drivers of other programs. They get no jobs, so they cannot sum by slice or take an entry test.
 impl State {
     /// Begins the round after the last decided record.
     pub fn start(&mut self, now: Micros) -> Vec<Effect> {
@@ -41,7 +41,8 @@ impl State {
     }
 }
 
-/// Computes the voting weights for `round`, by the rules of the protocol in `config`.
+/// Computes the voting weights for `round`, by the rules of the protocol in `config`. Those of an open run also
+/// depend on its audits and its trusted keys, so only its [`ChainState`] has them.
 pub fn weights(config: &RunConfig, members: &[Member], round: Round, had_probation: bool) -> Weights {
     weigh(config, Rules::of(config.protocol), members, round, had_probation)
 }
@@ -159,17 +160,35 @@ pub mod node {
     use crate::store::Store;
     use crate::ticket::Ticket;
 
+    /// Runs a node whose trainer begins each round with zeros. In a run with a first momentum, audits would convict it.
+    fn run_from_zeros(
+        node: Node,
+        build: impl FnOnce(Node) -> NodeBuilder,
+    ) -> BoxFuture<'static, Result<(), NodeError>> {
+        if node.config.run.scale().first_momentum == 0.0 {
+            return build(node).run();
+        }
+        let why = "this run has a first momentum, and audits convict a member that trains without it. Use `NodeBuilder`, and train from `RunContext::round_start`; or create the run with training.scale.first_momentum = 0";
+        async move {
+            node.net.shutdown().await;
+            Err(NodeError::Trainer(why.to_owned()))
+        }
+        .boxed()
+    }
+
     /// Runs a node whose trainer gets each source of a model with all its shards.
     #[deprecated(note = "use `NodeBuilder`, and `read_record` in the trainer")]
     pub fn run(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-        let mut builder = NodeBuilder::new(node);
-        builder.lends_shards = false;
-        builder.run()
+        run_from_zeros(node, |node| {
+            let mut builder = NodeBuilder::new(node);
+            builder.lends_shards = false;
+            builder
+        })
     }
 
     #[deprecated(note = "use `NodeBuilder`")]
     pub fn run_streaming(node: Node) -> BoxFuture<'static, Result<(), NodeError>> {
-        NodeBuilder::new(node).run()
+        run_from_zeros(node, NodeBuilder::new)
     }
 
     #[deprecated(note = "use `NodeBuilder`")]
@@ -177,8 +196,11 @@ pub mod node {
         async move {
             let naming = std::mem::take(&mut steering.attached().naming);
             let summer = steering.attached().summer.clone();
-            let builder = NodeBuilder::new(node).steering(steering).naming(naming);
-            summer.into_iter().fold(builder, NodeBuilder::summer).run().await
+            let build = |node| {
+                let builder = NodeBuilder::new(node).steering(steering).naming(naming);
+                summer.into_iter().fold(builder, NodeBuilder::summer)
+            };
+            run_from_zeros(node, build).await
         }
         .boxed()
     }

@@ -496,3 +496,16 @@ async fn a_join_fetches_each_record_once_and_leaves_few_to_check_again() {
     let (kept, _) = store.state_at_or_below(Round(from)).unwrap().unwrap();
     assert!(kept.0 + 64 > from, "{kept}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_released_functions_refuse_a_run_in_which_audits_would_convict_their_trainer() {
+    let mut config = run();
+    config.training.extend(toml::toml! { scale.first_momentum = 0.015 });
+    let steered = |node| node::run_steered(node, node::Steering::default());
+    for start in [node::run, node::run_streaming, steered] {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, _ends) = node_in(dir.path(), config.clone()).await;
+        let error = timeout(SOON, start(node)).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("first_momentum = 0"), "{error}");
+    }
+}
