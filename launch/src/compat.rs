@@ -2,10 +2,13 @@
 #![allow(deprecated)]
 
 use std::path::Path;
+use std::time::Instant;
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
+use coordinatorless::config::mix::Mix;
 use coordinatorless::node::ModelSource;
+use coordinatorless::types::{BatchIndex, Round};
 use observer::output::Progress;
 use observer::peer_dir::{PeerDir, PeerFile};
 use trainer::codec::AnyCodec;
@@ -16,7 +19,7 @@ use crate::peer::context::{ReadShards, RunContext};
 use crate::run_file::{RunPlan, audited_leaves, codec_of, memory_of};
 use crate::vocabulary::Vocabulary;
 
-#[deprecated(note = "knows no captured models, and no protocol after 16")]
+#[deprecated(note = "knows no captured models, and no protocol after 16; use `RunContext::accumulator_shape`")]
 pub fn samples_accumulators(model: &ModelConfig, training: &TrainingConfig) -> Result<bool> {
     Ok(audited_leaves(&model.into(), training, 16, 0)?.is_some())
 }
@@ -32,7 +35,33 @@ pub fn memory_on_cpu(model: &ModelConfig, training: &TrainingConfig) -> u64 {
 }
 
 impl RunContext {
+    /// Returns the mix after all amendments in [`Self::charters`]. It holds for the batches of earlier rounds too.
+    fn newest_mix(&self) -> Mix {
+        self.charters().present().settings(&self.config, Round(u64::MAX)).mix()
+    }
+
+    /// Returns the sequences of one batch of the present branch. Waits until `deadline` for blocks of the text that have to
+    /// be fetched.
+    ///
+    /// # Errors
+    /// A part of the text is not on this machine, and no peer delivers it in time.
+    pub fn batch(&self, index: BatchIndex, deadline: Instant) -> Result<Vec<Vec<u32>>> {
+        self.batches(&self.newest_mix()).tokens(index, deadline)
+    }
+
+    /// Starts to fetch the text of these batches in the background, before training needs it.
+    pub fn fetch_ahead(&self, batches: impl IntoIterator<Item = BatchIndex>) {
+        self.batches(&self.newest_mix()).fetch_ahead(batches);
+    }
+
+    /// Returns the indices of a batch's sequences within the training data of a run with one set.
+    pub fn sequences(&self, index: BatchIndex) -> impl Iterator<Item = u64> + '_ {
+        let mix = self.newest_mix();
+        Vec::from_iter(mix.batch(index).map(|(_, position)| self.order.at(position))).into_iter()
+    }
+
     /// Returns the agreed state from a snapshot and the records since. `read` gives the shards of one record at a time.
+    /// Training and audits also need the optimizer's state, which [`Self::round_start`] adds.
     ///
     /// # Errors
     /// The bytes are no snapshot of this model, or a contribution does not decode.

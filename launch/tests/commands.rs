@@ -13,3 +13,4 @@ mod place;
 mod plan;
 mod proofs;
 mod python;
+mod released_auditor;

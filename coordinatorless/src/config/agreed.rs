@@ -57,7 +57,7 @@ impl AgreedConfig {
     }
 
     fn new(text: Arc<str>, settings: RunConfig) -> Self {
-        let spacing = (settings.scale().first_momentum > 0.0).then_some(settings.storage.snapshot_rounds);
+        let spacing = (settings.to_typed().scale.first_momentum > 0.0).then_some(settings.storage.snapshot_rounds);
         let mut known = FIRST_MOMENTA.lock().unwrap_or_else(PoisonError::into_inner);
         known.insert(RunId::of_config(text.as_bytes()), spacing);
         Self { settings, text }

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use coordinatorless::chain::audits::sketched_steps;
@@ -64,7 +64,7 @@ pub struct RunContext {
     graph: Option<Arc<Graph>>,
     run: RunId,
     charters: Charters,
-    order: Order,
+    pub(crate) order: Order,
     sets: Arc<Sets>,
     threads: usize,
 }
@@ -171,26 +171,6 @@ impl RunContext {
             first: (&self.text, &self.order),
             sets: &self.sets,
         }
-    }
-
-    /// Returns the sequences of one batch under the run's first settings. Waits until `deadline` for blocks of the text
-    /// that have to be fetched.
-    ///
-    /// # Errors
-    /// A part of the text is not on this machine, and no peer delivers it in time.
-    pub fn batch(&self, index: BatchIndex, deadline: Instant) -> Result<Vec<Vec<u32>>> {
-        self.batches(&self.config.to_typed().mix).tokens(index, deadline)
-    }
-
-    /// Starts to fetch the text of these batches in the background, before training needs it.
-    pub fn fetch_ahead(&self, batches: impl IntoIterator<Item = BatchIndex>) {
-        self.batches(&self.config.to_typed().mix).fetch_ahead(batches);
-    }
-
-    /// Returns the indices of a batch's sequences within the training data of a run with one set.
-    pub fn sequences(&self, index: BatchIndex) -> impl Iterator<Item = u64> + '_ {
-        let n = self.training.batch_sequences as u64;
-        (0..n).map(move |i| self.order.at(index.wrapping_mul(n).wrapping_add(i)))
     }
 
     /// Returns the model's parameters, which are the first part of an agreed state.

@@ -50,7 +50,7 @@ settings! {
         // 0.95 forgets fast enough for rounds of tens of steps.
         pub beta2: f64 = 0.95, within 0.0..1.0, amended Followed;
         /// Muon and SGD keep this share of their momentum in each step. Short rounds need less than the common 0.95.
-        // Muon's is Nesterov momentum. `launch/lab/results/learning.md` has the measurements.
+        // Muon's is Nesterov momentum. `launch/lab/results/learning.md` gives the reason.
         pub momentum: f64 = 0.8, within 0.0..1.0, amended Followed;
         /// AdamW adds this number to the gradient's recent size, by which it divides.
         pub eps: f64 = 1e-8, within positive(1e-2), amended Followed;
