@@ -9,12 +9,13 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::Mix;
 use coordinatorless::node::ModelSource;
 use coordinatorless::types::{BatchIndex, Round};
-use observer::output::Progress;
+use observer::output::{Progress, count};
 use observer::peer_dir::{PeerDir, PeerFile};
 use trainer::codec::AnyCodec;
 use trainer::config::{ModelConfig, TrainingConfig};
 
 use crate::commands::member::create_telling;
+use crate::forecast::{Expected, Forecast};
 use crate::peer::context::{ReadShards, RunContext};
 use crate::run_file::{RunPlan, audited_leaves, codec_of, memory_of};
 use crate::vocabulary::Vocabulary;
@@ -84,5 +85,20 @@ impl Vocabulary {
     /// Returns the text of generated token ids, without the end-of-text token if it is the last one.
     pub fn decode_answer(&self, ids: &[u32]) -> Option<String> {
         self.decode_continuation(&[], ids)
+    }
+}
+
+impl RunPlan {
+    /// Describes the run's length, and its outer learning rate and `beta`, in one line.
+    pub fn length(&self) -> String {
+        let expected = Expected::of(self).unwrap_or(Expected::USUAL);
+        let forecast = Forecast::of(self, expected.members, &expected.machine(self));
+        let rounds = forecast.ok().and_then(|forecast| forecast.rounds);
+        let length = match (self.end_tokens(), count(rounds.unwrap_or(0), "round")) {
+            (Some(tokens), all) => format!("ends after {} (about {all})", count(tokens, "token")),
+            (None, all) if rounds.is_some() => format!("is planned for {all}"),
+            (None, _) => "has no planned end".to_owned(),
+        };
+        format!("The run {length}, and trains with {}.", self.rates_in_words(rounds))
     }
 }

@@ -85,7 +85,7 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     if args.open {
         return open::run(&args.swarm, &progress, args.json);
     }
-    let mut swarm = swarm::prepare(&tuning::tuned(&args.swarm, args.script.rounds), &progress)?;
+    let mut swarm = swarm::prepare(&tuning::tuned(&args.swarm, args.script.rounds)?, &progress)?;
     let outcome = script::run(&args.script, &mut swarm, &progress);
     let stubborn = swarm::stop(&mut swarm.peers, script::PATIENCE);
     for id in &stubborn {

@@ -11,6 +11,7 @@
 
 pub mod advice;
 pub mod card;
+pub mod expected;
 mod line;
 pub mod rounds;
 #[cfg(test)]
@@ -18,7 +19,6 @@ mod tests;
 pub mod text;
 
 use anyhow::Result;
-use coordinatorless::chain::members::MAX_MEMBERS;
 use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::chain::weights::MAX_VOTERS;
 use coordinatorless::config::RunConfig;
@@ -28,9 +28,8 @@ use observer::output::{count, thousands};
 use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
-use trainer::config::ScheduleShape;
 
-use self::card::Pace;
+pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
 use crate::peer::resources::capacity::{disk_with, writes_with};
 use crate::peer::settings::Settings;
@@ -50,16 +49,6 @@ const AGREE_SECS: f64 = 0.5;
 const HEARTBEAT_BYTES: f64 = 162.0;
 /// Bytes that a voter receives about each other member in a round: its commit, its votes, and its part of the record.
 const MESSAGE_BYTES: f64 = 1200.0;
-
-/// The computer and the line of each member.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct Machine {
-    pub line: Line,
-    #[serde(skip)]
-    pub pace: Pace,
-    /// CPU cores, which encode and add contributions.
-    pub cores: u32,
-}
 
 /// The setting that ends a member's training in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -173,7 +162,8 @@ impl Forecast {
         let audited = audit_bytes(plan, &codec)? + sums.map_or(0.0, |_| 2.0 * contribution_bytes as f64);
         let bytes = exchange.pieces + exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audited;
         let round_tokens = steps * members as u64 * plan.training.tokens_per_step();
-        let rounds = planned_tokens(plan, &config).map(|tokens| tokens.div_ceil(round_tokens));
+        let to_come = plan.tokens_to_come().filter(|tokens| *tokens > 0);
+        let rounds = to_come.map(|tokens| tokens.div_ceil(round_tokens));
         // A member keeps its own pieces and those that it sums for about as long as the sums.
         let kept = |(_, bytes)| bytes + (1 + SUMMERS as u64) * contribution_bytes;
         let all_bytes = sums.map_or(contribution_bytes.saturating_mul(members as u64), kept);
@@ -206,13 +196,6 @@ impl Forecast {
             spared_daily_writes,
         })
     }
-}
-
-/// Returns the tokens after which the run ends, or else those after which its learning rate stops falling.
-pub fn planned_tokens(plan: &RunPlan, config: &RunConfig) -> Option<u64> {
-    let schedule = &plan.training.schedule;
-    let scheduled = (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens);
-    config.end_tokens().or(scheduled)
 }
 
 /// Returns a member's steps in a round of `batches`. A member finishes the step that it has begun.
@@ -322,37 +305,34 @@ impl Exchange {
     }
 }
 
-/// Returns the most members whose exchange takes at most `secs` on this line.
-fn members_that_fit(config: &RunConfig, line: Line, secs: f64) -> Result<usize> {
-    let (mut fit, mut too_many) = (1, MAX_MEMBERS + 1);
-    while too_many - fit > 1 {
-        let members = fit.midpoint(too_many);
-        let round = Scaled::of(config, members)?;
-        match Exchange::of(members, contribution_bytes(&round.codec)?, round.sums()?).secs(line) <= secs + AGREE_SECS {
-            true => fit = members,
-            false => too_many = members,
-        }
-    }
-    Ok(fit)
-}
-
-/// Says in one line how many members fit a home line.
+/// Says in one line how long a run takes. `init`, `new` and `plan` all print this.
 ///
 /// # Errors
 /// See [`Forecast::of`].
-pub fn fit_in_words(plan: &RunPlan) -> Result<String> {
-    let config = plan.draft()?;
-    let fit = members_that_fit(&config, Line::HOME, config.timing.train_secs / 4.0)?;
-    let members = match fit {
-        1 => "even 2 members cannot".to_owned(),
-        _ => format!("up to {} can", count(fit as u64, "member")),
+pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
+    let machine = expected.machine(plan);
+    let forecast = Forecast::of(plan, expected.members, &machine)?;
+    let end = match forecast.rounds.and(plan.planned_tokens()) {
+        Some(tokens) if plan.end_tokens().is_some() => format!("ends after {}", count(tokens, "token")),
+        Some(tokens) => format!("is planned for {}", count(tokens, "token")),
+        None => "has no planned end".to_owned(),
     };
-    let [few, many] = [Scaled::of(&config, 1)?, Scaled::of(&config, fit)?].map(|round| sparse_k(&round.codec));
-    let smaller = many.filter(|_| many != few).map(|k| format!(", with k = {k}"));
+    let length = match forecast.rounds.zip(forecast.days) {
+        _ if !forecast.meets_deadline => "its rounds would miss their deadline".to_owned(),
+        Some((rounds, days)) => format!(
+            "it has {} and takes about {}",
+            count(rounds, "round"),
+            time(days * 86_400.0)
+        ),
+        None => format!("a round takes about {}", time(forecast.round_secs)),
+    };
+    let computer = match expected.tokens_per_sec {
+        Some(speed) => format!("{speed} tokens a second"),
+        None => machine.card.in_words(),
+    };
+    let (members, line) = (count(expected.members as u64, "member"), machine.line);
     Ok(format!(
-        "With {} Mbit/s upward, {members} exchange their updates in a quarter of train_secs{}. `murmur plan` tells more.",
-        Line::HOME.up_mbit,
-        smaller.unwrap_or_default()
+        "The run {end}. For {members} with {computer} and {line}, {length}."
     ))
 }
 

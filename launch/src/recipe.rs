@@ -1,22 +1,20 @@
-//! Chooses all settings of a run from its model, its text and its members, for `murmur init`.
+//! Writes the run file of `murmur init`: the settings that follow from a model, a text and the expected members.
 //! `launch/lab/results/recipes.md` says which of the rules were measured, and at which sizes.
 
-mod file;
 mod obstacles;
 mod subject;
 mod wish;
 
 use anyhow::Result;
 use observer::output::{count, thousands, usage};
-use trainer::config::{Precision, ScheduleShape};
+use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
 use self::subject::Subject;
 pub use self::wish::{Length, Wish};
-use crate::forecast::Machine;
-use crate::forecast::card::{Card, Pace};
+use crate::forecast::card::Card;
 use crate::forecast::rounds::{Rounds, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::MOST_EPOCHS;
-use crate::run_file::{LARGE_MODEL, RunPlan, memory_of, two_digits};
+use crate::run_file::{LARGE_MODEL, RunPlan, Variants, choose, memory_of, two_digits};
 
 /// Fine-tuning reads its text this many times.
 const TUNING_EPOCHS: u64 = 2;
@@ -29,18 +27,17 @@ const HOME_MEMORY: u64 = 6 << 30;
 const LESS_DECAY: f64 = 22.5;
 /// With the outer step, this is the usual decay of 0.1.
 const MOST_DECAY: f64 = 0.04;
+/// The run holds out this many sequences if it can.
+const HELD_OUT: u64 = 200;
 
 /// The settings for a wish.
 pub struct Recipe {
     wish: Wish,
     subject: Subject,
-    /// The subject's plan, with the chosen values in `training`.
+    /// The subject's plan, with the chosen values. Its choices are the run file.
     plan: RunPlan,
-    pub card: Card,
-    pub machine: Machine,
+    card: Card,
     rounds: Rounds,
-    /// The factor by which steps are larger than usual, so that Muon takes less of the time.
-    enlarged: f64,
 }
 
 impl Recipe {
@@ -51,15 +48,11 @@ impl Recipe {
     pub fn new(wish: &Wish, has_gpu: bool) -> Result<Self> {
         let subject = Subject::open(wish)?;
         let on = |card| {
-            Self::choose(
-                &Wish {
-                    card: Some(card),
-                    ..wish.clone()
-                },
-                &subject,
-            )
+            let mut wish = wish.clone();
+            wish.expected.card = Some(card);
+            Self::choose(&wish, &subject)
         };
-        let recipe = match wish.card {
+        let recipe = match wish.expected.card {
             Some(card) => on(card)?,
             None => match on(Card::CPU) {
                 Ok(recipe) if !has_gpu && recipe.rounds.run_secs() < WEEK && recipe.memory_on_cpu() <= HOME_MEMORY => {
@@ -70,6 +63,18 @@ impl Recipe {
         };
         recipe.must_work()?;
         Ok(recipe)
+    }
+
+    pub fn to_run_file(&self) -> String {
+        self.plan.choices.to_string()
+    }
+
+    /// Reads the run file as other commands will.
+    ///
+    /// # Errors
+    /// It does not pass their checks (exit code 2).
+    pub fn read_back(&self) -> Result<(Variants, RunPlan)> {
+        Variants::parse(self.to_run_file(), &[], ".".as_ref())
     }
 
     fn memory_on_cpu(&self) -> u64 {
@@ -101,25 +106,27 @@ impl Recipe {
     }
 
     fn with_tokens(wish: &Wish, subject: &Subject, tokens: u64) -> Result<Self> {
-        let (card, mut plan) = (wish.card.unwrap_or(Card::USUAL), subject.plan.clone());
+        let (card, mut plan) = (wish.expected.card.unwrap_or(Card::USUAL), subject.plan.clone());
         let is_large = plan.architecture().param_count() >= LARGE_MODEL;
-        plan.training.seq_len = subject.context(is_large && !card.is_cpu(), tokens / wish.members as u64);
+        let is_large_run = is_large && !card.is_cpu();
+        let (context, why) = subject.context(is_large_run, tokens / wish.expected.members as u64);
+        choose! { plan: training.seq_len = context, why; }
         // Not every captured model can train in bf16, and a small one gains little.
-        if is_large && !card.is_cpu() && plan.graph().is_none() {
-            plan.training.precision = Precision::Bf16;
+        if is_large_run && plan.graph().is_none() {
+            let price = card.price_of_fp32(&plan);
+            choose! { plan: training.precision = Precision::Bf16, price; }
+        } else {
+            choose! { plan: training.precision = Precision::Fp32, "Audits are strictest, and any computer can train."; }
         }
         let at_once = (if card.is_cpu() { 1024 } else { 8192 } / plan.training.seq_len).max(1);
         if card.is_cpu() && plan.graph().is_none() && !wish.lora {
             plan.training.batch_sequences = at_once;
-            plan.training.recompute = memory_of(&plan.architecture(), &plan.training) > HOME_MEMORY;
+            if memory_of(&plan.architecture(), &plan.training) > HOME_MEMORY {
+                choose! { plan: training.recompute = true, "Saves memory, for a third more time."; }
+            }
         }
-        let pace = wish.tokens_per_sec.map_or_else(|| card.pace(&plan), Pace::measured);
-        let machine = Machine {
-            line: wish.line,
-            pace,
-            cores: wish.cores,
-        };
-        let mut sizing = Sizing::new(&plan, &machine, wish.members, tokens);
+        let machine = wish.expected.machine(&plan);
+        let mut sizing = Sizing::new(&plan, &machine, wish.expected.members, tokens);
         // Strangers would steer the slices that they sum, so an open run's founder must choose slices by hand.
         sizing.may_slice = !wish.is_open;
         // The gain of larger steps was measured only with small models.
@@ -130,39 +137,86 @@ impl Recipe {
         }
         let least = sizing.work_of(least.sequences);
         let rounds = sizing.fit(least)?;
-        plan.training.micro_batch = Some(sizing.micro_batch as usize);
-        plan.training.batch_sequences = rounds.work.sequences as usize;
-        plan.training.max_inner_steps = rounds.work.steps as u32;
-        plan.training.schedule.total_tokens = tokens;
         let mut recipe = Self {
             wish: wish.clone(),
             subject: subject.clone(),
-            plan,
+            plan: sizing.plan_with(&rounds),
             card,
-            machine,
             rounds,
-            enlarged: (least.sequences as f64 / usual.sequences as f64).max(1.0),
         };
-        recipe.choose_rates();
+        recipe.choose_rates(tokens, (least.sequences as f64 / usual.sequences as f64).max(1.0));
+        recipe.choose_length(tokens);
+        recipe.choose_rest();
         Ok(recipe)
     }
 
-    fn choose_rates(&mut self) {
-        let (tokens, params, width) = (self.tokens(), self.plan.architecture().param_count(), self.plan.width());
-        let training = &mut self.plan.training;
-        if let Some(fine_tuning) = self.plan.fine_tuning {
-            training.optimizer.lr = fine_tuning.rate(training);
+    /// `enlarged` is the factor by which steps are larger than usual, so that Muon takes less of the time.
+    fn choose_rates(&mut self, tokens: u64, enlarged: f64) {
+        let (plan, rounds) = (&mut self.plan, &self.rounds);
+        let last = "Small last steps take the noise out of the model.";
+        if plan.fine_tuning.is_some() {
+            plan.choose_for_start_model();
+            choose! { plan:
+                training.schedule.shape = ScheduleShape::Cosine, "The model learns most at first, and then settles.";
+                training.schedule.min_ratio = plan.training.schedule.min_ratio, last;
+            }
             return;
         }
-        let lr = two_digits(0.1 * self.enlarged.sqrt() / width.sqrt());
+        let lr = two_digits(0.1 * enlarged.sqrt() / plan.width().sqrt());
         // Weight decay lets the model forget after a share of the run, which falls with its length (arXiv 2505.13738).
-        let share = 1.084 * (tokens as f64 / params as f64).powf(-0.527);
-        let steps = (self.rounds.count * self.rounds.work.steps) as f64;
-        training.optimizer.lr = lr;
-        training.optimizer.weight_decay = two_digits((1.0 / (LESS_DECAY * lr * share * steps)).min(MOST_DECAY));
-        let schedule = &mut training.schedule;
-        (schedule.shape, schedule.decay_tokens, schedule.min_ratio) = (ScheduleShape::Wsd, tokens / 2, 0.05);
-        schedule.warmup_tokens = self.rounds.warmup_tokens(tokens);
+        let share = 1.084 * (tokens as f64 / plan.architecture().param_count() as f64).powf(-0.527);
+        let steps = (rounds.count * rounds.work.steps) as f64;
+        let decay = two_digits((1.0 / (LESS_DECAY * lr * share * steps)).min(MOST_DECAY));
+        choose! { plan:
+            training.optimizer.kind = OptimizerKind::Muon, "A new model learns more with it than with AdamW.";
+            training.optimizer.lr = lr, "Falls with the model's width, and rises with fewer, larger steps.";
+            training.optimizer.weight_decay = decay, "Follows the rate, the steps, and the tokens for each parameter.";
+            training.schedule.shape = ScheduleShape::Wsd,
+                "The rate stays at its peak at first, so a vote can lengthen the run.";
+            training.schedule.warmup_tokens = rounds.warmup_tokens(tokens),
+                "Random weights need some rounds at a lower rate.";
+            training.schedule.decay_tokens = tokens / 2, "The rate falls during the second half.";
+            training.schedule.min_ratio = 0.05, last;
+        }
+    }
+
+    fn choose_length(&mut self, tokens: u64) {
+        let plan = &mut self.plan;
+        let mut why = String::from(match self.wish.length {
+            Length::Usual => "The usual length for this model and text",
+            Length::Tokens(_) => "As you asked",
+            Length::Days(_) => "As many as the days and the text allow",
+        });
+        if let Some(text) = self.subject.text_tokens {
+            why += &format!("; {} epochs", two_digits(tokens as f64 / text as f64));
+        }
+        if plan.fine_tuning.is_none() {
+            let each = tokens as f64 / plan.architecture().param_count() as f64;
+            why += &format!("; {each:.1} for each parameter");
+        }
+        choose! { plan: training.schedule.total_tokens = tokens, why + "."; }
+    }
+
+    /// Adds the settings on which no other choice depends.
+    fn choose_rest(&mut self) {
+        let (plan, steps) = (&mut self.plan, self.rounds.work.steps);
+        choose! { plan: membership.round_batches = 4 * steps, "A round has room for the steps of four members."; }
+        let (file, context) = (&mut plan.choices, plan.training.seq_len as u64);
+        if let Some(text) = self.subject.text_tokens {
+            let permille = (1000 * HELD_OUT * context).div_ceil(text).clamp(1, 50);
+            let why = "Kept from training, to tell whether the model gets better.";
+            file.add("held_out_permille", &permille, why);
+        }
+        if plan.from.is_none() {
+            let why = "The model claims only the context that it learns.";
+            file.add("model.max_seq_len", &context, why);
+        }
+        if let Some(lora) = plan.training.lora {
+            let why = "Enough for a style or a task; much new knowledge needs more.";
+            file.add("training.lora.rank", &lora.rank, why);
+            file.add("training.lora.alpha", &lora.alpha, "The learning rate suits it.");
+        }
+        self.wish.expected.write(file);
     }
 
     fn tokens(&self) -> u64 {

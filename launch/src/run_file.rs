@@ -1,6 +1,6 @@
 //! Turns RUN.toml, which a person writes to create a run, into the [`RunConfig`] that all peers share.
 //!
-//! Nearly every setting has a default. The module `defaults` has those that follow from other settings, such as
+//! Nearly every setting has a default. The module `chooser` has those that follow from other settings, such as
 //! `timing.collect_secs`. `--set key=value` overrides any setting. All relations between settings are
 //! checked here, before anything is written.
 
@@ -8,7 +8,7 @@ mod batch;
 mod bounds;
 mod captured;
 mod choices;
-mod defaults;
+mod chooser;
 mod end;
 mod fine_tuning;
 mod former;
@@ -24,6 +24,7 @@ mod stewards;
 mod stored;
 mod table;
 mod variants;
+mod words;
 mod written;
 
 use std::path::{Path, PathBuf};
@@ -51,7 +52,8 @@ use trainer::sketch::SKETCH_VALUES;
 
 pub use self::bounds::StepBounds;
 pub(crate) use self::bounds::audit_bounds;
-pub(crate) use self::choices::LARGE_MODEL;
+pub(crate) use self::choices::{Choices, choose};
+use self::choices::{Source, differing};
 pub(crate) use self::fine_tuning::{FineTuning, two_digits};
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
@@ -70,7 +72,7 @@ pub use crate::compat::codec;
 pub use crate::compat::memory_on_cpu;
 #[allow(deprecated)]
 pub use crate::compat::samples_accumulators;
-use crate::trainer_config::{START_KEY, must_have_base, plain, planned_trainer_of, stored_tables};
+use crate::trainer_config::{START_KEY, plain, planned_trainer_of, stored_tables};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Text {
@@ -80,9 +82,11 @@ pub enum Text {
     Paths(Vec<PathBuf>),
 }
 
-const AMONG_STRANGERS: &str = "This is an open run: a stranger is paid only after three audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
-const AMONG_FRIENDS: &str = "This is a run among friends: all work is paid unless an audit fails. Audits catch cheats, but cheating under new keys can pay.";
+const AMONG_STRANGERS: &str = "This is an open run, so anybody may have its ticket: a stranger is paid only after three audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
+const AMONG_FRIENDS: &str = "This is a run among friends, so only they should get a ticket: all work is paid unless an audit fails. Audits catch cheats, but cheating under new keys can pay.";
 
+/// From this many parameters on, a model needs a real tokenizer, a long context and much text.
+pub(crate) const LARGE_MODEL: usize = 50_000_000;
 /// The oldest protocol that a new run can have.
 const OLDEST_CREATED: u16 = 16;
 
@@ -105,20 +109,18 @@ pub struct RunPlan {
     pub from: Option<PathBuf>,
     /// `None` if the run starts from random parameters, or from a predecessor, whose settings it keeps.
     pub(crate) fine_tuning: Option<FineTuning>,
-    names_tokenizer: bool,
     protocol: u16,
     pub training: TrainingConfig,
     /// Whether the founders are inviters, which makes the run private.
     pub is_private: bool,
     /// Whether strangers join by an entry test. The founders are then inviters too.
     pub(crate) is_open: bool,
-    /// The table `[training]` as the run file has it.
-    given: Table,
-    /// The tables of [`Shared`], `protocol` and `mirrors` as the run file has them.
-    given_rules: Table,
-    /// The table `[training.scale]` as the run file has it, and with all defaults.
-    given_scale: Table,
-    scale: ScaleConfig,
+    /// Where each setting comes from, and why.
+    pub(crate) choices: Choices,
+    /// The table `[plan]`, which only forecasts read.
+    pub(crate) expected: Table,
+    /// The table `[training.scale]`.
+    pub(crate) scale: ScaleConfig,
     /// The run file's `training.end_tokens`, if it has one. `Some(None)`: the run does not end.
     end: Option<Option<u64>>,
     /// The run that this one continues.
@@ -129,18 +131,18 @@ pub struct RunPlan {
     /// The table `[economics]`: the assumptions with which `murmur new` checks that cheating does not pay. The
     /// configuration that peers share does not contain them.
     assumed: Assumptions,
-    shared: Shared,
+    pub(crate) shared: Shared,
 }
 
 /// Tables of the run file that [`RunConfig`] takes unchanged.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Shared {
-    timing: coordinatorless::config::TimingConfig,
-    membership: coordinatorless::config::MembershipConfig,
-    verification: coordinatorless::config::VerificationConfig,
-    rewards: coordinatorless::config::RewardConfig,
-    storage: coordinatorless::config::StorageConfig,
+pub(crate) struct Shared {
+    pub timing: coordinatorless::config::TimingConfig,
+    pub membership: coordinatorless::config::MembershipConfig,
+    pub verification: coordinatorless::config::VerificationConfig,
+    pub rewards: coordinatorless::config::RewardConfig,
+    pub storage: coordinatorless::config::StorageConfig,
 }
 
 /// The contents of RUN.toml, before defaults and checks.
@@ -175,6 +177,8 @@ struct RunFile {
     storage: Table,
     #[serde(default)]
     economics: Assumptions,
+    #[serde(default)]
+    plan: Table,
 }
 
 fn default_name() -> String {
@@ -249,21 +253,22 @@ impl RunPlan {
         if let Some(text) = table.get_mut("text").filter(|text| text.is_str()) {
             *text = Value::Array(vec![text.clone()]);
         }
+        let mut choices = Choices::default();
+        choices.read(&table, Source::Given, "The run file or --set names it.");
         if let Some(inherited) = inherited {
             inherited.fill_in(&mut table, folder)?;
+            choices.read(&table, Source::Inherited, "The predecessor has it.");
         }
         let stewards = Stewards::take(&mut table, inherited.map_or(&[], |inherited| &inherited.members))?;
         let is_open = table.remove("open").map_or(Ok(false), |value| {
             let wrong = || usage(format!("open = {value}: expected true or false"));
             value.as_bool().ok_or_else(wrong)
         })?;
-        Self::fill_in_algorithm_defaults(&mut table);
         let end = take_end(&mut table)?;
         let further = PlannedSets::take(&mut table, text, folder)?;
         let scale = take_scale(&mut table)?;
-        let given = table.get("training").and_then(Value::as_table).cloned();
         let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
-        let plan = Self::from_file(file, given.unwrap_or_default(), scale, folder, inherited)?;
+        let plan = Self::from_file(file, choices, scale, folder, inherited)?;
         further.draft(plan.draft()?)?;
         Ok(Self {
             end,
@@ -284,8 +289,8 @@ impl RunPlan {
 
     fn from_file(
         mut file: RunFile,
-        given: Table,
-        given_scale: Table,
+        choices: Choices,
+        scale: ScaleConfig,
         folder: &Path,
         inherited: Option<&Inherited>,
     ) -> Result<Self> {
@@ -307,20 +312,11 @@ impl RunPlan {
         let tokenizer = model::within_model(tokenizer, from.as_deref(), outline);
         let tokenizer = model::as_prepared(tokenizer, &file.text, folder, from.as_deref());
         let model = match outline {
-            Some(outline) => {
-                captured::fit_batches(&mut file.training, &given, outline);
-                captured::shape_of(outline, &tokenizer)?
-            }
+            Some(outline) => captured::shape_of(outline, &tokenizer)?,
             None => model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?,
         };
-        let architecture = architecture(&model, graph.as_deref());
         model::warn_of_forced_tokenizer(&model, &tokenizer);
         let fine_tuning = from.as_deref().and_then(|from| FineTuning::of(from, &file.training));
-        if let Some(fine_tuning) = fine_tuning {
-            fine_tuning.fill_in(&mut file.training, &given);
-        }
-        architecture.validate(&file.training).map_err(usage)?;
-        must_have_base(&file.training, from.is_some() || inherited.is_some())?;
         let protocol = file.protocol.unwrap_or(PROTOCOL);
         if !(OLDEST_CREATED..=PROTOCOL).contains(&protocol) {
             return Err(usage(format!(
@@ -346,15 +342,8 @@ impl RunPlan {
             ("storage", file.storage),
         ];
         let tables = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
-        let mut given_rules = tables.clone();
-        given_rules.extend(
-            file.protocol
-                .map(|named| ("protocol".to_owned(), integer(named.into()))),
-        );
-        given_rules.extend((!file.mirrors.is_empty()).then(|| ("mirrors".to_owned(), file.mirrors.clone().into())));
         let mut plan = Self {
-            given_rules,
-            shared: tables.clone().try_into().map_err(|error| usage(plain(&error)))?,
+            shared: tables.try_into().map_err(|error| usage(plain(&error)))?,
             protocol,
             name: file.name,
             text: text_of(file.text, folder)?,
@@ -369,27 +358,29 @@ impl RunPlan {
             graph,
             from,
             fine_tuning,
-            names_tokenizer: file.tokenizer.is_some(),
             training: file.training,
             is_private: false,
             is_open: false,
-            given,
-            given_scale,
-            scale: ScaleConfig::default(),
+            choices,
+            expected: file.plan,
+            scale,
             end: None,
             predecessor: inherited.map(|inherited| inherited.predecessor),
             stewards: Stewards::default(),
             further: PlannedSets::default(),
             assumed: file.economics,
         };
-        plan.resolve_defaults(&tables)?;
+        plan.choose_settings()?;
         // Checks that every setting is within its bounds.
         plan.draft()?;
         Ok(plan)
     }
 
     pub fn architecture(&self) -> Architecture {
-        architecture(&self.model, self.graph.as_deref())
+        match &self.graph {
+            Some(graph) => Architecture::Graph(graph.outline().clone()),
+            None => (&self.model).into(),
+        }
     }
 
     /// Returns the graph of a captured model.
@@ -585,21 +576,15 @@ impl RunPlan {
             (Some(own), Some(stored)) => captured::is_same(own.outline(), stored, config.protocol),
             _ => self.architecture() == model,
         };
-        // Only the sparse codec's rate is tuned. Every version gives the others the same one.
-        let has_same_rate = training.compression.codec().is_sparse() || self.training.outer_lr == training.outer_lr;
+        let of_training = differing("training.", &self.training, &training)?;
+        let of_scale = differing("training.scale.", &self.scale, &config.to_typed().scale)?;
         let same = [
             ("name", self.name == config.name),
             ("[model]", is_same_model),
             ("choice of stewards", self.stewards.fit(&config.training, founder)),
             ("[data]", self.further.fits(config)),
-            (
-                "[training]",
-                self.with_choices_of(&training) == training && has_same_rate,
-            ),
-            (
-                "[training.scale]",
-                self.with_given_scale(config.to_typed().scale)? == config.to_typed().scale,
-            ),
+            ("[training]", of_training.iter().all(|key| self.is_tuned(key))),
+            ("[training.scale]", !of_scale.iter().any(|key| self.choices.names(key))),
             (
                 "training.end_tokens",
                 self.end.is_none_or(|end| end == config.end_tokens()),
@@ -673,10 +658,6 @@ pub fn memory_of(model: &Architecture, training: &TrainingConfig) -> u64 {
     // With LoRA, the peer needs most at its start, while it copies the frozen parameters into the model.
     let start = round.parameters + 4 * model.param_count() as u64;
     round.total().saturating_add(agreed).max(start)
-}
-
-fn architecture(shape: &ModelConfig, graph: Option<&Graph>) -> Architecture {
-    graph.map_or_else(|| shape.into(), |graph| Architecture::Graph(graph.outline().clone()))
 }
 
 fn integer(value: u64) -> Value {

@@ -21,7 +21,7 @@ use serde_json::Value;
 /// | `within RANGE` | the bounds of a number, or of an `Option` that has one |
 /// | `must CONDITION => "WORDS"` | any other bound, and the allowed values in words |
 /// | `fix "ADVICE"` | the end of the error, if the usual advice does not suit |
-/// | `chosen "WORDS"` | the value that new runs get instead of the default, from `launch/src/run_file/defaults.rs` |
+/// | `chosen "WORDS"` | the value that new runs get instead of the default, from `launch/src/run_file/chooser.rs` |
 /// | `since PROTOCOL` | the first protocol with this setting; runs of earlier ones refuse the key |
 /// | `amended HOW` | that members may amend the setting: a variant of [`Amended`] |
 /// | `amended HOW since PROTOCOL` | the same, for a setting that earlier protocols have, but cannot amend |

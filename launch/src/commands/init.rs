@@ -1,18 +1,16 @@
 //! `murmur init`: prints the run file of a [`crate::recipe`].
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::members::MAX_MEMBERS;
-use observer::output::{Progress, count, usage};
+use observer::output::{Progress, usage};
 
 use super::plan::MachineArgs;
 use crate::forecast::advice::Adviser;
-use crate::forecast::card::CardMemory;
-use crate::forecast::{Forecast, time};
+use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::recipe::{Length, Recipe, Wish};
-use crate::run_file::Variants;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
@@ -64,39 +62,34 @@ impl InitArgs {
             lora: self.lora,
             is_open: self.open,
             length,
-            members: self.members as usize,
-            line: self.machine.line,
-            card: self.machine.card,
-            tokens_per_sec: self.machine.measured()?,
-            cores: self.machine.cores,
+            expected: Expected {
+                members: self.members as usize,
+                ..self.machine.over(Expected::USUAL)
+            },
         })
     }
 }
 
 pub fn run(args: &InitArgs) -> Result<()> {
     let wish = args.wish()?;
-    let has_gpu = wish.card.is_none() && crate::device::device(None)?.is_cuda();
+    let has_gpu = wish.expected.card.is_none() && crate::device::device(None)?.is_cuda();
     let recipe = Recipe::new(&wish, has_gpu)?;
-    let text = recipe.to_run_file();
     // The figures are those of the written file, which has to pass the checks of `murmur new`.
-    let (variants, plan) = Variants::parse(text.clone(), &[], Path::new("."))?;
-    let forecast = Forecast::of(&plan, wish.members, &recipe.machine)?;
+    let (variants, plan) = recipe.read_back()?;
+    let expected = Expected::of(&plan)?;
+    let (machine, length) = (expected.machine(&plan), length_in_words(&plan, &expected)?);
+    let forecast = Forecast::of(&plan, expected.members, &machine)?;
     let mut warnings = recipe.warnings();
-    warnings.extend(Adviser::new(&variants, &plan, &recipe.machine, &forecast)?.warnings());
-    warnings.extend(CardMemory::of(&plan).warning(recipe.card));
+    warnings.extend(Adviser::new(&variants, &plan, &machine, &forecast)?.warnings());
     warnings.extend(
         plan.batch_advice()
             .filter(|_| 2.0 * forecast.muon_secs > forecast.train_secs),
     );
-    print!("{text}");
+    println!("# Written by `murmur init`. `murmur plan FILE` tells what the run costs.\n# {length}\n");
+    print!("{}", recipe.to_run_file());
     let stderr = Progress::new(true);
     stderr.line(&format!(
-        "The run is for {} with {} and {}.\nIt has {} and takes about {}; members train for {:.0}% of a round. Create it with `murmur new FILE`.",
-        count(args.members, "member"),
-        recipe.card.in_words(),
-        wish.line,
-        count(forecast.rounds.unwrap_or(0), "round"),
-        time(forecast.days.unwrap_or(0.0) * 86_400.0),
+        "{length}\nMembers train for {:.0}% of a round. Create the run with `murmur new FILE`.",
         100.0 * forecast.training_share
     ));
     warnings

@@ -21,8 +21,8 @@ use observer::output::{Progress, describe, quoted, usage};
 use observer::passes::keep_pass;
 use observer::peer_dir::{PeerDir, PeerFile};
 
-use self::create::create_from;
 pub use self::create::create_telling;
+use self::create::{create_from, text_in_words};
 use self::meet::Meeting;
 pub use self::options::PeerOptions;
 use self::options::{MachineOptions, UnusedOptions, check, payout_address, replace};
@@ -32,6 +32,7 @@ use self::successor::Source;
 use crate::captured::must_have_sandbox;
 #[allow(deprecated)]
 pub use crate::compat::create;
+use crate::forecast::{Expected, length_in_words};
 use crate::peer::RunOptions;
 use crate::peer::resources::in_memory::InMemory;
 use crate::peer::resources::place;
@@ -208,17 +209,18 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
     let local = args.peer.over(PeerFile::default());
     check(&local)?;
     let verdict = plan.check_economics(args.unsafe_economics)?;
+    let length = length_in_words(plan, &Expected::of(plan)?)?;
     introduce(plan, progress);
-    progress.line(&plan.length());
-    progress.line(&crate::forecast::fit_in_words(plan)?);
+    progress.line(&length);
     progress.line(&verdict);
     args.tell_economics(plan);
     must_have_sandbox(&plan.architecture(), &local)?;
     let (dir, config) = create_from(plan, source, dir, &local, progress)?;
     progress.head(&format!(
-        "Created the run {} ({}). This peer's files are in {}.",
+        "Created the run {} ({}). {} This peer's files are in {}.",
         config.name,
         config.id().short(),
+        text_in_words(&config),
         dir.path().display()
     ));
     args.peer.remember(&dir)?;
@@ -227,13 +229,11 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
 
 /// Describes the model of a new run, and warns of settings that do not suit it.
 fn introduce(plan: &RunPlan, progress: Progress) {
-    let warning = plan.warning_of_settings().map(|warning| format!("Warning: {warning}"));
-    let lines = [
-        Some(plan.size()),
-        plan.start_in_words(),
-        warning.or_else(|| plan.batch_advice()),
-    ];
-    lines.iter().flatten().for_each(|line| progress.line(line));
+    plan.choices.log();
+    progress.line(&plan.subject_in_words());
+    if let Some(warning) = plan.warning_of_settings() {
+        progress.line(&format!("Warning: {warning}"));
+    }
 }
 
 /// `murmur new --meet`: creates the folder's run, or takes part in it.
@@ -418,7 +418,9 @@ pub fn train(args: &TrainArgs) -> Result<()> {
             plan.last_at_least(args.rounds.unwrap_or(0));
             introduce(&plan, Progress::new(false));
             must_have_sandbox(&plan.architecture(), &local)?;
-            create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?.0
+            let (dir, config) = create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?;
+            Progress::new(false).line(&text_in_words(&config));
+            dir
         }
     };
     args.machine.remember(&dir)?;

@@ -10,24 +10,22 @@ use observer::output::{Bytes, Progress, count, print_json, thousands, usage};
 use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
-use crate::forecast::card::{Card, CardMemory, Pace};
+use crate::forecast::card::{Card, CardMemory};
+use crate::forecast::expected::{speed, within};
 use crate::forecast::rounds::Sizing;
 use crate::forecast::text::{MOST_EPOCHS, is_remote, survey};
-use crate::forecast::{Forecast, Limit, Line, Machine, planned_tokens, time};
-use crate::run_file::{PlannedSets, RunPlan, Text, Variants, two_digits};
-
-/// Members are assumed to have a GPU for models with at least this many parameters.
-const GPU_PARAMS: usize = 100_000_000;
+use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
+use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants};
 
 #[derive(Debug, Args)]
 pub struct PlanArgs {
-    /// File that describes the run, or the name of an example: small or demo.
+    /// File that describes the run, or the name of an example: small or demo. Its table `[plan]` replaces the defaults of the options.
     run: PathBuf,
     /// Change one value of the run file, such as timing.train_secs=600. Repeat it to change several.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Number of members. Several, such as 4,16,64, give a table, and advice for the largest.
-    #[arg(long, value_name = "N", default_value = "4,16,64", value_parser = members)]
+    /// Number of members. Several, such as 4,16,64, give a table, and advice for the largest [default: 4,16,64].
+    #[arg(long, value_name = "N", value_parser = members)]
     members: Vec<Counts>,
     #[command(flatten)]
     machine: MachineArgs,
@@ -41,26 +39,29 @@ pub struct PlanArgs {
 pub(super) struct MachineArgs {
     /// Each member's card, such as rtx3060, rtx4090 or h100, or cpu [default: cpu for a small run, else rtx3090].
     #[arg(long, value_name = "NAME")]
-    pub card: Option<Card>,
-    /// Each member's line in Mbit/s, down and up. One number holds for both. Units are possible: 1G/100M (bits), 12MB/s.
-    #[arg(long, value_name = "DOWN/UP", default_value = "100/20")]
-    pub line: Line,
+    card: Option<Card>,
+    /// Each member's line in Mbit/s, down and up. One number holds for both. Units are possible: 1G/100M (bits), 12MB/s [default: 100/20].
+    #[arg(long, value_name = "DOWN/UP")]
+    line: Option<Line>,
     /// Tokens that one member trains in a second; `murmur train` prints the tokens and seconds of each round [default: an estimate for the card].
-    #[arg(long, value_name = "TOKENS")]
+    #[arg(long, value_name = "TOKENS", value_parser = speed)]
     tokens_per_sec: Option<f64>,
-    /// Each member's CPU cores, which encode and add up the updates.
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=4096))]
-    pub cores: u32,
+    /// Each member's CPU cores, which encode and add up the updates [default: 8].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    cores: Option<u32>,
 }
 
 impl MachineArgs {
-    /// Returns the tokens a second, if the user has given them.
-    pub fn measured(&self) -> Result<Option<f64>> {
-        match self.tokens_per_sec {
-            Some(speed) if !(0.01..=1e9).contains(&speed) => Err(usage(format!(
-                "--tokens-per-sec {speed}: expected 0.01 to 1e9; `murmur train RUN --rounds 3` measures it"
-            ))),
-            speed => Ok(speed),
+    /// Lays these options over a run file's `[plan]`.
+    pub fn over(&self, file: Expected) -> Expected {
+        // A measured speed does not hold for another card.
+        let is_same_card = self.card.is_none() || self.card == file.card;
+        Expected {
+            members: file.members,
+            card: self.card.or(file.card),
+            line: self.line.unwrap_or(file.line),
+            tokens_per_sec: self.tokens_per_sec.or(file.tokens_per_sec.filter(|_| is_same_card)),
+            cores: self.cores.unwrap_or(file.cores),
         }
     }
 }
@@ -70,14 +71,8 @@ impl MachineArgs {
 struct Counts(Vec<usize>);
 
 fn members(text: &str) -> Result<Counts, String> {
-    let one = |text: &str| {
-        // A leading zero means that a comma stands between thousands.
-        let number = observer::typed::number(text).ok().filter(|_| !text.starts_with('0'))?;
-        number
-            .parse()
-            .ok()
-            .filter(|members| (1..=MAX_MEMBERS).contains(members))
-    };
+    // A leading zero means that a comma stands between thousands.
+    let one = |text: &str| within(text, 1, MAX_MEMBERS).ok().filter(|_| !text.starts_with('0'));
     let counts = one(text).map(|members| vec![members]);
     let counts = counts.or_else(|| text.split(',').map(one).collect()).map(Counts);
     counts.ok_or_else(|| format!("expected a number from 1 to {MAX_MEMBERS}, or several, such as 4,16,64"))
@@ -85,6 +80,9 @@ fn members(text: &str) -> Result<Counts, String> {
 
 #[derive(Serialize)]
 struct Report {
+    /// The model, the run's length and the outer step, in words.
+    #[serde(skip)]
+    summary: Vec<String>,
     parameters: usize,
     /// The tokens after which the run or its schedule ends.
     tokens: Option<u64>,
@@ -92,7 +90,7 @@ struct Report {
     ends: bool,
     /// How often the run reads its text, if that is known.
     epochs: Option<f64>,
-    machine: ShownMachine,
+    machine: Machine,
     /// The batch, the precision and the rates, in words.
     training: String,
     card_memory: CardMemory,
@@ -106,13 +104,7 @@ struct Report {
     forecasts: Vec<Forecast>,
     warnings: Vec<String>,
     advice: Vec<Advice>,
-}
-
-#[derive(Serialize)]
-struct ShownMachine {
-    #[serde(flatten)]
-    machine: Machine,
-    tokens_per_sec: f64,
+    settings: Choices,
 }
 
 pub fn run(args: &PlanArgs) -> Result<()> {
@@ -126,26 +118,26 @@ pub fn run(args: &PlanArgs) -> Result<()> {
 
 fn report(args: &PlanArgs) -> Result<Report> {
     let (variants, plan) = Variants::load(&args.run, &args.sets)?;
-    let is_large = plan.architecture().param_count() >= GPU_PARAMS;
-    let card = args
-        .machine
-        .card
-        .unwrap_or(if is_large { Card::USUAL } else { Card::CPU });
-    let (measured, step) = (args.machine.measured()?, plan.training.tokens_per_step());
-    let machine = Machine {
-        line: args.machine.line,
-        pace: measured.map_or_else(|| card.pace(&plan), Pace::measured),
-        cores: args.machine.cores,
-    };
-    let tokens_per_sec = measured.unwrap_or_else(|| two_digits(step as f64 / machine.pace.step_secs(step)));
+    let mut expected = args.machine.over(Expected::of(&plan)?);
+    let machine = expected.machine(&plan);
     let mut counts: Vec<usize> = args.members.iter().flat_map(|counts| counts.0.clone()).collect();
+    if counts.is_empty() {
+        counts = match plan.choices.names("plan.members") {
+            true => vec![expected.members],
+            false => vec![expected.members, 16, 64],
+        };
+    }
     counts.sort_unstable();
     counts.dedup();
     let forecasts = counts.iter().map(|members| Forecast::of(&plan, *members, &machine));
     let forecasts = forecasts.collect::<Result<Vec<_>>>()?;
     let largest = forecasts.last().ok_or_else(|| usage("--members: name a number"))?;
-    let (adviser, config) = (Adviser::new(&variants, &plan, &machine, largest)?, plan.draft()?);
-    let (tokens, card_memory) = (planned_tokens(&plan, &config), CardMemory::of(&plan));
+    expected.members = counts[0];
+    let rates = format!("It trains with {}.", plan.rates_in_words(forecasts[0].rounds));
+    let mut summary = vec![plan.size(), length_in_words(&plan, &expected)?, rates];
+    summary.extend(plan.batch_advice());
+    let adviser = Adviser::new(&variants, &plan, &machine, largest)?;
+    let (tokens, card_memory) = (plan.planned_tokens(), CardMemory::of(&plan));
     let useful_members = tokens.map(|tokens| Sizing::new(&plan, &machine, 1, tokens).useful_members());
     let text_tokens = text_tokens(&plan);
     let epochs = tokens.zip(text_tokens).map(|(run, text)| run as f64 / text as f64);
@@ -158,24 +150,22 @@ fn report(args: &PlanArgs) -> Result<Report> {
     warnings.extend(epochs.filter(|epochs| *epochs > MOST_EPOCHS as f64).map(|epochs| {
         format!("The run reads its text about {epochs:.1} times, and learns little after {MOST_EPOCHS}. Add text, or plan fewer tokens.")
     }));
-    warnings.extend(card_memory.warning(card));
     Ok(Report {
+        summary,
         parameters: plan.architecture().param_count(),
         tokens,
-        ends: config.end_tokens().is_some(),
+        ends: plan.end_tokens().is_some(),
         epochs,
-        machine: ShownMachine {
-            machine,
-            tokens_per_sec,
-        },
-        assumed: measured.is_none().then(|| card.in_words()),
-        training: training_in_words(&plan, card),
+        machine,
+        assumed: expected.tokens_per_sec.is_none().then(|| machine.card.in_words()),
+        training: training_in_words(&plan, machine.card),
         card_memory,
         smallest_card: card_memory.smallest_card(),
         useful_members: useful_members.transpose()?,
         warnings,
         advice,
         forecasts,
+        settings: plan.choices,
     })
 }
 
@@ -209,28 +199,14 @@ fn training_in_words(plan: &RunPlan, card: Card) -> String {
 
 impl Report {
     fn lines(&self) -> Vec<String> {
-        let length = match self.tokens.map(|tokens| count(tokens, "token")) {
-            Some(tokens) if self.ends => format!("ends after {tokens}"),
-            Some(tokens) => format!("is planned for {tokens}"),
-            None => "has no planned end".to_owned(),
-        };
-        let Machine { line, cores, .. } = self.machine.machine;
         let speed = self.machine.tokens_per_sec;
         let speed = if speed < 100.0 {
             speed.to_string()
         } else {
             thousands(speed as u64)
         };
-        let mut lines = vec![
-            format!(
-                "The model has {} parameters, and the run {length}.",
-                thousands(self.parameters as u64)
-            ),
-            format!(
-                "Each member has {line}, {}, and trains {speed} tokens a second.",
-                count(cores, "core")
-            ),
-        ];
+        let (mut lines, cores) = (self.summary.clone(), count(self.machine.cores, "core"));
+        lines.push(format!("Each member has {cores}, and trains {speed} tokens a second."));
         lines.extend(self.assumed.iter().map(|computer| {
             format!(
                 "This speed is a guess: {computer}.\nName another with --card, or measure the speed with `murmur train` and give it with --tokens-per-sec."
@@ -238,7 +214,8 @@ impl Report {
         }));
         lines.push(self.training.clone());
         lines.push(format!("A card needs {}.", self.card_memory.in_words()));
-        lines.push(String::new());
+        lines.push("\nThe run file leaves these settings to Murmur:".to_owned());
+        lines.push(self.settings.to_string().replace("\n\n", "\n"));
         lines.extend(table(&self.forecasts));
         lines.extend(self.useful_members.map(|members| {
             format!(

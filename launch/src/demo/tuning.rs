@@ -3,43 +3,53 @@
 //! These settings suit only each other. So a demo whose user changes the training keeps the cautious ones of the run file
 //! `demo`, and so does a demo with cheats, whose length is open. `launch/lab/results/learning.md` has the measurements.
 
-use super::swarm::{Algorithm, SwarmArgs};
+use anyhow::Result;
+use trainer::config::ScheduleShape;
 
-/// The steps of a round, and the sequences of 128 tokens in each.
-const STEPS: u64 = 80;
-const SEQUENCES: u64 = 4;
+use super::swarm::{Algorithm, SwarmArgs};
+use crate::run_file::{Choices, DEMO_RUN, RunPlan, choose};
+
 /// The tables whose settings leave the training as it is.
 const OTHER_TABLES: [&str; 4] = ["timing.", "verification.", "rewards.", "storage."];
 
 /// Returns the options with the settings for a demo of so many rounds.
-pub fn tuned(args: &SwarmArgs, rounds: u64) -> SwarmArgs {
+pub fn tuned(args: &SwarmArgs, rounds: u64) -> Result<SwarmArgs> {
     let mut tuned = args.clone();
     let is_other = |set: &String| OTHER_TABLES.iter().any(|table| set.starts_with(table));
     if args.cheat.is_empty()
         && matches!(args.algorithm, None | Some(Algorithm::Sparse))
         && args.sets.iter().all(is_other)
     {
-        let tokens = rounds * STEPS * SEQUENCES * 128;
-        let own = [
-            format!("membership.round_batches={STEPS}"),
-            format!("training.batch_sequences={SEQUENCES}"),
-            "training.compression.k=1024".to_owned(),
-            "training.compression.beta=0.8".to_owned(),
-            "training.outer_lr=1.9".to_owned(),
-            "training.optimizer.lr=0.008".to_owned(),
-            "training.scale.first_momentum=0.04".to_owned(),
-            // The round after a snapshot has no first momentum.
-            "storage.snapshot_rounds=15".to_owned(),
-            "training.schedule.shape=wsd".to_owned(),
-            // The demo needs no warm-up, because the first steps of each round are smaller anyway.
-            "training.schedule.warmup_tokens=0".to_owned(),
-            "training.schedule.min_ratio=0.01".to_owned(),
-            format!("training.schedule.total_tokens={tokens}"),
-            format!("training.schedule.decay_tokens={}", tokens / 10 * 9),
-        ];
-        tuned.sets.splice(..0, own);
+        let choices = choices_for(rounds)?;
+        choices.log();
+        let sets = choices.chosen().map(|(key, value, _)| format!("{key}={value}"));
+        tuned.sets.splice(..0, sets);
     }
-    tuned
+    Ok(tuned)
+}
+
+fn choices_for(rounds: u64) -> Result<Choices> {
+    let mut plan = RunPlan::parse(DEMO_RUN, &[], "".as_ref())?;
+    plan.choices = Choices::default();
+    choose! { plan:
+        membership.round_batches = 80, "Four peers take twenty steps each.";
+        training.batch_sequences = 4, "Smaller steps learn more from the same text.";
+        training.compression.k = 1024, "Peers on one machine have bytes to spare.";
+        training.compression.beta = 0.8, "It suits this k.";
+        training.outer_lr = 1.9, "Such large updates overshoot with a higher rate.";
+        training.optimizer.lr = 0.008, "It suits this small model.";
+        training.scale.first_momentum = 0.04, "This small model gains from more than the usual share.";
+        storage.snapshot_rounds = 15, "The round after a snapshot has no first momentum.";
+        training.schedule.shape = ScheduleShape::Wsd, "The rate stays at its peak at first.";
+        training.schedule.warmup_tokens = 0, "The first steps of each round are smaller anyway.";
+        training.schedule.min_ratio = 0.01, "Small last steps take the noise out of the model.";
+    }
+    let tokens = rounds * plan.shared.membership.round_batches * plan.training.tokens_per_step();
+    choose! { plan:
+        training.schedule.total_tokens = tokens, "The schedule ends with the demo.";
+        training.schedule.decay_tokens = tokens / 10 * 9, "The rate falls after the first tenth.";
+    }
+    Ok(plan.choices)
 }
 
 #[cfg(test)]
@@ -49,11 +59,12 @@ mod tests {
     use clap::{Args, Command, FromArgMatches};
 
     use super::*;
-    use crate::run_file::{DEMO_RUN, RunPlan};
 
     fn plan(line: &str, rounds: u64) -> RunPlan {
         let matches = SwarmArgs::augment_args(Command::new("demo")).get_matches_from(line.split(' '));
-        let sets = tuned(&SwarmArgs::from_arg_matches(&matches).unwrap(), rounds).sets;
+        let sets = tuned(&SwarmArgs::from_arg_matches(&matches).unwrap(), rounds)
+            .unwrap()
+            .sets;
         RunPlan::parse(DEMO_RUN, &sets, Path::new("")).unwrap()
     }
 

@@ -8,10 +8,12 @@ use coordinatorless::chain::max_members;
 use coordinatorless::config::RunConfig;
 use observer::output::{count, thousands};
 use serde::Serialize;
+use toml::Value;
 
+use super::card::CardMemory;
 use super::rounds::{GOOD_SHARE, LEAST_K, MOST_STEPS, Sizing, TOKENS_PER_PARAMETER, Work, fewest_rounds};
-use super::{Forecast, Machine, planned_tokens};
-use crate::run_file::{RunPlan, Variants};
+use super::{Forecast, Machine};
+use crate::run_file::{Choices, RunPlan, Variants};
 
 /// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
 /// of 1.64 where 60 reach 1.56.
@@ -25,7 +27,7 @@ const LARGER: &str = "Larger updates, for which members may wait, but from which
 const SLICED: &str = "Sums by slice, which need less traffic, but let a lying member steer a part of the model";
 
 /// Values by their dotted names in the run file.
-type Changes = BTreeMap<&'static str, u64>;
+type Changes = BTreeMap<String, u64>;
 
 #[derive(Debug, Serialize)]
 pub struct Advice {
@@ -105,7 +107,7 @@ impl<'a> Adviser<'a> {
                 "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster, or sum by slice (training.scale.slices_from)."
             ));
         }
-        let is_fixed = self.variants.names("training.outer_lr") && self.config.to_typed().scale.line_mbit == 0.0;
+        let is_fixed = self.plan.choices.names("training.outer_lr") && self.config.to_typed().scale.line_mbit == 0.0;
         if is_fixed && base.k.is_some() && base.members > 4 && base.training_share < GOOD_SHARE {
             all.push("The run file names training.outer_lr, so neither k nor that rate follows the number of members, and they wait for large updates. Leave the setting out.".to_owned());
         }
@@ -118,6 +120,7 @@ impl<'a> Adviser<'a> {
         if self.plan.training.compression.k_last.is_some() {
             all.push("k changes during this run. The figures take the k of its first round.".to_owned());
         }
+        all.extend(CardMemory::of(self.plan).warning(self.machine.card));
         all
     }
 
@@ -155,9 +158,9 @@ impl<'a> Adviser<'a> {
         self.base.rounds.filter(|rounds| *rounds < self.few_rounds())?;
         let tokens = self.base.round_tokens.checked_mul(self.few_rounds())?;
         let total = tokens.max(self.plan.training.schedule.total_tokens);
-        let mut changes = Changes::from([("training.schedule.total_tokens", total)]);
-        if self.variants.names("training.end_tokens") && self.config.end_tokens().is_some() {
-            changes.insert("training.end_tokens", tokens);
+        let mut changes = Changes::from([("training.schedule.total_tokens".to_owned(), total)]);
+        if self.plan.choices.names("training.end_tokens") && self.config.end_tokens().is_some() {
+            changes.insert("training.end_tokens".to_owned(), tokens);
         }
         self.tried("More tokens, if there is enough text", changes)
     }
@@ -177,10 +180,13 @@ impl<'a> Adviser<'a> {
 
     /// Returns the rounds that suit the line, with at most so many steps.
     fn rounds_of(&self, most_steps: u64) -> Option<Advice> {
-        let (training, timing, scale) = (&self.plan.training, &self.config.timing, self.config.to_typed().scale);
+        let (training, names) = (&self.plan.training, |key: &str| self.plan.choices.names(key));
         let usual_tokens = TOKENS_PER_PARAMETER * self.plan.architecture().param_count() as u64;
-        let tokens = planned_tokens(self.plan, &self.config).unwrap_or(usual_tokens);
-        let mut sizing = Sizing::new(self.plan, self.machine, self.base.members, tokens);
+        let tokens = self.plan.planned_tokens().unwrap_or(usual_tokens);
+        // Advice may change the settings that the run file names, too.
+        let mut open = self.plan.clone();
+        open.choices = Choices::default();
+        let mut sizing = Sizing::new(&open, self.machine, self.base.members, tokens);
         sizing.most_steps = most_steps;
         if self.plan.graph().is_none() {
             sizing.micro_batch = training.micro_batch.unwrap_or(training.batch_sequences) as u64;
@@ -190,44 +196,29 @@ impl<'a> Adviser<'a> {
             steps: self.base.steps,
         };
         let rounds = sizing.fit(present).ok()?;
-        let (Work { sequences, steps }, secs, mut changes) = (rounds.work, rounds.train_secs(), Changes::new());
-        let mut set = |key, value: u64, present: u64| changes.extend((value != present).then_some((key, value)));
-        set("training.max_inner_steps", steps, training.max_inner_steps.into());
-        if self.variants.names("membership.max_quota") {
-            set("membership.max_quota", steps, self.config.membership.max_quota);
-        }
-        if self.variants.names("membership.round_batches") || self.variants.names("training.scale.member_batches") {
-            set("training.scale.member_batches", steps, scale.member_batches);
-        }
-        set("timing.train_secs", secs, timing.train_secs as u64);
-        if self.variants.names("timing.collect_secs") {
-            set("timing.collect_secs", secs + secs / 4, timing.collect_secs as u64);
-        }
-        if sequences > present.sequences {
-            set("training.batch_sequences", sequences, present.sequences);
-            set(
-                "training.micro_batch",
-                sizing.micro_batch,
-                training.micro_batch.unwrap_or(0) as u64,
-            );
-        }
-        if let warmup @ 1.. = training.schedule.warmup_tokens {
-            set(
+        let (advised, warmup) = (sizing.plan_with(&rounds), training.schedule.warmup_tokens);
+        let whole = |value: Value| value.try_into().map_or(0, |number: f64| number as u64);
+        let chosen = advised.choices.chosen();
+        let all = chosen.map(|(key, value, _)| (key, whole(value.clone()))).chain([
+            ("membership.max_quota", rounds.work.steps),
+            ("timing.collect_secs", rounds.train_secs() * 5 / 4),
+            (
                 "training.schedule.warmup_tokens",
                 rounds.warmup_tokens(tokens).max(warmup),
-                warmup,
-            );
-        }
-        if let Some(k) = rounds.way.k {
-            set("training.compression.k", k as u64, training.compression.k as u64);
-            set(
-                "training.scale.slices_from",
-                rounds.way.slices_from.unwrap_or(0) as u64,
-                scale.slices_from,
-            );
+            ),
+        ]);
+        let is_needed = |(key, value): &(&str, u64)| match *key {
             // A run file that names k has no default line.
-            changes.insert("training.scale.line_mbit", self.machine.line.setting());
-        }
+            "training.scale.line_mbit" => true,
+            _ if self.config.value(key).map_or(0, whole) == *value => false,
+            // These three follow the others by themselves, unless the run file fixes them.
+            "membership.max_quota" | "timing.collect_secs" => names(key),
+            "training.scale.member_batches" => names(key) || names("membership.round_batches"),
+            "training.micro_batch" => rounds.work.sequences > present.sequences,
+            "training.schedule.warmup_tokens" => warmup > 0,
+            _ => true,
+        };
+        let changes = Changes::from_iter(all.filter(is_needed).map(|(key, value)| (key.to_owned(), value)));
         let what = if rounds.way.k > self.base.k { LARGER } else { LONGER };
         self.tried(rounds.way.slices_from.map_or(what, |_| SLICED), changes)
     }
@@ -240,14 +231,17 @@ impl<'a> Adviser<'a> {
             true => "Larger updates, which this line can carry, and from which a model learns more in each round",
             false => "Smaller updates, from which a model learns a little less in each round",
         };
-        let advice = self.tried(what, Changes::from([("training.scale.line_mbit", mbit)]))?;
+        let advice = self.tried(what, Changes::from([("training.scale.line_mbit".to_owned(), mbit)]))?;
         let k = advice.forecast.k?;
         (k > self.base.k? / 4 * 5 || (k >= LEAST_K && self.is_faster(&advice))).then_some(advice)
     }
 
     /// Peers keep the contributions of two snapshot intervals. An interval must still cover the time for an audit.
     fn less_disk(&self) -> Option<Advice> {
-        let changes = Changes::from([("storage.snapshot_rounds", self.config.verification.verdict_rounds)]);
+        let changes = Changes::from([(
+            "storage.snapshot_rounds".to_owned(),
+            self.config.verification.verdict_rounds,
+        )]);
         let what = "Less disk, for which members write the model more often";
         let is_large = self.base.disk_bytes > 10_000_000_000;
         let advice = is_large.then(|| self.tried(what, changes))??;

@@ -8,12 +8,13 @@ use coordinatorless::chain::max_members;
 use coordinatorless::chain::members::MAX_MEMBERS;
 use coordinatorless::chain::scale::{FIRST_SIZE, size_for};
 use coordinatorless::config::scale::ScaleConfig;
+use observer::output::count;
 use trainer::codec::{AnyCodec, Codec};
 use trainer::scale::SLICES;
 
-use super::{Exchange, Machine, compute_secs, sparse_k};
+use super::{Exchange, Machine, compute_secs, sparse_k, time};
 use crate::run_file::scale::{EXCHANGE_SHARE, slices_for};
-use crate::run_file::{RunPlan, codec_of};
+use crate::run_file::{RunPlan, choose, codec_of};
 
 /// The usual length of a run (arXiv 2203.15556).
 pub const TOKENS_PER_PARAMETER: u64 = 20;
@@ -73,7 +74,7 @@ impl Rounds {
         self.busy_secs / (self.busy_secs + self.way.idle_secs)
     }
 
-    /// Returns the time of the whole run, in which auditors repeat a tenth of the work.
+    /// Returns a cautious time of the whole run, for comparing candidates. Auditors repeat a tenth of the work.
     pub fn run_secs(&self) -> f64 {
         self.count as f64 * (1.1 * self.busy_secs + self.way.idle_secs)
     }
@@ -165,6 +166,41 @@ impl<'a> Sizing<'a> {
             .or(fastest)
             .copied()
             .context("the updates of this many members fit into no record")
+    }
+
+    /// Returns the plan with the settings that give it these rounds.
+    pub fn plan_with(&self, rounds: &Rounds) -> RunPlan {
+        let (mut plan, Work { sequences, steps }) = (self.plan.clone(), rounds.work);
+        let step = count(sequences * plan.training.seq_len as u64, "token");
+        choose! { plan:
+            training.batch_sequences = sequences as usize,
+                format!("{step} in a member's step; larger steps learn less from the same text.");
+            training.micro_batch = (self.micro_batch < sequences).then_some(self.micro_batch as usize),
+                "Sequences that are computed at once, to save memory.";
+            training.max_inner_steps = steps as u32,
+                format!("More steps give fewer rounds; a run learns best with {} or more.", fewest_rounds(self.plan));
+            training.scale.member_batches = steps, "Each member adds its steps to a round.";
+            timing.train_secs = rounds.train_secs() as f64,
+                format!("The steps take about {}; slower members stop here.", time(rounds.busy_secs));
+        }
+        let Some(k) = rounds.way.k else { return plan };
+        let (of_k, of_slices) = match rounds.way.slices_from {
+            Some(_) => (
+                "64 once members sum by slice",
+                "Whole updates would need a k below 64. So from this many members on, a few sum each slice for all. A liar steers its slices until it is caught.",
+            ),
+            None => (
+                "as many as suit the members' lines",
+                "Every member checks and adds all updates itself, which is safest.",
+            ),
+        };
+        let mbit = self.machine.line.setting() as f64;
+        choose! { plan:
+            training.compression.k = k, format!("Values sent of each 4,096: {of_k}.");
+            training.scale.line_mbit = mbit, "If more members come, k falls to fit this upload.";
+            training.scale.slices_from = rounds.way.slices_from.unwrap_or(0) as u64, of_slices;
+        }
+        plan
     }
 
     /// Returns the most members that can train four fifths of the time within the limits.

@@ -4,6 +4,7 @@ use std::path::Path;
 use coordinatorless::sim::{self, Conditions, Lines, Scenario};
 
 use super::advice::{Advice, Adviser};
+use super::card::{Card, Pace};
 use super::rounds::{LEAST_K, Sizing};
 use super::*;
 use crate::run_file::Variants;
@@ -20,6 +21,8 @@ fn machine(line: &str, tokens_per_sec: f64) -> Machine {
         line: line.parse().unwrap(),
         pace: Pace::measured(tokens_per_sec),
         cores: 8,
+        tokens_per_sec,
+        card: Card::CPU,
     }
 }
 
@@ -222,18 +225,29 @@ fn the_simulator_confirms_bytes_and_the_share_of_training_within_a_fifth() {
 }
 
 #[test]
-fn one_member_more_than_fit_takes_too_long() {
-    let (_, plan) = load("model = '135m'", &[]);
-    let fit = members_that_fit(&plan.draft().unwrap(), Line::HOME, 15.0).unwrap();
-    let secs = |members| {
-        Forecast::of(&plan, members, &machine("100/20", 1e4))
-            .unwrap()
-            .exchange_secs
+fn the_length_is_told_for_the_members_of_the_run_file() {
+    let told = |sets: &[&str]| {
+        let plan = load("", sets).1;
+        let told = Expected::of(&plan).and_then(|expected| length_in_words(&plan, &expected));
+        told.unwrap_or_else(|error| error.to_string())
     };
-    assert!(fit > 1 && secs(fit) <= 15.5 && secs(fit + 1) > 15.5, "{fit}");
-    assert!(
-        fit_in_words(&load(LARGE, &[]).1)
-            .unwrap()
-            .contains("even 2 members cannot")
-    );
+    for (sets, words) in [
+        (&[][..], "is planned for 1,843,200 tokens. For 4 members"),
+        (&[], "it has 30 rounds"),
+        (&["plan.members=2"], "it has 60 rounds"),
+        (&["plan.card=4090", "plan.line=50M"], "an RTX 4090 and 50 Mbit/s down"),
+        (&["plan.tokens_per_sec=2.5k"], "2500 tokens a second"),
+        (&["training.schedule.shape=constant"], "a round takes about"),
+        (&["model=1b", "plan.line=0.5"], "would miss their deadline"),
+        (
+            &["plan.members=0"],
+            "plan.members = 0: expected a number from 1 to 1024",
+        ),
+        (&["plan.cores=1.5"], "1 to 4096"),
+        (&["plan.tokens_per_sec=nan"], "measures it"),
+        (&["plan.card=voodoo"], "rtx4090"),
+        (&["plan.peers=2"], "has only members"),
+    ] {
+        assert!(told(sets).contains(words), "{}", told(sets));
+    }
 }

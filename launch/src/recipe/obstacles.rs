@@ -8,7 +8,7 @@ use super::subject::Subject;
 use super::{Length, Recipe, Wish};
 use crate::forecast::card::{Card, CardMemory};
 use crate::forecast::text::MOST_EPOCHS;
-use crate::forecast::{Line, time};
+use crate::forecast::{Expected, Forecast, Line, time};
 use crate::run_file::two_digits;
 
 const DAY: f64 = 86_400.0;
@@ -46,9 +46,9 @@ impl Recipe {
     }
 
     fn obstacle(&self) -> Option<String> {
-        let (wish, rounds) = (&self.wish, &self.rounds);
+        let (Expected { members, line, .. }, rounds) = (self.wish.expected, &self.rounds);
         let model_bytes = 4 * self.plan.architecture().param_count() as u64;
-        let join_secs = model_bytes as f64 / (wish.line.slower_mbit() * 125_000.0);
+        let join_secs = model_bytes as f64 / (line.slower_mbit() * 125_000.0);
         let memory = CardMemory::of(&self.plan).least_bytes;
         let short_text = self
             .subject
@@ -60,12 +60,12 @@ impl Recipe {
                 count(text, "token"),
                 thousands(self.tokens())
             )
-        } else if wish.members > 1 && join_secs > LONGEST_JOIN {
+        } else if members > 1 && join_secs > LONGEST_JOIN {
             format!(
                 "sending the model's {} to one newcomer takes {} with {}",
                 Bytes(model_bytes),
                 time(join_secs),
-                wish.line
+                line
             )
         } else if !self.card.holds(memory) {
             format!(
@@ -118,23 +118,24 @@ impl Recipe {
         });
         let lines = [5.0, 10.0, 20.0, 50.0, 100.0, 1000.0].map(|mbit| {
             let line = Line {
-                down_mbit: wish.line.down_mbit.max(mbit),
-                up_mbit: wish.line.up_mbit.max(mbit),
+                down_mbit: wish.expected.line.down_mbit.max(mbit),
+                up_mbit: wish.expected.line.up_mbit.max(mbit),
             };
             with(format!("--line {}/{}", line.down_mbit, line.up_mbit), &|wish| {
-                wish.line = line
+                wish.expected.line = line
             })
         });
         let mut members = [2_usize, 4, 8, 16, 32, 64, 128, 256];
-        members.sort_by_key(|members| members.abs_diff(wish.members));
-        let members = members.map(|members| with(format!("--members {members}"), &|wish| wish.members = members));
+        members.sort_by_key(|members| members.abs_diff(wish.expected.members));
+        let members =
+            members.map(|members| with(format!("--members {members}"), &|wish| wish.expected.members = members));
         let cards = [
             Some(Card::USUAL),
             Card::smallest_for(CardMemory::of(&self.plan).whole_bytes),
         ]
         .into_iter()
         .flatten();
-        let cards = cards.map(|card| with(format!("--card {}", card.name), &|wish| wish.card = Some(card)));
+        let cards = cards.map(|card| with(format!("--card {}", card.name), &|wish| wish.expected.card = Some(card)));
         let is_preset = self.plan.from.is_none();
         let smaller =
             ModelConfig::presets().take_while(|(name, _)| is_preset && !name.eq_ignore_ascii_case(&wish.model));
@@ -164,7 +165,9 @@ impl Recipe {
             let recipe = Self::choose(&wish, &subject)
                 .ok()
                 .filter(|recipe| recipe.obstacle().is_none())?;
-            Some(format!("{option} ({})", time(recipe.rounds.run_secs())))
+            let (plan, expected) = (recipe.read_back().ok()?.1, wish.expected);
+            let forecast = Forecast::of(&plan, expected.members, &expected.machine(&plan)).ok()?;
+            Some(format!("{option} ({})", time(forecast.days? * DAY)))
         })
     }
 }

@@ -6,14 +6,14 @@ use anyhow::{Context, Result};
 use datasets::{Manifest, Vocabulary};
 use observer::folders::cache_home;
 use observer::output::{count, describe, usage};
-use toml::{Table, Value};
+use toml::Table;
 use trainer::checkpoint::sample::WeightSample;
 use trainer::config::{Family, ModelConfig};
 
 use super::wish::Wish;
 use crate::forecast::rounds::fewest_rounds;
 use crate::forecast::text::{is_remote, manifest_in, survey};
-use crate::run_file::{LARGE_MODEL, RunPlan, Text, vocabulary};
+use crate::run_file::{Choices, LARGE_MODEL, RunPlan, Text, vocabulary};
 
 /// The context of a large model on GPUs, that of other runs, and the shortest.
 const CONTEXTS: [usize; 3] = [2048, 256, 128];
@@ -23,12 +23,11 @@ const LONGEST_CONTEXT: usize = 8192;
 const FEWEST_SEQUENCES: u64 = 16;
 /// Tensor cores multiply fastest if the sides of a matrix are multiples of this.
 const PADDING: usize = 128;
+const AS_ASKED: &str = "As you asked.";
 
 #[derive(Clone)]
 pub struct Subject {
-    /// The keys of the run file that name text, tokenizer and model.
-    pub named: Table,
-    /// The run of a file with only these keys.
+    /// The run of a file that names only text, tokenizer and model. Its choices are that file.
     pub plan: RunPlan,
     pub text_tokens: Option<u64>,
     /// The context, if the model or the text decides it, with the reason.
@@ -47,15 +46,19 @@ impl Subject {
             .map(|path| if is_demo { Ok(path.clone()) } else { place(path) });
         let text = text.collect::<Result<Vec<_>>>()?;
         let prepared = manifest_in(&Vec::from_iter(text.iter().map(PathBuf::from)));
-        let mut named = model_and_tokenizer(wish, prepared.as_ref())?;
-        named.insert("text".to_owned(), text.into());
-        named.extend(wish.column.clone().map(|column| ("column".to_owned(), column.into())));
+        let mut file = Choices::default();
+        let why = "The ticket may be posted: strangers are tested and audited before they vote.";
+        file.add("open", &wish.is_open.then_some(true), why);
+        file.add("text", &text, AS_ASKED);
+        file.add("column", &wish.column, AS_ASKED);
+        choose_model(wish, prepared.as_ref(), &mut file)?;
         let mut sets = Vec::from_iter(wish.lora.then(|| "training.lora={}".to_owned()));
         if !trainer::checkpoint::is_captured(Path::new(&wish.model)) {
             // The default may exceed the model's context.
             sets.push("training.seq_len=2".to_owned());
         }
-        let plan = RunPlan::parse(&named.to_string(), &sets, Path::new("."))?;
+        let mut plan = RunPlan::parse(&file.to_string(), &sets, Path::new("."))?;
+        plan.choices = file;
         if let Some(from) = &plan.from {
             // Without the weights, the learning rate would be a guess.
             WeightSample::read(from).map_err(|error| usage(format!("--model: {error}")))?;
@@ -67,13 +70,16 @@ impl Subject {
             .map(|text| (text.seq_len, "The text was prepared with this context."))
             .or(captured);
         let mut subject = Self {
-            named,
             plan,
             text_tokens: None,
             fixed_context,
             warning: None,
         };
         subject.read_text()?;
+        if let Some(tokens) = subject.text_tokens {
+            let size = format!("About {}.", count(tokens, "token"));
+            subject.plan.choices.add("text", &text, size);
+        }
         Ok(subject)
     }
 
@@ -136,18 +142,19 @@ impl Subject {
             .map_or(LONGEST_CONTEXT, |_| self.plan.model.max_seq_len.min(LONGEST_CONTEXT))
     }
 
-    /// Returns the context. A member with few tokens gets a shorter one, so that its rounds still have fifteen steps.
-    pub fn context(&self, is_large_run: bool, member_tokens: u64) -> usize {
+    /// Returns the context and its reason. A member with few tokens gets a shorter one, so that its rounds still have
+    /// fifteen steps.
+    pub fn context(&self, is_large_run: bool, member_tokens: u64) -> (usize, &'static str) {
         let [long, usual, shortest] = CONTEXTS;
         let step = (member_tokens / fewest_rounds(&self.plan) / 15).max(shortest as u64);
         let free = (1 << step.ilog2()).min(if is_large_run { long } else { usual });
-        self.fixed_context
-            .map_or(self.longest_context().min(free), |(context, _)| context)
+        let why = "The context, as long as the cards and the run's length allow.";
+        self.fixed_context.unwrap_or((self.longest_context().min(free), why))
     }
 }
 
-/// Returns the keys `model` and `tokenizer` of the run file.
-fn model_and_tokenizer(wish: &Wish, prepared: Option<&Manifest>) -> Result<Table> {
+/// Adds the model and the tokenizer to a run file.
+fn choose_model(wish: &Wish, prepared: Option<&Manifest>, file: &mut Choices) -> Result<()> {
     let is_built_in = |name: &str| Vocabulary::named(name).is_some();
     let tokenizer = wish.tokenizer.as_ref().map(|name| {
         if is_built_in(name) {
@@ -157,7 +164,7 @@ fn model_and_tokenizer(wish: &Wish, prepared: Option<&Manifest>) -> Result<Table
         }
     });
     let mut tokenizer = tokenizer.transpose()?;
-    let model = match ModelConfig::preset(&wish.model.to_lowercase()) {
+    match ModelConfig::preset(&wish.model.to_lowercase()) {
         Some(_) if wish.lora => {
             return Err(usage(
                 "--lora: adapters need a trained model, and a preset has random weights; give --model hf://ORG/NAME, or leave --lora out",
@@ -176,10 +183,17 @@ fn model_and_tokenizer(wish: &Wish, prepared: Option<&Manifest>) -> Result<Table
                 ));
             }
             let name = tokenizer.get_or_insert_with(|| name.to_owned());
-            shape(&preset, vocabulary(name, Path::new("."), "--tokenizer")?.size())?
+            for (key, value) in shape(&preset, vocabulary(name, Path::new("."), "--tokenizer")?.size())? {
+                let why = match key.as_str() {
+                    "family" if preset.family.has_rope() => "Llama with QK-norm, which learns more from the same text.",
+                    "vocab_size" => "The tokenizer's size, padded for fast products.",
+                    _ => &format!("As in the preset {}.", wish.model.to_lowercase()),
+                };
+                file.add(&format!("model.{key}"), &value, why);
+            }
         }
         None if wish.model.contains("://") || Path::new(&wish.model).exists() => {
-            Table::from_iter([("from".to_owned(), place(&wish.model)?.into())])
+            file.add("model.from", &place(&wish.model)?, "The run starts from these weights.");
         }
         None => {
             let presets: Vec<&str> = ModelConfig::presets().map(|(name, _)| name).collect();
@@ -189,12 +203,14 @@ fn model_and_tokenizer(wish: &Wish, prepared: Option<&Manifest>) -> Result<Table
                 presets.join(", ")
             )));
         }
+    }
+    let why = match tokenizer.as_deref() {
+        _ if wish.tokenizer.is_some() => AS_ASKED,
+        Some("bytes") => "A larger vocabulary would take most of a small model.",
+        _ => "It suits English; --tokenizer names another.",
     };
-    let tokenizer = tokenizer.map(|name| ("tokenizer".to_owned(), Value::from(name)));
-    Ok(tokenizer
-        .into_iter()
-        .chain([("model".to_owned(), model.into())])
-        .collect())
+    file.add("tokenizer", &tokenizer, why);
+    Ok(())
 }
 
 /// Returns the table `[model]` with a preset's sizes, QK-norm and a padded vocabulary. It leaves out the preset's

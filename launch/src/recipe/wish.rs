@@ -1,7 +1,6 @@
 //! A founder's input to `murmur init`.
 
-use crate::forecast::Line;
-use crate::forecast::card::Card;
+use crate::forecast::Expected;
 
 #[derive(Clone, Debug)]
 pub struct Wish {
@@ -13,11 +12,7 @@ pub struct Wish {
     pub lora: bool,
     pub is_open: bool,
     pub length: Length,
-    pub members: usize,
-    pub line: Line,
-    pub card: Option<Card>,
-    pub tokens_per_sec: Option<f64>,
-    pub cores: u32,
+    pub expected: Expected,
 }
 
 #[derive(Clone, Copy, Debug)]

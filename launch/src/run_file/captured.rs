@@ -9,7 +9,7 @@ use datasets::Vocabulary;
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::checkpoint::{import_graph, is_captured};
-use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::config::ModelConfig;
 use trainer::graph::{Graph, Outline};
 
 /// A model with more tokens than this was not meant for bytes.
@@ -48,16 +48,6 @@ pub(super) fn graph_in(from: Option<&Path>, model: &Value) -> Result<Option<Arc<
     }
     let graph = import_graph(folder).map_err(|error| usage(format!("model.from: {error}")))?;
     Ok(Some(Arc::new(graph)))
-}
-
-/// Gives the batches the graph's shape, unless the table `[training]` of the run file names theirs.
-pub(super) fn fit_batches(training: &mut TrainingConfig, given: &Table, outline: &Outline) {
-    if !given.contains_key("seq_len") {
-        training.seq_len = outline.seq_len;
-    }
-    if !given.contains_key("batch_sequences") {
-        training.batch_sequences = training.batch_sequences.next_multiple_of(outline.micro_batch);
-    }
 }
 
 /// Returns the vocabulary of a run that names none, for a captured model whose folder has none.

@@ -1,245 +1,197 @@
-//! Tells the training settings that a run file names from those that Murmur chooses, and describes the result.
+//! The values of a run's settings, each with its source and its reason.
 
-use observer::output::{count, thousands};
-use trainer::config::{OptimizerKind, ScheduleShape, TrainingConfig};
+use std::collections::BTreeMap;
+use std::fmt;
 
-use super::RunPlan;
-use super::table::names;
-use crate::trainer_config::after_rounds;
+use anyhow::Result;
+use observer::output::thousands;
+use serde::Serialize;
+use toml::{Table, Value};
 
-/// From this many parameters on, a model needs a real tokenizer, a long context and much text.
-pub(crate) const LARGE_MODEL: usize = 50_000_000;
-
-impl RunPlan {
-    /// Returns this run's settings. Those that the run file leaves to Murmur come from `other`.
-    pub(super) fn with_choices_of(&self, other: &TrainingConfig) -> TrainingConfig {
-        let mut training = self.training.clone();
-        macro_rules! take {
-            ($($first:ident $(.$rest:ident)*),*) => {$(
-                if !self.names(concat!(stringify!($first) $(, ".", stringify!($rest))*)) {
-                    training.$first$(.$rest)* = other.$first$(.$rest)*;
-                }
-            )*};
+/// Chooses settings of a `RunPlan`, with one line `key = value, reason;` for each. A setting that the run file names or
+/// inherits keeps its value, and so does one that is too new for the run's protocol.
+macro_rules! choose {
+    (@field $plan:ident, training.scale.$key:ident) => { $plan.scale.$key };
+    (@field $plan:ident, training $(.$key:ident)+) => { $plan.training$(.$key)+ };
+    (@field $plan:ident, $table:ident.$key:ident) => { $plan.shared.$table.$key };
+    ($plan:ident: $($table:ident $(.$key:ident)+ = $value:expr, $why:expr;)+) => {$(
+        let key = concat!(stringify!($table) $(, ".", stringify!($key))+);
+        if $plan.may_choose(key) {
+            let value = $value;
+            $plan.choices.add(key, &value, $why);
+            choose!(@field $plan, $table$(.$key)+) = value;
         }
-        take!(outer_lr, late, compression.beta, optimizer.weight_decay);
-        take!(optimizer.embedding_eps, optimizer.embedding_lr_ratio, optimizer.ramp);
-        if self.from.is_some() {
-            take!(
-                optimizer.kind,
-                optimizer.lr,
-                schedule.warmup_tokens,
-                schedule.total_tokens
-            );
+    )+};
+}
+pub(crate) use choose;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Source {
+    Given,
+    Inherited,
+    Chosen,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Choice {
+    /// The full key, such as `timing.train_secs`.
+    pub key: String,
+    /// `None` turns the setting off.
+    pub value: Option<Value>,
+    pub source: Source,
+    pub why: String,
+}
+
+/// All settings that do not simply have the default of their definition.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub(crate) struct Choices(Vec<Choice>);
+
+impl Choices {
+    /// Records those values of a run file's table that have no source yet.
+    pub(super) fn read(&mut self, file: &Table, source: Source, why: &str) {
+        for (key, value) in leaves("", file) {
+            if !self.names(&key) {
+                let (value, why) = (Some(value), why.to_owned());
+                self.0.push(Choice {
+                    key,
+                    value,
+                    source,
+                    why,
+                });
+            }
         }
-        training
     }
 
-    /// Returns whether the run file has a setting under `[training]`, such as `compression.beta`.
-    pub(super) fn names(&self, setting: &str) -> bool {
-        names(&self.given, setting)
+    /// Records a chosen value. It replaces an earlier choice of the same setting.
+    pub fn add(&mut self, key: &str, value: &impl Serialize, why: impl Into<String>) {
+        self.0.retain(|choice| choice.key != key);
+        self.0.push(Choice {
+            key: key.to_owned(),
+            value: Value::try_from(value).ok(),
+            source: Source::Chosen,
+            why: why.into(),
+        });
     }
 
-    /// Says how the run treats the model that it starts from.
-    pub(crate) fn start_in_words(&self) -> Option<String> {
-        let what = match self.from.as_ref().map(|_| self.fine_tuning)? {
-            Some(_) => "The model has been trained, so the run fine-tunes it",
-            None => "The model's weights look random, so the run trains it as a new one",
-        };
-        let optimizer = &self.training.optimizer;
-        Some(format!(
-            "{what}: with {:?} and a learning rate of {}.",
-            optimizer.kind, optimizer.lr
-        ))
+    /// Returns the value that the run file gives or inherits for a setting, or the first one in a table.
+    pub(super) fn named(&self, key: &str) -> Option<&Value> {
+        let mut named = self.0.iter().filter(|choice| choice.source != Source::Chosen);
+        named.find(|choice| is_within(&choice.key, key))?.value.as_ref()
     }
 
-    /// Returns a warning if the settings are far from those that suit the model.
-    pub(crate) fn warning_of_settings(&self) -> Option<String> {
-        let Some(fine_tuning) = self.fine_tuning else {
-            return self.toy_warning();
-        };
-        let (optimizer, suitable) = (&self.training.optimizer, fine_tuning.rate(&self.training));
-        (optimizer.kind != OptimizerKind::Sgd && optimizer.lr > 5.0 * suitable).then(|| {
-            format!(
-                "training.optimizer.lr = {} may spoil this trained model. Leave the setting out to get {suitable}.",
-                optimizer.lr
-            )
-        })
+    pub fn names(&self, key: &str) -> bool {
+        self.named(key).is_some()
     }
 
-    /// Returns a warning if a large new model has defaults that suit only the demo.
-    fn toy_warning(&self) -> Option<String> {
-        let (tokens, has_length) = (self.training.schedule.total_tokens, self.names("schedule.total_tokens"));
-        let faults = [
-            (!self.names_tokenizer).then(|| "reads single bytes".to_owned()),
-            (!self.names("seq_len")).then(|| format!("sees {} tokens at a time", self.training.seq_len)),
-            (!has_length && self.rounds().is_some()).then(|| format!("is planned for {}", count(tokens, "token"))),
-        ];
-        let faults: Vec<String> = faults.into_iter().flatten().collect();
-        let is_new = self.from.is_none() && self.predecessor.is_none();
-        (is_new && self.model.param_count() >= LARGE_MODEL && !faults.is_empty()).then(|| {
-            format!(
-                "This model has the demo's defaults, so it will learn little: it {}. `murmur init` writes a run file that suits its size.",
-                faults.join(", and ")
-            )
-        })
+    /// Returns whether Murmur has chosen a setting, or the whole table that has it.
+    pub(super) fn is_chosen(&self, key: &str) -> bool {
+        let mut chosen = self.0.iter().filter(|choice| choice.source == Source::Chosen);
+        chosen.any(|choice| is_within(key, &choice.key))
     }
 
-    /// Returns the number of rounds in the schedule of the learning rate, if the members train all batches of each round.
-    /// A constant rate has no end.
-    pub(super) fn rounds(&self) -> Option<u64> {
-        let schedule = &self.training.schedule;
-        (schedule.shape != ScheduleShape::Constant).then(|| self.rounds_for(schedule.total_tokens))
+    /// Lists the key, the value and the reason of each setting that Murmur has given a value.
+    pub fn chosen(&self) -> impl Iterator<Item = (&str, &Value, &str)> {
+        let chosen = self.0.iter().filter(|choice| choice.source == Source::Chosen);
+        chosen.filter_map(|choice| Some((&*choice.key, choice.value.as_ref()?, &*choice.why)))
     }
 
-    /// Returns the number of rounds that train on this many tokens, if the members train all batches of each round.
-    pub(super) fn rounds_for(&self, tokens: u64) -> u64 {
-        let steps = tokens.div_ceil(self.training.tokens_per_step());
-        steps.div_ceil(self.shared.membership.round_batches.max(self.scale.member_batches))
-    }
-
-    /// Describes the run's length, and its outer learning rate and `beta`, in one line.
-    pub fn length(&self) -> String {
-        let planned = |rounds| format!("is planned for {} rounds", thousands(rounds));
-        let before = self.predecessor.unwrap_or_default();
-        let to_come = self.training.schedule.total_tokens.saturating_sub(before.tokens);
-        let rounds = self
-            .rounds()
-            .map(|_| self.rounds_for(to_come))
-            .filter(|rounds| *rounds > 0);
-        let length = match self.end_tokens().zip(self.last_round()) {
-            Some((tokens, last)) => format!("ends after {} (about {})", count(tokens, "token"), count(last, "round")),
-            None => rounds.map_or("has no planned end".to_owned(), planned),
-        };
-        let training = after_rounds(&self.training, before.trained_rounds);
-        let short = |value: f64| (value * 1e4).round() / 1e4;
-        let mut text = format!(
-            "The run {length}, and trains with outer_lr = {}",
-            short(training.outer_lr)
-        );
-        if training.compression.codec().is_sparse() {
-            text += &format!(" and compression.beta = {}", short(training.compression.beta));
+    /// Writes each chosen or inherited value and its reason to the debug log.
+    pub fn log(&self) {
+        // A given address may hold a secret, and the user knows what the file says.
+        for Choice { key, value, why, .. } in self.0.iter().filter(|choice| choice.source != Source::Given) {
+            if let Some(value) = value {
+                tracing::debug!("{key} = {value}: {why}");
+            }
         }
-        if let Some(late) = training.late {
-            let round = rounds.map_or(late.round, |rounds| rounds.min(late.round));
-            let (outer_lr, beta) = training.outer_lr_and_beta(round);
-            text += &format!(
-                " at first, and with {outer_lr:.1} and {beta:.2} by round {}",
-                thousands(round)
-            );
-        }
-        text + "."
     }
+}
+
+/// Writes the chosen values as a run file, with the reasons as comments.
+impl fmt::Display for Choices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut tables = BTreeMap::from([("", String::new())]);
+        for (key, value, why) in self.chosen() {
+            let (table, key) = key.rsplit_once('.').unwrap_or(("", key));
+            let value = match value {
+                Value::Integer(count @ 10_000..) => thousands(count.unsigned_abs()).replace(',', "_"),
+                Value::Float(number) => number.to_string(),
+                other => other.to_string(),
+            };
+            let lines = tables.entry(table).or_insert_with(|| format!("\n[{table}]\n"));
+            *lines += &format!("{:<31} # {why}\n", format!("{key} = {value}"));
+        }
+        tables.values().try_for_each(|lines| f.write_str(lines))
+    }
+}
+
+fn is_within(key: &str, outer: &str) -> bool {
+    key.strip_prefix(outer)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Lists the values of a table and of the tables in it by their full keys, which begin with `start`.
+fn leaves(start: &str, table: &Table) -> Vec<(String, Value)> {
+    let of = |(key, value): (&String, &Value)| match value {
+        Value::Table(inner) if !inner.is_empty() => leaves(&format!("{start}{key}."), inner),
+        _ => vec![(format!("{start}{key}"), value.clone())],
+    };
+    table.iter().flat_map(of).collect()
+}
+
+/// Returns the full keys of the settings in which two tables differ. They begin with `start`.
+pub(super) fn differing<T: Serialize>(start: &str, one: &T, other: &T) -> Result<Vec<String>> {
+    let [one, other] = [Table::try_from(one)?, Table::try_from(other)?].map(|table| leaves(start, &table));
+    let is_alone = |leaf: &&_| !one.contains(leaf) || !other.contains(leaf);
+    Ok(one
+        .iter()
+        .chain(&other)
+        .filter(is_alone)
+        .map(|(key, _)| key.clone())
+        .collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use trainer::config::RampConfig;
-
-    use super::super::tests::{parse, refused};
+    use super::super::reference::rows;
+    use super::super::tests::parse;
     use super::*;
 
-    const LONG: &str = "training.schedule.total_tokens=14745600";
+    #[test]
+    fn a_value_has_the_first_source_that_names_it() {
+        let mut choices = Choices::default();
+        choices.read(&"a.k_last = 1\na.late = {}".parse().unwrap(), Source::Given, "");
+        choices.read(&"a.k_last = 1\na.b.c = 2".parse().unwrap(), Source::Inherited, "");
+        choices.add("a.k", &3, "First.");
+        choices.add("a.k", &40_000, "Second.");
+        choices.add("a.off", &None::<u64>, "");
+        choices.add("top", &"x", "Last.");
+        let sources =
+            ["a.k_last", "a.b.c", "a.k"].map(|key| choices.0.iter().rfind(|one| one.key == key).unwrap().source);
+        assert_eq!(sources, [Source::Given, Source::Inherited, Source::Chosen]);
+        assert!(choices.names("a.late") && choices.names("a.b") && !choices.names("a.k"));
+        assert_eq!(choices.to_string().parse::<Table>(), "top = 'x'\na.k = 40000".parse());
+    }
 
     #[test]
-    fn outer_lr_and_beta_change_during_a_run_unless_one_of_them_is_given() {
-        let chosen = |sets: &[&str]| {
-            let training = parse("", sets).unwrap().training;
-            [1, 1000].map(|round| training.outer_lr_and_beta(round))
-        };
-        assert_eq!(chosen(&[]), [(4.6, 0.5), (2.1, 0.95)]);
-        assert_eq!(chosen(&["training.compression.k=64"]), [(7.0, 0.5), (2.1, 0.95)]);
-        for k in ["training.compression.k=1024", "training.compression.k=4096"] {
-            assert_eq!(chosen(&[k])[0], (1.9, 0.5));
+    fn the_chosen_values_are_those_of_the_run_and_the_book_calls_them_chosen() {
+        for file in [
+            "",
+            "model = '135m'",
+            "training.algorithm = 'diloco'",
+            "training.max_inner_steps = 200",
+        ] {
+            let plan = parse(file, &[]).unwrap();
+            let sets = Vec::from_iter(file.contains('=').then_some(file));
+            let named = parse(&plan.choices.to_string(), &sets).unwrap();
+            assert_eq!(
+                (&named.training, named.scale, &named.shared),
+                (&plan.training, plan.scale, &plan.shared)
+            );
+            assert_eq!(named.choices.chosen().count(), 0, "{}", named.choices);
+            for (key, ..) in plan.choices.chosen() {
+                assert!(rows().iter().any(|row| row.key == key && row.chosen.is_some()), "{key}");
+            }
         }
-        assert_eq!(chosen(&["training.late.beta=0.9"]), [(4.6, 0.5), (2.1, 0.9)]);
-        assert_eq!(chosen(&["training.outer_lr=1.5"]), [(1.5, 0.6); 2]);
-        assert_eq!(chosen(&[LONG, "training.outer_lr=1.5"]), [(1.5, 0.85); 2]);
-        assert_eq!(chosen(&["training.compression.beta=0.7"]), [(4.0, 0.7); 2]);
-        assert_eq!(chosen(&[LONG, "training.compression.rotate=false"]), [(2.0, 0.95); 2]);
-        assert_eq!(chosen(&["training.algorithm=diloco"]).map(|(rate, _)| rate), [0.7; 2]);
-        assert_eq!(
-            chosen(&["training.outer_lr=3", "training.late={}"]),
-            [(3.0, 0.5), (2.1, 0.95)]
-        );
-        assert!(refused("", &["training.late.round=1"]).contains("at least 2"));
-    }
-
-    #[test]
-    fn long_rounds_get_sketches_a_wider_bound_for_traces_and_time_for_probes() {
-        let of = |sets: &[&str]| {
-            let config = parse("", sets).unwrap().draft().unwrap();
-            let sketched = coordinatorless::chain::audits::sketched_steps(&config);
-            (
-                sketched,
-                config.verification.trace_bound,
-                config.verification.verdict_rounds,
-            )
-        };
-        let (bf16, long) = ("training.precision=bf16", "training.max_inner_steps=60");
-        assert_eq!(of(&[]), (15, 1e-3, 10));
-        assert_eq!(of(&[bf16]), (15, 0.3, 10));
-        assert_eq!(of(&[long]), (60, 1e-3, 10));
-        assert_eq!(of(&[bf16, long]), (60, 0.8, 16));
-        assert_eq!(of(&["protocol=16"]), (15, 1e-3, 8));
-        // Points must not become final before a dispute can end.
-        assert_eq!(of(&[bf16, long, "rewards.vesting_rounds=20"]), (60, 0.8, 8));
-        // Their accumulators are zeros, which nobody has to send.
-        assert_eq!(of(&["training.algorithm=diloco"]).0, 0);
-        assert_eq!(of(&["verification.audit_permille=0"]).0, 0);
-    }
-
-    #[test]
-    fn the_length_is_told_with_the_settings_of_the_first_and_last_round() {
-        assert_eq!(
-            parse("", &[]).unwrap().length(),
-            "The run is planned for 30 rounds, and trains with outer_lr = 4.6 and compression.beta = 0.5 at first, and with 3.2 and 0.76 by round 30."
-        );
-        let endless = parse("", &["training.schedule.shape=constant"]).unwrap().length();
-        assert!(endless.ends_with("2.1 and 0.95 by round 240."), "{endless}");
-    }
-
-    #[test]
-    fn the_optimizer_is_tuned_for_sparse_rounds_that_start_afresh() {
-        let chosen = |set: &str| {
-            let optimizer = parse("", &[set]).unwrap().training.optimizer;
-            (optimizer.embedding_eps, optimizer.ramp)
-        };
-        let ramp = Some(RampConfig::default());
-        assert_eq!(chosen("training.batch_sequences=4"), (Some(5.0 / 512.0), ramp));
-        assert!(
-            chosen("tokenizer=gpt2")
-                .0
-                .is_some_and(|eps| (4e-4..5e-4).contains(&eps))
-        );
-        assert_eq!(chosen("training.optimizer.embedding_eps=1e-8"), (Some(1e-8), ramp));
-        assert_eq!(chosen("training.compression.algorithm=dense"), (None, None));
-        assert!(refused("", &["training.optimizer.ramp.steps=0"]).contains("at least 1"));
-    }
-
-    #[test]
-    fn audits_in_bf16_allow_more_if_the_run_has_a_ramp() {
-        let bound = |codec: &str| {
-            let plan = parse("training.precision = \"bf16\"", &[codec]).unwrap();
-            plan.shared.verification.max_distance
-        };
-        assert_eq!(bound("training.compression.algorithm=sparse"), 0.24);
-        assert_eq!(bound("training.compression.algorithm=dense"), 0.12);
-    }
-
-    #[test]
-    fn a_run_still_fits_its_file_if_an_older_version_made_other_choices() {
-        let plan = parse("", &[]).unwrap();
-        let mut older = plan.clone();
-        older.training = TrainingConfig::default();
-        assert_ne!(older.training, plan.training);
-        let config = older.draft().unwrap();
-        plan.must_fit(&config).unwrap();
-        for other in ["training.outer_lr=1.5", "training.optimizer.lr=0.001"] {
-            assert!(parse("", &[other]).unwrap().must_fit(&config).is_err(), "{other}");
-        }
-        let diloco = |rate: &[&str]| parse("training.algorithm = \"diloco\"", rate).unwrap();
-        let config = diloco(&["training.outer_lr=0.5"]).draft().unwrap();
-        diloco(&["training.outer_lr=0.5"]).must_fit(&config).unwrap();
-        assert!(diloco(&[]).must_fit(&config).is_err());
     }
 }

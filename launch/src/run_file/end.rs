@@ -1,23 +1,45 @@
 //! The end of a new run: `training.end_tokens`, or else the `total_tokens` that its run file names.
 
+use trainer::config::ScheduleShape;
+
 use super::RunPlan;
 
 impl RunPlan {
     /// Returns the number of tokens at which the run ends.
-    pub(super) fn end_tokens(&self) -> Option<u64> {
-        let total = self.training.schedule.total_tokens;
-        self.end.unwrap_or(self.names("schedule.total_tokens").then_some(total))
+    pub(crate) fn end_tokens(&self) -> Option<u64> {
+        let is_named = self.choices.names("training.schedule.total_tokens");
+        self.end
+            .unwrap_or(is_named.then_some(self.training.schedule.total_tokens))
     }
 
-    /// Returns the round in which the run ends, if the members train all batches of each round.
-    pub(super) fn last_round(&self) -> Option<u64> {
-        let inherited = self.predecessor.map_or(0, |predecessor| predecessor.tokens);
-        Some(self.rounds_for(self.end_tokens()?.saturating_sub(inherited)))
+    /// Returns the tokens after which the learning rate stops falling. A constant rate has no such end.
+    pub(super) fn scheduled_tokens(&self) -> Option<u64> {
+        let schedule = &self.training.schedule;
+        (schedule.shape != ScheduleShape::Constant).then_some(schedule.total_tokens)
+    }
+
+    /// Returns the tokens after which the run ends, or else its schedule.
+    pub(crate) fn planned_tokens(&self) -> Option<u64> {
+        self.end_tokens().or(self.scheduled_tokens())
+    }
+
+    /// Returns how many of the planned tokens no predecessor has trained on.
+    pub(crate) fn tokens_to_come(&self) -> Option<u64> {
+        let inherited = self.predecessor.unwrap_or_default().tokens;
+        Some(self.planned_tokens()?.saturating_sub(inherited))
+    }
+
+    /// Returns how many rounds of the run's own size these tokens fill. Settings follow this number and not the forecast,
+    /// so that they do not depend on the expected members.
+    pub(super) fn full_rounds(&self, tokens: u64) -> u64 {
+        let steps = tokens.div_ceil(self.training.tokens_per_step());
+        steps.div_ceil(self.shared.membership.round_batches.max(self.scale.member_batches))
     }
 
     /// Keeps `total_tokens` from ending the run before it has trained this many rounds. An `end_tokens` stays.
     pub fn last_at_least(&mut self, rounds: u64) {
-        if self.end.is_none() && self.last_round().is_some_and(|last| last < rounds) {
+        let left = self.end_tokens().and(self.tokens_to_come());
+        if self.end.is_none() && left.is_some_and(|tokens| self.full_rounds(tokens) < rounds) {
             self.end = Some(None);
         }
     }

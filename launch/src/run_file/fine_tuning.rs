@@ -1,4 +1,4 @@
-//! The defaults of a run that starts from a trained model. `launch/lab/results/recipes.md` has the measurements.
+//! The learning rate of a run that starts from a trained model. `launch/lab/results/recipes.md` has the measurements.
 //!
 //! AdamW moves each weight by about the learning rate, whatever the weight's size. The matrices of published models
 //! differ tenfold in size, so the rate is a share of that size. Small batches are noisier, and get a lower rate. So
@@ -6,11 +6,8 @@
 
 use std::path::Path;
 
-use toml::Table;
 use trainer::checkpoint::sample::WeightSample;
-use trainer::config::{OptimizerKind, TrainingConfig};
-
-use super::table::names;
+use trainer::config::TrainingConfig;
 
 /// The rate as a share of the matrices' root mean square, for rounds of 15 steps with the larger of [`BATCHES`].
 const RATE: f64 = 0.0024;
@@ -21,8 +18,6 @@ const LORA_FACTOR: f64 = 25.0;
 const MOST_RATE: f64 = 1.2e-3;
 /// The size of Llama's and Qwen's matrices. `murmur plan` assumes it for a folder without weights.
 const USUAL_RMS: f64 = 0.02;
-/// If the run file names no length, the rate falls over at least this many steps of all members: thirty usual rounds.
-const FEWEST_STEPS: u64 = 1800;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct FineTuning {
@@ -53,25 +48,6 @@ impl FineTuning {
         let rate = RATE * self.rms * (batch / steps).sqrt() * adapters * (1.0 - training.outer_momentum);
         two_digits(if rate > 0.0 { rate.min(MOST_RATE) } else { MOST_RATE })
     }
-
-    /// Chooses the optimizer, its rate and the schedule, as far as the table `[training]` of the run file leaves them open.
-    pub(super) fn fill_in(self, training: &mut TrainingConfig, given: &Table) {
-        if !names(given, "optimizer.kind") {
-            training.optimizer.kind = OptimizerKind::AdamW;
-        }
-        // SGD's rate has another unit.
-        if !names(given, "optimizer.lr") && training.optimizer.kind != OptimizerKind::Sgd {
-            training.optimizer.lr = self.rate(training);
-        }
-        // The optimizer starts afresh in each round, and the ramp warms it up there.
-        if !names(given, "schedule.warmup_tokens") {
-            training.schedule.warmup_tokens = 0;
-        }
-        if !names(given, "schedule.total_tokens") {
-            let tokens = FEWEST_STEPS as f64 * training.seq_len as f64 * training.batch_sequences as f64;
-            training.schedule.total_tokens = (tokens as u64).clamp(training.schedule.total_tokens, 1 << 53);
-        }
-    }
 }
 
 /// Rounds to two significant digits.
@@ -82,7 +58,7 @@ pub(crate) fn two_digits(value: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use trainer::checkpoint::export_hf;
-    use trainer::config::ModelConfig;
+    use trainer::config::{ModelConfig, OptimizerKind};
     use trainer::model::{Layout, init_flat};
 
     use super::*;

@@ -15,7 +15,7 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
 
 use super::model::{continued, vocabulary};
-use super::table::default;
+use super::table::{default, get};
 
 /// The settings outside `[training]` that decide how much a round learns.
 const ROUNDS: [(&str, &str); 2] = [("membership", "round_batches"), ("timing", "train_secs")];
@@ -211,14 +211,6 @@ fn differences(path: &str, old: &Table, new: &Table, found: &mut Vec<String>) {
             (_, None) => found.push(format!("{path}.{key} to none")),
             _ => {}
         }
-    }
-}
-
-/// Returns a setting such as `compression.beta`.
-pub(super) fn get<'a>(table: &'a Table, setting: &str) -> Option<&'a Value> {
-    match setting.split_once('.') {
-        Some((inner, key)) => table.get(inner)?.get(key),
-        None => table.get(setting),
     }
 }
 

@@ -9,7 +9,7 @@ use observer::output::usage;
 use toml::{Table, Value};
 
 use super::RunPlan;
-use super::inherited::get;
+use super::table::get;
 
 impl RunPlan {
     /// Checks that each of these settings that the run file names has the run's `first` value, or one that an amendment
@@ -34,7 +34,9 @@ impl RunPlan {
         for key in &all {
             let (name, new, old) = (key.trim_start_matches("data."), get(&planned, key), get(&stored, key));
             let shown = old.map_or("none".to_owned(), Value::to_string);
-            let Some(given) = get(&self.given_rules, name) else {
+            // An empty list of mirrors is the same as none.
+            let is_value = |given: &&Value| !given.as_array().is_some_and(Vec::is_empty);
+            let Some(given) = self.choices.named(name).filter(is_value) else {
                 kept.push(format!("{name} = {shown}"));
                 continue;
             };

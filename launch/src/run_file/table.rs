@@ -49,17 +49,16 @@ pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()
     Ok(())
 }
 
-/// Removes `[training.scale]` from a run file. It is empty if the file has none.
+/// Removes `[training.scale]` from a run file.
 ///
 /// # Errors
 /// A key is unknown, or a value is out of bounds (exit code 2).
-pub(super) fn take_scale(file: &mut Table) -> Result<Table> {
+pub(super) fn take_scale(file: &mut Table) -> Result<ScaleConfig> {
     let training = file.get_mut("training").and_then(Value::as_table_mut);
-    let Some(given) = training.and_then(|training| training.remove(SCALE)) else {
-        return Ok(Table::new());
-    };
-    ScaleConfig::read(&given).map_err(usage)?;
-    Ok(given.try_into()?)
+    let given = training.and_then(|training| training.remove(SCALE));
+    given.map_or(Ok(ScaleConfig::default()), |given| {
+        ScaleConfig::read(&given).map_err(usage)
+    })
 }
 
 /// The value of `training.end_tokens` in the file of a run that does not end.
@@ -128,12 +127,11 @@ pub(super) fn default(table: &mut Table, inside: &str, key: &str, value: Value) 
     }
 }
 
-/// Returns whether the table `[training]` of a run file has a setting, such as `compression.beta`.
-pub(super) fn names(given: &Table, setting: &str) -> bool {
-    match setting.split_once('.') {
-        Some((table, key)) => given.get(table).is_some_and(|table| table.get(key).is_some()),
-        None => given.contains_key(setting),
-    }
+/// Returns a setting such as `compression.beta`.
+pub(super) fn get<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
+    let mut parts = key.split('.');
+    let first = table.get(parts.next()?)?;
+    parts.try_fold(first, |value, part| value.get(part))
 }
 
 pub(super) fn number(table: &Table, key: &str) -> Option<f64> {

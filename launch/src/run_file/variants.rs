@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use toml::{Table, Value};
+use toml::Value;
 use tracing::subscriber::{NoSubscriber, with_default};
 
-use super::table::lay_over;
+use super::table::{get, lay_over};
 use super::{RunPlan, run_text, written};
 use crate::hub;
 
@@ -18,8 +18,6 @@ pub(crate) struct Variants {
     text: String,
     sets: Vec<String>,
     folder: PathBuf,
-    /// All that the user wrote.
-    given: Table,
 }
 
 impl Variants {
@@ -38,7 +36,7 @@ impl Variants {
         sets.iter().try_for_each(|set| lay_over(&mut given, set, folder))?;
         let mut sets = sets.to_vec();
         for key in ON_THE_HUB {
-            let name = value(&given, key).and_then(Value::as_str);
+            let name = get(&given, key).and_then(Value::as_str);
             if let Some(address) = name.filter(|name| name.contains("://")) {
                 let path = std::path::absolute(hub::downloaded(address, key)?)?;
                 sets.push(format!("{key}={}", Value::from(path.to_string_lossy().as_ref())));
@@ -49,7 +47,6 @@ impl Variants {
             text,
             sets,
             folder: folder.to_owned(),
-            given,
         };
         Ok((variants, plan))
     }
@@ -62,17 +59,6 @@ impl Variants {
         let sets = [&self.sets[..], sets].concat();
         with_default(NoSubscriber::new(), || RunPlan::parse(&self.text, &sets, &self.folder))
     }
-
-    /// Returns whether the user has given a setting, such as `timing.collect_secs`.
-    pub fn names(&self, key: &str) -> bool {
-        value(&self.given, key).is_some()
-    }
-}
-
-fn value<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
-    let mut parts = key.split('.');
-    let first = table.get(parts.next()?)?;
-    parts.try_fold(first, |value, part| value.get(part))
 }
 
 impl RunPlan {

@@ -142,6 +142,8 @@ fn flag(text: &str) -> Option<bool> {
 pub(super) fn make_plain(table: &mut Table, written: &str) {
     for (key, value) in table {
         let plain = match &mut *value {
+            // Cards and lines have their own forms, such as `4090` and `20M`.
+            Value::Table(_) if key == "plan" => None,
             Value::Table(inner) => {
                 make_plain(inner, written);
                 None

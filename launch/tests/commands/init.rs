@@ -141,10 +141,8 @@ fn a_run_that_cannot_work_is_refused_with_the_nearest_that_can() {
     }
 }
 
-#[test]
-fn the_context_holds_nearly_all_conversations() {
-    let home = tempfile::tempdir().unwrap();
-    let home = home.path();
+/// Creates the folder `chat` with GPT-2's tokenizer and a template for conversations.
+fn chat_tokenizer(home: &Path) {
     fs::create_dir(home.join("chat")).unwrap();
     fs::write(
         home.join("chat/tokenizer.json"),
@@ -154,6 +152,13 @@ fn the_context_holds_nearly_all_conversations() {
     let template = "{% for m in messages %}{{ m.role }}: {{ m.content }}<|endoftext|>{% endfor %}{% if add_generation_prompt %}assistant:{% endif %}";
     let config = json!({"chat_template": template, "eos_token": "<|endoftext|>"});
     fs::write(home.join("chat/tokenizer_config.json"), config.to_string()).unwrap();
+}
+
+#[test]
+fn the_context_holds_nearly_all_conversations() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    chat_tokenizer(home);
     let words = (1..300).chain([5000]);
     let lines = words.map(|words| format!("{}\n", json!({"question": "Say it.", "answer": " word".repeat(words)})));
     fs::write(home.join("chats.jsonl"), lines.collect::<String>()).unwrap();
@@ -219,4 +224,84 @@ fn fine_tuning_improves_a_model_and_the_run_says_so_or_says_that_it_does_harm() 
         2,
         &["safetensors"],
     );
+}
+
+/// Checks that `init`, its file, `plan` and `new` tell the same length. Starts the founder alone in `dir`, with the
+/// options `more`. Returns the planned rounds, and what `new` has printed.
+fn one_length(home: &Path, dir: &str, options: &str, more: &str) -> (u64, String) {
+    let written = murmur(home, &Vec::from_iter(format!("init {options}").split(' ')));
+    let told = stderr(&written);
+    let length = told
+        .lines()
+        .find(|line| line.contains(" and takes about "))
+        .expect(&told);
+    let file = String::from_utf8(written.stdout).unwrap();
+    fs::write(home.join("init.toml"), &file).unwrap();
+    let local = "--relay none --bind 127.0.0.1:0 --threads 1";
+    let created = printed(home, &format!("new init.toml --dir {dir} {local} {more}"));
+    for said in [&file, &printed(home, "plan init.toml"), &created] {
+        assert!(said.contains(length), "{length}\n{said}");
+    }
+    let rounds = report(home, "plan init.toml")["forecasts"][0]["rounds"]
+        .as_u64()
+        .unwrap();
+    assert!(length.contains(&format!("it has {rounds} round")), "{length}");
+    (rounds, created)
+}
+
+#[test]
+fn init_new_and_plan_tell_the_same_length_for_any_members() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    text(home);
+    for (dir, options, words) in [
+        ("plain", "--card cpu", "For 4 members"),
+        (
+            "open",
+            "--open --tokens 50000 --members 2 --tokens-per-sec 900",
+            "For 2 members with 900 tokens",
+        ),
+        (
+            "many",
+            "--members 20 --card rtx4090 --line 16/2 --cores 1",
+            "RTX 4090 and 16 Mbit/s down and 2 up",
+        ),
+    ] {
+        let (_, said) = one_length(
+            home,
+            dir,
+            &format!("--model demo --text text.txt {options}"),
+            "--rounds 0",
+        );
+        assert!(said.contains(words), "{said}");
+    }
+}
+
+#[test]
+fn a_run_on_conversations_has_the_planned_rounds_and_a_short_introduction() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    chat_tokenizer(home);
+    let quick = "--rounds 1 --threads 1 --set timing.train_secs=600 --set held_out_permille=2";
+    printed(
+        home,
+        &format!("train run.toml --dir first --set tokenizer=chat {quick}"),
+    );
+    printed(home, "export --dir first base");
+    let lines = (0..100).map(|n| {
+        format!(
+            "{}\n",
+            json!({"question": format!("Say {n}."), "answer": " word".repeat(12)})
+        )
+    });
+    fs::write(home.join("chats.jsonl"), lines.collect::<String>()).unwrap();
+    let options = "--model base --text chats.jsonl --lora --members 1 --card cpu";
+    let (rounds, said) = one_length(home, "lora", options, "--set timing.train_secs=600");
+    assert!(said.contains(&format!(" tokens in {rounds} rounds.")), "{said}");
+    // A quick round may end before the peer knows its address, and so before the ticket.
+    let start = said
+        .lines()
+        .position(|line| line.starts_with("Others can join") || line.starts_with("round"));
+    assert!(start.unwrap() <= 6, "{said}");
 }

@@ -28,7 +28,23 @@ fn the_planned_update_is_as_long_as_a_trained_one() {
         home,
         "new run.toml --set timing.train_secs=600 --dir peer --rounds 1 --relay none --bind 127.0.0.1:0",
     );
-    assert!(said.contains("With 20 Mbit/s upward, up to "), "{said}");
+    let planned = printed(home, "plan run.toml");
+    for tuning in [
+        "this run has work for about",
+        "outer_lr = 4.6",
+        "# Keeps rare tokens",
+        "operations per token",
+    ] {
+        assert!(
+            planned.contains(tuning) && !said.contains(tuning),
+            "{tuning}: {planned}{said}"
+        );
+    }
+    let settings = report(home, "--members 1")["settings"].clone();
+    for (key, source) in [("timing.train_secs", "given"), ("timing.collect_secs", "chosen")] {
+        let setting = settings.as_array().unwrap().iter().find(|one| one["key"] == key);
+        assert_eq!(setting.unwrap()["source"], source);
+    }
     let store = Store::open_read_only(&home.join("peer")).unwrap();
     let decided = store.record(Round(1)).unwrap().unwrap();
     let real = decided.record.contributions[0].commit.len as f64;
@@ -96,4 +112,28 @@ fn options_are_read_as_people_type_them_or_refused() {
     ] {
         refused(home, &["plan", "small", option, value], 2, &[words]);
     }
+}
+
+#[test]
+fn options_come_before_the_plan_of_the_run_file() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let file = "[plan]\nmembers = 3\ncard = 'h100'\nline = '50/10'\ntokens_per_sec = 777\ncores = 2";
+    fs::write(home.join("run.toml"), file).unwrap();
+    let assumed = |options| {
+        let report = report(home, options);
+        let machine = &report["machine"];
+        let all = [
+            &report["forecasts"][0]["members"],
+            &machine["line"]["up_mbit"],
+            &machine["cores"],
+        ];
+        (all.map(|one| one.as_f64().unwrap()), machine["tokens_per_sec"] == 777.0)
+    };
+    assert_eq!(assumed(""), ([3.0, 10.0, 2.0], true));
+    assert_eq!(
+        assumed("--members 9 --line 5 --cores 4 --card h100"),
+        ([9.0, 5.0, 4.0], true)
+    );
+    assert_eq!(assumed("--card cpu"), ([3.0, 10.0, 2.0], false));
 }

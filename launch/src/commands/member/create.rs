@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 use coordinatorless::chain::members::founder;
 use coordinatorless::config::{GenesisMember, RunConfig};
 use coordinatorless::types::Hash;
-use datasets::Part;
 use observer::carried;
 use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, must_be_new, quoted, thousands, usage};
@@ -244,14 +243,16 @@ fn fill(
     if let Some(earlier) = &report.earlier {
         progress.line(earlier);
     }
-    progress.line(&format!(
-        "The text has {} tokens.",
-        thousands(manifest.tokens(Part::Train))
-    ));
     if !report.skipped.is_empty() {
         progress.line(&format!("Not used as text: {}.", report.skipped));
     }
     Ok(config)
+}
+
+/// Says how large the first text of a run is.
+pub(super) fn text_in_words(config: &RunConfig) -> String {
+    let tokens = config.data.sequences.saturating_mul(config.data.seq_len.into());
+    format!("The text has {} tokens.", thousands(tokens))
 }
 
 /// Removes what a killed `murmur new` left in a directory that has a peer now.
