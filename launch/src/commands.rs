@@ -1,5 +1,5 @@
 //! The complete command line. Each module defines the arguments of its commands and runs them. The doc comments of arguments are the `--help` texts.
-//! Commands that need no libtorch are in [`observer::commands`].
+//! Commands that need no libtorch are in [`observer::commands`], whose `help.rs` lists and describes all commands.
 
 pub mod audit;
 pub mod data;
@@ -17,71 +17,55 @@ mod vote;
 
 use anyhow::Result;
 use clap::Subcommand;
+use observer::commands::described;
 
 use crate::demo::{self, DemoArgs};
 use crate::device::fault;
 
 #[derive(Debug, Subcommand)]
+#[command(mut_subcommands = described)]
 pub enum Command {
     /// One peer of the demo.
     #[command(hide = true)]
     Peer(demo::PeerArgs),
-    /// Shows a whole run on this machine: peers train together, one is killed and restarted, one joins late.
     #[command(after_help = "Example:\n  murmur demo\n  murmur demo --kill founder --rounds 20 --json")]
     Demo(DemoArgs),
-    /// Creates a run, prints a ticket for others to join with, and trains until Ctrl-C.
     #[command(after_help = "Example:\n  murmur new small --set training.optimizer.lr=0.001")]
     New(member::NewArgs),
-    /// Joins a run, or continues after a stop, and trains until Ctrl-C.
-    ///
-    /// The first time, give the ticket. Later, start it with the same --dir and without the ticket: it is the same member, with the same points.
     #[command(
         after_help = "Example:\n  murmur join murmur2abc… --dir ~/murmur --max-upload 5M --max-disk 20G\n  murmur join --dir ~/murmur"
     )]
     Join(member::JoinArgs),
-    /// Trains alone, without a network.
     #[command(after_help = "Example:\n  murmur train small --rounds 10")]
     Train(member::TrainArgs),
     #[command(flatten)]
     Observe(observer::commands::Command),
-    /// Continues a text with a peer's model, or with one from elsewhere.
     #[command(
         after_help = "Example:\n  murmur generate --dir ~/murmur \"To be, or not to be\" --max-tokens 200\n  murmur generate --model ./SmolLM2-135M.gguf \"The capital of France is\" --temperature 0"
     )]
     Generate(generate::GenerateArgs),
-    /// Measures how well a model predicts text.
-    ///
-    /// Without a text, it reads the text that the run keeps for evaluation. With --tasks, it answers multiple-choice questions.
     #[command(
         after_help = "Example:\n  murmur eval --dir ~/murmur\n  murmur eval --model ./SmolLM2-135M.gguf \"The capital of France is\" --top 5 --json\n  murmur eval --dir ~/murmur --tasks questions.jsonl"
     )]
     Eval(eval::EvalArgs),
-    /// Writes a model as a Hugging Face folder, which `transformers` can load.
     #[command(
         after_help = "Example:\n  murmur export --dir ~/murmur ./model\n  murmur export --model ./SmolLM2-135M.gguf ./model"
     )]
     Export(generate::ExportArgs),
-    /// Prepares, shows and checks training data.
     #[command(subcommand, after_help = "Example:\n  murmur data prepare ./texts --out ./data")]
     Data(data::DataCommand),
-    /// Recomputes what somebody claims, and says whether it is true.
-    ///
-    /// Give a proof file, as `generate --prove` and `eval --prove` write them, or a member and a round of the run.
     #[command(
         after_help = "Exit code: 0 true, 1 false or cannot be computed, 2 wrong usage, not a proof, or a proof about another model.\nExample:\n  murmur audit answer.proof --dir ~/murmur\n  murmur audit result.proof --dir ~/murmur --tasks questions.jsonl --sample 100\n  murmur audit --round 12 --member 1f2e3d --dir ~/murmur"
     )]
     Audit(audit::AuditArgs),
-    /// Checks whether this machine can take part in a run, and says what to change if not.
     #[command(
         after_help = "Exit code: 0 it can take part, 1 a problem prevents it, 2 wrong usage.\nExample:\n  murmur doctor\n  murmur doctor --full\n  murmur doctor --dir /mnt/disk/murmur --relay http://203.0.113.7:3340"
     )]
     Doctor(doctor::DoctorArgs),
-    /// Prints a script that completes commands and options in your shell.
     #[command(
         after_help = "Example:\n  murmur completions bash | install -Dm644 /dev/stdin ~/.local/share/bash-completion/completions/murmur\n  murmur completions zsh | sudo install -Dm644 /dev/stdin /usr/local/share/zsh/site-functions/_murmur\n  murmur completions fish | install -Dm644 /dev/stdin ~/.config/fish/completions/murmur.fish"
     )]
     Completions(shell::CompletionsArgs),
-    /// Prints the manual page of murmur, or of one command.
     #[command(
         after_help = "Example:\n  murmur man join | man -l -\n  murmur man | install -Dm644 /dev/stdin ~/.local/share/man/man1/murmur.1"
     )]
@@ -90,25 +74,22 @@ pub enum Command {
 
 // The commands with which members steer their run.
 #[derive(Debug, Subcommand)]
+#[command(mut_subcommands = described)]
 #[non_exhaustive]
 pub enum Steer {
-    /// Proposes to change settings of the run, to pause or end it, or to go back to an earlier model.
-    ///
-    /// The amendment passes when members with more than 2/3 of the votes say yes. The peer must be running.
     #[command(
         after_help = "Example:\n  murmur propose --restore 4096 --set training.optimizer.lr=0.002 --reason \"loss spike\"\n  murmur propose --set paused=true --reason \"the loss rises\" --yes"
     )]
     Propose(propose::ProposeArgs),
-    /// Votes for or against an amendment. The peer must be running.
     #[command(after_help = "Example:\n  murmur vote 3fa9 no --dir ~/murmur")]
     Vote(vote::VoteArgs),
-    /// Prints a ticket with a pass, for a private or an open run. The peer must be running.
     #[command(after_help = "Example:\n  murmur invite --seats 3 --days 7 --dir ~/murmur")]
     Invite(observer::commands::invite::InviteArgs),
 }
 
 // Every command of the program. A doc comment on these enums would replace the first line of `--help`.
 #[derive(Debug, Subcommand)]
+#[command(mut_subcommands = described)]
 #[non_exhaustive]
 #[allow(clippy::large_enum_variant)] // a process has one
 pub enum AnyCommand {
@@ -116,21 +97,14 @@ pub enum AnyCommand {
     Main(Command),
     #[command(flatten)]
     Steer(Steer),
-    /// Tells what a run would cost its members: traffic, time and disk, and the settings that would help.
-    ///
-    /// The figures are computed for equal members. The command creates nothing, and uses no network.
     #[command(
         after_help = "Example:\n  murmur plan run.toml --members 64 --line 100/20 --tokens-per-sec 3000\n  murmur plan small --members 4,16,64 --set model=135m --json"
     )]
     Plan(plan::PlanArgs),
-    /// Writes a run file that suits a model, a text and the members, with a reason for each value.
-    ///
-    /// It prints the file. A model on the Hub is downloaded, because its weights decide the learning rate.
     #[command(
         after_help = "Example:\n  murmur init --model hf://HuggingFaceTB/SmolLM2-135M-Instruct --text chats.jsonl --lora > run.toml\n  murmur init --model 1b --text ./corpus --tokens 350B --members 128 --line 100/20 --card rtx4090 > run.toml"
     )]
     Init(init::InitArgs),
-    /// Lets a running peer rest for a while. It frees the computer, and goes on by itself.
     #[command(after_help = "Example:\n  murmur rest 2h\n  murmur rest 0")]
     Rest(observer::commands::rest::RestArgs),
     /// The steps of `murmur.capture` in Python.

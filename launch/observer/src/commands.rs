@@ -1,5 +1,5 @@
 //! Commands that need no libtorch, and the options that all commands have. Each module defines the arguments of its commands and runs them. The
-//! doc comments of arguments are the `--help` texts.
+//! doc comments of arguments are the `--help` texts, and `help` describes the commands themselves.
 
 mod help;
 pub mod invite;
@@ -22,7 +22,7 @@ use anyhow::Result;
 use clap::{Args, FromArgMatches, Subcommand};
 
 #[doc(hidden)]
-pub use self::help::grouped;
+pub use self::help::{described, outline};
 use crate::output::DEFAULT_LOG;
 use crate::peer_dir::DirArg;
 
@@ -58,55 +58,43 @@ pub fn program() -> clap::Command {
 /// wrong or ask for help, prints a message and ends the process.
 pub fn parse<C: Subcommand>(arguments: impl IntoIterator<Item = OsString>) -> (C, String) {
     let program = || C::augment_subcommands(program());
-    let matches = crate::arguments::read(grouped(program()), arguments).unwrap_or_else(|error| error.exit());
+    let matches = crate::arguments::read(help::grouped(program()), arguments).unwrap_or_else(|error| error.exit());
     let parsed =
         C::from_arg_matches(&matches).and_then(|command| Ok((command, Options::from_arg_matches(&matches)?.log)));
     parsed.unwrap_or_else(|error| error.format(&mut program()).exit())
 }
 
 #[derive(Debug, Subcommand)]
+#[command(mut_subcommands = described)]
 pub enum Command {
-    /// Shows a peer's round, loss, members, speed and points.
     #[command(after_help = "Example:\n  murmur status --dir ~/murmur --json")]
     Status(status::StatusArgs),
-    /// Prints a new ticket for others to join with. The peer must be running.
     #[command(after_help = "Example:\n  murmur join $(murmur ticket --dir ~/murmur)")]
     Ticket(DirArg),
-    /// Waits until a peer reaches a round, a loss or a number of members. The peer may start later.
     #[command(
         after_help = "Example:\n  murmur wait --dir ~/murmur --until 'round>=10' --until 'members>=3' --timeout 600"
     )]
     Wait(status::WaitArgs),
-    /// Shows a run in the terminal, live.
     #[command(after_help = "Example:\n  murmur watch --dir ~/murmur")]
     Watch(watch::WatchArgs),
-    /// Shows a run in the browser, live: its loss, members, ledger, and what the model writes.
     #[command(after_help = "Example:\n  murmur web --dir ~/murmur\n  murmur web --dir ~/murmur --public")]
     Web(web::WebArgs),
-    /// Shows every member's points, or checks all records of the run.
     #[command(subcommand, after_help = "Example:\n  murmur ledger verify --dir ~/murmur")]
     Ledger(ledger::LedgerCommand),
-    /// Shows each member's final points, its share of them all, and its payout address.
-    ///
-    /// A community that shares money or anything else can go by this table. Sponsors can also pay through contracts on Ethereum and similar chains.
     #[command(after_help = "Example:\n  murmur payout --dir ~/murmur\n  murmur payout --csv > payout.csv")]
     Payout(payout::PayoutArgs),
-    /// Works for money: joins the run that pays this machine best, and moves if another one pays much better.
     #[command(
         after_help = "Example:\n  murmur work --offers 0x5FbDB2315678afecb367f032d93F642f64180aa3 --token 0xe7f1725E7734CE288F8367e1Bb143E90bb3F0512 --rpc http://127.0.0.1:8545 -- --max-upload 5M"
     )]
     Work(work::WorkArgs),
-    /// Offers money to a run's members, through a contract on Ethereum or a similar chain.
     #[command(
         after_help = "Example:\n  murmur offer --offers 0x5FbDB2315678afecb367f032d93F642f64180aa3 --token 0xe7f1725E7734CE288F8367e1Bb143E90bb3F0512 --price 1000000 --amount 50000000 --sponsor 0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
     )]
     Offer(offer::OfferArgs),
-    /// Runs a relay for peers that cannot reach each other directly.
     #[command(
         after_help = "Example:\n  murmur relay --bind 0.0.0.0:3340\n  murmur join murmur2abc… --relay http://203.0.113.7:3340"
     )]
     Relay(relay::RelayArgs),
-    /// Keeps a peer running after you log out and when this machine restarts, with systemd.
     #[command(subcommand, after_help = "Example:\n  murmur service install --dir ~/murmur")]
     Service(service::ServiceCommand),
 }

@@ -1,42 +1,98 @@
-//! Groups the commands in `murmur --help` by what a person wants to do. clap has headings only for options.
+//! The list of commands, which both programs share. `murmur --help` groups them by what a person wants to do.
 
 use clap::Command;
 
-/// Each heading with its commands. The first group has those that a newcomer needs.
-const GROUPS: [(&str, &[&str]); 8] = [
-    ("Commands", &["demo", "new", "join"]),
-    ("Prepare a run", &["init", "plan", "data", "train"]),
-    ("Bring people in", &["ticket", "invite", "relay"]),
-    ("Lend your computer", &["doctor", "service", "rest"]),
-    ("Follow a run", &["status", "watch", "web", "wait"]),
-    ("Steer a run", &["propose", "vote"]),
-    ("Use the model", &["generate", "eval", "export"]),
-    (
-        "Check work, pay and get paid",
-        &["ledger", "audit", "payout", "offer", "work"],
-    ),
+/// Each heading with its commands and their descriptions. The first group has those that a newcomer needs. Only a
+/// command's own `--help` shows more than the first paragraph.
+#[rustfmt::skip]
+const GROUPS: &[(&str, &[(&str, &str)])] = &[
+    ("Commands", &[
+        ("demo", "Shows a whole run on this machine: peers train together, one is killed and restarted, one joins late."),
+        ("new", "Creates a run, prints a ticket for others to join with, and trains until Ctrl-C."),
+        ("join", "Joins a run, or continues after a stop, and trains until Ctrl-C.\n\nThe first time, give the ticket. Later, start it with the same --dir and without the ticket: it is the same member, with the same points."),
+    ]),
+    ("Prepare a run", &[
+        ("init", "Writes a run file that suits a model, a text and the members, with a reason for each value.\n\nIt prints the file. A model on the Hub is downloaded, because its weights decide the learning rate."),
+        ("plan", "Tells what a run would cost its members: traffic, time and disk, and the settings that would help.\n\nThe figures are computed for equal members. The command creates nothing, and uses no network."),
+        ("data", "Prepares, shows and checks training data."),
+        ("train", "Trains alone, without a network."),
+    ]),
+    ("Bring people in", &[
+        ("ticket", "Prints a new ticket for others to join with. The peer must be running."),
+        ("invite", "Prints a ticket with a pass, for a private or an open run. The peer must be running."),
+        ("relay", "Runs a relay for peers that cannot reach each other directly."),
+    ]),
+    ("Lend your computer", &[
+        ("doctor", "Checks whether this machine can take part in a run, and says what to change if not."),
+        ("service", "Keeps a peer running after you log out and when this machine restarts, with systemd."),
+        ("rest", "Lets a running peer rest for a while. It frees the computer, and goes on by itself."),
+    ]),
+    ("Follow a run", &[
+        ("status", "Shows a peer's round, loss, members, speed and points."),
+        ("watch", "Shows a run in the terminal, live."),
+        ("web", "Shows a run in the browser, live: its loss, members, ledger, and what the model writes."),
+        ("wait", "Waits until a peer reaches a round, a loss or a number of members. The peer may start later."),
+    ]),
+    ("Steer a run", &[
+        ("propose", "Proposes to change settings of the run, to pause or end it, or to go back to an earlier model.\n\nThe amendment passes when members with more than 2/3 of the votes say yes. The peer must be running."),
+        ("vote", "Votes for or against an amendment. The peer must be running."),
+    ]),
+    ("Use the model", &[
+        ("generate", "Continues a text with a peer's model, or with one from elsewhere."),
+        ("eval", "Measures how well a model predicts text.\n\nWithout a text, it reads the text that the run keeps for evaluation. With --tasks, it answers multiple-choice questions."),
+        ("export", "Writes a model as a Hugging Face folder, which `transformers` can load."),
+    ]),
+    ("Check work, pay and get paid", &[
+        ("ledger", "Shows every member's points, or checks all records of the run."),
+        ("audit", "Recomputes what somebody claims, and says whether it is true.\n\nGive a proof file, as `generate --prove` and `eval --prove` write them, or a member and a round of the run."),
+        ("payout", "Shows each member's final points, its share of them all, and its payout address.\n\nA community that shares money or anything else can go by this table. Sponsors can also pay through contracts on Ethereum and similar chains."),
+        ("offer", "Offers money to a run's members, through a contract on Ethereum or a similar chain."),
+        ("work", "Works for money: joins the run that pays this machine best, and moves if another one pays much better."),
+    ]),
+    ("Other", &[
+        ("completions", "Prints a script that completes commands and options in your shell."),
+        ("man", "Prints the manual page of murmur, or of one command."),
+    ]),
 ];
-/// The heading of the commands that no group names.
-const OTHER: &str = "Other";
 /// The line between two groups has a space, because scripts read the list from `Commands:` to the first empty line.
 const GAP: &str = " \n";
 
-/// Makes the help of `program` list its commands in groups. The program must have all its commands already.
-pub fn grouped(program: Command) -> Command {
+fn listed() -> impl Iterator<Item = (&'static str, &'static str)> {
+    GROUPS.iter().flat_map(|(_, commands)| commands.iter().copied())
+}
+
+/// Gives a command its description from the list. Hidden commands are not listed, and stay as they are.
+pub fn described(command: Command) -> Command {
+    let Some((_, text)) = listed().find(|(name, _)| *name == command.get_name()) else {
+        return command;
+    };
+    match text.split_once(".\n\n") {
+        Some((summary, _)) => command.about(summary).long_about(text),
+        None => command.about(text.trim_end_matches('.')).long_about(None),
+    }
+}
+
+/// Adds all commands to `program` without their arguments, which is enough for `murmur --help`.
+pub fn outline(program: Command) -> Command {
+    grouped(program.subcommands(listed().map(|(name, _)| described(Command::new(name)))))
+}
+
+/// Makes the help of `program` list its commands in groups, since clap has headings only for options. Commands that are
+/// not listed, such as `help`, come last.
+pub(super) fn grouped(program: Command) -> Command {
     let style = *program.get_styles().get_header();
     let heading = |title: &str| format!("{style}{title}:{style:#}\n");
     let (mut left, mut groups) = (entries(&program), Vec::new());
-    for (title, names) in GROUPS {
+    for &(title, commands) in GROUPS {
         let mut text = heading(title);
-        for name in names {
+        for (name, _) in commands {
             text.extend(left.extract_if(.., |(one, _)| one == name).map(|(_, lines)| lines));
         }
         groups.push(text);
     }
-    groups.push(left.iter().fold(heading(OTHER), |text, (_, lines)| text + lines));
     program.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}\n{}{{options}}{{after-help}}",
-        groups.join(GAP),
+        left.iter().fold(groups.join(GAP), |text, (_, lines)| text + lines),
         heading("Options")
     ))
 }
