@@ -1,6 +1,8 @@
 //! Released functions that Murmur itself does not call. Each keeps its path, and passes its work on.
 #![allow(deprecated)]
 
+pub mod peer_file;
+
 use std::path::Path;
 use std::time::Instant;
 

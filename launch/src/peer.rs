@@ -39,7 +39,7 @@ use datasets::vocabulary::vocabulary_path;
 use observer::end::RunEnded;
 use observer::events::{Entry, Event, EventLog, Status};
 use observer::output::describe;
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{OwnSettings, PeerDir};
 use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
@@ -58,23 +58,17 @@ use self::reporter::{ASK_THE_OTHERS, Reporter};
 use self::resources::capacity;
 use self::resources::in_memory::InMemory;
 use self::steering::Voter;
+pub use crate::compat::peer_file::{Start, run};
 use crate::device::{devices, threads};
 
-/// Everything that [`run`] needs to start a peer. The peer's directory already holds the run's configuration and data.
-pub struct Start {
-    /// The peer's directory.
+/// A peer that is ready to run. Its directory holds the run's configuration and data, and its store locks the directory.
+pub(crate) struct Prepared {
     pub dir: PeerDir,
-    /// The peer's database, which also locks the directory.
     pub store: Store,
-    /// The peer's keys.
     pub keys: Keys,
-    /// The settings that this peer does not share with others.
-    pub local: PeerFile,
-    /// The network.
+    pub local: OwnSettings,
     pub net: Net,
-    /// Events of the network.
     pub events: mpsc::Receiver<NetEvent>,
-    /// Options for this start only.
     pub options: RunOptions,
 }
 
@@ -96,15 +90,8 @@ pub struct RunOptions {
 pub type ChangeNode = Box<dyn FnOnce(Node) -> Result<Node> + Send>;
 
 /// Runs a peer until a signal such as Ctrl-C ends it, its last round is done, or the run has ended.
-///
-/// # Errors
-/// The disk, the network or the model fails; too few members are left to end the run; or the configuration contradicts itself (exit code 2).
-pub async fn run(start: Start) -> Result<()> {
-    run_until_rest(start, false).await
-}
-
-/// Runs a peer. If it `can_rest`, it also stops with [`RestIsDue`], and the caller starts it again after the rest.
-pub(crate) async fn run_until_rest(start: Start, can_rest: bool) -> Result<()> {
+/// If it `can_rest`, it also stops with [`RestIsDue`], and the caller starts it again after the rest.
+pub(crate) async fn run_until_rest(start: Prepared, can_rest: bool) -> Result<()> {
     let net = start.net.clone();
     let outcome = take_part(start, can_rest).await;
     // The node closes the network, but an error may end the peer before the node runs.
@@ -114,8 +101,8 @@ pub(crate) async fn run_until_rest(start: Start, can_rest: bool) -> Result<()> {
     outcome
 }
 
-async fn take_part(start: Start, can_rest: bool) -> Result<()> {
-    let Start {
+async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
+    let Prepared {
         dir,
         store,
         keys,
@@ -129,11 +116,10 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     let config = agreed.settings.clone();
     let context = Arc::new(RunContext::open(agreed, &dir, threads(local.threads)?)?);
     let text = capacity::text_on_disk(context.text.manifest(), &dir, &local);
-    let sharing = dir.sharing()?;
-    let is_server = sharing.no_training;
+    let is_server = local.is_server();
     let in_memory = InMemory::restore(&dir, &keys)?;
     capacity::must_fit(&config, context.graph(), text, &dir, &local)?;
-    if sharing.spare_disk && !is_server {
+    if local.spare_disk == Some(true) && !is_server {
         in_memory.begin(&context, &local)?;
     }
     let sources = Sources {
@@ -144,7 +130,12 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
     context.connect(&net, sources)?;
     context.sets().follow_mirrors(&config.data.mirrors, &context.text);
     let copier = (!options.alone).then(|| tokio::spawn(copying::run(context.clone(), net.clone(), is_server)));
-    let naming = Naming::open(dir.path().to_owned(), context.run(), &keys, dir.name()?);
+    let naming = Naming::open(
+        dir.path().to_owned(),
+        context.run(),
+        &keys,
+        local.name.clone().unwrap_or_default(),
+    );
     // The peer may change to a branch that has not ended.
     RunEnded::remove(dir.path())?;
     let mut log = EventLog::open(dir.path())?;
@@ -211,7 +202,7 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
         store: store.clone(),
         net: net.clone(),
         steering: steering.clone(),
-        follows: dir.follows()?,
+        follows: local.follow.clone().and_then(Into::into),
         events: amendments_sender,
     });
     let (runtime, votes) = (tokio::runtime::Handle::current(), voter.run(last_status.clone()));
@@ -225,7 +216,7 @@ async fn take_part(start: Start, can_rest: bool) -> Result<()> {
         commands_sender.clone(),
     );
     let refusal = tokio::spawn(refusal);
-    let leaving = Leaving::new(&dir, &net, can_rest.then_some(sharing));
+    let leaving = Leaving::new(&dir, &net, can_rest.then(|| local.clone()));
     let listening = tokio::spawn(leaving.clone().listen(commands_sender));
     let own_devices = match is_server {
         true => Vec::new(),
@@ -335,7 +326,7 @@ fn node_config(
     context: &RunContext,
     dir: &PeerDir,
     keys: &Keys,
-    local: PeerFile,
+    local: OwnSettings,
     last_round: Option<u64>,
 ) -> NodeConfig {
     NodeConfig {

@@ -1,5 +1,7 @@
 //! Released functions that Murmur itself does not call. Each keeps its path, and passes its work on.
 
+pub mod peer_file;
+
 use std::path::Path;
 
 use anyhow::Result;

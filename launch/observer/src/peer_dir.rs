@@ -2,9 +2,10 @@
 
 mod disk;
 mod key;
+mod options;
 mod own_settings;
 mod run_settings;
-mod sharing;
+mod values;
 
 use std::fs::{self};
 use std::path::{Path, PathBuf};
@@ -15,9 +16,12 @@ use coordinatorless::types::RunId;
 
 pub(crate) use self::disk::last_holder;
 pub use self::disk::{free_disk, is_in_use, write_in_parts, write_whole};
-pub use self::own_settings::{Follow, KnownPeer, PeerFile};
 #[doc(hidden)]
-pub use self::sharing::Sharing;
+pub use self::options::{MachineOptions, NetworkOptions, OwnSettings};
+pub use self::values::KnownPeer;
+#[doc(hidden)]
+pub use self::values::{Following, PublicAddress, payout_address};
+pub use crate::compat::peer_file::{Follow, PeerFile};
 use crate::folders::data_home;
 use crate::output::usage;
 

@@ -7,10 +7,10 @@ use std::path::Path;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use crate::allowance::{LocalTime, Period, clock};
+use crate::allowance::{LocalTime, Period, TrafficLimit, clock};
 use crate::health::time;
 use crate::output::Bytes;
-use crate::peer_dir::{Sharing, write_whole};
+use crate::peer_dir::{OwnSettings, write_whole};
 
 /// The end of the requested rest, in Unix seconds.
 const REQUEST: &str = "rest.json";
@@ -58,9 +58,9 @@ pub(crate) fn request(dir: &Path, until: f64) -> Result<()> {
 }
 
 /// If the peer in `dir` must rest at the time `now`, returns sentences that say why and for how long.
-pub fn due(dir: &Path, sharing: &Sharing, traffic: &Traffic, now: f64) -> Option<String> {
-    let (period, limit) = (sharing.max_traffic.period, sharing.max_traffic.bytes);
-    if let Some(limit) = limit.filter(|limit| traffic.within(period, now) >= *limit) {
+pub fn due(dir: &Path, local: &OwnSettings, traffic: &Traffic, now: f64) -> Option<String> {
+    let TrafficLimit { period, bytes } = local.traffic_limit();
+    if let Some(limit) = bytes.filter(|limit| traffic.within(period, now) >= *limit) {
         return Some(format!(
             "Resting until the next {period} begins: this peer has used the {} of --max-traffic. To go on sooner, start it with a higher limit.",
             Bytes(limit)
@@ -75,7 +75,7 @@ pub fn due(dir: &Path, sharing: &Sharing, traffic: &Traffic, now: f64) -> Option
             time((until - now).ceil())
         ));
     }
-    let start = clock(sharing.hours.next_start(LocalTime::at(now).minute)?);
+    let start = clock(local.hours.as_ref()?.value.next_start(LocalTime::at(now).minute)?);
     Some(format!(
         "Resting until {start}, because of --hours. To go on sooner, start this peer with --hours always."
     ))
@@ -89,19 +89,11 @@ mod tests {
     #[test]
     fn traffic_outlasts_a_restart_and_a_rest_ends_by_itself() {
         let (temp, now) = (tempfile::tempdir().unwrap(), 1_797_300_000.0);
-        let sharing = Sharing {
-            max_traffic: "1kB/month".parse().unwrap(),
-            ..Sharing::default()
+        let local = OwnSettings {
+            max_traffic: Some("1kB/month".parse().unwrap()),
+            ..OwnSettings::default()
         };
-        let rests = |days: f64| {
-            due(
-                temp.path(),
-                &sharing,
-                &Traffic::read(temp.path()),
-                now + 86_400.0 * days,
-            )
-            .is_some()
-        };
+        let rests = |days: f64| due(temp.path(), &local, &Traffic::read(temp.path()), now + 86_400.0 * days).is_some();
         for (day, is_due) in [(0.0, false), (1.0, true)] {
             let mut traffic = Traffic::read(temp.path());
             traffic.add(now + 86_400.0 * day, 500);

@@ -18,20 +18,20 @@ use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::RunId;
 use observer::amendments::Amendments;
 use observer::output::{Progress, describe, quoted, usage};
-use observer::passes::keep_pass;
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{MachineOptions, OwnSettings, PeerDir, payout_address};
 
-pub use self::create::create_telling;
-use self::create::{create_from, text_in_words};
+pub(crate) use self::create::create_from;
+use self::create::text_in_words;
 use self::meet::Meeting;
 pub use self::options::PeerOptions;
-use self::options::{MachineOptions, UnusedOptions, check, payout_address, replace};
-pub use self::start::resume;
-use self::start::{in_runtime, join_first_time, open_store, restore_run_file, resume_as};
+use self::options::{UnusedOptions, check};
+pub(crate) use self::start::{Schedule, run_joined};
+use self::start::{in_runtime, join_first_time, open_store, restore_run_file};
 use self::successor::Source;
 use crate::captured::must_have_sandbox;
 #[allow(deprecated)]
 pub use crate::compat::create;
+pub use crate::compat::peer_file::{create_telling, resume};
 use crate::forecast::{Expected, length_in_words};
 use crate::peer::RunOptions;
 use crate::peer::resources::in_memory::InMemory;
@@ -161,7 +161,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
         print!("{}", run_text(run)?);
         return Ok(());
     }
-    if args.peer.is_server() {
+    if args.peer.given().is_server() {
         return Err(usage(
             "--no-training: a run's founder must train, because it has all votes at first. Start the server with `murmur join TICKET --no-training`",
         ));
@@ -187,8 +187,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
                 config.id().short()
             )));
         }
-        let local = args.peer.over(dir.peer_file()?);
-        check(&local)?;
+        let local = args.peer.for_start(&dir, None)?;
         progress.head(&format!(
             "Continuing the run {} ({}), which was created in {}.",
             config.settings.name,
@@ -196,17 +195,21 @@ pub fn new(args: &NewArgs) -> Result<()> {
             dir.path().display()
         ));
         args.tell_economics(&plan);
-        args.peer.remember(&dir)?;
-        return resume_as(dir, local, up_to(args.rounds), Some(&args.peer), None);
+        return run_joined(dir, local, up_to(args.rounds), Schedule::Own);
     }
     let (dir, local) = found(args, &plan, source.as_ref(), dir.as_deref())?;
-    resume_as(dir, local, up_to(args.rounds), Some(&args.peer), None)
+    run_joined(dir, local, up_to(args.rounds), Schedule::Own)
 }
 
 /// Creates the run. Returns the founder's directory and settings.
-fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&Path>) -> Result<(PeerDir, PeerFile)> {
+fn found(
+    args: &NewArgs,
+    plan: &RunPlan,
+    source: Option<&Source>,
+    dir: Option<&Path>,
+) -> Result<(PeerDir, OwnSettings)> {
     let progress = Progress::new(false);
-    let local = args.peer.over(PeerFile::default());
+    let local = args.peer.given();
     check(&local)?;
     let verdict = plan.check_economics(args.unsafe_economics)?;
     let length = length_in_words(plan, &Expected::of(plan)?)?;
@@ -223,7 +226,6 @@ fn found(args: &NewArgs, plan: &RunPlan, source: Option<&Source>, dir: Option<&P
         text_in_words(&config),
         dir.path().display()
     ));
-    args.peer.remember(&dir)?;
     Ok((dir, local))
 }
 
@@ -257,8 +259,9 @@ fn new_in_folder(args: &NewArgs, folder: &Path, plan: &RunPlan, source: Option<&
 }
 
 fn enter(folder: &Path, dir: Option<&Path>, rounds: Option<u64>, peer: &PeerOptions) -> Result<Meeting> {
-    check(&peer.over(PeerFile::default()))?;
-    if peer.wants_rests() {
+    let given = peer.given();
+    check(&given)?;
+    if given.wants_rests() {
         return Err(usage(
             "--hours and --max-traffic do not work with --meet, because the cluster decides when a task runs; leave them out",
         ));
@@ -272,20 +275,21 @@ fn enter(folder: &Path, dir: Option<&Path>, rounds: Option<u64>, peer: &PeerOpti
 /// member takes only addresses from it, and does not change to its branch.
 fn take_part(meeting: &Meeting, run: RunId, ticket: Option<&str>, peer: &PeerOptions) -> Result<()> {
     let (dir, options) = (meeting.dir().clone(), up_to(meeting.last_round));
-    let mut local = peer.over(dir.peer_file()?);
-    check(&local)?;
-    peer.remember(&dir)?;
+    let local = peer.for_start(&dir, ticket)?;
     let given = ticket.map(read_ticket).transpose()?;
     let is_new = !dir.run_file().is_file();
     let contacts = is_new
         .then(|| meeting.prepare_to_join(run, given.as_ref()))
         .transpose()?;
-    if let Some(text) = ticket {
-        local.ticket = Some(keep_pass(&dir, text)?);
-    }
     match contacts {
-        Some(contacts) => in_runtime(join_first_time(dir, local, options, &contacts, peer, Some(meeting))),
-        None => resume_as(dir, local, options, Some(peer), Some(meeting)),
+        Some(contacts) => in_runtime(join_first_time(
+            dir,
+            local,
+            options,
+            &contacts,
+            Schedule::Cluster(meeting),
+        )),
+        None => run_joined(dir, local, options, Schedule::Cluster(meeting)),
     }
 }
 
@@ -346,20 +350,15 @@ pub fn join(args: &JoinArgs) -> Result<()> {
                 ticket.run.short()
             )));
         }
-        let mut local = args.peer.over(dir.peer_file()?);
-        if let Some(text) = &args.ticket {
-            local.ticket = Some(keep_pass(&dir, text)?);
-        }
-        check(&local)?;
+        let local = args.peer.for_start(&dir, args.ticket.as_deref())?;
         if args.new_key {
             take_new_key(&dir)?;
         }
-        args.peer.remember(&dir)?;
         let options = RunOptions {
             has_new_ticket: args.ticket.is_some(),
             ..up_to(args.rounds)
         };
-        return resume_as(dir, local, options, Some(&args.peer), None);
+        return run_joined(dir, local, options, Schedule::Own);
     }
     let Some(ticket) = ticket else {
         return Err(usage(format!(
@@ -368,18 +367,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             quoted(dir.path())
         )));
     };
-    let mut local = args.peer.over(dir.peer_file()?);
-    check(&local)?;
-    local.ticket = args.ticket.as_deref().map(|text| keep_pass(&dir, text)).transpose()?;
-    args.peer.remember(&dir)?;
-    in_runtime(join_first_time(
-        dir,
-        local,
-        up_to(args.rounds),
-        &ticket,
-        &args.peer,
-        None,
-    ))
+    let local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+    in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, Schedule::Own))
 }
 
 /// Gives a peer's directory a new key. The former key stays in the directory, because the points that it has earned
@@ -407,9 +396,10 @@ pub fn train(args: &TrainArgs) -> Result<()> {
     args.unused.warn();
     let (mut plan, source) = args.plan.load(dir.as_deref())?;
     let existing = existing(&plan, dir.as_deref())?.map(|(dir, _)| dir);
-    let remembered = existing.as_ref().map(PeerDir::peer_file).transpose()?;
-    let mut local = args.machine.over(remembered.unwrap_or_default());
-    replace(&mut local.payout_address, &args.payout_address);
+    let remembered = existing.as_ref().map(PeerDir::own_settings).transpose()?;
+    let mut local = remembered.unwrap_or_default();
+    args.machine.apply(&mut local);
+    local.payout_address = args.payout_address.clone().or(local.payout_address);
     local.alone = true;
     check(&local)?;
     let dir = match existing {
@@ -423,7 +413,6 @@ pub fn train(args: &TrainArgs) -> Result<()> {
             dir
         }
     };
-    args.machine.remember(&dir)?;
     Progress::new(false).head(&format!(
         "Training alone. This peer's files are in {}.",
         dir.path().display()
@@ -432,7 +421,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
         alone: true,
         ..up_to(args.rounds)
     };
-    resume(dir, local, options)
+    run_joined(dir, local, options, Schedule::Unbroken)
 }
 
 fn up_to(last_round: Option<u64>) -> RunOptions {

@@ -9,7 +9,7 @@ use coordinatorless::net::Net;
 use coordinatorless::node::Command;
 use observer::events::now;
 use observer::output::{complain, exit};
-use observer::peer_dir::{PeerDir, Sharing};
+use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::rest::{Traffic, due};
 use observer::signals::Signals;
 use tokio::sync::mpsc;
@@ -35,7 +35,7 @@ pub struct Leaving {
     dir: PeerDir,
     net: Net,
     /// `None` for a peer that cannot rest.
-    sharing: Option<Sharing>,
+    local: Option<OwnSettings>,
     /// The traffic of all starts, and the bytes of this start that it contains.
     traffic: Mutex<(Traffic, u64)>,
     has_signal: AtomicBool,
@@ -43,12 +43,12 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    pub fn new(dir: &PeerDir, net: &Net, sharing: Option<Sharing>) -> Arc<Self> {
+    pub fn new(dir: &PeerDir, net: &Net, local: Option<OwnSettings>) -> Arc<Self> {
         Arc::new(Self {
             traffic: Mutex::new((Traffic::read(dir.path()), 0)),
             dir: dir.clone(),
             net: net.clone(),
-            sharing,
+            local,
             has_signal: AtomicBool::new(false),
             is_rest_due: AtomicBool::new(false),
         })
@@ -101,8 +101,8 @@ impl Leaving {
         {
             tracing::debug!("{error:#}");
         }
-        self.sharing
+        self.local
             .as_ref()
-            .is_some_and(|sharing| due(self.dir.path(), sharing, traffic, now()).is_some())
+            .is_some_and(|local| due(self.dir.path(), local, traffic, now()).is_some())
     }
 }

@@ -16,7 +16,7 @@ use observer::health::{Cause, Diagnosis};
 use observer::news::event_line;
 use observer::outlook::Outlook;
 use observer::output::{Bytes, Progress, quoted};
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::sets::SetEval;
 use observer::standing::Standing;
 use tokio::sync::{mpsc, watch};
@@ -91,7 +91,7 @@ impl Reporter {
         context: Arc<RunContext>,
         net: Net,
         log: EventLog,
-        local: &PeerFile,
+        local: &OwnSettings,
         alone: bool,
     ) -> Self {
         Self {

@@ -60,7 +60,7 @@ pub fn run(args: &RestArgs) -> Result<()> {
         ));
     }
     request(dir.path(), now() + secs)?;
-    match due(dir.path(), &dir.sharing()?, &Traffic::read(dir.path()), now()) {
+    match due(dir.path(), &dir.own_settings()?, &Traffic::read(dir.path()), now()) {
         _ if secs > 0.0 => println!(
             "The peer signs off, rests for {}, and then goes on by itself.",
             time(secs)
@@ -94,7 +94,7 @@ pub fn wait(command: &[OsString]) -> Result<bool> {
 }
 
 async fn rest(dir: &PeerDir) -> Result<()> {
-    let (sharing, traffic, mut file) = (dir.sharing()?, Traffic::read(dir.path()), StatusFile::default());
+    let (local, traffic, mut file) = (dir.own_settings()?, Traffic::read(dir.path()), StatusFile::default());
     let mut show = |cause, text| {
         let Some(mut status) = Status::read(dir.path()) else {
             return Ok(());
@@ -103,7 +103,7 @@ async fn rest(dir: &PeerDir) -> Result<()> {
         (status.pid, status.updated) = (std::process::id(), now());
         file.update(dir.path(), Diagnosed::new(status, Some(Diagnosis { cause, text })))
     };
-    let reason = || due(dir.path(), &sharing, &traffic, now());
+    let reason = || due(dir.path(), &local, &traffic, now());
     reason().inspect(|text| Progress::new(false).line(text));
     while let Some(text) = reason() {
         show(Cause::Resting, text)?;

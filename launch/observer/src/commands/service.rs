@@ -42,7 +42,7 @@ fn install(dir: &DirArg, print: bool) -> Result<()> {
     let dir = dir.find()?;
     dir.must_be_continued()?;
     let shown = quoted(dir.path());
-    if dir.peer_file()?.alone {
+    if dir.own_settings()?.alone {
         return Err(usage(format!(
             "the peer in {shown} trains alone, and a service would open its run to others; if you want that, start it once with: murmur join --dir {shown}"
         )));

@@ -48,8 +48,8 @@ struct Totals {
 
 pub fn status(args: &StatusArgs) -> Result<()> {
     let dir = slots::find(&args.dir)?;
-    let (sharing, traffic) = (dir.sharing().unwrap_or_default(), Traffic::read(dir.path()));
-    let (status, live) = match (Status::present(&dir), due(dir.path(), &sharing, &traffic, now())) {
+    let (local, traffic) = (dir.own_settings().unwrap_or_default(), Traffic::read(dir.path()));
+    let (status, live) = match (Status::present(&dir), due(dir.path(), &local, &traffic, now())) {
         (Some(present), _) => present,
         (None, Some(rest)) => bail!("the peer in {} has not worked yet. {rest}", dir.path().display()),
         (None, None) => (Status::of(&dir)?, true),
@@ -60,9 +60,9 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     }
     let totals = Totals {
         total: traffic.total,
-        period: sharing.max_traffic.period.to_string(),
-        in_period: traffic.within(sharing.max_traffic.period, now()),
-        limit: sharing.max_traffic.bytes,
+        period: local.traffic_limit().period.to_string(),
+        in_period: traffic.within(local.traffic_limit().period, now()),
+        limit: local.traffic_limit().bytes,
     };
     let sets = sets::read(dir.path());
     let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));

@@ -37,7 +37,7 @@ use self::slots::{Holds, Slot};
 use self::tickets::Left;
 use super::create::must_be_free;
 use crate::peer::resources::place;
-use crate::peer::{self, Start};
+use crate::peer::{self, Prepared};
 
 /// Time between two looks for the run, while another task creates it.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -314,9 +314,9 @@ impl Meeting {
         }
     }
 
-    /// Does the same as [`peer::run`], and keeps the peer's ticket in the folder. Ends the process with exit code 143 if
+    /// Runs a peer, and keeps its ticket in the folder. Ends the process with exit code 143 if
     /// the task was stopped before its work was done: engines take 0 for "done".
-    pub async fn run(&self, mut start: Start) -> Result<()> {
+    pub async fn run(&self, mut start: Prepared) -> Result<()> {
         self.folder.share(&start.dir, &start.keys)?;
         let (folder, keeper) = (self.folder.clone(), Arc::new(OnceLock::new()));
         let started = keeper.clone();
@@ -324,7 +324,7 @@ impl Meeting {
             started.get_or_init(|| Keeper::start(folder, &mut node));
             Ok(node)
         }));
-        let outcome = peer::run(start).await;
+        let outcome = peer::run_until_rest(start, false).await;
         let model = match Arc::into_inner(keeper).and_then(OnceLock::into_inner) {
             Some(keeper) => keeper.await?,
             None => None,

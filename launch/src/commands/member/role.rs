@@ -9,23 +9,24 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::internal::Rules;
 use coordinatorless::types::Round;
 use observer::commands::rest::RESTING;
-use observer::events::now;
 use observer::output::usage;
-use observer::peer_dir::PeerDir;
-use observer::rest::{Traffic, due};
+use observer::peer_dir::{OwnSettings, PeerDir};
 
 use super::options::PeerOptions;
-use crate::peer::Start;
+use crate::peer::Prepared;
 
 /// Refuses the options that would harm the run, and warns of those that cannot act as the user expects.
-pub fn check(start: &Start) -> Result<()> {
-    let (agreed, sharing, me) = (start.dir.agreed_config()?, start.dir.sharing()?, start.keys.id());
+pub fn check(start: &Prepared) -> Result<()> {
+    let (agreed, me) = (start.dir.agreed_config()?, start.keys.id());
     let stored = start.store.state_at_or_below(Round(u64::MAX))?;
     let chain = stored.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
     let chain = chain.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), &agreed.settings));
     let (protocol, local) = (chain.protocol(&agreed.settings), &start.local);
-    if sharing.no_training && chain.is_heavy(&agreed.settings, &me) && !chain.is_trained(&agreed.settings) {
-        start.dir.write_setting("no_training", None)?;
+    if local.is_server() && chain.is_heavy(&agreed.settings, &me) && !chain.is_trained(&agreed.settings) {
+        start.dir.write_own_settings(&OwnSettings {
+            no_training: None,
+            ..local.clone()
+        })?;
         return Err(usage(
             "--no-training: this peer's key has more than a third of the votes, so the run needs its work and its audits. Add --new-key, or start the server in another --dir",
         ));
@@ -33,7 +34,7 @@ pub fn check(start: &Start) -> Result<()> {
     if local.keep_last.is_some() && local.keep_every.is_none() {
         tracing::warn!("--keep-last has no effect, because this peer keeps no series of models; add --keep-every N");
     }
-    if sharing.no_training && local.keep_best == Some(true) {
+    if local.is_server() && local.keep_best == Some(true) {
         tracing::warn!(
             "--keep-best has no effect with --no-training, because this peer evaluates no model; use --keep-every N"
         );
@@ -49,17 +50,12 @@ pub fn check(start: &Start) -> Result<()> {
             "under protocol {protocol}, the ledger takes a new --payout-address only when a member joins again. If `murmur ledger show` keeps the old one, stop this peer with Ctrl-C for a round"
         );
     }
-    let rests = sharing.hours != Default::default() || sharing.max_traffic.bytes.is_some();
-    if rests && !Rules::of(protocol).trusts_members() {
+    if local.wants_rests() && !Rules::of(protocol).trusts_members() {
         tracing::warn!(
             "under protocol {protocol}, each rest costs the points of this peer's last rounds. Breaks are free from protocol 17 on"
         );
     }
     Ok(())
-}
-
-pub fn must_rest(dir: &PeerDir) -> Result<bool> {
-    Ok(due(dir.path(), &dir.sharing()?, &Traffic::read(dir.path()), now()).is_some())
 }
 
 /// Replaces this process by that of a resting peer. Returns only if that fails.

@@ -14,21 +14,43 @@ use coordinatorless::ticket::Ticket;
 use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Keys;
 use observer::end::RunEnded;
+use observer::events::now;
 use observer::health;
 use observer::output::{Progress, count, quoted, thousands, usage};
-use observer::peer_dir::{PeerDir, PeerFile, free_disk, write_whole};
+use observer::peer_dir::{OwnSettings, PeerDir, free_disk, write_whole};
+use observer::rest::{Traffic, due};
 
 use super::create::remove_unfinished;
 use super::meet::Meeting;
-use super::options::PeerOptions;
+use super::options::complete_follow;
 use super::role;
 use crate::captured::must_have_sandbox;
 use crate::peer::joining::{admission, network};
 use crate::peer::leaving::RestIsDue;
 use crate::peer::resources::{capacity, place};
-use crate::peer::{self, RunOptions, Start};
+use crate::peer::{self, Prepared, RunOptions};
 use crate::peer_files::{delete_damaged, delete_unfinished};
 use crate::trainer_config::trainer_of;
+
+/// Says who decides when a peer works.
+#[derive(Clone, Copy)]
+pub enum Schedule<'a> {
+    /// The peer rests as its user wishes. A rest ends with `murmur join`, so this suits only `new` and `join`.
+    Own,
+    /// The peer works until it is stopped.
+    Unbroken,
+    /// A cluster starts and stops the peer, which finds the others in a shared folder.
+    Cluster(&'a Meeting),
+}
+
+impl<'a> Schedule<'a> {
+    fn meeting(self) -> Option<&'a Meeting> {
+        match self {
+            Self::Cluster(meeting) => Some(meeting),
+            Self::Own | Self::Unbroken => None,
+        }
+    }
+}
 
 /// Restores a lost `run.toml` from the copy in the peer's database.
 pub(super) fn restore_run_file(dir: &PeerDir) -> Result<()> {
@@ -59,7 +81,7 @@ pub(super) fn restore_run_file(dir: &PeerDir) -> Result<()> {
 const NO_DISK: u64 = 64 << 10;
 
 /// Runs a peer, then tells the user how to continue and how to try the model.
-async fn run(start: Start, meeting: Option<&Meeting>, can_rest: bool) -> Result<()> {
+async fn run(start: Prepared, schedule: Schedule<'_>) -> Result<()> {
     start.store.keep_run_file(&std::fs::read(start.dir.run_file())?)?;
     place::warn_if_temporary(&start.dir);
     if let Err(error) = role::check(&start) {
@@ -68,14 +90,14 @@ async fn run(start: Start, meeting: Option<&Meeting>, can_rest: bool) -> Result<
     }
     let dir = quoted(start.dir.path());
     let again = if start.options.alone { "train RUN" } else { "join" };
-    let again = match meeting {
+    let again = match schedule.meeting() {
         Some(_) => "the same command".to_owned(),
         None => format!("murmur {again} --dir {dir}"),
     };
     let (folder, last_round) = (start.dir.path().to_owned(), start.options.last_round);
-    let outcome = match meeting {
+    let outcome = match schedule.meeting() {
         Some(meeting) => meeting.run(start).await,
-        None => peer::run_until_rest(start, can_rest).await,
+        None => peer::run_until_rest(start, matches!(schedule, Schedule::Own)).await,
     };
     if outcome.as_ref().is_err_and(|error| error.is::<RestIsDue>()) {
         return role::rest(&PeerDir::new(&folder), last_round);
@@ -139,32 +161,21 @@ pub(super) fn open_store(dir: &PeerDir) -> Result<Store> {
 ///
 /// # Errors
 /// Another process uses the directory (exit code 2), or the peer fails.
-pub fn resume(dir: PeerDir, local: PeerFile, options: RunOptions) -> Result<()> {
-    resume_as(dir, local, options, None, None)
-}
-
-/// Does the same as [`resume`]. `given` has the options that need the store: `--archive` and `--follow`.
-pub(super) fn resume_as(
-    dir: PeerDir,
-    local: PeerFile,
-    options: RunOptions,
-    given: Option<&PeerOptions>,
-    meeting: Option<&Meeting>,
-) -> Result<()> {
-    let agreed = dir.agreed_config()?;
+pub fn run_joined(dir: PeerDir, mut local: OwnSettings, options: RunOptions, schedule: Schedule<'_>) -> Result<()> {
+    let (agreed, meeting) = (dir.agreed_config()?, schedule.meeting());
     let (store, keys) = open(&dir)?;
     dir.must_be_unchanged(&agreed, &store)?;
-    given.map_or(Ok(()), |given| given.remember_follows(&dir, &store, &agreed.settings))?;
-    if let Some(archive) = given.and_then(PeerOptions::archive) {
+    complete_follow(&mut local, &dir, &store, &agreed.settings)?;
+    if let Some(archive) = local.archive {
         store.set_prunes(!archive)?;
     }
     // No other process can write to this directory now, because the open store locks it.
     delete_unfinished(&dir);
     delete_damaged(&dir)?;
-    dir.write_peer_file(&local)?;
-    // Only `new` and `join` can rest, because a rest ends with `join`. A new ticket must be followed first.
-    let can_rest = given.is_some() && meeting.is_none();
-    if can_rest && !options.has_new_ticket && role::must_rest(&dir)? {
+    dir.write_own_settings(&local)?;
+    // A new ticket must be followed first.
+    let can_rest = matches!(schedule, Schedule::Own) && !options.has_new_ticket;
+    if can_rest && due(dir.path(), &local, &Traffic::read(dir.path()), now()).is_some() {
         drop(store);
         return role::rest(&dir, options.last_round);
     }
@@ -206,20 +217,16 @@ pub(super) fn resume_as(
             let followed = follow_ticket(&net, &store, &dir, &ticket).await;
             followed.map_err(|error| admission::explain(&net, Some(&ticket), error))?;
         }
-        run(
-            Start {
-                dir,
-                store,
-                keys,
-                local,
-                net,
-                events,
-                options,
-            },
-            meeting,
-            can_rest,
-        )
-        .await
+        let start = Prepared {
+            dir,
+            store,
+            keys,
+            local,
+            net,
+            events,
+            options,
+        };
+        run(start, schedule).await
     })
 }
 
@@ -264,18 +271,17 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
     Ok(())
 }
 
-/// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer. With
-/// `meeting`, `ticket` has its contacts, and the peer joins with the ticket of a task that answers, or else with the user's.
+/// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer. In a
+/// cluster, `ticket` has the folder's contacts, and the peer joins with the ticket of a task that answers, or else with the user's.
 pub(super) async fn join_first_time(
     dir: PeerDir,
-    local: PeerFile,
+    mut local: OwnSettings,
     options: RunOptions,
     ticket: &Ticket,
-    given: &PeerOptions,
-    meeting: Option<&Meeting>,
+    schedule: Schedule<'_>,
 ) -> Result<()> {
     let (store, keys) = open(&dir)?;
-    let archive = given.archive();
+    let (archive, meeting) = (local.archive, schedule.meeting());
     // Records that are here already stay, unless the user says otherwise.
     if archive.is_some() || store.tip()?.is_none() {
         store.set_prunes(archive != Some(true))?;
@@ -299,10 +305,10 @@ pub(super) async fn join_first_time(
     let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
         .await
         .and_then(|config| {
-            given.remember_follows(&dir, &store, &config.settings)?;
+            complete_follow(&mut local, &dir, &store, &config.settings)?;
+            dir.write_own_settings(&local)?;
             // `run.toml` marks the directory as joined. Without it, the next start tries again.
-            write_whole(&dir.run_file(), config.text().as_bytes())?;
-            dir.write_peer_file(&local)
+            write_whole(&dir.run_file(), config.text().as_bytes())
         });
     if let Err(error) = prepared {
         if let Some(meeting) = meeting {
@@ -311,20 +317,16 @@ pub(super) async fn join_first_time(
         net.shutdown().await;
         return Err(admission::explain(&net, Some(ticket), error));
     }
-    run(
-        Start {
-            dir,
-            store,
-            keys,
-            local,
-            net,
-            events,
-            options,
-        },
-        meeting,
-        meeting.is_none(),
-    )
-    .await
+    let start = Prepared {
+        dir,
+        store,
+        keys,
+        local,
+        net,
+        events,
+        options,
+    };
+    run(start, schedule).await
 }
 
 /// Converts an error of joining into a message. If no peer of the ticket answers, the message says why, in the words of [`health`].
@@ -344,7 +346,7 @@ async fn fetch_all(
     dir: &PeerDir,
     store: &Store,
     ticket: &Ticket,
-    local: &PeerFile,
+    local: &OwnSettings,
     progress: &Progress,
 ) -> Result<AgreedConfig> {
     let has_relay = local.relay.as_deref() != Some("none");
@@ -361,8 +363,8 @@ async fn fetch_all(
         net.set_access(Access::Closed);
     }
     progress.line(&format!("The run is called {}.", config.name));
-    capacity::must_fit_in_memory(config, None, dir, local)?;
-    if !dir.sharing()?.no_training {
+    capacity::must_fit_in_memory(config, None, local)?;
+    if !local.is_server() {
         must_have_sandbox(&trainer_of(config)?.0, local)?;
     }
     network::fetch_data(net, dir, config, local, &peers).await?;

@@ -7,7 +7,7 @@ use coordinatorless::config::RunConfig;
 use datasets::Manifest;
 use datasets::provenance::Pieces;
 use observer::about::{About, Decoder};
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{OwnSettings, PeerDir};
 use tch::Device;
 use trainer::graph::Graph;
 use trainer::placement::Placement;
@@ -45,7 +45,7 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
         file_names: files().take(NAMED_FILES).map(|file| shown(&file.name)).collect(),
         cpu_bytes: memory_of(&model, &training),
         gpu_bytes: on_gpu(&model, graph, &training, &whole_on_gpu).saturating_add(GPU_RESERVE),
-        disk_bytes: disk_for(config, text.total_bytes().min(PeerFile::default().data_cache()))?,
+        disk_bytes: disk_for(config, text.total_bytes().min(OwnSettings::default().data_cache()))?,
         upload_mbit: config
             .value("training.scale.line_mbit")
             .and_then(|mbit| mbit.as_float()),

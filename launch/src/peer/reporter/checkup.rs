@@ -10,7 +10,7 @@ use coordinatorless::node::NodeStatus;
 use coordinatorless::notice::Missed;
 use coordinatorless::types::PeerId;
 use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain_missed};
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{OwnSettings, PeerDir};
 
 use super::ending;
 use super::pace::{Pace, Signs};
@@ -60,7 +60,7 @@ pub struct Checkup {
 }
 
 impl Checkup {
-    pub fn new(me: PeerId, dir: &PeerDir, context: Arc<RunContext>, net: Net, local: &PeerFile) -> Self {
+    pub fn new(me: PeerId, dir: &PeerDir, context: Arc<RunContext>, net: Net, local: &OwnSettings) -> Self {
         Self {
             me,
             dir: dir.clone(),

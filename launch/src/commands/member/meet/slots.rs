@@ -71,7 +71,7 @@ impl Slot {
             dir.key()?;
         }
         if dir.path().join("peer.toml").exists() {
-            dir.peer_file()?;
+            dir.own_settings()?;
         }
         if dir.run_file().is_file()
             && let Ok(Some(run)) = folder.agreed()
