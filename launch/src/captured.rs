@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use observer::output::thousands;
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{OwnSettings, PeerDir};
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::config::TrainingConfig;
@@ -126,7 +126,7 @@ fn remedy(why: &str, device: Device) -> String {
 ///
 /// # Errors
 /// The model is a graph, and the GPU or [`try_sandbox`] fails.
-pub fn must_have_sandbox(model: &Architecture, local: &PeerFile) -> Result<()> {
+pub fn must_have_sandbox(model: &Architecture, local: &OwnSettings) -> Result<()> {
     if model.outline().is_none() {
         return Ok(());
     }

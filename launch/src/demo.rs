@@ -26,7 +26,7 @@ use observer::peer_dir::PeerDir;
 use self::cheat::{Cheat, corrupt};
 use self::script::ScriptArgs;
 use self::swarm::SwarmArgs;
-use crate::commands::member::{PeerOptions, resume};
+use crate::commands::member::{PeerOptions, Schedule, run_joined};
 use crate::peer::{ChangeNode, RunOptions};
 
 #[derive(Debug, Args)]
@@ -65,7 +65,7 @@ pub struct PeerArgs {
 /// Runs one peer of the demo. Its directory must already contain the run's configuration and data.
 pub fn run_peer(args: &PeerArgs) -> Result<()> {
     let dir = PeerDir::find(Some(&args.dir))?;
-    let local = args.peer.over(dir.peer_file()?);
+    let local = args.peer.applied_to(dir.own_settings()?);
     let change = args
         .cheat
         .map(|cheat| Box::new(move |node| corrupt(node, cheat.or_stand_in())) as ChangeNode);
@@ -74,7 +74,7 @@ pub fn run_peer(args: &PeerArgs) -> Result<()> {
         change,
         ..RunOptions::default()
     };
-    resume(dir, local, options)
+    run_joined(dir, local, options, Schedule::Unbroken)
 }
 
 pub fn run(args: &DemoArgs) -> Result<()> {

@@ -275,12 +275,13 @@ fn enter(folder: &Path, dir: Option<&Path>, rounds: Option<u64>, peer: &PeerOpti
 /// member takes only addresses from it, and does not change to its branch.
 fn take_part(meeting: &Meeting, run: RunId, ticket: Option<&str>, peer: &PeerOptions) -> Result<()> {
     let (dir, options) = (meeting.dir().clone(), up_to(meeting.last_round));
-    let local = peer.for_start(&dir, ticket)?;
     let given = ticket.map(read_ticket).transpose()?;
     let is_new = !dir.run_file().is_file();
     let contacts = is_new
         .then(|| meeting.prepare_to_join(run, given.as_ref()))
         .transpose()?;
+    // The user's pass replaces that of the folder.
+    let local = peer.for_start(&dir, ticket)?;
     match contacts {
         Some(contacts) => in_runtime(join_first_time(
             dir,

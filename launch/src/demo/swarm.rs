@@ -16,7 +16,7 @@ use coordinatorless::types::{Hash, PeerId};
 use datasets::Part;
 use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, count, must_be_new, quoted, thousands, usage};
-use observer::peer_dir::{ENDS_WITH_STDIN, KnownPeer, PeerDir, PeerFile};
+use observer::peer_dir::{ENDS_WITH_STDIN, KnownPeer, OwnSettings, PeerDir};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::cheat::Cheat;
@@ -129,13 +129,13 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
     for (i, (dir, keys)) in dirs.drain(..).zip(&keys).enumerate() {
         dir.write_run_config(&config)?;
         data::copy_folder(&prepared, &dir.data())?;
-        dir.write_peer_file(&PeerFile {
+        dir.write_own_settings(&OwnSettings {
             device: Some("cpu".to_owned()),
             threads: Some(1),
             bind: known.get(i).and_then(|known| known.addresses.first().copied()),
             relay: Some("none".to_owned()),
             known: known.iter().filter(|known| known.id != keys.id()).cloned().collect(),
-            ..PeerFile::default()
+            ..OwnSettings::default()
         })?;
         let extra = match cheats.get(&keys.id()) {
             Some(kind) => vec!["--cheat".to_owned(), kind.name()],

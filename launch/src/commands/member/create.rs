@@ -11,7 +11,7 @@ use coordinatorless::types::Hash;
 use observer::carried;
 use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, must_be_new, quoted, thousands, usage};
-use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, is_in_use};
+use observer::peer_dir::{OwnSettings, PeerDir, UNFINISHED, is_in_use};
 
 use super::inputs::compare_text;
 use super::successor::Source;
@@ -41,21 +41,11 @@ const PARTS: [&str; 7] = [
 /// # Errors
 /// The text cannot be used, or this machine cannot hold the run (exit code 2), or the disk fails. Nothing is left behind but text whose
 /// preparation can continue.
-pub fn create_telling(
-    plan: &RunPlan,
-    dir: Option<&Path>,
-    local: &PeerFile,
-    progress: Progress,
-) -> Result<(PeerDir, RunConfig)> {
-    create_from(plan, None, dir, local, progress)
-}
-
-/// Does the same as [`create_telling`], also for a successor of the run in `source`.
-pub(super) fn create_from(
+pub(crate) fn create_from(
     plan: &RunPlan,
     source: Option<&Source>,
     dir: Option<&Path>,
-    local: &PeerFile,
+    local: &OwnSettings,
     progress: Progress,
 ) -> Result<(PeerDir, RunConfig)> {
     let place = match dir {
@@ -210,7 +200,7 @@ fn fill(
     source: Option<&Source>,
     dir: &PeerDir,
     sources: &[PathBuf],
-    local: &PeerFile,
+    local: &OwnSettings,
     progress: Progress,
 ) -> Result<RunConfig> {
     // Checks the start model first, because preparing the text may take hours.
@@ -239,7 +229,7 @@ fn fill(
         let params = model_source::load_start_model(&dir.start_model(), &plan.architecture().layout(), root)?;
         learned::warn_of_untrained_ends(dir, &plan.tokenizer, &plan.model, &params);
     }
-    dir.write_peer_file(local)?;
+    dir.write_own_settings(local)?;
     if let Some(earlier) = &report.earlier {
         progress.line(earlier);
     }

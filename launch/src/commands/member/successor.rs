@@ -36,7 +36,7 @@ const KEPT_OF_PROTOCOL_8: [&str; 6] = [
 ];
 
 /// The directory of a stopped run that can be continued.
-pub(super) struct Source {
+pub(crate) struct Source {
     pub(super) dir: PeerDir,
     legacy: Legacy,
     version: ModelVersion,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{OwnSettings, PeerDir};
 use serde::{Deserialize, Serialize};
 use trainer::checkpoint::Dtype;
 use trainer::eval::HeldOut;
@@ -30,7 +30,7 @@ pub struct Policy {
 }
 
 impl Policy {
-    pub fn of(file: &PeerFile) -> Self {
+    pub fn of(file: &OwnSettings) -> Self {
         Self {
             every: file.keep_every.unwrap_or(0),
             last: file.keep_last.unwrap_or(0),
@@ -187,11 +187,11 @@ mod tests {
 
     #[test]
     fn a_policy_of_nothing_wants_nothing_and_another_every_so_many() {
-        let nothing = Policy::of(&PeerFile::default());
+        let nothing = Policy::of(&OwnSettings::default());
         assert!((0..100).all(|round| !nothing.wants(round)) && !nothing.measures());
-        let file = PeerFile {
+        let file = OwnSettings {
             keep_every: Some(10),
-            ..PeerFile::default()
+            ..OwnSettings::default()
         };
         let wanted: Vec<u64> = (0..35).filter(|&round| Policy::of(&file).wants(round)).collect();
         assert_eq!(wanted, [10, 20, 30]);

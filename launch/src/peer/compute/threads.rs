@@ -11,7 +11,7 @@ use coordinatorless::node::{Command, NodeStatus, Stop, TrainerCommand, TrainerEv
 use coordinatorless::types::PeerId;
 use observer::events::{RoundTrained, Stage};
 use observer::output::Progress;
-use observer::peer_dir::{PeerDir, PeerFile};
+use observer::peer_dir::{OwnSettings, PeerDir};
 use tokio::sync::{mpsc, watch};
 
 use super::auditor::{self, Backlog};
@@ -84,13 +84,13 @@ impl Threads {
         context: &Arc<RunContext>,
         dir: &PeerDir,
         me: PeerId,
-        local: &PeerFile,
+        local: &OwnSettings,
         last_round: Option<u64>,
         stop: Stop,
         channels: Channels,
     ) -> Result<(Self, std_mpsc::Sender<TrainerCommand>)> {
         let threads = threads(local.threads)?;
-        let models = (!dir.sharing()?.no_training)
+        let models = (!local.is_server())
             .then(|| place(context, local, threads))
             .transpose()?;
         let alarm = || Alarm {
@@ -222,7 +222,7 @@ impl Threads {
 /// Returns the model for training and the one for audits, which may be the same, and the first device.
 fn place(
     context: &Arc<RunContext>,
-    local: &PeerFile,
+    local: &OwnSettings,
     threads: usize,
 ) -> Result<([Arc<Turns<Placed>>; 2], tch::Device)> {
     let mut devices = devices(local.device.as_deref())?;

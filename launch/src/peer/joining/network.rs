@@ -20,7 +20,7 @@ use datasets::{Manifest, Vocabulary, install_list, install_manifest};
 use observer::carried::{self, Carried};
 use observer::commands::ledger::state_after;
 use observer::output::{Bytes, Progress, complain, usage};
-use observer::peer_dir::{PeerDir, PeerFile, write_whole};
+use observer::peer_dir::{OwnSettings, PeerDir, write_whole};
 use tokio::sync::mpsc;
 use trainer::checkpoint;
 use trainer::graph::Graph;
@@ -37,7 +37,7 @@ const RELAY: Duration = Duration::from_secs(10);
 
 /// Returns the peers to contact first: those of the ticket and of `peer.toml`. The network also remembers the peers
 /// that it has met.
-fn known(local: &PeerFile, ticket: Option<&Ticket>) -> Vec<PeerAddr> {
+fn known(local: &OwnSettings, ticket: Option<&Ticket>) -> Vec<PeerAddr> {
     let from_ticket = ticket.into_iter().flat_map(|ticket| ticket.peers.iter().cloned());
     let from_file = local.known.iter().cloned().map(PeerAddr::from);
     from_ticket.chain(from_file).collect()
@@ -66,7 +66,7 @@ pub async fn must_have_own_key(
     dir: &PeerDir,
     keys: &Keys,
     chain: ChainState,
-    local: &PeerFile,
+    local: &OwnSettings,
     ticket: Option<&Ticket>,
 ) -> Result<()> {
     let known = [known(local, ticket), stored_addresses(dir.path())].concat();
@@ -84,13 +84,13 @@ pub async fn start(
     store: &Store,
     keys: &Keys,
     run: RunId,
-    local: &PeerFile,
+    local: &OwnSettings,
     ticket: Option<&Ticket>,
 ) -> Result<(Net, mpsc::Receiver<NetEvent>)> {
     let config = config(dir.path(), run, keys.secret(), local, &known(local, ticket))?;
-    let (has_relay, public) = (config.relay != Relay::None, dir.public_address()?);
+    let has_relay = config.relay != Relay::None;
     let (net, events) = listen(config, admission::at_start(dir, keys, run, store, ticket)?).await?;
-    if let Some(public) = public {
+    if let Some(public) = local.public_address.and_then(|address| address.0) {
         net.add_public_address(public).await;
     }
     if has_relay && let Err(why) = net.reach_relay(RELAY).await {
@@ -107,7 +107,7 @@ pub async fn start(
 /// # Errors
 /// See [`start`].
 pub async fn visit(dir: &PeerDir, folder: &Path, run: RunId) -> Result<Net> {
-    let local = dir.peer_file()?;
+    let local = dir.own_settings()?;
     let known = [known(&local, None), stored_addresses(dir.path())].concat();
     let config = NetConfig {
         bind: local.bind.map(|bind| SocketAddr::new(bind.ip(), 0)),
@@ -131,7 +131,7 @@ fn is_private(dir: &PeerDir) -> Result<bool> {
     })
 }
 
-fn config(dir: &Path, run: RunId, secret: [u8; 32], local: &PeerFile, known: &[PeerAddr]) -> Result<NetConfig> {
+fn config(dir: &Path, run: RunId, secret: [u8; 32], local: &OwnSettings, known: &[PeerAddr]) -> Result<NetConfig> {
     Ok(NetConfig {
         secret,
         run,
@@ -162,7 +162,7 @@ pub async fn fetch_data(
     net: &Net,
     dir: &PeerDir,
     config: &RunConfig,
-    local: &PeerFile,
+    local: &OwnSettings,
     providers: &[PeerId],
 ) -> Result<()> {
     let (data, root) = (dir.data(), config.data.manifest);

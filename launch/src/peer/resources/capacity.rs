@@ -25,7 +25,7 @@ use coordinatorless::internal::Rules;
 use coordinatorless::node::{ACCUMULATOR_BRANCHES, max_old_snapshots};
 use datasets::Manifest;
 use observer::output::{Bytes, usage};
-use observer::peer_dir::{PeerDir, PeerFile, UNFINISHED, free_disk};
+use observer::peer_dir::{OwnSettings, PeerDir, UNFINISHED, free_disk};
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::codec::Codec;
@@ -55,7 +55,7 @@ const AUDIT_BESIDE_TRAINING: u64 = 1 << 30;
 
 /// Returns how many bytes a run's text takes on the disk of a peer: those that are there already, or those that the
 /// peer will fetch and keep, whichever is more.
-pub fn text_on_disk(data: &Manifest, dir: &PeerDir, local: &PeerFile) -> u64 {
+pub fn text_on_disk(data: &Manifest, dir: &PeerDir, local: &OwnSettings) -> u64 {
     data.total_bytes().min(local.data_cache()).max(bytes_in(&dir.data()))
 }
 
@@ -179,22 +179,17 @@ pub fn must_fit(
     graph: Option<&Arc<Graph>>,
     data: u64,
     dir: &PeerDir,
-    local: &PeerFile,
+    local: &OwnSettings,
 ) -> Result<()> {
-    must_fit_in_memory(config, graph, dir, local)?;
+    must_fit_in_memory(config, graph, local)?;
     must_fit_on_disk(config, data, dir, local.max_disk)
 }
 
 /// # Errors
 /// Training needs more memory than this process can have, or this version cannot train the run (exit code 2). Or a GPU
 /// cannot compute.
-pub fn must_fit_in_memory(
-    config: &RunConfig,
-    graph: Option<&Arc<Graph>>,
-    dir: &PeerDir,
-    local: &PeerFile,
-) -> Result<()> {
-    if dir.sharing()?.no_training {
+pub fn must_fit_in_memory(config: &RunConfig, graph: Option<&Arc<Graph>>, local: &OwnSettings) -> Result<()> {
+    if local.is_server() {
         // The peer has the agreed state, and a second one while it loads a snapshot.
         let (model, training) = trainer_of(config)?;
         let needed = 8 * model.agreed_layout(&training).total as u64 + first_momentum_bytes(config)?;

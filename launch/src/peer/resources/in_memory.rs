@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use coordinatorless::types::Hash;
 use coordinatorless::wire::Keys;
 use observer::output::{Bytes, Progress, usage};
-use observer::peer_dir::{PeerDir, PeerFile, free_disk};
+use observer::peer_dir::{OwnSettings, PeerDir, free_disk};
 
 use super::capacity::{bytes_in, memory_for, most_accumulators};
 use super::memory;
@@ -48,7 +48,7 @@ impl InMemory {
     ///
     /// # Errors
     /// The memory has no room for them beside training (exit code 2), or the disk fails.
-    pub fn begin(&self, context: &RunContext, local: &PeerFile) -> Result<()> {
+    pub fn begin(&self, context: &RunContext, local: &OwnSettings) -> Result<()> {
         let files = most_accumulators(&context.config)?;
         let needed = (4 * context.local_state_len() as u64 * files).max(bytes_in(&self.link));
         let devices = devices(local.device.as_deref())?;

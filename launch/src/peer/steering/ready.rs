@@ -63,7 +63,7 @@ pub fn check(
     let more = longest.saturating_sub(must_train(&old).unwrap_or(0));
     if more > 0 {
         let bytes = more.saturating_mul(chain.active().count() as u64);
-        must_fit_more(&new, bytes, dir, dir.peer_file()?.max_disk)?;
+        must_fit_more(&new, bytes, dir, dir.own_settings()?.max_disk)?;
     }
     if let Some(restore) = amendment.restore {
         if model_after(restore.round, first, chain, store)? != restore {

@@ -19,7 +19,7 @@ pub async fn fetch(context: &RunContext, dir: &PeerDir, amendment: &Amendment, a
     let new: Vec<_> = mix.further_sets().filter(|(name, _)| is_new(name)).collect();
     for (name, proposed) in new {
         let set = context.sets().try_out(proposed).await;
-        let (set, local) = (set.with_context(|| format!("the set {name}"))?, dir.peer_file()?);
+        let (set, local) = (set.with_context(|| format!("the set {name}"))?, dir.own_settings()?);
         must_fit_on_disk(
             amended,
             text_on_disk(set.text.manifest(), dir, &local),
