@@ -133,6 +133,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "amendments",
             "outbox",
             "events",
+            "peer_view",
             "slots",
             "news",
             "commands::help",

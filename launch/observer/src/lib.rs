@@ -23,6 +23,7 @@
 //! - [`sets`]: the data sets of its run. `held_out`: its losses on them.
 //! - [`amendments`]: the amendments of its run. [`outbox`]: those that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
+//! - `peer_view`: its role and state, from all these files.
 //! - `slots`: the peers in the folder of `--meet`.
 //! - [`news`]: its events in words.
 //! - [`commands`]: one file for each command, with its arguments.
@@ -59,6 +60,7 @@ pub mod outlook;
 pub mod output;
 pub mod passes;
 pub mod peer_dir;
+mod peer_view;
 pub mod plain;
 pub mod relay_limit;
 #[doc(hidden)]

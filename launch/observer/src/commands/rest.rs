@@ -13,9 +13,9 @@ use coordinatorless::store::Store;
 
 use crate::events::{Diagnosed, Status, StatusFile, now};
 use crate::health::{Cause, Diagnosis, time};
-use crate::outlook::Outlook;
 use crate::output::{Progress, quoted, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
+use crate::peer_view::PeerView;
 use crate::rest::{Traffic, due, request};
 use crate::signals::Signals;
 use crate::typed;
@@ -52,15 +52,14 @@ pub fn run(args: &RestArgs) -> Result<()> {
             dir.path().display()
         )));
     }
-    let can_rest =
-        Outlook::read(dir.path()).map_or_else(|| Status::read(dir.path()).is_none(), |outlook| outlook.can_rest);
-    if secs > 0.0 && !can_rest {
+    let peer = PeerView::read(&dir);
+    if secs > 0.0 && !peer.can_rest() {
         return Err(usage(
             "this peer cannot rest: it was started by `murmur train`, with --meet, or by an earlier release. Stop it, and start it again later",
         ));
     }
     request(dir.path(), now() + secs)?;
-    match due(dir.path(), &dir.own_settings()?, &Traffic::read(dir.path()), now()) {
+    match peer.rest() {
         _ if secs > 0.0 => println!(
             "The peer signs off, rests for {}, and then goes on by itself.",
             time(secs)

@@ -1,27 +1,26 @@
-//! `murmur status` and `wait`: they read the status file that a peer writes, so they need no connection to it.
+//! `murmur status` and `wait`: they read the files that a peer writes, so they need no connection to it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Args;
-use coordinatorless::names::{Name, Names};
+use coordinatorless::names::Name;
 use coordinatorless::types::PeerId;
 use serde::Serialize;
 
 use crate::amendments::Amendments;
 use crate::end::RunEnded;
 use crate::events::{Diagnosed, MemberStatus, Status, now};
-use crate::health::State;
 use crate::held_out::HeldOutLosses;
 use crate::names::NameColumn;
 use crate::outlook::Outlook;
 use crate::output::{Bytes, count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
-use crate::rest::{Traffic, due};
-use crate::sets::{self, SetStatus};
+use crate::peer_view::{Activity, PeerView};
+use crate::sets::SetStatus;
 use crate::slots;
 
 /// How often `murmur wait` reads the status.
@@ -46,74 +45,62 @@ struct Totals {
     limit: Option<u64>,
 }
 
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    status: Diagnosed,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    names: BTreeMap<PeerId, Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ended: Option<RunEnded>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sets: Vec<SetStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    held_out: Option<HeldOutLosses>,
+    amendments: Amendments,
+    running: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outlook: Option<Outlook>,
+    traffic: Totals,
+}
+
 pub fn status(args: &StatusArgs) -> Result<()> {
     let dir = slots::find(&args.dir)?;
-    let (local, traffic) = (dir.own_settings().unwrap_or_default(), Traffic::read(dir.path()));
-    let (status, live) = match (Status::present(&dir), due(dir.path(), &local, &traffic, now())) {
-        (Some(present), _) => present,
-        (None, Some(rest)) => bail!("the peer in {} has not worked yet. {rest}", dir.path().display()),
-        (None, None) => (Status::of(&dir)?, true),
-    };
-    let mut outlook = Outlook::read(dir.path());
-    if let Some(outlook) = outlook.as_mut().filter(|_| !status.is_listening()) {
-        outlook.text = None;
-    }
+    let peer = PeerView::read(&dir);
+    let status = peer.status.as_ref().with_context(|| match peer.rest() {
+        Some(rest) => format!("the peer in {} has not worked yet. {rest}", dir.path().display()),
+        None => Status::why_absent(&dir),
+    })?;
+    let limit = peer.settings.traffic_limit();
     let totals = Totals {
-        total: traffic.total,
-        period: local.traffic_limit().period.to_string(),
-        in_period: traffic.within(local.traffic_limit().period, now()),
-        limit: local.traffic_limit().bytes,
+        total: peer.traffic.total,
+        period: limit.period.to_string(),
+        in_period: peer.traffic.within(limit.period, now()),
+        limit: limit.bytes,
     };
-    let sets = sets::read(dir.path());
-    let (ended, amendments) = (RunEnded::read(dir.path()), Amendments::read(dir.path()));
-    let names = Names::read(dir.path());
-    let losses = HeldOutLosses::read(dir.path());
     if args.json {
-        #[derive(Serialize)]
-        struct Both {
-            #[serde(flatten)]
-            status: Diagnosed,
-            #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-            names: BTreeMap<PeerId, Name>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            ended: Option<RunEnded>,
-            #[serde(skip_serializing_if = "Vec::is_empty")]
-            sets: Vec<SetStatus>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            held_out: Option<HeldOutLosses>,
-            amendments: Amendments,
-            running: bool,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            outlook: Option<Outlook>,
-            traffic: Totals,
-        }
         // Scripts read the last speed and members of a peer that has finished. `running` tells them that these are old.
-        let status = match Status::read(dir.path()).filter(|_| !live) {
-            Some(last) => Status {
-                ticket: None,
-                health: status.health,
-                ..last
-            },
-            None => status,
-        };
-        return print_json(&Both {
-            status: Diagnosed::of(status, dir.path()),
-            names: names.all(),
-            ended,
-            sets,
-            held_out: losses,
-            amendments,
-            running: live,
-            outlook,
+        let mut shown = peer.written.filter(|_| !peer.is_live).unwrap_or_else(|| status.clone());
+        (shown.ticket, shown.health) = (status.ticket.clone(), status.health.clone());
+        return print_json(&Report {
+            status: Diagnosed::of(shown, dir.path()),
+            names: peer.names.all(),
+            ended: peer.ended,
+            sets: peer.sets,
+            held_out: peer.losses,
+            amendments: peer.amendments,
+            running: peer.is_live,
+            outlook: peer.outlook,
             traffic: totals,
         });
     }
-    print_status(&status, live, ended.as_ref(), &losses.unwrap_or_default());
-    print_own(&status, outlook.as_ref(), &totals);
-    let names = NameColumn::new(&names, status.members.iter().map(|member| member.id));
+    print_status(status, &peer);
+    print_own(status, peer.outlook.as_ref(), &totals);
+    let names = NameColumn::new(&peer.names, status.members.iter().map(|member| member.id));
     status.members.iter().for_each(|member| print_member(member, &names));
-    sets.iter().for_each(|set| println!("set      {}", set.in_words()));
-    print_amendments(&amendments, args.dir.dir.as_deref().unwrap_or(dir.path()));
+    peer.sets.iter().for_each(|set| println!("set      {}", set.in_words()));
+    print_amendments(&peer.amendments, args.dir.dir.as_deref().unwrap_or(dir.path()));
     Ok(())
 }
 
@@ -142,12 +129,10 @@ fn print_amendments(all: &Amendments, dir: &Path) {
     }
 }
 
-fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>, losses: &HeldOutLosses) {
-    let state = match ended {
-        Some(_) => "ended",
-        None if live && !status.is_listening() => "not working; this was its last state",
-        None if live => "running",
-        None => "stopped; this was its last state",
+fn print_status(status: &Status, peer: &PeerView) {
+    let state = match peer.activity() {
+        state @ (Activity::NotWorking | Activity::Stopped) => format!("{}; this was its last state", state.word()),
+        state => state.word().to_owned(),
     };
     let number = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.4}"));
     println!("run      {} ({}), {state}", status.name, status.run.short());
@@ -155,7 +140,7 @@ fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>, losses: &
         0 => println!("round    {}", status.round),
         branch => println!("round    {}, branch {branch}", status.round),
     }
-    if let Some(ended) = ended {
+    if let Some(ended) = &peer.ended {
         println!("end      {}", ended.in_words());
     }
     if let Some(health) = &status.health {
@@ -166,7 +151,8 @@ fn print_status(status: &Status, live: bool, ended: Option<&RunEnded>, losses: &
         number(status.loss),
         number(status.val_loss)
     );
-    losses.lines().for_each(|line| println!("held out {line}"));
+    let losses = peer.losses.iter().flat_map(HeldOutLosses::lines);
+    losses.for_each(|line| println!("held out {line}"));
     println!(
         "tokens   {}, {} per second",
         thousands(status.tokens),
@@ -283,9 +269,8 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             Some(dir) => Some(slots::newest(dir).unwrap_or_else(|| dir.clone())),
             None => PeerDir::only()?,
         };
-        // A peer writes its last status before the end.
-        let ended = dir.as_ref().and_then(|dir| RunEnded::read(dir.path()));
-        let stored = dir.as_ref().and_then(|dir| Status::read(dir.path()));
+        let peer = dir.as_ref().map(PeerView::read).unwrap_or_default();
+        let ended = peer.ended;
         // The process of a peer in a container is invisible here, but a new status shows that it lives.
         let mut is_new = |status: &Status| {
             written
@@ -293,9 +278,10 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
                 .is_some_and(|before| before != status.updated)
         };
         // The last status of a run that has ended stays true.
-        let status = stored
+        let status = peer
+            .written
             .filter(|status| ended.is_some() || is_new(status))
-            .or_else(|| Some(Status::present(dir.as_ref()?)?.0));
+            .or(peer.status);
         let open = args.until.iter().find(|condition| {
             !status
                 .as_ref()
@@ -416,13 +402,7 @@ impl Condition {
             Field::Loss => status.loss,
             Field::ValLoss => status.val_loss,
             Field::Tokens => Some(status.tokens as f64),
-            Field::Healthy => {
-                let is_healthy = status
-                    .health
-                    .as_ref()
-                    .is_some_and(|health| health.state == State::Healthy);
-                Some(f64::from(u8::from(is_healthy)))
-            }
+            Field::Healthy => Some(f64::from(status.is_healthy())),
         };
         found.is_some_and(|found| match self.relation {
             Relation::AtLeast => found >= self.value,

@@ -22,10 +22,11 @@ use self::peer_state::PeerState;
 use self::view::View;
 use super::status::{StatusArgs, status};
 use crate::amendments::{AmendmentEvent, Amendments, OpenAmendment};
-use crate::events::{Status, Tail, now};
+use crate::events::{Tail, now};
 use crate::news::event_line;
 use crate::output::{Progress, complain, exit_without_reader, is_screen};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
+use crate::peer_view::PeerView;
 use crate::slots;
 
 /// How often the peer's files are read.
@@ -120,17 +121,19 @@ async fn print_lines(dir: &PeerDir) -> Result<()> {
         let words = lines.iter().filter_map(|line| event_line(&line.event, None, &plain));
         words.collect()
     };
-    if Status::read(dir.path()).is_none() {
+    let peer = PeerView::read(dir);
+    if peer.status.is_none() {
         complain("this peer has not started yet; its rounds appear here as soon as it trains");
     }
     let earlier = new_lines();
     let first = earlier.len().saturating_sub(EARLIER);
     earlier[first..].iter().for_each(|line| println!("{line}"));
-    let mut known = Amendments::read(dir.path());
+    let mut known = peer.amendments;
     known.open.clear();
     loop {
         // The event log is read after this, so nothing that the peer wrote before it stopped is missing.
-        let has_stopped = Status::read(dir.path()).is_some_and(|status| !status.is_live(dir)) && !is_in_use(dir.path());
+        let peer = PeerView::read(dir);
+        let has_stopped = peer.status.is_some() && !peer.is_live && !is_in_use(dir.path());
         new_lines().iter().for_each(|line| println!("{line}"));
         if has_stopped {
             let dir = DirArg {
@@ -138,9 +141,8 @@ async fn print_lines(dir: &PeerDir) -> Result<()> {
             };
             return status(&StatusArgs { dir, json: false });
         }
-        let present = Amendments::read(dir.path());
-        print_changes(dir, &known, &present);
-        known = present;
+        print_changes(dir, &known, &peer.amendments);
+        known = peer.amendments;
         exit_without_reader();
         tokio::time::sleep(POLL).await;
     }

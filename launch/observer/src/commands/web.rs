@@ -38,10 +38,10 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use self::feed::Feed;
 use super::ledger::balances_json;
-use crate::amendments::Amendments;
 use crate::events::Status;
 use crate::output::usage;
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::peer_view::PeerView;
 use crate::slots;
 
 /// The default port. If it is taken, the page gets any free port.
@@ -238,12 +238,8 @@ async fn ticket(State(site): State<Arc<Site>>) -> Response {
 }
 
 async fn metrics(State(site): State<Arc<Site>>) -> Response {
-    match Status::present(&site.dir) {
-        Some((status, is_live)) => {
-            let open = Amendments::read(site.dir.path()).open.len();
-            let text = metrics::text(&status, is_live, site.feed.trained(), open);
-            typed("text/plain; version=0.0.4", text)
-        }
+    match metrics::text(&PeerView::read(&site.dir), site.feed.trained()) {
+        Some(text) => typed("text/plain; version=0.0.4", text),
         None => (StatusCode::NOT_FOUND, "this peer has not started yet\n").into_response(),
     }
 }

@@ -226,12 +226,12 @@ impl Status {
     /// # Errors
     /// The peer has not written one yet (exit code 1).
     pub fn of(dir: &PeerDir) -> Result<Self> {
-        Self::read(dir.path()).with_context(|| {
-            format!(
-                "the peer in {} has not started yet; start it with `murmur join`, or wait some seconds",
-                dir.path().display()
-            )
-        })
+        Self::read(dir.path()).with_context(|| Self::why_absent(dir))
+    }
+
+    pub(crate) fn why_absent(dir: &PeerDir) -> String {
+        let path = dir.path().display();
+        format!("the peer in {path} has not started yet; start it with `murmur join`, or wait some seconds")
     }
 
     /// Returns whether the peer that wrote this in `dir` is still running, on any machine that shares the directory.
@@ -241,15 +241,14 @@ impl Status {
         (last_holder(dir.path()) == Some(self.pid) || is_here()) && is_in_use(dir.path())
     }
 
-    /// Returns the status in a peer's directory as it holds now, and whether the peer is running.
-    pub(crate) fn present(dir: &PeerDir) -> Option<(Self, bool)> {
-        let mut status = Self::read(dir.path())?;
-        let (is_live, silent) = (status.is_live(dir), now() - status.updated);
+    /// Returns what still holds of this status, which the peer in `dir` wrote.
+    pub(crate) fn at_present(mut self, dir: &PeerDir, is_live: bool) -> Self {
+        let silent = now() - self.updated;
         if !is_live {
-            status.stand_still();
+            self.stand_still();
         } else if silent > HANGS_SECS {
-            status.stand_still();
-            status.health = Some(Health {
+            self.stand_still();
+            self.health = Some(Health {
                 state: State::Other,
                 text: format!(
                     "This peer has reported nothing for {}. It may be suspended; if that lasts, start it again.",
@@ -258,8 +257,14 @@ impl Status {
             });
         }
         // Checks the disk here, because a peer may be unable to write its status to a full disk.
-        status.health = disk_health(dir).or(status.health);
-        Some((status, is_live))
+        self.health = disk_health(dir).or(self.health);
+        self
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.health
+            .as_ref()
+            .is_some_and(|health| health.state == State::Healthy)
     }
 
     /// Removes everything that holds only while the peer works.

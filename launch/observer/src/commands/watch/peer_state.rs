@@ -1,16 +1,13 @@
 //! The data that `murmur watch` shows: a peer's state and the recent past of its run. The amount of data is limited, however long the run is.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
 
-use coordinatorless::names::Names;
 use coordinatorless::notice::printable;
 
-use crate::amendments::Amendments;
-use crate::events::{Event, Line, Status, Tail};
-use crate::held_out::HeldOutLosses;
+use crate::events::{Event, Line, Tail};
 use crate::news::news;
 use crate::peer_dir::PeerDir;
+use crate::peer_view::PeerView;
 
 /// Maximum number of points in a loss curve. A peer's event log does not have many more rounds.
 const MOST_POINTS: usize = 100_000;
@@ -19,21 +16,12 @@ const MOST_NEWS: usize = 100;
 
 #[derive(Debug, Default)]
 pub struct PeerState {
-    /// The peer's last status; `None` before the peer has started. Its members are sorted: first the peer itself, then
-    /// the others by weight.
-    pub status: Option<Status>,
-    /// Whether the peer is running.
-    pub is_live: bool,
-    pub names: Names,
-    pub amendments: Amendments,
-    /// The peer's directory, for the commands that the screen suggests.
-    pub dir: PathBuf,
+    /// The members of its status are sorted: first the peer itself, then the others by weight.
+    pub view: PeerView,
     /// (Round, loss in training in nats per token) of each round with counted work.
     pub training: Vec<(f64, f64)>,
     /// (Round, loss on held-out text in nats per token) of each evaluated round.
     pub held_out: Vec<(f64, f64)>,
-    /// The held-out loss of the model that the run starts from.
-    pub start_loss: Option<f64>,
     /// The latest events, newest first: the time in Unix seconds, and a text without control characters.
     pub news: VecDeque<(f64, String)>,
 }
@@ -42,17 +30,12 @@ impl PeerState {
     /// Reads the peer's status, and what is new in its event log.
     pub fn update(&mut self, dir: &PeerDir, tail: &mut Tail) {
         tail.new_lines().into_iter().for_each(|line| self.add(line));
-        (self.names, self.amendments) = (Names::read(dir.path()), Amendments::read(dir.path()));
-        let first = HeldOutLosses::read(dir.path()).and_then(|losses| Some(losses.main()?.first));
-        self.start_loss = first.filter(|first| first.round == 0).and_then(|first| first.loss);
-        dir.path().clone_into(&mut self.dir);
-        let (status, is_live) = Status::present(dir).unzip();
-        self.set_status(status, is_live == Some(true));
+        self.set_view(PeerView::read(dir));
     }
 
-    pub fn set_status(&mut self, status: Option<Status>, is_live: bool) {
-        (self.status, self.is_live) = (status, is_live);
-        let Some(status) = &mut self.status else { return };
+    pub fn set_view(&mut self, view: PeerView) {
+        self.view = view;
+        let Some(status) = &mut self.view.status else { return };
         let me = status.me.id;
         status.members.sort_by(|a, b| {
             let own_first = (b.id == me).cmp(&(a.id == me));

@@ -14,6 +14,7 @@ use crate::amendments::OpenAmendment;
 use crate::events::{MemberStatus, Status};
 use crate::health::State;
 use crate::names::{self, NameColumn};
+use crate::peer_view::{Activity, PeerView};
 
 /// Number of members that the keys PageUp and PageDown scroll.
 const PAGE: usize = 10;
@@ -60,10 +61,10 @@ impl View {
             (rest.y, rest.height) = (rest.y + height, rest.height - height);
             taken
         };
-        let summary = self.summary(peer, now, frame.area().width.into());
+        let summary = self.summary(&peer.view, now, frame.area().width.into());
         let top = take(summary.len());
         frame.render_widget(Paragraph::new(summary), top);
-        let Some(status) = &peer.status else { return };
+        let Some(status) = &peer.view.status else { return };
         let left = usize::from(frame.area().height - top.height);
         let [curve, members, events] = heights(left, status.members.len());
         self.draw_curve(frame, take(curve), peer);
@@ -73,7 +74,7 @@ impl View {
 
     /// Returns the lines about the peer itself: the run's name and what the peer does now, the most important numbers, the peer's health,
     /// and open amendments.
-    fn summary(&self, peer: &PeerState, now: f64, width: usize) -> Vec<Line<'static>> {
+    fn summary(&self, peer: &PeerView, now: f64, width: usize) -> Vec<Line<'static>> {
         let name = match &peer.status {
             Some(status) => status.name.clone(),
             None => "murmur watch".to_owned(),
@@ -86,7 +87,7 @@ impl View {
         ];
         let mut lines = vec![Line::from(first)];
         if let Some(status) = &peer.status {
-            lines.push(Line::from(fitting(&numbers(status, peer.start_loss), width)));
+            lines.push(Line::from(fitting(&numbers(status, peer.start_loss()), width)));
         }
         let (health, is_problem) = health(peer, now);
         let style = match is_problem {
@@ -139,8 +140,8 @@ impl View {
         self.scrolled = self.scrolled.min(status.members.len().saturating_sub(rows));
         let names = ["member", "state", "votes", "points", "FLOP/s", "tokens", "last round"];
         let width = usize::from(area.width);
-        let named =
-            NameColumn::new(&peer.names, status.members.iter().map(|member| member.id)).at_most(width / NAME_SHARE);
+        let named = NameColumn::new(&peer.view.names, status.members.iter().map(|member| member.id))
+            .at_most(width / NAME_SHARE);
         let mut lines = vec![Line::styled(
             row(names.map(str::to_owned), &named.blank(), width),
             Modifier::DIM,
@@ -202,17 +203,12 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, peer: &PeerState, now: f64) {
 }
 
 /// Returns what the peer does now.
-fn activity(peer: &PeerState, now: f64) -> String {
-    let Some(status) = &peer.status else {
-        return "not started".to_owned();
-    };
-    if !peer.is_live {
-        return "stopped".to_owned();
+fn activity(peer: &PeerView, now: f64) -> String {
+    match (peer.activity(), peer.status.as_ref().and_then(|status| status.stage)) {
+        (Activity::Running, _) if peer.amendments.paused => "paused".to_owned(),
+        (Activity::Running, Some(stage)) => stage.in_words(now),
+        (activity, _) => activity.word().to_owned(),
     }
-    if peer.amendments.paused {
-        return "paused".to_owned();
-    }
-    status.stage.map_or("running".to_owned(), |stage| stage.in_words(now))
 }
 
 /// Returns the run's numbers in words, the most important first.
@@ -230,11 +226,14 @@ fn numbers(status: &Status, start_loss: Option<f64>) -> Vec<String> {
 }
 
 /// Returns a sentence about the peer's health, and whether it is a problem.
-fn health(peer: &PeerState, now: f64) -> (String, bool) {
+fn health(peer: &PeerView, now: f64) -> (String, bool) {
     let Some(status) = &peer.status else {
         let text = "This peer has not started yet. Start it with `murmur join`, or wait some seconds.";
         return (text.to_owned(), false);
     };
+    if let Some(ended) = peer.ended.as_ref().filter(|_| !peer.is_live) {
+        return (ended.in_words(), false);
+    }
     match &status.health {
         Some(health) => (
             health.text.clone(),
@@ -252,7 +251,7 @@ fn health(peer: &PeerState, now: f64) -> (String, bool) {
 }
 
 /// Describes the open amendment on which this peer votes next, and counts the others. A stopped peer does not know them.
-fn open_amendments(peer: &PeerState, now: f64) -> Vec<String> {
+fn open_amendments(peer: &PeerView, now: f64) -> Vec<String> {
     /// Most characters of an amendment's effects and reason, which may fill a screen.
     const LONGEST: usize = 150;
     let open = &peer.amendments.open;
@@ -456,7 +455,11 @@ mod tests {
     /// A peer that trains with two others.
     fn peer() -> PeerState {
         let mut peer = PeerState::default();
-        peer.set_status(Some(status()), true);
+        peer.set_view(PeerView {
+            status: Some(status()),
+            is_live: true,
+            ..PeerView::default()
+        });
         peer.training = (1..=12)
             .map(|round| (f64::from(round), 5.0 - 0.2 * f64::from(round)))
             .collect();
@@ -515,7 +518,7 @@ mod tests {
             open
         };
         let mut peer = peer();
-        (peer.amendments.open, peer.dir) = (vec![open(8, None), open(9, Some(NOW + 600.0))], "d".into());
+        (peer.view.amendments.open, peer.view.dir) = (vec![open(8, None), open(9, Some(NOW + 600.0))], "d".into());
         let command = "To object: murmur vote 0909090909 no --dir d";
         let texts = ["a spike\u{fffd}[2J", command, "all 2 open amendments", "Members (3)"];
         shows(&screen(&peer, 140, 24), &texts);
@@ -530,7 +533,7 @@ mod tests {
         let names = serde_json::json!({id(1): signed("Zoë"), id(2): signed(&"x".repeat(32))});
         std::fs::write(dir.path().join("names.json"), names.to_string()).unwrap();
         let mut peer = peer();
-        peer.names = coordinatorless::names::Names::read(dir.path());
+        peer.view.names = coordinatorless::names::Names::read(dir.path());
         let rows = [
             "0101010101     Zoë              training",
             "0202020202     xxxxxxxxxxxxxx…  silent",
@@ -565,7 +568,7 @@ mod tests {
         let mut alone = peer();
         (alone.training, alone.held_out) = (vec![(1.0, 5.0)], Vec::new());
         let mut stopped = peer();
-        stopped.set_status(Some(status()), false);
+        stopped.view.is_live = false;
         for peer in [peer(), alone, stopped, PeerState::default()] {
             for width in (0..50).chain([300]) {
                 for height in (0..30).chain([100]) {
@@ -580,11 +583,17 @@ mod tests {
         let mut peer = peer();
         let mut last = status();
         last.stand_still();
-        peer.set_status(Some(last), false);
+        peer.view.status = Some(last);
+        shows(&screen(&peer, 80, 24), &["not working"]);
+        peer.view.is_live = false;
         shows(
             &screen(&peer, 80, 24),
             &["stopped", "This peer has stopped.", "3 min old", "round 12"],
         );
+        let end =
+            r#"{"round": 14, "trained_round": 12, "tokens": 9, "points": 5, "unproven_points": 0, "contested": false}"#;
+        peer.view.ended = Some(serde_json::from_str(end).unwrap());
+        shows(&screen(&peer, 80, 24), &["  ended", "5 final points"]);
         shows(
             &screen(&PeerState::default(), 80, 24),
             &["This peer has not started yet.", "murmur join"],
@@ -594,7 +603,7 @@ mod tests {
     #[test]
     fn without_colour_only_the_default_one_is_used() {
         let mut peer = peer();
-        if let Some(health) = peer.status.as_mut().and_then(|status| status.health.as_mut()) {
+        if let Some(health) = peer.view.status.as_mut().and_then(|status| status.health.as_mut()) {
             health.state = State::Alone;
         }
         let colours = |is_coloured| {
@@ -609,7 +618,7 @@ mod tests {
     #[test]
     fn the_arrow_keys_scroll_the_members_up_to_the_last_one() {
         let mut peer = peer();
-        if let Some(status) = &mut peer.status {
+        if let Some(status) = &mut peer.view.status {
             status.members = (1..=50).map(|id| member(id, 0.02, "training")).collect();
         }
         let mut view = View::new(true);

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coordinatorless::names::{Name, Names};
+use coordinatorless::names::Name;
 use coordinatorless::store::{Store, StoreError};
 use coordinatorless::types::{PeerId, Record, Round};
 use serde::{Deserialize, Serialize};
@@ -18,9 +18,9 @@ use crate::amendments::Amendments;
 use crate::events::{Event, Line, RoundTrained, Status, Tail};
 use crate::held_out::HeldOutLosses;
 use crate::news::news;
-use crate::outlook::Outlook;
 use crate::peer_dir::PeerDir;
-use crate::sets::{self, SetStatus};
+use crate::peer_view::PeerView;
+use crate::sets::SetStatus;
 use crate::standing::Standing;
 
 /// How often the files are read.
@@ -43,11 +43,9 @@ enum Logged {
     Line(Box<Line>),
 }
 
-/// A message to the page: everything, or only what is new.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Update {
-    /// Whether this update replaces all earlier ones.
-    is_whole: bool,
+/// The part of a [`PeerView`] that every update has. Anybody who can open the page reads it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+struct PublicView {
     /// Whether the peer is running.
     is_live: bool,
     /// Whether newcomers need an invitation.
@@ -57,6 +55,46 @@ pub struct Update {
     about: Option<About>,
     /// The data sets, if the run has several.
     sets: Vec<SetStatus>,
+    /// The first and the latest loss on each data set.
+    losses: Option<HeldOutLosses>,
+}
+
+impl PublicView {
+    /// `first_inviters` is the list in `run.toml`.
+    fn of(mut peer: PeerView, first_inviters: Option<&str>) -> Self {
+        let mut changes = peer.amendments.passed.iter().flat_map(|passed| &passed.motion.changes);
+        let amended = changes.rfind(|change| change.key == "inviters");
+        let inviters = amended.map_or(first_inviters, |change| change.new.as_deref());
+        let standing = peer.outlook.map(|outlook| outlook.standing);
+        let is_open = standing.as_ref().is_some_and(|standing| standing.is_open);
+        let is_private = inviters.is_some_and(|list| list != "[]") && !is_open;
+        if let Some(about) = peer.about.as_mut().filter(|_| is_private) {
+            // Only people who can join may know the names of the files.
+            about.file_names.clear();
+        }
+        if let Some(status) = &mut peer.status {
+            // The page does not need the process id and the addresses, so they are not shown to watchers.
+            (status.pid, status.addresses) = (0, Vec::new());
+        }
+        Self {
+            is_live: peer.is_live,
+            is_private,
+            standing,
+            status: peer.status,
+            about: peer.about,
+            sets: peer.sets,
+            losses: peer.losses,
+        }
+    }
+}
+
+/// A message to the page: everything, or only what is new.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Update {
+    /// Whether this update replaces all earlier ones.
+    is_whole: bool,
+    #[serde(flatten)]
+    public: PublicView,
     /// The last round that this peer has trained.
     #[serde(skip)]
     trained: Option<RoundTrained>,
@@ -67,8 +105,6 @@ pub struct Update {
     amendments: Option<Amendments>,
     /// The last evaluation in the event log.
     held_out: Option<Eval>,
-    /// The first and the latest loss on each data set.
-    losses: Option<HeldOutLosses>,
     rounds: Vec<Point>,
     /// Number of rounds that one point should stand for (0 means 1). It doubles whenever points are merged.
     #[serde(skip)]
@@ -242,18 +278,13 @@ impl Update {
         }
         self.held_out = later.held_out.or(self.held_out);
         self.trained = later.trained.or(self.trained);
-        self.about.clone_from(&later.about);
-        self.sets.clone_from(&later.sets);
+        self.public.clone_from(&later.public);
         self.names = later.names.clone().or(self.names.take());
         self.amendments = later.amendments.clone().or(self.amendments.take());
         self.samples.extend(later.samples.iter().cloned());
         self.samples.drain(..self.samples.len().saturating_sub(MOST_SAMPLES));
         self.news.extend(later.news.iter().cloned());
         self.news.drain(..self.news.len().saturating_sub(MOST_NEWS));
-        self.losses.clone_from(&later.losses);
-        self.standing.clone_from(&later.standing);
-        self.status.clone_from(&later.status);
-        (self.is_live, self.is_private) = (later.is_live, later.is_private);
     }
 
     /// Adds the lines of the event log that follow the update `all`. The records in `dir` supply the rounds that the
@@ -342,7 +373,6 @@ impl Feed {
     /// Reads the peer's files at regular intervals, and sends all changes to the watchers. Never returns.
     pub async fn follow(&self) {
         let mut tail = Tail::new(self.dir.path());
-        let mut last = None;
         let inviters = self
             .dir
             .run_config()
@@ -350,50 +380,25 @@ impl Feed {
             .and_then(|first| first.value("training.steering.inviters"));
         let inviters = inviters.map(|list| list.to_string());
         loop {
-            let mut update = self.update(tail.read().unwrap_or_default()).await;
-            let (names, amendments) = (Names::read(self.dir.path()).all(), Amendments::read(self.dir.path()));
-            let mut changes = amendments.passed.iter().flat_map(|passed| &passed.motion.changes);
-            let inviters = changes
-                .rfind(|change| change.key == "inviters")
-                .map_or(&inviters, |change| &change.new);
-            update.standing = Outlook::read(self.dir.path()).map(|outlook| outlook.standing);
-            let is_open = update.standing.as_ref().is_some_and(|standing| standing.is_open);
-            update.is_private = inviters.as_ref().is_some_and(|list| list != "[]") && !is_open;
-            {
-                let all = self.all();
-                update.names = Some(names).filter(|names| all.names.as_ref() != Some(names));
-                update.amendments = Some(amendments).filter(|found| all.amendments.as_ref() != Some(found));
-            }
-            (update.about, update.sets) = (About::read(self.dir.path()), sets::read(self.dir.path()));
-            if let Some(about) = update.about.as_mut().filter(|_| update.is_private) {
-                // Only people who can join may know the names of the files.
-                about.file_names.clear();
-            }
-            update.losses = HeldOutLosses::read(self.dir.path());
-            let present = Status::present(&self.dir);
-            (update.status, update.is_live) =
-                present.map_or((None, false), |(status, is_live)| (Some(status), is_live));
-            if let Some(status) = &mut update.status {
-                // The page does not need the process id and the addresses, so they are not shown to watchers.
-                (status.pid, status.addresses) = (0, Vec::new());
-            }
-            let state = (
-                update.is_live,
-                update.status.clone(),
-                update.losses.clone(),
-                update.standing.clone(),
-            );
-            let is_news = last.as_ref() != Some(&state) || !update.news.is_empty() || !update.rounds.is_empty();
-            last = Some(state);
-            let has_files = update.names.is_some() || update.amendments.is_some();
-            let has_trained = update.trained.is_some_and(|new| self.trained() != Some(new));
-            if is_news || has_files || has_trained || !update.samples.is_empty() || !update.evals.is_empty() {
-                let mut all = self.all();
-                all.extend(&update);
-                // Sends while `all` is locked, so that every new watcher gets this update exactly once. Sending fails if nobody watches.
-                let _ = self.news.send(update.json());
-            }
+            let update = self.update(tail.read().unwrap_or_default()).await;
+            self.publish(update, PeerView::read(&self.dir), inviters.as_deref());
             tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Adds the peer's state to an update from its log, and sends the update if anything in it is new.
+    fn publish(&self, mut update: Update, peer: PeerView, first_inviters: Option<&str>) {
+        let mut all = self.all();
+        update.names = Some(peer.names.all()).filter(|names| all.names.as_ref() != Some(names));
+        update.amendments = Some(peer.amendments.clone()).filter(|found| all.amendments.as_ref() != Some(found));
+        update.public = PublicView::of(peer, first_inviters);
+        let is_news = update.public != all.public || !update.news.is_empty() || !update.rounds.is_empty();
+        let has_files = update.names.is_some() || update.amendments.is_some();
+        let has_trained = update.trained.is_some_and(|new| all.trained != Some(new));
+        if is_news || has_files || has_trained || !update.samples.is_empty() || !update.evals.is_empty() {
+            all.extend(&update);
+            // Sends while `all` is locked, so that every new watcher gets this update exactly once. Sending fails if nobody watches.
+            let _ = self.news.send(update.json());
         }
     }
 }

@@ -2,22 +2,18 @@
 
 use std::fmt::Write;
 
-use crate::events::{RoundTrained, Status};
-use crate::health::State;
+use crate::events::RoundTrained;
+use crate::peer_view::PeerView;
 
-/// Returns every number of the status that a graph or an alarm can use.
-pub fn text(status: &Status, is_live: bool, trained: Option<RoundTrained>, open_amendments: usize) -> String {
-    let is_healthy = is_live
-        && status
-            .health
-            .as_ref()
-            .is_some_and(|health| health.state == State::Healthy);
+/// Returns every number that a graph or an alarm can use, or `None` before the peer has started.
+pub fn text(peer: &PeerView, trained: Option<RoundTrained>) -> Option<String> {
+    let (status, is_live) = (peer.status.as_ref()?, peer.is_live);
     let metrics = [
-        ("up", "1 while the peer runs", Some(f64::from(u8::from(is_live)))),
+        ("up", "1 while the peer runs", Some(f64::from(is_live))),
         (
             "healthy",
             "1 while the peer works as it should",
-            Some(f64::from(u8::from(is_healthy))),
+            Some(f64::from(status.is_healthy())),
         ),
         (
             "round",
@@ -44,7 +40,7 @@ pub fn text(status: &Status, is_live: bool, trained: Option<RoundTrained>, open_
         (
             "open_amendments",
             "amendments on which the members are voting",
-            is_live.then_some(open_amendments as f64),
+            is_live.then_some(peer.amendments.open.len() as f64),
         ),
         ("tokens", "tokens that the run has counted", Some(status.tokens as f64)),
         ("tokens_per_second", "speed of the run", Some(status.tokens_per_sec)),
@@ -76,5 +72,5 @@ pub fn text(status: &Status, is_live: bool, trained: Option<RoundTrained>, open_
             );
         }
     }
-    text
+    Some(text)
 }
