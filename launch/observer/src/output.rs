@@ -13,8 +13,11 @@ use anyhow::Result;
 use coordinatorless::node::NodeError;
 use coordinatorless::notice::printable;
 use serde::{Deserialize, Serialize};
-use tracing_subscriber::EnvFilter;
+use tracing::{Event, Level};
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, Registry};
 
 use crate::typed;
 
@@ -56,15 +59,20 @@ pub fn run(log: &str, command: impl FnOnce() -> Result<()>) -> u8 {
             return 2;
         }
     };
+    let is_terminal = std::io::stderr().is_terminal();
     let printer = tracing_subscriber::fmt::layer()
-        .with_ansi(std::io::stderr().is_terminal())
+        .with_ansi(is_terminal)
         .with_writer(std::io::stderr)
         .with_target(false)
         // By default, the logger reports a failed write with `eprintln!`, which panics if stderr is closed.
-        .log_internal_errors(false)
-        .with_filter(filter);
+        .log_internal_errors(false);
+    // A log file and a debug log need the time of each message.
+    let printer = match is_terminal && filter.max_level_hint().is_some_and(|most| most <= Level::INFO) {
+        true => printer.event_format(Unstamped).boxed(),
+        false => printer.boxed(),
+    };
     tracing_subscriber::registry()
-        .with(printer)
+        .with(printer.with_filter(filter))
         .with(crate::relay_limit::listener())
         .init();
     match command() {
@@ -73,6 +81,25 @@ pub fn run(log: &str, command: impl FnOnce() -> Result<()>) -> u8 {
             complain(&describe(&error));
             exit_code(&error)
         }
+    }
+}
+
+/// Prints log messages like the program's other messages.
+struct Unstamped;
+
+impl FormatEvent<Registry, DefaultFields> for Unstamped {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, Registry, DefaultFields>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        writer.write_str(match *event.metadata().level() {
+            Level::WARN => "Warning: ",
+            _ => "murmur: ",
+        })?;
+        context.format_fields(writer.by_ref(), event)?;
+        writeln!(writer)
     }
 }
 
