@@ -503,7 +503,7 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
     let names = Names::read(dir.path());
     let names = NameColumn::new(&names, ledger.accounts.iter().map(|account| account.id));
     println!(
-        "  member{}            tokens  provisional       vested      slashed       unpaid  strikes  audited  confirmed  address",
+        "  member{}            tokens  provisional        final      slashed       unpaid  strikes  audited  confirmed  address",
         names.blank()
     );
     for account in ledger.members() {
@@ -511,8 +511,8 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
             "  {}  {:>12}  {:>11}  {:>11}  {:>11}  {:>11}  {:>7}  {:>7}  {:>9}  {}",
             account.id.short() + &names.cell(&account.id),
             thousands(account.tokens),
-            thousands(account.provisional_points()),
-            thousands(account.vested),
+            thousands(account.provisional_points() + account.contested),
+            thousands(account.final_points()),
             thousands(account.slashed),
             thousands(account.unpaid),
             account.strikes,
@@ -522,7 +522,7 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
         );
         println!("{}", line.trim_end());
     }
-    println!("provisional  vests (becomes final) {}", vesting_terms_of(dir)?);
+    println!("provisional  becomes final {}", vesting_terms_of(dir)?);
     println!("slashed      lost for cheating");
     println!("unpaid       for rounds that nobody could check");
     println!("strikes      failures that do not prove cheating, such as data not shown to an auditor");
