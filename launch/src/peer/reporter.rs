@@ -25,6 +25,7 @@ use trainer::eval::HeldOut;
 mod about;
 mod checkup;
 mod ending;
+mod length;
 mod pace;
 mod sets;
 mod sizing;
@@ -73,6 +74,7 @@ pub struct Reporter {
     /// The last amendment that `learning` and `checkup` know.
     amended: Hash,
     sizing: sizing::Sizing,
+    length: length::Length,
     learning: Learning,
     sets: SetReport,
     checkup: Checkup,
@@ -100,6 +102,7 @@ impl Reporter {
             flow: Traffic::default(),
             amended: Hash::default(),
             sizing: Default::default(),
+            length: Default::default(),
             learning: Learning::open(&context, &dir),
             sets: SetReport::open(&dir),
             checkup: Checkup::new(me, &dir, context.clone(), net.clone(), local),
@@ -153,6 +156,9 @@ impl Reporter {
                             self.log(Entry::RoundTrained(round));
                         }
                         self.traffic = self.net.traffic();
+                        if let (Notice::Advanced { .. }, Some(node)) = (&notice, &*status.borrow()) {
+                            self.length.follow(&node.chain, &self.context.config);
+                        }
                         self.notice(notice);
                     }
                     None => break,
@@ -223,7 +229,11 @@ impl Reporter {
     /// Logs an event and prints it. The printed line says "this peer" instead of this peer's id, which the user may not
     /// know.
     fn tell(&mut self, event: Event) {
-        if let Some(line) = event_line(&event, None, &self.progress) {
+        let last_round = match event {
+            Event::RoundDecided { round, tokens, .. } => self.length.after(round, tokens),
+            _ => None,
+        };
+        if let Some(line) = event_line(&event, last_round, &self.progress) {
             self.progress.print(&line.replace(&self.me.short(), "this peer"));
         }
         self.write(event);
