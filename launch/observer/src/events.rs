@@ -380,6 +380,9 @@ pub fn read(dir: &Path) -> Vec<Line> {
 }
 
 #[cfg(test)]
+pub(crate) use self::status::example_status;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

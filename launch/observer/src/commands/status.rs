@@ -314,8 +314,8 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
     }
 }
 
-/// A comparison with a peer's status, such as `round>=10`.
-#[derive(Clone, Debug, PartialEq)]
+/// A condition on a peer's status, such as `round>=10`.
+#[derive(Clone, Debug)]
 pub struct Condition {
     text: String,
     field: Field,
@@ -323,27 +323,9 @@ pub struct Condition {
     value: f64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Field {
-    Round,
-    Members,
-    Loss,
-    ValLoss,
-    Tokens,
-    /// 1 for a healthy peer, else 0.
-    Healthy,
-    /// Holds once the peer has stopped at the end of its run.
-    Ended,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Relation {
-    AtLeast,
-    AtMost,
-    Above,
-    Below,
-    Equal,
-}
+/// Takes a number from a status, given whether the run has ended.
+type Field = fn(&Status, bool) -> Option<f64>;
+type Relation = fn(&f64, &f64) -> bool;
 
 impl FromStr for Condition {
     type Err = String;
@@ -354,78 +336,78 @@ impl FromStr for Condition {
                 "{text:?} is not a condition; write healthy or ended, or compare round, members, loss, val_loss or tokens with >=, <=, >, < or ==, as in 'round>=10'"
             )
         };
-        let relations = [
-            (">=", Relation::AtLeast),
-            ("<=", Relation::AtMost),
-            ("==", Relation::Equal),
-            (">", Relation::Above),
-            ("<", Relation::Below),
+        let relations: [(&str, Relation); 5] = [
+            (">=", f64::ge),
+            ("<=", f64::le),
+            ("==", f64::eq),
+            (">", f64::gt),
+            ("<", f64::lt),
         ];
-        let words = [("healthy", Field::Healthy), ("ended", Field::Ended)];
-        if let Some((_, field)) = words.into_iter().find(|(word, _)| *word == text.trim()) {
-            return Ok(Self {
-                text: text.to_owned(),
-                field,
-                relation: Relation::Equal,
-                value: 1.0,
-            });
-        }
-        let (name, relation, value) = relations
+        let compared = relations
             .into_iter()
-            .find_map(|(sign, relation)| text.split_once(sign).map(|(name, value)| (name, relation, value)))
-            .ok_or_else(wrong)?;
-        let field = match name.trim() {
-            "round" => Field::Round,
-            "members" => Field::Members,
-            "loss" => Field::Loss,
-            "val_loss" => Field::ValLoss,
-            "tokens" => Field::Tokens,
+            .find_map(|(sign, relation)| Some((text.split_once(sign)?, relation)));
+        // A word without a comparison stands for a field that is 1 if the word holds.
+        let ((name, value), relation) = compared.unwrap_or(((text, "1"), f64::eq));
+        let field: Field = match (name.trim(), compared) {
+            ("healthy", None) => |status, _| Some(status.is_healthy().into()),
+            ("ended", None) => |_, has_ended| Some(has_ended.into()),
+            ("round", Some(_)) => |status, _| Some(status.round as f64),
+            ("members", Some(_)) => {
+                |status, has_ended| (has_ended || status.is_listening()).then_some(status.members.len() as f64)
+            }
+            ("loss", Some(_)) => |status, _| status.loss,
+            ("val_loss", Some(_)) => |status, _| status.val_loss,
+            ("tokens", Some(_)) => |status, _| Some(status.tokens as f64),
             _ => return Err(wrong()),
         };
         let value = crate::typed::number(value).ok().and_then(|value| value.parse().ok());
-        let value = value.ok_or_else(wrong)?;
         Ok(Self {
             text: text.to_owned(),
             field,
             relation,
-            value,
+            value: value.ok_or_else(wrong)?,
         })
+    }
+}
+
+impl PartialEq for Condition {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
     }
 }
 
 impl Condition {
     fn holds(&self, status: &Status, has_ended: bool) -> bool {
-        let found = match self.field {
-            Field::Ended => return has_ended,
-            Field::Round => Some(status.round as f64),
-            Field::Members => (has_ended || status.is_listening()).then_some(status.members.len() as f64),
-            Field::Loss => status.loss,
-            Field::ValLoss => status.val_loss,
-            Field::Tokens => Some(status.tokens as f64),
-            Field::Healthy => Some(f64::from(status.is_healthy())),
-        };
-        found.is_some_and(|found| match self.relation {
-            Relation::AtLeast => found >= self.value,
-            Relation::AtMost => found <= self.value,
-            Relation::Above => found > self.value,
-            Relation::Below => found < self.value,
-            Relation::Equal => found == self.value,
-        })
+        (self.field)(status, has_ended).is_some_and(|found| (self.relation)(&found, &self.value))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::events::example_status;
+    use crate::health::{Health, State};
 
     #[test]
     fn conditions_may_have_spaces_and_malformed_ones_are_refused() {
-        let read: Condition = " val_loss <= 2.1".parse().unwrap();
+        let health = Health {
+            state: State::Healthy,
+            text: String::new(),
+        };
+        let status = Status {
+            val_loss: Some(2.1),
+            health: Some(health),
+            ..example_status()
+        };
+        let holds = |text: &str| text.parse::<Condition>().unwrap().holds(&status, false);
         assert_eq!(
-            (read.field, read.relation, read.value),
-            (Field::ValLoss, Relation::AtMost, 2.1)
+            [" val_loss <= 2.1", "healthy", "round==1", "round>=1", "tokens<1k"].map(holds),
+            [true; 5]
         );
-        assert_eq!("healthy".parse::<Condition>().unwrap().field, Field::Healthy);
+        assert_eq!(
+            ["val_loss<2.1", "val_loss<=2", "ended", "round>1", "loss<9"].map(holds),
+            [false; 5]
+        );
         for wrong in [
             "healthy>=1",
             "",

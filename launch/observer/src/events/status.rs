@@ -314,11 +314,14 @@ pub struct TextStatus {
 }
 
 #[cfg(test)]
+pub(crate) use self::tests::status as example_status;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::health::State;
 
-    fn status() -> Status {
+    pub fn status() -> Status {
         Status {
             run: RunId::default(),
             name: "run".into(),
