@@ -1,13 +1,10 @@
 //! `about.json`: what a run trains, on which text, and what a computer needs to join it.
 
-use std::path::Path;
-
-use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use crate::peer_dir::write_whole;
+use crate::peer_dir::json_file;
 
-const FILE: &str = "about.json";
+json_file!(About, "about.json");
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -38,16 +35,4 @@ pub struct Decoder {
     pub family: String,
     pub layers: usize,
     pub dim: usize,
-}
-
-impl About {
-    pub(crate) fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
-    }
-
-    /// # Errors
-    /// The disk fails.
-    pub fn write(&self, dir: &Path) -> Result<()> {
-        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
-    }
 }

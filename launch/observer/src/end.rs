@@ -10,9 +10,10 @@ use coordinatorless::types::{Hash, PeerId, Round};
 use serde::{Deserialize, Serialize};
 
 use crate::output::count;
-use crate::peer_dir::write_whole;
+use crate::peer_dir::json_file;
 
 const FILE: &str = "ended.json";
+json_file!(RunEnded, FILE);
 
 /// The run has ended. The peer stops next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,17 +50,6 @@ impl RunEnded {
             contested: !chain.has_ended_for_good(config),
             model_root: model.filter(|(round, _)| *round > trained).map(|(_, root)| root),
         })
-    }
-
-    /// Returns the end that the peer in `dir` had when it last stopped.
-    pub fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
-    }
-
-    /// # Errors
-    /// The disk fails.
-    pub fn write(&self, dir: &Path) -> Result<()> {
-        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
     }
 
     /// Removes the end from the directory of a peer that starts.

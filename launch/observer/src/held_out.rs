@@ -4,16 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
 
-use anyhow::Result;
 use coordinatorless::config::mix::MAIN;
 use coordinatorless::notice::printable;
 use serde::{Deserialize, Serialize};
 
-use crate::peer_dir::write_whole;
+use crate::peer_dir::json_file;
 
-const FILE: &str = "held-out.json";
+json_file!(HeldOutLosses, "held-out.json");
+
 /// A model is worse than at its start if its loss has risen by this much. That is a perplexity higher by 3%.
 const WORSE: f64 = 0.03;
 
@@ -67,17 +66,6 @@ pub struct HeldOutLosses {
 }
 
 impl HeldOutLosses {
-    /// Returns `None` if the peer has measured nothing yet. A peer measures again if its file is damaged.
-    pub fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
-    }
-
-    /// # Errors
-    /// The disk fails.
-    pub fn write(&self, dir: &Path) -> Result<()> {
-        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
-    }
-
     /// Notes a loss. That of round 0 may come after later ones.
     pub fn add(&mut self, set: &str, round: u64, loss: f64) {
         let new = Measured {

@@ -1,8 +1,5 @@
 //! `outlook.json`: how far the run is, which of a peer's points are final, and whether the others need its text.
 
-use std::path::Path;
-
-use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::Account;
 use coordinatorless::config::RunConfig;
@@ -11,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::time;
 use crate::output::{count, thousands};
-use crate::peer_dir::write_whole;
+use crate::peer_dir::json_file;
 use crate::standing::Standing;
 
-const FILE: &str = "outlook.json";
+json_file!(Outlook, "outlook.json");
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -60,16 +57,6 @@ impl Outlook {
             standing: Standing::of(chain, config, me),
             ..Self::default()
         }
-    }
-
-    pub fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
-    }
-
-    /// # Errors
-    /// The disk fails.
-    pub fn write(&self, dir: &Path) -> Result<()> {
-        write_whole(&dir.join(FILE), &serde_json::to_vec(self)?)
     }
 
     /// Says how far the run is, if it has an end.

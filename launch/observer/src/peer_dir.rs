@@ -25,6 +25,25 @@ pub use crate::compat::peer_file::{Follow, PeerFile};
 use crate::folders::data_home;
 use crate::output::usage;
 
+/// Gives a type the functions that read and write it as a JSON file in a peer's directory.
+macro_rules! json_file {
+    ($type:ty, $name:expr) => {
+        impl $type {
+            /// Reads the file in a peer's directory. Returns `None` if it is missing or damaged.
+            pub fn read(dir: &std::path::Path) -> Option<Self> {
+                serde_json::from_slice(&std::fs::read(dir.join($name)).ok()?).ok()
+            }
+
+            /// # Errors
+            /// The disk fails.
+            pub fn write(&self, dir: &std::path::Path) -> anyhow::Result<()> {
+                $crate::peer_dir::write_whole(&dir.join($name), &serde_json::to_vec(self)?)
+            }
+        }
+    };
+}
+pub(crate) use json_file;
+
 /// The option `--dir`, which selects a peer.
 #[derive(Debug, Args)]
 pub struct DirArg {
