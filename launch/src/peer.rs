@@ -54,7 +54,7 @@ use self::data::text::Sources;
 pub use self::data::{mirrors, text};
 use self::joining::admission;
 use self::leaving::{Leaving, RestIsDue};
-use self::reporter::{ASK_THE_OTHERS, Reporter};
+use self::reporter::{ASK_THE_OTHERS, Reporter, Role};
 use self::resources::capacity;
 use self::resources::in_memory::InMemory;
 use self::steering::Voter;
@@ -176,16 +176,11 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
 
     // The reporter tells the user, and other programs, what happens.
     let (notices_sender, notices) = mpsc::channel(4096);
-    let reporter = Reporter::new(
-        dir.clone(),
-        keys.id(),
-        context.clone(),
-        net.clone(),
-        log,
-        &local,
-        options.alone,
-    )
-    .in_role(is_server, can_rest);
+    let role = Role {
+        alone: options.alone,
+        can_rest,
+    };
+    let reporter = Reporter::new(dir.clone(), keys.id(), context.clone(), net.clone(), log, &local, role);
     // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
     let (runtime, last_status) = (tokio::runtime::Handle::current(), status.clone());
     let (amendments_sender, amendments) = mpsc::channel(4096);

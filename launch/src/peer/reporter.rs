@@ -44,6 +44,12 @@ use super::copying;
 use super::learning::Learning;
 use crate::run_file::StepBounds;
 
+pub struct Role {
+    /// Whether the peer trains alone. Then it has no ticket.
+    pub alone: bool,
+    pub can_rest: bool,
+}
+
 pub struct Reporter {
     dir: PeerDir,
     me: PeerId,
@@ -58,8 +64,7 @@ pub struct Reporter {
     loss: Option<f64>,
     val_loss: Option<f64>,
     last_round_at: Instant,
-    /// Whether the peer trains alone. Then it has no ticket.
-    alone: bool,
+    role: Role,
     /// Whether the ticket was printed. Only the creator of a run prints one.
     ticket_printed: bool,
     /// The first and the last of the rounds to catch up with. Their records were fetched, but are not all applied to
@@ -83,7 +88,6 @@ pub struct Reporter {
     outlook: Option<Outlook>,
     /// The last amendment that `about.json` includes.
     described: Option<Hash>,
-    can_rest: bool,
 }
 
 impl Reporter {
@@ -94,7 +98,7 @@ impl Reporter {
         net: Net,
         log: EventLog,
         local: &OwnSettings,
-        alone: bool,
+        role: Role,
     ) -> Self {
         Self {
             run: context.run(),
@@ -109,7 +113,6 @@ impl Reporter {
             averages: Averages::default(),
             outlook: None,
             described: None,
-            can_rest: false,
             ticket_printed: false,
             dir,
             me,
@@ -118,7 +121,7 @@ impl Reporter {
             log,
             status_file: StatusFile::default(),
             progress: Progress::new(false),
-            alone,
+            role,
             traffic: (0, 0),
             reported_traffic: (0, 0),
             loss: None,
@@ -128,12 +131,6 @@ impl Reporter {
             warned_of_disk: false,
             max_disk: local.max_disk.map(|limit| limit.0),
         }
-    }
-
-    /// Sets whether the peer only serves data, and whether it can rest.
-    pub fn in_role(mut self, is_server: bool, can_rest: bool) -> Self {
-        (self.checkup.is_server, self.can_rest) = (is_server, can_rest);
-        self
     }
 
     /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its
@@ -481,7 +478,7 @@ impl Reporter {
         let own = points(ledger, &self.me);
         self.averages.add_totals(now(), agreed.tokens, own);
         let addr = PeerAddr::from(&self.net.addr().await);
-        let ticket = (!self.alone)
+        let ticket = (!self.role.alone)
             .then(|| ticket(self.run, node, &addr, &self.net))
             .flatten();
         self.sets.update(&self.dir, &self.context, &node.chain);
@@ -564,7 +561,7 @@ impl Reporter {
     fn write_outlook(&mut self, chain: &ChainState) {
         let mut outlook = Outlook {
             text: copying::copies(&self.context).filter(|_| !chain.is_trained(&self.context.config)),
-            can_rest: self.can_rest,
+            can_rest: self.role.can_rest,
             ..Outlook::of(chain, &self.context.config, &self.me)
         };
         let standing = &mut outlook.standing;

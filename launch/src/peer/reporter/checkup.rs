@@ -70,7 +70,7 @@ impl Checkup {
             has_relay: local.relay.as_deref() != Some("none"),
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
-            is_server: false,
+            is_server: local.is_server(),
             awaited_test: None,
             has_decided: false,
             missed: 0,
