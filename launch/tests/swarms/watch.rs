@@ -1,4 +1,4 @@
-//! `murmur watch`: lines for a file or a pipe, and a screen in a terminal.
+//! `murmur watch`: lines for a file or a pipe, and a screen in a terminal. Warnings differ between the two, too.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    Running, command, decided, ends_within, interrupt, leave, murmur, tiny_run, up, wait, wait_for_rounds,
+    Running, command, decided, ends_within, interrupt, leave, murmur, stderr, tiny_run, up, wait, wait_for_rounds,
 };
 
 /// Starts `murmur watch` for peer `a`, with a file as its output.
@@ -100,5 +100,29 @@ fn a_run_is_followed_in_lines_until_the_peer_stops_and_on_a_screen_until_q() {
         let text = fs::read_to_string(&output).unwrap();
         // Moves of the cursor separate the words of "or wait some seconds."
         assert!(!text.contains("seconds."), "the peer was shown as not started: {text}");
+    }
+}
+
+#[test]
+fn only_logs_give_a_warning_a_time_stamp() {
+    let home = tempfile::tempdir().unwrap();
+    let in_terminal = |rest: &str| {
+        let shell = format!(
+            "'{}' new demo --show --open {rest} >/dev/null",
+            env!("CARGO_BIN_EXE_murmur")
+        );
+        let output = Command::new("script")
+            .args(["-qec", &shell, "/dev/null"])
+            .env_remove("MURMUR_LOG")
+            .output();
+        String::from_utf8(output.expect("the program `script` of util-linux").stdout).unwrap()
+    };
+    let plain = in_terminal("");
+    assert!(plain.starts_with("Warning: --show prints"), "{plain}");
+    for log in [
+        in_terminal("--log debug"),
+        stderr(&murmur(home.path(), &["new", "demo", "--show", "--open"])),
+    ] {
+        assert!(log.contains("WARN") && !log.contains("Warning"), "{log}");
     }
 }
