@@ -59,7 +59,7 @@ pub fn run(args: &RestArgs) -> Result<()> {
         ));
     }
     request(dir.path(), now() + secs)?;
-    match peer.rest() {
+    match due(dir.path(), &dir.own_settings()?, &peer.traffic, now()) {
         _ if secs > 0.0 => println!(
             "The peer signs off, rests for {}, and then goes on by itself.",
             time(secs)

@@ -23,13 +23,11 @@ impl PeerDir {
         static WARNED: Once = Once::new();
         let (path, mut unknown) = (self.0.join("peer.toml"), Vec::new());
         let file = serde_ignored::deserialize(self.peer_table()?, |key| unknown.push(printable(&key.to_string())));
-        // The error's second line names the key.
         let file = file.map_err(|error| {
-            usage(format!(
-                "{}: {}",
-                path.display(),
-                error.to_string().trim().replace('\n', " ")
-            ))
+            // The error's second line names the key.
+            let text = error.to_string();
+            let place = text.lines().nth(1).map_or(String::new(), |key| format!(", {key}"));
+            usage(format!("{}{place}: {}", path.display(), error.message()))
         })?;
         if !unknown.is_empty() {
             WARNED.call_once(|| {
