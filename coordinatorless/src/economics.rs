@@ -354,7 +354,7 @@ impl Economics {
             .map(|(value, name, unit)| format!("{name} = {:.0}", value * unit))
             .collect();
         match ways.is_empty() {
-            true => "audit more of the work and let points vest later".to_owned(),
+            true => "audit more of the work and let points become final later".to_owned(),
             false => format!("set {}", ways.join(", or ")),
         }
     }
