@@ -24,12 +24,17 @@ fn invite(home: &Path, days: &str) -> String {
 
 /// Checks that a new peer ends with this reason, and has received nothing.
 fn is_refused(home: &Path, name: &str, ticket: &str, reason: &str) {
-    let code = ends_within(&mut up(home, name, &["join", ticket]).0, 150);
+    let code = ends_within(
+        &mut up(home, name, &["join", ticket, "--max-traffic", "9GB/day"]).0,
+        150,
+    );
     let log = said(home, name);
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains(reason) && log.contains("murmur invite"), "{log}");
     assert!(log.contains("joining failed: "), "{log}");
     assert!(!log.contains("The run is called") && !home.join(name).join("data").exists());
+    let kept = fs::read_to_string(home.join(name).join("peer.toml")).unwrap();
+    assert_eq!(kept.trim(), r#"max_traffic = "9GB/day""#, "for the next attempt");
 }
 
 /// Returns the names of the files below `folder` that contain `text`.

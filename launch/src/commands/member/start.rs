@@ -17,7 +17,7 @@ use observer::end::RunEnded;
 use observer::events::now;
 use observer::health;
 use observer::output::{Progress, count, quoted, thousands, usage};
-use observer::peer_dir::{OwnSettings, PeerDir, free_disk, write_whole};
+use observer::peer_dir::{Following, OwnSettings, PeerDir, free_disk, write_whole};
 use observer::rest::{Traffic, due};
 
 use super::create::remove_unfinished;
@@ -271,6 +271,20 @@ async fn follow_ticket(net: &Net, store: &Store, dir: &PeerDir, ticket: &Ticket)
     Ok(())
 }
 
+/// Stores the options that the next attempt must keep if a first join fails. The others may be the cause of the failure.
+fn keep_wishes(dir: &PeerDir, given: OwnSettings) -> Result<()> {
+    dir.write_own_settings(&OwnSettings {
+        name: given.name,
+        hours: given.hours,
+        max_traffic: given.max_traffic,
+        no_training: given.no_training,
+        spare_disk: given.spare_disk,
+        public_address: given.public_address,
+        follow: given.follow.filter(|follow| matches!(follow, Following::Ids(_))),
+        ..dir.own_settings()?
+    })
+}
+
 /// Fetches settings, data and records of a run, checks them against the ticket, and runs the new peer. In a
 /// cluster, `ticket` has the folder's contacts, and the peer joins with the ticket of a task that answers, or else with the user's.
 pub(super) async fn join_first_time(
@@ -281,6 +295,7 @@ pub(super) async fn join_first_time(
     schedule: Schedule<'_>,
 ) -> Result<()> {
     let (store, keys) = open(&dir)?;
+    keep_wishes(&dir, local.clone())?;
     let (archive, meeting) = (local.archive, schedule.meeting());
     // Records that are here already stay, unless the user says otherwise.
     if archive.is_some() || store.tip()?.is_none() {
