@@ -3,9 +3,6 @@
 //! work, which become final some rounds later) the cheat keeps. The simulator knows the result of each audit without
 //! training.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
-
 use anyhow::{Result, ensure};
 use clap::Args;
 use coordinatorless::config::{RewardConfig, VerificationConfig};
@@ -13,6 +10,7 @@ use coordinatorless::sim::{LiarKind, Liars, Report, Scenario};
 use observer::output::print_json;
 use serde::Serialize;
 
+use crate::parallel::on_all_cores;
 use crate::protocol::Rules;
 
 /// The number of peers. Those with the indices in `LIARS` cheat. They have less than a third of the voting weight.
@@ -133,24 +131,7 @@ fn reports(rules: Rules, kind: LiarKind, runs: u64, verification: &VerificationC
         until_barred: true,
         ..Scenario::default()
     };
-    let next = AtomicU64::new(1);
-    let found = Mutex::new(Vec::new());
-    let work = || {
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed > runs {
-                return;
-            }
-            let report = rules.simulate(&scenario(seed));
-            found.lock().unwrap_or_else(PoisonError::into_inner).push(report);
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(work);
-        }
-    });
-    found.into_inner().unwrap_or_else(PoisonError::into_inner)
+    on_all_cores(&Vec::from_iter(1..=runs), |seed| rules.simulate(&scenario(*seed)))
 }
 
 impl Row {

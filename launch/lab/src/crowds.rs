@@ -1,10 +1,10 @@
 //! `murmur-lab crowds`: simulates the launches of open runs, with honest crowds and against liars.
 
-use std::sync::Mutex;
-
 use anyhow::{Result, ensure};
 use clap::Args;
 use coordinatorless::sim::crowd::{Attack, Crowd, Lie, Outcome};
+
+use crate::parallel::on_all_cores;
 
 /// The honest peers of a launch besides its founder.
 const HONEST: usize = 127;
@@ -162,19 +162,5 @@ fn mean(all: &[Outcome], of: impl Fn(&Outcome) -> u64) -> f64 {
 
 /// Runs the seeds from 1 on, on all cores.
 fn launches(crowd: Crowd, seeds: u64) -> Vec<Outcome> {
-    let seeds = Mutex::new(1..=seeds);
-    let next = || seeds.lock().ok()?.next();
-    let work = || {
-        std::iter::from_fn(next)
-            .map(|seed| crowd.launch(seed))
-            .collect::<Vec<_>>()
-    };
-    std::thread::scope(|scope| {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
-        let done = |thread: std::thread::ScopedJoinHandle<'_, _>| {
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        };
-        threads.into_iter().flat_map(done).collect()
-    })
+    on_all_cores(&Vec::from_iter(1..=seeds), |seed| crowd.launch(*seed))
 }

@@ -10,6 +10,7 @@ mod exchange;
 mod flops;
 mod graph_speed;
 mod losses;
+mod parallel;
 mod peak;
 mod points;
 mod proofs;

@@ -10,8 +10,6 @@ mod round;
 mod trial;
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Result;
 use clap::Args;
@@ -27,6 +25,7 @@ use trainer::device::gpus;
 use trainer::local_round::set_threads;
 
 use self::trial::{Case, Members, Trial};
+use crate::parallel::on_all_cores;
 
 /// Arguments of `murmur-lab verdicts`.
 #[derive(Debug, Args)]
@@ -220,25 +219,6 @@ pub fn run(args: &VerdictsArgs) -> Result<()> {
         }
     }
     report(&cases, args.json)
-}
-
-/// Returns the results in the order of the runs.
-fn on_all_cores<R: Send + Sync>(runs: &[Run], work: impl Fn(&Run) -> R + Sync) -> Vec<R> {
-    let (next, results) = (
-        AtomicUsize::new(0),
-        Vec::from_iter(runs.iter().map(|_| OnceLock::new())),
-    );
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(|| {
-                let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                for at in indices.take_while(|at| *at < runs.len()) {
-                    results[at].get_or_init(|| work(&runs[at]));
-                }
-            });
-        }
-    });
-    results.into_iter().filter_map(OnceLock::into_inner).collect()
 }
 
 fn report(cases: &[Case], json: bool) -> Result<()> {

@@ -4,14 +4,14 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, Result};
 use trainer::local_round::set_threads;
 
 use super::plan::{Plan, Series, Task};
 use super::simulate::{Data, Outcome, Point, Repeats, simulate};
+use crate::parallel::on_threads;
 
 /// Progress of a comparison.
 pub enum Progress<'a> {
@@ -51,37 +51,25 @@ impl Bench {
     }
 
     fn side_by_side(&self, tasks: &[Task], data: &Data, tell: &(dyn Fn(Progress<'_>) + Sync)) -> Result<Vec<Outcome>> {
-        let (next, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let results: Mutex<Vec<(usize, Result<Outcome>)>> = Mutex::default();
-        let work = || {
+        let (has_failed, done) = (AtomicBool::new(false), AtomicUsize::new(0));
+        let work = |task: &Task| {
+            if has_failed.load(Ordering::Relaxed) {
+                return None;
+            }
             // With more threads for each run, the runs would wait for each other.
             set_threads(1);
-            while let Some((number, task)) = take(tasks, &next) {
-                let result = self.one(task, data, tell);
-                let failed = result.is_err();
-                if let Ok(outcome) = &result {
-                    tell(Progress::Done(
-                        outcome,
-                        done.fetch_add(1, Ordering::Relaxed) + 1,
-                        tasks.len(),
-                    ));
-                }
-                if let Ok(mut results) = results.lock() {
-                    results.push((number, result));
-                }
-                if failed {
-                    next.store(tasks.len(), Ordering::Relaxed);
-                }
+            let result = self.one(task, data, tell);
+            match &result {
+                Ok(outcome) => tell(Progress::Done(
+                    outcome,
+                    done.fetch_add(1, Ordering::Relaxed) + 1,
+                    tasks.len(),
+                )),
+                Err(_) => has_failed.store(true, Ordering::Relaxed),
             }
+            Some(result)
         };
-        std::thread::scope(|scope| {
-            for _ in 0..self.jobs.clamp(1, tasks.len().max(1)) {
-                scope.spawn(work);
-            }
-        });
-        let mut results = results.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
-        results.sort_by_key(|(number, _)| *number);
-        results.into_iter().map(|(_, result)| result).collect()
+        on_threads(self.jobs, tasks, work).into_iter().flatten().collect()
     }
 
     /// Returns the stored result of a task, or runs it.
@@ -95,11 +83,6 @@ impl Bench {
         write(&path, &outcome).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(outcome)
     }
-}
-
-fn take<'t>(tasks: &'t [Task], next: &AtomicUsize) -> Option<(usize, &'t Task)> {
-    let number = next.fetch_add(1, Ordering::Relaxed);
-    tasks.get(number).map(|task| (number, task))
 }
 
 /// Returns the runs with troubles (absences and attacks), each at its arm's best learning rate.
