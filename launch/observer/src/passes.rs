@@ -1,9 +1,8 @@
 //! The file `pass` in a peer's directory: the ticket with which the peer was invited to a private run. It is apart from
 //! `peer.toml`, because it is a secret.
 
-use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io::ErrorKind;
 
 use anyhow::{Context, Result};
 use coordinatorless::pass::Invitation;
@@ -24,21 +23,7 @@ pub fn keep_pass(dir: &PeerDir, text: &str) -> Result<String> {
         return Ok(text.to_owned());
     };
     dir.create()?;
-    let path = dir.path().join(FILE);
-    let aside = path.with_extension("new");
-    let write = || -> std::io::Result<()> {
-        let mut options = OpenOptions::new();
-        let mut file = options
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&aside)?;
-        writeln!(file, "{}", text.trim())?;
-        file.sync_all()?;
-        fs::rename(&aside, &path)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))?;
+    dir.write_secret(FILE, text.trim())?;
     Ok(ticket.to_string())
 }
 

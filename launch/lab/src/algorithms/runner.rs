@@ -2,11 +2,11 @@
 //! continues with what is missing.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, Result};
+use observer::peer_dir::write_whole;
 use trainer::local_round::set_threads;
 
 use super::plan::{Plan, Series, Task};
@@ -80,7 +80,7 @@ impl Bench {
         }
         let outcome = simulate(task, data, &|point| tell(Progress::Point(task, point)));
         let outcome = outcome.with_context(|| format!("{} at learning rate {}", task.arm, task.lr))?;
-        write(&path, &outcome).with_context(|| format!("cannot write {}", path.display()))?;
+        write_whole(&path, &serde_json::to_vec_pretty(&outcome)?)?;
         Ok(outcome)
     }
 }
@@ -112,11 +112,4 @@ fn file_name(task: &Task) -> String {
 fn read(path: &Path, task: &Task) -> Option<Outcome> {
     let outcome: Outcome = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
     (outcome.task == *task).then_some(outcome)
-}
-
-/// Writes a temporary file first, so that an interruption leaves no incomplete result.
-fn write(path: &Path, outcome: &Outcome) -> io::Result<()> {
-    let aside = path.with_extension("part");
-    fs::write(&aside, serde_json::to_vec_pretty(outcome)?)?;
-    fs::rename(aside, path)
 }

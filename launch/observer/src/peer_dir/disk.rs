@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -39,9 +39,16 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> Result<()> {
 /// # Errors
 /// The disk fails.
 pub fn write_in_parts(path: &Path, parts: &[&[u8]]) -> Result<()> {
+    write_with_mode(path, parts, 0o666)
+}
+
+/// Does the same as [`write_in_parts`], and creates the file with the permissions `mode`, less the umask.
+pub(super) fn write_with_mode(path: &Path, parts: &[&[u8]], mode: u32) -> Result<()> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(mode);
     let aside = path.with_extension("new");
     let write = || -> std::io::Result<()> {
-        let mut file = fs::File::create(&aside)?;
+        let mut file = options.open(&aside)?;
         parts.iter().try_for_each(|part| file.write_all(part))?;
         file.sync_all()?;
         fs::rename(&aside, path)

@@ -1,8 +1,7 @@
 //! A peer's secret key.
 
-use std::fs::{self, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
@@ -10,7 +9,7 @@ use coordinatorless::types::PeerId;
 use coordinatorless::wire::{Keys, Scheme};
 
 use super::PeerDir;
-use super::disk::make_private;
+use super::disk::{make_private, write_with_mode};
 use crate::output::usage;
 
 impl PeerDir {
@@ -39,24 +38,16 @@ impl PeerDir {
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 let secret: [u8; 32] = rand::random();
-                let aside = path.with_extension("new");
-                let write = || -> std::io::Result<()> {
-                    let mut options = OpenOptions::new();
-                    let mut file = options
-                        .write(true)
-                        .create(true)
-                        .truncate(true)
-                        .mode(0o600)
-                        .open(&aside)?;
-                    writeln!(file, "{}", PeerId(secret))?;
-                    file.sync_all()?;
-                    fs::rename(&aside, &path)
-                };
-                write().with_context(|| format!("cannot write {}", path.display()))?;
+                self.write_secret("key", &PeerId(secret).to_string())?;
                 Ok(Keys::new(secret, Scheme::Ed25519))
             }
             Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
         }
+    }
+
+    /// Writes a file of one line that only its owner can read.
+    pub(crate) fn write_secret(&self, name: &str, line: &str) -> Result<()> {
+        write_with_mode(&self.0.join(name), &[line.as_bytes(), b"\n"], 0o600)
     }
 
     /// Makes a new key. Renames the former one to `key.ID`, and returns the path of that file. Deletes the accumulators and the file `port`, which
