@@ -16,15 +16,14 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use clap::Args;
-use gradient_verify::verdict::Sums;
+use clap::{Args, ValueEnum};
+use gradient_verify::verdict::distance;
 use murmur::commands::member;
 use murmur::run_file::RunPlan;
 use observer::output::{Progress, must_be_new, print_json};
 use observer::peer_dir::PeerFile;
 use replica::{Departure, delta_file, read, read_trace, theta_file, trace_file};
 use serde::Serialize;
-use trainer::codec::ACCUMULATOR_LEAF;
 use trainer::device::instruction_sets;
 
 use murmur::demo::plot::{Axis, Mark, Plot, Series};
@@ -270,7 +269,8 @@ impl Trial<'_> {
         let bound_of_traces = MARGIN * percentile(&traces, 1.0);
         let bound = bound(&honest);
         let mut departures = Vec::new();
-        for departure in Departure::ALL.into_iter().filter(|one| one.makes_sense_in(precision)) {
+        let all = Departure::value_variants().iter().copied();
+        for departure in all.filter(|one| one.makes_sense_in(precision)) {
             self.train(&reference, precision, Some(departure))?;
             let departed = Departed::new(departure, self.distances(departure.name(), precision)?, bound);
             progress.line(&format!(
@@ -315,8 +315,8 @@ impl Trial<'_> {
             command.args(["--pieces", &pieces.to_string()]);
         }
         command.args(way.is_streamed.then_some("--streamed"));
-        if let Some(departure) = departure {
-            command.args(["--departure", departure.word()]);
+        if let Some(word) = departure.as_ref().and_then(Departure::to_possible_value) {
+            command.args(["--departure", word.get_name()]);
         }
         command.env_remove("ATEN_CPU_CAPABILITY");
         // With more threads than idle cores, waiting threads must not spin.
@@ -351,17 +351,6 @@ impl Trial<'_> {
         });
         each.collect()
     }
-}
-
-fn distance(claim: &[f32], replay: &[f32], theta: &[f32]) -> f64 {
-    let (mut sums, mut wide) = (Sums::default(), Vec::new());
-    let chunks = claim.chunks(ACCUMULATOR_LEAF);
-    for (claim, (replay, theta)) in chunks.zip(replay.chunks(ACCUMULATOR_LEAF).zip(theta.chunks(ACCUMULATOR_LEAF))) {
-        wide.clear();
-        wide.extend(claim.iter().map(|value| f64::from(*value)));
-        sums.add(&wide, replay, theta);
-    }
-    sums.distance().relative
 }
 
 /// Returns mean and standard deviation of the logarithms of all distances above zero, and the share of distances above

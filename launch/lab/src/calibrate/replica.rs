@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use coordinatorless::types::Trace;
 use murmur::peer::context::RunContext;
 use observer::output::usage;
@@ -54,9 +54,11 @@ pub struct ReplicaArgs {
     departure: Option<String>,
 }
 
-/// A departure from the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A departure from the protocol. The table lists them in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Departure {
+    /// bf16 where the run says fp32.
+    Precision,
     /// One sequence of the round is replaced by another.
     Sample,
     /// One sequence of each step is replaced by another.
@@ -69,22 +71,9 @@ pub enum Departure {
     Half,
     /// All batches are replaced by others.
     Data,
-    /// bf16 where the run says fp32.
-    Precision,
 }
 
 impl Departure {
-    /// All departures, in the order of the table.
-    pub const ALL: [Self; 7] = [
-        Self::Precision,
-        Self::Sample,
-        Self::SampleAStep,
-        Self::Step,
-        Self::Tenth,
-        Self::Half,
-        Self::Data,
-    ];
-
     /// Name in the table.
     pub fn name(self) -> &'static str {
         match self {
@@ -95,19 +84,6 @@ impl Departure {
             Self::Half => "half of the steps left out",
             Self::Data => "other data",
             Self::Precision => "bf16 where fp32 was agreed",
-        }
-    }
-
-    /// Name on the command line.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Sample => "sample",
-            Self::SampleAStep => "sample-a-step",
-            Self::Step => "step",
-            Self::Tenth => "tenth",
-            Self::Half => "half",
-            Self::Data => "data",
-            Self::Precision => "precision",
         }
     }
 
@@ -189,8 +165,8 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
         .departure
         .as_deref()
         .map(|word| {
-            let known = Departure::ALL.into_iter().find(|one| one.word() == word);
-            known.ok_or_else(|| usage(format!("--departure {word}: there is no such departure")))
+            let known = Departure::from_str(word, false);
+            known.map_err(|_| usage(format!("--departure {word}: there is no such departure")))
         })
         .transpose()?;
     let mut training = context.training.clone();
@@ -295,8 +271,10 @@ mod tests {
 
     #[test]
     fn every_departure_has_a_word_and_a_name_of_its_own() {
-        let words: std::collections::BTreeSet<&str> = Departure::ALL.into_iter().map(Departure::word).collect();
-        let names: std::collections::BTreeSet<&str> = Departure::ALL.into_iter().map(Departure::name).collect();
-        assert_eq!((words.len(), names.len()), (Departure::ALL.len(), Departure::ALL.len()));
+        let all = Departure::value_variants();
+        let word = |one: &Departure| one.to_possible_value().unwrap().get_name().to_owned();
+        let words: std::collections::BTreeSet<String> = all.iter().map(word).collect();
+        let names: std::collections::BTreeSet<&str> = all.iter().map(|one| one.name()).collect();
+        assert_eq!((words.len(), names.len()), (all.len(), all.len()));
     }
 }
