@@ -73,11 +73,9 @@ pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
     }
     let args = SwarmArgs {
         peers: args.peers + cheat.iter().map(|kind| kind.peers() as u64).sum::<u64>(),
-        text: args.text.clone(),
-        dir: args.dir.clone(),
         cheat,
         sets: SETS.map(str::to_owned).into_iter().chain(args.sets.clone()).collect(),
-        ..*args
+        ..args.clone()
     };
     let mut swarm = swarm::prepare(&args, progress)?;
     let founder = swarm.peers[0].id;

@@ -55,15 +55,13 @@ pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
         ));
     }
     let args = SwarmArgs {
-        text: args.text.clone(),
-        dir: args.dir.clone(),
         cheat: Vec::new(),
         sets: SETS
             .iter()
             .map(|set| (*set).to_owned())
             .chain(args.sets.clone())
             .collect(),
-        ..*args
+        ..args.clone()
     };
     let mut swarm = swarm::prepare(&args, progress)?;
     let steward = swarm.peers[0].id.to_string();

@@ -79,8 +79,16 @@ pub fn algorithm(
             training: training.clone(),
             many,
         }),
-        Kind::Demo { .. } => Box::new(Demo::new(codec, model, training)),
-        Kind::Ddp { .. } => Box::new(Ddp::new(codec, model, training)),
+        Kind::Demo { .. } => Box::new(Demo {
+            codec,
+            tiles: Tiles::new(&Layout::new(model)),
+            training: training.clone(),
+        }),
+        Kind::Ddp { .. } => Box::new(Ddp {
+            codec,
+            model: model.clone(),
+            training: training.clone(),
+        }),
     })
 }
 
@@ -141,17 +149,6 @@ struct Demo {
     training: TrainingConfig,
 }
 
-impl Demo {
-    /// Sends coefficients of this model by `codec` and steps at the learning rate of `training`.
-    fn new(codec: AnyCodec, model: &ModelConfig, training: &TrainingConfig) -> Self {
-        Self {
-            codec,
-            tiles: Tiles::new(&Layout::new(model)),
-            training: training.clone(),
-        }
-    }
-}
-
 impl Algorithm for Demo {
     fn codec(&self) -> &AnyCodec {
         &self.codec
@@ -191,15 +188,6 @@ struct Ddp {
 }
 
 impl Ddp {
-    /// Sends gradients of this model by `codec` and steps with the optimizer of `training`.
-    fn new(codec: AnyCodec, model: &ModelConfig, training: &TrainingConfig) -> Self {
-        Self {
-            codec,
-            model: model.clone(),
-            training: training.clone(),
-        }
-    }
-
     /// Takes one optimizer step along the mean gradient.
     fn step(&self, params: &mut [f32], state: &mut [f32], gradient: &[f32], lr: f64) -> Result<()> {
         let squares = gradient.iter().map(|g| f64::from(*g) * f64::from(*g));
