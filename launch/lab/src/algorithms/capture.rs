@@ -3,7 +3,7 @@
 use anyhow::Result;
 use trainer::config::OptimizerKind;
 
-use super::plan::{Kind, Setting, Task, Trouble};
+use super::plan::{Setting, Task, Trouble, sparse};
 use super::simulate::{Data, Run};
 
 /// Trains the `sparse` algorithm with Muon at learning rate `lr`, sending `k` of every 4096 values. Returns what the
@@ -17,18 +17,7 @@ pub fn capture(setting: &Setting, lr: f64, k: usize, data: &Data) -> Result<(Vec
     let task = Task {
         setting: setting.clone(),
         arm: "captured".to_owned(),
-        kind: Kind::Sparse {
-            optimizer: OptimizerKind::Muon,
-            carry: false,
-            accumulator: true,
-            k,
-            k_last: None,
-            beta: 0.95,
-            outer_lr: 2.0,
-            outer_momentum: 0.0,
-            rotate: false,
-            variant: Default::default(),
-        },
+        kind: sparse(OptimizerKind::Muon, false, true, k, (0.95, 2.0)),
         lr,
         training: Default::default(),
         trouble: Trouble::default(),

@@ -532,7 +532,7 @@ fn whole(setting: Setting, knobs: Knobs, trials: usize, attacks: &[Attack]) -> S
     };
     let few = |optimizer, carry| sparse(optimizer, carry, true, 64, knobs);
     let arms = vec![
-        arm("ddp Muon", Kind::Ddp { optimizer: muon }, &[4e-3]),
+        arm(EVERY_STEP, Kind::Ddp { optimizer: muon }, &[4e-3]),
         arm("ddp AdamW", Kind::Ddp { optimizer: adamw }, &[2e-3]),
         arm(DENSE, diloco(muon, false), &[4e-3, 8e-3]),
         arm("diloco AdamW fp32", diloco(adamw, false), &[2e-3, 4e-3]),
@@ -560,26 +560,11 @@ fn whole(setting: Setting, knobs: Knobs, trials: usize, attacks: &[Attack]) -> S
 
 /// A few arms, to compare numbers of workers and sizes of models.
 fn few(setting: Setting, knobs: Knobs) -> Series {
-    let muon = OptimizerKind::Muon;
-    let arm = |name: &str, kind: Kind, lr: f64| Arm {
-        name: name.to_owned(),
-        kind,
-        lrs: vec![lr],
-        seeds: None,
-        training: Table::new(),
-    };
-    Series {
-        arms: vec![
-            arm("ddp Muon", Kind::Ddp { optimizer: muon }, 4e-3),
-            arm(DENSE, diloco(muon, false), 4e-3),
-            arm(PLAIN, sparse(muon, false, true, 64, knobs), 8e-3),
-            as_real_runs(&setting),
-            arm(THINNING, thinning(knobs), 8e-3),
-            arm(MORE, sparse(muon, false, true, 256, knobs), 8e-3),
-        ],
-        setting,
-        troubles: Vec::new(),
-    }
+    let kept = [EVERY_STEP, DENSE, PLAIN, REAL, THINNING, MORE];
+    let mut series = whole(setting, knobs, 1, &[]);
+    series.arms.retain(|arm| kept.contains(&arm.name.as_str()));
+    series.troubles.clear();
+    series
 }
 
 /// The attacks of the short preset.
@@ -591,6 +576,8 @@ const PLAIN: &str = "sparse Muon reset k=64";
 const THINNING: &str = "sparse Muon reset k=112 to 16";
 /// The arm that sends four times as many values as `PLAIN`.
 const MORE: &str = "sparse Muon reset k=256";
+const REAL: &str = "sparse Muon reset k=64, as real runs";
+const EVERY_STEP: &str = "ddp Muon";
 const DENSE: &str = "diloco Muon fp32";
 
 /// Arms of earlier presets: `PLAIN` with quantizers that the codec no longer has.
@@ -613,7 +600,7 @@ fn diloco(optimizer: OptimizerKind, int8: bool) -> Kind {
     Kind::Diloco { optimizer, int8 }
 }
 
-fn sparse(optimizer: OptimizerKind, carry: bool, accumulator: bool, k: usize, (beta, outer_lr): Knobs) -> Kind {
+pub fn sparse(optimizer: OptimizerKind, carry: bool, accumulator: bool, k: usize, (beta, outer_lr): Knobs) -> Kind {
     Kind::Sparse {
         optimizer,
         carry,
@@ -645,7 +632,7 @@ fn as_real_runs(setting: &Setting) -> Arm {
         embedding_lr_ratio.unwrap_or_default(),
     );
     Arm {
-        name: "sparse Muon reset k=64, as real runs".to_owned(),
+        name: REAL.to_owned(),
         kind: sparse(OptimizerKind::Muon, false, true, 64, (beta, outer_lr)),
         lrs: vec![lr],
         seeds: None,
