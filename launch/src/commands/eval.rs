@@ -13,6 +13,7 @@ use gradient_verify::proof::evaluation::{Evaluation, Input, Item, Total};
 use observer::output::{count, print_json, usage};
 use observer::peer_dir::PeerDir;
 use observer::slots;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tch::Device;
 use trainer::config::Precision;
@@ -286,11 +287,12 @@ fn on_text(args: &EvalArgs, device: Device) -> Result<()> {
 }
 
 /// A likely next token.
+#[derive(Serialize)]
 struct Next {
     id: u32,
+    text: Option<String>,
     logit: f32,
     probability: f64,
-    text: Option<String>,
 }
 
 /// Returns the loss in bits per byte of text, or `None` without a vocabulary. The first token is not predicted, so it does not count.
@@ -301,10 +303,6 @@ fn bits_of(vocabulary: &Vocabulary, tokens: &[u32], loss: f64) -> Option<f64> {
 }
 
 fn report(tokens: &[u32], reading: &Reading, vocabulary: &Vocabulary, next: &[Next]) -> Value {
-    let next: Vec<Value> = next
-        .iter()
-        .map(|one| json!({"id": one.id, "text": one.text, "logit": one.logit, "probability": one.probability}))
-        .collect();
     let mut report =
         json!({"ids": tokens, "loss": reading.loss, "perplexity": reading.loss.map(f64::exp), "next": next});
     if let Some(bits) = reading.loss.and_then(|loss| bits_of(vocabulary, tokens, loss)) {
