@@ -1,7 +1,7 @@
-//! Writes libtorch's folder into this crate's binaries and tests, so that they start without LD_LIBRARY_PATH.
+//! Writes libtorch's folder into binaries and tests, so that they start without LD_LIBRARY_PATH.
+//! The crates `launch`, `murmur-lab` and `murmur-fuzz` name this file as their build script, too.
 fn main() {
     println!("cargo:rerun-if-env-changed=LIBTORCH");
-    println!("cargo:rerun-if-changed=build.rs");
     if let Some(dir) = std::env::var_os("LIBTORCH") {
         let lib = std::path::Path::new(&dir).join("lib");
         // If the path is a symbolic link, takes its target, so that the binary keeps working when the link changes.
