@@ -135,8 +135,8 @@ left_to_nightly() { if is_wanted "$1"; then skip "$1" "$NIGHTLY"; fi; }
 count_product_lines() {
   (cd "$root" && find . \( -name target -o -name tests -o -name tests.rs -o -name '.?*' \) -prune -o -name '*.rs' -exec awk '
     FNR == 1 { in_tests = 0 }
-    !in_tests && previous == "#[cfg(test)]" && /mod tests \{$/ { in_tests = 1; lines-- }
-    { previous = $0; lines += !in_tests }
+    !in_tests && /^(pub[^ ]* )?mod tests \{$/ { in_tests = 1; lines -= attributes }
+    { attributes = /^#\[/ ? attributes + 1 : 0; lines += !in_tests }
     END { print lines }
   ' {} +) | awk '{ lines += $1 } END { print lines }'
 }
@@ -183,7 +183,7 @@ gate() {
       echo "  contracts, the book and the Python package. It downloads tools, and some of its tests need root."
       ;;
     --*)
-      beside in_idle_time computing_steps
+      beside steps_without_peers
       beside steps_with_peers
       rust_tests rest
       say "waiting for the steps that run beside the tests"
@@ -193,21 +193,23 @@ gate() {
       ;;
     *)
       rust_tests all
-      computing_steps
+      steps_with_tools
+      steps_with_cargo
       steps_with_peers
       ;;
   esac
   summary
 }
 
-# in_idle_time COMMAND...: lowers this shell's priority for good, so that the command does not slow real peers down.
-in_idle_time() {
-  chrt --idle --pid 0 "$BASHPID"
-  "$@"
+# The steps that hold cargo's lock come last, because the test runner needs that lock when it starts. They have no deadlines, so
+# they take only the CPU time that real peers leave.
+steps_without_peers() {
+  steps_with_tools
+  chrt --idle --pid 0 "$BASHPID" || true
+  steps_with_cargo
 }
 
-# The steps that have no deadlines. Those that hold cargo's lock come late, because the test runner needs it when it starts.
-computing_steps() {
+steps_with_tools() {
   step "formatting (rustfmt)" check_formatting
   lint_steps
   step "the gate notices failures" "$root/.ci/selftest"
@@ -217,6 +219,9 @@ computing_steps() {
   step "docs: commands in README.md and the book exist" shown_commands_exist
   step "docs: files that the book names exist" named_files_exist
   step "docs: the book builds" build_book
+}
+
+steps_with_cargo() {
   if is_wanted "docs: examples in comments"; then
     count_tests "docs: examples in comments" 1 cargo test "${WORKSPACE[@]}" --no-fail-fast --doc
   fi
