@@ -24,6 +24,10 @@ use crate::commands::data;
 use crate::model_source;
 use crate::run_file::{DEMO_RUN, RunPlan, Text};
 
+/// These variables describe the user's own peer, and would spoil the demo.
+const IGNORED_VARIABLES: &str =
+    "DIR DEVICE THREADS BIND RELAY DHT ARCHIVE NAME PUBLIC_ADDRESS FOLLOW NO_TRAINING SPARE_DISK HOURS MAX_TRAFFIC";
+
 /// Options for the peers of the demo.
 #[derive(Debug, Clone, Args)]
 pub struct SwarmArgs {
@@ -253,16 +257,8 @@ impl Peer {
         command.stdout(log.try_clone()?).stderr(log);
         // Gives the peer a process group of its own. In the demo's group, Ctrl-C would reach it twice: from the terminal and from the demo.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
-        for variable in [
-            "MURMUR_DIR",
-            "MURMUR_DEVICE",
-            "MURMUR_THREADS",
-            "MURMUR_BIND",
-            "MURMUR_RELAY",
-            "MURMUR_DHT",
-            "MURMUR_ARCHIVE",
-        ] {
-            command.env_remove(variable);
+        for name in IGNORED_VARIABLES.split(' ') {
+            command.env_remove(format!("MURMUR_{name}"));
         }
         self.child = Some(command.spawn().context("cannot start a peer")?);
         self.wanted = true;

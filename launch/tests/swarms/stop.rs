@@ -45,6 +45,8 @@ fn the_peers_of_a_demo_end_when_it_is_killed() {
     let home = home.path();
     text(home);
     let mut demo = command(home, &["demo", "--text", "text.txt", "--dir", "demo", "--peers", "3"]);
+    // The peers would refuse to start with these settings of the user's own peer.
+    demo.envs([("MURMUR_FOLLOW", "abc123"), ("MURMUR_NO_TRAINING", "true")]);
     let demo = Running(demo.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     let started = |name: &str| events(&home.join("demo"), name, "started").pop();
     let names = ["peer-1", "peer-2", "peer-3"];
