@@ -199,7 +199,9 @@ impl Charter {
 
     /// The tokens in a batch of `round`.
     pub(crate) fn batch_tokens(&self, first: &RunConfig, round: Round) -> u64 {
-        self.typed_settings(first, round).mix.batch_sequences() * u64::from(first.data.seq_len)
+        let amended = &self.typed_settings(&BLANK, round).trainer;
+        let sequences = amended.get("batch_sequences").and_then(|n| n.clone().try_into().ok());
+        u64::from(sequences.unwrap_or(first.data.batch_sequences)) * u64::from(first.data.seq_len)
     }
 
     pub(in crate::chain) fn with(&self, passed: Passed) -> Self {
