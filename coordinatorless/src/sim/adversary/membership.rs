@@ -87,27 +87,24 @@ impl Adversary for FalseEvictor {
     }
 }
 
-pub(in crate::sim) struct LyingServer;
-
-impl LyingServer {
-    /// An invented next record with votes of the liars only.
-    fn made_up(ctx: &LiarContext<'_>) -> CertifiedRecord {
-        let chain = ctx.chain();
-        let round = chain.agreed.round.next();
-        let draft = Draft {
-            parent_view: 0,
-            changes: Vec::new(),
-            contributions: Vec::new(),
-            model_root: ctx.state.model_root().unwrap_or_default(),
-            verdicts: Vec::new(),
-            evidence: Vec::new(),
-            speeds: Vec::new(),
-            recovered: None,
-            beacon: VrfKeys::derive(ctx.keys).beacon(ctx.me(), &chain.agreed.seed, round, 0),
-        };
-        ctx.certify(chain.draft(ctx.config, draft), Vec::new())
-    }
+/// Returns a record after `chain` for which nobody has trained.
+fn made_up(ctx: &LiarContext<'_>, chain: &ChainState, proposer: &Keys, model_root: Hash) -> Record {
+    let round = chain.agreed.round.next();
+    let draft = Draft {
+        parent_view: 0,
+        changes: Vec::new(),
+        contributions: Vec::new(),
+        model_root,
+        verdicts: Vec::new(),
+        evidence: Vec::new(),
+        speeds: Vec::new(),
+        recovered: None,
+        beacon: VrfKeys::derive(proposer).beacon(proposer.id(), &chain.agreed.seed, round, 0),
+    };
+    chain.draft(ctx.config, draft)
 }
+
+pub(in crate::sim) struct LyingServer;
 
 impl Adversary for LyingServer {
     fn on_effect(&mut self, ctx: &mut LiarContext<'_>, effect: Effect) -> Vec<Effect> {
@@ -130,7 +127,8 @@ impl Adversary for LyingServer {
         mut records: Vec<CertifiedRecord>,
     ) -> Vec<CertifiedRecord> {
         let Some(first) = records.first().map(|one| one.record.clone()) else {
-            return vec![Self::made_up(ctx)];
+            let next = made_up(ctx, ctx.chain(), ctx.keys, ctx.state.model_root().unwrap_or_default());
+            return vec![ctx.certify(next, Vec::new())];
         };
         match ctx.rng.random_range(0..7) {
             // A changed record with the votes for the old one.
@@ -201,18 +199,7 @@ impl Rewriter {
         let round = chain.agreed.round.next();
         let proposer = chain.voters().proposer(round, 0);
         let keys = ctx.liars.iter().find(|keys| keys.id() == proposer)?;
-        let draft = Draft {
-            parent_view: 0,
-            changes: Vec::new(),
-            contributions: Vec::new(),
-            model_root: Hash::of(b"another model"),
-            verdicts: Vec::new(),
-            evidence: Vec::new(),
-            speeds: Vec::new(),
-            recovered: None,
-            beacon: VrfKeys::derive(keys).beacon(proposer, &chain.agreed.seed, round, 0),
-        };
-        Some(ctx.certify(chain.draft(ctx.config, draft), proof))
+        Some(ctx.certify(made_up(ctx, chain, keys, Hash::of(b"another model")), proof))
     }
 
     /// The first `length` records of the alternative chain.
@@ -221,7 +208,7 @@ impl Rewriter {
         let scheme = ctx.keys.scheme();
         let proof = Self::proof(ctx, &genesis);
         // The state in which the new branch starts depends only on the proof, so any record with this proof will do.
-        let probe = Self::first_record(ctx, &genesis, proof.clone());
+        let probe = ctx.certify(made_up(ctx, &genesis, ctx.keys, Hash::default()), proof.clone());
         let mut chain = branch_base(&genesis, ctx.config, &probe, scheme).ok()?;
         let mut branch = Vec::new();
         for at in 0..length {
@@ -231,25 +218,6 @@ impl Rewriter {
             branch.push(decided);
         }
         Some(branch)
-    }
-
-    fn first_record(
-        ctx: &LiarContext<'_>,
-        genesis: &ChainState,
-        proof: Vec<(PeerId, Regroup, Signature)>,
-    ) -> CertifiedRecord {
-        let draft = Draft {
-            parent_view: 0,
-            changes: Vec::new(),
-            contributions: Vec::new(),
-            model_root: Hash::default(),
-            verdicts: Vec::new(),
-            evidence: Vec::new(),
-            speeds: Vec::new(),
-            recovered: None,
-            beacon: VrfKeys::derive(ctx.keys).beacon(ctx.me(), &genesis.agreed.seed, Round(1), 0),
-        };
-        ctx.certify(genesis.draft(ctx.config, draft), proof)
     }
 }
 

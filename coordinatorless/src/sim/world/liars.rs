@@ -111,36 +111,20 @@ impl World {
     /// Gives an event to a liar. Its attack may change the event before the liar's state machine sees it, and the
     /// effects before they are carried out.
     pub(super) fn liar_event(&mut self, at: usize, event: Event) {
-        let (now, config) = (self.now, self.config.clone());
-        let AllLiars {
-            by_peer: liars,
-            keys: liar_keys,
-        } = &mut self.liars;
-        let (Some(liar), peer) = (liars.get_mut(&at), &mut self.peers[at]) else {
+        let now = self.now;
+        let Some(events) = self.attack(at, |attack, ctx| attack.on_event(ctx, event)) else {
             return;
         };
-        let (keys, Some(state)) = (&peer.keys, peer.state.as_mut()) else {
-            return;
-        };
-        macro_rules! ctx {
-            () => {
-                &mut LiarContext {
-                    config: &config,
-                    keys,
-                    state,
-                    liars: liar_keys,
-                    rng: &mut liar.rng,
-                }
-            };
-        }
         let mut outputs = Outputs::default();
-        for event in liar.attack.on_event(ctx!(), event) {
+        for event in events {
+            let Some(state) = &mut self.peers[at].state else { return };
             let said = state.step(now, Input::Event(event));
-            outputs.effects.extend(liar.attack.on_effects(ctx!(), said.effects));
+            let effects = self.attack(at, |attack, ctx| attack.on_effects(ctx, said.effects));
+            outputs.effects.extend(effects.unwrap_or_default());
             outputs.jobs.extend(said.jobs);
             outputs.tests.extend(said.tests);
         }
-        let frames = liar.attack.frames(ctx!());
+        let frames = self.attack(at, |attack, ctx| attack.frames(ctx)).unwrap_or_default();
         self.carry_out(at, outputs);
         for (to, frame) in frames {
             if let Some(to) = self.index.get(&to).copied().map(|to| self.receiving_process(to)) {
@@ -189,28 +173,10 @@ impl World {
     /// Returns the records that peer `at` sends to a peer that asked for `records`. An honest peer sends exactly these;
     /// a liar may send others.
     pub(super) fn liar_records(&mut self, at: usize, records: Vec<Arc<CertifiedRecord>>) -> Vec<Arc<CertifiedRecord>> {
-        let AllLiars {
-            by_peer: liars,
-            keys: liar_keys,
-        } = &mut self.liars;
-        let peer = &self.peers[at];
-        match (liars.get_mut(&at), &peer.state) {
-            (Some(liar), Some(state)) => {
-                let ctx = &mut LiarContext {
-                    config: &self.config,
-                    keys: &peer.keys,
-                    state,
-                    liars: liar_keys,
-                    rng: &mut liar.rng,
-                };
-                let honest = records.iter().map(|one| (**one).clone()).collect();
-                liar.attack
-                    .on_record_request(ctx, honest)
-                    .into_iter()
-                    .map(Arc::new)
-                    .collect()
-            }
-            _ => records,
+        let honest = || records.iter().map(|one| (**one).clone()).collect();
+        match self.attack(at, |attack, ctx| attack.on_record_request(ctx, honest())) {
+            Some(sent) => sent.into_iter().map(Arc::new).collect(),
+            None => records,
         }
     }
 
