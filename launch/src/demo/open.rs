@@ -8,7 +8,6 @@ use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::REQUIRED_PROOFS;
 use coordinatorless::chain::members::MemberStatus;
-use coordinatorless::config::steering::STEERING;
 use coordinatorless::store::Store;
 use coordinatorless::types::{PeerId, Round};
 use coordinatorless::wire::Scheme;
@@ -82,13 +81,7 @@ pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
     swarm.config.genesis.retain(|member| member.id == founder);
     let steward = founder.to_string();
     let steering = toml::toml! { open = true stewards = [steward] wait_secs = 1.0 };
-    swarm.config.training.insert(STEERING.to_owned(), steering.into());
-    swarm.config.validate().map_err(usage)?;
-    for peer in &mut swarm.peers {
-        peer.dir.write_run_config(&swarm.config)?;
-        peer.start(&["peer", "--archive"])?;
-    }
-    let mut story = Story::new(&mut swarm, progress);
+    let mut story = Story::start(&mut swarm, steering, &["peer", "--archive"], progress)?;
     story.shows_audits = true;
     let report = play(&mut story).and_then(|()| conclude(&story));
     story.finish(report, |report| &report.faults, json)

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use anyhow::Result;
-use coordinatorless::config::steering::STEERING;
 use observer::amendments::{Amendments, PassedAmendment};
 use observer::commands::ledger;
 use observer::end::RunEnded;
@@ -56,22 +55,13 @@ pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
     }
     let args = SwarmArgs {
         cheat: Vec::new(),
-        sets: SETS
-            .iter()
-            .map(|set| (*set).to_owned())
-            .chain(args.sets.clone())
-            .collect(),
+        sets: SETS.map(str::to_owned).into_iter().chain(args.sets.clone()).collect(),
         ..args.clone()
     };
     let mut swarm = swarm::prepare(&args, progress)?;
     let steward = swarm.peers[0].id.to_string();
     let steering = toml::toml! { stewards = [steward] wait_secs = WAIT_SECS };
-    swarm.config.training.insert(STEERING.to_owned(), steering.into());
-    for peer in &mut swarm.peers {
-        peer.dir.write_run_config(&swarm.config)?;
-        peer.start(&["peer"])?;
-    }
-    let mut story = Story::new(&mut swarm, progress);
+    let mut story = Story::start(&mut swarm, steering, &["peer"], progress)?;
     let report = story.play().map(|report| story.conclude(report));
     story.finish(report, |report| &report.faults, json)
 }

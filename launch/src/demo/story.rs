@@ -4,11 +4,12 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use coordinatorless::config::steering::STEERING;
 use observer::amendments::Amendments;
 use observer::end::RunEnded;
 use observer::events::{Event, Tail};
 use observer::news::event_line;
-use observer::output::{Progress, print_json};
+use observer::output::{Progress, print_json, usage};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -29,15 +30,22 @@ pub struct Story<'a> {
 }
 
 impl<'a> Story<'a> {
-    pub fn new(swarm: &'a mut Swarm, progress: &'a Progress) -> Self {
-        Self {
+    /// Gives the run this table `[training.steering]`, and starts each peer with `args`.
+    pub fn start(swarm: &'a mut Swarm, steering: toml::Table, args: &[&str], progress: &'a Progress) -> Result<Self> {
+        swarm.config.training.insert(STEERING.to_owned(), steering.into());
+        swarm.config.validate().map_err(usage)?;
+        for peer in &mut swarm.peers {
+            peer.dir.write_run_config(&swarm.config)?;
+            peer.start(args)?;
+        }
+        Ok(Self {
             tail: Tail::new(swarm.peers[0].dir.path()),
             exits: vec![None; swarm.peers.len()],
             rounds: Vec::new(),
             shows_audits: false,
             swarm,
             progress,
-        }
+        })
     }
 
     pub fn honest(&self) -> impl Iterator<Item = &Peer> {
