@@ -289,6 +289,11 @@ impl State {
             Input::Event(event) => self.on_event(event),
             Input::Submitted(message) => self.on_submitted(message),
             Input::Done(done) => self.on_done(done),
+            Input::AuditDropped((slot, ..)) if slot.branch != self.ctx.chain.agreed.branch => {}
+            Input::AuditDropped((slot, member, draw)) => {
+                self.audits.end((slot.round, member, draw));
+                self.continue_training();
+            }
             Input::Tested(result) => {
                 let join = self.pool.own_request(&self.ctx);
                 if self.entry_test.on_result(&self.ctx, result, join, &mut self.out) {

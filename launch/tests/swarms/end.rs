@@ -43,7 +43,7 @@ const TOKENS: i64 = 6 * 8 * 2 * 32;
 const NAMES: [&str; 2] = ["peer-1", "peer-2"];
 
 /// Prepares two founders of a run that ends. Returns their addresses.
-fn founders(home: &Path) -> Vec<String> {
+fn founders(home: &Path, sets: &[&str]) -> Vec<String> {
     let args = SwarmArgs {
         peers: 2,
         text: vec![text(home)],
@@ -51,7 +51,7 @@ fn founders(home: &Path) -> Vec<String> {
         dir: Some(home.join("swarm")),
         cheat: Vec::new(),
         algorithm: None,
-        sets: SETS.map(str::to_owned).to_vec(),
+        sets: SETS.iter().chain(sets).map(|set| (*set).to_owned()).collect(),
     };
     let mut swarm = prepare(&args, &Progress::new(true)).unwrap();
     swarm.config.training.insert(END_TOKENS.to_owned(), TOKENS.into());
@@ -69,10 +69,25 @@ fn end_of(home: &Path, name: &str, mut peer: Running) -> Value {
     events(home, name, "run_ended").pop().unwrap()
 }
 
+/// A member shows its trace only until the next record, so most replays end too late for a verdict.
+#[test]
+fn an_audit_that_ends_without_a_verdict_does_not_delay_the_end() {
+    let home = tempfile::tempdir().unwrap();
+    let addresses = founders(
+        home.path(),
+        &["verification.verdict_rounds=3", "timing.collect_secs=1000"],
+    );
+    let home = &home.path().join("swarm");
+    let peers = [0, 1].map(|at| start(home, NAMES[at], &addresses[at], &["join", "--dir", NAMES[at]]));
+    for (name, peer) in NAMES.into_iter().zip(peers) {
+        assert_eq!(end_of(home, name, peer)["trained_round"], 6);
+    }
+}
+
 #[test]
 fn peers_end_their_run_with_one_model_and_a_statement_of_all_points() {
     let home = tempfile::tempdir().unwrap();
-    let addresses = founders(home.path());
+    let addresses = founders(home.path(), &[]);
     let home = &home.path().join("swarm");
     let founder = |at: usize| start(home, NAMES[at], &addresses[at], &["join", "--dir", NAMES[at]]);
     let [first, second] = [0, 1].map(founder);

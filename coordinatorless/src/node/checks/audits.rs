@@ -67,6 +67,20 @@ pub(in crate::node) enum AuditOutcome {
     Trace(Box<TraceQuery>, Option<TraceResponse>),
 }
 
+impl AuditOutcome {
+    /// Returns the slot, the member and the draw of the audit for which a request was sent.
+    pub fn subject(&self) -> Option<(Slot, PeerId, u8)> {
+        match self {
+            Self::Due(_) => None,
+            Self::Opening(audit) => {
+                let one = &audit.task.contribution;
+                Some((one.commit.slot, one.member, audit.task.draw))
+            }
+            Self::Trace(query, _) => Some((query.verdict.slot, query.verdict.member, query.verdict.draw)),
+        }
+    }
+}
+
 /// An audit before its replay.
 pub(in crate::node) struct OpenAudit {
     task: AuditTask,

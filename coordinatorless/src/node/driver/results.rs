@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Driver, TaskOutcome};
 use crate::chain::slices::in_index;
 use crate::node::checks::openings::AccumulatorFile;
-use crate::node::context::{NodeError, on_disk};
+use crate::node::context::{Next, NodeError, on_disk};
 use crate::node::disk::storage::NewSnapshot;
 use crate::node::model_sync::SyncOutcome;
 use crate::node::trainer::{TrainedRound, TrainerEvent};
@@ -131,8 +131,11 @@ impl Driver {
                 let (state, now) = (&self.state, self.now());
                 let is_ready =
                     |member: &PeerId, slot: &Slot| state.alive(now).contains(member) && state.has_decided(member, slot);
+                let subject = outcome.subject();
                 let next = self.audits.finish(&self.context, state.chain(), &is_ready, outcome);
-                self.follow(next, TaskOutcome::Audit)
+                let dropped = subject.filter(|_| next.iter().all(|one| matches!(one, Next::Notify(_))));
+                self.follow(next, TaskOutcome::Audit)?;
+                dropped.map_or(Ok(()), |audit| self.step(Input::AuditDropped(audit)))
             }
             TaskOutcome::Speed((key, outcome)) => match self.speed_tests.finish(self.state.chain(), key, outcome) {
                 Some(event) => self.handle(event),

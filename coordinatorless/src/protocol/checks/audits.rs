@@ -16,7 +16,7 @@ pub(in crate::protocol) struct Audits {
     withheld: Vec<Verdict>,
     /// Audits that this peer has already started.
     started: BTreeSet<Key>,
-    /// The started audits that have come to a verdict.
+    /// The started audits that have ended, with or without a verdict.
     done: BTreeSet<Key>,
     /// The members that sortition (a private random draw) selected this peer to audit, by branch and round. No other
     /// peer can compute this selection.
@@ -26,13 +26,17 @@ pub(in crate::protocol) struct Audits {
 impl Audits {
     /// Keeps the verdict of a finished audit until it may be sent.
     pub fn on_verdict(&mut self, verdict: Verdict) {
-        let about = (verdict.slot.round, verdict.member, verdict.draw);
-        let started = self.started.iter();
-        self.done.extend(started.filter(|key| (key.0, key.1, key.2) == about));
+        self.end((verdict.slot.round, verdict.member, verdict.draw));
         self.withheld.push(verdict);
     }
 
-    /// Whether an audit of this peer has no verdict yet.
+    /// Stops waiting for the audit with this round, member and draw.
+    pub fn end(&mut self, about: (Round, PeerId, u8)) {
+        let started = self.started.iter();
+        self.done.extend(started.filter(|key| (key.0, key.1, key.2) == about));
+    }
+
+    /// Whether an audit of this peer is still in progress.
     pub fn is_busy(&self) -> bool {
         self.done.len() < self.started.len()
     }

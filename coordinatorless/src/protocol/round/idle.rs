@@ -15,7 +15,7 @@ const VERDICT_TIME: Micros = 3 * SECOND / 2;
 /// that can still be audited. A restart must not cost that.
 const RESTART_TIME: Micros = 60 * SECOND;
 
-/// Returns this peer's empty commit if it is due. `is_auditing`: one of its audits has no verdict yet.
+/// Returns this peer's empty commit if it is due. `is_auditing`: one of its audits is still in progress.
 pub(in crate::protocol) fn commit(ctx: &Context, is_auditing: bool) -> Option<Commit> {
     if is_auditing && ctx.chain.phase(&ctx.config) == Phase::Auditing {
         return None;
