@@ -202,6 +202,11 @@ kinds! {
 }
 
 impl Body {
+    /// Checks a signature that a record holds apart from its message.
+    pub(crate) fn is_signed_by(&self, signer: PeerId, signature: Signature, scheme: Scheme) -> bool {
+        verify(scheme, self.name(), &self.payload(), signer, signature).is_ok()
+    }
+
     /// The run, branch, round and view of the message.
     pub fn slot(&self) -> Slot {
         match self {

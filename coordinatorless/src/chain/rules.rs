@@ -13,7 +13,7 @@ use crate::agreement::Agreement;
 use crate::config::{RunConfig, is_payout_address};
 use crate::evm::EvmSignature;
 use crate::types::*;
-use crate::wire::{Body, MAX_RECORD, Scheme, Signed};
+use crate::wire::{Body, MAX_RECORD, Scheme};
 
 pub use super::limits::MAX_CHANGES;
 pub use super::violation::RuleViolation;
@@ -87,12 +87,7 @@ impl ChainState {
         if statement.is_some_and(|signature| !self.is_awaited(config, member, signature, scheme)) {
             return refuse("its signature of the ledger's statement is wrong, or not awaited");
         }
-        let signed = Signed {
-            signer: *member,
-            body: Body::Commit(commit.clone()),
-            signature: *signature,
-        };
-        if signed.verify(scheme).is_err() {
+        if !Body::Commit(commit.clone()).is_signed_by(*member, *signature, scheme) {
             return refuse("invalid signature");
         }
         Ok(())
@@ -195,12 +190,7 @@ impl ChainState {
                 if let Err(why) = self.check_guest(config, join, *id, scheme) {
                     return refuse(why);
                 }
-                let signed = Signed {
-                    signer: *id,
-                    body: Body::Join(join.clone()),
-                    signature: *signature,
-                };
-                if signed.verify(scheme).is_err() {
+                if !Body::Join(join.clone()).is_signed_by(*id, *signature, scheme) {
                     refuse("invalid signature")
                 } else if !renews && join.visit().is_none() && self.must_apply(config, id) {
                     refuse(MUST_APPLY)
@@ -226,12 +216,7 @@ impl ChainState {
                 if leave.slot.run != slot.run || leave.slot.branch != slot.branch || !fresh {
                     return refuse("for another run or branch, or too old");
                 }
-                let signed = Signed {
-                    signer: *id,
-                    body: Body::Leave(leave.clone()),
-                    signature: *signature,
-                };
-                if signed.verify(scheme).is_err() {
+                if !Body::Leave(leave.clone()).is_signed_by(*id, *signature, scheme) {
                     refuse("invalid signature")
                 } else {
                     Ok(())
@@ -442,12 +427,7 @@ impl ChainState {
         if let Err(why) = trace_proof::check(verdict, auditor, claim, bound, scheme) {
             return refuse(why);
         }
-        let whole = Signed {
-            signer: signed.auditor,
-            body: Body::Verdict(signed.verdict.clone()),
-            signature: signed.signature,
-        };
-        if whole.verify(scheme).is_err() {
+        if !Body::Verdict(signed.verdict.clone()).is_signed_by(signed.auditor, signed.signature, scheme) {
             refuse("invalid signature")
         } else {
             Ok(())
@@ -486,14 +466,8 @@ impl ChainState {
         if first.0 >= second.0 {
             return refuse("the same vote twice, or not sorted");
         }
-        let holds = |(vote, signature): &(Vote, Signature)| {
-            let whole = Signed {
-                signer: *culprit,
-                body: Body::Vote(vote.clone()),
-                signature: *signature,
-            };
-            whole.verify(scheme).is_ok()
-        };
+        let holds =
+            |(vote, signature): &(Vote, Signature)| Body::Vote(vote.clone()).is_signed_by(*culprit, *signature, scheme);
         if holds(first) && holds(second) {
             Ok(())
         } else {

@@ -57,7 +57,7 @@ use crate::chain::violation::RuleViolation;
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
-use crate::wire::{Body, Scheme, Signed};
+use crate::wire::{Body, Scheme};
 
 /// Maximum number of speed tests that are open at a time. A heartbeat has two bits for each: one for the claim, one for
 /// the opening.
@@ -162,12 +162,7 @@ impl ChainState {
                 if !are_plausible(&claim.chains) {
                     return refuse("matrix sizes out of bounds");
                 }
-                let signed = Signed {
-                    signer: *member,
-                    body: Body::Speed(claim.clone()),
-                    signature: *signature,
-                };
-                if signed.verify(scheme).is_err() {
+                if !Body::Speed(claim.clone()).is_signed_by(*member, *signature, scheme) {
                     return refuse("invalid signature");
                 }
                 Ok(())

@@ -7,7 +7,7 @@ use crate::chain::state::ChainState;
 use crate::config::{QuorumLoss, RunConfig};
 use crate::notice::Notice;
 use crate::types::*;
-use crate::wire::{Body, Scheme, Signed};
+use crate::wire::{Body, Scheme};
 
 /// Checks a decided record completely and returns the state after it. Checks the certificate, every rule and, if the
 /// record begins a branch, the members' statements. Joiners, restarted peers and `murmur ledger verify` call this for
@@ -96,13 +96,11 @@ pub fn check_proof(
         return Err("not one statement of each survivor");
     }
     for (id, statement, signature) in proof {
-        let signed = Signed {
-            signer: *id,
-            body: Body::Regroup(statement.clone()),
-            signature: *signature,
-        };
         let may_continue = fork.is_active(id) || (proof.len() == 1 && fork.is_former_member(id));
-        if !may_continue || !is_same_statement(statement, first) || signed.verify(scheme).is_err() {
+        if !may_continue
+            || !is_same_statement(statement, first)
+            || !Body::Regroup(statement.clone()).is_signed_by(*id, *signature, scheme)
+        {
             return Err("a statement is not a member's, differs, or is not signed");
         }
     }

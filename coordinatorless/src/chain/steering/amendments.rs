@@ -349,14 +349,7 @@ impl ChainState {
         let body = Ballot::new(amendment.id(), true).body(amendment.run);
         for &(signer, signature) in ballots {
             let body = body.clone();
-            if (Signed {
-                signer,
-                body,
-                signature,
-            })
-            .verify(scheme)
-            .is_err()
-            {
+            if !body.is_signed_by(signer, signature, scheme) {
                 return Err(RuleViolation::Refused {
                     what: "ballot",
                     member: signer,
