@@ -115,7 +115,7 @@ pub struct RunPlan {
     pub is_private: bool,
     /// Whether strangers join by an entry test. The founders are then inviters too.
     pub(crate) is_open: bool,
-    /// Where each setting comes from, and why.
+    /// The source and the reason of each setting.
     pub(crate) choices: Choices,
     /// The table `[plan]`, which only forecasts read.
     pub(crate) expected: Table,
