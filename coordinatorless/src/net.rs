@@ -4,6 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `endpoint.rs` | the UDP socket; limits for strangers |
+//! | `congestion.rs` | how fast a connection sends |
 //! | `door.rs` | keeps strangers out of a private run |
 //! | `book.rs` | the address book; how peers find each other after their addresses changed |
 //! | `dial.rs` | dials a peer by its key, or says why the peer cannot be reached |
@@ -59,6 +60,7 @@ use crate::wire::WIRE;
 mod bandwidth;
 mod blobs;
 mod book;
+mod congestion;
 mod data;
 mod dial;
 mod door;
@@ -89,6 +91,7 @@ pub use door::{Access, Admission};
 pub(crate) use frames::FRAME_HEADER;
 pub use https::{authorities, proxy_for};
 pub use pace::Pace;
+pub(crate) use pace::keeps_pace;
 pub use relay::{RelayCertificate, RelayServer};
 pub use requests::{Request, Response, SnapshotInfo, StatusInfo};
 pub use visitor::Visitor;

@@ -36,6 +36,7 @@ use iroh_relay::RelayQuicConfig;
 use tokio::time::{Instant, timeout};
 
 use super::bandwidth::{Meter, Rank};
+use super::congestion::Congestion;
 use super::door::{Door, code_of};
 use super::https::{authorities, proxy_for};
 use super::pace::PAUSE;
@@ -138,6 +139,7 @@ fn builder(config: &NetConfig, lookup: MemoryLookup, port: u16) -> Result<Builde
     // The window of a stream stays at the library's 1.25 MB, which allows 100 Mbit/s at a round trip of 100 ms. The
     // library closes a connection on which more than 2,048 packets of one stream wait to be read.
     let transport = QuicTransportConfig::builder()
+        .congestion_controller_factory(Congestion::new())
         .max_idle_timeout(Some(idle.into()))
         .keep_alive_interval(KEEP_ALIVE)
         .default_path_max_idle_timeout(PAUSE)

@@ -55,6 +55,11 @@ impl Pace {
     }
 }
 
+/// Returns whether a transfer that has brought `bytes` in this time is fast enough to continue.
+pub(crate) fn keeps_pace(bytes: u64, time: Duration) -> bool {
+    bytes > 0 && Duration::from_secs(bytes) / SLOWEST >= time
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
