@@ -6,7 +6,7 @@
 //! - `downloads`: lists the long fetches in progress.
 //! - `excerpt`: stores only some chunks of a long file.
 //! - `fetch`: fetches a blob from one provider after the other.
-//! - `pieces`: fetches a long blob from several providers at once.
+//! - `pieces`: fetches a long blob in pieces, from several providers at once.
 //! - `upkeep`: deletes the files that the store leaves behind, and measures its folder.
 
 mod downloads;
