@@ -189,8 +189,8 @@ impl Response {
     }
 }
 
-/// Sends a request to `peer` and waits for the response, for at most `deadline` in all. A list of records may be
-/// megabytes long, so it may take longer while it keeps arriving.
+/// Sends a request to `peer` and waits for the response, for at most `deadline` in all. Records and the opening of
+/// a speed test may be megabytes long, so they may take longer while they keep arriving.
 pub(super) async fn ask(
     pool: &Pool,
     peer: PeerId,
@@ -213,7 +213,7 @@ pub(super) async fn ask(
         }
     };
     match request {
-        Request::Records { .. } => exchange.await,
+        Request::Records { .. } | Request::Record { .. } | Request::Speed { .. } => exchange.await,
         _ => timeout(deadline, exchange).await.map_err(|_| late())?,
     }
 }

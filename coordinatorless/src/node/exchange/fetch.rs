@@ -269,8 +269,6 @@ async fn fetch_counted(
     all.shuffle(&mut rand::rng());
     all.extend(others);
     let (mut attempt, mut held, mut arrived) = (0, 0, Instant::now());
-    let at_most = IDLE_TIMEOUT + transfer_timeout(MAX_SHARD * (one.commit.shards.len() * MAX_PARALLEL) as u64);
-    let began = Instant::now();
     loop {
         let providers = for_attempt(net, all.iter().copied(), attempt);
         let reason = match fetch_contribution(net, &one.commit, &providers, u64::MAX).await {
@@ -281,7 +279,7 @@ async fn fetch_counted(
         if held > before {
             arrived = Instant::now();
         }
-        if arrived.elapsed() > IDLE_TIMEOUT || began.elapsed() > at_most {
+        if arrived.elapsed() > IDLE_TIMEOUT {
             let (round, member) = (decided.record.slot.round, one.member.short());
             return Err(format!(
                 "the contribution of {member} to round {round} cannot be had: {reason}"

@@ -135,7 +135,7 @@ impl<'a> RoundData<'a> {
             return own;
         };
         self.runtime.block_on(async {
-            net.fetch(hash, limit, others.clone(), transfer_timeout(limit)).await?;
+            net.fetch_steadily(hash, limit, others).await?;
             let bytes = net.get(hash).await?;
             bytes.with_context(|| format!("blob {} vanished", hash.short()))
         })

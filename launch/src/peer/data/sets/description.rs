@@ -9,14 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use coordinatorless::net::Net;
-use coordinatorless::node::transfer_timeout;
 use coordinatorless::types::{Hash, PeerId};
 use datasets::Manifest;
 use datasets::manifest::MAX_MANIFEST_BYTES;
 use datasets::provenance::MAX_PROVENANCE_BYTES;
 use futures::{StreamExt, stream};
 use observer::peer_dir::write_whole;
-use tokio::time::timeout;
 
 /// Size of a piece in bytes.
 const PIECE: u64 = 1 << 20;
@@ -136,7 +134,7 @@ impl Source<'_> {
             let piece = self
                 .net
                 .fetch_set_block(self.giver, self.root, file + number as u32, most);
-            let piece = timeout(4 * transfer_timeout(most), piece).await??.unwrap_or_default();
+            let piece = piece.await?.unwrap_or_default();
             bytes.extend_from_slice(&piece);
             if (piece.len() as u64) < PIECE {
                 break;
