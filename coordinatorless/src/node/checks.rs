@@ -2,6 +2,7 @@
 
 pub(super) mod audits;
 pub(super) mod entry_test;
+mod opener;
 pub(super) mod openings;
-pub(super) mod retry;
+mod retry;
 pub(super) mod speed_tests;

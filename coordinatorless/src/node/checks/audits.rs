@@ -13,28 +13,24 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
-use super::retry::{FIRST_PAUSE, RetryDecision, RetryState, opening_timeout};
+use super::opener::{Asked, Opened, Opener, request_time};
+use super::retry::{FIRST_PAUSE, RetryDecision, RetryState};
 use crate::chain::ChainState;
 use crate::chain::audits::{AuditTask, leaf_seed};
 use crate::chain::trace_proof::{
-    self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest,
-    TraceResponse, Traces, request_deadline,
+    self, MAX_UNANSWERED, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest, TraceResponse,
+    Traces, request_deadline,
 };
 use crate::config::scale::Slicing;
-use crate::net::{Net, Request, Response};
+use crate::net::{Request, Response};
 use crate::node::context::{Context, Next, NodeError, on_disk};
-use crate::node::exchange::fetch::{fetch_contribution, transfer_timeout};
+use crate::node::exchange::fetch::fetch_contribution;
 use crate::node::model_sync::source_for_trainer;
-use crate::node::slices::pieces::Pieces;
-use crate::node::trainer::{AccumulatorOpening, AccumulatorShape, ModelSource, TrainerCommand, leaf_ranges};
+use crate::node::trainer::{ModelSource, TrainerCommand};
 use crate::protocol::event::Event;
-use crate::store::Store;
 use crate::types::*;
 use crate::wire::Scheme;
 
-/// Time limit for the last request for accumulators. It begins when the auditor can wait no longer, because only a few
-/// more records can contain its verdict.
-const FINAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member may take to answer a request for its trace. After a mismatch, no request begins later than this.
 const TRACE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit of each request for a trace after a mismatch, which the auditor can report without the trace. It is
@@ -73,8 +69,8 @@ impl AuditOutcome {
         match self {
             Self::Due(_) => None,
             Self::Opening(audit) => {
-                let one = &audit.task.contribution;
-                Some((one.commit.slot, one.member, audit.task.draw))
+                let one = &audit.asked.task.contribution;
+                Some((one.commit.slot, one.member, audit.asked.task.draw))
             }
             Self::Trace(query, _) => Some((query.verdict.slot, query.verdict.member, query.verdict.draw)),
         }
@@ -83,21 +79,12 @@ impl AuditOutcome {
 
 /// An audit before its replay.
 pub(in crate::node) struct OpenAudit {
-    task: AuditTask,
+    asked: Asked,
     /// The input of the replay. It is dropped while the member is offline, since a model takes much memory.
     input: Option<ReplayInput>,
-    opened: Option<Opened>,
-    /// Peers that may have the accumulators.
-    providers: Vec<PeerId>,
-    window: OpeningWindow,
+    /// The outcome of the last request. The error is the number of bytes that it brought.
+    answer: Result<Opened, u64>,
     retry: RetryState,
-}
-
-/// The member's answer.
-struct Opened {
-    accumulators: AccumulatorOpening,
-    /// Its contribution, if the round sums by slice. No other peer holds all of it then, so the member must show it too.
-    pieces: Option<Vec<Bytes>>,
 }
 
 /// The input of a replay: the model, and the member's contribution.
@@ -210,16 +197,21 @@ impl Audits {
             .collect();
         let mut audit = Box::new(OpenAudit {
             retry: RetryState::new(Instant::now(), chain.agreed.round),
-            window: trace_proof::opening_window(&context.config.run, chain, &task),
-            task,
+            asked: Asked {
+                window: trace_proof::opening_window(&context.config.run, chain, &task),
+                task,
+                providers,
+            },
             input: None,
-            opened: None,
-            providers,
+            answer: Err(0),
         });
-        let (basis, opener) = (basis(context, &audit.task), self.opener(context, &audit.task));
+        let (basis, opener) = (
+            basis(context, &audit.asked.task),
+            self.opener(context, &audit.asked.task),
+        );
         Next::spawn(async move {
-            let (basis, opened) = tokio::join!(basis, opener.open(&audit, Duration::ZERO));
-            (audit.input, audit.opened) = (Some(basis), opened);
+            let (basis, answer) = tokio::join!(basis, opener.open(&audit.asked, Duration::ZERO));
+            (audit.input, audit.answer) = (Some(basis), answer);
             AuditOutcome::Opening(audit)
         })
     }
@@ -274,19 +266,20 @@ impl Audits {
         is_ready: IsReady<'_>,
         mut audit: Box<OpenAudit>,
     ) -> Next<AuditOutcome> {
-        let Some(opened) = audit.opened.take() else {
-            return self.on_not_opened(context, chain, is_ready, audit);
+        let opened = match std::mem::replace(&mut audit.answer, Err(0)) {
+            Ok(opened) => opened,
+            Err(arrived) => return self.on_not_opened(context, chain, is_ready, audit, arrived),
         };
         let Some(found) = audit.input.take() else {
-            let basis = basis(context, &audit.task);
+            let basis = basis(context, &audit.asked.task);
             return Next::spawn(async move {
-                (audit.input, audit.opened) = (Some(basis.await), Some(opened));
+                (audit.input, audit.answer) = (Some(basis.await), Ok(opened));
                 AuditOutcome::Opening(audit)
             });
         };
         match found.source {
             Ok(source) => Next::Trainer(TrainerCommand::Audit {
-                task: audit.task,
+                task: audit.asked.task,
                 source,
                 shards: opened.pieces.unwrap_or(found.shards),
                 accumulators: opened.accumulators,
@@ -296,14 +289,19 @@ impl Audits {
     }
 
     /// Decides about a member that did not open its accumulators: asks again, accuses the member, or drops the audit.
+    /// `arrived` is the number of bytes that the last request brought.
     fn on_not_opened(
         &self,
         context: &Context,
         chain: &ChainState,
         is_ready: IsReady<'_>,
         mut audit: Box<OpenAudit>,
+        arrived: u64,
     ) -> Next<AuditOutcome> {
-        let (member, slot) = (audit.task.contribution.member, audit.task.contribution.commit.slot);
+        let (member, slot) = (
+            audit.asked.task.contribution.member,
+            audit.asked.task.contribution.commit.slot,
+        );
         // A member learns only from the next record which leaves it must open.
         let needed = match context.config.samples_accumulators() {
             true => Slot {
@@ -316,23 +314,32 @@ impl Audits {
             could_respond(chain, is_ready, &member, &needed, &audit.retry),
             Instant::now(),
         );
-        audit.retry.failed(able, now);
-        match audit.retry.decide(now, chain.agreed.round, &audit.window) {
+        audit.retry.failed(able);
+        audit.retry.received(arrived, now);
+        let bound = chain
+            .has_open_rules()
+            .then(|| request_time(&context.net, &audit.asked.task));
+        match audit.retry.decide(now, chain.agreed.round, &audit.asked.window, bound) {
             RetryDecision::Ask(pause) => {
                 audit.retry.ask_at(now + pause);
                 if !able {
                     audit.input = None;
                 }
-                let opener = self.opener(context, &audit.task);
+                let opener = self.opener(context, &audit.asked.task);
                 Next::spawn(async move {
-                    audit.opened = opener.open(&audit, pause).await;
+                    audit.answer = opener.open(&audit.asked, pause).await;
                     AuditOutcome::Opening(audit)
                 })
             }
             // Reports the accusation at once, without waiting for other audits, since rounds may be short.
-            RetryDecision::Accuse => report(trace_proof::not_opened(&audit.task)),
+            RetryDecision::Accuse => report(trace_proof::not_opened(&audit.asked.task)),
             RetryDecision::Drop => Next::warn(format!(
                 "rounds are too short to tell whether {} is offline: its contribution to round {} was not audited",
+                member.short(),
+                slot.round
+            )),
+            RetryDecision::TooSlow => Next::warn(format!(
+                "the line to {} was too slow for an audit of its round {}. Nobody is accused, and its work is paid",
                 member.short(),
                 slot.round
             )),
@@ -340,16 +347,7 @@ impl Audits {
     }
 
     fn opener(&self, context: &Context, task: &AuditTask) -> Opener {
-        Opener {
-            net: context.net.clone(),
-            pieces: context.pieces.clone(),
-            store: context.store.clone(),
-            slicing: slicing(context, task),
-            zero: context.config.run.verification.accumulator_zero,
-            shape: context.config.accumulator_shape(),
-            by_leaf: context.config.opens_leaves,
-            decided: self.decided.clone(),
-        }
+        Opener::new(context, slicing(context, task), self.decided.clone())
     }
 }
 
@@ -441,7 +439,7 @@ fn on_trace(
     let (slot, member) = (query.verdict.slot, query.verdict.member);
     if answer.is_none() {
         let able = could_respond(chain, is_ready, &member, &slot, &query.retry);
-        query.retry.failed(able, Instant::now());
+        query.retry.failed(able);
         let retry = &query.retry;
         let (waits, pause) = match query.verdict.finding {
             // A mismatch is valid without the member's trace, though it proves more with the trace.
@@ -516,105 +514,5 @@ fn on_trace(
             vec![report(verdict)]
         }
         TraceCheck::Invalid | TraceCheck::OtherCommitment => Vec::new(),
-    }
-}
-
-/// Asks a member to open its accumulators.
-struct Opener {
-    net: Net,
-    pieces: Pieces,
-    store: Arc<Store>,
-    slicing: Option<Slicing>,
-    /// The root hash of an accumulator of zeros.
-    zero: Hash,
-    shape: AccumulatorShape,
-    /// Whether auditors can check single leaves (parts of 16 KiB) of an accumulator.
-    by_leaf: bool,
-    /// The last decided round.
-    decided: watch::Receiver<Round>,
-}
-
-impl Opener {
-    /// Asks the member once to open its accumulators, after a pause. When the record of round `audit.window.end` is
-    /// decided, the pause ends, and the member has only [`FINAL_TIMEOUT`] left.
-    async fn open(self, audit: &OpenAudit, pause: Duration) -> Option<Opened> {
-        let end = audit.window.end;
-        if *self.decided.borrow() >= end {
-            return self.ask(audit).await;
-        }
-        let (mut pausing, mut asking) = (self.decided.clone(), self.decided.clone());
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            _ = pausing.wait_for(|round| *round >= end) => {}
-        }
-        // Once the record of round `end` is decided, the member has only this time left to complete its answer.
-        let over = async {
-            let _ = asking.wait_for(|round| *round >= end).await;
-            tokio::time::sleep(FINAL_TIMEOUT).await;
-        };
-        tokio::select! {
-            opened = self.ask(audit) => opened,
-            () = over => None,
-        }
-    }
-
-    async fn ask(&self, audit: &OpenAudit) -> Option<Opened> {
-        let timeout = opening_timeout(self.net.members().len()) * if audit.task.draw > 0 { 4 } else { 1 };
-        let accumulators = self.accumulators(audit, timeout).await?;
-        let pieces = match self.slicing {
-            Some(slicing) => Some(self.contribution(audit, slicing, timeout).await?),
-            None => None,
-        };
-        Some(Opened { accumulators, pieces })
-    }
-
-    /// Fetches the pieces of the audited contribution. They may take `timeout` longer than on a slow line.
-    async fn contribution(&self, audit: &OpenAudit, slicing: Slicing, timeout: Duration) -> Option<Vec<Bytes>> {
-        let (one, store) = (&audit.task.contribution, self.store.clone());
-        let round = one.commit.slot.round;
-        let decided = on_disk(move || store.record(round)).await.ok()??;
-        let pieces = self.pieces.whole(one, slicing, &decided.record, &audit.providers);
-        let timeout = timeout + transfer_timeout(one.commit.len);
-        tokio::time::timeout(timeout, pieces).await.ok()?
-    }
-
-    async fn accumulators(&self, audit: &OpenAudit, timeout: Duration) -> Option<AccumulatorOpening> {
-        let commit = &audit.task.contribution.commit;
-        let leaves = self.shape.opened_leaves(&audit.task.leaf_seed).filter(|_| self.by_leaf);
-        let ranges = leaves.map(|leaves| leaf_ranges(&leaves, self.shape.bytes()));
-        let mut found = Vec::new();
-        for root in [commit.accumulator_before, commit.accumulator_after] {
-            found.push(self.fetch(root, ranges.as_deref(), &audit.providers, timeout).await?);
-        }
-        let (after, before) = (found.pop()?, found.pop()?);
-        Some(match ranges {
-            Some(_) => AccumulatorOpening::Leaves(before, after),
-            None => AccumulatorOpening::Whole(before, after),
-        })
-    }
-
-    /// Fetches one accumulator. Without `ranges`, fetches all of it, unless it is too long. With `ranges`, fetches only
-    /// these chunks and the hashes that prove them, and the accumulator must have exactly the run's length.
-    async fn fetch(
-        &self,
-        root: Hash,
-        ranges: Option<&[std::ops::Range<u64>]>,
-        providers: &[PeerId],
-        timeout: Duration,
-    ) -> Option<Bytes> {
-        let net = &self.net;
-        if root == self.zero {
-            // An accumulator of zeros need not be sent, since the trainer knows its length.
-            return Some(Bytes::new());
-        }
-        if let Some(ranges) = ranges {
-            let proof = net.fetch_ranges(root, self.shape.bytes(), ranges, providers, timeout);
-            return proof.await.ok();
-        }
-        if !net.has(root).await {
-            let fetched = net.fetch(root, self.shape.bytes(), providers.to_vec(), timeout);
-            fetched.await.ok()?;
-        }
-        net.get(root).await.ok()?
     }
 }

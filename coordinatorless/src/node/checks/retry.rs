@@ -1,8 +1,12 @@
 //! Decides when to ask a silent audited member again, and when its silence counts as a refusal.
 //!
 //! A member has refused when it was able to answer [`MAX_UNANSWERED`] times in a row and did not, and it has had
-//! [`GRACE`] to change its mind or half of the time for the verdict is over. A member has also refused when it twice
-//! began to open its accumulators (to send the auditor what it has learned but not published yet) and did not finish.
+//! [`GRACE`] to change its mind or half of the time for the verdict is over.
+//!
+//! A member whose opening (what it has learned but not published yet) keeps arriving has not refused, however long that
+//! takes: the slow line may be the auditor's. If the time for the verdict runs out meanwhile, the audit is dropped. In an
+//! open run, a cheat would drip its opening for that reason. There the member is accused instead, and already after
+//! [`SLOW_REQUESTS`] if a whole round has passed too, in which its line has carried all updates.
 //!
 //! A member that is offline, has just come back, or lacks the audited record has not refused. It is asked until only
 //! two more records can contain the verdict, or, if all voters audit it, until half of the time is over. If it had at
@@ -12,12 +16,13 @@
 use std::time::{Duration, Instant};
 
 use crate::chain::trace_proof::{MAX_UNANSWERED, OpeningWindow};
+use crate::net::keeps_pace;
 use crate::types::Round;
 
-/// The least time that an audited member gets to open an accumulator.
+/// The least time after which an auditor looks how much of an opening has arrived, and asks for the rest.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
-/// A member has refused if it began this many openings in a row and finished none.
-const MAX_STALLED: u32 = 2;
+/// In an open run, an opening may take this many requests of [`opening_timeout`] each.
+const SLOW_REQUESTS: u32 = 3;
 /// How long a silent member can still answer before it is accused.
 const GRACE: Duration = Duration::from_secs(10);
 /// Pause after each of the first requests, since rounds may be short.
@@ -29,7 +34,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Pause after a request to a member that cannot answer now.
 const OFFLINE_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long an audited member may take to open an accumulator; four times as long if all voters ask for it.
+/// How long one request for an opening may take; four times as long if all voters ask for it.
 ///
 /// The member sends its contribution to all others meanwhile. At 20 Mbit/s, each of them delays an opening of 1.7 MB by
 /// 0.7 seconds. The time has a limit, since a cheat could otherwise delay its audit until no record can contain it.
@@ -49,8 +54,8 @@ pub(in crate::node) struct RetryState {
     unanswered: u32,
     /// The time of the first request that `unanswered` counts.
     unanswered_since: Instant,
-    /// Requests in a row that the member was able to answer, but had not answered completely after [`OPENING_TIMEOUT`].
-    stalled: u32,
+    /// The beginning of the first request during which the opening kept arriving, and the end of the last one.
+    sending: Option<(Instant, Instant)>,
 }
 
 /// The next step after a member did not open its accumulators.
@@ -61,6 +66,8 @@ pub(in crate::node) enum RetryDecision {
     Accuse,
     /// Give up the audit without a verdict: there was so little time that the member may have been unable to answer.
     Drop,
+    /// Give up the audit without a verdict: the opening still arrives, but too late for one.
+    TooSlow,
 }
 
 impl RetryState {
@@ -73,7 +80,7 @@ impl RetryState {
             requests: 0,
             unanswered: 0,
             unanswered_since: now,
-            stalled: 0,
+            sending: None,
         }
     }
 
@@ -92,15 +99,21 @@ impl RetryState {
         self.requested_at = at;
     }
 
-    /// Notes that the last request got no answer until `now`. `able`: the member was online and had the audited record.
-    pub fn failed(&mut self, able: bool, now: Instant) {
+    /// Notes that the last request got no whole answer. `able`: the member was online and had the audited record.
+    pub fn failed(&mut self, able: bool) {
         self.requests = self.requests.saturating_add(1);
         if self.unanswered == 0 {
             self.unanswered_since = self.requested_at;
         }
         self.unanswered = if able { self.unanswered.saturating_add(1) } else { 0 };
-        let stalled = able && now - self.requested_at >= OPENING_TIMEOUT;
-        self.stalled = if stalled { self.stalled.saturating_add(1) } else { 0 };
+    }
+
+    /// Notes that the last request, which has failed, brought this many bytes of the opening until `now`.
+    pub fn received(&mut self, bytes: u64, now: Instant) {
+        if keeps_pace(bytes, now.saturating_duration_since(self.requested_at)) {
+            let since = self.sending.map_or(self.requested_at, |(since, _)| since);
+            (self.sending, self.unanswered) = (Some((since, now)), 0);
+        }
     }
 
     /// The pause before the next request.
@@ -117,10 +130,27 @@ impl RetryState {
         self.unanswered >= MAX_UNANSWERED
     }
 
-    /// Decides what to do at `now`. `record` is the round of the last decided record.
-    pub fn decide(&self, now: Instant, record: Round, window: &OpeningWindow) -> RetryDecision {
+    /// Decides what to do at `now`. `record` is the round of the last decided record. `bound` is the time limit of one
+    /// request if the run is open.
+    pub fn decide(
+        &self,
+        now: Instant,
+        record: Round,
+        window: &OpeningWindow,
+        bound: Option<Duration>,
+    ) -> RetryDecision {
+        if let Some((since, _)) = self.sending.filter(|(_, last)| now - *last < GRACE) {
+            let had_a_round = record > self.record.next();
+            let drips = |bound: Duration| had_a_round && now - since >= SLOW_REQUESTS * bound;
+            match (record < window.end, bound) {
+                (true, Some(bound)) if drips(bound) => return RetryDecision::Accuse,
+                (true, _) => return RetryDecision::Ask(FIRST_PAUSE),
+                (false, None) => return RetryDecision::TooSlow,
+                (false, Some(_)) => {}
+            }
+        }
         let late = now - self.unanswered_since >= GRACE || record >= window.half;
-        match (self.has_refused() && late) || self.stalled >= MAX_STALLED {
+        match self.has_refused() && late {
             true => RetryDecision::Accuse,
             false if record < window.end => RetryDecision::Ask(self.pause()),
             false if now - self.began >= GRACE => RetryDecision::Accuse,
@@ -131,7 +161,7 @@ impl RetryState {
 
 #[cfg(test)]
 mod tests {
-    use super::RetryDecision::{Accuse, Ask, Drop};
+    use super::RetryDecision::{Accuse, Ask, Drop, TooSlow};
     use super::*;
 
     const WINDOW: OpeningWindow = OpeningWindow {
@@ -148,9 +178,22 @@ mod tests {
         for (asked, able, waited) in requests {
             retry.ask_at(at(*asked));
             now = at(asked + waited);
-            retry.failed(*able, now);
+            retry.failed(*able);
         }
-        retry.decide(now, Round(record), &WINDOW)
+        retry.decide(now, Round(record), &WINDOW, None)
+    }
+
+    /// Returns the decision after requests of an online member that each took these seconds, and brought these bytes.
+    fn after_sending(requests: &[(u64, u64)], record: u64, is_open: bool) -> RetryDecision {
+        let mut now = Instant::now();
+        let mut retry = RetryState::new(now, Round(10));
+        for (secs, bytes) in requests {
+            retry.ask_at(now);
+            now += Duration::from_secs(*secs);
+            retry.failed(true);
+            retry.received(*bytes, now);
+        }
+        retry.decide(now, Round(record), &WINDOW, is_open.then_some(OPENING_TIMEOUT))
     }
 
     #[test]
@@ -174,14 +217,45 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_twice_does_not_finish_its_answer_has_refused() {
-        let endless = [(0, true, 30), (31, true, 30)];
-        assert_eq!(after(&endless, 11), Accuse);
-        assert_eq!(after(&endless[1..], 11), Ask(FIRST_PAUSE), "the link may have failed");
+    fn a_friend_whose_opening_keeps_arriving_is_never_accused() {
+        let slow = [(30, 200_000); 12];
+        assert_eq!(after_sending(&slow, 15, false), Ask(FIRST_PAUSE));
+        assert_eq!(after_sending(&slow, 16, false), TooSlow);
+        let hiccup = [&slow[..], &[(2, 0)]].concat();
         assert_eq!(
-            after(&[(0, false, 30); 2], 11),
-            Ask(OFFLINE_PAUSE),
-            "it went offline meanwhile"
+            after_sending(&hiccup, 16, false),
+            TooSlow,
+            "the last request was cut short"
+        );
+        let stopped = [&slow[..], &[(15, 0); 3]].concat();
+        assert_eq!(after_sending(&stopped[..14], 11, false), Ask(PAUSE));
+        assert_eq!(after_sending(&stopped, 11, false), Accuse);
+        assert_eq!(
+            after_sending(&[(15, 16_384); 3], 11, false),
+            Accuse,
+            "a drip is no progress"
+        );
+    }
+
+    #[test]
+    fn an_open_run_bounds_the_time_of_an_opening() {
+        let slow = [(30, 200_000); 3];
+        assert_eq!(after_sending(&slow[..2], 12, true), Ask(FIRST_PAUSE));
+        assert_eq!(
+            after_sending(&slow, 11, true),
+            Ask(FIRST_PAUSE),
+            "no whole round has passed"
+        );
+        assert_eq!(after_sending(&slow, 12, true), Accuse);
+        assert_eq!(
+            after_sending(&[(1, 16_384); 90], 12, true),
+            Accuse,
+            "short requests buy no time"
+        );
+        assert_eq!(
+            after_sending(&slow[..1], 16, true),
+            Accuse,
+            "the time for a verdict is over"
         );
     }
 

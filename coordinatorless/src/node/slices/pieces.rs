@@ -74,6 +74,10 @@ impl Pieces {
         lock(&self.kept).values().flatten().copied().collect()
     }
 
+    pub fn kept_for(&self, round: Round) -> Vec<Hash> {
+        lock(&self.kept).get(&round).into_iter().flatten().copied().collect()
+    }
+
     /// Writes the list of kept blobs, so that they outlast a restart. Waits for the disk.
     pub fn save(&self) -> Result<(), StoreError> {
         let _turn = lock(&self.writing);
