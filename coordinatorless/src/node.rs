@@ -10,6 +10,7 @@
 //! - `context`: what the driver's parts share.
 //! - `trainer`: commands to the trainer and its answers.
 //! - `audits`: requests between auditors and audited members. `retry`: when a member's silence counts as a refusal.
+//! - `opener`: fetches an audited member's accumulators.
 //! - `openings`: the parts of this peer's large accumulators that auditors may ask for.
 //! - `speed_tests`: the data with which members prove their results in speed tests.
 //! - `entry_test`: the computations of an open run's entry test.
@@ -24,7 +25,7 @@
 //! - `joiners`: peers that want to join. `bootstrap`: peers from which this peer learns the members' addresses.
 //! - `refusals`: counts of the messages that this peer refused.
 //! - `repeats`: messages that have been verified before. `catch_up`: how many peers are asked for the next record.
-//! - `naming`: the members' names.
+//! - `naming`: the members' names. `straggler`: the member that rounds wait for.
 //! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end.
 //! - [`key_use`]: checks before the start that no other process uses this peer's key.
 //! - [`past`]: joining from a certified state, and pruning.
@@ -42,6 +43,7 @@ mod naming;
 mod shutdown;
 mod slices;
 mod steering;
+mod straggler;
 mod trainer;
 
 #[doc(hidden)]
@@ -58,6 +60,8 @@ pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, 
 pub use naming::Naming;
 pub use slices::summer::{SumError, Summer};
 pub use steering::{Charters, Steering};
+#[doc(hidden)]
+pub use straggler::Straggler;
 pub use trainer::*;
 
 #[allow(deprecated)]

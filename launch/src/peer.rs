@@ -181,6 +181,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         can_rest,
     };
     let reporter = Reporter::new(dir.clone(), keys.id(), context.clone(), net.clone(), log, &local, role);
+    let straggler = reporter.straggler();
     // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
     let (runtime, last_status) = (tokio::runtime::Handle::current(), status.clone());
     let (amendments_sender, amendments) = mpsc::channel(4096);
@@ -244,6 +245,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let outcome = NodeBuilder::new(node)
         .steering(steering)
         .naming(naming)
+        .straggler(straggler)
         .summer(summer)
         .lottery(Arc::new(entrant))
         .serving_only(is_server)

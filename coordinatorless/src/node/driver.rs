@@ -40,6 +40,7 @@ use super::slices::pieces::Pieces;
 use super::slices::summer::Summer;
 use super::slices::sums::{JobOutcome, Jobs};
 use super::steering::Steering;
+use super::straggler::{Straggler, Waits};
 use super::trainer::{TrainerCommand, TrainerHandle};
 use crate::chain::ChainState;
 use crate::chain::speed_tests::Key;
@@ -159,6 +160,8 @@ struct Driver {
     catch_up: CatchUp,
     repeats: Repeats,
     refusals: Refusals,
+    waits: Waits,
+    straggler: watch::Sender<Option<Straggler>>,
     /// Number of notices that were lost because the event log was too slow.
     lost_notices: u64,
     /// The last [`Notice::Advanced`]: the last record that was applied to the model.
@@ -179,6 +182,7 @@ pub struct NodeBuilder {
     naming: Naming,
     summer: Option<Arc<dyn Summer>>,
     lottery: Option<Arc<dyn Lottery>>,
+    straggler: watch::Sender<Option<Straggler>>,
     is_server: bool,
     /// If not, each source comes with all its shards.
     pub(crate) lends_shards: bool,
@@ -192,6 +196,7 @@ impl NodeBuilder {
             naming: Naming::default(),
             summer: None,
             lottery: None,
+            straggler: watch::Sender::default(),
             is_server: false,
             lends_shards: true,
         }
@@ -218,6 +223,12 @@ impl NodeBuilder {
     pub fn lottery(mut self, lottery: Arc<dyn Lottery>) -> Self {
         self.lottery = Some(lottery);
         self
+    }
+
+    /// Sets the receiver of the member that the recent rounds have waited for.
+    #[doc(hidden)]
+    pub fn straggler(self, straggler: watch::Sender<Option<Straggler>>) -> Self {
+        Self { straggler, ..self }
     }
 
     /// Sets whether this peer only keeps and serves data. It then neither trains nor audits, and stays after the run's end.
@@ -344,6 +355,8 @@ impl Driver {
             catch_up: CatchUp::default(),
             repeats: Repeats::default(),
             refusals: Refusals::default(),
+            waits: Waits::default(),
+            straggler: builder.straggler,
             lost_notices: 0,
             last: None,
             linger,

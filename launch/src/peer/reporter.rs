@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::net::Net;
-use coordinatorless::node::NodeStatus;
+use coordinatorless::node::{NodeStatus, Straggler};
 use coordinatorless::notice::Notice;
 use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
@@ -131,6 +131,11 @@ impl Reporter {
             warned_of_disk: false,
             max_disk: local.max_disk.map(|limit| limit.0),
         }
+    }
+
+    /// Returns the sender with which the node names the member that rounds wait for.
+    pub fn straggler(&self) -> watch::Sender<Option<Straggler>> {
+        self.checkup.straggler.clone()
     }
 
     /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its

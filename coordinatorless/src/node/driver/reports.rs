@@ -50,6 +50,9 @@ impl Driver {
         for message in self.context.steering.take_submitted() {
             self.step(Input::Submitted(&message))?;
         }
+        let (round, now) = (self.state.chain().agreed.round, self.now());
+        self.waits.observe(round, now, &self.state.awaited(now));
+        self.straggler.send_replace(self.waits.straggler());
         self.publish_status();
         Ok(())
     }

@@ -60,6 +60,25 @@ impl State {
         heartbeat.is_some_and(|one| one.slot.branch == slot.branch && one.tip_round >= slot.round)
     }
 
+    /// The living members whose contributions this peer still lacks, if they are few and the round waits only for them.
+    pub(crate) fn awaited(&self, now: Micros) -> Vec<PeerId> {
+        let (working, held) = (&self.ctx.assignment.members, &self.contributions);
+        let is_held = |id: &PeerId| held.commit_of(id).is_some_and(|one| held.holds(&one.commit.blob));
+        let is_expected = |id: &PeerId| !self.peers.is_server(id) && self.is_alive(now, id);
+        let lacking = working
+            .iter()
+            .map(|(id, _)| *id)
+            .filter(|id| !is_held(id) && is_expected(id));
+        let most = working.len().div_ceil(8);
+        let lacking: Vec<PeerId> = lacking.take(most + 1).collect();
+        let others_are_here = working.iter().any(|(id, _)| is_held(id));
+        if lacking.len() <= most && others_are_here {
+            lacking
+        } else {
+            Vec::new()
+        }
+    }
+
     /// Shards of all contributions that the round in progress may count.
     pub fn current_shards(&self) -> impl Iterator<Item = Hash> {
         let recovered = self.regrouping.recovered_update();

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coordinatorless::config::TimingConfig;
+use coordinatorless::names::Names;
 use coordinatorless::net::{Net, stored_addresses};
-use coordinatorless::node::NodeStatus;
+use coordinatorless::node::{NodeStatus, Straggler};
 use coordinatorless::notice::Missed;
 use coordinatorless::types::PeerId;
 use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain_missed};
 use observer::peer_dir::{OwnSettings, PeerDir};
+use tokio::sync::watch;
 
 use super::ending;
 use super::pace::{Pace, Signs};
@@ -40,6 +42,8 @@ pub struct Checkup {
     pub is_server: bool,
     /// Says which entry test this peer waits for, or takes. It gets no work meanwhile.
     pub awaited_test: Option<String>,
+    /// The member that the recent rounds have waited for.
+    pub straggler: watch::Sender<Option<Straggler>>,
     /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
     /// addresses are stored.
     company: BTreeSet<PeerId>,
@@ -72,6 +76,7 @@ impl Checkup {
             heard_at: Instant::now(),
             is_server: local.is_server(),
             awaited_test: None,
+            straggler: watch::Sender::default(),
             has_decided: false,
             missed: 0,
             reason: None,
@@ -180,6 +185,9 @@ impl Checkup {
                 text: lack,
             };
         }
+        if let Some(straggler) = (*self.straggler.borrow()).filter(|_| health.cause == Cause::Healthy) {
+            health.text = format!("{} {}", health.text, self.name_straggler(straggler));
+        }
         self.pace.judge(signs, moment, &mut health);
         let (agreed, verification) = (&node.chain.agreed, &self.context.config.verification);
         let mut troubles = learning.judge(agreed.tokens, &mut health);
@@ -190,6 +198,25 @@ impl Checkup {
             troubles.push(Trouble::FewVerdicts);
         }
         self.keep_training(health, troubles)
+    }
+
+    fn name_straggler(&self, straggler: Straggler) -> String {
+        let Straggler {
+            member,
+            waited_secs,
+            round_secs,
+        } = straggler;
+        let wait = format!("{waited_secs:.0} of a round's {round_secs:.0} seconds");
+        if member == self.me {
+            return format!(
+                "The others wait for this peer for {wait}. Close other busy programs, or give it more threads."
+            );
+        }
+        let who = match Names::read(self.dir.path()).get(&member) {
+            Some(name) => format!("{} ({name})", member.short()),
+            None => member.short(),
+        };
+        format!("Everybody waits for {who} for {wait}: its computer or the line to it is slow.")
     }
 
     fn keep_training(&mut self, health: Diagnosis, troubles: Vec<Trouble>) -> (Diagnosis, Telling) {
