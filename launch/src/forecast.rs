@@ -2,6 +2,7 @@
 //! none fails.
 //!
 //! ```text
+//! a run   = start + rounds + audits + end
 //! a round = training + encoding + exchange + agreement + outer step
 //! ```
 //!
@@ -11,6 +12,7 @@
 
 pub mod advice;
 pub mod card;
+mod ends;
 pub mod expected;
 mod line;
 pub mod rounds;
@@ -42,9 +44,8 @@ const ENCODE_SECS: f64 = 4.0 / 1.1e9;
 const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 11e9;
 /// The same for a value of a dense contribution; an estimate.
 const DENSE_VALUE_SECS: f64 = 4e-9;
-/// Seconds from the last contribution to the decision, with 50 ms between peers, rounded up
-/// (`launch/lab/results/simulator.md`).
-const AGREE_SECS: f64 = 0.5;
+/// The seconds and the round trips that a round takes without training and with tiny contributions.
+const AGREEMENT: (f64, f64) = (0.16, 4.5);
 /// Bytes of a heartbeat without its three sets of members.
 const HEARTBEAT_BYTES: f64 = 162.0;
 /// Bytes that a voter receives about each other member in a round: its commit, its votes, and its part of the record.
@@ -79,7 +80,7 @@ pub struct Forecast {
     pub train_secs: f64,
     /// The part of `train_secs` that Muon takes; 0 if the user has measured the speed.
     pub muon_secs: f64,
-    /// The mean time for repeating the work of others. It comes on top of `round_secs`.
+    /// The mean time that a round loses to repeating the work of others. It comes on top of `round_secs`.
     pub audit_secs: f64,
     /// The outer learning rate of the first round.
     pub outer_lr: f64,
@@ -96,8 +97,13 @@ pub struct Forecast {
     pub round_tokens: u64,
     /// Rounds until the run or its schedule ends; `None` if neither does.
     pub rounds: Option<u64>,
-    /// The time for these rounds, and for their audits.
+    /// The time before the first round, with the download of a start model, and the time after the last one.
+    pub start_secs: f64,
+    pub end_secs: f64,
+    /// The whole time: start, rounds, audits and end.
     pub days: Option<f64>,
+    /// The time that one of the members' computers would take alone.
+    pub days_alone: Option<f64>,
     /// Text is not included.
     pub disk_bytes: u64,
     /// The bytes written to the disk in a day: by default, and with `--spare-disk`.
@@ -153,17 +159,25 @@ impl Forecast {
 
         let contribution_bytes = contribution_bytes(&codec)?;
         let exchange = Exchange::of(members, contribution_bytes, sums);
-        let exchange_secs = exchange.secs(machine.line);
+        let exchange_secs = exchange.secs(machine);
         let compute_secs = compute_secs(&codec, members, contribution_bytes, sums) / f64::from(machine.cores);
         let round_secs = train_secs + exchange_secs + compute_secs;
 
         let audits = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
+        let audit_secs = audit_secs(&config, members, machine, train_secs);
         // With slices, an auditor also fetches the contribution, and voters audit a sample of the sums.
         let audited = audit_bytes(plan, &codec)? + sums.map_or(0.0, |_| 2.0 * contribution_bytes as f64);
         let bytes = exchange.pieces + exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audited;
         let round_tokens = steps * members as u64 * plan.training.tokens_per_step();
         let to_come = plan.tokens_to_come().filter(|tokens| *tokens > 0);
         let rounds = to_come.map(|tokens| tokens.div_ceil(round_tokens));
+        let (start_secs, end_secs) = (
+            ends::start_secs(plan, members, machine),
+            ends::end_secs(members, machine),
+        );
+        let whole = |rounds: u64| start_secs + rounds as f64 * (round_secs + audit_secs) + end_secs;
+        let all_steps = to_come.map(|tokens| tokens.div_ceil(plan.training.tokens_per_step()));
+        let alone = |steps: u64| ends::start_secs(plan, 1, machine) + steps as f64 * step_secs;
         // A member keeps its own pieces and those that it sums for about as long as the sums.
         let kept = |(_, bytes)| bytes + (1 + SUMMERS as u64) * contribution_bytes;
         let all_bytes = sums.map_or(contribution_bytes.saturating_mul(members as u64), kept);
@@ -181,7 +195,7 @@ impl Forecast {
             text_bytes: round_tokens / members as u64 * token_bytes(plan.tokenizer.size(), false) as u64,
             train_secs,
             muon_secs: steps as f64 * machine.pace.muon_secs,
-            audit_secs: audits * train_secs,
+            audit_secs,
             outer_lr,
             exchange_secs,
             compute_secs,
@@ -190,7 +204,10 @@ impl Forecast {
             meets_deadline: members == 1 || round_secs <= longest_round_secs(&config.timing, all_bytes),
             round_tokens,
             rounds,
-            days: rounds.map(|rounds| rounds as f64 * (round_secs + audits * train_secs) / 86_400.0),
+            start_secs,
+            end_secs,
+            days: rounds.map(|rounds| whole(rounds) / 86_400.0),
+            days_alone: all_steps.map(|steps| alone(steps) / 86_400.0),
             disk_bytes: disk_with(&config, 0, all_bytes)?,
             daily_writes,
             spared_daily_writes,
@@ -213,6 +230,19 @@ fn steps(config: &RunConfig, batches: u64, members: usize, step_secs: f64) -> (u
     ];
     let (steps, limit) = limits.into_iter().min_by_key(|(steps, _)| *steps).unwrap_or(limits[0]);
     (steps.max(1), limit)
+}
+
+/// Returns the mean time that a round loses to audits. A replay on a CPU halves its member's speed, and the round waits for
+/// that member until the deadline.
+fn audit_secs(config: &RunConfig, members: usize, machine: &Machine, train_secs: f64) -> f64 {
+    let chance = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
+    let anybody = 1.0 - (1.0 - chance.min(1.0)).powi(members as i32);
+    let wait = train_secs.min(config.timing.train_secs - train_secs) * f64::from(machine.card.is_cpu());
+    (chance * train_secs).max(anybody * wait)
+}
+
+fn agree_secs(machine: &Machine) -> f64 {
+    AGREEMENT.0 + AGREEMENT.1 * machine.ping_ms / 1000.0
 }
 
 fn sparse_k(codec: &AnyCodec) -> Option<usize> {
@@ -295,17 +325,17 @@ impl Exchange {
     }
 
     /// The time until the round is decided. It is finite even if heartbeats fill the line.
-    fn secs(&self, line: Line) -> f64 {
-        let rate = line.slower_mbit() * 125_000.0;
+    fn secs(&self, machine: &Machine) -> f64 {
+        let (line, rate) = (machine.line, machine.line.slower_mbit() * 125_000.0);
         let summing = (self.pieces / line.up_mbit).max(self.summed / line.down_mbit) / 125_000.0;
         match self.bytes > 0.0 {
-            true => summing + self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + AGREE_SECS,
+            true => summing + self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + agree_secs(machine),
             false => 0.0,
         }
     }
 }
 
-/// Says in one line how long a run takes. `init`, `new` and `plan` all print this.
+/// Says in one line how long a run takes, and how long one member would take alone. `init`, `new` and `plan` all print this.
 ///
 /// # Errors
 /// See [`Forecast::of`].
@@ -331,8 +361,17 @@ pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
         None => machine.card.in_words(),
     };
     let (members, line) = (count(expected.members as u64, "member"), machine.line);
+    let compared = forecast.days.zip(forecast.days_alone);
+    let alone = match compared.filter(|_| expected.members > 1 && forecast.meets_deadline) {
+        Some((days, alone)) if alone <= days => format!(
+            " One such computer alone would finish sooner, in about {}: use `murmur train`, or plan a longer run.",
+            time(alone * 86_400.0)
+        ),
+        Some((_, alone)) => format!(" One such computer alone would take {}.", time(alone * 86_400.0)),
+        None => String::new(),
+    };
     Ok(format!(
-        "The run {end}. For {members} with {computer} and {line}, {length}."
+        "The run {end}. For {members} with {computer} and {line}, {length}.{alone}"
     ))
 }
 

@@ -2,6 +2,7 @@
 //! `launch/lab/results/recipes.md` says which of the rules were measured, and at which sizes.
 
 mod obstacles;
+mod speed;
 mod subject;
 mod wish;
 
@@ -11,6 +12,7 @@ use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
 use self::subject::Subject;
 pub use self::wish::{Length, Wish};
+use crate::device::threads;
 use crate::forecast::card::Card;
 use crate::forecast::rounds::{Rounds, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::MOST_EPOCHS;
@@ -62,7 +64,26 @@ impl Recipe {
             },
         };
         recipe.must_work()?;
-        Ok(recipe)
+        let is_guessed = wish.expected.card.is_none() && wish.expected.tokens_per_sec.is_none();
+        let is_slow = recipe.plan.graph().is_none() && recipe.plan.model.param_count() >= LARGE_MODEL;
+        match is_guessed && is_slow && recipe.card.is_cpu() {
+            true => Ok(recipe.for_this_computer()),
+            false => Ok(recipe),
+        }
+    }
+
+    /// Chooses the settings again, for members whose processor is as fast as this one. Keeps the guess if that fails.
+    fn for_this_computer(self) -> Self {
+        let measured = || {
+            let mut wish = self.wish.clone();
+            let threads = threads(None)?.min(wish.expected.cores as usize);
+            wish.expected.tokens_per_sec = Some(speed::measure(&self.plan, threads)?);
+            wish.expected.cores = threads as u32;
+            let recipe = Self::choose(&wish, &self.subject)?;
+            recipe.must_work().map(|()| recipe)
+        };
+        let measured = measured().inspect_err(|error| tracing::debug!("the speed stays a guess: {error:#}"));
+        measured.unwrap_or(self)
     }
 
     pub fn to_run_file(&self) -> String {

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
 use crate::forecast::card::{Card, CardMemory};
-use crate::forecast::expected::{speed, within};
+use crate::forecast::expected::{ping, speed, within};
 use crate::forecast::rounds::Sizing;
 use crate::forecast::text::{MOST_EPOCHS, is_remote, survey};
 use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
@@ -43,6 +43,9 @@ pub(super) struct MachineArgs {
     /// Each member's line in Mbit/s, down and up. One number holds for both. Units are possible: 1G/100M (bits), 12MB/s [default: 100/20].
     #[arg(long, value_name = "DOWN/UP")]
     line: Option<Line>,
+    /// The round trip between two members in milliseconds [default: 40].
+    #[arg(long, value_name = "MS", value_parser = ping)]
+    ping: Option<f64>,
     /// Tokens that one member trains in a second; `murmur train` prints the tokens and seconds of each round [default: an estimate for the card].
     #[arg(long, value_name = "TOKENS", value_parser = speed)]
     tokens_per_sec: Option<f64>,
@@ -60,6 +63,7 @@ impl MachineArgs {
             members: file.members,
             card: self.card.or(file.card),
             line: self.line.unwrap_or(file.line),
+            ping_ms: self.ping.unwrap_or(file.ping_ms),
             tokens_per_sec: self.tokens_per_sec.or(file.tokens_per_sec.filter(|_| is_same_card)),
             cores: self.cores.unwrap_or(file.cores),
         }
@@ -236,7 +240,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 23] {
+fn rows(of: &Forecast) -> [(&'static str, String, bool); 26] {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -285,6 +289,13 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 23] {
         ),
         ("rounds", or_none(of.rounds.map(thousands)), true),
         ("time until the end", or_none(end), true),
+        ("  before round 1", time(of.start_secs), false),
+        ("  after the last round", time(of.end_secs), false),
+        (
+            "one computer alone",
+            or_none(of.days_alone.map(|days| time(days * 86_400.0))),
+            false,
+        ),
         ("disk, without the text", Bytes(of.disk_bytes).to_string(), true),
         ("written to disk a day", Bytes(of.daily_writes).to_string(), true),
         ("  with --spare-disk", Bytes(of.spared_daily_writes).to_string(), true),

@@ -18,6 +18,8 @@ pub struct Expected {
     pub members: usize,
     pub card: Option<Card>,
     pub line: Line,
+    /// The round trip between two members.
+    pub ping_ms: f64,
     /// The speed of a member, if the user has measured it.
     pub tokens_per_sec: Option<f64>,
     pub cores: u32,
@@ -27,6 +29,7 @@ pub struct Expected {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Machine {
     pub line: Line,
+    pub ping_ms: f64,
     /// CPU cores, which encode and add contributions.
     pub cores: u32,
     pub tokens_per_sec: f64,
@@ -41,6 +44,7 @@ impl Expected {
         members: 4,
         card: None,
         line: Line::HOME,
+        ping_ms: 40.0,
         tokens_per_sec: None,
         cores: 8,
     };
@@ -65,9 +69,10 @@ impl Expected {
             "members" => self.members = within(text, 1, MAX_MEMBERS)?,
             "card" => self.card = Some(text.parse()?),
             "line" => self.line = text.parse()?,
+            "ping_ms" => self.ping_ms = ping(text)?,
             "tokens_per_sec" => self.tokens_per_sec = Some(speed(text)?),
             "cores" => self.cores = within(text, 1, 4096)?,
-            _ => return Err("the table has only members, card, line, tokens_per_sec and cores".to_owned()),
+            _ => return Err("the table has only members, card, line, ping_ms, tokens_per_sec and cores".to_owned()),
         }
         Ok(())
     }
@@ -78,7 +83,12 @@ impl Expected {
         file.add("plan.members", &self.members, "Only forecasts read this table.");
         file.add("plan.card", &self.card.map(|card| card.name), "Each member's card.");
         file.add("plan.line", &line, "Each member's Mbit/s, down and up.");
-        file.add("plan.tokens_per_sec", &self.tokens_per_sec, "As you measured.");
+        file.add("plan.ping_ms", &self.ping_ms, "The round trip between two members.");
+        file.add(
+            "plan.tokens_per_sec",
+            &self.tokens_per_sec,
+            "Each member's measured speed.",
+        );
         file.add("plan.cores", &self.cores, "They encode and add up the updates.");
     }
 
@@ -90,6 +100,7 @@ impl Expected {
         let estimate = two_digits(step as f64 / pace.step_secs(step));
         Machine {
             line: self.line,
+            ping_ms: self.ping_ms,
             cores: self.cores,
             tokens_per_sec: self.tokens_per_sec.unwrap_or(estimate),
             card,
@@ -101,6 +112,11 @@ impl Expected {
 /// Reads the tokens that a member trains in a second.
 pub fn speed(text: &str) -> Result<f64, String> {
     within(text, 0.01, 1e9).map_err(|why| format!("{why}; `murmur train RUN --rounds 3` measures it"))
+}
+
+/// Reads a round trip in milliseconds.
+pub fn ping(text: &str) -> Result<f64, String> {
+    within(text.trim().trim_end_matches("ms").trim(), 0.0, 5000.0).map_err(|why| format!("{why}, in milliseconds"))
 }
 
 /// Reads a number from `least` to `most`.

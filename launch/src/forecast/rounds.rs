@@ -329,7 +329,7 @@ impl<'a> Sizing<'a> {
     /// Takes the longest contribution, so that a run is no slower than planned.
     fn idle_secs(&self, codec: &AnyCodec, sums: Option<(usize, u64)>) -> f64 {
         let bytes = codec.max_total_bytes();
-        Exchange::of(self.members, bytes, sums).secs(self.machine.line)
+        Exchange::of(self.members, bytes, sums).secs(self.machine)
             + compute_secs(codec, self.members, bytes, sums) / f64::from(self.machine.cores)
     }
 }

@@ -19,6 +19,7 @@ fn load(text: &str, sets: &[&str]) -> (Variants, RunPlan) {
 fn machine(line: &str, tokens_per_sec: f64) -> Machine {
     Machine {
         line: line.parse().unwrap(),
+        ping_ms: 75.0,
         pace: Pace::measured(tokens_per_sec),
         cores: 8,
         tokens_per_sec,
@@ -71,12 +72,49 @@ fn steps_end_at_the_first_of_their_limits() {
 
 #[test]
 fn days_are_the_tokens_by_the_speed_of_all_plus_waiting_and_audits() {
-    let (forecast, ..) = advised(LARGE, &[], 4, machine("100/20", 3000.0));
+    let card = Card::USUAL;
+    let (forecast, ..) = advised(
+        LARGE,
+        &[],
+        4,
+        Machine {
+            card,
+            ..machine("100/20", 3000.0)
+        },
+    );
     let training = 20e9 / (4.0 * 3000.0) / 86_400.0;
     let expected = training * (1.0 / forecast.training_share + 0.1);
     assert!((forecast.days.unwrap() / expected - 1.0).abs() < 1e-3, "{forecast:?}");
     let endless = advised("training.schedule.shape = 'constant'", &[], 4, machine("20", 3000.0));
     assert_eq!((endless.0.rounds, endless.0.days), (None, None));
+}
+
+#[test]
+fn the_whole_time_has_the_download_the_round_trips_and_the_end() {
+    let (_, mut plan) = load("model = '135m'", &["training.schedule.total_tokens=100k"]);
+    let secs = |plan: &RunPlan, members, ping_ms| {
+        let machine = Machine {
+            ping_ms,
+            ..machine("100/20", 300.0)
+        };
+        let forecast = Forecast::of(plan, members, &machine).unwrap();
+        (86_400.0 * forecast.days.unwrap(), forecast)
+    };
+    let ((near, forecast), (far, _)) = (secs(&plan, 2, 0.0), secs(&plan, 2, 1000.0));
+    let rounds = forecast.rounds.unwrap() as f64;
+    assert!(far - near > 4.5 * (rounds + 1.0), "{near}, {far}, {forecast:?}");
+    assert!(
+        forecast.audit_secs > 0.15 * forecast.train_secs,
+        "a round waits for either auditor"
+    );
+    let alone = 86_400.0 * forecast.days_alone.unwrap();
+    assert!((330.0..340.0).contains(&alone), "{alone}");
+
+    plan.from = Some("absent".into());
+    let bits = 16.0 * plan.architecture().param_count() as f64;
+    let download = secs(&plan, 2, 0.0).0 - near;
+    assert!((1.0..1.2).contains(&(download / (bits / 20e6))), "{download}");
+    assert!(secs(&plan, 1, 0.0).1.start_secs < 10.0, "the founder has the model");
 }
 
 #[test]
@@ -243,6 +281,9 @@ fn the_length_is_told_for_the_members_of_the_run_file() {
             &["plan.members=0"],
             "plan.members = 0: expected a number from 1 to 1024",
         ),
+        (&[], "One such computer alone would take"),
+        (&["plan.card=h100", "plan.ping_ms=300ms"], "alone would finish sooner"),
+        (&["plan.ping_ms=-1"], "in milliseconds"),
         (&["plan.cores=1.5"], "1 to 4096"),
         (&["plan.tokens_per_sec=nan"], "measures it"),
         (&["plan.card=voodoo"], "rtx4090"),
