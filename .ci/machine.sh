@@ -20,6 +20,7 @@ has_nccl() { compgen -G "$link/lib/libnccl.so*" >/dev/null || [[ "$(PATH="$PATH:
 obstacle() {
   case "$1" in
     "needs netns") can_make_networks || echo "needs root, iproute2 and the right to make network namespaces" ;;
+    "needs tun") { : <>/dev/net/tun; } 2>/dev/null || echo "needs /dev/net/tun" ;;
     "needs nft") can_filter_packets || echo "needs root and nftables; apt install nftables" ;;
     "needs mount") can_mount || echo "needs root and the right to mount a file system" ;;
     "needs bindfs") can_bindfs || echo "needs root, /dev/fuse and bindfs; apt install bindfs" ;;

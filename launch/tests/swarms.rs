@@ -6,6 +6,7 @@ mod end;
 mod guest;
 mod hardships;
 mod internet;
+mod journey;
 mod large_model;
 mod meet;
 mod out_of_reach;
