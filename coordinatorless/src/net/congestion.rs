@@ -37,12 +37,15 @@ const SHALLOW: (u32, Duration) = (6, Duration::from_millis(2));
 const PERIOD: Duration = Duration::from_secs(5);
 /// A router counts as one with a short queue for this many periods after heavy loss.
 const SHALLOW_PERIODS: u128 = 4;
-/// The first window, as in RFC 9002, and the smallest one, in packets.
+/// The first window and the smallest one in packets, as in RFC 9002.
 const FIRST_PACKETS: f64 = 10.0;
-const FEWEST_PACKETS: f64 = 6.0;
+const FEWEST_PACKETS: f64 = 2.0;
+/// A queue without loss leaves the window this many packets, since it may be another program's.
+const FEWEST_WITHOUT_LOSS: f64 = 6.0;
 /// The largest window in bytes. No receiver accepts more.
 const LARGEST: f64 = (16 << 20) as f64;
-/// Loss is heavy if a round trip loses this share of its bytes, and at least this many packets.
+/// Loss is heavy if it takes this share of a round trip's bytes, and at least this many packets. Round trips with few
+/// packets count together.
 const HEAVY_SHARE: f64 = 0.05;
 const HEAVY_PACKETS: f64 = 4.0;
 /// The share of the window that is left after heavy loss, as in Cubic.
@@ -86,6 +89,8 @@ struct Window {
     /// What replaces [`SHORT_QUEUE`] in a router with a short queue, and the last period in which it does.
     shallow: Option<(Duration, u128)>,
     trip: Trip,
+    /// The bytes that were sent and lost in the last round trips, while they are too few to show that loss is light.
+    sample: (f64, f64),
     /// The share of the last round trip that packets spent outside of queues.
     unqueued: f64,
     /// The number of round trips that are not judged, because their packets were sent with another window.
@@ -132,6 +137,7 @@ impl Window {
             shortest: [Duration::MAX; 2],
             shallow: None,
             trip: Trip::new(now),
+            sample: (0.0, 0.0),
             unqueued: 1.0,
             unjudged: 0,
             draining: None,
@@ -169,7 +175,7 @@ impl Window {
         self.shallow = self.shallow.filter(|(_, last)| period <= *last);
         // A window that still doubles has caused no queue.
         if self.growth < 1.0 {
-            (self.draining, self.unjudged) = (Some(self.bytes * self.unqueued * WHILE_DRAINING), 3);
+            (self.draining, self.unjudged) = (Some(self.without_loss(self.unqueued * WHILE_DRAINING)), 3);
         }
     }
 
@@ -181,11 +187,18 @@ impl Window {
         queue < self.shallow.map_or(SHORT_QUEUE, |(short, _)| short)
     }
 
+    fn loses_heavily(&mut self, trip: &Trip) -> bool {
+        let (sent, lost) = (self.sample.0 + trip.delivered + trip.lost, self.sample.1 + trip.lost);
+        let (by_share, least) = (HEAVY_SHARE * sent, HEAVY_PACKETS * self.packet);
+        let is_open = by_share < least && lost < least;
+        self.sample = if is_open { (sent, lost) } else { (0.0, 0.0) };
+        lost >= by_share.max(least)
+    }
+
     fn judge(&mut self, trip: &Trip) {
         let queue = self.queue(trip.shortest);
         self.unqueued = 1.0 - queue.div_duration_f64(trip.shortest.max(Duration::from_micros(1)));
-        let heavy = (HEAVY_SHARE * (trip.delivered + trip.lost)).max(HEAVY_PACKETS * self.packet);
-        if trip.lost >= heavy || trip.is_marked {
+        if self.loses_heavily(trip) || trip.is_marked {
             let depth = self.queue(trip.longest);
             let short = (depth / SHALLOW.0).max(SHALLOW.1);
             self.shallow = (depth < LONG_QUEUE).then_some((short, self.period + SHALLOW_PERIODS));
@@ -193,12 +206,19 @@ impl Window {
         } else if !trip.is_busy {
         } else if self.counts_as_none(queue) {
             self.growth = (2.0 * self.growth).min(1.0);
-        } else if trip.lost > 0.0 || queue > LONG_QUEUE {
+        } else if trip.lost > 0.0 {
             self.shrink(self.unqueued.min(self.shallow.map_or(1.0, |_| AFTER_LOSS)));
+        } else if queue > LONG_QUEUE {
+            self.shrink(self.without_loss(self.unqueued) / self.bytes);
         } else {
             self.growth = FIRST_GROWTH;
             self.resize(self.bytes + self.packet);
         }
+    }
+
+    /// Returns this share of the window, but no less than [`FEWEST_WITHOUT_LOSS`] allows.
+    fn without_loss(&self, share: f64) -> f64 {
+        (self.bytes * share).max(self.bytes.min(FEWEST_WITHOUT_LOSS * self.packet))
     }
 
     /// Shrinks the window to this share, but at most by half: a single pause of the receiver looks like a queue.
@@ -217,11 +237,13 @@ impl Controller for Window {
         self.on_delivered(now, sent, bytes, !app_limited);
     }
 
-    fn on_congestion_event(&mut self, now: Instant, _: Instant, is_outage: bool, is_ecn: bool, lost: u64, _: u64) {
+    fn on_congestion_event(&mut self, _: Instant, _: Instant, is_outage: bool, is_ecn: bool, lost: u64, _: u64) {
         self.trip.lost += lost as f64;
         self.trip.is_marked |= is_ecn;
         if is_outage {
-            *self = Self::new(self.epoch, now, self.packet as u16);
+            // The window begins again as in slow start.
+            self.resize(0.0);
+            (self.growth, self.trip.lost, self.draining) = (1.0, 0.0, None);
         }
     }
 

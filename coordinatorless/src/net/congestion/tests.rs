@@ -26,7 +26,7 @@ const HOME: Line = Line {
 };
 
 enum Control {
-    Murmur(Window),
+    Murmur(Box<Window>),
     /// TCP with Reno's growth and Cubic's reaction to loss. `since` is the time of that reaction.
     Tcp {
         packets: f64,
@@ -52,11 +52,17 @@ struct Outcome {
     overflow_share: f64,
 }
 
-/// Simulates Murmur's flows, which begin three seconds apart, and one of TCP if `has_tcp`.
+/// Simulates Murmur's flows, which begin one after the other within six seconds, and one of TCP if `has_tcp`.
 fn send(line: Line, flows: u64, has_tcp: bool) -> Outcome {
     let epoch = Instant::now();
     let at = |ms| epoch + Duration::from_millis(ms);
-    let murmur = (0..flows).map(|n| (Control::Murmur(Window::new(epoch, at(3000 * n), PACKET)), 3000 * n));
+    let apart = 6000 / flows;
+    let murmur = (0..flows).map(|n| {
+        (
+            Control::Murmur(Window::new(epoch, at(apart * n), PACKET).into()),
+            apart * n,
+        )
+    });
     let (packets, since) = (10.0, None);
     let all = murmur.chain(has_tcp.then_some((Control::Tcp { packets, since }, 0)));
     let flow = |(control, begins_ms)| Flow {
@@ -172,6 +178,13 @@ fn a_router_without_a_queue_is_not_flooded() {
     let outcome = send(Line { queue_ms: 5.0, ..HOME }, 1, false);
     assert!(outcome.overflow_share < 0.08, "{}", outcome.overflow_share);
     assert!(outcome.shares[0] > 0.7, "{:?}", outcome.shares);
+}
+
+#[test]
+fn thirty_uploads_do_not_flood_the_router() {
+    let outcome = send(HOME, 30, false);
+    assert!(outcome.overflow_share < 0.06, "{}", outcome.overflow_share);
+    assert!(outcome.shares.iter().sum::<f64>() > 0.95, "{:?}", outcome.shares);
 }
 
 #[test]
