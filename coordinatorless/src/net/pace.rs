@@ -76,6 +76,12 @@ mod tests {
         None
     }
 
+    #[test]
+    fn drops_do_not_keep_the_pace() {
+        let keeps = |bytes, secs| keeps_pace(bytes, Duration::from_secs(secs));
+        assert!(keeps(130_000, 30) && !keeps(16_384, 15) && !keeps(0, 0));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_transfer_ends_only_when_it_stops_or_drips() {
         assert_eq!(ends_after(vec![(10, 50_000); 1000]).await, None, "slow, with pauses");

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
-use super::opener::{Asked, Opened, Opener, request_time};
+use super::opener::{Asked, Opened, Opener, Unopened, request_time};
 use super::retry::{FIRST_PAUSE, RetryDecision, RetryState};
 use crate::chain::ChainState;
 use crate::chain::audits::{AuditTask, leaf_seed};
@@ -82,8 +82,8 @@ pub(in crate::node) struct OpenAudit {
     asked: Asked,
     /// The input of the replay. It is dropped while the member is offline, since a model takes much memory.
     input: Option<ReplayInput>,
-    /// The outcome of the last request. The error is the number of bytes that it brought.
-    answer: Result<Opened, u64>,
+    /// The outcome of the last request.
+    answer: Result<Opened, Unopened>,
     retry: RetryState,
 }
 
@@ -203,7 +203,7 @@ impl Audits {
                 providers,
             },
             input: None,
-            answer: Err(0),
+            answer: Err(Unopened::Silent),
         });
         let (basis, opener) = (
             basis(context, &audit.asked.task),
@@ -266,9 +266,9 @@ impl Audits {
         is_ready: IsReady<'_>,
         mut audit: Box<OpenAudit>,
     ) -> Next<AuditOutcome> {
-        let opened = match std::mem::replace(&mut audit.answer, Err(0)) {
+        let opened = match std::mem::replace(&mut audit.answer, Err(Unopened::Silent)) {
             Ok(opened) => opened,
-            Err(arrived) => return self.on_not_opened(context, chain, is_ready, audit, arrived),
+            Err(why) => return self.on_not_opened(context, chain, is_ready, audit, why),
         };
         let Some(found) = audit.input.take() else {
             let basis = basis(context, &audit.asked.task);
@@ -289,14 +289,13 @@ impl Audits {
     }
 
     /// Decides about a member that did not open its accumulators: asks again, accuses the member, or drops the audit.
-    /// `arrived` is the number of bytes that the last request brought.
     fn on_not_opened(
         &self,
         context: &Context,
         chain: &ChainState,
         is_ready: IsReady<'_>,
         mut audit: Box<OpenAudit>,
-        arrived: u64,
+        why: Unopened,
     ) -> Next<AuditOutcome> {
         let (member, slot) = (
             audit.asked.task.contribution.member,
@@ -315,7 +314,9 @@ impl Audits {
             Instant::now(),
         );
         audit.retry.failed(able);
-        audit.retry.received(arrived, now);
+        if why == Unopened::Slow {
+            audit.retry.was_sending(now);
+        }
         let bound = chain
             .has_open_rules()
             .then(|| request_time(&context.net, &audit.asked.task));
@@ -339,7 +340,7 @@ impl Audits {
                 slot.round
             )),
             RetryDecision::TooSlow => Next::warn(format!(
-                "the line to {} was too slow for an audit of its round {}. Nobody is accused, and its work is paid",
+                "the line to {} was too slow for an audit of its round {}. This peer drops the audit, and accuses nobody",
                 member.short(),
                 slot.round
             )),

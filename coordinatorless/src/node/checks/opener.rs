@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -13,7 +13,7 @@ use super::retry::opening_timeout;
 use crate::chain::audits::AuditTask;
 use crate::chain::trace_proof::OpeningWindow;
 use crate::config::scale::Slicing;
-use crate::net::Net;
+use crate::net::{Net, keeps_pace};
 use crate::node::context::{Context, on_disk};
 use crate::node::exchange::fetch::transfer_timeout;
 use crate::node::slices::pieces::Pieces;
@@ -40,7 +40,16 @@ pub(super) struct Opened {
     pub pieces: Option<Vec<Bytes>>,
 }
 
-/// Returns how long one request for the accumulators may take.
+/// Why a request has not brought the whole opening.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unopened {
+    /// It kept arriving until the request's time was over.
+    Slow,
+    /// Nothing arrived, or only drops.
+    Silent,
+}
+
+/// Returns how long one request for an accumulator may take.
 pub(super) fn request_time(net: &Net, task: &AuditTask) -> Duration {
     opening_timeout(net.members().len()) * if task.draw > 0 { 4 } else { 1 }
 }
@@ -74,21 +83,26 @@ impl Opener {
         }
     }
 
-    /// Asks the member once to open its accumulators, after a pause. The error is the number of bytes that have arrived
-    /// meanwhile.
-    pub async fn open(self, asked: &Asked, pause: Duration) -> Result<Opened, u64> {
-        let before = self.held(&asked.task).await;
-        match self.ask_in_window(asked, pause).await {
-            Some(opened) => Ok(opened),
-            None => Err(self.held(&asked.task).await.saturating_sub(before)),
+    /// Asks the member once to open its accumulators, after a pause.
+    pub async fn open(self, asked: &Asked, pause: Duration) -> Result<Opened, Unopened> {
+        let (before, began) = (self.held(&asked.task).await, Instant::now());
+        if let Some(opened) = self.ask_in_window(asked, pause).await {
+            return Ok(opened);
+        }
+        let time = began.elapsed().saturating_sub(pause);
+        match keeps_pace(self.held(&asked.task).await.saturating_sub(before), time) {
+            true => Err(Unopened::Slow),
+            false => Err(Unopened::Silent),
         }
     }
 
-    /// Returns how many bytes this peer has of the blobs that may belong to the opening.
+    /// Returns how many bytes of the opening this peer has.
     async fn held(&self, task: &AuditTask) -> u64 {
         let commit = &task.contribution.commit;
-        let mut blobs = self.pieces.kept_for(commit.slot.round);
-        blobs.extend([commit.accumulator_before, commit.accumulator_after]);
+        let mut blobs = vec![commit.accumulator_before, commit.accumulator_after];
+        if let Some(slicing) = self.slicing {
+            blobs.extend(self.pieces.listed(commit, slicing).await.unwrap_or_default());
+        }
         let each = blobs.into_iter().map(|hash| self.net.held(hash));
         join_all(each).await.into_iter().sum()
     }
@@ -140,10 +154,12 @@ impl Opener {
         let leaves = self.shape.opened_leaves(&asked.task.leaf_seed).filter(|_| self.by_leaf);
         let ranges = leaves.map(|leaves| leaf_ranges(&leaves, self.shape.bytes()));
         let fetch = |root| self.fetch(root, ranges.as_deref(), &asked.providers, timeout);
-        let (before, after) = tokio::join!(fetch(commit.accumulator_before), fetch(commit.accumulator_after));
+        // A cheat hides the later accumulator. The earlier one comes second, so that its bytes do not pass for progress.
+        let after = fetch(commit.accumulator_after).await?;
+        let before = fetch(commit.accumulator_before).await?;
         Some(match ranges {
-            Some(_) => AccumulatorOpening::Leaves(before?, after?),
-            None => AccumulatorOpening::Whole(before?, after?),
+            Some(_) => AccumulatorOpening::Leaves(before, after),
+            None => AccumulatorOpening::Whole(before, after),
         })
     }
 

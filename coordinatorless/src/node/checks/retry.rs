@@ -16,13 +16,14 @@
 use std::time::{Duration, Instant};
 
 use crate::chain::trace_proof::{MAX_UNANSWERED, OpeningWindow};
-use crate::net::keeps_pace;
 use crate::types::Round;
 
 /// The least time after which an auditor looks how much of an opening has arrived, and asks for the rest.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 /// In an open run, an opening may take this many requests of [`opening_timeout`] each.
 const SLOW_REQUESTS: u32 = 3;
+/// A friend's opening has stopped if nothing of it has arrived for this long. A transfer may pause for half of it.
+const STOPPED: Duration = Duration::from_secs(30);
 /// How long a silent member can still answer before it is accused.
 const GRACE: Duration = Duration::from_secs(10);
 /// Pause after each of the first requests, since rounds may be short.
@@ -54,8 +55,10 @@ pub(in crate::node) struct RetryState {
     unanswered: u32,
     /// The time of the first request that `unanswered` counts.
     unanswered_since: Instant,
-    /// The beginning of the first request during which the opening kept arriving, and the end of the last one.
-    sending: Option<(Instant, Instant)>,
+    /// The time of the first of the last requests that the member was able to answer.
+    able_since: Option<Instant>,
+    /// The end of the last request during which the opening kept arriving.
+    sent_at: Option<Instant>,
 }
 
 /// The next step after a member did not open its accumulators.
@@ -80,7 +83,8 @@ impl RetryState {
             requests: 0,
             unanswered: 0,
             unanswered_since: now,
-            sending: None,
+            able_since: None,
+            sent_at: None,
         }
     }
 
@@ -106,19 +110,17 @@ impl RetryState {
             self.unanswered_since = self.requested_at;
         }
         self.unanswered = if able { self.unanswered.saturating_add(1) } else { 0 };
+        self.able_since = able.then(|| self.able_since.unwrap_or(self.requested_at));
     }
 
-    /// Notes that the last request, which has failed, brought this many bytes of the opening until `now`.
-    pub fn received(&mut self, bytes: u64, now: Instant) {
-        if keeps_pace(bytes, now.saturating_duration_since(self.requested_at)) {
-            let since = self.sending.map_or(self.requested_at, |(since, _)| since);
-            (self.sending, self.unanswered) = (Some((since, now)), 0);
-        }
+    /// Notes that the opening kept arriving during the request that has just failed.
+    pub fn was_sending(&mut self, now: Instant) {
+        (self.sent_at, self.unanswered) = (Some(now), 0);
     }
 
     /// The pause before the next request.
     pub fn pause(&self) -> Duration {
-        match self.unanswered > 0 {
+        match self.able_since.is_some() {
             true if self.requests <= FIRST_REQUESTS => FIRST_PAUSE,
             true => PAUSE,
             false => OFFLINE_PAUSE,
@@ -139,15 +141,21 @@ impl RetryState {
         window: &OpeningWindow,
         bound: Option<Duration>,
     ) -> RetryDecision {
-        if let Some((since, _)) = self.sending.filter(|(_, last)| now - *last < GRACE) {
-            let had_a_round = record > self.record.next();
-            let drips = |bound: Duration| had_a_round && now - since >= SLOW_REQUESTS * bound;
-            match (record < window.end, bound) {
-                (true, Some(bound)) if drips(bound) => return RetryDecision::Accuse,
-                (true, _) => return RetryDecision::Ask(FIRST_PAUSE),
-                (false, None) => return RetryDecision::TooSlow,
-                (false, Some(_)) => {}
+        let drips = |bound: Duration| {
+            record > self.record.next()
+                && self
+                    .able_since
+                    .is_some_and(|since| now - since >= SLOW_REQUESTS * bound)
+        };
+        match (self.sent_at, bound) {
+            (Some(_), Some(bound)) if drips(bound) => return RetryDecision::Accuse,
+            (Some(last), None) if !self.has_refused() || now - last < STOPPED => {
+                return match record < window.end {
+                    true => RetryDecision::Ask(self.pause()),
+                    false => RetryDecision::TooSlow,
+                };
             }
+            _ => {}
         }
         let late = now - self.unanswered_since >= GRACE || record >= window.half;
         match self.has_refused() && late {
@@ -183,15 +191,17 @@ mod tests {
         retry.decide(now, Round(record), &WINDOW, None)
     }
 
-    /// Returns the decision after requests of an online member that each took these seconds, and brought these bytes.
-    fn after_sending(requests: &[(u64, u64)], record: u64, is_open: bool) -> RetryDecision {
+    /// Returns the decision after requests to an online member. Each has its seconds, and whether the opening kept arriving.
+    fn after_sending(requests: &[(u64, bool)], record: u64, is_open: bool) -> RetryDecision {
         let mut now = Instant::now();
         let mut retry = RetryState::new(now, Round(10));
-        for (secs, bytes) in requests {
+        for (secs, was_sending) in requests {
             retry.ask_at(now);
             now += Duration::from_secs(*secs);
             retry.failed(true);
-            retry.received(*bytes, now);
+            if *was_sending {
+                retry.was_sending(now);
+            }
         }
         retry.decide(now, Round(record), &WINDOW, is_open.then_some(OPENING_TIMEOUT))
     }
@@ -218,45 +228,29 @@ mod tests {
 
     #[test]
     fn a_friend_whose_opening_keeps_arriving_is_never_accused() {
-        let slow = [(30, 200_000); 12];
-        assert_eq!(after_sending(&slow, 15, false), Ask(FIRST_PAUSE));
-        assert_eq!(after_sending(&slow, 16, false), TooSlow);
-        let hiccup = [&slow[..], &[(2, 0)]].concat();
-        assert_eq!(
-            after_sending(&hiccup, 16, false),
-            TooSlow,
-            "the last request was cut short"
-        );
-        let stopped = [&slow[..], &[(15, 0); 3]].concat();
-        assert_eq!(after_sending(&stopped[..14], 11, false), Ask(PAUSE));
-        assert_eq!(after_sending(&stopped, 11, false), Accuse);
-        assert_eq!(
-            after_sending(&[(15, 16_384); 3], 11, false),
-            Accuse,
-            "a drip is no progress"
-        );
+        let then = |more: &[_], record| after_sending(&[&[(30, true); 12], more].concat(), record, false);
+        assert_eq!(then(&[], 15), Ask(FIRST_PAUSE));
+        assert_eq!(then(&[], 16), TooSlow);
+        assert_eq!(then(&[(15, false); 2], 16), TooSlow, "its line has paused");
+        assert_eq!(then(&[(4, false); 3], 15), Ask(PAUSE), "three dials have failed");
+        assert_eq!(then(&[(15, false); 3], 11), Accuse, "it has stopped");
     }
 
     #[test]
     fn an_open_run_bounds_the_time_of_an_opening() {
-        let slow = [(30, 200_000); 3];
-        assert_eq!(after_sending(&slow[..2], 12, true), Ask(FIRST_PAUSE));
+        let (slow, open) = ([(30, true); 3], |requests: &[_], record| {
+            after_sending(requests, record, true)
+        });
+        assert_eq!(open(&slow[..2], 12), Ask(FIRST_PAUSE));
+        assert_eq!(open(&slow, 11), Ask(FIRST_PAUSE), "no whole round has passed");
+        assert_eq!(open(&slow, 12), Accuse);
+        assert_eq!(open(&[(1, true); 90], 12), Accuse, "short requests buy no time");
         assert_eq!(
-            after_sending(&slow, 11, true),
-            Ask(FIRST_PAUSE),
-            "no whole round has passed"
-        );
-        assert_eq!(after_sending(&slow, 12, true), Accuse);
-        assert_eq!(
-            after_sending(&[(1, 16_384); 90], 12, true),
+            open(&[(30, false), (30, true), (30, false)], 12),
             Accuse,
-            "short requests buy no time"
+            "nor do pauses"
         );
-        assert_eq!(
-            after_sending(&slow[..1], 16, true),
-            Accuse,
-            "the time for a verdict is over"
-        );
+        assert_eq!(open(&slow[..1], 16), Accuse, "the time for a verdict is over");
     }
 
     #[test]

@@ -104,7 +104,10 @@ impl SpeedTests {
                 };
                 let timeout = member_timeout(net.members().len()) / if provider == member { 1 } else { PROVIDER_SHARE };
                 failed.extend(Some(provider).filter(|id| *id != member));
-                let Ok(Response::Speed(opening)) = net.request(provider, request, timeout).await else {
+                // Only the tested member may take longer while its opening arrives, or false holders could delay a test.
+                let limit = if provider == member { Duration::MAX } else { timeout };
+                let answer = tokio::time::timeout(limit, net.request(provider, request, timeout)).await;
+                let Ok(Ok(Response::Speed(opening))) = answer else {
                     continue;
                 };
                 let (test, check, opening) = (test.clone(), check.clone(), Bytes::from(opening));

@@ -74,10 +74,6 @@ impl Pieces {
         lock(&self.kept).values().flatten().copied().collect()
     }
 
-    pub fn kept_for(&self, round: Round) -> Vec<Hash> {
-        lock(&self.kept).get(&round).into_iter().flatten().copied().collect()
-    }
-
     /// Writes the list of kept blobs, so that they outlast a restart. Waits for the disk.
     pub fn save(&self) -> Result<(), StoreError> {
         let _turn = lock(&self.writing);
@@ -112,6 +108,11 @@ impl Pieces {
         let index = self.blob(commit.slot.round, hash, limit, one.member, others).await?;
         let hashes = in_index(&index, slicing.count).ok_or(Lack::BadIndex)?;
         Ok((index, hashes))
+    }
+
+    /// Returns the hashes of a contribution's pieces, if this peer has its index.
+    pub async fn listed(&self, commit: &Commit, slicing: Slicing) -> Option<Vec<Hash>> {
+        in_index(&self.net.get(*commit.shards.first()?).await.ok()??, slicing.count)
     }
 
     /// Returns a contribution's piece of one slice. Asks its author first.
