@@ -2,7 +2,8 @@
 //!
 //! Several peers, each a process, train one model on real text. After a third of the rounds, the demo kills one of them
 //! (SIGKILL) and restarts it some rounds later. After half of the rounds, a new peer joins with a ticket. The final report
-//! comes from the files of the peers: their event logs ([`summary`]), ledgers and models.
+//! comes from the files of the peers: their event logs ([`summary`]), ledgers and models. It ends with the table of
+//! `murmur payout`.
 
 pub mod cheat;
 pub mod losses;
@@ -86,6 +87,7 @@ pub fn run(args: &DemoArgs) -> Result<()> {
         return open::run(&args.swarm, &progress, args.json);
     }
     let mut swarm = swarm::prepare(&tuning::tuned(&args.swarm, args.script.rounds)?, &progress)?;
+    tuning::vest_early(&args.swarm, &mut swarm)?;
     let outcome = script::run(&args.script, &mut swarm, &progress);
     let stubborn = swarm::stop(&mut swarm.peers, script::PATIENCE);
     for id in &stubborn {
@@ -102,5 +104,11 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     if !report.ok {
         bail!("the demo did not show what it should: {}", report.faults.join("; "));
     }
+    progress.head("\nTry next");
+    progress.line(match swarm.cheats.is_empty() {
+        true => "  murmur demo --cheat skip    One peer claims false work, and the others catch it.",
+        false => "  murmur demo --open          Strangers get into a public run, and cheats among them do not last.",
+    });
+    progress.line("  murmur new small            Starts a run of your own, and prints a ticket for your friends.");
     Ok(())
 }

@@ -1,14 +1,16 @@
 //! The final report of the demo, from the files of its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use coordinatorless::types::{Hash, PeerId};
 use observer::commands::ledger::{self, Verified};
 use observer::events::{self, Entry, Event, EventLog, Line};
-use observer::output::{Bytes, Progress, thousands};
+use observer::output::{Progress, count, thousands};
 use observer::peer_dir::PeerDir;
 use serde::Serialize;
+use serde_json::Value;
 use tch::Device;
 use trainer::eval::HeldOut;
 use trainer::generate::GenerateOptions;
@@ -16,7 +18,7 @@ use trainer::generate::GenerateOptions;
 use super::cheat::Cheat;
 use super::losses::draw_losses;
 use super::script::{Kill, ScriptArgs};
-use super::summary::{Caught, Figures, PeerFigures, proven};
+use super::summary::{Caught, Figures, PeerFigures, matches, proven};
 use super::swarm::Swarm;
 use crate::commands::generate::Speaker;
 use crate::peer_files::dataset;
@@ -40,6 +42,10 @@ pub struct Report {
     rejoined: Vec<PeerId>,
     joined: Vec<PeerId>,
     roots_equal: bool,
+    /// The number of audits that have matched, for each member that has any.
+    audits_matched: BTreeMap<PeerId, u64>,
+    /// The output of `murmur payout --json`.
+    payout: Value,
     /// Path of the plot of the losses.
     plot: String,
     dir: String,
@@ -106,9 +112,18 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
     let cheats: Option<BTreeSet<PeerId>> = (!swarm.cheats.is_empty()).then(|| swarm.cheats.keys().copied().collect());
     let proven = proven(&figures, &logs);
     let faults = faults(args, &swarm.cheats, &figures, &verified, &proven);
-    print_report(progress, &figures, &verified, val_loss, &sample);
-    let plot = draw_losses(&figures, &swarm.folder)?;
-    progress.line(&format!("  plot      {}", plot.display()));
+    let (plot, audits_matched) = (draw_losses(&figures, &swarm.folder)?, matches(&logs));
+    print_model(progress, &figures, val_loss, &sample, &plot);
+    print_work(progress, &figures, &verified, &audits_matched);
+    progress.head("\nEach member's share, by `murmur payout`");
+    progress.line(source.ask(&["payout"])?.trim_end());
+    let payout: Value = serde_json::from_str(&source.ask(&["payout", "--json"])?)?;
+    if payout["points"] != 0 {
+        progress.line(&format!(
+            "The points of the last {} are not final yet, because an audit could still find that work false.",
+            count(swarm.config.rewards.vesting_rounds, "round")
+        ));
+    }
     let losses = figures.losses();
     Ok(Report {
         ok: faults.is_empty(),
@@ -122,6 +137,8 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
         rejoined: figures.rejoined.clone(),
         joined: figures.joined.clone(),
         roots_equal: figures.roots_equal(),
+        audits_matched,
+        payout,
         plot: plot.to_string_lossy().into_owned(),
         dir: swarm.folder.to_string_lossy().into_owned(),
         sample,
@@ -232,45 +249,50 @@ fn faults(
     faults
 }
 
-fn print_report(
-    progress: &Progress,
-    figures: &Figures,
-    verified: &[(PeerId, Result<Verified>)],
-    val_loss: f64,
-    sample: &str,
-) {
-    let ledger = verified.iter().find_map(|(_, verified)| verified.as_ref().ok());
-    progress.head("\nContributions");
-    progress.line("  peer        rounds counted      tokens    points       sent  training  last root");
-    for peer in &figures.peers {
-        let points = ledger.map_or(0, |ledger| ledger.points_of(&peer.id));
-        progress.line(&format!(
-            "  {}  {:>14}  {:>10}  {:>8}  {:>9}  {:>7.0}%  {}",
-            peer.id.short(),
-            peer.counted,
-            thousands(peer.tokens),
-            thousands(points),
-            Bytes(peer.bytes_sent).to_string(),
-            100.0 * peer.utilisation,
-            peer.model_root.short()
-        ));
-    }
-    let whole = verified.iter().filter(|(_, verified)| verified.is_ok()).count();
-    progress.line(&format!(
-        "  {whole} of {} peers have correct records from the first round to the last.",
-        verified.len()
+fn print_model(progress: &Progress, figures: &Figures, val_loss: f64, sample: &str, plot: &Path) {
+    progress.head(&format!(
+        "\nThe model writes, after {:.0} s of training",
+        figures.seconds
     ));
-    if figures.roots_equal() {
-        progress.line("  All peers had the same model after every round, bit for bit.");
-    }
-    progress.head("\nA text by the model");
-    progress.line(&format!("KING.{}", observer::plain::for_terminal(sample)));
-    progress.head("\nLoss in nats per token (lower is better)");
+    progress.line(&format!("KING.{}", observer::plain::for_terminal(sample.trim_end())));
+    progress.head("\nLoss (lower is better)");
     let losses: Vec<f64> = figures.losses().into_iter().map(|(_, loss)| loss).collect();
     if let (Some(first), Some(last)) = (losses.first(), losses.last()) {
         progress.line(&format!("  training  {first:.4} {} {last:.4}", sparkline(&losses)));
     }
-    progress.line(&format!("  held out  {val_loss:.4} after {:.0} s", figures.seconds));
+    progress.line(&format!(
+        "  held out  {val_loss:.4} on text that no peer has trained on"
+    ));
+    progress.line(&format!("  plot      {}", plot.display()));
+}
+
+fn print_work(
+    progress: &Progress,
+    figures: &Figures,
+    verified: &[(PeerId, Result<Verified>)],
+    matches: &BTreeMap<PeerId, u64>,
+) {
+    let ledger = verified.iter().find_map(|(_, verified)| verified.as_ref().ok());
+    progress.head("\nWho did the work");
+    progress.line("  member      rounds      tokens  matching audits  points so far");
+    for peer in &figures.peers {
+        let fate = match (figures.killed.contains(&peer.id), figures.joined.contains(&peer.id)) {
+            (true, _) => "  killed and restarted",
+            (_, true) => "  joined late",
+            _ => "",
+        };
+        progress.line(&format!(
+            "  {}  {:>6}  {:>10}  {:>15}  {:>13}{fate}",
+            peer.id.short(),
+            peer.counted,
+            thousands(peer.tokens),
+            matches.get(&peer.id).unwrap_or(&0),
+            thousands(ledger.map_or(0, |ledger| ledger.points_of(&peer.id)))
+        ));
+    }
+    if figures.roots_equal() && verified.iter().all(|(_, verified)| verified.is_ok()) {
+        progress.line("  All peers had the same model after every round, bit for bit, and their records are correct.");
+    }
 }
 
 /// Maximum number of bars in a sparkline.

@@ -1,5 +1,5 @@
-//! The course of the demo: it starts the peers, reports every round, kills one peer and restarts it,
-//! and lets another one join.
+//! The course of the demo: it starts the peers, reports every round and each member's first audit, kills one peer and
+//! restarts it, and lets another one join.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -87,6 +87,8 @@ struct Watch<'a> {
     joined: bool,
     /// Banned peers. Their processes stop soon after.
     banned: BTreeSet<PeerId>,
+    /// Members whose work an audit has confirmed.
+    confirmed: BTreeSet<PeerId>,
 }
 
 /// Runs until every running peer has reached the last round. If a cheat has not been caught by then, the peers train on:
@@ -110,6 +112,7 @@ pub fn run(args: &ScriptArgs, swarm: &mut Swarm, progress: &Progress) -> Result<
         back: schedule.kill.is_none(),
         joined: false,
         banned: BTreeSet::new(),
+        confirmed: BTreeSet::new(),
     };
     watch.train(&schedule, swarm)?;
     while watch.is_cheat_at_large(swarm) && watch.last_round < 3 * args.rounds {
@@ -183,16 +186,39 @@ impl Watch<'_> {
                 }
                 is_new
             }
-            // All peers log the next four events. Only those of one running peer are shown.
+            // The report counts the later matches.
+            Event::Audit {
+                round,
+                auditor,
+                member,
+                verdict,
+                ..
+            } if verdict == "match" => {
+                if self.confirmed.insert(*member) {
+                    self.progress.note(&format!(
+                        "audit: {} recomputed round {round} of {}, and the results match",
+                        auditor.short(),
+                        member.short()
+                    ));
+                }
+                false
+            }
+            // All peers log the next five events. Only those of one running peer are shown.
             Event::Slashed { member, .. } => {
                 self.banned.insert(*member);
                 self.speaks(i, swarm)
             }
-            Event::MemberEvicted { .. } | Event::Regrouped { .. } | Event::Audit { .. } => self.speaks(i, swarm),
+            Event::MemberEvicted { .. } | Event::Regrouped { .. } | Event::Audit { .. } | Event::Unpaid { .. } => {
+                self.speaks(i, swarm)
+            }
             // These events are about the peer that logs them.
             Event::Warning { .. } | Event::Resynced { .. } => {
                 if let Some(text) = news(event) {
-                    self.progress.note(&format!("{}: {text}", swarm.peers[i].id.short()));
+                    let id = swarm.peers[i].id.short();
+                    self.progress.note(&match text.strip_prefix("this peer ") {
+                        Some(rest) => format!("{id} {rest}"),
+                        None => format!("{id}: {text}"),
+                    });
                 }
                 false
             }

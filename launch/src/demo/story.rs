@@ -1,6 +1,6 @@
 //! The tools of the demos that steer their run: they give commands as a user does, and wait for what the peers' files show.
 
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -92,18 +92,7 @@ impl<'a> Story<'a> {
         let words: Vec<String> = args.iter().map(word).collect();
         self.progress
             .note(&format!("peer-{}: murmur {}", at + 1, words.join(" ")));
-        let mut command = Command::new(std::env::current_exe()?);
-        command
-            .args(args)
-            .args(["--json", "--dir"])
-            .arg(self.swarm.peers[at].dir.path());
-        let output = command.stdin(Stdio::null()).output()?;
-        ensure!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-        let answer: Value = serde_json::from_slice(&output.stdout)?;
+        let answer: Value = serde_json::from_str(&self.swarm.peers[at].ask(&[args, &["--json"]].concat())?)?;
         Ok(answer["id"]
             .as_str()
             .context("the command names no amendment")?

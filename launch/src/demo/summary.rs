@@ -297,6 +297,25 @@ pub fn proven(figures: &Figures, logs: &[(PeerId, Vec<Line>)]) -> Vec<Caught> {
     slashed.iter().map(found).collect()
 }
 
+/// Returns the number of audits that have matched, for each member that has any. Several peers log the same audit.
+pub(super) fn matches(logs: &[(PeerId, Vec<Line>)]) -> BTreeMap<PeerId, u64> {
+    let audits = all(logs).filter_map(|event| match event {
+        Event::Audit {
+            round,
+            auditor,
+            member,
+            verdict,
+            ..
+        } if verdict == "match" => Some((*member, *round, *auditor)),
+        _ => None,
+    });
+    let mut matches = BTreeMap::new();
+    for (member, ..) in BTreeSet::from_iter(audits) {
+        *matches.entry(member).or_default() += 1;
+    }
+    matches
+}
+
 fn all(logs: &[(PeerId, Vec<Line>)]) -> impl Iterator<Item = &Event> {
     logs.iter().flat_map(|(_, lines)| lines.iter().map(|line| &line.event))
 }
@@ -442,9 +461,8 @@ mod tests {
         assert_eq!(Figures::of(&[a]).joined, [peer(5)]);
     }
 
-    #[test]
-    fn an_accusation_is_not_a_proof() {
-        let found = |n, verdict: &str| Event::Audit {
+    fn found(n: u8, verdict: &str) -> Event {
+        Event::Audit {
             round: 3,
             auditor: peer(9),
             member: peer(n),
@@ -452,7 +470,17 @@ mod tests {
             rel_l2: 0.5,
             max_distance: 0.02,
             steps_agree: None,
-        };
+        }
+    }
+
+    #[test]
+    fn a_match_counts_once_however_many_peers_log_it() {
+        let logs = [8, 9].map(|n| log(n, vec![found(1, "match"), found(2, "mismatch")]));
+        assert_eq!(matches(&logs), [(peer(1), 1)].into());
+    }
+
+    #[test]
+    fn an_accusation_is_not_a_proof() {
         let slashed = Event::Slashed {
             member: peer(1),
             points: 7,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use coordinatorless::chain::members::founder;
 use coordinatorless::config::RunConfig;
@@ -263,6 +263,22 @@ impl Peer {
         self.child = Some(command.spawn().context("cannot start a peer")?);
         self.wanted = true;
         Ok(())
+    }
+
+    /// Runs `murmur ARGS… --dir DIR` as this peer's user would, and returns what the command prints.
+    ///
+    /// # Errors
+    /// The command fails.
+    pub(super) fn ask(&self, args: &[&str]) -> Result<String> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(args).arg("--dir").arg(self.dir.path());
+        let output = command.stdin(Stdio::null()).output()?;
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
+        Ok(String::from_utf8(output.stdout)?)
     }
 
     fn log(&self) -> Result<File> {

@@ -6,7 +6,7 @@
 use anyhow::Result;
 use trainer::config::ScheduleShape;
 
-use super::swarm::{Algorithm, SwarmArgs};
+use super::swarm::{Algorithm, Swarm, SwarmArgs};
 use crate::run_file::{Choices, DEMO_RUN, RunPlan, choose};
 
 /// The tables whose settings leave the training as it is.
@@ -26,6 +26,19 @@ pub fn tuned(args: &SwarmArgs, rounds: u64) -> Result<SwarmArgs> {
         tuned.sets.splice(..0, sets);
     }
     Ok(tuned)
+}
+
+/// Lets points become final as soon as no audit can question them, so that the demo has something to pay out.
+///
+/// A demo with cheats keeps the long wait of the run file, because a cheat would keep the points that are final when it
+/// is caught.
+pub fn vest_early(args: &SwarmArgs, swarm: &mut Swarm) -> Result<()> {
+    if !swarm.cheats.is_empty() || args.sets.iter().any(|set| set.contains("vesting_rounds")) {
+        return Ok(());
+    }
+    swarm.config.rewards.vesting_rounds = swarm.config.verification.verdict_rounds;
+    let mut dirs = swarm.peers.iter().map(|peer| &peer.dir);
+    dirs.try_for_each(|dir| dir.write_run_config(&swarm.config))
 }
 
 fn choices_for(rounds: u64) -> Result<Choices> {

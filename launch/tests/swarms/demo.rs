@@ -1,6 +1,6 @@
 //! A short `murmur demo` with the training algorithm DiLoCo.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::common::{demo_story, events, json, murmur};
@@ -24,7 +24,7 @@ fn a_short_demo_ends_well_and_its_figures_can_be_recomputed() {
     recomputed(&home.join("demo"), &["peer-1", "peer-2", "peer-3", "newcomer"], &report);
 }
 
-/// Checks the report's rounds, tokens and counted work against the peers' own files.
+/// Checks the report's rounds, tokens, counted work, audits and shares against the peers' own files.
 pub fn recomputed(demo: &Path, names: &[&str], report: &Value) {
     let mut rounds: BTreeMap<u64, Value> = BTreeMap::new();
     for line in names.iter().flat_map(|name| events(demo, name, "round_decided")) {
@@ -38,6 +38,15 @@ pub fn recomputed(demo: &Path, names: &[&str], report: &Value) {
     assert_eq!(report["rounds"], rounds.len());
     let tokens: u64 = rounds.values().map(|line| line["tokens"].as_u64().unwrap()).sum();
     assert_eq!(report["tokens"], tokens);
+    let payout = json(&murmur(demo, &["payout", "--dir", names[0], "--json"]));
+    assert_eq!(report["payout"], payout);
+    let audits = names.iter().flat_map(|name| events(demo, name, "audit"));
+    let matches: BTreeSet<_> = audits
+        .filter(|line| line["verdict"] == "match")
+        .map(|line| ["round", "auditor", "member"].map(|key| line[key].to_string()))
+        .collect();
+    let counts = report["audits_matched"].as_object().unwrap().values();
+    assert_eq!(counts.filter_map(Value::as_u64).sum::<u64>(), matches.len() as u64);
     for (peer, name) in report["peers"].as_array().unwrap().iter().zip(names) {
         let id = peer["id"].as_str().unwrap();
         let counted = rounds

@@ -63,7 +63,8 @@ fn sparse_with_speed_tests_and_fewer_values_each_round() {
         "training.compression.k_last=32",
         "training.compression.k_rounds=12",
     ];
-    let report = told(home.path(), "sparse", "16", &sets);
+    let report = told(home.path(), "sparse", "18", &sets);
+    assert!(report["payout"]["points"].as_u64() > Some(0), "{report}");
     let demo = home.path().join("demo");
     all_heard_the_same_speeds(&demo);
     let status = murmur(&demo, &["status", "--dir", "newcomer"]);

@@ -7,7 +7,7 @@ use clap::Command;
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[(&str, &str)])] = &[
     ("Commands", &[
-        ("demo", "Shows a whole run on this machine: peers train together, one is killed and restarted, one joins late."),
+        ("demo", "Shows a whole run on this machine: peers train and audit each other, one is killed, one joins late, and all earn points."),
         ("new", "Creates a run, prints a ticket for others to join with, and trains until Ctrl-C."),
         ("join", "Joins a run, or continues after a stop, and trains until Ctrl-C.\n\nThe first time, give the ticket. Later, start it with the same --dir and without the ticket: it is the same member, with the same points."),
     ]),
