@@ -63,6 +63,8 @@ pub struct Reporter {
     reported_traffic: (u64, u64),
     loss: Option<f64>,
     val_loss: Option<f64>,
+    /// The round and the model with which this peer stopped last time. It has printed that round already.
+    stopped_at: Option<(u64, Hash)>,
     last_round_at: Instant,
     role: Role,
     /// Whether the ticket was printed. Only the creator of a run prints one.
@@ -100,9 +102,11 @@ impl Reporter {
         local: &OwnSettings,
         role: Role,
     ) -> Self {
+        let former = Status::read(dir.path());
         Self {
             run: context.run(),
-            val_loss: Status::read(dir.path()).and_then(|former| former.val_loss),
+            stopped_at: former.as_ref().map(|former| (former.round, former.model_root)),
+            val_loss: former.and_then(|former| former.val_loss),
             flow: Traffic::default(),
             amended: Hash::default(),
             sizing: Default::default(),
@@ -232,6 +236,10 @@ impl Reporter {
     /// know.
     fn tell(&mut self, event: Event) {
         let last_round = match event {
+            Event::RoundDecided { round, model_root, .. } if self.stopped_at == Some((round, model_root)) => {
+                self.progress.note(&format!("this peer continues after round {round}"));
+                return self.write(event);
+            }
             Event::RoundDecided { round, tokens, .. } => self.length.after(round, tokens),
             _ => None,
         };

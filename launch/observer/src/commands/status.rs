@@ -134,7 +134,6 @@ fn print_status(status: &Status, peer: &PeerView) {
         state @ (Activity::NotWorking | Activity::Stopped) => format!("{}; this was its last state", state.word()),
         state => state.word().to_owned(),
     };
-    let number = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.4}"));
     println!("run      {} ({}), {state}", status.name, status.run.short());
     match status.branch {
         0 => println!("round    {}", status.round),
@@ -146,13 +145,15 @@ fn print_status(status: &Status, peer: &PeerView) {
     if let Some(health) = &status.health {
         println!("health   {}", health.text);
     }
-    println!(
-        "loss     {} in training, {} on held-out text (nats per token)",
-        number(status.loss),
-        number(status.val_loss)
-    );
-    let losses = peer.losses.iter().flat_map(HeldOutLosses::lines);
-    losses.for_each(|line| println!("held out {line}"));
+    if let Some(loss) = status.loss {
+        println!("loss     {loss:.4} in training");
+    }
+    match (&peer.losses, status.val_loss) {
+        (Some(losses), _) => losses.lines().for_each(|line| println!("held out {line}")),
+        // Earlier releases kept only the latest loss.
+        (None, Some(loss)) => println!("held out {loss:.4}"),
+        (None, None) => {}
+    }
     println!(
         "tokens   {}, {} per second",
         thousands(status.tokens),
