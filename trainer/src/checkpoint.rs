@@ -28,6 +28,7 @@ use crate::cpu::host_vec;
 use crate::hashing::hash_parts;
 use crate::model::{Entry, Layout};
 
+mod encoding;
 pub mod gguf;
 mod gguf_vocabulary;
 mod graph;
@@ -263,6 +264,14 @@ fn write_atomically(path: &Path, head: &[u8], floats: &[f32], dtype: Dtype) -> R
     File::open(folder)
         .and_then(|folder| folder.sync_all())
         .map_err(file_error(folder))
+}
+
+/// Writes one of the files beside a model's weights. `name` may begin with a subfolder.
+fn write_beside(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), CheckpointError> {
+    let path = folder.join(name);
+    let parent = path.parent().unwrap_or(folder);
+    std::fs::create_dir_all(parent).map_err(file_error(parent))?;
+    write_atomically(&path, bytes, &[], Dtype::F32)
 }
 
 fn write_whole(path: &Path, head: &[u8], floats: &[f32], dtype: Dtype) -> std::io::Result<()> {

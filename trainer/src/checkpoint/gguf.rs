@@ -24,8 +24,9 @@ use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use super::HfConfigError;
+use super::encoding::Encoding;
 use super::hf_config::SLIDING_WINDOW;
-use super::tensors::{Archive, Encoding, ImportError, Stored, open_weights, read_error, unexpected};
+use super::tensors::{Archive, ImportError, Stored, open_weights, read_error, unexpected};
 use crate::config::{Family, ModelConfig, RopeScaling};
 use crate::model::frequencies;
 
@@ -398,7 +399,13 @@ fn encoding(kind: u32) -> Option<Encoding> {
         1 => Some(Encoding::F16),
         2 => Some(Encoding::Q4_0),
         3 => Some(Encoding::Q4_1),
+        6 => Some(Encoding::Q5_0),
+        7 => Some(Encoding::Q5_1),
         8 => Some(Encoding::Q8_0),
+        10 => Some(Encoding::Q2K),
+        11 => Some(Encoding::Q3K),
+        12 => Some(Encoding::Q4K),
+        13 => Some(Encoding::Q5K),
         14 => Some(Encoding::Q6K),
         30 => Some(Encoding::Bf16),
         _ => None,

@@ -19,7 +19,7 @@ use tch::Tensor;
 
 use super::safetensors::ExportError;
 use super::tensors::{ImportError, open_weights, read_error, unexpected};
-use super::{Dtype, check_finite, file_error, for_each_piece, write_atomically};
+use super::{Dtype, check_finite, file_error, for_each_piece, write_beside};
 use crate::cpu::host_vec;
 use crate::graph::{Graph, GraphError, MAX_JSON};
 use crate::model::Layout;
@@ -124,7 +124,7 @@ pub fn export_graph(
     let texts = files.iter().map(|(name, text)| (name.as_str(), text.as_bytes()));
     let config = config.iter().map(|text| ("config.json", text.as_bytes()));
     for (name, bytes) in texts.chain(config).chain([(GRAPH, graph.json())]) {
-        write_atomically(&folder.join(name), bytes, &[], Dtype::F32)?;
+        write_beside(folder, name, bytes)?;
     }
     let constants = |saved: bool| {
         let own = graph.constants().filter(move |(one, _)| one.saved == saved);

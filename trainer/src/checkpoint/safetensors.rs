@@ -21,10 +21,11 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::encoding::Encoding;
 use super::tensors::{
-    Archive, Change, Encoding, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
+    Archive, Change, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
 };
-use super::{CheckpointError, Dtype, file_error, header, hf_config, write_atomically};
+use super::{CheckpointError, Dtype, file_error, header, hf_config, write_atomically, write_beside};
 use crate::config::{LoraConfig, ModelConfig};
 use crate::model::{Entry, Layout, adapted_matrices};
 
@@ -300,7 +301,7 @@ pub fn export_hf_as(
         &json!({"do_sample": true, "temperature": 0.8, "top_k": 50}),
     )?;
     for (name, text) in files {
-        write_atomically(&folder.join(name), text.as_bytes(), &[], Dtype::F32)?;
+        write_beside(folder, name, text.as_bytes())?;
     }
     let (entries, values) = file_order(config, layout, params);
     let head = header(&entries, r#"{"format":"pt"}"#, dtype);

@@ -1,0 +1,251 @@
+//! The encodings of numbers in model files.
+//!
+//! They are floats of several widths, and GGUF's blocks of small integers `q` with a common scale (ggml,
+//! `ggml-common.h`). The formulas below give the value of each `q`; `d` and `m` are 16-bit floats. A nibble is half a
+//! byte. In blocks of 32 values, the low nibbles hold the first half of the values, the high nibbles the second:
+//!
+//! ```text
+//! q4_0   32 values  18 bytes   d | 16 nibble pairs                        (q - 8) d
+//! q4_1   32 values  20 bytes   d | m | 16 nibble pairs                    q d + m
+//! q5_0   32 values  22 bytes   d | 32 top bits | 16 nibble pairs          (q - 16) d
+//! q5_1   32 values  24 bytes   d | m | 32 top bits | 16 nibble pairs      q d + m
+//! q8_0   32 values  34 bytes   d | 32 signed bytes                        q d
+//! ```
+//!
+//! The K-quants have blocks of 256 values, in which groups of 16 or 32 have a small `scale` and `min` of their own.
+//! The numbers in this table are bytes:
+//!
+//! ```text
+//! q2_k   84   16 of scales and mins | 64 of two bits | d | m              q scale d - min m
+//! q3_k  110   32 of top bits | 64 of two bits | 12 of scales | d          (q - 4) (scale - 32) d
+//! q4_k  144   d | m | 12 of scales and mins | 128 of nibbles              q scale d - min m
+//! q5_k  176   as q4_k, with 32 of top bits before the nibbles             q scale d - min m
+//! q6_k  210   128 of nibbles | 64 of two top bits | 16 signed scales | d  (q - 32) scale d
+//! ```
+
+/// A supported number encoding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    F32,
+    F16,
+    /// The upper half of a single-precision float.
+    Bf16,
+    /// 4 bits, centred at zero.
+    Q4_0,
+    /// 4 bits above a minimum.
+    Q4_1,
+    Q5_0,
+    Q5_1,
+    /// 8 bits, centred at zero.
+    Q8_0,
+    /// The K-quants of 2 to 6 bits, with two levels of scales.
+    Q2K,
+    Q3K,
+    Q4K,
+    Q5K,
+    Q6K,
+}
+
+impl Encoding {
+    /// Returns the number of values in one block, and the number of its bytes. Each tensor consists of whole blocks.
+    pub(crate) fn block(self) -> (usize, usize) {
+        match self {
+            Self::F32 => (1, 4),
+            Self::F16 | Self::Bf16 => (1, 2),
+            Self::Q4_0 => (32, 18),
+            Self::Q4_1 => (32, 20),
+            Self::Q5_0 => (32, 22),
+            Self::Q5_1 => (32, 24),
+            Self::Q8_0 => (32, 34),
+            Self::Q2K => (256, 84),
+            Self::Q3K => (256, 110),
+            Self::Q4K => (256, 144),
+            Self::Q5K => (256, 176),
+            Self::Q6K => (256, 210),
+        }
+    }
+
+    /// Appends the values of whole blocks to `out`.
+    pub(crate) fn decode(self, bytes: &[u8], out: &mut Vec<f32>) {
+        let (_, block) = self.block();
+        debug_assert!(bytes.len().is_multiple_of(block));
+        let blocks = bytes.chunks_exact(block);
+        match self {
+            Self::F32 => out.extend(blocks.map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]))),
+            Self::F16 => out.extend(blocks.map(half)),
+            Self::Bf16 => out.extend(blocks.map(|b| f32::from_bits(u32::from(word(b)) << 16))),
+            Self::Q4_0 => blocks.for_each(|b| nibbles(&b[2..], out, |q| (q - 8.0) * half(b))),
+            Self::Q4_1 => blocks.for_each(|b| nibbles(&b[4..], out, |q| q * half(b) + half(&b[2..]))),
+            Self::Q5_0 => blocks.for_each(|b| out.extend(five_bits(&b[2..]).map(|q| (q - 16.0) * half(b)))),
+            Self::Q5_1 => blocks.for_each(|b| out.extend(five_bits(&b[4..]).map(|q| q * half(b) + half(&b[2..])))),
+            Self::Q8_0 => blocks.for_each(|b| out.extend(b[2..].iter().map(|&q| f32::from(q as i8) * half(b)))),
+            Self::Q2K => blocks.for_each(|b| q2_k(b, out)),
+            Self::Q3K => blocks.for_each(|b| q3_k(b, out)),
+            Self::Q4K => blocks.for_each(|b| with_minima(b, out, |at| field(&b[16..], 4, 32, at))),
+            Self::Q5K => blocks.for_each(|b| {
+                with_minima(b, out, |at| {
+                    field(&b[48..], 4, 32, at) | field(&b[16..], 1, 32, at) << 4
+                });
+            }),
+            Self::Q6K => blocks.for_each(|b| q6_k(b, out)),
+        }
+    }
+}
+
+/// Appends the low nibbles of `bytes`, then the high nibbles, each converted by `value`.
+fn nibbles(bytes: &[u8], out: &mut Vec<f32>, value: impl Fn(f32) -> f32) {
+    out.extend(bytes.iter().map(|&byte| value(f32::from(byte & 15))));
+    out.extend(bytes.iter().map(|&byte| value(f32::from(byte >> 4))));
+}
+
+/// Returns the field number `at` of `bits` bits. GGUF packs fields into rows of `row` bytes: it fills the lowest bits of
+/// all bytes of a row, then their next bits, and so on.
+fn field(bytes: &[u8], bits: usize, row: usize, at: usize) -> u8 {
+    let (layer, layers) = (at / row, 8 / bits);
+    (bytes[layer / layers * row + at % row] >> (layer % layers * bits)) & ((1 << bits) - 1)
+}
+
+/// Returns the 32 integers of `q5_0` or `q5_1`. `bytes` begins with their top bits.
+fn five_bits(bytes: &[u8]) -> impl Iterator<Item = f32> {
+    (0..32).map(move |at| f32::from(field(&bytes[4..], 4, 16, at) | field(bytes, 1, 1, at) << 4))
+}
+
+fn q2_k(block: &[u8], out: &mut Vec<f32>) {
+    let (d, m) = (half(&block[80..]), half(&block[82..]));
+    out.extend((0..256).map(|at| {
+        let (scale, min) = (block[at / 16] & 15, block[at / 16] >> 4);
+        d * f32::from(scale) * f32::from(field(&block[16..], 2, 32, at)) - m * f32::from(min)
+    }));
+}
+
+fn q3_k(block: &[u8], out: &mut Vec<f32>) {
+    let d = half(&block[108..]);
+    out.extend((0..256).map(|at| {
+        let scale = field(&block[96..], 4, 8, at / 16) | field(&block[104..], 2, 4, at / 16) << 4;
+        let q = field(&block[32..], 2, 32, at) | field(block, 1, 32, at) << 2;
+        d * (f32::from(scale) - 32.0) * (f32::from(q) - 4.0)
+    }));
+}
+
+/// Decodes a block of `q4_k` or `q5_k`, whose integers `q` gives. Scales and minima have six bits. Those of the first
+/// four groups have a byte each, whose two spare bits are the top bits of the last four groups.
+fn with_minima(block: &[u8], out: &mut Vec<f32>, q: impl Fn(usize) -> u8) {
+    let (d, m, packed) = (half(block), half(&block[2..]), &block[4..16]);
+    for group in 0..8 {
+        let [scale, min] = [0, 4].map(|shift| match group {
+            0..4 => packed[group + shift] & 63,
+            _ => ((packed[group + 4] >> shift) & 15) | ((packed[group - 4 + shift] >> 6) << 4),
+        });
+        let (step, least) = (d * f32::from(scale), m * f32::from(min));
+        out.extend((32 * group..32 * (group + 1)).map(|at| step * f32::from(q(at)) - least));
+    }
+}
+
+fn q6_k(block: &[u8], out: &mut Vec<f32>) {
+    let d = half(&block[208..]);
+    out.extend((0..256).map(|at| {
+        let q = field(block, 4, 64, at) | field(&block[128..], 2, 32, at) << 4;
+        d * f32::from(block[192 + at / 16] as i8) * (f32::from(q) - 32.0)
+    }));
+}
+
+/// Reads the first two bytes, little-endian.
+fn word(bytes: &[u8]) -> u16 {
+    u16::from_le_bytes([bytes[0], bytes[1]])
+}
+
+/// Reads the first two bytes as a half-precision float: sign, 5 bits of exponent, 10 bits of mantissa.
+fn half(bytes: &[u8]) -> f32 {
+    let bits = word(bytes);
+    let sign = if bits >> 15 == 1 { -1.0 } else { 1.0 };
+    let (exponent, mantissa) = (i32::from(bits >> 10 & 31), f32::from(bits & 1023));
+    sign * match exponent {
+        0 => mantissa * 2.0_f32.powi(-24),
+        31 if mantissa == 0.0 => f32::INFINITY,
+        31 => f32::NAN,
+        _ => (1024.0 + mantissa) * 2.0_f32.powi(exponent - 25),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decoded(encoding: Encoding, bytes: &[u8]) -> Vec<f32> {
+        let mut out = Vec::new();
+        encoding.decode(bytes, &mut out);
+        out
+    }
+
+    #[test]
+    fn half_precision_is_read_exactly() {
+        for (bits, value) in [
+            (0x3c00_u16, 1.0),
+            (0xc000, -2.0),
+            (0x3555, 0.333_251_95),
+            (0x7bff, 65504.0),
+            (0x0001, 5.960_464_5e-8),
+            (0x03ff, 6.097_555e-5),
+            (0x8000, -0.0),
+            (0xfc00, f32::NEG_INFINITY),
+        ] {
+            assert_eq!(decoded(Encoding::F16, &bits.to_le_bytes()), [value], "{bits:#06x}");
+        }
+        assert!(decoded(Encoding::F16, &0x7e00_u16.to_le_bytes())[0].is_nan());
+        assert_eq!(decoded(Encoding::Bf16, &[0x80, 0xbf]), [-1.0]);
+    }
+
+    #[test]
+    fn low_nibbles_are_the_first_half_of_a_block() {
+        let mut block = vec![0x00, 0x40]; // d = 2
+        block.extend((0..16).map(|i| i | (15 - i) << 4));
+        let found = decoded(Encoding::Q4_0, &block);
+        let expected: Vec<f32> = (0..16).chain((0..16).rev()).map(|q| 2.0 * (q as f32 - 8.0)).collect();
+        assert_eq!(found, expected);
+        let mut block = vec![0x00, 0x40, 0x00, 0x3c]; // d = 2, m = 1
+        block.extend([0x21; 16]);
+        let found = decoded(Encoding::Q4_1, &block);
+        assert_eq!((found[0], found[15], found[16], found[31]), (3.0, 3.0, 5.0, 5.0));
+    }
+
+    #[test]
+    fn eight_bits_are_signed() {
+        let mut block = vec![0x00, 0x38]; // d = 0.5
+        block.extend((0..32_u8).map(|i| i.wrapping_sub(16)));
+        let found = decoded(Encoding::Q8_0, &block);
+        assert_eq!((found[0], found[16], found[31]), (-8.0, 0.0, 7.5));
+    }
+
+    #[test]
+    fn six_bits_are_put_together_from_nibble_and_top() {
+        let mut block = vec![0; 210];
+        block[64 + 32 + 5] = 0x30; // value 229 = 128 + 3 * 32 + 5 has the low bits 3
+        block[128 + 32 + 5] = 0b1000_0000; // value 229 has the top bits 2
+        block[192..208].fill(1);
+        block[192 + 14] = 0xfe; // its scale is -2
+        block[208..].copy_from_slice(&[0x00, 0x3c]); // d = 1
+        let found = decoded(Encoding::Q6K, &block);
+        assert_eq!(found[229], -2.0 * (f32::from(3_u8 | 2 << 4) - 32.0));
+        assert_eq!((found[0], found[228]), (-32.0, 64.0));
+    }
+
+    /// The digests are of the values that `dequantize` of the Python package `gguf` gives for the same bytes.
+    #[test]
+    fn quantized_blocks_have_the_values_that_the_formats_own_library_reads() {
+        for (encoding, expected) in [
+            (Encoding::Q5_0, 0x8b41_8400),
+            (Encoding::Q5_1, 0xd86a_6e00),
+            (Encoding::Q2K, 0x89f7_7980),
+            (Encoding::Q3K, 0x333c_e000),
+            (Encoding::Q4K, 0x8a2d_4c80),
+            (Encoding::Q5K, 0xbbf1_5bd0),
+            (Encoding::Q6K, 0x6a4c_ed00),
+        ] {
+            let bytes = (0..encoding.block().1).map(|i| ((7 * i * i + 37 * i + 11) % 251) as u8);
+            // Adding zero turns -0.0 into 0.0.
+            let add = |digest: u32, value: f32| digest.wrapping_mul(31).wrapping_add((value + 0.0).to_bits());
+            let values = decoded(encoding, &Vec::from_iter(bytes));
+            assert_eq!(values.into_iter().fold(0, add), expected, "{encoding:?}");
+        }
+    }
+}
