@@ -19,8 +19,12 @@ use std::thread;
 use serde_json::Value;
 use tokenizers::pipeline::{EncodeOptions, Override, PipelineTokenizer};
 
+#[doc(hidden)]
+pub use self::files::is_named_template;
 pub use self::files::{ADDED_TOKENS, FILES, MAX_VOCABULARY, MAX_VOCABULARY_BYTES, VocabularyError};
-use self::files::{CONFIG, GENERATION, Ids, TEMPLATE, TOKENIZER, adds_tokens, beside, read};
+use self::files::{
+    CONFIG, GENERATION, Ids, TEMPLATE, TEMPLATES, TOKENIZER, adds_tokens, beside, named_templates, read,
+};
 use self::special::{pin_added_tokens, text_of_token};
 use self::words::Words;
 use crate::chat::{ChatError, ChatTemplate, FirstTemplate};
@@ -235,7 +239,7 @@ impl Vocabulary {
             true => path,
             false => path.parent().unwrap_or(Path::new("")),
         };
-        let mut files = BTreeMap::new();
+        let mut files = named_templates(folder)?;
         for name in FILES {
             let file = match name {
                 TOKENIZER if !path.is_dir() => path.to_owned(),
@@ -413,7 +417,8 @@ impl Vocabulary {
             one => Some(one),
         };
         self.files()
-            .get(TEMPLATE)
+            .get(&format!("{TEMPLATES}/{name}.jinja"))
+            .or(self.files().get(TEMPLATE))
             .map(String::as_str)
             .or(template.and_then(Value::as_str))
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use datasets::source::hub::{self, Model};
-use datasets::vocabulary::{ADDED_TOKENS, FILES};
+use datasets::vocabulary::{ADDED_TOKENS, FILES, is_named_template};
 use observer::folders::cache_home;
 use observer::output::{describe, usage};
 use observer::peer_dir::{PeerDir, write_whole};
@@ -120,5 +120,5 @@ pub fn is_model_file(name: &str) -> bool {
 
 /// Returns whether a vocabulary needs the file `name` of its repository on the Hub.
 pub fn is_vocabulary_file(name: &str) -> bool {
-    name == "config.json" || name == ADDED_TOKENS || FILES.contains(&name)
+    name == "config.json" || name == ADDED_TOKENS || FILES.contains(&name) || is_named_template(name)
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use datasets::Vocabulary;
-use datasets::vocabulary::{ADDED_TOKENS, FILES};
+use datasets::vocabulary::{ADDED_TOKENS, FILES, is_named_template};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Value, json};
 use trainer::checkpoint::{Dtype, Origin, export_graph, export_hf_as, export_peft};
@@ -40,7 +40,9 @@ impl ModelFolder<'_> {
     pub fn write_adapters(&self, dir: &PeerDir, model: &ModelConfig, lora: LoraConfig, params: &[f32]) -> Result<()> {
         export_peft(self.path, model, lora, params)?;
         for (name, text) in self.files() {
-            write_whole(&self.path.join(name), text.as_bytes())?;
+            let path = self.path.join(name);
+            path.parent().map(std::fs::create_dir_all).transpose()?;
+            write_whole(&path, text.as_bytes())?;
         }
         crate::hub::name_base_model(dir, self.path)
     }
@@ -51,7 +53,7 @@ impl ModelFolder<'_> {
         };
         let mut files = vocabulary.files().clone();
         // A run's founder chooses the names, and could lead them out of the folder.
-        files.retain(|name, _| name == ADDED_TOKENS || FILES.contains(&name.as_str()));
+        files.retain(|name, _| name == ADDED_TOKENS || FILES.contains(&name.as_str()) || is_named_template(name));
         let keys = generation(vocabulary, vocabulary.ends());
         if keys != generation(vocabulary, &[]) {
             files.insert(GENERATION.to_owned(), format!("{keys:#}\n"));
@@ -85,7 +87,13 @@ mod tests {
     #[test]
     fn a_vocabulary_writes_no_file_of_another_name() {
         let json = format!("{} ", Vocabulary::bytes().files()["tokenizer.json"]);
-        let files = ["tokenizer.json", "../outside", "config.json"].map(|name| (name.to_owned(), json.clone()));
+        let files = [
+            "tokenizer.json",
+            "../outside",
+            "config.json",
+            "additional_chat_templates/../../outside.jinja",
+        ];
+        let files = files.map(|name| (name.to_owned(), json.clone()));
         let vocabulary = Vocabulary::from_files(files.into()).unwrap();
         let folder = ModelFolder {
             path: Path::new("out"),

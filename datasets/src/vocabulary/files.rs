@@ -1,8 +1,8 @@
 //! The files of a vocabulary: their names and limits, and the token ids in them.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde_json::Value;
 
@@ -23,6 +23,29 @@ pub(super) const TEMPLATE: &str = "chat_template.jinja";
 pub const FILES: [&str; 5] = [TOKENIZER, CONFIG, GENERATION, SPECIAL, TEMPLATE];
 /// A file of older folders. A vocabulary takes it only if it has a token that [`FILES`] lack.
 pub const ADDED_TOKENS: &str = "added_tokens.json";
+
+/// The folder with a model's further chat templates, such as `tool_use.jinja`.
+pub(super) const TEMPLATES: &str = "additional_chat_templates";
+
+/// Returns whether `path` names one of a model's further chat templates. Such a path cannot lead out of the model's folder.
+#[doc(hidden)]
+pub fn is_named_template(path: &str) -> bool {
+    let is_plain = |name: &str| name.chars().all(|c| c.is_alphanumeric() || "_-. ".contains(c));
+    path.split_once('/')
+        .is_some_and(|(folder, name)| folder == TEMPLATES && name.ends_with(".jinja") && is_plain(name))
+}
+
+/// Reads the further chat templates of a Hugging Face folder, by their paths in it.
+pub(super) fn named_templates(folder: &Path) -> Result<BTreeMap<String, String>, VocabularyError> {
+    let entries = fs::read_dir(folder.join(TEMPLATES)).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| Some(format!("{TEMPLATES}/{}", entry.file_name().to_str()?)));
+    let read = |name: String| {
+        let path = folder.join(&name);
+        let text = fs::read_to_string(&path).map_err(|source| VocabularyError::Io { path, source })?;
+        Ok((name, text))
+    };
+    names.filter(|name| is_named_template(name)).map(read).collect()
+}
 
 /// Why a vocabulary cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -77,6 +77,22 @@ fn a_folder_with_a_vocabulary_of_its_own_is_named_by_its_hash_and_reads_back() {
 }
 
 #[test]
+fn a_template_in_a_file_of_its_own_is_found_by_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join(TEMPLATES)).unwrap();
+    for (name, text) in [
+        (TOKENIZER, format!("{} ", json::bytes()).as_str()),
+        (TEMPLATE, "usual"),
+        ("additional_chat_templates/tool_use.jinja", "with tools"),
+    ] {
+        fs::write(dir.path().join(name), text).unwrap();
+    }
+    let vocabulary = Vocabulary::open(dir.path()).unwrap();
+    let found = ["default", "tool_use"].map(|name| vocabulary.template_named(&Value::Null, name));
+    assert_eq!(found, [Some("usual"), Some("with tools")]);
+}
+
+#[test]
 fn bytes_that_a_vocabulary_lacks_are_left_out() {
     let mut json = json::bytes();
     let vocabulary = json["model"]["vocab"].as_object_mut().unwrap();

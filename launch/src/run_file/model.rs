@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use datasets::vocabulary::{ADDED_TOKENS, vocabulary_path};
+use datasets::vocabulary::{ADDED_TOKENS, is_named_template, vocabulary_path};
 use datasets::{Manifest, Vocabulary, manifest_path};
 use observer::output::usage;
 use toml::{Table, Value};
@@ -114,7 +114,7 @@ fn below(tokenizer: &Vocabulary, size: usize) -> Option<Vocabulary> {
 }
 
 /// Returns the vocabulary of a prepared `text`, if it gives the same tokens as `tokenizer`, or a release made it from the
-/// same files. Releases did not read `added_tokens.json`, and read less from a GGUF file.
+/// same files. Releases did not read `added_tokens.json` and further chat templates, and read less from a GGUF file.
 pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path, from: Option<&Path>) -> Vocabulary {
     let stored = || {
         let [path] = text else { return None };
@@ -125,12 +125,13 @@ pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path,
         };
         let stored: BTreeMap<String, String> = serde_json::from_slice(&bytes).ok()?;
         let mut ours = tokenizer.files().clone();
+        ours.retain(|name, _| !is_named_template(name));
         let is_same = match from.is_some_and(Path::is_file) {
             true => {
                 let released = AnyVocabulary::Known(tokenizer.clone()).as_released(true);
                 released.files().get("tokenizer.json") == stored.get("tokenizer.json")
             }
-            false => ours.remove(ADDED_TOKENS).is_some() && ours == stored,
+            false => ours == stored || (ours.remove(ADDED_TOKENS).is_some() && ours == stored),
         };
         Vocabulary::from_files(stored)
             .ok()

@@ -122,7 +122,8 @@ impl Model {
 
     /// Downloads the files that `wanted` selects by name and that the cache lacks. Returns the local path of the model.
     pub fn fetch(&self, wanted: impl Fn(&str) -> bool) -> Result<PathBuf, SourceError> {
-        let is_wanted = |file: &&Entry| !self.name_of(file).contains('/') && wanted(self.name_of(file));
+        let is_own = |name: &str| !name.contains('/') || crate::vocabulary::is_named_template(name);
+        let is_wanted = |file: &&Entry| is_own(self.name_of(file)) && wanted(self.name_of(file));
         let files: Vec<&Entry> = self.files.iter().filter(is_wanted).collect();
         if files.is_empty() {
             return Err(remote(&self.address, "it has none of the files that are needed"));

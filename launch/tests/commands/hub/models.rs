@@ -80,9 +80,19 @@ fn only_the_weights_of_a_supported_model_are_downloaded_and_they_open_without_th
 }
 
 #[test]
-fn adapters_name_the_model_on_the_hub_that_they_belong_to() {
+fn exports_keep_all_chat_templates_and_adapters_name_their_model_on_the_hub() {
     let home = tempfile::tempdir().unwrap();
     let (home, hub) = (home.path(), server());
+    // The space makes the tokenizer differ from the built-in one, which has no templates.
+    hub.state().files.last_mut().unwrap().1.push(b' ');
+    let template = "additional_chat_templates/tool_use.jinja";
+    let more = [
+        (template, "{{ tools }}"),
+        ("generation_config.json", r#"{"eos_token_id": 10}"#),
+    ];
+    hub.state()
+        .files
+        .extend(more.map(|(name, text)| (name.to_owned(), text.into())));
     text(home);
     let run = "text = \"text.txt\"\nmodel.from = \"hf://a/b\"\n[training]\nseq_len = 32\nbatch_sequences = 2\nmax_inner_steps = 2\nlora.rank = 2";
     fs::write(home.join("run.toml"), run).unwrap();
@@ -100,6 +110,10 @@ fn adapters_name_the_model_on_the_hub_that_they_belong_to() {
     ];
     succeeds(hub.murmur(home, &train));
     succeeds(hub.murmur(home, &["export", "--dir", "peer", "--adapters", "out"]));
+    succeeds(hub.murmur(home, &["export", "--dir", "peer", "whole"]));
+    for folder in ["out", "whole"] {
+        assert_eq!(fs::read(home.join(folder).join(template)).unwrap(), b"{{ tools }}");
+    }
     let config: Value = serde_json::from_slice(&fs::read(home.join("out/adapter_config.json")).unwrap()).unwrap();
     assert_eq!(
         (&config["base_model_name_or_path"], &config["revision"]),
