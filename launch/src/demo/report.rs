@@ -120,7 +120,7 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
     let payout: Value = serde_json::from_str(&source.ask(&["payout", "--json"])?)?;
     if payout["points"] != 0 {
         progress.line(&format!(
-            "The points of the last {} are not final yet, because an audit could still find that work false.",
+            "The points of the last {} are not final yet: a member that is caught cheating would lose them.",
             count(swarm.config.rewards.vesting_rounds, "round")
         ));
     }
