@@ -89,6 +89,7 @@ struct Watch<'a> {
     banned: BTreeSet<PeerId>,
     /// Members whose work an audit has confirmed.
     confirmed: BTreeSet<PeerId>,
+    seen: Vec<Event>,
 }
 
 /// Runs until every running peer has reached the last round. If a cheat has not been caught by then, the peers train on:
@@ -113,6 +114,7 @@ pub fn run(args: &ScriptArgs, swarm: &mut Swarm, progress: &Progress) -> Result<
         joined: false,
         banned: BTreeSet::new(),
         confirmed: BTreeSet::new(),
+        seen: Vec::new(),
     };
     watch.train(&schedule, swarm)?;
     while watch.is_cheat_at_large(swarm) && watch.last_round < 3 * args.rounds {
@@ -203,13 +205,12 @@ impl Watch<'_> {
                 }
                 false
             }
-            // All peers log the next five events. Only those of one running peer are shown.
             Event::Slashed { member, .. } => {
                 self.banned.insert(*member);
-                self.speaks(i, swarm)
+                self.is_news(event)
             }
             Event::MemberEvicted { .. } | Event::Regrouped { .. } | Event::Audit { .. } | Event::Unpaid { .. } => {
-                self.speaks(i, swarm)
+                self.is_news(event)
             }
             // These events are about the peer that logs them.
             Event::Warning { .. } | Event::Resynced { .. } => {
@@ -229,9 +230,11 @@ impl Watch<'_> {
         }
     }
 
-    /// Returns whether the demo shows the events of peer `i`: only those of the first peer that should be running.
-    fn speaks(&self, i: usize, swarm: &Swarm) -> bool {
-        swarm.peers.iter().position(|peer| peer.wanted) == Some(i)
+    /// Returns whether the demo sees an event of the whole run for the first time. All peers log it, even those that catch up later.
+    fn is_news(&mut self, event: &Event) -> bool {
+        let is_new = !self.seen.contains(event);
+        self.seen.extend(is_new.then(|| event.clone()));
+        is_new
     }
 
     fn act(&mut self, schedule: &Schedule, swarm: &mut Swarm, start: &[&str]) -> Result<()> {
