@@ -654,7 +654,11 @@ pub fn codec_of(model: &Architecture, training: &TrainingConfig) -> Result<AnyCo
 /// Returns the bytes of memory that a peer needs if it trains on a CPU: the agreed state and one local round.
 pub fn memory_of(model: &Architecture, training: &TrainingConfig) -> u64 {
     let agreed = 4 * model.agreed_layout(training).total as u64;
-    let round = model.memory(training);
+    // With LoRA, a peer that is short of memory recomputes activations.
+    let round = model.memory(&TrainingConfig {
+        recompute: training.recompute || training.lora.is_some(),
+        ..training.clone()
+    });
     // With LoRA, the peer needs most at its start, while it copies the frozen parameters into the model.
     let start = round.parameters + 4 * model.param_count() as u64;
     round.total().saturating_add(agreed).max(start)

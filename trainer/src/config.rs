@@ -211,7 +211,6 @@ settings! {
         pub rule: AggregationRule = AggregationRule::Agreement;
         /// If the run file has the table `training.lora`, the run trains only adapters, and leaves the model that it
         /// starts from unchanged.
-        // Blocks then always run as with `recompute`.
         #[serde(skip_serializing_if = "is_default")]
         pub lora: Option<LoraConfig> = None;
     }

@@ -10,13 +10,16 @@ use tch::{Kind, Reduction, Tensor};
 
 use crate::config::Precision;
 use crate::cpu::host_vec;
-use crate::model::{Model, ModelError, inputs_and_targets, scores, token_tensor};
+use crate::gradient::{CpuBackward, has_cpu_backward};
+use crate::model::{Model, ModelError, Trimmed, learned, scores, token_tensor};
 
 /// Largest number of tokens per forward pass, unless a single sequence is longer. This limits the memory of the logits.
 const BATCH_TOKENS: usize = 4096;
 /// Largest number of logits per forward pass of [`validation_loss`], unless a single sequence has more. Peers compute
 /// this loss while they take part in a run, so it must not need more memory than training.
 const BATCH_LOGITS: usize = 1 << 25;
+/// The same as [`BATCH_TOKENS`] for the hand-written pass, which keeps the input of every block.
+const TOKENS_WITH_ADAPTERS: usize = 512;
 /// Number of positions of a text whose logits are computed at once. With a large vocabulary, the logits of a whole text
 /// may not fit into memory.
 const SCORES_AT_ONCE: usize = 512;
@@ -51,20 +54,32 @@ pub enum EvalError {
 pub fn validation_loss(model: &mut Model, params: &[f32], sequences: &[Vec<u32>]) -> Result<f64, EvalError> {
     check(model, sequences, !NO_LOSS)?;
     model.load_flat(params)?;
-    let targets = predicted(sequences).count().max(1) as f64;
+    Ok(summed_loss(model, sequences)? / learned(sequences).count().max(1) as f64)
+}
+
+/// Returns the summed cross-entropy of the learned tokens, in nats.
+fn summed_loss(model: &Model, sequences: &[Vec<u32>]) -> Result<f64, ModelError> {
     if let Some(outline) = model.outline() {
         let each = sequences
             .chunks(outline.micro_batch)
             .map(|batch| model.summed_graph_loss(batch));
-        return Ok(each.sum::<Result<f64, _>>().map_err(ModelError::from)? / targets);
+        return Ok(each.sum::<Result<f64, _>>()?);
     }
     let columns = sequences[0].len();
+    if model.lora().is_some() && has_cpu_backward(model) {
+        // libtorch's operators would add several passes over memory for each adapter.
+        let at_once = (TOKENS_WITH_ADAPTERS / columns).max(1);
+        let mut pass = CpuBackward::<f32>::new(model, at_once, columns - 1, true)?;
+        let each = sequences.chunks(at_once).map(|batch| pass.evaluate(model, batch));
+        return Ok(each.sum::<Result<f64, _>>()?);
+    }
     let rows = BATCH_TOKENS.min(BATCH_LOGITS / model.config().vocab_size).max(1);
     let (mut sum, _guard) = (0.0, tch::no_grad_guard());
     let room = model.placement().most_on_gpu().unwrap_or(usize::MAX);
-    for batch in sequences.chunks((rows / columns).clamp(1, room)) {
-        let (inputs, targets) = inputs_and_targets(&token_tensor(batch, columns, model.device()));
+    for batch in Trimmed::split(sequences, (rows / columns).clamp(1, room), model.device()) {
+        let (inputs, targets) = batch.on(model.device())?;
         let (hidden, head) = model.final_hidden(&inputs, Precision::Fp32)?;
+        let (hidden, targets) = (targets.select(hidden)?, targets.tokens);
         // Even a single sequence may have more logits than the device can hold.
         for (hidden, targets) in hidden.split(rows as i64, 0).iter().zip(targets.split(rows as i64, 0)) {
             let loss = scores(hidden, head.as_ref()).cross_entropy_loss(
@@ -77,13 +92,7 @@ pub fn validation_loss(model: &mut Model, params: &[f32], sequences: &[Vec<u32>]
             sum += loss.double_value(&[]);
         }
     }
-    Ok(sum / targets)
-}
-
-/// Returns the tokens that the model is asked to predict.
-fn predicted(sequences: &[Vec<u32>]) -> impl Iterator<Item = u32> + '_ {
-    let after_first = sequences.iter().flat_map(|sequence| sequence.iter().skip(1));
-    after_first.copied().filter(|token| token & NO_LOSS == 0)
+    Ok(sum)
 }
 
 /// How well a model predicts the held-out text of a data set.
@@ -103,10 +112,10 @@ pub fn held_out_loss(
     vocabulary: &Vocabulary,
 ) -> Result<HeldOut, EvalError> {
     let loss = validation_loss(model, params, sequences)?;
-    let bytes = vocabulary.text_len(predicted(sequences));
+    let bytes = vocabulary.text_len(learned(sequences));
     Ok(HeldOut {
         loss,
-        bits_per_byte: bits_per_byte(loss, predicted(sequences).count(), bytes),
+        bits_per_byte: bits_per_byte(loss, learned(sequences).count(), bytes),
     })
 }
 

@@ -5,20 +5,21 @@
 //! A batch may pass through the model in pieces of `micro_batch` sequences. Each piece adds its share of the gradient,
 //! so the result is the gradient of the step's mean loss, within rounding.
 //!
-//! The mean is over the tokens that the model is trained to predict; see [`NO_LOSS`].
+//! The mean is over the tokens that the model is trained to predict; see [`datasets::NO_LOSS`]. Only those get logits.
 
-use datasets::NO_LOSS;
 use tch::{Device, TchError, Tensor};
 
 use crate::config::{Precision, TrainingConfig};
 use crate::cpu::{Bf16, Buffer, Number};
-use crate::model::{Model, token_tensor};
+use crate::model::{Model, Trimmed, learned};
 use crate::sketch::{InputSums, StepSums};
 
 mod autograd;
 mod blockwise;
 mod cpu;
 mod graph;
+#[cfg(test)]
+mod masks;
 mod ring;
 
 pub(crate) use autograd::{BYTES_ON_GPU as LOGITS_ON_GPU, BYTES_ON_HOST as LOGITS_ON_HOST};
@@ -44,13 +45,11 @@ enum Path {
     Graph(Box<OfGraph>),
 }
 
-/// The backward pass written by hand, the gradient of all parameters, and buffers for the tokens.
+/// The backward pass written by hand, and the gradient of all parameters.
 struct CpuPath {
     pass: Box<dyn Pass>,
     flat: Buffer<f32>,
     sums: InputSums,
-    inputs: Vec<i64>,
-    targets: Vec<i64>,
 }
 
 /// A [`CpuBackward`] in either precision, fp32 or bf16.
@@ -71,12 +70,7 @@ impl<N: Number> Pass for CpuBackward<N> {
 
 /// Returns whether this model uses the hand-written backward pass.
 pub(crate) fn has_cpu_backward(model: &Model) -> bool {
-    model.outline().is_none() && !needs_blocks(model) && CpuBackward::<f32>::supports(model)
-}
-
-/// Returns whether this model can only be trained one block at a time.
-fn needs_blocks(model: &Model) -> bool {
-    model.has_adapters() || model.placement().is_streamed()
+    model.outline().is_none() && !model.placement().is_streamed() && CpuBackward::<f32>::supports(model)
 }
 
 impl Gradients {
@@ -96,13 +90,13 @@ impl Gradients {
         let share = training.batch_sequences.div_ceil(model.placement().devices().len());
         let micro = training.sequences_at_once().min(share);
         if !has_cpu_backward(model) {
-            let path = match training.recompute || needs_blocks(model) {
+            let path = match training.recompute || model.placement().is_streamed() {
                 true => Path::Blockwise(Blockwise::new(model, training.precision)?),
                 false => Path::Autograd(Autograd::new(model, training.precision)?),
             };
             return Ok(Self { micro, path });
         }
-        // This pass takes only whole micro-batches, and the placement's limit need not divide the batch.
+        // Equal micro-batches need the least memory, and the placement's limit need not divide the batch.
         let micro = (1..=micro).rfind(|micro| share.is_multiple_of(*micro)).unwrap_or(1);
         let (seq, again) = (training.seq_len, training.recompute);
         let pass: Box<dyn Pass> = match training.precision {
@@ -113,8 +107,6 @@ impl Gradients {
             pass,
             flat: Buffer::in_arena(model.layout().total)?,
             sums: InputSums::new(model.config().dim, Device::Cpu)?,
-            inputs: Vec::new(),
-            targets: Vec::new(),
         };
         let path = Path::Cpu(Box::new(cpu_path));
         Ok(Self { micro, path })
@@ -134,10 +126,11 @@ impl Gradients {
         batch: &[Vec<u32>],
         targets: f64,
     ) -> Result<(f64, &Tensor), TchError> {
+        let trimmed = || Trimmed::split(batch, self.micro, model.device());
         match &mut self.path {
             Path::Cpu(own) => Ok((own.compute(model, batch, self.micro, targets)?, own.flat.tensor())),
-            Path::Blockwise(blocks) => blocks.compute(model, &pieces(batch, self.micro, model.device()), targets),
-            Path::Autograd(autograd) => autograd.compute(model, &pieces(batch, self.micro, model.device()), targets),
+            Path::Blockwise(blocks) => blocks.compute(model, &trimmed(), targets),
+            Path::Autograd(autograd) => autograd.compute(model, &trimmed(), targets),
             Path::Graph(graph) => graph.compute(model, batch, targets),
         }
     }
@@ -166,53 +159,32 @@ impl Gradients {
 
 /// Returns the number of tokens in `batch` that the model is trained to predict, at least 1.
 pub(crate) fn targets_of(batch: &[Vec<u32>]) -> f64 {
-    let targets = batch.iter().flat_map(|sequence| sequence.iter().skip(1));
-    targets.filter(|token| **token & NO_LOSS == 0).count().max(1) as f64
+    learned(batch).count().max(1) as f64
 }
 
 impl CpuPath {
     fn compute(&mut self, model: &Model, batch: &[Vec<u32>], micro: usize, targets: f64) -> Result<f64, TchError> {
         let mut loss = 0.0;
         self.sums.clear();
-        for (i, piece) in batch.chunks(micro).enumerate() {
-            self.inputs.clear();
-            self.targets.clear();
-            for sequence in piece {
-                let (given, asked) = (&sequence[..sequence.len() - 1], &sequence[1..]);
-                self.inputs
-                    .extend(given.iter().map(|&token| i64::from(token & !NO_LOSS)));
-                self.targets.extend(asked.iter().map(|&token| target(token)));
-            }
+        for (i, sequences) in batch.chunks(micro).enumerate() {
             let piece = Batch {
-                inputs: &self.inputs,
-                targets: &self.targets,
+                sequences,
                 scale: 1.0 / targets as f32,
                 first: i == 0,
             };
             loss += self.pass.run(model, &piece, &mut self.flat)?;
-            self.sums.add(&self.pass.input_gradient())?;
+            let whole = [sequences.len(), sequences[0].len() - 1];
+            self.sums.add_trimmed(&self.pass.input_gradient(), whole)?;
         }
         Ok(loss / targets)
     }
 }
 
-/// Returns a token as a training target, or -1 if the model is not trained to predict it.
-fn target(token: u32) -> i64 {
-    match token & NO_LOSS {
-        0 => i64::from(token),
-        _ => -1,
-    }
-}
-
-/// Splits the batch into tensors `[micro, seq + 1]` on `device`. The last tensor may have fewer sequences.
-fn pieces(batch: &[Vec<u32>], micro: usize, device: Device) -> Vec<Tensor> {
-    let upload = |first: &Vec<u32>| token_tensor(batch, first.len(), device).split(micro as i64, 0);
-    batch.first().map(upload).unwrap_or_default()
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use datasets::NO_LOSS;
+
     use super::*;
     use crate::config::{Family, ModelConfig};
     use crate::cpu::host_vec;
@@ -241,7 +213,7 @@ mod tests {
         let by_autograd = |batch: &[Vec<u32>], micro| {
             let mut autograd = Autograd::new(&model, Precision::Fp32).unwrap();
             let (loss, gradient) = autograd
-                .compute(&model, &pieces(batch, micro, Device::Cpu), targets_of(batch))
+                .compute(&model, &Trimmed::split(batch, micro, Device::Cpu), targets_of(batch))
                 .unwrap();
             (loss, host_vec(gradient))
         };
@@ -276,7 +248,7 @@ mod tests {
         let batch: Vec<Vec<u32>> = (0..4)
             .map(|i| (0..17).map(|j| (i * 31 + j * j) % 64).collect())
             .collect();
-        let batch = pieces(&batch, 2, Device::Cpu);
+        let batch = Trimmed::split(&batch, 2, Device::Cpu);
         for family in [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2] {
             for (tied_embeddings, precision) in [
                 (true, Precision::Fp32),

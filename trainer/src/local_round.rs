@@ -31,7 +31,7 @@ use tch::{TchError, Tensor};
 pub use crate::compat::local_round;
 use crate::config::{ConfigError, InnerState, TrainingConfig};
 use crate::gradient::{Gradients, has_cpu_backward, targets_of};
-use crate::memory::MemoryEstimate;
+use crate::memory::{MemoryEstimate, must_recompute, spare};
 use crate::model::Model;
 use crate::optimizer::{Optimizer, clip_scale, learning_rate, norm_of};
 use crate::sketch::{Jitter, PARTS, PartSums, Sketch, StepSums};
@@ -128,6 +128,18 @@ pub(crate) fn must_suit(model: &Model, training: &TrainingConfig) -> Result<(), 
     }
 }
 
+/// Allocates the buffers for gradient and activations. On a CPU, adapters recompute activations if memory is short.
+fn gradients_that_fit(model: &Model, training: &TrainingConfig) -> Result<Gradients, LocalError> {
+    let mut training = training.clone();
+    if model.lora().is_some() && !model.device().is_cuda() {
+        training.recompute |= spare::free().is_some_and(|free| must_recompute(model.config(), &training, free.bytes));
+    }
+    if has_cpu_backward(model) {
+        MemoryEstimate::of_training(model.config(), &training).must_fit()?;
+    }
+    Ok(Gradients::new(model, &training)?)
+}
+
 /// The loss before the step, and the gradient's norm before clipping.
 type StepResult = Result<(f32, f64), LocalError>;
 
@@ -158,9 +170,7 @@ impl Stepper {
         lr: f64,
         buffers: Option<Gradients>,
     ) -> Result<Self, LocalError> {
-        if buffers.is_none() && has_cpu_backward(model) {
-            MemoryEstimate::of_training(model.config(), training).must_fit()?;
-        }
+        let gradients = buffers.map_or_else(|| gradients_that_fit(model, training), Ok)?;
         let optimizer = Optimizer::new(
             &training.optimizer,
             training.precision,
@@ -169,7 +179,7 @@ impl Stepper {
         )?;
         Ok(Self {
             training: training.clone(),
-            gradients: buffers.map_or_else(|| Gradients::new(model, training), Ok)?,
+            gradients,
             optimizer,
             lr,
             done: 0,

@@ -14,6 +14,8 @@ use crate::model::Layout;
 use crate::optimizer::muon_temporary_bytes;
 
 mod gpu;
+#[doc(hidden)]
+pub mod spare;
 
 pub use gpu::on_gpu;
 
@@ -43,16 +45,18 @@ pub struct MemoryError {
 
 impl MemoryEstimate {
     /// Estimates the memory to train a model on a CPU. Both configurations must be valid.
+    ///
+    /// A model with adapters can do with the estimate for `recompute`, which it switches on if memory is short.
     pub fn of_training(model: &ModelConfig, training: &TrainingConfig) -> Self {
         let layout = Layout::trained(model, training);
         let (batch, seq, again) = (training.sequences_at_once(), training.seq_len, training.recompute);
-        let activations = match (model.family.facts().has_cpu_backward, training.precision) {
-            _ if training.lora.is_some() => by_autograd(model, batch * seq, true),
-            (true, Precision::Fp32 | Precision::Tf32) => CpuBackward::<f32>::bytes(model, batch, seq, again),
+        let lora = training.lora;
+        let activations = match (model.family.has_cpu_backward(lora.is_some()), training.precision) {
+            (true, Precision::Fp32 | Precision::Tf32) => CpuBackward::<f32>::bytes(model, lora, batch, seq, again),
             (true, Precision::Bf16) => {
-                CpuBackward::<Bf16>::bytes(model, batch, seq, again) + widened_product(model, batch * seq)
+                CpuBackward::<Bf16>::bytes(model, lora, batch, seq, again) + widened_product(model, batch * seq)
             }
-            _ => by_autograd(model, batch * seq, again),
+            _ => by_autograd(model, training),
         };
         let all = 4 * layout.total as u64;
         let matrices = 4 * layout.matrices.len() as u64;
@@ -116,14 +120,31 @@ fn widened_product(model: &ModelConfig, rows: usize) -> u128 {
     feed_forward.max(head) * 3 / 2
 }
 
-/// Returns the bytes that autograd takes for `rows` tokens, for models without the hand-written pass.
+/// Returns whether a CPU must recompute activations that the run's settings would keep. That concerns only adapters,
+/// whose activations may be larger than all the rest. Keeping them may take half of the memory that is otherwise left.
+pub(crate) fn must_recompute(model: &ModelConfig, training: &TrainingConfig, free: u64) -> bool {
+    let [kept, least] = [false, true].map(|recompute| {
+        let training = TrainingConfig {
+            recompute,
+            ..training.clone()
+        };
+        let estimate = MemoryEstimate::of_training(model, &training);
+        estimate.total() - estimate.parameters
+    });
+    training.lora.is_some() && kept.saturating_sub(least) > free.saturating_sub(least) / 2
+}
+
+/// Returns the bytes that autograd takes, for models without the hand-written pass.
 ///
-/// Besides activations, autograd allocates the gradients of all parameters in its graph. With `recompute` the graph
-/// has one block. This is a rough estimate, because the allocator reuses only part of what operators free.
-fn by_autograd(model: &ModelConfig, rows: usize, recompute: bool) -> u128 {
-    let (rows, head) = (rows as u128, (model.vocab_size * model.dim) as u128);
-    let block = rows * kept_by_block(model) + model.layer_matrix_params() as u128;
-    let blocks = match recompute {
+/// Besides activations, autograd allocates the gradients of all trained parameters in its graph, or keeps frozen ones
+/// that it has converted to fp32. With `recompute` the graph has one block. This is a rough estimate, because the
+/// allocator reuses only part of what operators free.
+fn by_autograd(model: &ModelConfig, training: &TrainingConfig) -> u128 {
+    let rows = (training.sequences_at_once() * training.seq_len) as u128;
+    let has_copies = u128::from(training.lora.is_none() || training.precision == Precision::Bf16);
+    let head = has_copies * (model.vocab_size * model.dim) as u128;
+    let block = rows * kept_by_block(model) + has_copies * model.layer_matrix_params() as u128;
+    let blocks = match training.recompute {
         true => 2 * block + rows * (model.layers * model.dim) as u128,
         false => model.layers as u128 * block,
     };
@@ -234,6 +255,24 @@ mod tests {
         let need = MemoryEstimate::of_training(&model, &training);
         assert!(need.total() > 1 << 55);
         assert!(need.must_fit().is_err() || available().is_none());
+    }
+
+    #[test]
+    fn adapters_recompute_only_if_memory_is_short() {
+        let model = ModelConfig::preset("135m").unwrap();
+        let whole = TrainingConfig {
+            seq_len: 1024,
+            batch_sequences: 2,
+            ..TrainingConfig::default()
+        };
+        let adapters = TrainingConfig {
+            lora: Some(crate::config::LoraConfig::default()),
+            ..whole.clone()
+        };
+        // The activations take 1.2 GB.
+        let short = [0, 2 << 30, 4 << 30].map(|free| must_recompute(&model, &adapters, free));
+        assert_eq!(short, [true, true, false]);
+        assert!(!must_recompute(&model, &whole, 0));
     }
 
     #[test]

@@ -33,11 +33,13 @@ mod layout;
 mod lora;
 #[cfg(test)]
 mod reference;
+mod trimmed;
 
 use engine::Engine;
 pub use layout::{Entry, Layout, init_flat};
 pub(crate) use lora::adapted_matrices;
 pub use lora::{init_adapters, merge_adapters};
+pub(crate) use trimmed::{Targets, Trimmed, learned, needed_positions};
 
 /// Why a model could not be created, or could not take parameters.
 #[derive(Debug, thiserror::Error)]
@@ -73,9 +75,23 @@ pub struct Model {
 }
 
 struct Base {
-    /// The frozen parameters; see [`split_lengths`].
+    /// The frozen embeddings, norms and biases, in fp32.
+    vectors: Tensor,
+    /// The frozen matrices of the blocks, which follow them in the layout.
+    matrices: Tensor,
+    /// Views of both; see [`split_lengths`].
     pieces: Vec<Tensor>,
     lora: LoraConfig,
+}
+
+impl Base {
+    /// Returns a range of the layout that lies within the vectors or within the matrices.
+    fn part(&self, range: Range<usize>) -> Tensor {
+        match range.start.checked_sub(self.vectors.numel()) {
+            Some(start) => self.matrices.narrow(0, start as i64, range.len() as i64),
+            None => self.vectors.narrow(0, range.start as i64, range.len() as i64),
+        }
+    }
 }
 
 impl Model {
@@ -107,24 +123,21 @@ impl Model {
         if expected != found {
             return Err(ModelError::Length { expected, found });
         }
-        let (mut pieces, mut start, placement) = (Vec::new(), 0, placement.into());
+        let (mut start, placement) = (0, placement.into());
+        let mut frozen = Base {
+            vectors: placement.zeros(layout.matrices.start, Kind::Float)?,
+            matrices: placement.zeros(layout.matrices.len(), precision.kind())?,
+            pieces: Vec::new(),
+            lora,
+        };
         for len in split_lengths(&layout) {
-            let kind = if layout.matrices.contains(&start) {
-                precision.kind()
-            } else {
-                Kind::Float
-            };
-            let piece = placement.zeros(len as usize, kind)?;
-            upload(&base[start..][..len as usize], &piece)?;
-            pieces.push(piece);
-            start += len as usize;
+            let range = start..start + len as usize;
+            start = range.end;
+            let piece = frozen.part(range.clone());
+            upload(&base[range], &piece)?;
+            frozen.pieces.push(piece);
         }
-        Self::with_layout(
-            config,
-            Layout::of_adapters(config, lora),
-            Some(Base { pieces, lora }),
-            placement,
-        )
+        Self::with_layout(config, Layout::of_adapters(config, lora), Some(frozen), placement)
     }
 
     fn with_layout(
@@ -159,8 +172,19 @@ impl Model {
         &self.excluded
     }
 
-    pub(crate) fn has_adapters(&self) -> bool {
-        self.base.is_some()
+    /// Returns the settings of the adapters, if the model has any.
+    pub(crate) fn lora(&self) -> Option<LoraConfig> {
+        self.base.as_ref().map(|base| base.lora)
+    }
+
+    /// Returns one frozen tensor or several neighbours, by their range in [`Layout::new`]. `None` without adapters.
+    pub(crate) fn frozen(&self, range: Range<usize>) -> Option<Tensor> {
+        self.base.as_ref().map(|base| base.part(range))
+    }
+
+    /// Returns a slice that starts with the embeddings, norms and biases, frozen or not. It is empty on a GPU.
+    pub(crate) fn host_vectors(&self) -> &[f32] {
+        host_slice(self.base.as_ref().map_or(&self.flat, |base| &base.vectors)).unwrap_or_default()
     }
 
     /// Returns the decoder's shape, or a graph's [stand-in](crate::graph::Outline::stand_in).
@@ -540,7 +564,7 @@ pub(crate) fn token_tensor(sequences: &[Vec<u32>], columns: usize, device: Devic
 
 /// Splits `tokens` `[batch, seq + 1]` into the model's inputs, `[batch, seq]`, and its targets, `[rows]`: the token
 /// after each input. Targets that the model is not trained to predict become -1.
-pub(crate) fn inputs_and_targets(tokens: &Tensor) -> (Tensor, Tensor) {
+fn inputs_and_targets(tokens: &Tensor) -> (Tensor, Tensor) {
     let seq = tokens.size()[1] - 1;
     let inputs = tokens.narrow(1, 0, seq).bitwise_and(i64::from(!NO_LOSS));
     let targets = tokens.narrow(1, 1, seq).reshape([-1]);
@@ -669,6 +693,7 @@ impl Pieces<'_> {
 
     /// Multiplies `x` by the next matrix and its adapters; see [`linear`].
     fn linear(&mut self, x: &Tensor, bias: &Option<Tensor>, kind: Kind) -> Tensor {
+        let x = &x.to_kind(kind);
         let y = linear(x, &self.matrix(x.size()[1]), bias, kind);
         let Some((adapters, lora)) = &mut self.adapters else {
             return y;
@@ -682,7 +707,10 @@ impl Pieces<'_> {
             changes.push(linear(&thin, &b.view([-1, rank]), &None, kind));
             covered += b.size()[0] / rank;
         }
-        y + Tensor::cat(&changes, 1)
+        match &changes[..] {
+            [change] => y + change,
+            _ => y + Tensor::cat(&changes, 1),
+        }
     }
 
     fn norm(&mut self, family: Family) -> Norm {

@@ -118,7 +118,7 @@ impl Sketch {
 pub(crate) struct InputSums {
     /// `[dim, SUMS_PER_TOKEN]`
     signs: Tensor,
-    /// `[rows, SUMS_PER_TOKEN]` each. They stay on their devices until the step is over, so that no piece waits.
+    /// [`SUMS_PER_TOKEN`] values for each row. They stay on their devices until the step is over, so that no piece waits.
     pieces: Vec<Tensor>,
     /// The signs of the terms in each of the [`StepSums::weights`], on the gradient's device. They are uploaded once.
     weight_signs: OnceCell<Tensor>,
@@ -143,6 +143,22 @@ impl InputSums {
         let sums = gradient.f_matmul(&self.signs.f_to_device(gradient.device())?)?;
         // Tokens after the last target have no gradient.
         self.pieces.push(sums.f_div(&row_norms(gradient)?.f_clamp_min(1e-30)?)?);
+        Ok(())
+    }
+
+    /// Does the same as [`Self::add`] for a piece of `[sequences, positions]` tokens. `gradient` may lack the last
+    /// positions of every sequence, whose gradient is then zero.
+    pub(crate) fn add_trimmed(
+        &mut self,
+        gradient: &Tensor,
+        [sequences, positions]: [usize; 2],
+    ) -> Result<(), TchError> {
+        self.add(gradient)?;
+        let lacking = positions as i64 - gradient.size()[0] / sequences as i64;
+        if let Some(sums) = self.pieces.last_mut().filter(|_| lacking > 0) {
+            let by_sequence = sums.f_view([sequences as i64, -1])?;
+            *sums = by_sequence.f_constant_pad_nd([0, lacking * SUMS_PER_TOKEN as i64])?;
+        }
         Ok(())
     }
 

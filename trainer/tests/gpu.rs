@@ -7,14 +7,17 @@ mod simulated_gpu;
 
 use std::sync::{Mutex, PoisonError};
 
+use datasets::NO_LOSS;
 use tch::Device;
-use trainer::config::{Family, ModelConfig, OptimizerKind, Precision, TrainingConfig};
+use trainer::config::{Family, LoraConfig, ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use trainer::device::gpus;
 use trainer::eval::validation_loss;
 use trainer::exact_matmul::RoundedProducts;
+use trainer::gradient::Gradients;
 use trainer::local_round::{LocalRound, RoundInputs, local_round};
-use trainer::model::{Model, init_flat};
+use trainer::model::{Model, init_adapters, init_flat};
 use trainer::placement::Placement;
+use trainer::sketch::SUMS_PER_TOKEN;
 
 const FAMILIES: [Family; 4] = [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2];
 
@@ -221,17 +224,70 @@ fn sum_over(count: usize) {
     });
 }
 
-#[test]
-fn a_step_that_fits_the_gpu_uploads_only_its_tokens_and_waits_four_times() {
+/// Returns a function that reads the counters of the simulated GPU. If there are none, another process repeats the
+/// calling test with them, and the result is `None`.
+fn counters() -> Option<impl Fn(&str) -> usize> {
     let Some(report) = std::env::var_os("SIMULATED_GPU_REPORT") else {
         let report = tempfile::NamedTempFile::new().unwrap();
         let mut again = simulated_gpu::command(std::env::current_exe().unwrap());
         again.args(["--exact", std::thread::current().name().unwrap(), "--color=never"]);
         let output = again.env("SIMULATED_GPU_REPORT", report.path()).output().unwrap();
         let said = String::from_utf8_lossy(&output.stdout).replace('\n', "\n  ");
-        return assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
+        assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
+        return None;
     };
     assert_eq!(gpus(), 1);
+    Some(move |name: &str| {
+        let all: serde_json::Value = serde_json::from_slice(&std::fs::read(&report).unwrap()).unwrap();
+        all[name].as_u64().unwrap() as usize
+    })
+}
+
+#[test]
+fn adapters_on_a_gpu_multiply_only_what_learned_tokens_need_and_get_the_gradient_of_the_cpu() {
+    let Some(counter) = counters() else { return };
+    let (config, lora) = (model(Family::Llama, LONGER), LoraConfig { rank: 4, alpha: 8 });
+    let training = TrainingConfig {
+        lora: Some(lora),
+        batch_sequences: 2,
+        ..training(OptimizerKind::AdamW, Precision::Fp32, LONGER)
+    };
+    // Each sequence has a question, an answer of 20 tokens, and padding. A GPU reads 64 of its 128 positions.
+    let (mut batch, rows, learned) = (batch(0, 2, LONGER.dim), 2 * 64, 2 * 20);
+    for (position, token) in batch.iter_mut().flat_map(|sequence| sequence.iter_mut().enumerate()) {
+        *token |= if (30..50).contains(&position) { 0 } else { NO_LOSS };
+    }
+    let adapters: Vec<f32> = init_adapters(&config, lora, 2).iter().map(|x| x + 0.01).collect();
+    let step = |placement: Placement| {
+        let base = init_flat(&config, 1);
+        let mut model = Model::with_adapters(&config, lora, &base, Precision::Fp32, placement).unwrap();
+        model.load_flat(&adapters).unwrap();
+        let mut gradients = Gradients::new(&model, &training).unwrap();
+        let gradient = gradients.compute(&model, &batch).unwrap().1.to_device(Device::Cpu);
+        (
+            Vec::<f32>::try_from(gradient).unwrap(),
+            gradients.sums(&model).unwrap().inputs,
+        )
+    };
+    let (expected, mut before) = (step(Device::Cpu.into()), 0);
+    let (gpu, frozen) = (Device::Cuda(0), config.layers * config.layer_matrix_params());
+    for (placement, forward) in [
+        (gpu.into(), 1),
+        (Placement::from(gpu).with_limits(2, true), 2),
+        (Placement::streamed(&[gpu]), 2),
+    ] {
+        let found = step(placement);
+        assert!(distance(&found.0, &expected.0) < 1e-4 && distance(&found.1, &expected.1) < 1e-4);
+        let in_blocks = (forward + 1) * frozen + (forward + 2) * adapters.len();
+        let needed = rows * (in_blocks + config.dim * SUMS_PER_TOKEN) + 2 * learned * config.vocab_size * config.dim;
+        assert_eq!(counter("multiplications") - before, needed);
+        before += needed;
+    }
+}
+
+#[test]
+fn a_step_that_fits_the_gpu_uploads_only_its_tokens_and_waits_four_times() {
+    let Some(counter) = counters() else { return };
     let training = training(OptimizerKind::Muon, Precision::Bf16, SHORT);
     for micro in [SHORT.sequences, 1] {
         let placement = Placement::from(Device::Cuda(0)).with_limits(micro, false);
@@ -243,10 +299,7 @@ fn a_step_that_fits_the_gpu_uploads_only_its_tokens_and_waits_four_times() {
             tokens_seen: 0,
             batches: &mut |step| Some(batch(step, SHORT.sequences, SHORT.dim)),
             keep_going: &mut |_| true,
-            observe: &mut |_, _| {
-                let all: serde_json::Value = serde_json::from_slice(&std::fs::read(&report).unwrap()).unwrap();
-                counted.push(["waits", "uploaded"].map(|name| all[name].as_u64().unwrap() as usize));
-            },
+            observe: &mut |_, _| counted.push(["waits", "uploaded"].map(&counter)),
         };
         local_round(&mut model, &training, inputs).unwrap();
         // The host waits for the upload, the loss, the gradient's norm and the sketch.

@@ -7,7 +7,7 @@ use trainer::config::{Family, LoraConfig, ModelConfig, OptimizerKind, Precision,
 use trainer::device::gpus;
 use trainer::local_round::{RoundInputs, local_round, set_threads};
 use trainer::memory::{MemoryEstimate, forget_peak, on_gpu, peak, resident};
-use trainer::model::{Model, init_flat};
+use trainer::model::{Model, init_adapters, init_flat};
 use trainer::placement::Placement;
 
 mod simulated_gpu;
@@ -24,11 +24,16 @@ fn measured(config: &ModelConfig, training: &TrainingConfig) -> u64 {
                 .collect()
         })
         .collect();
-    let params = init_flat(config, 1);
+    let start = init_flat(config, 1);
+    let adapters = training.lora.map(|lora| init_adapters(config, lora, 1));
     forget_peak();
-    let mut model = Model::new(config, Device::Cpu).unwrap();
+    let model = match training.lora {
+        Some(lora) => Model::with_adapters(config, lora, &start, training.precision, Device::Cpu),
+        None => Model::new(config, Device::Cpu),
+    };
+    let mut model = model.unwrap();
     let inputs = RoundInputs {
-        params: Some(&params),
+        params: Some(adapters.as_ref().unwrap_or(&start)),
         state: &[],
         tokens_seen: 0,
         batches: &mut |step| (step < 2).then(|| batch.clone()),
@@ -104,6 +109,14 @@ fn the_prediction_is_within_a_seventh_of_what_is_measured() {
             training(OptimizerKind::AdamW, 4, Precision::Fp32, true),
         ),
         ("muon", &base, training(OptimizerKind::Muon, 16, Precision::Fp32, false)),
+        (
+            "adapters",
+            &base,
+            TrainingConfig {
+                lora: Some(LoraConfig::default()),
+                ..training(OptimizerKind::AdamW, 8, Precision::Fp32, false)
+            },
+        ),
     ];
     if let Ok(case) = std::env::var(CASE) {
         let (_, config, training) = cases.iter().find(|(name, ..)| *name == case).unwrap();
@@ -124,7 +137,7 @@ fn the_prediction_is_within_a_seventh_of_what_is_measured() {
         return;
     }
     for (name, config, training) in &cases {
-        // The agreed parameters exist besides what is predicted.
+        // The agreed or the frozen parameters exist besides what is predicted.
         let predicted = MemoryEstimate::of_training(config, training).total() + 4 * config.param_count() as u64;
         let measured = measured_apart(name);
         let off = predicted as f64 / measured as f64 - 1.0;
@@ -159,7 +172,7 @@ fn measured_apart(case: &str) -> u64 {
 
 /// The runs whose memory on a GPU is measured: a preset, then what differs from one micro-batch of 8 sequences of 1,024
 /// tokens with Muon in fp32. `blocks` shortens the model; a streamed one would otherwise fill the main memory.
-const ON_GPU: [&str; 26] = [
+const ON_GPU: [&str; 30] = [
     "135m adamw batch=16",
     "135m bf16",
     "135m bf16 turing",
@@ -167,6 +180,8 @@ const ON_GPU: [&str; 26] = [
     "135m bf16 micro=1 recompute",
     "135m tf32 recompute",
     "135m bf16 lora",
+    "135m lora recompute",
+    "135m lora batch=1 seq=512",
     "135m bf16 streamed blocks=3",
     "135m bf16 streamed blocks=3 turing seq=4096 micro=1",
     "135m streamed blocks=3 micro=2 adamw",
@@ -181,6 +196,8 @@ const ON_GPU: [&str; 26] = [
     "gpt2 micro=4 turing",
     "qwen3-0.6b bf16 micro=2",
     "qwen3-0.6b lora micro=4",
+    "qwen3-0.6b bf16 lora micro=1 recompute",
+    "gpt2 bf16 lora",
     "qwen3-0.6b micro=2 adamw",
     "1b bf16 micro=1 recompute",
     "1b bf16 micro=4 adamw",

@@ -29,8 +29,8 @@ pub(crate) struct Facts {
     pub has_gate: bool,
     /// Whether every norm and every matrix of the blocks has a bias. The norms are LayerNorms then.
     pub has_biases_everywhere: bool,
-    /// Whether `gradient/cpu.rs` has a backward pass for the family.
-    pub has_cpu_backward: bool,
+    /// Whether `gradient/cpu.rs` has a backward pass for all parameters of the family.
+    has_cpu_backward: bool,
     /// Its classes in transformers, each with its `model_type`. Exports use the first.
     pub classes: &'static [(&'static str, &'static str)],
     /// Whether its files use GPT-2's names and keys, and store q, k and v as one transposed matrix. Otherwise they are as Llama's.
@@ -116,6 +116,11 @@ impl Family {
     /// embedding.
     pub fn has_rope(self) -> bool {
         self.facts().has_rope
+    }
+
+    /// Returns whether `gradient/cpu.rs` can train the family. It has no gradient for biases, which frozen ones do not need.
+    pub(crate) fn has_cpu_backward(self, is_frozen: bool) -> bool {
+        self.facts().has_cpu_backward || (is_frozen && self == Self::Qwen2)
     }
 
     /// Returns whether transformers 5 splits words by Qwen's rules for this family, whatever its `tokenizer.json` says.

@@ -79,6 +79,14 @@ impl<N: Number> Attention<N> {
         })
     }
 
+    /// Sets the shape of the next batches, which must not exceed the one given to [`Self::new`].
+    pub(crate) fn set_shape(&mut self, batch: usize, seq: usize) {
+        (self.matrices, self.h.seq) = (batch * self.h.kv_heads, seq);
+        if let Some(tiled) = &mut self.tiled {
+            tiled.h = self.h;
+        }
+    }
+
     /// Returns the tiled attention if this shape takes it. Tiles compute only in fp32, and each thread needs a key matrix
     /// of its own. A CPU that takes oneDNN keeps the blocks, because tiles were not measured there.
     fn tiled(h: Heads, batch: usize) -> Option<TiledAttention> {

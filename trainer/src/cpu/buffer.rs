@@ -21,6 +21,7 @@ use crate::placement::arena_zeros;
 /// Views ([`Self::view`]) live only during one product. No view may exist while a slice is borrowed.
 pub(crate) struct Buffer<N> {
     tensor: Tensor,
+    /// The length of slices, at most that of the tensor.
     len: usize,
     number: PhantomData<N>,
 }
@@ -44,11 +45,17 @@ impl<N: Number> Buffer<N> {
         })
     }
 
+    /// Lets slices cover only the first `rows` of the `most` rows for which this buffer has room.
+    pub(crate) fn set_rows(&mut self, rows: usize, most: usize) {
+        assert!(rows <= most, "{rows} rows in a buffer for {most}");
+        self.len = self.tensor.numel() / most * rows;
+    }
+
     pub(crate) fn slice(&self) -> &[N] {
         if self.len == 0 {
             return &[];
         }
-        // SAFETY: a constructor made the tensor on the CPU, contiguous, with `len` elements of `N::KIND`, which has the size
+        // SAFETY: a constructor made the tensor on the CPU, contiguous, with at least `len` elements of `N::KIND`, which has the size
         // and alignment of N (f32, or a transparent u16). Nothing resizes it, so the pointer is valid for `len`
         // elements while `self` lives. The elements are initialised with zeros. libtorch's CPU operators are done when
         // they return, and no view is kept, so nothing writes during this borrow.

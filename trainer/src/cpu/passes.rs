@@ -351,6 +351,24 @@ pub(crate) fn scatter_add(from: &[f32], tokens: &[i64], table: &mut [f32], dim: 
     }
 }
 
+/// Moves the ascending `rows` of `matrix` to its start.
+pub(crate) fn keep_rows<N: Number>(matrix: &mut [N], rows: &[usize], width: usize) {
+    for (to, &from) in rows.iter().enumerate().filter(|(to, from)| to != *from) {
+        matrix.copy_within(from * width..(from + 1) * width, to * width);
+    }
+}
+
+/// Reverses [`keep_rows`], and sets all other rows to zero.
+pub(crate) fn spread_rows<N: Number>(matrix: &mut [N], rows: &[usize], width: usize) {
+    let mut end = matrix.len();
+    for (from, &to) in rows.iter().enumerate().rev() {
+        matrix.copy_within(from * width..(from + 1) * width, to * width);
+        matrix[(to + 1) * width..end].fill(N::default());
+        end = to * width;
+    }
+    matrix[..end].fill(N::default());
+}
+
 /// Returns the largest value, ignoring NaN.
 #[inline(always)]
 pub(crate) fn largest<N: Number>(x: &[N]) -> f32 {

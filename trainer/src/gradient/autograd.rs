@@ -6,7 +6,7 @@
 //!
 //! The autograd graph ends at the last hidden states. The logits are computed for some rows at a time and replaced by
 //! their own gradient, as in [`super::cpu`]. With a vocabulary of tens of thousands they are by far the largest tensor,
-//! and a graph would hold them three times.
+//! and a graph would hold them three times. Only the rows that predict a learned token get logits.
 //!
 //! Shapes: `tokens` `[batch, seq + 1]`, `hidden` `[rows, dim]`, `head` `[vocab, dim]`, `logits` `[rows, vocab]`.
 
@@ -15,7 +15,7 @@ use tch::{Device, Kind, TchError, Tensor};
 use crate::config::Precision;
 use crate::cpu::widened;
 use crate::device::allow_tf32;
-use crate::model::{Model, Stage, inputs_and_targets};
+use crate::model::{Model, Stage, Trimmed, Weights};
 use crate::sketch::InputSums;
 
 /// Greatest memory for the fp32 logits that exist at the same time, in bytes.
@@ -32,15 +32,15 @@ pub(crate) struct Autograd {
 
 /// The parameters, split into the tensors (leaves) for which autograd computes the gradients of one batch.
 struct Leaves {
-    /// In the order of [`Model::splits`]. The blocks' matrices are converted to the working precision.
+    /// In the order of [`Model::splits`]. The blocks' matrices, or their adapters, are converted to the working precision.
     pieces: Vec<Tensor>,
     /// Start and length of each piece in the flat vector.
     places: Vec<(i64, i64)>,
     /// The output head in the working precision, `[vocab, dim]`. It is not part of the graph, because [`cross_entropy`]
     /// computes its gradient.
     head: Tensor,
-    /// Index of the output head in `pieces`. If the head is tied, this is the embedding.
-    head_piece: usize,
+    /// Index of the output head in `pieces`. If the head is tied, this is the embedding. `None` if it is frozen.
+    head_piece: Option<usize>,
 }
 
 impl Leaves {
@@ -60,8 +60,11 @@ impl Leaves {
             Ok(piece.set_requires_grad(true))
         };
         let pieces = places.iter().map(leaf).collect::<Result<Vec<_>, TchError>>()?;
-        let head_piece = usize::from(!model.config().tied_embeddings);
-        let head = pieces[head_piece].detach().f_to_kind(kind)?.f_view([-1, dim])?;
+        let head_piece = model.pieces_of(Stage::Head).pop();
+        let Weights { trained, frozen, .. } = model.weights(&pieces, Stage::Head);
+        let head = trained.last().or(frozen.last());
+        let head = head.ok_or_else(|| TchError::Shape("a model without a head".to_owned()))?;
+        let head = head.detach().f_to_kind(kind)?.f_view([-1, dim])?;
         Ok(Self {
             pieces,
             places,
@@ -83,7 +86,7 @@ impl Autograd {
         })
     }
 
-    /// Returns the summed loss of all pieces `[batch, seq + 1]`, divided by `targets`, in nats per token. Also returns
+    /// Returns the summed loss of all pieces, divided by `targets`, in nats per token. Also returns
     /// its gradient, in the order of [`Layout`](crate::model::Layout).
     ///
     /// # Errors
@@ -91,7 +94,7 @@ impl Autograd {
     pub(crate) fn compute(
         &mut self,
         model: &Model,
-        batch: &[Tensor],
+        batch: &[Trimmed],
         targets: f64,
     ) -> Result<(f64, &Tensor), TchError> {
         let leaves = Leaves::of(model, self.kind)?;
@@ -109,27 +112,37 @@ impl Autograd {
         &mut self,
         model: &Model,
         leaves: &Leaves,
-        tokens: &Tensor,
+        tokens: &Trimmed,
         scale: f64,
         first: bool,
     ) -> Result<Tensor, TchError> {
-        let (inputs, targets) = inputs_and_targets(tokens);
+        let (inputs, targets) = tokens.on(model.device())?;
         let x = model.embed(&model.weights(&leaves.pieces, Stage::Embedding), &inputs, 0);
+        // The sketch needs the gradient of `x`, even if the embedding is frozen.
+        let x = if x.requires_grad() {
+            x
+        } else {
+            x.set_requires_grad(true)
+        };
         let (hidden, _) = model.hidden_after(&leaves.pieces, x.shallow_clone(), 0..inputs.size()[1], None, self.kind);
-        let (loss, dhidden, dhead) = tch::no_grad(|| cross_entropy(&hidden.detach(), &leaves.head, &targets, scale))?;
+        let (hidden, is_trained) = (targets.select(hidden)?, leaves.head_piece.is_some());
+        let (loss, dhidden, dhead) =
+            tch::no_grad(|| cross_entropy(&hidden.detach(), &leaves.head, &targets.tokens, scale, is_trained))?;
         // The library `tch` starts a backward pass only at a scalar. `end` is a scalar whose gradient with respect to
         // `hidden` is `dhidden`, as computed above.
         let end = (&hidden * dhidden).sum(Kind::Float);
         let untied = !model.config().tied_embeddings;
-        let in_graph = |i: &usize| !untied || *i != leaves.head_piece;
+        let in_graph = |i: &usize| !untied || Some(*i) != leaves.head_piece;
         let reached: Vec<usize> = (0..leaves.pieces.len()).filter(in_graph).collect();
         let inputs: Vec<&Tensor> = reached.iter().map(|&i| &leaves.pieces[i]).chain([&x]).collect();
         let gradients = Tensor::f_run_backward(&[&end], &inputs, false, false)?;
-        self.sums.add(&gradients[reached.len()])?;
+        self.sums.add_trimmed(&gradients[reached.len()], tokens.whole)?;
         for (i, gradient) in reached.iter().zip(&gradients) {
             self.put(leaves.places[*i], gradient, first)?;
         }
-        self.put(leaves.places[leaves.head_piece], &dhead.f_view([-1])?, first && untied)?;
+        if let Some((head, dhead)) = leaves.head_piece.zip(dhead) {
+            self.put(leaves.places[head], &dhead.f_view([-1])?, first && untied)?;
+        }
         Ok(loss)
     }
 
@@ -145,14 +158,15 @@ impl Autograd {
 }
 
 /// Returns the summed cross-entropy of `targets` in fp32, and `scale` times its gradients with respect to `hidden` and
-/// `head`. Negative targets do not count. Computes the logits of some rows at a time. If that takes several pieces, the
-/// gradient of `head` is their sum in fp32, otherwise it has the type of `hidden`.
+/// `head`, if that `is_trained`. Negative targets do not count. Computes the logits of some rows at a time. If that takes
+/// several pieces, the gradient of `head` is their sum in fp32, otherwise it has the type of `hidden`.
 pub(super) fn cross_entropy(
     hidden: &Tensor,
     head: &Tensor,
     targets: &Tensor,
     scale: f64,
-) -> Result<(Tensor, Tensor, Tensor), TchError> {
+    is_trained: bool,
+) -> Result<(Tensor, Tensor, Option<Tensor>), TchError> {
     let (rows, vocab, kind) = (hidden.size()[0] as usize, head.size()[0] as usize, hidden.kind());
     let bytes = match hidden.device() {
         Device::Cpu => BYTES_ON_HOST,
@@ -195,13 +209,15 @@ pub(super) fn cross_entropy(
         };
         let dlogits = widened(&dlogits);
         part(&dhidden).f_copy_(&dlogits.f_matmul(&wide_head)?)?;
+        if !is_trained {
+            continue;
+        }
         let share = dlogits.tr().f_matmul(&wide_x)?.f_to_kind(kind)?;
         dhead = Some(match dhead {
             Some(sum) => sum.f_to_kind(Kind::Float)?.f_add_(&share)?,
             None => share,
         });
     }
-    let dhead = dhead.ok_or_else(|| TchError::Shape("a batch without a row".to_owned()))?;
     Ok((loss, dhidden, dhead))
 }
 
@@ -211,7 +227,7 @@ mod tests {
     use super::*;
     use crate::config::{Family, ModelConfig};
     use crate::cpu::host_vec;
-    use crate::model::init_flat;
+    use crate::model::{init_flat, token_tensor};
 
     fn model(family: Family, tied_embeddings: bool) -> Model {
         let config = ModelConfig {
@@ -232,9 +248,9 @@ mod tests {
         model
     }
 
-    fn tokens(batch: i64, seq: i64) -> Tensor {
-        let all: Vec<i64> = (0..batch * (seq + 1)).map(|i| (i * i * 7 + i / 5) % 64).collect();
-        Tensor::from_slice(&all).view([batch, seq + 1])
+    fn tokens(batch: usize, seq: usize) -> Vec<Vec<u32>> {
+        let all = (0..batch * (seq + 1)).map(|i| (i * i * 7 + i / 5) as u32 % 64);
+        Vec::from_iter(all).chunks(seq + 1).map(<[u32]>::to_vec).collect()
     }
 
     /// `|a - b| / |b|`
@@ -252,7 +268,8 @@ mod tests {
             (Family::Qwen3, false),
             (Family::Gpt2, true),
         ] {
-            let (model, tokens) = (model(family, tied), tokens(4, 16));
+            let (model, batch) = (model(family, tied), tokens(4, 16));
+            let tokens = token_tensor(&batch, 17, Device::Cpu);
             let (loss, expected) = model.loss_and_gradient(&tokens).unwrap();
             let (loss, expected) = (loss.double_value(&[]), host_vec(&expected));
             for (precision, bound) in [
@@ -262,7 +279,7 @@ mod tests {
             ] {
                 for pieces in [1, 2] {
                     let mut autograd = Autograd::new(&model, precision).unwrap();
-                    let pieces: Vec<Tensor> = tokens.chunk(pieces, 0);
+                    let pieces = Trimmed::split(&batch, 4 / pieces, Device::Cpu);
                     let (found_loss, found) = autograd.compute(&model, &pieces, 64.0).unwrap();
                     assert!(
                         (found_loss - loss).abs() < bound * loss,
@@ -287,7 +304,7 @@ mod tests {
         let words = Tensor::arange(2000, (Kind::Float, Device::Cpu)).view([1000, 2]);
         head.narrow(0, 0, 1000).copy_(&words.sin());
         let targets = Tensor::arange(rows, (Kind::Int64, Device::Cpu));
-        let (loss, dhidden, dhead) = cross_entropy(&hidden, &head, &targets, 0.5).unwrap();
+        let (loss, dhidden, dhead) = cross_entropy(&hidden, &head, &targets, 0.5, true).unwrap();
         let (hidden, head) = (hidden.set_requires_grad(true), head.set_requires_grad(true));
         let whole =
             hidden
@@ -295,7 +312,7 @@ mod tests {
                 .cross_entropy_loss(&targets, None::<&Tensor>, tch::Reduction::Sum, -100, 0.0);
         let expected = Tensor::run_backward(&[&(&whole * 0.5)], &[&hidden, &head], false, false);
         assert!((loss.double_value(&[]) - whole.double_value(&[])).abs() < 1e-5 * whole.double_value(&[]));
-        for (found, expected) in [dhidden, dhead].iter().zip(&expected) {
+        for (found, expected) in [dhidden, dhead.unwrap()].iter().zip(&expected) {
             let distance = distance(&host_vec(found), &host_vec(expected));
             assert!(distance < 1e-5, "{distance:e}");
         }

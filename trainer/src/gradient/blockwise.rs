@@ -14,7 +14,7 @@ use super::autograd::cross_entropy;
 use super::ring::Ring;
 use crate::config::Precision;
 use crate::device::allow_tf32;
-use crate::model::{Model, Stage, Weights, inputs_and_targets};
+use crate::model::{Model, Stage, Targets, Trimmed, Weights};
 use crate::sketch::InputSums;
 
 type Result<T> = std::result::Result<T, TchError>;
@@ -45,7 +45,7 @@ impl Blockwise {
     }
 
     /// Returns the same as [`Autograd::compute`](super::autograd::Autograd::compute).
-    pub(crate) fn compute(&mut self, model: &Model, batch: &[Tensor], targets: f64) -> Result<(f64, &Tensor)> {
+    pub(crate) fn compute(&mut self, model: &Model, batch: &[Trimmed], targets: f64) -> Result<(f64, &Tensor)> {
         let mut pass = Pass {
             model,
             kind: self.kind,
@@ -54,9 +54,9 @@ impl Blockwise {
             ring: Ring::new(model.placement()),
             weights: Vec::new(),
         };
-        let together = match (model.placement(), batch.first().map(Tensor::size).as_deref()) {
-            (placement, Some([sequences, columns])) if placement.is_streamed() => {
-                placement.devices().len() * streamed_together((sequences * (columns - 1)) as usize)
+        let together = match (model.placement(), batch.first().map(|first| first.whole)) {
+            (placement, Some([sequences, positions])) if placement.is_streamed() => {
+                placement.devices().len() * streamed_together(sequences * positions)
             }
             _ => 1,
         };
@@ -81,8 +81,9 @@ struct MicroBatch {
     rank: usize,
     /// `[batch, seq]`
     tokens: Tensor,
-    /// `[rows]`
-    targets: Tensor,
+    targets: Targets,
+    /// See [`Trimmed::whole`].
+    whole: [usize; 2],
     /// The input of each block, `[layers, rows, dim]`.
     saved: Tensor,
     /// The input of the stage in work, and the gradient of its output: `[rows, dim]` each.
@@ -91,16 +92,17 @@ struct MicroBatch {
 }
 
 impl MicroBatch {
-    fn new(model: &Model, number: usize, tokens: &Tensor) -> Result<Self> {
+    fn new(model: &Model, number: usize, trimmed: &Trimmed) -> Result<Self> {
         let (placement, config) = (model.placement(), model.config());
         let rank = number % placement.devices().len();
-        let (tokens, targets) = inputs_and_targets(&tokens.f_to_device(placement.devices()[rank])?);
-        let saved = placement.zeros(config.layers * targets.numel() * config.dim, Kind::Float)?;
+        let (tokens, targets) = trimmed.on(placement.devices()[rank])?;
+        let saved = placement.zeros(config.layers * tokens.numel() * config.dim, Kind::Float)?;
         let saved = saved.f_view([config.layers as i64, -1, config.dim as i64])?;
         Ok(Self {
             rank,
             tokens,
             targets,
+            whole: trimmed.whole,
             saved,
             x: Tensor::new(),
             dy: Tensor::new(),
@@ -167,16 +169,15 @@ impl Pass<'_> {
         let (model, kind, mut losses) = (self.model, self.kind, Vec::new());
         self.turn_back(model.config().layers, micros, |weights, micro| {
             let (hidden, head) = model.head(weights, &micro.x.set_requires_grad(true), kind);
-            let head = head.detach().f_to_kind(kind)?;
-            let (loss, dhidden, dhead) = cross_entropy(&hidden.detach(), &head, &micro.targets, scale)?;
+            let (hidden, head) = (micro.targets.select(hidden)?, head.detach().f_to_kind(kind)?);
+            // With adapters, neither the head nor its norm is trained.
+            let norm = weights.trained.split_last().map(|(_, norm)| norm);
+            let (loss, dhidden, dhead) =
+                cross_entropy(&hidden.detach(), &head, &micro.targets.tokens, scale, norm.is_some())?;
             losses.push(loss);
             micro.dy = dhidden;
-            // With adapters, neither the head nor its norm is trained.
-            let Some((_, norm)) = weights.trained.split_last() else {
-                return micro.differentiate(&hidden, &[]);
-            };
-            let mut gradients = micro.differentiate(&hidden, norm)?;
-            gradients.push(dhead.f_view([-1])?);
+            let mut gradients = micro.differentiate(&hidden, norm.unwrap_or_default())?;
+            gradients.extend(dhead.map(|dhead| dhead.view([-1])));
             Ok(gradients)
         })?;
         for block in (0..model.config().layers).rev() {
@@ -184,8 +185,10 @@ impl Pass<'_> {
                 micro.differentiate(&micro.through_block(model, weights, kind), &weights.trained)
             })?;
         }
-        micros.iter().try_for_each(|micro| sums.add(&micro.dy))?;
-        if !model.has_adapters() {
+        micros
+            .iter()
+            .try_for_each(|micro| sums.add_trimmed(&micro.dy, micro.whole))?;
+        if model.lora().is_none() {
             self.turn(None, micros, |weights, micro| {
                 // Tokens have no gradient, so the embedding's output stands in for its input.
                 micro.x = model.embed(weights, &micro.tokens, 0);
@@ -200,7 +203,7 @@ impl Pass<'_> {
     /// saved inputs of the last of these blocks.
     fn turn_back(&mut self, blocks_before: usize, micros: &mut [MicroBatch], work: impl Work) -> Result<()> {
         let Some(block) = blocks_before.checked_sub(1) else {
-            return self.turn((!self.model.has_adapters()).then_some(Stage::Embedding), micros, work);
+            return self.turn(self.model.lora().is_none().then_some(Stage::Embedding), micros, work);
         };
         let upload = |micro: &MicroBatch| {
             self.ring

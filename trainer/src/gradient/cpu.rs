@@ -1,4 +1,5 @@
-//! Loss and gradient of a Llama or Qwen3 decoder on a CPU, with a backward pass written by hand.
+//! Loss and gradient of a Llama or Qwen3 decoder on a CPU, with a backward pass written by hand. With adapters, the
+//! pass also takes Qwen2, whose biases then need no gradient.
 //!
 //! libtorch's autograd computes the same from [`Model::logits`]; tests compare the two. The hand-written pass is faster
 //! for three reasons. Matrix products write into buffers that already exist. The work between two products is a single
@@ -11,6 +12,10 @@
 //! `checkpoint` (the setting `recompute`) only the input of each block is kept, and the block runs again before its
 //! backward pass (arXiv 1604.06174).
 //!
+//! **Tokens that are not learned**, such as questions and padding, cost less. The pass ends at the last learned token.
+//! From the last block's feed-forward layer on, it computes only the rows that predict a learned token. With adapters
+//! it still goes back to the input of the first block, because the [sketch](crate::sketch) needs that gradient.
+//!
 //! **bf16**: products and attention use bfloat16, with a copy of the weights that is made once per step. Parameters,
 //! residual stream, norms, softmax, loss and gradients stay in `f32`, as under PyTorch's autocast.
 //!
@@ -18,52 +23,29 @@
 
 use std::ops::Range;
 
+use datasets::NO_LOSS;
 use tch::{Device, TchError, Tensor};
 
-use crate::config::ModelConfig;
+use crate::config::{LoraConfig, ModelConfig};
 use crate::cpu::attention::{Attention, Qkv, heads_to_rows, rows_to_heads};
 use crate::cpu::passes::{self, Heads, join_heads, split_heads};
-use crate::cpu::{Buffer, Number, product, qk_norm};
-use crate::model::{Layout, Model};
+use crate::cpu::{Buffer, Number, qk_norm};
+use crate::model::{Model, needed_positions};
 
 mod head;
+mod products;
+mod weights;
 
 pub(crate) use head::Head;
 use head::Loss;
-
-/// A matrix in the flat vector: its start and `[rows, columns]`.
-#[derive(Debug, Clone, Copy, PartialEq)]
-struct Matrix {
-    at: usize,
-    shape: [i64; 2],
-}
-
-impl Matrix {
-    fn len(&self) -> usize {
-        (self.shape[0] * self.shape[1]) as usize
-    }
-
-    fn range(&self) -> Range<usize> {
-        self.at..self.at + self.len()
-    }
-}
-
-/// Positions of one decoder block's parameters in the flat vector.
-#[derive(Debug, Clone, PartialEq)]
-struct BlockWeights {
-    norms: [Range<usize>; 2],
-    /// The weights of the norms on queries and on keys, side by side. Empty without QK-norm.
-    qk_norm: Range<usize>,
-    qkv: Matrix,
-    out: Matrix,
-    gate_up: Matrix,
-    down: Matrix,
-}
+use products::{Gradient, Products};
+use weights::{Linear, Weights};
 
 #[derive(Debug, Clone, Copy)]
 struct Sizes {
     h: Heads,
     batch: usize,
+    /// The rows in work.
     rows: usize,
     dim: usize,
     ffn: usize,
@@ -124,8 +106,18 @@ impl<N: Number> Activations<N> {
             lse: Buffer::new(s.rows * s.h.heads)?,
             mixed: Buffer::new(s.rows * s.q_dim())?,
             middle: Buffer::new(s.rows * s.dim)?,
-            gate_up: Buffer::new(s.rows * 2 * s.ffn)?,
+            gate_up: Buffer::in_arena(s.rows * 2 * s.ffn)?,
         })
+    }
+
+    fn set_rows(&mut self, rows: usize, most: usize) {
+        let Qkv { q, k, v } = &mut self.qkv;
+        for buffer in [q, k, v, &mut self.mixed, &mut self.gate_up] {
+            buffer.set_rows(rows, most);
+        }
+        for buffer in [&mut self.raw_qk, &mut self.lse, &mut self.middle] {
+            buffer.set_rows(rows, most);
+        }
     }
 
     fn bytes(s: &Sizes) -> u128 {
@@ -134,13 +126,13 @@ impl<N: Number> Activations<N> {
     }
 }
 
-/// Buffers and sizes for batches of one shape.
+/// Buffers and sizes for batches up to one shape.
 pub(crate) struct CpuBackward<N> {
+    /// The sizes of the batch in work.
     s: Sizes,
-    blocks: Vec<BlockWeights>,
-    last_norm: Range<usize>,
-    embedding: Matrix,
-    head: Matrix,
+    /// The rows for which the buffers have room.
+    most_rows: usize,
+    weights: Weights,
     tables: [Vec<f32>; 2],
     /// The inputs of all blocks and the output of the last block, `[rows, dim]`.
     inputs: Vec<Buffer<f32>>,
@@ -148,10 +140,7 @@ pub(crate) struct CpuBackward<N> {
     activations: Vec<Activations<N>>,
     attention: Attention<N>,
     loss: Head<N>,
-    /// The weights in the working precision. Empty in fp32.
-    weights: Buffer<N>,
-    /// The gradient of one weight matrix, before it is written to the flat gradient. Empty in fp32.
-    dweight: Buffer<N>,
+    products: Products<N>,
     /// `normed` holds the output of a norm; `delta` holds what is added to the residual stream, or a gradient. Both are
     /// `[rows, dim]`.
     normed: Buffer<N>,
@@ -168,53 +157,68 @@ pub(crate) struct CpuBackward<N> {
 }
 
 pub(crate) struct Batch<'a> {
-    /// Input tokens, and in `targets` the token after each of them. Both are `[batch, seq]`.
-    pub(crate) inputs: &'a [i64],
-    pub(crate) targets: &'a [i64],
+    /// Each has one token more than the model reads.
+    pub(crate) sequences: &'a [Vec<u32>],
     /// Factor on the summed loss, for the gradient: one over the number of tokens over which the loss is averaged.
     pub(crate) scale: f32,
     /// Whether this batch overwrites the gradient. Later batches of the same step add to it.
     pub(crate) first: bool,
 }
 
+/// The tokens of a batch, up to the last learned one.
+struct Tokens {
+    /// `[batch, seq]`
+    inputs: Vec<i64>,
+    /// The rows that predict a learned token, in ascending order, and these tokens. A batch without any has row 0 with
+    /// the target -1, which does not count.
+    rows: Vec<usize>,
+    targets: Vec<i64>,
+}
+
+impl Tokens {
+    fn new(sequences: &[Vec<u32>], seq: usize) -> Self {
+        let inputs = sequences.iter().flat_map(|sequence| &sequence[..seq]);
+        let asked = sequences.iter().flat_map(|sequence| &sequence[1..=seq]).enumerate();
+        let learned = asked.filter(|(_, token)| *token & NO_LOSS == 0);
+        let (mut rows, mut targets): (Vec<_>, Vec<_>) = learned.map(|(row, token)| (row, i64::from(*token))).unzip();
+        if rows.is_empty() {
+            (rows, targets) = (vec![0], vec![-1]);
+        }
+        Self {
+            inputs: inputs.map(|token| i64::from(token & !NO_LOSS)).collect(),
+            rows,
+            targets,
+        }
+    }
+}
+
 impl<N: Number> CpuBackward<N> {
     /// Returns whether this pass supports the model: it must be on a CPU, and have the parameters of a Llama decoder
-    /// and no others, except those of QK-norm.
+    /// and no others, except those of QK-norm and frozen biases.
     pub(crate) fn supports(model: &Model) -> bool {
-        let has_pass = model.device() == Device::Cpu && model.config().family.facts().has_cpu_backward;
-        has_pass && find_weights(model.config(), model.layout()).is_some()
+        let has_pass = model.config().family.has_cpu_backward(model.lora().is_some());
+        model.device() == Device::Cpu && has_pass && Weights::find(model).is_some()
     }
 
-    /// Allocates the buffers for batches of `batch` sequences of `seq` tokens, for a model that [`Self::supports`]
-    /// accepts.
+    /// Allocates the buffers for batches of up to `batch` sequences of `seq` tokens, for a model that
+    /// [`Self::supports`] accepts.
     pub(crate) fn new(model: &Model, batch: usize, seq: usize, checkpoint: bool) -> Result<Self, TchError> {
-        let (config, layout) = (model.config(), model.layout());
+        let config = model.config();
         let s = Sizes::new(config, batch, seq);
         let refused = || TchError::Shape("the hand-written pass does not support this model".to_owned());
-        let (blocks, last_norm, [embedding, head]) = find_weights(config, layout).ok_or_else(refused)?;
-        let tables = model.rope_tables().ok_or_else(refused)?;
-        let narrow = N::KIND != tch::Kind::Float;
-        let largest = blocks
-            .iter()
-            .flat_map(|b| [b.qkv, b.out, b.gate_up, b.down])
-            .map(|m| m.len());
-        let largest = largest.chain([head.len()]).max().unwrap_or(0);
         let sets = if checkpoint { 1 } else { config.layers };
         let dim = s.rows * s.dim;
         Ok(Self {
-            blocks,
-            last_norm,
-            embedding,
-            head,
-            tables,
+            most_rows: s.rows,
+            weights: Weights::find(model).ok_or_else(refused)?,
+            tables: model.rope_tables().ok_or_else(refused)?,
             inputs: (0..=config.layers)
                 .map(|_| Buffer::new(dim))
                 .collect::<Result<_, _>>()?,
             activations: (0..sets).map(|_| Activations::new(&s)).collect::<Result<_, _>>()?,
             attention: Attention::new(s.h, batch)?,
             loss: Head::new(s.rows, config.vocab_size)?,
-            weights: Buffer::new(if narrow { layout.total } else { 0 })?,
-            dweight: Buffer::new(if narrow { largest } else { 0 })?,
+            products: Products::new(config, model.lora(), s.rows)?,
             normed: Buffer::new(dim)?,
             delta: Buffer::new(dim)?,
             wide: Buffer::new(s.rows * s.h.width().max(s.ffn))?,
@@ -228,98 +232,135 @@ impl<N: Number> CpuBackward<N> {
     }
 
     /// Returns the bytes that [`Self::new`] allocates. The result cannot overflow for any valid configuration.
-    pub(crate) fn bytes(config: &ModelConfig, batch: usize, seq: usize, checkpoint: bool) -> u128 {
+    pub(crate) fn bytes(
+        config: &ModelConfig,
+        lora: Option<LoraConfig>,
+        batch: usize,
+        seq: usize,
+        checkpoint: bool,
+    ) -> u128 {
         let s = Sizes::new(config, batch, seq);
         let (element, rows) = (size_of::<N>(), s.rows as u128);
         let sets = if checkpoint { 1 } else { config.layers as u128 };
-        let copies = match N::KIND {
-            tch::Kind::Float => 0,
-            _ => {
-                let largest = config.vocab_size.max(s.h.width()).max(2 * s.ffn) * s.dim;
-                element as u128 * (config.param_count() + largest) as u128
-            }
-        };
         let streams = s.dim * (4 * (config.layers + 2) + 3 * element);
         let rest = element * (s.h.width().max(s.ffn) + s.q_dim() + s.h.width()) + 4 * s.h.heads;
         sets * Activations::<N>::bytes(&s)
             + Attention::<N>::bytes(s.h, batch)
             + Head::<N>::bytes(s.rows, config.vocab_size)
-            + copies
+            + Products::<N>::bytes(config, lora, s.rows)
             + rows * (streams + rest) as u128
     }
 
-    /// Returns the summed cross-entropy of `batch` in nats. Writes `scale` times the gradient of this sum to
-    /// `gradient`, in the order of [`Layout`]. If the batch is not the first, adds it there instead.
-    pub(crate) fn run(
-        &mut self,
-        model: &Model,
-        batch: &Batch<'_>,
-        gradient: &mut Buffer<f32>,
-    ) -> Result<f64, TchError> {
-        tch::no_grad(|| {
-            if batch.first {
-                if N::KIND != tch::Kind::Float {
-                    model.with_flat(|flat| passes::narrow(flat, self.weights.slice_mut()));
-                }
-                self.clear(gradient);
+    /// Returns the summed cross-entropy of `batch` in nats. Writes `scale` times the gradient of this sum to `flat`, in
+    /// the order of the model's layout. If the batch is not the first, adds it there instead.
+    pub(crate) fn run(&mut self, model: &Model, batch: &Batch<'_>, flat: &mut Buffer<f32>) -> Result<f64, TchError> {
+        let _guard = tch::no_grad_guard();
+        if batch.first {
+            self.products.refresh(model);
+            if model.lora().is_none() {
+                self.clear(flat);
             }
-            self.forward(model, batch.inputs)?;
-            let loss = self.head(model, batch, gradient)?;
-            self.backward(model, batch, gradient)?;
-            Ok(loss)
-        })
+        }
+        let (tokens, adds) = (self.begin(batch.sequences), !batch.first);
+        let gradient = &mut Gradient { flat, adds };
+        self.forward(model, &tokens)?;
+        let loss = self.head(model, &tokens.targets, batch.scale, gradient)?;
+        self.backward(model, &tokens, gradient)?;
+        Ok(loss)
     }
 
-    /// Returns the gradient at the input of the first block, `[rows, dim]`, for the last batch.
+    /// Returns the summed cross-entropy of `sequences` in nats, without a gradient.
+    pub(crate) fn evaluate(&mut self, model: &Model, sequences: &[Vec<u32>]) -> Result<f64, TchError> {
+        let _guard = tch::no_grad_guard();
+        self.products.refresh(model);
+        let tokens = self.begin(sequences);
+        self.forward(model, &tokens)?;
+        let loss = Loss {
+            hidden: &self.normed.view(&self.s.shape(self.s.dim)),
+            weight: &self.products.weight(model, self.weights.head)?,
+            targets: &tokens.targets,
+            scale: 1.0,
+            dhidden: None,
+        };
+        self.loss.run(loss, &mut |_, _, _| Ok(()))
+    }
+
+    /// Returns the gradient at the input of the first block, `[rows, dim]`, for the positions that the last batch
+    /// needed.
     pub(crate) fn input_gradient(&self) -> Tensor {
         self.dx.view(&self.s.shape(self.s.dim))
+    }
+
+    /// Fits the buffers to a batch, and returns its tokens.
+    fn begin(&mut self, sequences: &[Vec<u32>]) -> Tokens {
+        (self.s.batch, self.s.h.seq) = (sequences.len(), needed_positions(sequences));
+        self.attention.set_shape(self.s.batch, self.s.h.seq);
+        self.set_rows(self.s.batch * self.s.h.seq);
+        Tokens::new(sequences, self.s.h.seq)
+    }
+
+    /// Lets all passes and products work on the first `rows` rows of their buffers.
+    fn set_rows(&mut self, rows: usize) {
+        let (most, Qkv { q, k, v }) = (self.most_rows, &mut self.dqkv);
+        for buffer in [
+            q,
+            k,
+            v,
+            &mut self.normed,
+            &mut self.delta,
+            &mut self.mixed,
+            &mut self.dx_narrow,
+        ] {
+            buffer.set_rows(rows, most);
+        }
+        for buffer in self.inputs.iter_mut().chain([&mut self.mean, &mut self.dx]) {
+            buffer.set_rows(rows, most);
+        }
+        self.activations.iter_mut().for_each(|set| set.set_rows(rows, most));
+        self.s.rows = rows;
     }
 
     /// Sets to zero the parts of the gradient to which the backward pass only adds: norms, and an embedding that is not
     /// also the head.
     fn clear(&self, gradient: &mut Buffer<f32>) {
-        let norms = self.blocks.iter().flat_map(|block| block.norms.clone());
-        let qk_norms = self.blocks.iter().map(|block| block.qk_norm.clone());
-        for range in norms.chain(qk_norms).chain([self.last_norm.clone()]) {
+        let weights = &self.weights;
+        let norms = weights.blocks.iter().flat_map(|block| block.norms.clone());
+        let qk_norms = weights.blocks.iter().map(|block| block.qk_norm.clone());
+        for range in norms.chain(qk_norms).chain([weights.last_norm.clone()]) {
             gradient.slice_mut()[range].fill(0.0);
         }
-        if self.embedding != self.head {
-            passes::zero(&mut gradient.slice_mut()[self.embedding.range()]);
+        if weights.embedding != weights.head {
+            passes::zero(&mut gradient.slice_mut()[weights.embedding.range()]);
         }
     }
 
-    /// Runs all blocks and leaves the last hidden states in `normed`.
-    fn forward(&mut self, model: &Model, tokens: &[i64]) -> Result<(), TchError> {
-        model.with_flat(|flat| {
-            passes::gather(
-                &flat[self.embedding.range()],
-                tokens,
-                self.inputs[0].slice_mut(),
-                self.s.dim,
-            );
-            let weight = &flat[self.blocks[0].norms[0].clone()];
-            passes::rms_norm(self.inputs[0].slice(), weight, self.s.eps, self.normed.slice_mut());
-        });
-        for layer in 0..self.blocks.len() {
+    /// Runs all blocks and leaves the last hidden states of the learned rows in `normed`.
+    fn forward(&mut self, model: &Model, tokens: &Tokens) -> Result<(), TchError> {
+        let (layers, dim) = (self.weights.blocks.len(), self.s.dim);
+        let table = &model.host_vectors()[self.weights.embedding.range()];
+        passes::gather(table, &tokens.inputs, self.inputs[0].slice_mut(), dim);
+        self.norm_again(model, 0, 0);
+        for layer in 0..layers {
             self.attend(model, layer)?;
+            if layer + 1 == layers {
+                let slot = layer % self.activations.len();
+                passes::keep_rows(self.activations[slot].middle.slice_mut(), &tokens.rows, dim);
+                passes::keep_rows(self.normed.slice_mut(), &tokens.rows, dim);
+                self.set_rows(tokens.rows.len());
+            }
+            self.expand(model, layer)?;
             self.feed(model, layer)?;
         }
         Ok(())
     }
 
-    /// Runs a block's attention and the first product of its feed-forward layer. Takes the first norm's output from
-    /// `normed`.
+    /// Runs a block's attention. Takes the first norm's output from `normed`, and leaves that of the second norm there.
     fn attend(&mut self, model: &Model, layer: usize) -> Result<(), TchError> {
-        let (s, block) = (self.s, self.blocks[layer].clone());
+        let (s, block, vectors) = (self.s, &self.weights.blocks[layer], model.host_vectors());
         let slot = layer % self.activations.len();
         let (dim, width) = (s.shape(s.dim), s.h.width());
-        let w_qkv = self.weight(model, block.qkv);
-        product(
-            &self.wide.view(&s.shape(width)),
-            &self.normed.view(&dim),
-            &w_qkv.tr(),
-            false,
-        )?;
+        let (normed, wide) = (self.normed.view(&dim), self.wide.view(&s.shape(width)));
+        self.products.forward(model, &block.qkv, &normed, &wide)?;
 
         let activations = &mut self.activations[slot];
         let Qkv { q, k, v } = &mut activations.qkv;
@@ -327,155 +368,124 @@ impl<N: Number> CpuBackward<N> {
         let rows = &mut self.wide.slice_mut()[..s.rows * width];
         if !block.qk_norm.is_empty() {
             let raw = activations.raw_qk.slice_mut();
-            model.with_flat(|flat| qk_norm::forward(s.h, &flat[block.qk_norm.clone()], s.eps, rows, raw));
+            qk_norm::forward(s.h, &vectors[block.qk_norm.clone()], s.eps, rows, raw);
         }
         split_heads(s.h, rows, cos, sin, [q.slice_mut(), k.slice_mut(), v.slice_mut()]);
         self.attention
             .forward(&activations.qkv, &mut self.mixed, activations.lse.slice_mut())?;
         heads_to_rows(s.h, self.mixed.slice(), activations.mixed.slice_mut());
 
-        let w_out = self.weight(model, block.out);
-        let activations = &mut self.activations[slot];
-        product(
-            &self.delta.view(&dim),
-            &activations.mixed.view(&s.shape(s.q_dim())),
-            &w_out.tr(),
-            false,
-        )?;
-        model.with_flat(|flat| {
-            let (x, weight) = (self.inputs[layer].slice(), &flat[block.norms[1].clone()]);
-            let (sum, out) = (activations.middle.slice_mut(), self.normed.slice_mut());
-            passes::add_rms_norm(x, self.delta.slice(), weight, s.eps, sum, out);
-        });
-        let w_gate_up = self.weight(model, block.gate_up);
+        let (mixed, delta) = (activations.mixed.view(&s.shape(s.q_dim())), self.delta.view(&dim));
+        self.products.forward(model, &block.out, &mixed, &delta)?;
+        let (x, weight) = (self.inputs[layer].slice(), &vectors[block.norms[1].clone()]);
+        let (sum, out) = (activations.middle.slice_mut(), self.normed.slice_mut());
+        passes::add_rms_norm(x, self.delta.slice(), weight, s.eps, sum, out);
+        Ok(())
+    }
+
+    /// Runs the first half of a feed-forward layer on `normed`: the gate and up projections.
+    fn expand(&self, model: &Model, layer: usize) -> Result<(), TchError> {
+        let (s, slot) = (self.s, layer % self.activations.len());
         let gate_up = self.activations[slot].gate_up.view(&s.shape(2 * s.ffn));
-        product(&gate_up, &self.normed.view(&dim), &w_gate_up.tr(), false)
+        let (linear, normed) = (&self.weights.blocks[layer].gate_up, self.normed.view(&s.shape(s.dim)));
+        self.products.forward(model, linear, &normed, &gate_up)
     }
 
     /// Runs the second half of a feed-forward layer: the activation and the down projection. Writes the next block's
     /// input to `self.inputs`, and the next norm's output to `self.normed`.
     fn feed(&mut self, model: &Model, layer: usize) -> Result<(), TchError> {
-        let (s, slot) = (self.s, layer % self.activations.len());
-        let w_down = self.weight(model, self.blocks[layer].down);
-        let next = self
-            .blocks
+        let (s, blocks) = (self.s, &self.weights.blocks);
+        let activations = &self.activations[layer % self.activations.len()];
+        let gated = &mut self.wide.slice_mut()[..s.rows * s.ffn];
+        passes::swiglu(activations.gate_up.slice(), s.ffn, gated);
+        let (gated, delta) = (self.wide.view(&s.shape(s.ffn)), self.delta.view(&s.shape(s.dim)));
+        self.products.forward(model, &blocks[layer].down, &gated, &delta)?;
+        let next = blocks
             .get(layer + 1)
-            .map_or(&self.last_norm, |block| &block.norms[0]);
-        let activations = &self.activations[slot];
-        passes::swiglu(
-            activations.gate_up.slice(),
-            s.ffn,
-            &mut self.wide.slice_mut()[..s.rows * s.ffn],
-        );
-        let gated = self.wide.view(&s.shape(s.ffn));
-        product(&self.delta.view(&s.shape(s.dim)), &gated, &w_down.tr(), false)?;
-        model.with_flat(|flat| {
-            let (sum, out) = (self.inputs[layer + 1].slice_mut(), self.normed.slice_mut());
-            passes::add_rms_norm(
-                activations.middle.slice(),
-                self.delta.slice(),
-                &flat[next.clone()],
-                s.eps,
-                sum,
-                out,
-            );
-        });
+            .map_or(&self.weights.last_norm, |block| &block.norms[0]);
+        let (x, weight) = (activations.middle.slice(), &model.host_vectors()[next.clone()]);
+        let (sum, out) = (self.inputs[layer + 1].slice_mut(), self.normed.slice_mut());
+        passes::add_rms_norm(x, self.delta.slice(), weight, s.eps, sum, out);
         Ok(())
     }
 
-    /// Computes the loss, and writes its gradient with respect to the last norm's input to `dx`.
-    fn head(&mut self, model: &Model, batch: &Batch<'_>, gradient: &mut Buffer<f32>) -> Result<f64, TchError> {
-        let (s, head) = (self.s, self.head);
-        let weight = self.weight(model, head);
-        let (dweight, narrow) = (&mut self.dweight, N::KIND != tch::Kind::Float);
-        let loss = self.loss.run(
-            Loss {
-                hidden: &self.normed.view(&s.shape(s.dim)),
-                weight: &weight,
-                targets: batch.targets,
-                scale: batch.scale,
-                dhidden: &self.delta.view(&s.shape(s.dim)),
-            },
-            &mut |dlogits, hidden, first| {
-                let add = !(batch.first && first);
-                weight_gradient(dweight, narrow, gradient, head, dlogits, hidden, add)
-            },
-        )?;
+    /// Computes the loss, and writes `scale` times its gradient with respect to the last norm's input to `dx`.
+    fn head(&mut self, model: &Model, targets: &[i64], scale: f32, to: &mut Gradient<'_>) -> Result<f64, TchError> {
+        let (dim, head) = (self.s.shape(self.s.dim), self.weights.head);
+        let loss = Loss {
+            hidden: &self.normed.view(&dim),
+            weight: &self.products.weight(model, head)?,
+            targets,
+            scale,
+            dhidden: Some(&self.delta.view(&dim)),
+        };
+        let loss = self.loss.run(loss, &mut |dlogits, hidden, first| {
+            let (flat, adds) = (&mut *to.flat, to.adds || !first);
+            match model.lora() {
+                Some(_) => Ok(()),
+                None => (self.products).matrix_gradient(head, dlogits, hidden, &mut Gradient { flat, adds }),
+            }
+        })?;
         passes::zero(self.dx.slice_mut());
-        let last = self.blocks.len();
-        self.norm_back(model, &self.last_norm.clone(), From::Input(last), gradient);
+        let last = From::Input(self.weights.blocks.len());
+        self.norm_back(model, self.weights.last_norm.clone(), last, to);
         Ok(loss)
     }
 
     /// Runs all blocks backward, from the gradient of the last block's output in `dx` to the embedding.
-    fn backward(&mut self, model: &Model, batch: &Batch<'_>, gradient: &mut Buffer<f32>) -> Result<(), TchError> {
-        let add = !batch.first;
-        for layer in (0..self.blocks.len()).rev() {
-            if self.activations.len() < self.blocks.len() {
+    fn backward(&mut self, model: &Model, tokens: &Tokens, gradient: &mut Gradient<'_>) -> Result<(), TchError> {
+        let (layers, dim) = (self.weights.blocks.len(), self.s.dim);
+        for layer in (0..layers).rev() {
+            let is_last = layer + 1 == layers;
+            // A single set of activations still holds those of the last block.
+            if self.activations.len() < layers && !is_last {
                 self.norm_again(model, layer, 0);
                 self.attend(model, layer)?;
+                self.expand(model, layer)?;
             }
-            self.feed_back(model, layer, add, gradient)?;
-            self.attend_back(model, layer, add, gradient)?;
+            self.feed_back(model, layer, gradient)?;
+            if is_last {
+                self.set_rows(tokens.inputs.len());
+                passes::spread_rows(self.dx.slice_mut(), &tokens.rows, dim);
+                passes::spread_rows(self.dx_narrow.slice_mut(), &tokens.rows, dim);
+            }
+            self.attend_back(model, layer, gradient)?;
         }
-        let table = &mut gradient.slice_mut()[self.embedding.range()];
-        passes::scatter_add(self.dx.slice(), batch.inputs, table, self.s.dim);
+        if model.lora().is_none() {
+            let table = &mut gradient.flat.slice_mut()[self.weights.embedding.range()];
+            passes::scatter_add(self.dx.slice(), &tokens.inputs, table, dim);
+        }
         Ok(())
     }
 
     /// Runs the backward pass of a feed-forward layer. Overwrites the outputs of the gate and up projections that the
     /// block kept.
-    fn feed_back(
-        &mut self,
-        model: &Model,
-        layer: usize,
-        add: bool,
-        gradient: &mut Buffer<f32>,
-    ) -> Result<(), TchError> {
-        let (s, block) = (self.s, self.blocks[layer].clone());
+    fn feed_back(&mut self, model: &Model, layer: usize, gradient: &mut Gradient<'_>) -> Result<(), TchError> {
+        let (s, block) = (self.s, self.weights.blocks[layer].clone());
         let (dim, slot) = (s.shape(s.dim), layer % self.activations.len());
-        let dx = self.dx_narrow.view(&dim);
-        let gated = self.wide.view(&s.shape(s.ffn));
-        product(&gated, &dx, &self.weight(model, block.down), false)?;
+        let (dx, gated) = (self.dx_narrow.view(&dim), self.wide.view(&s.shape(s.ffn)));
+        self.products.input_gradient(model, &block.down, &dx, &gated)?;
         let gates = self.activations[slot].gate_up.slice_mut();
         passes::swiglu_backward(gates, s.ffn, &mut self.wide.slice_mut()[..s.rows * s.ffn]);
-        self.weight_gradient(gradient, block.down, &dx, &gated, add)?;
+        self.products.weight_gradients(&block.down, &dx, &gated, gradient)?;
 
         self.norm_again(model, layer, 1);
         let dgates = self.activations[slot].gate_up.view(&s.shape(2 * s.ffn));
-        self.weight_gradient(gradient, block.gate_up, &dgates, &self.normed.view(&dim), add)?;
-        product(
-            &self.delta.view(&dim),
-            &dgates,
-            &self.weight(model, block.gate_up),
-            false,
-        )?;
-        self.norm_back(model, &block.norms[1], From::Middle(slot), gradient);
+        self.after_norm_back(model, &block.gate_up, &dgates, gradient)?;
+        self.norm_back(model, block.norms[1].clone(), From::Middle(slot), gradient);
         Ok(())
     }
 
     /// Runs the backward pass of a block's attention.
-    fn attend_back(
-        &mut self,
-        model: &Model,
-        layer: usize,
-        add: bool,
-        gradient: &mut Buffer<f32>,
-    ) -> Result<(), TchError> {
-        let (s, block) = (self.s, self.blocks[layer].clone());
-        let (dim, slot) = (s.shape(s.dim), layer % self.activations.len());
+    fn attend_back(&mut self, model: &Model, layer: usize, gradient: &mut Gradient<'_>) -> Result<(), TchError> {
+        let (s, block) = (self.s, self.weights.blocks[layer].clone());
+        let activations = &self.activations[layer % self.activations.len()];
         let (q_dim, width) = (s.shape(s.q_dim()), s.h.width());
-        let dx = self.dx_narrow.view(&dim);
-        self.weight_gradient(
-            gradient,
-            block.out,
-            &dx,
-            &self.activations[slot].mixed.view(&q_dim),
-            add,
-        )?;
-        product(&self.wide.view(&q_dim), &dx, &self.weight(model, block.out), false)?;
+        let (dx, dmixed) = (self.dx_narrow.view(&s.shape(s.dim)), self.wide.view(&q_dim));
+        self.products.input_gradient(model, &block.out, &dx, &dmixed)?;
+        let mixed = activations.mixed.view(&q_dim);
+        self.products.weight_gradients(&block.out, &dx, &mixed, gradient)?;
 
-        let activations = &self.activations[slot];
         let dmixed = &self.wide.slice()[..s.rows * s.q_dim()];
         rows_to_heads(
             s.h,
@@ -492,19 +502,28 @@ impl<N: Number> CpuBackward<N> {
         let rows = &mut self.wide.slice_mut()[..s.rows * width];
         join_heads(s.h, [q.slice(), k.slice(), v.slice()], cos, sin, rows);
         if !block.qk_norm.is_empty() {
-            let (raw, dweights) = (
-                activations.raw_qk.slice(),
-                &mut gradient.slice_mut()[block.qk_norm.clone()],
-            );
-            model.with_flat(|flat| qk_norm::backward(s.h, &flat[block.qk_norm.clone()], s.eps, raw, rows, dweights));
+            with_norm(model, block.qk_norm.clone(), gradient, |weights, dweights| {
+                qk_norm::backward(s.h, weights, s.eps, activations.raw_qk.slice(), rows, dweights);
+            });
         }
 
         self.norm_again(model, layer, 0);
-        let drows = self.wide.view(&s.shape(width));
-        self.weight_gradient(gradient, block.qkv, &drows, &self.normed.view(&dim), add)?;
-        product(&self.delta.view(&dim), &drows, &self.weight(model, block.qkv), false)?;
-        self.norm_back(model, &block.norms[0], From::Input(layer), gradient);
+        self.after_norm_back(model, &block.qkv, &self.wide.view(&s.shape(width)), gradient)?;
+        self.norm_back(model, block.norms[0].clone(), From::Input(layer), gradient);
         Ok(())
+    }
+
+    /// Runs the backward pass of a product whose input is in `normed`. Writes the gradient of that input to `delta`.
+    fn after_norm_back(
+        &mut self,
+        model: &Model,
+        linear: &Linear,
+        dout: &Tensor,
+        gradient: &mut Gradient<'_>,
+    ) -> Result<(), TchError> {
+        let [normed, delta] = [&self.normed, &self.delta].map(|buffer| buffer.view(&self.s.shape(self.s.dim)));
+        self.products.input_gradient(model, linear, dout, &delta)?;
+        self.products.weight_gradients(linear, dout, &normed, gradient)
     }
 
     /// Computes the output of a block's first norm (`which` is 0) or second norm again, into `normed`.
@@ -513,44 +532,31 @@ impl<N: Number> CpuBackward<N> {
             0 => &self.inputs[layer],
             _ => &self.activations[layer % self.activations.len()].middle,
         };
-        let weight = self.blocks[layer].norms[which].clone();
-        model.with_flat(|flat| passes::rms_norm(x.slice(), &flat[weight], self.s.eps, self.normed.slice_mut()));
+        let weight = &model.host_vectors()[self.weights.blocks[layer].norms[which].clone()];
+        passes::rms_norm(x.slice(), weight, self.s.eps, self.normed.slice_mut());
     }
 
     /// Runs the backward pass of a norm, with the gradient of its output in `delta`. Adds the gradient of its input to
-    /// `dx`, copies `dx` to `dx_narrow`, and adds the gradient of its weight to `gradient`.
-    fn norm_back(&mut self, model: &Model, weight: &Range<usize>, x: From, gradient: &mut Buffer<f32>) {
+    /// `dx`, copies `dx` to `dx_narrow`, and adds the gradient of a trained weight to `gradient`.
+    fn norm_back(&mut self, model: &Model, weight: Range<usize>, x: From, gradient: &mut Gradient<'_>) {
         let x = match x {
             From::Input(layer) => &self.inputs[layer],
             From::Middle(slot) => &self.activations[slot].middle,
         };
-        let dweight = &mut gradient.slice_mut()[weight.clone()];
-        model.with_flat(|flat| {
-            let (dx, narrow) = (self.dx.slice_mut(), self.dx_narrow.slice_mut());
-            let weight = &flat[weight.clone()];
+        let (dx, narrow) = (self.dx.slice_mut(), self.dx_narrow.slice_mut());
+        with_norm(model, weight, gradient, |weight, dweight| {
             passes::rms_norm_backward(self.delta.slice(), x.slice(), weight, self.s.eps, dx, narrow, dweight);
         });
     }
+}
 
-    fn weight(&self, model: &Model, matrix: Matrix) -> Tensor {
-        if N::KIND == tch::Kind::Float {
-            let flat = model.flat();
-            return flat.narrow(0, matrix.at as i64, matrix.len() as i64).view(matrix.shape);
-        }
-        self.weights.view_at(matrix.at, &matrix.shape)
-    }
-
-    /// Writes the gradient of a weight matrix, `dout^T x`, to its place in `gradient`, or adds it there if `add`.
-    fn weight_gradient(
-        &mut self,
-        gradient: &mut Buffer<f32>,
-        matrix: Matrix,
-        dout: &Tensor,
-        x: &Tensor,
-        add: bool,
-    ) -> Result<(), TchError> {
-        let narrow = N::KIND != tch::Kind::Float;
-        weight_gradient(&mut self.dweight, narrow, gradient, matrix, dout, x, add)
+/// Calls `work` with the weight of a norm and the place of its gradient. That of a frozen norm is thrown away: it comes
+/// from the same pass as the gradient of the norm's input.
+fn with_norm(model: &Model, norm: Range<usize>, gradient: &mut Gradient<'_>, work: impl FnOnce(&[f32], &mut [f32])) {
+    let weight = &model.host_vectors()[norm.clone()];
+    match model.lora() {
+        Some(_) => work(weight, &mut vec![0.0; weight.len()]),
+        None => work(weight, &mut gradient.flat.slice_mut()[norm]),
     }
 }
 
@@ -562,258 +568,6 @@ enum From {
     Middle(usize),
 }
 
-/// Writes `dout^T x` to the place of `matrix` in the flat gradient, or adds it there if `add`. In bf16 (`narrow`) the
-/// product is first written to `product_buffer`.
-fn weight_gradient<N: Number>(
-    product_buffer: &mut Buffer<N>,
-    narrow: bool,
-    gradient: &mut Buffer<f32>,
-    matrix: Matrix,
-    dout: &Tensor,
-    x: &Tensor,
-    add: bool,
-) -> Result<(), TchError> {
-    if !narrow {
-        return product(&gradient.view_at(matrix.at, &matrix.shape), &dout.tr(), x, add);
-    }
-    product(&product_buffer.view(&matrix.shape), &dout.tr(), x, false)?;
-    let (from, to) = (
-        &product_buffer.slice()[..matrix.len()],
-        &mut gradient.slice_mut()[matrix.range()],
-    );
-    passes::widen(from, to, add);
-    Ok(())
-}
-
-/// Finds the blocks' parameters, the last norm, the embedding and the head. Returns `None` if the model has other
-/// parameters, or if matrices that one product covers (queries, keys and values; gate and up) do not lie side by side.
-fn find_weights(config: &ModelConfig, layout: &Layout) -> Option<(Vec<BlockWeights>, Range<usize>, [Matrix; 2])> {
-    let range = |name: &str| layout.get(name).map(|entry| entry.offset..entry.offset + entry.len);
-    let matrix = |names: &[String]| {
-        let parts = names.iter().map(|name| layout.get(name)).collect::<Option<Vec<_>>>()?;
-        let adjacent = parts
-            .windows(2)
-            .all(|pair| pair[0].offset + pair[0].len == pair[1].offset);
-        let [_, columns] = parts.first()?.shape[..] else {
-            return None;
-        };
-        let rows: usize = parts.iter().map(|part| part.shape[0]).sum();
-        adjacent.then_some(Matrix {
-            at: parts[0].offset,
-            shape: [rows as i64, columns as i64],
-        })
-    };
-    let block = |layer: usize| {
-        let name = |part: &str| format!("model.layers.{layer}.{part}.weight");
-        let matrix = |parts: &[&str]| matrix(&parts.iter().map(|part| name(part)).collect::<Vec<_>>());
-        Some(BlockWeights {
-            norms: [
-                range(&name("input_layernorm"))?,
-                range(&name("post_attention_layernorm"))?,
-            ],
-            qk_norm: match range(&name("self_attn.q_norm")).zip(range(&name("self_attn.k_norm"))) {
-                Some((queries, keys)) if queries.end == keys.start => queries.start..keys.end,
-                _ => 0..0,
-            },
-            qkv: matrix(&["self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"])?,
-            out: matrix(&["self_attn.o_proj"])?,
-            gate_up: matrix(&["mlp.gate_proj", "mlp.up_proj"])?,
-            down: matrix(&["mlp.down_proj"])?,
-        })
-    };
-    let blocks: Vec<BlockWeights> = (0..config.layers).map(block).collect::<Option<_>>()?;
-    let embedding = matrix(&["model.embed_tokens.weight".to_owned()])?;
-    let head = match config.tied_embeddings {
-        true => embedding,
-        false => matrix(&["lm_head.weight".to_owned()])?,
-    };
-    let last_norm = range("model.norm.weight")?;
-    // All parameters must be covered. An unknown bias or norm would otherwise get no gradient.
-    let per_block =
-        |b: &BlockWeights| b.norms.iter().map(ExactSizeIterator::len).sum::<usize>() + b.qkv.len() + b.out.len();
-    let known: usize = blocks
-        .iter()
-        .map(|b| per_block(b) + b.qk_norm.len() + b.gate_up.len() + b.down.len())
-        .sum();
-    let known = known + last_norm.len() + embedding.len() + if config.tied_embeddings { 0 } else { head.len() };
-    (known == layout.total).then_some((blocks, last_norm, [embedding, head]))
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-    use crate::config::Family;
-    use crate::cpu::{Bf16, host_vec};
-    use crate::model::init_flat;
-
-    const SEQ: usize = 150; // more than the 128 queries that attention processes at once
-
-    fn config(heads: usize, kv_heads: usize, tied_embeddings: bool) -> ModelConfig {
-        ModelConfig {
-            vocab_size: 61,
-            dim: 48,
-            layers: 3,
-            heads,
-            kv_heads,
-            ffn: 88, // not a multiple of the 16 lanes into which sums are divided
-            tied_embeddings,
-            ..ModelConfig::demo()
-        }
-    }
-
-    fn model(config: &ModelConfig) -> Model {
-        let mut model = Model::new(config, Device::Cpu).unwrap();
-        // Larger weights than initial ones, and norms other than one, make attention and the norms' weights matter.
-        let flat: Vec<f32> = init_flat(config, 5)
-            .iter()
-            .enumerate()
-            .map(|(i, &x)| if x == 1.0 { 0.8 + 0.1 * (i % 7) as f32 } else { 5.0 * x })
-            .collect();
-        model.load_flat(&flat).unwrap();
-        model
-    }
-
-    fn tokens(batch: usize) -> Vec<i64> {
-        (0..batch * (SEQ + 1))
-            .map(|i| (i * i * 7 + i / 5) as i64 % 61)
-            .collect()
-    }
-
-    /// Returns mean loss and gradient, from `micro` sequences at a time.
-    fn by_cpu_pass<N: Number>(model: &Model, tokens: &[i64], micro: usize, checkpoint: bool) -> (f64, Vec<f32>) {
-        let mut pass = CpuBackward::<N>::new(model, micro, SEQ, checkpoint).unwrap();
-        let mut gradient = Buffer::<f32>::new(model.layout().total).unwrap();
-        gradient.slice_mut().fill(7.0); // old values must not matter
-        let rows = tokens.len() / (SEQ + 1) * SEQ;
-        let mut loss = 0.0;
-        for (i, part) in tokens.chunks(micro * (SEQ + 1)).enumerate() {
-            let inputs: Vec<i64> = part.chunks(SEQ + 1).flat_map(|s| &s[..SEQ]).copied().collect();
-            let targets: Vec<i64> = part.chunks(SEQ + 1).flat_map(|s| &s[1..]).copied().collect();
-            let batch = Batch {
-                inputs: &inputs,
-                targets: &targets,
-                scale: 1.0 / rows as f32,
-                first: i == 0,
-            };
-            loss += pass.run(model, &batch, &mut gradient).unwrap();
-        }
-        (loss / rows as f64, gradient.slice().to_vec())
-    }
-
-    fn by_autograd(model: &Model, tokens: &[i64]) -> (f64, Vec<f32>) {
-        let tokens = Tensor::from_slice(tokens).view([-1, SEQ as i64 + 1]);
-        let (loss, gradient) = model.loss_and_gradient(&tokens).unwrap();
-        (loss.double_value(&[]), host_vec(&gradient))
-    }
-
-    /// Compares each tensor's gradient by its relative L2 distance.
-    fn assert_near(model: &Model, found: &[f32], expected: &[f32], bound: f64, what: &str) {
-        for entry in &model.layout().entries {
-            let part = |flat: &[f32]| flat[entry.offset..entry.offset + entry.len].to_vec();
-            let (found, expected) = (part(found), part(expected));
-            let norm = |x: &mut dyn Iterator<Item = f32>| x.map(|x| f64::from(x).powi(2)).sum::<f64>().sqrt();
-            let distance = norm(&mut found.iter().zip(&expected).map(|(a, b)| a - b));
-            let length = norm(&mut expected.iter().copied());
-            assert!(
-                length > 0.0 && distance <= bound * length,
-                "{what}, {}: {distance:e} of {length:e}",
-                entry.name
-            );
-        }
-    }
-
-    #[test]
-    fn the_gradient_equals_autograds_with_grouped_and_ungrouped_queries_tied_and_untied() {
-        for (heads, kv_heads, tied) in [(4, 4, false), (4, 2, true), (6, 1, false), (2, 2, true)] {
-            let model = model(&config(heads, kv_heads, tied));
-            let (loss, expected) = by_autograd(&model, &tokens(3));
-            let (found_loss, found) = by_cpu_pass::<f32>(&model, &tokens(3), 3, false);
-            assert!((found_loss - loss).abs() < 2e-6 * loss, "{found_loss} {loss}");
-            assert_near(
-                &model,
-                &found,
-                &expected,
-                1e-5,
-                &format!("{heads} heads, {kv_heads} shared"),
-            );
-        }
-    }
-
-    #[test]
-    fn qk_norm_has_autograds_gradient_in_pieces_recomputed_and_in_bf16() {
-        let model = model(&ModelConfig {
-            family: Family::Qwen3,
-            head_dim: Some(20),
-            ..config(4, 2, true)
-        });
-        let (loss, expected) = by_autograd(&model, &tokens(4));
-        for (micro, checkpoint) in [(4, false), (2, true)] {
-            let (found_loss, found) = by_cpu_pass::<f32>(&model, &tokens(4), micro, checkpoint);
-            assert!((found_loss - loss).abs() < 2e-6 * loss, "{found_loss} {loss}");
-            assert_near(&model, &found, &expected, 1e-5, "QK-norm");
-        }
-        let (_, found) = by_cpu_pass::<Bf16>(&model, &tokens(4), 4, false);
-        assert_near(&model, &found, &expected, 6e-2, "QK-norm in bf16");
-    }
-
-    #[test]
-    fn families_with_biases_are_left_to_autograd() {
-        for (family, supported) in [
-            (Family::Llama, true),
-            (Family::Qwen2, false),
-            (Family::Qwen3, true),
-            (Family::Gpt2, false),
-        ] {
-            let config = ModelConfig {
-                family,
-                ..config(4, 4, true)
-            };
-            let model = Model::new(&config, Device::Cpu).unwrap();
-            assert_eq!(CpuBackward::<f32>::supports(&model), supported, "{family:?}");
-        }
-    }
-
-    #[test]
-    fn heads_of_another_width_than_their_share_are_covered() {
-        let config = ModelConfig {
-            head_dim: Some(20),
-            ..config(4, 2, true)
-        };
-        let model = model(&config);
-        let (_, expected) = by_autograd(&model, &tokens(2));
-        let (_, found) = by_cpu_pass::<f32>(&model, &tokens(2), 2, false);
-        assert_near(&model, &found, &expected, 1e-5, "heads of 20");
-    }
-
-    #[test]
-    fn a_batch_in_pieces_has_the_gradient_of_the_whole() {
-        let model = model(&config(4, 2, true));
-        let (loss, expected) = by_cpu_pass::<f32>(&model, &tokens(6), 6, false);
-        let (found_loss, found) = by_cpu_pass::<f32>(&model, &tokens(6), 2, false);
-        assert!((found_loss - loss).abs() < 1e-6 * loss);
-        assert_near(&model, &found, &expected, 3e-6, "three pieces of two");
-    }
-
-    #[test]
-    fn blocks_that_run_again_give_the_same_bits() {
-        let model = model(&config(4, 2, false));
-        assert_eq!(
-            by_cpu_pass::<f32>(&model, &tokens(2), 2, true),
-            by_cpu_pass::<f32>(&model, &tokens(2), 2, false)
-        );
-        assert_eq!(
-            by_cpu_pass::<Bf16>(&model, &tokens(2), 2, true),
-            by_cpu_pass::<Bf16>(&model, &tokens(2), 2, false)
-        );
-    }
-
-    #[test]
-    fn bfloat16_stays_near_single_precision() {
-        let model = model(&config(4, 2, true));
-        let (loss, expected) = by_cpu_pass::<f32>(&model, &tokens(3), 3, false);
-        let (found_loss, found) = by_cpu_pass::<Bf16>(&model, &tokens(3), 3, false);
-        assert!((found_loss - loss).abs() < 5e-3 * loss, "{found_loss} {loss}");
-        assert_near(&model, &found, &expected, 4e-2, "bf16");
-    }
-}
+mod tests;

@@ -9,7 +9,7 @@ use super::{MemoryEstimate, streamed_rows};
 use crate::config::{ModelConfig, OptimizerKind, TrainingConfig};
 use crate::device::attends_in_fp32;
 use crate::gradient::LOGITS_ON_GPU;
-use crate::model::Layout;
+use crate::model::{Layout, adapted_matrices};
 use crate::optimizer::{SGD_PIECE, muon_bytes_on_gpu};
 use crate::placement::Placement;
 
@@ -17,6 +17,7 @@ use crate::placement::Placement;
 pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placement) -> u64 {
     let (training, devices) = (&placement.limit(training), placement.devices());
     let [rows, all_rows] = streamed_rows(training, devices.len()).map(|rows| rows as u128);
+    let layout = Layout::trained(model, training);
     let step = Step {
         model,
         rows,
@@ -25,8 +26,11 @@ pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placem
             .iter()
             .any(|device| attends_in_fp32(model.head_dim(), training.precision.kind(), *device)),
         is_trained: training.lora.is_none(),
+        matrices: layout.matrices.len() as u128,
+        thin: training
+            .lora
+            .map_or(0, |lora| lora.rank * adapted_matrices(model).len()) as u128,
     };
-    let layout = Layout::trained(model, training);
     let optimizer = u128::from(match training.optimizer.kind {
         OptimizerKind::Muon => muon_bytes_on_gpu(&layout, training.precision, placement),
         OptimizerKind::Sgd if !placement.is_streamed() => 3 * 4 * layout.total.min(SGD_PIECE) as u64,
@@ -34,7 +38,7 @@ pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placem
     });
     let whole = MemoryEstimate::of_training(model, training);
     let resident = u128::from(whole.parameters + whole.gradient + whole.state);
-    let (lasting, pass) = match (placement.is_streamed(), training.recompute || training.lora.is_some()) {
+    let (lasting, pass) = match (placement.is_streamed(), training.recompute) {
         (true, _) => (0, step.streamed(all_rows)),
         (false, true) => (resident, step.blockwise()),
         (false, false) => (resident, step.whole_graph()),
@@ -53,16 +57,20 @@ struct Step<'a> {
     attends_in_fp32: bool,
     /// Whether the model itself gets gradients. With adapters, it does not.
     is_trained: bool,
+    /// Number of trained parameters in all blocks: their matrices, or the adapters.
+    matrices: u128,
+    /// Number of values that the adapters of a block keep for each token.
+    thin: u128,
 }
 
 impl Step<'_> {
     /// Autograd on the whole model. The backward pass replaces the activations by the gradients, block by block.
     fn whole_graph(&self) -> u128 {
         let layers = self.model.layers as u128;
-        let converted = self.if_converted(self.width * (layers * self.block() + self.head()));
+        let converted = self.if_converted(self.width * (self.matrices + self.head()));
         let activations = layers * self.kept_by_block() + 3 * self.stream();
         let first_block = activations + self.head_gradient() + self.block_temporaries();
-        let end = self.width * layers * self.block() + 4 * self.head() + self.head_gradient();
+        let end = self.width * self.matrices + self.if_trained(4 * self.head()) + self.head_gradient();
         converted + (activations + self.cross_entropy()).max(first_block).max(end)
     }
 
@@ -106,7 +114,7 @@ impl Step<'_> {
         };
         let head_norms = u128::from(model.family.facts().has_qk_norm) * 4 * (q + kv);
         let feed_forward = if model.family.facts().has_gate { 4 } else { 2 } * width * ffn;
-        self.rows * (2 * (4 + width) * dim + attention + head_norms + feed_forward)
+        self.rows * (2 * (4 + width) * dim + attention + head_norms + feed_forward + width * self.thin)
     }
 
     /// The gradients of activations that exist at once in the backward pass of a block.
@@ -120,6 +128,9 @@ impl Step<'_> {
         let logits = self.rows.div_ceil(pieces) * self.model.vocab_size as u128;
         let sum = u128::from(pieces > 1) * 4 * self.head();
         let softmax = (8 + self.if_converted(self.width)) * logits;
+        if !self.is_trained {
+            return softmax;
+        }
         let gradients = (4 + self.if_converted(self.width)) * logits + self.width * self.head();
         // In bf16, the sum is still as narrow as its first part while the second softmax is computed.
         let early_sum = if pieces == 2 { self.width * self.head() } else { sum };
@@ -128,7 +139,7 @@ impl Step<'_> {
     }
 
     fn head_gradient(&self) -> u128 {
-        self.head() * if self.pieces_of_logits() > 1 { 4 } else { self.width }
+        self.if_trained(self.head() * if self.pieces_of_logits() > 1 { 4 } else { self.width })
     }
 
     /// Returns the number of pieces in which the logits are computed.

@@ -15,6 +15,8 @@ inline std::mutex books;
 
 struct Counters {
   size_t allocations = 0, kernels = 0, waits = 0;
+  // The multiplications in products of two matrices, without those of attention.
+  size_t multiplications = 0;
   // In bytes. `peak` is the most that tensors held on one GPU, and `traffic` is what kernels read and wrote.
   size_t peak = 0, traffic = 0, uploaded = 0, downloaded = 0;
 };
@@ -35,7 +37,7 @@ inline void report() {
   const std::string line = "{" + field("allocations", counted.allocations) + "," + field("kernels", counted.kernels) + "," +
                            field("waits", counted.waits) + "," + field("peak", counted.peak) + "," +
                            field("traffic", counted.traffic) + "," + field("uploaded", counted.uploaded) + "," +
-                           field("downloaded", counted.downloaded) + "}\n";
+                           field("downloaded", counted.downloaded) + "," + field("multiplications", counted.multiplications) + "}\n";
   // Counters only grow, so each line covers the one before.
   if (pwrite(file, line.data(), line.size(), 0) < 0) perror(path);
 }

@@ -38,6 +38,11 @@ inline void run_operator(const c10::OperatorHandle& op, Stack* stack) {
   const auto writes = [&](size_t i) { return schema.arguments()[i].alias_info() && schema.arguments()[i].alias_info()->isWrite(); };
   const Stack given = torch::jit::pop(*stack, schema.arguments().size());
   launch();
+  if (is_among(name, {"mm", "addmm"})) {
+    const size_t left = name == "aten::addmm" ? 1 : 0;
+    const std::lock_guard lock(books);
+    counted.multiplications += given[left].toTensor().numel() * given[left + 1].toTensor().size(1);
+  }
 
   // As on CUDA, a single number may stay on the CPU if the operator works element by element.
   const bool takes_numbers = op.hasTag(at::Tag::pointwise) || is_among(name, {"fill_", "masked_fill_"});

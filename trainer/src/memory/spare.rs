@@ -38,7 +38,7 @@ pub struct Free {
 
 /// Returns the free memory, or `None` if the system does not tell.
 pub fn free() -> Option<Free> {
-    let machine = trainer::memory::available();
+    let machine = super::available();
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let group = free_in_groups(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"));
     let bytes = machine.into_iter().chain(group).min()?;
