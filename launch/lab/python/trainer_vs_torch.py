@@ -3,6 +3,7 @@
 
 usage: trainer_vs_torch.py LAB [--pairs 5] [--threads N] [--steps 10] [--shapes small vocabulary smollm2]
                            [--peers eager bf16 compile] [--optimizer muon] [--device cpu] [--json]
+       trainer_vs_torch.py LAB --lora MODEL TEXT [--seq 512] [--batch 1] [--pairs 5] [--threads N] [--steps 10]
 
 LAB is the binary target/release/murmur-lab. Needs Python with torch 2.13.0. `--peers` selects modes of PyTorch. For
 each shape and mode, `murmur-lab trainer` and the same decoder in PyTorch run in turn, each in its own process. The
@@ -14,13 +15,20 @@ bf16, or in fp32 if this machine does that faster.
 Memory is the peak of the process. On a GPU (`--device cuda`, shapes smollm2-gpu and 1b) it is the largest amount in use
 on the device, measured ten times a second. Absolute times differ between machines, so compare only the ratios of one
 run.
+
+With `--lora`, both sides train adapters of rank 16 for the model in the folder MODEL, in fp32 with AdamW on the CPU. That
+also needs transformers and peft. TEXT has conversations of one question and one answer. `murmur`, which lies beside LAB,
+packs them into sequences. In each step, peft gets the same conversations one at a time, so it has no padding, and it
+computes logits only for the answers. Both speeds count the tokens of these conversations.
 """
 import argparse
+import itertools
 import json
 import os
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 import timeit
 from collections.abc import Callable
@@ -164,6 +172,62 @@ def torch_side(shape, peer, steps, threads, device, rule):
     print(json.dumps(dict(tokens_per_sec=rate, optimizer_secs=statistics.median(optimizing), peak_mem_bytes=peak, loss=loss.item())))
 
 
+def peft_side(folder: str, report: str, threads: int) -> None:
+    """Trains on the batches in a report of `murmur-lab trainer --lora`, and prints one JSON line."""
+    import torch
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    def conversations(sequence: list[int]) -> list[tuple[torch.Tensor, int]]:
+        """Returns the tokens of each conversation, and the length of its answer."""
+        stretches = [[token % 2**31 for token in same] for _, same in itertools.groupby(sequence[:-1], lambda token: token >> 31)]
+        return [(torch.tensor(question + answer), len(answer)) for question, answer in zip(stretches[::2], stretches[1::2])]
+
+    torch.set_num_threads(threads)
+    base = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    model = get_peft_model(base, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear"))
+    trained = [p for p in model.parameters() if p.requires_grad]
+    optimizer, ends, tokens = torch.optim.AdamW(trained, 3e-4, fused=True), [], []
+    with open(report) as file:
+        batches = json.load(file)["batches"]
+    for batch in batches:
+        rows = [row for sequence in batch for row in conversations(sequence)]
+        for ids, answer in rows:
+            logits = model(ids[None, :-1], logits_to_keep=answer, use_cache=False).logits[0]
+            loss = torch.nn.functional.cross_entropy(logits, ids[-answer:], reduction="sum")
+            (loss / sum(answer for _, answer in rows)).backward()
+        torch.nn.utils.clip_grad_norm_(trained, 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        ends.append((time.perf_counter(), time.process_time()))
+        tokens.append(sum(len(ids) for ids, _ in rows))
+    print(json.dumps(dict(tokens=sum(tokens[1:]), secs=ends[-1][0] - ends[0][0], cpu_secs=ends[-1][1] - ends[0][1])))
+
+
+def compare_adapters(args: argparse.Namespace, scratch: str) -> None:
+    """Prints the speeds of Murmur and of peft in each pair, and the medians of their ratios."""
+    (model, text), data, report = args.lora, f"{scratch}/data", f"{scratch}/report.json"
+    murmur, threads = os.path.join(os.path.dirname(args.murmur), "murmur"), f"--threads={args.threads}"
+    run([murmur, "data", "prepare", text, "--out", data, "--tokenizer", model, f"--seq-len={args.seq}", "--json"], "cpu")
+    lab = [args.murmur, "trainer", "--lora", model, "--data", data, f"--batch={args.batch}", f"--steps={args.steps}", threads, "--json"]
+    pairs = []
+    for _ in range(args.pairs):
+        ours = run(lab, "cpu")
+        with open(report, "w") as file:
+            json.dump(ours, file)
+        theirs = run([sys.executable, __file__, "-", "--peft", model, report, threads], "cpu")
+        if ours["tokens"] != theirs["tokens"]:
+            sys.exit(f"Murmur had {ours['tokens']} tokens and peft {theirs['tokens']}; {text} must have only conversations")
+        pairs.append({f"{name}_{key}": side[key] for name, side in dict(murmur=ours, peft=theirs).items() for key in ("secs", "cpu_secs")})
+        if not args.json:
+            speeds = [ours["tokens"] / side[key] for key in ("secs", "cpu_secs") for side in (ours, theirs)]
+            print("Murmur and peft: {:.0f} and {:.0f} tokens a second, {:.0f} and {:.0f} a CPU second".format(*speeds), flush=True)
+    ratio, cpu_ratio = (statistics.median(pair[f"peft_{key}"] / pair[f"murmur_{key}"] for pair in pairs) for key in ("secs", "cpu_secs"))
+    if args.json:
+        return print(json.dumps(dict(tokens=ours["tokens"], learned=ours["learned"], pairs=pairs, ratio=ratio, cpu_ratio=cpu_ratio)))
+    print(f"{ours['tokens']} tokens, {ours['learned']} of them learned: ratio {ratio:.2f}, in CPU time {cpu_ratio:.2f}")
+
+
 def murmur_side(binary, shape, precision, steps, threads, device, rule):
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in shape.items() if name != "tied"]
     flags += ["--tied"] if shape["tied"] else []
@@ -225,10 +289,19 @@ def main():
     p.add_argument("--peers", nargs="+", choices=PEERS, default=["eager", "bf16", "compile"])
     p.add_argument("--optimizer", choices=["muon", "adamw"], default="muon")
     p.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
+    p.add_argument("--lora", nargs=2, metavar=("MODEL", "TEXT"), help="compare adapters with peft's")
+    p.add_argument("--seq", type=int, default=512, help="tokens in a sequence, with --lora")
+    p.add_argument("--batch", type=int, default=1, help="sequences in a step, with --lora")
+    p.add_argument("--peft", nargs=2, help=argparse.SUPPRESS)
     p.add_argument("--json", action="store_true")
     p.add_argument("--torch", nargs=2, help=argparse.SUPPRESS)
     p.add_argument("--murmur", dest="alone", choices=SHAPES, help=argparse.SUPPRESS)
     args = p.parse_args()
+    if args.peft:
+        return peft_side(*args.peft, args.threads)
+    if args.lora:
+        with tempfile.TemporaryDirectory() as scratch:
+            return compare_adapters(args, scratch)
     if args.alone:
         report = murmur_side(args.murmur, SHAPES[args.alone], "fp32", args.steps, args.threads, args.device, args.optimizer)
         return print(json.dumps(report))

@@ -4,6 +4,7 @@
 //! Each step does the work of a usual PyTorch training loop: forward pass, backward pass, gradient clipping and the
 //! optimizer, on random tokens. The time to create the tokens does not count. The report uses the median step after the warm-up.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -19,6 +20,8 @@ use trainer::model::{Layout, Model, init_flat};
 use trainer::optimizer::Optimizer;
 
 use crate::peak::{Peak, synchronize};
+
+mod adapters;
 
 /// The number of first steps that are not timed.
 const WARM_UP: usize = 3;
@@ -48,6 +51,13 @@ pub struct TrainerArgs {
     /// Three standard shapes instead of one: small, large vocabulary, and that of SmolLM2-135M (some minutes).
     #[arg(long, conflicts_with_all = ["dim", "layers", "heads", "kv_heads", "tied", "ffn", "vocab", "seq", "batch"])]
     standard: bool,
+    /// Train adapters for the model in this folder instead, in fp32 with AdamW, on the text of --data.
+    #[arg(long, value_name = "MODEL", requires = "data")]
+    #[arg(conflicts_with_all = ["dim", "layers", "heads", "kv_heads", "tied", "ffn", "vocab", "seq", "standard", "precision", "optimizer"])]
+    lora: Option<PathBuf>,
+    /// A folder that `murmur data prepare` has made with the tokenizer of that model.
+    #[arg(long, value_name = "DIR", requires = "lora")]
+    data: Option<PathBuf>,
     /// Number format of matrix products and attention.
     #[arg(long, value_enum, default_value_t = Precisions::Both)]
     precision: Precisions,
@@ -105,6 +115,11 @@ enum Rule {
 /// # Errors
 /// A shape that no model can have (exit code 2), or too little memory.
 pub fn run(args: &TrainerArgs) -> Result<()> {
+    if let (Some(model), Some(data)) = (&args.lora, &args.data) {
+        let machine = (device(Some(&args.device))?, threads(args.threads)?);
+        let work = [args.batch.unwrap_or(1), args.steps as usize];
+        return adapters::run([model, data], work, machine, args.json);
+    }
     let shapes = match args.standard {
         true => Shape::standard().to_vec(),
         false => vec![shape(args)],

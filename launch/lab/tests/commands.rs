@@ -105,6 +105,8 @@ fn wrong_input_is_refused_in_words() {
     refused(home, &["sim", "absent.toml"], &["absent.toml"]);
     refused(home, &["sim", "--peers", "0"], &["peers", "0", "1 to 1000"]);
     refused(home, &["trainer", "--dim", "7"], &["model.dim", "7"]);
+    let without_data = ["trainer", "--lora", "model", "--data", "nowhere"];
+    refused(home, &without_data, &["nowhere", "murmur data prepare"]);
     refused(home, &["codec", "--k", "5000"], &["5000"]);
     refused(home, &["flops", "--seconds", "0"], &["seconds", "0.1 to 600"]);
     refused(home, &["plot", "."], &["no peer"]);
