@@ -15,7 +15,7 @@ use trainer::eval::validation_loss;
 use trainer::exact_matmul::RoundedProducts;
 use trainer::gradient::Gradients;
 use trainer::local_round::{LocalRound, RoundInputs, local_round};
-use trainer::model::{Model, init_adapters, init_flat};
+use trainer::model::{Layout, Model, init_adapters, init_flat};
 use trainer::placement::Placement;
 use trainer::sketch::SUMS_PER_TOKEN;
 
@@ -270,7 +270,7 @@ fn adapters_on_a_gpu_multiply_only_what_learned_tokens_need_and_get_the_gradient
         )
     };
     let (expected, mut before) = (step(Device::Cpu.into()), 0);
-    let (gpu, frozen) = (Device::Cuda(0), config.layers * config.layer_matrix_params());
+    let (gpu, frozen) = (Device::Cuda(0), Layout::new(&config).matrices.len());
     for (placement, forward) in [
         (gpu.into(), 1),
         (Placement::from(gpu).with_limits(2, true), 2),
