@@ -29,6 +29,7 @@ pub use checks::{audits, beacon, speed_tests, trace_proof};
 pub use history::cache::{NextState, StateCache};
 pub use history::{branches, forks, notes, verify};
 pub use limits::max_members;
+pub(crate) use membership::roster;
 pub use membership::{assignment, guests, members, scale, weights};
 pub use money::{ending, handover, ledger, statements};
 pub use state::{Agreed, ChainState, Contested, TrainingTask};

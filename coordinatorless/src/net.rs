@@ -241,6 +241,7 @@ struct Inner {
     past: PastServer,
     data: DataServer,
     data_pool: Pool,
+    upload: Arc<Upload>,
     download: Option<Arc<Rate>>,
     meter: Meter,
     gate: Gate,
@@ -308,7 +309,7 @@ impl Net {
                 .accept(&sync_alpn, Answerer::new(events.clone(), gate.clone(), past.clone()))
                 .accept(&data_alpn, data.clone())
                 .accept(iroh_gossip::ALPN, gossip.clone())
-                .accept(iroh_blobs::ALPN, blobs.protocol(upload, gate.clone()))
+                .accept(iroh_blobs::ALPN, blobs.protocol(upload.clone(), gate.clone()))
                 .spawn();
             let announcer = Announcer::start(
                 endpoint.clone(),
@@ -340,6 +341,7 @@ impl Net {
                 past,
                 data,
                 data_pool,
+                upload,
                 download,
                 meter,
                 gate,
@@ -520,6 +522,11 @@ impl Net {
             blobs.sent.load(std::sync::atomic::Ordering::Relaxed),
             blobs.counters().bytes,
         )
+    }
+
+    /// Bytes of blobs and text sent since the start. Unlike [`Net::blob_traffic`], they include those for strangers.
+    pub(crate) fn served(&self) -> u64 {
+        self.inner.upload.served.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     pub fn counters(&self) -> NetCounters {

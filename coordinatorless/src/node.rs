@@ -23,6 +23,7 @@
 //! - `storage`: the data kept for other peers. `retention`: for how long. `loans`: the data kept for the trainer.
 //! - `serve`: answers to other peers' requests. `restore`: chain and files after a restart.
 //! - `joiners`: peers that want to join. `bootstrap`: peers from which this peer learns the members' addresses.
+//! - `lobby`: peers on their way, for which a founder waits, or a peer stays after the end.
 //! - `refusals`: counts of the messages that this peer refused.
 //! - `repeats`: messages that have been verified before. `catch_up`: how many peers are asked for the next record.
 //! - `naming`: the members' names. `straggler`: the member that rounds wait for.
@@ -55,6 +56,8 @@ pub use disk::snapshots::snapshots;
 pub use disk::storage::ACCUMULATOR_BRANCHES;
 pub use driver::{Command, Node, NodeBuilder, NodeStatus};
 pub use exchange::fetch::transfer_timeout;
+#[doc(hidden)]
+pub use joining::lobby::{Arrival, Caller, Lobby, Reception};
 pub use joining::{join, key_use, past};
 pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, model_source, read_record};
 pub use naming::Naming;

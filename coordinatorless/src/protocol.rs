@@ -5,7 +5,7 @@
 //! parts, and puts its effects into one outbox. Parts never change each other: [`State`] passes the results of one part
 //! to the others. The folder `state` continues this file. There, the functions of `advance.rs`
 //! append records and change to another branch (a
-//! separate continuation of the run after a split). No other code does that. `queries.rs` has the functions that
+//! separate continuation of the run after a split), and `gathering.rs` takes a roster. No other code changes the chain. `queries.rs` has the functions that
 //! only read.
 //!
 //! | file | what its part keeps |
@@ -75,6 +75,7 @@
 //! | R37 | sums are audited | `chain::sum_audits`, `sum_checks`, `sum_reports` |
 //! | R38 | strangers enter an open run by a test | `chain::open::places`, `entry_test` |
 //! | R39 to R41 | only confirmed work votes there; audits have a budget, and disputes a jury | `chain::open` |
+//! | R42 | a founder gathers members before round 1 | `chain::roster`, `gathering` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -134,6 +135,7 @@ use slices::sum_reports::SumReports;
 use slices::summing::Summing;
 use slices::sums::Sums;
 use state::advance::Timing;
+use state::gathering::Gathering;
 use steering::amendments::Amendments;
 use step::{Input, Outputs};
 
@@ -189,6 +191,7 @@ pub struct State {
     speed_tests: SpeedTests,
     entry_test: EntryTest,
     regrouping: Regrouping,
+    gathering: Gathering,
     sync: ChainSync,
     sums: Sums,
     summing: Summing,
@@ -212,9 +215,13 @@ impl State {
             Some(cache) => cache.share(state),
             None => Arc::new(state.clone()),
         };
-        let (chain, history) = (share(&setup.chain), setup.history.iter());
         let parent_view = setup.history.last().map_or(0, |(_, one)| one.certificate.slot.view);
         let log = wal::read(setup.wal.as_deref().unwrap_or_default());
+        // A crash after the first record may have left the roster in the log.
+        let roster = log.roster.filter(|_| setup.chain.agreed.round == Round(0));
+        let gather = |roster| ChainState::gathered(setup.chain.agreed.run, &setup.config, roster, setup.keys.scheme());
+        let gathered = roster.as_ref().and_then(|roster| gather(roster).ok());
+        let (chain, history) = (share(gathered.as_ref().unwrap_or(&setup.chain)), setup.history.iter());
         let mut ctx = Context {
             vrf: VrfKeys::derive(&setup.keys),
             scheme: setup.keys.scheme(),
@@ -235,6 +242,8 @@ impl State {
             observing: false,
             leaving: false,
             is_server: false,
+            is_waiting: false,
+            samples_audits: false,
             last_round: setup.last_round,
             cache: setup.cache,
             chain,
@@ -259,6 +268,7 @@ impl State {
             speed_tests: SpeedTests::default(),
             entry_test: EntryTest::default(),
             regrouping,
+            gathering: Gathering::new(gathered.and(roster)),
             sync: ChainSync::default(),
             sums: Sums::default(),
             summing: Summing::default(),
@@ -288,6 +298,7 @@ impl State {
             Input::Start => self.on_start(),
             Input::Event(event) => self.on_event(event),
             Input::Submitted(message) => self.on_submitted(message),
+            Input::Gathered(requests) => self.on_gathered(requests),
             Input::Done(done) => self.on_done(done),
             Input::AuditDropped((slot, ..)) if slot.branch != self.ctx.chain.agreed.branch => {}
             Input::AuditDropped((slot, member, draw)) => {
@@ -317,6 +328,9 @@ impl State {
             self.out.push(Effect::Persist(wal::lost()));
         }
         self.training.take_spent(now);
+        if self.ctx.chain.is_gathered() {
+            self.peers.expect_all(&self.ctx);
+        }
         if self.ctx.chain.fork.is_some() {
             let seen = self.proposals.recall_polka(&self.ctx);
             self.regrouping.recover(&self.ctx, seen);
@@ -388,6 +402,12 @@ impl State {
         self
     }
 
+    /// Sets whether audits check only a sample of the accumulators.
+    pub(crate) fn sampling_audits(mut self, samples: bool) -> Self {
+        self.ctx.samples_audits = samples;
+        self
+    }
+
     /// Sends heartbeats, and repeats messages that may have been lost, once a second.
     fn tick(&mut self) {
         self.out.push(Effect::SetTimer(Timer::Tick, self.ctx.now + TICK));
@@ -405,6 +425,11 @@ impl State {
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
         }
         self.amendments.repeat(&self.ctx, &mut self.out);
+        self.repeat_roster();
+        // An empty commit may have waited for a verdict to arrive.
+        if self.ctx.is_idle() && self.ctx.rules().ends_promptly() {
+            self.continue_training();
+        }
         self.hand_over();
         self.vote_on_early_proposals();
         self.propose();

@@ -23,6 +23,7 @@ pub(crate) mod resources;
 pub mod round_start;
 pub mod settings;
 pub(crate) mod steering;
+pub(crate) mod waiting;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use anyhow::{Context, Result, anyhow};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Naming, Node, NodeBuilder, NodeConfig, Steering, Stop, TrainerHandle};
+use coordinatorless::node::{Lobby, Naming, Node, NodeBuilder, NodeConfig, Steering, Stop, TrainerHandle};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
@@ -43,6 +44,7 @@ use observer::peer_dir::{OwnSettings, PeerDir};
 use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
+use self::compute::auditor::Backlog;
 use self::compute::contributions::Contributions;
 #[doc(hidden)]
 pub use self::compute::lottery;
@@ -53,6 +55,7 @@ use self::context::RunContext;
 use self::data::text::Sources;
 pub use self::data::{mirrors, text};
 use self::joining::admission;
+use self::joining::arrival::Arriving;
 use self::leaving::{Leaving, RestIsDue};
 use self::reporter::{ASK_THE_OTHERS, Reporter, Role};
 use self::resources::capacity;
@@ -111,6 +114,21 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         events,
         options,
     } = start;
+    // Members hear of this peer while it loads, which may take minutes.
+    let lobby = Lobby::new(waiting::wanted(&dir).filter(|_| !options.alone), can_rest);
+    let leaving = Leaving::new(&dir, &net, can_rest.then(|| local.clone()));
+    let (status_sender, status) = watch::channel(None);
+    let backlog = Backlog::default();
+    let arriving = Arriving {
+        net: net.clone(),
+        lobby: lobby.clone(),
+        name: local.name.clone().unwrap_or_default(),
+        is_server: local.is_server(),
+        status: status.clone(),
+        backlog: backlog.clone(),
+    };
+    tokio::spawn(arriving.run(leaving.clone()));
+
     // The context holds everything that the run's configuration determines: the model's shape, the codec, the text.
     let agreed = dir.agreed_config()?;
     let config = agreed.settings.clone();
@@ -154,7 +172,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let (trained_sender, trained) = mpsc::channel(64);
     let (stage_sender, stage) = watch::channel(None);
     let (commands_sender, commands) = mpsc::channel(4);
-    let (status_sender, status) = watch::channel(None);
+    let (dropped_sender, dropped_audits) = mpsc::channel(64);
     let channels = Channels {
         status: status.clone(),
         contributions: Contributions::new(net.clone()),
@@ -163,6 +181,8 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         stage: stage_sender,
         trained: trained_sender,
         leave: commands_sender.clone(),
+        dropped: dropped_sender,
+        backlog,
     };
     let (computing, trainer_commands) = Threads::start(
         &context,
@@ -179,6 +199,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let role = Role {
         alone: options.alone,
         can_rest,
+        lobby: lobby.clone(),
     };
     let reporter = Reporter::new(dir.clone(), keys.id(), context.clone(), net.clone(), log, &local, role);
     let straggler = reporter.straggler();
@@ -212,7 +233,6 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         commands_sender.clone(),
     );
     let refusal = tokio::spawn(refusal);
-    let leaving = Leaving::new(&dir, &net, can_rest.then(|| local.clone()));
     let listening = tokio::spawn(leaving.clone().listen(commands_sender));
     let own_devices = match is_server {
         true => Vec::new(),
@@ -238,9 +258,11 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     if let Some(change) = options.change {
         node = change(node)?;
     }
-    // A large model takes turns with its evaluation, which would use up the time of the first round.
-    if is_founding {
-        computing.finish_models(|| leaving.has_begun()).await;
+    // A large model takes turns with its evaluation, which would use up the time of the first round. A founder that waits
+    // evaluates meanwhile.
+    tokio::spawn(waiting::listen(lobby.clone()));
+    if is_founding && !lobby.is_waiting() {
+        computing.finish_models(true, || leaving.has_begun()).await;
     }
     let outcome = NodeBuilder::new(node)
         .steering(steering)
@@ -249,12 +271,14 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         .summer(summer)
         .lottery(Arc::new(entrant))
         .serving_only(is_server)
+        .lobby(lobby)
+        .dropped_audits(dropped_audits)
         .run()
         .await;
 
     // The node has closed its channels, so the threads save the model and end.
     if outcome.is_ok() {
-        computing.finish_models(|| leaving.has_begun()).await;
+        computing.finish_models(false, || leaving.has_begun()).await;
     }
     copier.inspect(|task| task.abort());
     leaving.count_traffic(true);

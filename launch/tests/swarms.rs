@@ -3,6 +3,7 @@
 mod audit;
 mod demo;
 mod end;
+mod gather;
 mod guest;
 mod hardships;
 mod internet;

@@ -104,6 +104,8 @@ impl ChainState {
         next.agreed.failed_proposers.sort();
         next.agreed.failed_proposers.dedup();
 
+        let gathered = entries.roster.iter().flat_map(|roster| &roster.joins);
+        notices.extend(gathered.map(|join| Notice::Joined(subject(join), round)));
         let seed = beacon::next_seed(&self.agreed.seed, &record.beacon.output);
         next.disarm_double_voters(record, &mut notices);
         audits::apply_verdicts(&mut next, config, record, &mut notices);
@@ -139,6 +141,7 @@ impl ChainState {
             false => speed_tests::apply_speed_tests(&mut next, config, record, &mut notices),
         }
         next.end_contested_time(config, record);
+        next.settle_early(config);
         next.vest(config);
         next.normalise_speeds();
         next.follow_stall(config);
@@ -296,7 +299,13 @@ impl ChainState {
         }
     }
 
-    fn change_members(&mut self, round: Round, changes: &[&Change], config: &RunConfig, notices: &mut Vec<Notice>) {
+    pub(super) fn change_members(
+        &mut self,
+        round: Round,
+        changes: &[&Change],
+        config: &RunConfig,
+        notices: &mut Vec<Notice>,
+    ) {
         let (stays, rules) = (self.last_member(changes), self.rules(config));
         for change in changes {
             match change {

@@ -3,6 +3,7 @@
 pub mod assignment;
 pub mod guests;
 pub mod members;
+pub(crate) mod roster;
 pub mod scale;
 pub(super) mod stall;
 pub mod weights;

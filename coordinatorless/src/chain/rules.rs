@@ -113,6 +113,7 @@ impl ChainState {
             Entry::Enactment(enactment) => self.check_enactment(config, &enactment, scheme),
             Entry::Applications(all) => self.check_applications(config, &all, scheme),
             Entry::Sums(_) | Entry::Reports(_) => Err(RuleViolation::Shape("sums are checked with their record")),
+            Entry::Roster(roster) => self.check_roster(Some(&roster)),
         }
     }
 
@@ -154,7 +155,12 @@ impl ChainState {
         matches!(checked, Ok(()) | Err(RuleViolation::Refused { why: MUST_APPLY, .. }))
     }
 
-    fn check_membership(&self, config: &RunConfig, change: &Change, scheme: Scheme) -> Result<(), RuleViolation> {
+    pub(super) fn check_membership(
+        &self,
+        config: &RunConfig,
+        change: &Change,
+        scheme: Scheme,
+    ) -> Result<(), RuleViolation> {
         let slot = self.next_slot();
         match change {
             Change::Join(join, id, signature) => {
@@ -289,6 +295,7 @@ impl ChainState {
                 "contributions, changes, verdicts, evidence or speed tests are not sorted, or repeated",
             ));
         }
+        self.check_roster(entries.roster.as_ref())?;
         let base = self.check_recovered(config, record, scheme)?;
         let assignment = base.assignment(config);
         for contribution in &record.contributions {

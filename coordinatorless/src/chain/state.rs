@@ -117,6 +117,11 @@ pub struct TrainingTask {
     pub until: Micros,
 }
 
+/// The parent of a run's first record, unless a roster comes between them.
+pub(super) fn genesis_record(run: RunId) -> Hash {
+    Hash::derive("murmur/v1/genesis", &run.0)
+}
+
 impl ChainState {
     /// The state before round 1 of a new run with these settings.
     pub fn genesis(config: &RunConfig) -> Self {
@@ -158,7 +163,7 @@ impl ChainState {
             run,
             branch: 0,
             round: Round(0),
-            record: Hash::derive("murmur/v1/genesis", &run.0),
+            record: genesis_record(run),
             seed: blake3::derive_key("murmur/v1/genesis-seed", &run.0),
             next_batch: 0,
             retry_queue: Vec::new(),

@@ -2,12 +2,14 @@
 mod accusations;
 mod breaks;
 mod conservation;
+mod ending;
 mod guests;
 mod handover;
 mod limits;
 mod open;
 mod probation;
 mod replays;
+mod roster;
 mod scale;
 mod sets;
 mod settings;

@@ -70,6 +70,10 @@ switches! {
     /// Audits check only a sample of a small model's accumulators too. This follows the protocol of `run.toml`, so that a
     /// member and its auditors agree on the sample during an update.
     samples_small_models since 17;
+    /// A founder can admit members before round 1 (R42).
+    gathers since 18;
+    /// The end of a run takes no longer than its audits, if all voters are present (R31).
+    ends_promptly since 18;
 }
 
 impl Rules {

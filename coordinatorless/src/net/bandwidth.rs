@@ -70,6 +70,8 @@ pub(super) struct Upload {
     members_turn: tokio::sync::Mutex<()>,
     least: Rate,
     shares: Mutex<Shares>,
+    /// Bytes of blobs and text sent to anybody.
+    pub served: std::sync::atomic::AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -89,6 +91,7 @@ impl Upload {
             members_turn: tokio::sync::Mutex::default(),
             least: Rate::new(STRANGERS_LEAST),
             shares: Mutex::default(),
+            served: Default::default(),
         }
     }
 

@@ -182,6 +182,7 @@ impl Blobs {
                         let Some(client) = clients.get(&message.connection_id) else {
                             continue;
                         };
+                        upload.served.fetch_add(message.size, Ordering::Relaxed);
                         if gate.is_member(&client.peer) {
                             sent.fetch_add(message.size, Ordering::Relaxed);
                         }

@@ -111,7 +111,14 @@ impl DataServer {
         let block = tokio::task::spawn_blocking(read).await.map_err(text_of)?;
         let block = block.unwrap_or_default();
         let header = (block.len() as u32).to_le_bytes();
+        // Higher numbers name lists about the text, for which peers ask all the time.
+        let is_text = index < 1 << 31 && !block.is_empty();
         for chunk in std::iter::once(&header[..]).chain(block.chunks(CHUNK)) {
+            let served = if is_text { chunk.len() as u64 } else { 0 };
+            self.0
+                .upload
+                .served
+                .fetch_add(served, std::sync::atomic::Ordering::Relaxed);
             self.0.upload.take(chunk.len() as u64, rank).await;
             let sent = timeout(PAUSE, send.write_all(chunk)).await;
             sent.map_err(text_of)?.map_err(text_of)?;

@@ -55,8 +55,8 @@ const KINDS: u8 = 8;
 /// The end of a request about the past, and of its answer.
 const PAST: [u8; size_of::<ArchivedRequest>()] = [0xf5; size_of::<ArchivedRequest>()];
 
-/// Answers a request about the past. The second argument says whether a member asks.
-pub(crate) type AnswerPast = Arc<dyn Fn(Vec<u8>, bool) -> BoxFuture<'static, Option<Vec<u8>>> + Send + Sync>;
+/// Answers a request about the past. It gets the asking peer, and whether that is a member.
+pub(crate) type AnswerPast = Arc<dyn Fn(Vec<u8>, PeerId, bool) -> BoxFuture<'static, Option<Vec<u8>>> + Send + Sync>;
 
 /// The [`AnswerPast`] of a peer, once its node runs.
 #[derive(Clone, Default)]
@@ -73,8 +73,8 @@ impl PastServer {
         self.0.get_or_init(|| answer);
     }
 
-    async fn answer(&self, question: &[u8], is_member: bool) -> Option<Vec<u8>> {
-        let answer = timeout(ANSWERING, self.0.get()?(question.to_vec(), is_member)).await;
+    async fn answer(&self, question: &[u8], from: PeerId, is_member: bool) -> Option<Vec<u8>> {
+        let answer = timeout(ANSWERING, self.0.get()?(question.to_vec(), from, is_member)).await;
         Some([&answer.ok()??[..], &PAST].concat())
     }
 }
@@ -342,7 +342,7 @@ impl Answerer {
     /// Answers a request that is no [`Request`].
     async fn answer_other(&self, from: PeerId, question: &[u8]) -> Vec<u8> {
         let answer = match question.strip_suffix(&PAST) {
-            Some(question) => self.past.answer(question, self.gate.is_member(&from)).await,
+            Some(question) => self.past.answer(question, from, self.gate.is_member(&from)).await,
             None => None,
         };
         answer.unwrap_or_else(|| Response::Unknown.fitting())

@@ -31,6 +31,7 @@ use super::joining::bootstrap::Bootstrap;
 use super::joining::catch_up::CatchUp;
 use super::joining::forks::{ForkOutcome, ForkSearch};
 use super::joining::joiners::Joiners;
+use super::joining::lobby::Lobby;
 use super::joining::past::{answers, keeper};
 use super::linger::Linger;
 use super::model_sync::{ModelSync, SyncOutcome};
@@ -43,6 +44,7 @@ use super::steering::Steering;
 use super::straggler::{Straggler, Waits};
 use super::trainer::{TrainerCommand, TrainerHandle};
 use crate::chain::ChainState;
+use crate::chain::audits::AuditTask;
 use crate::chain::speed_tests::Key;
 use crate::net::{Net, NetEvent};
 use crate::notice::Notice;
@@ -152,6 +154,8 @@ struct Driver {
     /// The id of the last training task that the trainer was given, and the task's round.
     training: (u64, Round),
     joiners: Joiners,
+    lobby: Lobby,
+    dropped_audits: mpsc::Receiver<AuditTask>,
     bootstrap: Bootstrap,
     naming: Naming,
     reader: Reader,
@@ -184,6 +188,8 @@ pub struct NodeBuilder {
     lottery: Option<Arc<dyn Lottery>>,
     straggler: watch::Sender<Option<Straggler>>,
     is_server: bool,
+    lobby: Lobby,
+    dropped_audits: mpsc::Receiver<AuditTask>,
     /// If not, each source comes with all its shards.
     pub(crate) lends_shards: bool,
 }
@@ -198,6 +204,8 @@ impl NodeBuilder {
             lottery: None,
             straggler: watch::Sender::default(),
             is_server: false,
+            lobby: Lobby::default(),
+            dropped_audits: mpsc::channel(1).1,
             lends_shards: true,
         }
     }
@@ -237,6 +245,18 @@ impl NodeBuilder {
         Self { is_server, ..self }
     }
 
+    /// Lets the caller see the peers on their way, and lets a founder wait for them.
+    #[doc(hidden)]
+    pub fn lobby(self, lobby: Lobby) -> Self {
+        Self { lobby, ..self }
+    }
+
+    /// Takes the audits that the trainer ends without a verdict, so that the run's end does not wait for them.
+    #[doc(hidden)]
+    pub fn dropped_audits(self, dropped_audits: mpsc::Receiver<AuditTask>) -> Self {
+        Self { dropped_audits, ..self }
+    }
+
     /// Runs the node until its user stops it, its last round is done, or an error ends it. It also stops if its run has ended,
     /// lacks the members to end, or changes to a protocol that this program does not know.
     pub fn run(self) -> BoxFuture<'static, Result<(), NodeError>> {
@@ -246,7 +266,7 @@ impl NodeBuilder {
             driver.trainer.stop.up_to(u64::MAX);
             driver.tasks.abort_all();
             driver.naming.close().await;
-            driver.context.net.shutdown().await;
+            driver.close_net().await;
             result
         }
         .boxed()
@@ -298,7 +318,11 @@ impl Driver {
             cache: None,
         })
         .with_pass(net.guest())
-        .serving_only(builder.is_server);
+        .serving_only(builder.is_server)
+        .sampling_audits(config.samples_accumulators())
+        .waiting(builder.lobby.is_waiting());
+        let has_ended = state.chain().has_ended(&config.run);
+        builder.lobby.follow(state.is_waiting(), has_ended);
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
@@ -307,7 +331,7 @@ impl Driver {
             true => lost.await,
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }
-        answers::serve(&net, &store, &config.run);
+        answers::serve(&net, &store, &config.run, builder.lobby.clone());
         let keeper = keeper::run(net.clone(), store.clone(), config.run.clone(), agreed.id());
         tasks.spawn(keeper.map(|()| TaskOutcome::Nothing));
         let decided = watch::Sender::new(round);
@@ -349,6 +373,8 @@ impl Driver {
             decided,
             training: (0, Round(0)),
             joiners: Joiners::default(),
+            lobby: builder.lobby,
+            dropped_audits: builder.dropped_audits,
             bootstrap: Bootstrap::default(),
             reader,
             asked_strangers: Arc::new(Semaphore::new(MAX_ASKED_STRANGERS)),
@@ -407,6 +433,10 @@ impl Driver {
                 Some(outcome) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     self.on_task_outcome(outcome.unwrap_or(TaskOutcome::Nothing))?;
                 }
+                Some(task) = self.dropped_audits.recv() => {
+                    let audited = task.contribution;
+                    self.step(Input::AuditDropped((audited.commit.slot, audited.member, task.draw)))?;
+                }
                 // If the channel is closed, nobody could stop this peer later.
                 Some(Command::Leave) | None = self.commands.recv(), if !self.shutdown.is_leaving() => self.leave()?,
                 () = tokio::time::sleep(wake) => {}
@@ -414,13 +444,23 @@ impl Driver {
             }
             self.clock.read(self.elapsed());
             self.fire_timers()?;
+            self.start_if_gathered()?;
             self.storage.follow(self.state.chain());
-            if self.is_over() || (!self.state.is_server() && self.is_past_the_end()) {
+            if self.is_over() || (!self.state.is_server() && self.is_past_the_end()?) {
                 // The owner learns from the last status why this node has stopped.
                 self.publish_status();
                 return Ok(());
             }
         }
+    }
+
+    fn start_if_gathered(&mut self) -> Result<(), NodeError> {
+        let waits = self.state.is_waiting() && !self.shutdown.is_leaving();
+        if let Some(requests) = waits.then(|| self.lobby.gathered(Instant::now())).flatten() {
+            self.step(Input::Gathered(requests))?;
+            self.publish_status();
+        }
+        Ok(())
     }
 
     fn handle(&mut self, event: Event) -> Result<(), NodeError> {

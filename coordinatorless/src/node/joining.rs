@@ -6,4 +6,5 @@ pub(super) mod forks;
 pub mod join;
 pub(super) mod joiners;
 pub mod key_use;
+pub(super) mod lobby;
 pub mod past;

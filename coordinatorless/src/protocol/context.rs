@@ -86,6 +86,10 @@ pub(super) struct Context {
     pub leaving: bool,
     /// Whether this peer only keeps and serves data. It neither trains nor audits.
     pub is_server: bool,
+    /// Whether this founder holds round 1 back until it has gathered members (R42).
+    pub is_waiting: bool,
+    /// Whether an audit can begin only after the next record, which selects its sample of the accumulators.
+    pub samples_audits: bool,
     /// The last round in which this peer takes part.
     pub last_round: Option<Round>,
 }

@@ -7,7 +7,7 @@ use super::event::{Effect, Event};
 use super::slices::jobs::{Done, Job};
 use crate::chain::lottery::Proof;
 use crate::chain::open::places::SignedApplication;
-use crate::types::{Join, Micros, PeerId, Round, Slot};
+use crate::types::{Change, Join, Micros, PeerId, Round, Slot};
 use crate::wire::Signed;
 
 #[allow(clippy::large_enum_variant)] // made once, handled at once, never stored
@@ -21,6 +21,8 @@ pub(crate) enum Input<'a> {
     Tested(TestResult),
     /// The audit of a member's round, with this `draw`, has ended without a verdict.
     AuditDropped((Slot, PeerId, u8)),
+    /// A waiting founder begins round 1 with the peers that have made these requests to join.
+    Gathered(Vec<Change>),
 }
 
 /// The results of one input. A driver takes them in the order of the fields.

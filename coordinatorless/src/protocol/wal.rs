@@ -7,6 +7,7 @@
 //! 2   the statements with which this peer began a branch, written before it signs anything there
 //! 3   a note that an earlier log was lost: this peer does not know what it signed in this round
 //! 4   this peer's commit to a round that sums by slice, in which a second one would be an offence
+//! 5   the roster with which this founder began round 1
 //! ```
 //! A regroup statement names the members with which a peer would continue on a new branch, after the quorum was lost.
 //!
@@ -19,6 +20,7 @@
 //! and its votes on all branches. Every decision empties the log, whatever its branch.
 
 use crate::agreement::Agreement;
+use crate::chain::roster::Roster;
 use crate::types::*;
 use crate::wire::Canonical;
 
@@ -30,6 +32,7 @@ const STATEMENT: u8 = 1;
 const BEGAN: u8 = 2;
 const LOST: u8 = 3;
 const COMMIT: u8 = 4;
+const ROSTER: u8 = 5;
 
 /// The contents of a log.
 #[derive(Default)]
@@ -42,6 +45,7 @@ pub(super) struct Log {
     pub began: Option<Vec<Statement>>,
     /// This peer's commits, of all branches.
     pub commits: Vec<Commit>,
+    pub roster: Option<Roster>,
     /// Whether an earlier log of this round was lost.
     pub lost: bool,
     /// Whether no log of this round was lost, and every entry but the last can be read. A crash may leave the last
@@ -68,6 +72,10 @@ pub(super) fn commit(commit: &Commit) -> Vec<u8> {
     tagged(COMMIT, &commit.to_canonical())
 }
 
+pub(super) fn roster(roster: &Roster) -> Vec<u8> {
+    tagged(ROSTER, &roster.to_canonical())
+}
+
 /// Encodes the note that an earlier log of this round was lost. It is the first entry of the new log.
 pub(super) fn lost() -> Vec<u8> {
     vec![LOST]
@@ -91,6 +99,7 @@ pub(super) fn read(entries: &[Vec<u8>]) -> Log {
             Some((&STATEMENT, bytes)) => Vec::from_canonical(bytes).map(|all| log.statements.extend(all)).is_ok(),
             Some((&BEGAN, bytes)) => Vec::from_canonical(bytes).map(|proof| log.began = Some(proof)).is_ok(),
             Some((&COMMIT, bytes)) => Commit::from_canonical(bytes).map(|one| log.commits.push(one)).is_ok(),
+            Some((&ROSTER, bytes)) => Roster::from_canonical(bytes).map(|one| log.roster = Some(one)).is_ok(),
             Some((&LOST, [])) => {
                 log.lost = true;
                 true

@@ -37,6 +37,9 @@ pub struct Conditions {
     /// Whether the run is open, so that peers that join must take its entry test.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub open: bool,
+    /// The only founder waits for so many seconds, and then starts with the peers that have lately asked to join (R42).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait_secs: Option<u32>,
 }
 
 /// The peers' hardware. A machine does one job at a time, a replay takes as long as training, and invented work takes no time.
@@ -79,6 +82,7 @@ impl Default for Conditions {
             slices: None,
             machines: None,
             open: false,
+            wait_secs: None,
         }
     }
 }
@@ -112,6 +116,7 @@ impl Conditions {
             "slices",
             "machines",
             "open",
+            "wait_secs",
         ]
         .into_iter()
         .filter_map(|key| file.remove_entry(key));
@@ -127,6 +132,9 @@ impl Conditions {
         }
         if conditions.open && !rules.can_open() {
             return refuse("open", "true".to_owned(), "protocol = 17 or later");
+        }
+        if let Some(secs) = conditions.wait_secs.filter(|_| !rules.gathers()) {
+            return refuse("wait_secs", secs.to_string(), "protocol = 18 or later");
         }
         if let Some(script) = &conditions.steering
             && (!rules.has_amendments() || !script.is_valid())

@@ -6,6 +6,7 @@ mod digests;
 mod ending;
 mod forwarding;
 mod friends;
+mod gathering;
 mod healing;
 mod leaving;
 mod limits;

@@ -18,6 +18,7 @@
 //! | `faults` | faults of peers and links |
 //! | `duplicates` | two processes with one key |
 //! | `liars` | peers that attack the run |
+//! | `gathering` | a founder that waits for members |
 //! | `users` | amendments and votes |
 //! | `liveness` | measures how soon peers notice a crash |
 
@@ -25,6 +26,7 @@ mod duplicates;
 mod effects;
 mod entry_test;
 mod faults;
+mod gathering;
 mod liars;
 mod lines;
 mod links;
@@ -248,6 +250,8 @@ enum Item {
     Flow,
     /// The users propose and vote.
     Steer,
+    /// A waiting founder starts.
+    Gather,
     Exit {
         peer: usize,
         life: u32,
@@ -286,6 +290,8 @@ pub(super) struct World {
     without_power: usize,
     liars: AllLiars,
     users: Users,
+    /// If the founder waits: the last request to join of each peer, with its time.
+    lobby: Option<BTreeMap<PeerId, (Micros, Change)>>,
     /// For each peer whose directory was copied, the index of the second process with its key.
     duplicates: BTreeMap<usize, usize>,
     /// For each reason, the number of encoded messages from liars that the decoder refused.
@@ -380,6 +386,7 @@ impl World {
             checker: Checker::default(),
             liars: AllLiars::new(scenario, &trouble.liars),
             users: Users::new(script, stewards, conditions.protocol),
+            lobby: conditions.wait_secs.map(|_| BTreeMap::new()),
             duplicates: BTreeMap::new(),
             refused: BTreeMap::new(),
             noticed: BTreeMap::new(),
@@ -414,6 +421,9 @@ impl World {
         }
         if world.traffic.is_some() {
             world.push(1, Item::Flow);
+        }
+        if let Some(secs) = conditions.wait_secs {
+            world.push(Micros::from(secs) * SECOND + 1, Item::Gather);
         }
         if conditions.steering.is_some() {
             world.push(1, Item::Steer);
@@ -644,6 +654,7 @@ impl World {
             Item::Fault(at) => self.fault(at),
             Item::PowerOn(peer) => self.power_on(peer),
             Item::Flow => self.flow(),
+            Item::Gather => self.start_gathered(),
             Item::Steer => self.steer(),
             Item::MeasureLiveness => self.measure_liveness(),
             Item::Exit { peer, life } if self.peers[peer].life == life => {

@@ -131,9 +131,9 @@ impl Carried {
     /// Prints the part of `murmur ledger show` about the predecessor.
     pub fn print(&self, predecessor: &Predecessor) {
         println!(
-            "\nCarried over from the run {} after its round {}: {}. Payouts of this run do not count them.",
+            "\nCarried over from the run {} after {}: {}. Payouts of this run do not count them.",
             predecessor.run.short(),
-            predecessor.round,
+            count(predecessor.trained_rounds, "trained round"),
             self.in_words()
         );
         let mut shares: Vec<_> = self.0.iter().collect();

@@ -9,11 +9,34 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::types::{Hash, PeerId, Round};
 use serde::{Deserialize, Serialize};
 
+use crate::outlook::Outlook;
 use crate::output::count;
 use crate::peer_dir::json_file;
 
 const FILE: &str = "ended.json";
 json_file!(RunEnded, FILE);
+
+/// Returns the last round with training, if the peer in `dir` has seen its run complete.
+pub(crate) fn trained_round(dir: &Path) -> Option<u64> {
+    let ended = RunEnded::read(dir).map(|ended| ended.trained_round);
+    ended.or_else(|| Outlook::read(dir)?.trained_round)
+}
+
+/// Returns the number that people see for a round of the peer in `dir`. The rounds that close a run train nothing, so they
+/// have that of the last trained one.
+#[doc(hidden)]
+pub fn shown_round(dir: &Path, round: u64) -> u64 {
+    trained_round(dir).map_or(round, |trained| trained.min(round))
+}
+
+/// Says to which time the points after a round belong. They change while a run closes, so that time has its own words.
+#[doc(hidden)]
+pub fn after_round(dir: &Path, round: Round) -> String {
+    match shown_round(dir, round.0) {
+        trained if trained < round.0 => format!("at the end of the run ({})", count(trained, "round")),
+        _ => format!("after round {round}"),
+    }
+}
 
 /// The run has ended. The peer stops next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,6 +19,9 @@ pub struct Outlook {
     /// The tokens in the model, and those at which the run ends.
     pub model_tokens: u64,
     pub end_tokens: Option<u64>,
+    /// The last round with training, once training is complete. Later rounds only close the run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trained_round: Option<u64>,
     pub final_points: u64,
     /// Points that are not final yet, and the reason.
     pub waiting_points: u64,
@@ -49,6 +52,10 @@ impl Outlook {
         Self {
             model_tokens: chain.model_tokens(),
             end_tokens: chain.end_tokens(config),
+            trained_round: chain
+                .idle_after(config)
+                .filter(|_| chain.is_trained(config))
+                .map(|round| round.0),
             final_points: points(Account::final_points),
             waiting_points,
             waiting_reason: account

@@ -100,6 +100,18 @@ impl PeerView {
         }
     }
 
+    /// Returns the last round with training, once training is complete.
+    pub fn trained_round(&self) -> Option<u64> {
+        let ended = self.ended.as_ref().map(|ended| ended.trained_round);
+        ended.or_else(|| self.outlook.as_ref()?.trained_round)
+    }
+
+    /// Returns the round of the peer's model as people see it: without the rounds that close a run.
+    pub fn shown_round(&self) -> u64 {
+        let round = self.status.as_ref().map_or(0, |status| status.round);
+        self.trained_round().map_or(round, |trained| trained.min(round))
+    }
+
     /// Says why the peer must rest at this moment, if it must.
     pub fn rest(&self) -> Option<String> {
         due(&self.dir, &self.settings, &self.traffic, now())

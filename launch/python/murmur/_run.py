@@ -416,7 +416,7 @@ def new(run: AnyPath, dir: AnyPath | None = None, **options: Any) -> Run:
 
     `run` is a run file, or the name of a built-in one, such as "small". Options are those of the command, with underscores:
     `set={"timing.train_secs": 10}`, `rounds=20`, `threads=4`. Without `dir`, the peer's files go into a new folder in the
-    home directory.
+    home directory. With `wait_for=N`, the call returns at once, and the run trains when N members are ready, including this one.
 
     With `model=MODULE`, the run trains this PyTorch module from its present weights, instead of the run file's model. `loss`,
     `logits` and `groups` are those of `capture`, which writes its folder beside `dir`. `tokenizer` replaces the run file's:

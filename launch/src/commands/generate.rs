@@ -11,6 +11,7 @@ use gradient_verify::proof::Statement;
 use gradient_verify::proof::inference::Inference;
 use observer::carried::Carried;
 use observer::commands::{ledger, payout};
+use observer::end::{after_round, shown_round};
 use observer::held_out::HeldOutLosses;
 use observer::output::{describe, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
@@ -169,7 +170,10 @@ pub fn export(args: &ExportArgs) -> Result<()> {
     };
     any.export(dtype, &args.out)?;
     let which = match loaded.version {
-        Some(version) => format!("The model of round {}", version.round),
+        Some(version) => {
+            let dir = slots::find(&args.source.dir)?;
+            format!("The model of round {}", shown_round(dir.path(), version.round))
+        }
         None => "The model".to_owned(),
     };
     println!(
@@ -203,7 +207,8 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
     };
     folder.write_adapters(dir, &config.shape(), lora, &agreed[..params])?;
     println!(
-        "The adapters of round {round} ({} parameters) are in {}.",
+        "The adapters of round {} ({} parameters) are in {}.",
+        shown_round(dir.path(), round),
         thousands(params as u64),
         out.display()
     );
@@ -228,7 +233,8 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
         Some(settings) => settings.name,
         None => dir.run_config()?.name,
     };
-    let name = plain::markdown(&name);
+    let (name, round) = (plain::markdown(&name), shown_round(dir.path(), round.0));
+    let when = after_round(dir.path(), counted);
     let mut card = format!(
         "# {name}\n\n\
         This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n"
@@ -241,7 +247,7 @@ fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> 
         println!("README.md and contributors.csv say who built it, with payout addresses.");
         card += &format!(
             "\n[contributors.csv](contributors.csv) says who built it: each member's points, its share of all points, and its \
-            payout address. It counts all points that the members held after round {counted}, final or not{earlier}. One point stands for \
+            payout address. It counts all points that the members held {when}, final or not{earlier}. One point stands for \
             a billion operations of training.\n"
         );
     }

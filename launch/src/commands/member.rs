@@ -8,12 +8,15 @@ mod role;
 mod start;
 mod successor;
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
+use coordinatorless::chain::max_members;
 use coordinatorless::chain::trace_proof::Traces;
-use coordinatorless::config::AgreedConfig;
+use coordinatorless::config::{AgreedConfig, RunConfig};
+use coordinatorless::internal::Rules;
 use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::RunId;
 use observer::amendments::Amendments;
@@ -33,9 +36,9 @@ use crate::captured::must_have_sandbox;
 pub use crate::compat::create;
 pub use crate::compat::peer_file::{create_telling, resume};
 use crate::forecast::{Expected, length_in_words};
-use crate::peer::RunOptions;
 use crate::peer::resources::in_memory::InMemory;
 use crate::peer::resources::place;
+use crate::peer::{RunOptions, waiting};
 use crate::run_file::{RunPlan, run_text};
 
 #[derive(Debug, Args)]
@@ -51,6 +54,9 @@ pub struct NewArgs {
     /// Make a run whose ticket may be posted in public: strangers take a test of their hardware, and vote once an audit confirms their work.
     #[arg(long, conflicts_with = "private")]
     open: bool,
+    /// Train only when N members are ready, including you; they then share the first round and the votes. At a terminal, Enter starts sooner [default: at a terminal, `members` of the run file's [plan]; else 1].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    wait_for: Option<u32>,
     /// Show why cheating does not pay: how soon a cheat is caught, and what it loses.
     #[arg(long)]
     show_economics: bool,
@@ -127,6 +133,26 @@ struct PlanArgs {
 }
 
 impl NewArgs {
+    /// Returns the number of members for which the founder waits, if the user has named one. `planned` is that of `[plan]`.
+    fn members_to_await(&self, config: &RunConfig, planned: Option<usize>) -> Result<Option<u32>> {
+        let (can_wait, places) = (
+            Rules::of(config.protocol).gathers(),
+            max_members(config.storage.max_contribution_bytes),
+        );
+        let is_attended = std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && self.meet.is_none();
+        match self.wait_for {
+            Some(2..) if !can_wait => Err(usage(format!(
+                "--wait-for: a run of protocol {} cannot wait for members. Leave the option out, or create a run whose file names no protocol",
+                config.protocol
+            ))),
+            Some(members) if members as usize > places => Err(usage(format!(
+                "--wait-for {members}: this run has places for {places} members"
+            ))),
+            None if can_wait && is_attended => Ok(planned.map(|members| members.min(places) as u32)),
+            given => Ok(given),
+        }
+    }
+
     fn tell_economics(&self, plan: &RunPlan) {
         if self.show_economics {
             Progress::new(false).line(&plan.economics().to_string());
@@ -188,6 +214,9 @@ pub fn new(args: &NewArgs) -> Result<()> {
             )));
         }
         let local = args.peer.for_start(&dir, None)?;
+        if let Some(members) = args.members_to_await(&config.settings, None)? {
+            waiting::remember(&dir, members)?;
+        }
         progress.head(&format!(
             "Continuing the run {} ({}), which was created in {}.",
             config.settings.name,
@@ -212,13 +241,17 @@ fn found(
     let local = args.peer.given();
     check(&local)?;
     let verdict = plan.check_economics(args.unsafe_economics)?;
-    let length = length_in_words(plan, &Expected::of(plan)?)?;
+    let expected = Expected::of(plan)?;
+    let planned = plan.expected.contains_key("members").then_some(expected.members);
+    let awaited = args.members_to_await(&plan.draft()?, planned)?;
+    let length = length_in_words(plan, &expected)?;
     introduce(plan, progress);
     progress.line(&length);
     progress.line(&verdict);
     args.tell_economics(plan);
     must_have_sandbox(&plan.architecture(), &local)?;
     let (dir, config) = create_from(plan, source, dir, &local, progress)?;
+    awaited.map_or(Ok(()), |members| waiting::remember(&dir, members))?;
     progress.head(&format!(
         "Created the run {} ({}). {} This peer's files are in {}.",
         config.name,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::net::Net;
-use coordinatorless::node::{NodeStatus, Straggler};
+use coordinatorless::node::{Lobby, NodeStatus, Straggler};
 use coordinatorless::notice::Notice;
 use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
@@ -25,6 +25,7 @@ use trainer::eval::HeldOut;
 mod about;
 mod checkup;
 mod ending;
+mod gathering;
 mod length;
 mod pace;
 mod sets;
@@ -35,6 +36,7 @@ mod verdicts;
 
 use self::checkup::{Checkup, Telling};
 pub(super) use self::ending::ASK_THE_OTHERS;
+use self::gathering::Gathering;
 use self::sets::SetReport;
 use self::status::{Averages, IDLE_ROUNDS, gflops, members, points, share, ticket};
 use self::traffic::Traffic;
@@ -48,6 +50,7 @@ pub struct Role {
     /// Whether the peer trains alone. Then it has no ticket.
     pub alone: bool,
     pub can_rest: bool,
+    pub lobby: Lobby,
 }
 
 pub struct Reporter {
@@ -69,6 +72,9 @@ pub struct Reporter {
     role: Role,
     /// Whether the ticket was printed. Only the creator of a run prints one.
     ticket_printed: bool,
+    /// Lines that wait for the first status, so that the ticket comes before them.
+    early_lines: Option<Vec<String>>,
+    gathering: Gathering,
     /// The first and the last of the rounds to catch up with. Their records were fetched, but are not all applied to
     /// the model yet.
     catch_up: Option<(u64, u64)>,
@@ -118,6 +124,8 @@ impl Reporter {
             outlook: None,
             described: None,
             ticket_printed: false,
+            early_lines: Some(Vec::new()),
+            gathering: Gathering::new(role.lobby.clone()),
             dir,
             me,
             context,
@@ -183,7 +191,7 @@ impl Reporter {
                         match stage {
                             Some(stage) => self.progress.stage(&words(stage)),
                             None if node.chain.is_idle(&self.context.config) => self.progress.stage(""),
-                            None => {}
+                            None => self.checkup.gathering.iter().for_each(|text| self.progress.stage(text)),
                         }
                     }
                 }
@@ -210,9 +218,11 @@ impl Reporter {
             losses,
         }: Evaluation,
     ) {
-        losses
-            .lines()
-            .for_each(|line| self.progress.note(&format!("held-out loss {line}")));
+        let lines = losses.lines().map(|line| format!("held-out loss {line}"));
+        match &mut self.early_lines {
+            Some(early) => early.extend(lines),
+            None => lines.for_each(|line| self.progress.note(&line)),
+        }
         self.learning.measured(losses);
         match round {
             // Scripts take the log's last evaluation for the latest.
@@ -494,12 +504,17 @@ impl Reporter {
         let ticket = (!self.role.alone)
             .then(|| ticket(self.run, node, &addr, &self.net))
             .flatten();
+        self.print_ticket_once(node, ticket.as_deref());
+        for line in self.early_lines.take().into_iter().flatten() {
+            self.progress.note(&line);
+        }
+        self.checkup.gathering = self.gathering.follow(&self.progress);
         self.sets.update(&self.dir, &self.context, &node.chain);
         self.learning.has_read(self.sets.sets());
         self.follow_amendments(&node.chain);
         self.write_outlook(&node.chain);
         let health = self.judge_health(node);
-        let is_idle = node.chain.is_idle(&self.context.config);
+        let is_idle = node.chain.is_idle(&self.context.config) || self.checkup.gathering.is_some();
         let trains = |id| {
             node.chain
                 .member(&id)
@@ -516,7 +531,6 @@ impl Reporter {
         }
         let (tokens_per_sec, points_per_sec) = self.averages.paces();
         self.write_about(&node.chain);
-        self.print_ticket_once(node, ticket.as_deref());
         self.flow.show_download(&self.net, &self.progress).await;
         let status = Status {
             run: self.run,
@@ -572,13 +586,14 @@ impl Reporter {
     }
 
     fn write_outlook(&mut self, chain: &ChainState) {
+        let trains = !chain.is_trained(&self.context.config) && self.checkup.gathering.is_none();
         let mut outlook = Outlook {
-            text: copying::copies(&self.context).filter(|_| !chain.is_trained(&self.context.config)),
+            text: copying::copies(&self.context).filter(|_| trains),
             can_rest: self.role.can_rest,
             ..Outlook::of(chain, &self.context.config, &self.me)
         };
         let standing = &mut outlook.standing;
-        if self.checkup.is_server {
+        if self.checkup.is_server || self.checkup.gathering.is_some() {
             (standing.entry_test, standing.place) = (None, None);
         }
         let told = self.outlook.as_ref().and_then(|old| old.standing.place.as_ref());

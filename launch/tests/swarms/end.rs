@@ -141,8 +141,8 @@ fn money_outlasts_pruning(home: &Path, name: &str) {
     let ask = |words: &[&str]| json(&murmur(home, &[words, &["--dir", name, "--json"]].concat()));
     let (whole, shares, verified) = (statements(), ask(&["payout"]), ask(&["ledger", "verify"]));
     let (tip, stated) = (verified["records"].as_u64().unwrap(), &whole.last().unwrap().statement);
-    assert!(stated.round.0 + 1 < tip && stated.points > 0);
-    for base in [stated.round.0, tip - 1] {
+    assert!(stated.round.0 < tip && stated.points > 0);
+    for base in [stated.round.0 - 1, tip - 1] {
         let store = Store::open(dir.path()).unwrap();
         past::prune(&store, &dir.run_config().unwrap(), Round(base)).unwrap();
         assert_eq!(store.record(Round(base)).unwrap(), None);

@@ -367,7 +367,7 @@ fn netns_one_join_fetches_a_start_model_over_a_line_that_breaks_twice() {
         thread::sleep(Duration::from_secs(secs));
         ip(&format!("-n {} link set dev b up", net.of("s")));
     }
-    printed(home, "b", "Fetched and verified the records");
+    printed(home, "b", "Fetched and verified");
     println!("{}", said(home, "b"));
     let model = |host: &str| fs::read(home.join(host).join("start.safetensors")).unwrap();
     assert!(model("a") == model("b"));

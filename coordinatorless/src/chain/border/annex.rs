@@ -40,6 +40,8 @@ pub enum Kind {
     Application = 11,
     /// An entry of a record: such results.
     Applications = 12,
+    /// A message, and an entry of the first record: the members that the founder has gathered.
+    Roster = 13,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -68,6 +70,8 @@ pub enum Part {
     Draws = 10,
     /// The juries of an open run's disputes.
     Juries = 11,
+    /// The round in which all points have vested, if the audits were over early.
+    Settled = 12,
 }
 
 /// The first 31 bytes of a reserved account's id.
@@ -116,6 +120,7 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Reports,
         Kind::Application,
         Kind::Applications,
+        Kind::Roster,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }

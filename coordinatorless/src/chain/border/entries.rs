@@ -2,6 +2,7 @@
 
 use super::annex::{self, Kind, Part};
 use super::signatures;
+use crate::chain::membership::roster::Roster;
 use crate::chain::open::places::SignedApplication;
 use crate::chain::steering::amendments::{Amendment, Enactment};
 use crate::chain::sums::slices::SignedSum;
@@ -22,6 +23,7 @@ pub(crate) enum Entry<'a> {
     Reports(Vec<SignedReport>),
     /// The results of an entry test.
     Applications(Vec<SignedApplication>),
+    Roster(Roster),
 }
 
 impl<'a> Entry<'a> {
@@ -51,13 +53,17 @@ impl<'a> Entry<'a> {
                 .filter(|all| applications_entry(slot.run, all) == *change)
                 .map(Self::Applications)
                 .ok_or("its applications cannot be read"),
+            Some(kind @ Kind::Roster) if rules.gathers() => content(change, kind)
+                .filter(|roster| roster_entry(slot.run, roster) == *change)
+                .map(Self::Roster)
+                .ok_or("its roster cannot be read"),
             _ => Ok(Self::Membership(change)),
         };
         read.map_err(RuleViolation::Shape)
     }
 }
 
-/// The entries of a record, by kind. Each of the last four kinds has an id of its own, and no id comes twice in a valid record.
+/// The entries of a record, by kind. Each of the last five kinds has an id of its own, and no id comes twice in a valid record.
 #[derive(Default)]
 pub(crate) struct Entries<'a> {
     pub membership: Vec<&'a Change>,
@@ -68,6 +74,7 @@ pub(crate) struct Entries<'a> {
     pub reports: Vec<SignedReport>,
     /// `None` unless the record ends an entry test.
     pub applications: Option<Vec<SignedApplication>>,
+    pub roster: Option<Roster>,
 }
 
 impl<'a> Entries<'a> {
@@ -81,6 +88,7 @@ impl<'a> Entries<'a> {
                 Entry::Sums(sums) => all.sums = sums,
                 Entry::Reports(reports) => all.reports = reports,
                 Entry::Applications(results) => all.applications = Some(results),
+                Entry::Roster(roster) => all.roster = Some(roster),
             }
         }
         Ok(all)
@@ -120,6 +128,10 @@ pub(crate) fn applications_entry(run: RunId, results: &Vec<SignedApplication>) -
     entry(run, Kind::Applications, Part::Efforts, results)
 }
 
+pub(crate) fn roster_entry(run: RunId, roster: &Roster) -> Change {
+    entry(run, Kind::Roster, Part::Guests, roster)
+}
+
 impl Enactment {
     pub fn to_change(&self) -> Change {
         entry(self.amendment.run, Kind::Enactment, Part::Charter, self)
@@ -153,6 +165,11 @@ impl Record {
     /// The results of the entry test that this record ends.
     pub(crate) fn applications(&self) -> Vec<SignedApplication> {
         self.find(Kind::Applications).unwrap_or_default()
+    }
+
+    /// The roster with which this first record begins its run.
+    pub(crate) fn roster(&self) -> Option<Roster> {
+        self.find(Kind::Roster)
     }
 
     /// Keeps the half of the applications with the most work. Returns `false` if there are none.

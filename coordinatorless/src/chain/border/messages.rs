@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind};
 use super::signatures;
+use crate::chain::membership::roster::Roster;
 use crate::chain::open::places::{Application, SignedApplication};
 use crate::chain::steering::amendments::{Amendment, Ballot};
 use crate::chain::sums::slices::{SignedSum, Sum};
@@ -39,6 +40,7 @@ pub(crate) enum Message<'a> {
     Sum(SignedSum),
     Report(SignedReport),
     Application(Box<SignedApplication>),
+    Roster(Roster),
     /// A kind of a later release.
     Unknown,
 }
@@ -95,6 +97,7 @@ impl<'a> Message<'a> {
                     signature,
                 })))
             }
+            Some(kind @ Kind::Roster) => annex::open(join, kind).map(Self::Roster),
             Some(Kind::Enactment | Kind::Sums | Kind::Reports | Kind::Applications) => None,
             None => Some(Self::Unknown),
         }
@@ -116,6 +119,11 @@ pub(crate) fn name_message(run: RunId, version: u64, name: &impl ToString) -> Bo
 /// Writes a [`Message::Request`].
 pub(crate) fn request_message(slot: Slot, record: Hash) -> Body {
     Body::Join(annex::wrap(slot.run, Kind::Request, &(slot, record)))
+}
+
+/// Writes a [`Message::Roster`].
+pub(crate) fn roster_message(run: RunId, roster: &Roster) -> Body {
+    Body::Join(annex::wrap(run, Kind::Roster, roster))
 }
 
 impl Amendment {

@@ -13,7 +13,7 @@ use crate::chain::open::trust::Efforts;
 use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
 use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
-use crate::types::PeerId;
+use crate::types::{PeerId, Round};
 use crate::wire::{Canonical, WireError};
 
 /// Gives the ledger a getter and a setter for each part. A getter returns `None` until the part is first set.
@@ -53,6 +53,7 @@ parts! {
     Efforts: Efforts, efforts, set_efforts;
     Draws: Vec<Draw>, draws, set_draws;
     Juries: Vec<Jury>, juries, set_juries;
+    Settled: Round, settled, set_settled;
 }
 
 impl Ledger {

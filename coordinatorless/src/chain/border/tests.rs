@@ -16,10 +16,10 @@ fn a_message_is_read_as_its_kind_or_refused() {
     let signed = ballot.sign(run, &keys[0]);
     assert_eq!(Message::read(&signed, Rules::of(16)), Ok(Message::Ballot(ballot)));
     assert!(matches!(Message::read(&signed, Rules::of(15)), Ok(Message::Join(_))));
-    for view in (1..=13).filter(|view| *view != Kind::Guest as View) {
+    for view in (1..=14).filter(|view| *view != Kind::Guest as View) {
         let mut join = wrap(run, Kind::Ballot, &7_u8);
         join.slot.view = view;
-        let expected = if view == 13 {
+        let expected = if view == 14 {
             Ok(Message::Unknown)
         } else {
             Err(WireError::Invalid)

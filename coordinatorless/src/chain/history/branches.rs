@@ -34,7 +34,8 @@ pub fn fork_share(state: &ChainState, config: &RunConfig, decided: &CertifiedRec
 }
 
 /// Returns the state that a record is applied to. That is `state`, unless the record begins a branch: then it is the
-/// state in which only the members that continue on the branch are active.
+/// state in which only the members that continue on the branch are active. A first record with a roster is applied to the
+/// state with the gathered members (R42).
 pub fn branch_base(
     state: &ChainState,
     config: &RunConfig,
@@ -127,6 +128,15 @@ pub fn branch_start(
     decided: &CertifiedRecord,
     scheme: Scheme,
 ) -> Result<(ChainState, u64), String> {
+    if fork.gatherer(config).is_some() {
+        // This peer may have got another roster than the record has, or none.
+        let start = match decided.record.roster() {
+            _ if !decided.regroup.is_empty() => return Err("a run with one founder cannot regroup in round 1".into()),
+            Some(roster) => ChainState::gathered(fork.agreed.run, config, &roster, scheme),
+            None => Ok(ChainState::genesis_of(fork.agreed.run, config)),
+        };
+        return Ok((start.map_err(|violation| violation.to_string())?, CERTIFIED));
+    }
     if decided.regroup.is_empty() {
         return Ok((fork.clone(), CERTIFIED));
     }

@@ -145,8 +145,8 @@ pub(crate) fn share_batches(
     ready.sort_by_key(|member| (member.missed_rounds, member.id));
     let mut speeds: Vec<(&Member, u128)> = ready.into_iter().map(|member| (member, member.speed.into())).collect();
     // Joining costs nothing. So all members without counted work together get at most the share of one member of
-    // average speed.
-    let is_new = |member: &Member| member.work.is_empty() && member.joined > Round(0);
+    // average speed. In round 1, the founder has chosen all members.
+    let is_new = |member: &Member| member.work.is_empty() && member.joined > Round(0) && round > Round(1);
     limit_group(&mut speeds, is_new, MEAN_SPEED.into());
     if has_probation {
         // Invented work costs nothing either. So all members without confirmed work together get a quarter of the

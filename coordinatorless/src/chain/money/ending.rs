@@ -5,17 +5,21 @@
 //! work does not age in an idle run, so the weights stay, and a member that returns gets its weight back.
 //!
 //! ```text
-//! record L                      The last one with work. The model is final.
-//! until L + 2 verdict_rounds    Audits and disputes finish. Then the points of proven members vest.
-//! then                          The last statement opens, as soon as no earlier one waits for signatures.
-//! finality_rounds later         The voters sign it. No record follows the one that accepts it.
+//! record L               The last one with work. The model is final.
+//! L + verdict_rounds     The audits are over. Disputes take up to as long again. Then the points of proven members vest,
+//!                        and the last statement opens. It replaces one that nobody could sign yet, and waits behind any other.
+//! the next round         The voters sign it. No record follows the one that accepts it.
 //! ```
+//!
+//! The voters sign so soon only if the run has never regrouped, and the last record shows that all of them and all signers are
+//! present. No honest one works on another branch then. Otherwise they sign `finality_rounds` later, as for any statement.
+//! Up to protocol 17 they always do, points vest at `L + 2 verdict_rounds`, and no statement is replaced.
 //!
 //! **Absent signers** get [`ChainState::waiting_rounds`] for a statement, about an hour. Then more than half of the
 //! weight is enough. Without that, the present voters sign instead, which no contract can follow. A contested branch
 //! waits as long for the majority, and then ends without a last statement.
 //!
-//! The state has no field for any of this. `L` is the last round with work or an amendment, and an ended run has no voters
+//! The state notes only the round in which points have vested early. `L` is the last round with work or an amendment, and an ended run has no voters
 //! for a next statement.
 //!
 //! **Limits.**
@@ -27,6 +31,7 @@
 
 use super::statements::{OpenStatement, Signer};
 use crate::chain::apply::contribution_of;
+use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
@@ -109,7 +114,34 @@ impl ChainState {
         let rounds = config.verification.verdict_rounds.saturating_mul(2);
         let last = self.idle_after(config).filter(|_| self.is_trained(config))?;
         let last = last.max(self.last_amended().unwrap_or_default());
-        Some(Round(last.0.saturating_add(rounds)))
+        Some(self.ledger.settled().unwrap_or(Round(last.0.saturating_add(rounds))))
+    }
+
+    /// Lets this state's record be the one in which points vest, if the time for audits is over and no dispute is open.
+    pub(in crate::chain) fn settle_early(&mut self, config: &RunConfig) {
+        let now = self.agreed.round;
+        let is_near = |due: Round| now < due && due.0 - now.0 <= config.verification.verdict_rounds;
+        if !self.settles_in(config).is_some_and(is_near) || !self.rules(config).ends_promptly() {
+            return;
+        }
+        let sums = self.sum_audits();
+        if self.phase(config) != Phase::Auditing && sums.rounds.is_empty() && sums.disputes.is_empty() {
+            self.ledger.set_settled(&now);
+        }
+    }
+
+    /// Whether the open statement is the last one, and need not age because no honest signer can be on another branch.
+    pub(in crate::chain) fn signs_at_once(&self, config: &RunConfig) -> bool {
+        let agreed = &self.agreed;
+        let is_last = |(open, settled): (&OpenStatement, Round)| open.statement.round >= settled;
+        let has_committed =
+            |one: &Member| one.status == MemberStatus::Active && one.missed_rounds == 0 && one.joined <= agreed.round;
+        let signers = agreed.statements.voters.iter().map(|signer| &signer.member);
+        let mut all = signers.chain(agreed.weights.iter().map(|(id, _)| id));
+        self.rules(config).ends_promptly()
+            && agreed.branch == 0
+            && (agreed.statements.open.as_ref().zip(self.settles_in(config))).is_some_and(is_last)
+            && all.all(|id| self.member(id).is_some_and(has_committed))
     }
 
     /// The number of rounds for which an ending run waits for absent members.
@@ -175,7 +207,9 @@ impl ChainState {
         let is_late = self.waits_after(config).is_some_and(waited);
         let is_last = |open: &OpenStatement| open.statement.round >= settled;
         let was_last = before.agreed.statements.open.as_ref().is_some_and(is_last);
+        let is_replaceable = self.rules(config).ends_promptly() && self.signable_statement(config).is_none();
         let (is_contested, statements) = (self.agreed.contested.is_some(), &mut self.agreed.statements);
+        statements.open.take_if(|open| is_replaceable && !is_last(open));
         statements.accept(now, is_late);
         if (was_last && statements.open.is_none()) || (is_contested && is_late) {
             (statements.voters, statements.open) = (Vec::new(), None);

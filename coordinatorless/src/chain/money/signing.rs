@@ -100,12 +100,12 @@ impl ChainState {
         Statement::of(self.agreed.round, &self.ledger, voters)
     }
 
-    /// Returns the open statement if voters may sign it now: its record is old enough, or it is a hand-over.
+    /// Returns the open statement if voters may sign it now: its record is old enough, it is a hand-over, or all are there for the end.
     pub(in crate::chain) fn signable_statement(&self, config: &RunConfig) -> Option<&OpenStatement> {
         let (statements, next) = (&self.agreed.statements, self.agreed.round.next());
         let open = statements.open.as_ref()?;
         let is_final = next.0 > open.statement.round.0.saturating_add(config.membership.finality_rounds);
-        (is_final || statements.is_handing_over()).then_some(open)
+        (is_final || statements.is_handing_over() || self.signs_at_once(config)).then_some(open)
     }
 
     /// Returns the digest of the open statement and the address with which `member` must sign it. `None` if the member

@@ -8,7 +8,7 @@
 //!
 //! - **One statement at a time** waits for signatures. It describes the ledger after one record, and voters sign it
 //!   only once that record is `finality_rounds` old. Otherwise, if the run splits into two branches, liars could have
-//!   both paid.
+//!   both paid. The [last statement](crate::chain::ending) need not wait if all voters are present.
 //! - **Signatures travel in commits**, so every copy of the records contains them, even after the run has ended.
 //! - **Signers that leave hand over first**, in a statement that is signed at once ([`crate::chain::handover`]).
 //! - **A statement is accepted** if voters with more than 2/3 of the weight have signed it. After a week without an

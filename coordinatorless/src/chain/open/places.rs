@@ -79,10 +79,11 @@ impl SignedApplication {
 
 impl ChainState {
     /// The round of the next entry test; `None` unless the run is open and trains. A test is repeated until a record has its
-    /// results, because a hand-over or a regroup may cut its round short.
+    /// results, because a hand-over or a regroup may cut its round short. A gathered run begins with a test (R42).
     #[doc(hidden)]
     pub fn next_test(&self, config: &RunConfig) -> Option<Round> {
-        let due = || Round(self.efforts().tested_in.0 + TEST_EVERY).max(self.agreed.round.next());
+        let pause = if self.is_gathered() { 0 } else { TEST_EVERY };
+        let due = || Round(self.efforts().tested_in.0 + pause).max(self.agreed.round.next());
         (self.has_open_rules() && !self.is_idle(config)).then(due)
     }
 

@@ -22,12 +22,12 @@ impl Run {
         run
     }
 
-    fn invite(&self, seats: u32, last_round: u64, secret: u8) -> Invitation {
+    pub fn invite(&self, seats: u32, last_round: u64, secret: u8) -> Invitation {
         let terms = Terms::new(seats, u64::MAX, Round(last_round));
         Invitation::new(self.chain.agreed.run, &self.keys[0], terms, [secret; 32])
     }
 
-    fn join_with(&self, keys: &Keys, guest: Option<Guest>) -> Change {
+    pub fn join_with(&self, keys: &Keys, guest: Option<Guest>) -> Change {
         let join = Join {
             slot: self.chain.next_slot(),
             vrf_key: VrfKeys::derive(keys).public(),
@@ -39,7 +39,7 @@ impl Run {
         Change::Join(join, signed.signer, signed.signature)
     }
 
-    fn guest(&self, seed: u8, invitation: &Invitation) -> Change {
+    pub fn guest(&self, seed: u8, invitation: &Invitation) -> Change {
         self.join_with(&peer(seed), Some(invitation.accept(self.chain.agreed.run, &peer(seed))))
     }
 

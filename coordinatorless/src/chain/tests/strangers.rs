@@ -76,11 +76,11 @@ fn many_new_members_get_no_more_work_than_one() {
         let mut members = founders.clone();
         members.extend((0..new).map(|number| Member {
             id: PeerId([number; 32]),
-            joined: Round(1),
+            joined: Round(2),
             speed: MEAN_SPEED,
             ..founders[0].clone()
         }));
-        let quotas = quotas(&run.config, &members, Round(1), false);
+        let quotas = quotas(&run.config, &members, Round(2), false);
         let sum = |is_new: bool| -> u64 {
             let some = quotas.iter().filter(|(id, _)| run.chain.member(id).is_none() == is_new);
             some.map(|(_, quota)| quota).sum()

@@ -1,14 +1,27 @@
 //! Decides when the event loop ends.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Driver;
 use crate::chain::members::MemberStatus;
 use crate::node::context::NodeError;
+use crate::node::linger::Demand;
 use crate::notice::Notice;
-use crate::protocol::event::Event;
+use crate::protocol::event::{Event, Timer};
+
+/// How long a peer waits for its connections to close after the run's end. All peers stop at once then, and a goodbye to one
+/// that has just gone would wait three seconds for its answer.
+const LAST_GOODBYE: Duration = Duration::from_millis(500);
 
 impl Driver {
+    pub(super) async fn close_net(&mut self) {
+        let net = self.context.net.clone();
+        match self.linger.has_begun() && net.flush_blobs().await.is_ok() {
+            true => drop(tokio::time::timeout(LAST_GOODBYE, net.shutdown()).await),
+            false => net.shutdown().await,
+        }
+    }
+
     pub(super) fn is_over(&mut self) -> bool {
         let wall = Instant::now();
         if let Some(text) = self.shutdown.hand_over(wall, self.state.is_handing_over()) {
@@ -42,12 +55,12 @@ impl Driver {
     }
 
     /// Whether the run has ended and nobody needs this peer any more, or the members that could end it stay away (R31).
-    pub(super) fn is_past_the_end(&mut self) -> bool {
+    pub(super) fn is_past_the_end(&mut self) -> Result<bool, NodeError> {
         let (state, chain, round) = (&self.state, self.state.chain(), self.tip().1);
         let is_done = (self.sync.is_at(round) && self.storage.is_idle()) || self.linger.lacks_model;
         if !is_done || !chain.has_ended(&self.context.config.run) {
             self.linger.reset();
-            return is_done && state.is_stranded(self.now());
+            return Ok(is_done && state.is_stranded(self.now()));
         }
         let all_have_it = || {
             let members = chain
@@ -57,8 +70,19 @@ impl Driver {
                 .filter(|one| one.status != MemberStatus::Banned);
             state.tips().filter(|(_, tip)| *tip >= round).count() >= members.count()
         };
-        let traffic = self.context.net.blob_traffic();
-        self.linger.is_due(Instant::now(), traffic, all_have_it)
+        let (net, is_latecomer) = (&self.context.net, chain.ledger.get(&state.id()).is_none());
+        let is_host = self.linger.is_restarted && self.lobby.stays_after_restart();
+        let demand = Demand {
+            traffic: net.served() + net.blob_traffic().1,
+            has_callers: self.lobby.has_callers(),
+            is_dispensable: !is_host && (is_latecomer || all_have_it()),
+            is_open: chain.has_open_rules(),
+        };
+        if !self.linger.has_begun() {
+            // The others stay until they hear that this peer has the end.
+            self.handle(Event::Timer(Timer::Heartbeat))?;
+        }
+        Ok(self.linger.is_due(Instant::now(), demand))
     }
 
     /// Tells the other members that this peer leaves, and stops once they can do without it.

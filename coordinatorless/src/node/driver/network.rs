@@ -112,6 +112,7 @@ impl Driver {
         if !chain.is_from_candidate(config, &change, Scheme::Ed25519) {
             return;
         }
+        self.lobby.on_request(&message.signer, change);
         let before = self.joiners.ids();
         let is_new = self.joiners.heard(message.signer, Instant::now());
         if is_new && is_direct {

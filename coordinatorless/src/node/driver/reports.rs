@@ -58,6 +58,8 @@ impl Driver {
     }
 
     pub(super) fn publish_status(&self) {
+        let has_ended = self.state.chain().has_ended(&self.context.config.run);
+        self.lobby.follow(self.state.is_waiting(), has_ended);
         self.context.steering.show(self.state.open_amendments());
         let status = NodeStatus {
             chain: self.state.chain().clone(),

@@ -36,9 +36,10 @@ impl Audits {
         self.done.extend(started.filter(|key| (key.0, key.1, key.2) == about));
     }
 
-    /// Whether an audit of this peer is still in progress.
-    pub fn is_busy(&self) -> bool {
-        self.done.len() < self.started.len()
+    /// Whether an audit of this peer is in progress, and can end before the next record.
+    pub fn is_busy(&self, ctx: &Context) -> bool {
+        let needs_record = |key: &Key| ctx.samples_audits && key.0 == ctx.chain.agreed.round;
+        self.started.difference(&self.done).any(|key| !needs_record(key))
     }
 
     /// Signs and returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be

@@ -5,11 +5,14 @@
 
 use super::contributions::Contributions;
 use super::peers::Peers;
+use crate::chain::audits::trace_request_deadline;
 use crate::chain::ending::Phase;
+use crate::chain::limits::is_routine;
 use crate::protocol::context::Context;
 use crate::types::*;
 
-/// The least length of a round that may contain verdicts. An auditor repeats a verdict once a second.
+/// The time for a verdict to reach the proposer. An auditor repeats it once a second. Up to protocol 17, every round that may
+/// contain verdicts lasts so long.
 const VERDICT_TIME: Micros = 3 * SECOND / 2;
 /// The length of such a round if a member is silent. After some rounds the member is evicted, and loses the pay for work
 /// that can still be audited. A restart must not cost that.
@@ -26,6 +29,22 @@ pub(in crate::protocol) fn commit(ctx: &Context, is_auditing: bool) -> Option<Co
     })
 }
 
+/// Whether this peer holds its commit back until its `own` verdicts have had time to arrive. A match needs no time in the first
+/// round that may contain it, unless that is also the last one.
+pub(in crate::protocol) fn awaits_delivery<'a>(
+    ctx: &Context,
+    mut own: impl Iterator<Item = &'a SignedVerdict>,
+) -> bool {
+    let (verification, now) = (&ctx.config.verification, ctx.chain.agreed.round);
+    let can_wait = |one: &SignedVerdict| {
+        let round = one.verdict.slot.round;
+        is_routine(one)
+            && now == trace_request_deadline(verification, round).next()
+            && now.next().0 < round.0.saturating_add(verification.verdict_rounds)
+    };
+    ctx.rules().ends_promptly() && ctx.now < ctx.round_began + VERDICT_TIME && !own.all(can_wait)
+}
+
 /// Returns the time from which the proposer need not wait for more commits. `None`: it waits until the deadline.
 pub(in crate::protocol) fn complete_at(ctx: &Context, peers: &Peers, contributions: &Contributions) -> Option<Micros> {
     let present = contributions.available(ctx, ctx.model?);
@@ -37,7 +56,14 @@ pub(in crate::protocol) fn complete_at(ctx: &Context, peers: &Peers, contributio
     let has_audits = ctx.config.verification.audit_permille > 0 && ctx.topology.len() > 1;
     match ctx.chain.phase(&ctx.config) {
         Phase::Auditing if has_audits => {
-            is_complete.then(|| ctx.round_began + missing().next().map_or(VERDICT_TIME, |_| RESTART_TIME))
+            // Reports on sums have no auditor that waits for them.
+            let is_prompt = || ctx.rules().ends_promptly() && ctx.chain.sum_audits() == Default::default();
+            let least = || match missing().next() {
+                Some(_) => RESTART_TIME,
+                None if is_prompt() => 0,
+                None => VERDICT_TIME,
+            };
+            is_complete.then(|| ctx.round_began + least())
         }
         Phase::Paused => None,
         Phase::Waiting => ctx.chain.ends_wait(&present).then_some(ctx.now),
@@ -82,7 +108,8 @@ pub(in crate::protocol) fn may_regroup(ctx: &Context, alive: &[PeerId]) -> bool 
     // A branch of servers would train nothing, and the members that return would follow it.
     let has_worked =
         |id: &PeerId| *id != ctx.me() && ctx.chain.ledger.get(id).is_some_and(|account| account.tokens > 0);
-    if ctx.is_server && !alive.iter().any(has_worked) {
+    // Only the founder can certify a roster.
+    if ctx.chain.is_gathered() || ctx.is_server && !alive.iter().any(has_worked) {
         return false;
     }
     if !ctx.chain.is_trained(&ctx.config) {

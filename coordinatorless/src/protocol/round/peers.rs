@@ -120,6 +120,12 @@ impl Peers {
         self.is_scheduled = false;
     }
 
+    /// Takes the members of a new roster for alive, until they have had time to speak.
+    pub fn expect_all(&mut self, ctx: &Context) {
+        self.heartbeats.clear();
+        self.heard = ctx.chain.active().map(|id| (id, (ctx.now, ctx.height().1))).collect();
+    }
+
     /// Notes that a member is alive, because it delivered a message itself. A message that others pass on would not
     /// show that.
     pub fn on_direct_message(&mut self, ctx: &Context, from: PeerId) {

@@ -148,6 +148,10 @@ impl Pool {
         }
     }
 
+    pub fn forget_requests(&mut self) {
+        self.requests.clear();
+    }
+
     /// The members whose requests to leave wait for a record.
     pub fn leavers(&self) -> Vec<PeerId> {
         let leaves = self.requests.values().filter(|one| matches!(one, Change::Leave(..)));
@@ -210,10 +214,15 @@ impl Pool {
         }
     }
 
+    /// This peer's own verdicts that no record contains yet.
+    pub fn own_verdicts(&self, ctx: &Context) -> impl Iterator<Item = &SignedVerdict> {
+        let me = ctx.me();
+        self.verdicts.values().filter(move |one| one.auditor == me)
+    }
+
     /// Sends those of this peer's own verdicts again that no record contains yet.
     pub fn repeat_verdicts(&self, ctx: &Context, out: &mut Outbox) {
-        let own = self.verdicts.values().filter(|one| one.auditor == ctx.me());
-        for signed in own.take(REPEATED_VERDICTS) {
+        for signed in self.own_verdicts(ctx).take(REPEATED_VERDICTS) {
             let message = Signed {
                 signer: signed.auditor,
                 body: Body::Verdict(signed.verdict.clone()),

@@ -96,6 +96,11 @@ impl Proposals {
             .start(ctx.now, branch, round, ctx.voters.clone(), &self.log)
     }
 
+    /// Whether the engine has logged anything since the last decision.
+    pub fn has_log(&self) -> bool {
+        !self.log.is_empty()
+    }
+
     /// Notes that the write-ahead log was emptied.
     pub fn on_log_cleared(&mut self) {
         self.log.clear();

@@ -1,5 +1,5 @@
 //! How this peer moves along the chain: it starts rounds, appends decided records, and changes to another branch (a
-//! separate continuation of the run after a split). Only this file changes the chain in the
+//! separate continuation of the run after a split). Apart from a roster, only this file changes the chain in the
 //! [`Context`](crate::protocol::context::Context).
 
 use std::sync::Arc;
@@ -53,7 +53,8 @@ impl State {
         let wants_place = || self.pool.own_request(&self.ctx).is_some();
         self.entry_test.start_round(&self.ctx, wants_place, &mut self.out);
         self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
-        let outputs = self.proposals.start_round(&self.ctx, votes && !self.ctx.is_finished());
+        let takes_part = votes && !self.ctx.is_finished() && !self.ctx.is_waiting;
+        let outputs = self.proposals.start_round(&self.ctx, takes_part);
         self.run_engine(outputs);
         early_commits.for_each(|message| self.on_commit(&message));
         let early_claims = self.speed_tests.start_round(&self.ctx, &mut self.out);
@@ -128,6 +129,8 @@ impl State {
         self.ctx.model = None;
         self.ctx.parent_view = decided.certificate.slot.view;
         self.regrouping = Regrouping::default();
+        // A founder that has lost its records gets them from the others.
+        (self.gathering, self.ctx.is_waiting) = Default::default();
         if has_new_members {
             self.connect(&self.ctx.chain.clone());
         }
@@ -297,6 +300,9 @@ impl State {
                     round: decided.record.slot.round,
                     survivors: state.active().collect(),
                 });
+                self.ctx.chain = Arc::new(state);
+            } else if state.agreed.record != self.ctx.chain.agreed.record {
+                // The first record has a roster that this peer has missed.
                 self.ctx.chain = Arc::new(state);
             }
             self.decided(decided);

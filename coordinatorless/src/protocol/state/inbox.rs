@@ -65,7 +65,8 @@ impl State {
                 self.on_sum(sum);
                 self.on_news_of_sums();
             }
-            Message::Request(..) | Message::Sum(_) | Message::Unknown => {}
+            Message::Roster(roster) if from == signer => self.on_roster(signer, roster),
+            Message::Request(..) | Message::Sum(_) | Message::Roster(_) | Message::Unknown => {}
             _ if !self.hear_signer(from, signed) => {}
             Message::Heartbeat => self.on_heartbeat(from, signed),
             Message::Commit => self.on_commit(signed),
@@ -124,6 +125,9 @@ impl State {
 
     fn on_heartbeat(&mut self, from: PeerId, message: &Signed) {
         let signer = message.signer;
+        if matches!(&message.body, Body::Heartbeat(heartbeat) if self.has_other_roster(signer, heartbeat)) {
+            return;
+        }
         let Some(heartbeat) = self.peers.check_heartbeat(&self.ctx, from, message, &mut self.out) else {
             return;
         };

@@ -12,7 +12,7 @@ impl State {
     /// recovers a proposal from before the split: then the work of this round is already done (regroup, R20).
     pub(in crate::protocol) fn continue_training(&mut self) {
         let trains = !self.ctx.leaving && !self.ctx.is_finished() && self.ctx.is_member(&self.ctx.me());
-        if trains && !self.ctx.observing && !self.regrouping.is_recovering() {
+        if trains && !self.ctx.observing && !self.ctx.is_waiting && !self.regrouping.is_recovering() {
             self.publish_commit();
             if self.logged_commit().is_none() && !self.ctx.is_server {
                 self.training.train(&self.ctx, &mut self.out);
@@ -30,7 +30,9 @@ impl State {
         let member = self.ctx.me();
         let commit = match self.ctx.is_idle() {
             true => {
-                let is_busy = self.audits.is_busy() || self.sum_checks.is_busy(&self.ctx, &self.sum_reports.audits);
+                let is_busy = self.audits.is_busy(&self.ctx)
+                    || self.sum_checks.is_busy(&self.ctx, &self.sum_reports.audits)
+                    || idle::awaits_delivery(&self.ctx, self.pool.own_verdicts(&self.ctx));
                 idle::commit(&self.ctx, is_busy)
             }
             false => self

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::agreement::Output;
-use crate::chain::border::{applications_entry, sums_entry};
+use crate::chain::border::{applications_entry, roster_entry, sums_entry};
 use crate::chain::{Draft, subject};
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Timer};
@@ -107,6 +107,8 @@ impl State {
         changes.extend(self.sum_reports.entry(ctx));
         let tested = self.entry_test.results(ctx);
         changes.extend(tested.map(|results| applications_entry(ctx.slot().run, &results)));
+        let roster = self.gathering.roster.as_ref();
+        changes.extend(roster.map(|roster| roster_entry(ctx.slot().run, roster)));
         changes.sort_by_key(subject);
         let draft = Draft {
             parent_view: ctx.parent_view,

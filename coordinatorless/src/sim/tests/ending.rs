@@ -15,7 +15,7 @@ use crate::wire::{Body, Keys};
 /// Tokens of a round in which all members deliver.
 const ROUND_TOKENS: u32 = 60 * 1024;
 
-fn ending_after(rounds: u32) -> Conditions {
+pub(super) fn ending_after(rounds: u32) -> Conditions {
     Conditions {
         protocol: PROTOCOL,
         end_tokens: Some(rounds * ROUND_TOKENS),
@@ -38,7 +38,7 @@ fn audited(peers: usize, seed: u64) -> Scenario {
 
 /// Simulates a run in which all invariants must hold.
 #[track_caller]
-fn simulated(conditions: &Conditions, scenario: &Scenario) -> World {
+pub(super) fn simulated(conditions: &Conditions, scenario: &Scenario) -> World {
     let mut world = World::under(conditions, scenario);
     world.run();
     assert_eq!(world.finish().1, [], "seed {}", scenario.seed);
@@ -46,7 +46,7 @@ fn simulated(conditions: &Conditions, scenario: &Scenario) -> World {
 }
 
 /// The states after all records of a peer, checked as `murmur ledger verify` does.
-fn states(world: &World, scenario: &Scenario, peer: usize) -> Vec<ChainState> {
+pub(super) fn states(world: &World, scenario: &Scenario, peer: usize) -> Vec<ChainState> {
     let config = world.saved().0;
     let mut states = vec![ChainState::genesis(&config)];
     for decided in world.records(peer) {
@@ -93,8 +93,8 @@ fn a_run_ends_with_all_points_final_and_no_record_follows() {
         let trained = last.idle_after(&config).unwrap();
         let tokens_after = |round: u64| states[round as usize].agreed.tokens;
         assert!((tokens_after(trained.0 - 1) + 1..=tokens_after(trained.0)).contains(&config.end_tokens().unwrap()));
-        // Twice `verdict_rounds`, `finality_rounds`, and the round of the signatures.
-        assert_eq!(last.agreed.round.0, trained.0 + 16 + 16 + 1);
+        // `verdict_rounds`, and the round of the signatures.
+        assert_eq!(last.agreed.round.0, trained.0 + 8 + 1);
         assert_eq!(last.agreed.weights, states[trained.0 as usize].agreed.weights);
         let accounts = last.ledger.accounts.iter();
         let final_points: u128 = accounts.map(|account| account.final_points()).sum();
@@ -180,14 +180,20 @@ fn is_prevoted(scenario: &Scenario, config: &Arc<RunConfig>, chain: &ChainState,
 #[test]
 fn a_proposer_cannot_rush_idle_rounds_or_leave_the_others_out() {
     let scenario = audited(7, 1);
-    let world = simulated(&ending_after(2), &scenario);
-    let (config, states) = (world.saved().0, states(&world, &scenario, 0));
-    for (phase, expected) in [
-        (Phase::Auditing, [false, false]),
-        (Phase::Closing, [false, true]),
+    for (protocol, phase, expected) in [
+        (PROTOCOL, Phase::Auditing, [false, false]),
+        (PROTOCOL, Phase::Closing, [false, true]),
         // These commits lack the signatures for which the run waits.
-        (Phase::Waiting, [false, false]),
+        (17, Phase::Waiting, [false, false]),
     ] {
+        let world = simulated(
+            &Conditions {
+                protocol,
+                ..ending_after(2)
+            },
+            &scenario,
+        );
+        let (config, states) = (world.saved().0, states(&world, &scenario, 0));
         let chain = states.iter().find(|state| state.phase(&config) == phase).unwrap();
         let found = [1, 6].map(|commits| is_prevoted(&scenario, &config, chain, commits));
         assert_eq!(found, expected, "{phase:?}");
@@ -312,13 +318,12 @@ fn both_sides_of_a_partition_get_the_same_end() {
     let (conditions, plain) = (ending_after(12), audited(7, 1));
     let idle = secs_until(Phase::Auditing, &conditions, &plain);
     let closing = secs_until(Phase::Closing, &conditions, &plain);
-    for (from, cut) in [
-        (idle - 6.0, 2),
-        (idle - 6.0, 3),
-        (idle + 1.0, 3),
-        (closing + 4.0, 2),
-        (closing + 4.0, 3),
-    ] {
+    // The last statement is open only for a moment.
+    let late = (0..5).map(|step| (closing - 0.2 * f64::from(step), 2 + step as usize % 2));
+    for (from, cut) in [(idle - 6.0, 2), (idle - 6.0, 3), (idle + 1.0, 3)]
+        .into_iter()
+        .chain(late)
+    {
         let mut scenario = plain.clone();
         scenario.faults = vec![
             fault(from, &[4, 5, 6][..cut], FaultKind::Partition),
@@ -333,16 +338,16 @@ fn both_sides_of_a_partition_get_the_same_end() {
 #[test]
 fn a_peer_that_missed_the_end_stays_on_the_branch_and_gets_it_later() {
     let (conditions, mut scenario) = (ending_after(12), audited(4, 1));
-    let closing = secs_until(Phase::Closing, &conditions, &scenario);
+    let idle = secs_until(Phase::Auditing, &conditions, &scenario);
     scenario.faults = vec![
-        fault(closing, &[3], FaultKind::Crash),
+        fault(idle, &[3], FaultKind::Crash),
         fault(200.0, &[0, 1, 2], FaultKind::Crash),
         fault(210.0, &[3], FaultKind::Restart),
     ];
     // The simulation ends when the peer gives up.
     let world = simulated(&conditions, &scenario);
     let (config, alone) = (world.saved().0, world.chain(3).unwrap());
-    assert_eq!((alone.agreed.branch, alone.phase(&config)), (0, Phase::Closing));
+    assert_eq!((alone.agreed.branch, alone.phase(&config)), (0, Phase::Auditing));
     assert!((250..300).contains(&(world.now() / SECOND)), "{}", world.now());
 
     scenario.faults.push(fault(600.0, &[1], FaultKind::Restart));

@@ -188,6 +188,7 @@ fn faults_break_no_promise_when_the_deadline_moves() {
         slices: None,
         machines: None,
         protocol: PROTOCOL,
+        wait_secs: None,
         lines: Some(Lines {
             contribution_bytes: 1_500_000,
             apply_secs: 0.05,

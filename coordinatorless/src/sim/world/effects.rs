@@ -14,9 +14,13 @@ impl World {
         &mut self,
         peer: usize,
         Outputs {
-            effects, jobs, tests, ..
+            heard,
+            effects,
+            jobs,
+            tests,
         }: Outputs,
     ) {
+        self.note_request(peer, heard);
         self.peers[peer].faults.disk_delay = 0;
         for effect in effects {
             if matches!(effect, Effect::Persist(_)) && self.loses_power(peer) {

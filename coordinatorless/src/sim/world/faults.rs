@@ -133,6 +133,7 @@ impl World {
             | Item::StartIfKeyIsFree(_)
             | Item::StartUnlessHeard { .. }
             | Item::Steer
+            | Item::Gather
             | Item::Exit { .. } => return None,
         };
         Some(self.peers[peer].faults.paused_until).filter(|until| *until > self.now)

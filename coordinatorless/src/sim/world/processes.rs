@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use rand::RngExt;
 
 use super::World;
+use crate::chain::branches::branch_base;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::Event;
 use crate::protocol::step::Input;
@@ -31,6 +32,9 @@ impl World {
         let oldest = chain.agreed.round.0.saturating_sub(history_window(&config));
         for (round, decided) in peer.disk.records.range(Round(oldest)..) {
             let before = match round.previous() {
+                Round(0) if decided.regroup.is_empty() => {
+                    branch_base(&self.genesis, &config, decided, self.scenario.scheme()).ok()
+                }
                 Round(0) => Some(self.genesis.clone()),
                 previous => peer.disk.states.get(&previous).map(|state| (**state).clone()),
             };
@@ -54,7 +58,7 @@ impl World {
             last_round: None,
             cache: Some(self.cache.clone()),
         };
-        let mut state = State::new(setup);
+        let mut state = State::new(setup).waiting(self.lobby.is_some());
         state.know_protocol(self.users.protocol_of(at));
         let outputs = state.step(self.now, Input::Start);
         peer.state = Some(state);

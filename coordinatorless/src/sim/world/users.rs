@@ -194,12 +194,14 @@ impl World {
     }
 
     fn submit(&mut self, at: usize, message: &Signed) {
+        self.input(at, Input::Submitted(message));
+    }
+
+    /// Hands an input of its user to a peer, if that runs.
+    pub(super) fn input(&mut self, at: usize, input: Input<'_>) {
         let peer = &mut self.peers[at];
         let now = peer.clock.read(peer.faults.local(self.now));
-        let outputs = peer
-            .state
-            .as_mut()
-            .map(|state| state.step(now, Input::Submitted(message)));
+        let outputs = peer.state.as_mut().map(|state| state.step(now, input));
         self.carry_out(at, outputs.unwrap_or_default());
     }
 

@@ -30,6 +30,7 @@ pub use self::base::too_early;
 use self::base::{base_state, way_to_all};
 use self::history::{Cause, History, Line, account_of};
 use crate::carried::Carried;
+use crate::end::{after_round, trained_round};
 use crate::legacy;
 use crate::names::NameColumn;
 use crate::output::{count, print_json, thousands, usage};
@@ -497,7 +498,8 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
     }
     let (round, ledger) = balances_after(dir, None)?;
     println!(
-        "Points after round {round}; {} were issued in total.",
+        "Points {}; {} were issued in total.",
+        after_round(dir.path(), round),
         thousands(ledger.issued)
     );
     let names = Names::read(dir.path());
@@ -582,9 +584,14 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
         }));
     }
     let name = NameColumn::new(&Names::read(dir.path()), [id]).cell(&id);
-    println!("Points of member {}{name} after round {round}:", id.short());
+    println!(
+        "Points of member {}{name} {}:",
+        id.short(),
+        after_round(dir.path(), round)
+    );
+    let trained = trained_round(dir.path()).map(Round);
     for line in &history.lines {
-        println!("  {}: {line}", line.rounds());
+        println!("  {}: {line}", line.when(trained));
     }
     let contested = match account.contested {
         0 => String::new(),

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use self::collect::ContractCommand;
 use super::ledger::{balances_after, points, vesting_terms_of};
+use crate::end::after_round;
 use crate::output::{print_json, thousands, usage};
 use crate::peer_dir::DirArg;
 
@@ -81,12 +82,13 @@ fn table(args: &TableArgs) -> Result<()> {
         print!("{}", to_csv(round, &shares)?);
         return Ok(());
     }
+    let when = after_round(dir.path(), round);
     if shares.is_empty() {
         let terms = vesting_terms_of(&dir)?;
-        println!("Nobody has final points after round {round}. Points become final {terms}.");
+        println!("Nobody has final points {when}. Points become final {terms}.");
         return Ok(());
     }
-    println!("Final points after round {round}: {} in total.", thousands(total));
+    println!("Final points {when}: {} in total.", thousands(total));
     println!("  member                 points    share  address");
     for share in &shares {
         let line = format!(

@@ -136,8 +136,8 @@ fn print_status(status: &Status, peer: &PeerView) {
     };
     println!("run      {} ({}), {state}", status.name, status.run.short());
     match status.branch {
-        0 => println!("round    {}", status.round),
-        branch => println!("round    {}, branch {branch}", status.round),
+        0 => println!("round    {}", peer.shown_round()),
+        branch => println!("round    {}, branch {branch}", peer.shown_round()),
     }
     if let Some(ended) = &peer.ended {
         println!("end      {}", ended.in_words());
@@ -271,7 +271,7 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             None => PeerDir::only()?,
         };
         let peer = dir.as_ref().map(PeerView::read).unwrap_or_default();
-        let ended = peer.ended;
+        let (round, ended) = (peer.shown_round(), peer.ended);
         // The process of a peer in a container is invisible here, but a new status shows that it lives.
         let mut is_new = |status: &Status| {
             written
@@ -286,13 +286,13 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
         let open = args.until.iter().find(|condition| {
             !status
                 .as_ref()
-                .is_some_and(|status| condition.holds(status, ended.is_some()))
+                .is_some_and(|status| condition.holds(status, ended.is_some()) || condition.names_round(round))
         });
         let Some(open) = open else { return Ok(()) };
         if let Some(ended) = ended {
             bail!(
                 "the run has ended in round {} without reaching {}",
-                ended.round,
+                ended.trained_round,
                 open.text
             );
         }
@@ -301,8 +301,8 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             let state = status.map_or("it has not started yet".to_owned(), |status| {
                 let members = count(status.members.len() as u64, "member");
                 match status.is_listening() {
-                    true => format!("it is at round {}, with {members}", status.round),
-                    false => format!("it is at round {}, and has stopped or rests", status.round),
+                    true => format!("it is at round {round}, with {members}"),
+                    false => format!("it is at round {round}, and has stopped or rests"),
                 }
             });
             bail!(
@@ -378,6 +378,12 @@ impl PartialEq for Condition {
 }
 
 impl Condition {
+    /// Whether this condition asks for exactly this round. It then also holds while the run closes.
+    fn names_round(&self, round: u64) -> bool {
+        let name = self.text.split_once("==").map(|(name, _)| name.trim());
+        name == Some("round") && self.value == round as f64
+    }
+
     fn holds(&self, status: &Status, has_ended: bool) -> bool {
         (self.field)(status, has_ended).is_some_and(|found| (self.relation)(&found, &self.value))
     }

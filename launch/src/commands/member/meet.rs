@@ -27,7 +27,7 @@ use coordinatorless::config::AgreedConfig;
 use coordinatorless::net::Net;
 use coordinatorless::ticket::Ticket;
 use coordinatorless::types::{Hash, Round, RunId};
-use observer::end::RunEnded;
+use observer::end::{RunEnded, shown_round};
 use observer::output::{Progress, exit, usage};
 use observer::peer_dir::{PeerDir, UNFINISHED, write_whole};
 
@@ -292,7 +292,7 @@ impl Meeting {
         if self.is_last(Some(newest.round())) || RunEnded::read(self.folder.run().path()).is_some() {
             say(&format!(
                 "The other tasks have finished, in round {}. The peer {} has the model.",
-                newest.round(),
+                shown_round(self.folder.run().path(), newest.round().0),
                 newest.owner.short()
             ));
             net.shutdown().await;

@@ -25,7 +25,7 @@ use super::meet::Meeting;
 use super::options::complete_follow;
 use super::role;
 use crate::captured::must_have_sandbox;
-use crate::peer::joining::{admission, network};
+use crate::peer::joining::{admission, arrival, network};
 use crate::peer::leaving::RestIsDue;
 use crate::peer::resources::{capacity, place};
 use crate::peer::{self, Prepared, RunOptions};
@@ -317,7 +317,8 @@ pub(super) async fn join_first_time(
         None => None,
     };
     let ticket = chosen.as_ref().unwrap_or(ticket);
-    let prepared = fetch_all(&net, &dir, &store, ticket, &local, &progress)
+    let fetched = fetch_all(&net, &dir, &store, ticket, &local, &progress);
+    let prepared = arrival::calling(&net, ticket, local.name.clone().unwrap_or_default(), fetched)
         .await
         .and_then(|config| {
             complete_follow(&mut local, &dir, &store, &config.settings)?;
@@ -392,10 +393,8 @@ async fn fetch_all(
         Round(0) => String::new(),
         _ => format!(", and the state before them, after round {base}"),
     };
-    progress.line(&format!(
-        "Fetched and verified the records of {}{state}.",
-        count(round.0 - base.0, "round")
-    ));
+    let records = count(round.0 - base.0, "record");
+    progress.line(&format!("Fetched and verified {records}{state}."));
     Ok(agreed)
 }
 
@@ -408,7 +407,7 @@ async fn fetch_chain(net: &Net, store: &Store, config: &RunConfig, ticket: &Tick
     let mut tell = |done: Round, all: Round| {
         if told.elapsed() >= PROGRESS_EVERY && done < all {
             told = Instant::now();
-            let (done, all) = (thousands(done.0), count(all.0, "round"));
+            let (done, all) = (thousands(done.0), count(all.0, "record"));
             Progress::new(false).line(&format!("Verified {done} of {all}."));
         }
     };

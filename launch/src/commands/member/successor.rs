@@ -180,9 +180,9 @@ impl Source {
         }
         self.must_have_text(plan)?;
         progress.line(&format!(
-            "It continues the run {} after round {} and {}, with an inner learning rate of {:.2e}, and carries over {}.",
+            "It continues the run {} after {} and {}, with an inner learning rate of {:.2e}, and carries over {}.",
             predecessor.run.short(),
-            predecessor.round,
+            count(predecessor.trained_rounds, "trained round"),
             count(predecessor.tokens, "token"),
             learning_rate(&plan.training, predecessor.tokens),
             legacy.carried.in_words()

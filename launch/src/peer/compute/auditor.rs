@@ -143,6 +143,8 @@ pub struct Setup {
     pub checkpoints: CheckpointStore,
     /// Sends the results of audits (verdicts) to the node, which runs the protocol.
     pub done: tokio::sync::mpsc::Sender<TrainerEvent>,
+    /// Tells the node of audits that end without a verdict.
+    pub dropped: tokio::sync::mpsc::Sender<AuditTask>,
     /// Sends evaluations to the reporter, which writes the event log.
     pub evals: tokio::sync::mpsc::Sender<Evaluation>,
     pub status: tokio::sync::watch::Receiver<Option<NodeStatus>>,
@@ -180,6 +182,7 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
             (_, Task::Audit { order, .. }) => {
                 let member = order.contribution.member.short();
                 tracing::warn!("an audit of {member} could not be done: {}", describe(&error));
+                setup.give_up(order);
             }
             (_, Task::Evaluate { round, .. }) => tracing::warn!(round, "no evaluation: {}", describe(&error)),
             // A new peer may know no holder of the text yet. Its next evaluation makes up for this one, or warns.
@@ -247,6 +250,7 @@ impl Setup {
         };
         let is_over = || allowed().is_some_and(|allowed| allowed.is_over());
         if is_over() {
+            self.give_up(order);
             return Ok(());
         }
         let earlier = |step: &_| self.contributions.read(step);
@@ -270,7 +274,7 @@ impl Setup {
         };
         match model.run(|replicas| audit(&self.context, replicas.lend(), source, rebuilt.take(), evidence, noise)) {
             Ok(Some((verdict, trace))) => drop(self.done.blocking_send(TrainerEvent::Audited { verdict, trace })),
-            Ok(None) => {}
+            Ok(None) => self.give_up(order),
             Err(_) if has_stopped.get() => {
                 let why = if is_over() {
                     "its verdict is no longer awaited"
@@ -282,10 +286,16 @@ impl Setup {
                     "the audit of {member} in round {round} stops after {:.0?}: {why}",
                     began.elapsed()
                 );
+                self.give_up(order);
             }
             Err(error) => return Err(error),
         }
         Ok(())
+    }
+
+    fn give_up(&self, order: &AuditTask) {
+        // Sending fails only while the process ends.
+        let _ = self.dropped.blocking_send(order.clone());
     }
 
     /// Whether a further copy of the agreed state may wait in main memory while the card trains.

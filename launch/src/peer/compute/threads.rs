@@ -6,6 +6,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
+use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::internal::Rules;
 use coordinatorless::node::{Command, NodeStatus, Stop, TrainerCommand, TrainerEvent};
 use coordinatorless::types::PeerId;
@@ -53,6 +54,10 @@ pub struct Channels {
     pub status: watch::Receiver<Option<NodeStatus>>,
     /// Tells the node to leave the run if a thread ends.
     pub leave: mpsc::Sender<Command>,
+    /// Tells the node of audits that end without a verdict.
+    pub dropped: mpsc::Sender<AuditTask>,
+    /// Counts the models that wait for an evaluation.
+    pub backlog: Backlog,
 }
 
 /// Ends the peer when a thread ends, also by a panic. The peer would otherwise go on without training or audits.
@@ -98,7 +103,7 @@ impl Threads {
             leave: channels.leave.clone(),
         };
         let keeping = Policy::of(local);
-        let backlog = Backlog::default();
+        let backlog = channels.backlog;
         let (commands_sender, commands) = std_mpsc::channel();
         let (audits_sender, audits) = std_mpsc::channel();
         let (tasks_sender, tasks) = std_mpsc::channel();
@@ -147,6 +152,7 @@ impl Threads {
             backlog: backlog.clone(),
             checkpoints,
             done: channels.events.clone(),
+            dropped: channels.dropped,
             evals: channels.evals,
             status: channels.status,
         };
@@ -174,14 +180,18 @@ impl Threads {
     }
 
     /// Waits until all models are evaluated and kept, but no longer than [`EVALUATION_PATIENCE`], and only until the
-    /// user wants to stop.
-    pub async fn finish_models(&self, is_leaving: impl Fn() -> bool) {
+    /// user wants to stop. Before the first round, only a terminal says so, in a line that does not stay.
+    pub async fn finish_models(&self, is_first: bool, is_leaving: impl Fn() -> bool) {
         let deadline = Instant::now() + EVALUATION_PATIENCE;
         let mut tell_at = Some(Instant::now() + Duration::from_secs(3));
         let auditor_runs = || self.0.last().is_some_and(|auditor| !auditor.is_finished());
         while !self.1.is_empty() && auditor_runs() && !is_leaving() && Instant::now() < deadline {
             if tell_at.take_if(|at| *at <= Instant::now()).is_some() {
-                Progress::new(false).note("this peer waits until it has measured the model's held-out loss");
+                let tell = if is_first { Progress::stage } else { Progress::note };
+                tell(
+                    &Progress::new(false),
+                    "this peer waits until it has measured the model's held-out loss",
+                );
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

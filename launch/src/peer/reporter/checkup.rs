@@ -44,6 +44,8 @@ pub struct Checkup {
     pub awaited_test: Option<String>,
     /// The member that the recent rounds have waited for.
     pub straggler: watch::Sender<Option<Straggler>>,
+    /// Says for whom the run waits before its first round.
+    pub gathering: Option<String>,
     /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
     /// addresses are stored.
     company: BTreeSet<PeerId>,
@@ -77,6 +79,7 @@ impl Checkup {
             is_server: local.is_server(),
             awaited_test: None,
             straggler: watch::Sender::default(),
+            gathering: None,
             has_decided: false,
             missed: 0,
             reason: None,
@@ -142,6 +145,11 @@ impl Checkup {
         }
         let (signs, moment) = (Signs::of(node, self.net.blob_traffic()), Instant::now());
         self.pace.observe(signs, moment);
+        if let Some(text) = self.gathering.clone() {
+            self.pace = Pace::new(&self.context.config.timing, moment);
+            let health = disk_health(&self.dir).map_or_else(|| ending::healthy(text), Diagnosis::of);
+            return self.keep_training(health, Vec::new());
+        }
         if let Some(health) = ending::of_removed(node, &self.me) {
             return self.keep_ending(health);
         }

@@ -25,7 +25,7 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Optio
             return Some(healthy(text.to_owned()));
         }
         Phase::Ended => {
-            let text = "The run has ended. This peer stops within a minute, unless others fetch from it.".to_owned();
+            let text = "The run has ended. This peer stops as soon as nobody needs it.".to_owned();
             return Some(healthy(text));
         }
         _ if lacks_votes => {

@@ -108,7 +108,7 @@ pub fn points(ledger: &Ledger, id: &PeerId) -> u128 {
         .map_or(0, |account| account.provisional_points().saturating_add(account.vested))
 }
 
-/// `is_idle`: the run is paused, or has finished training.
+/// `is_idle`: the run waits for members, is paused, or has finished training.
 pub fn members(node: &NodeStatus, is_idle: bool) -> Vec<MemberStatus> {
     let (agreed, ledger) = (&node.chain.agreed, &node.chain.ledger);
     let total: u64 = node.weights.iter().map(|(_, weight)| weight).sum();

@@ -3,8 +3,9 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Instant;
 
-use futures::FutureExt;
+use futures::{FutureExt, future};
 use tokio::sync::Semaphore;
 
 use super::ages::{has_states, latest_base};
@@ -12,6 +13,7 @@ use super::questions::{Digest, Extent, PAGE, Question};
 use super::replay::{replay, stored_state};
 use crate::config::RunConfig;
 use crate::net::Net;
+use crate::node::joining::lobby::Lobby;
 use crate::store::{MILESTONE_ROUNDS, Store};
 use crate::types::*;
 use crate::wire::Canonical;
@@ -29,8 +31,8 @@ struct Answers {
     states: Mutex<VecDeque<(Hash, Arc<[u8]>)>>,
 }
 
-/// Answers requests about the past from now on.
-pub(in crate::node) fn serve(net: &Net, store: &Arc<Store>, config: &Arc<RunConfig>) {
+/// Answers requests about the past, and calls, from now on.
+pub(in crate::node) fn serve(net: &Net, store: &Arc<Store>, config: &Arc<RunConfig>, lobby: Lobby) {
     if !has_states(config) {
         return;
     }
@@ -40,8 +42,11 @@ pub(in crate::node) fn serve(net: &Net, store: &Arc<Store>, config: &Arc<RunConf
         places: [(); 2].map(|()| Arc::new(Semaphore::new(1))),
         states: Mutex::default(),
     });
-    net.serve_past(Arc::new(move |question, is_member| {
-        answers.clone().answer(question, is_member).boxed()
+    net.serve_past(Arc::new(move |question, from, is_member| {
+        match lobby.answer(from, &question, Instant::now()) {
+            None => answers.clone().answer(question, is_member).boxed(),
+            answer => future::ready(answer).boxed(),
+        }
     }));
 }
 

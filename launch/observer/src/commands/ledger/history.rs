@@ -44,6 +44,15 @@ impl Line {
         }
     }
 
+    /// Names the line's rounds for people. `trained` is the last round with training, if the run is complete.
+    pub fn when(&self, trained: Option<Round>) -> String {
+        match trained {
+            Some(trained) if self.from > trained => "at the end".to_owned(),
+            Some(trained) if self.to > trained => format!("from round {} to the end", self.from),
+            _ => self.rounds(),
+        }
+    }
+
     /// Returns by how much all points of the member changed, and by how much its final points changed.
     fn changes(&self) -> [i128; 2] {
         match self.cause {

@@ -87,7 +87,7 @@ impl View {
         ];
         let mut lines = vec![Line::from(first)];
         if let Some(status) = &peer.status {
-            lines.push(Line::from(fitting(&numbers(status, peer.start_loss()), width)));
+            lines.push(Line::from(fitting(&numbers(status, peer), width)));
         }
         let (health, is_problem) = health(peer, now);
         let style = match is_problem {
@@ -212,14 +212,14 @@ fn activity(peer: &PeerView, now: f64) -> String {
 }
 
 /// Returns the run's numbers in words, the most important first.
-fn numbers(status: &Status, start_loss: Option<f64>) -> Vec<String> {
+fn numbers(status: &Status, peer: &PeerView) -> Vec<String> {
     let loss = |name: &str, loss: Option<f64>| loss.map(|loss| format!("{name} {loss:.4}"));
     let numbers = [
-        Some(format!("round {}", status.round)),
+        Some(format!("round {}", peer.shown_round())),
         loss("loss", status.loss),
         Some(format!("{} tokens/s", short(status.tokens_per_sec))),
         loss("held-out loss", status.val_loss),
-        loss("at the start", start_loss),
+        loss("at the start", peer.start_loss()),
         Some(format!("{} tokens in all", short(status.tokens as f64))),
     ];
     numbers.into_iter().flatten().collect()

@@ -50,6 +50,8 @@ struct PublicView {
     is_live: bool,
     /// Whether newcomers need an invitation.
     is_private: bool,
+    /// The last round with training, once training is complete.
+    trained_round: Option<u64>,
     standing: Option<Standing>,
     status: Option<Status>,
     about: Option<About>,
@@ -65,6 +67,7 @@ impl PublicView {
         let mut changes = peer.amendments.passed.iter().flat_map(|passed| &passed.motion.changes);
         let amended = changes.rfind(|change| change.key == "inviters");
         let inviters = amended.map_or(first_inviters, |change| change.new.as_deref());
+        let trained_round = peer.trained_round();
         let standing = peer.outlook.map(|outlook| outlook.standing);
         let is_open = standing.as_ref().is_some_and(|standing| standing.is_open);
         let is_private = inviters.is_some_and(|list| list != "[]") && !is_open;
@@ -79,6 +82,7 @@ impl PublicView {
         Self {
             is_live: peer.is_live,
             is_private,
+            trained_round,
             standing,
             status: peer.status,
             about: peer.about,

@@ -74,12 +74,13 @@ function health(state, text) {
 
 function draw(update) {
   const status = all.status, me = status.me, last = all.rounds.at(-1);
-  document.title = `${status.name}, round ${status.round} – Murmur`;
+  const round = Math.min(status.round, update.trained_round ?? Infinity);
+  document.title = `${status.name}, round ${round} – Murmur`;
   at("name").textContent = status.name;
   const state = status.health?.state;
   if (state) health(["healthy", "starting"].includes(state) ? state : "bad", status.health.text);
   else health("stopped", all.is_live ? "This peer has just started." : `This peer has stopped. Its last state is of ${day.format(status.updated * 1000)}.`);
-  at("round").textContent = whole.format(status.round);
+  at("round").textContent = whole.format(round);
   at("loss").textContent = nats(status.loss);
   // Members take turns to evaluate, so this peer's last result may be many rounds old.
   const heldOut = all.held_out?.loss ?? status.val_loss;
@@ -334,7 +335,7 @@ async function ledger() {
   if (!answer?.ok) return;
   const found = await answer.json();
   accounts = found.members.toSorted((a, b) => b.provisional + b.vested - a.provisional - a.vested);
-  at("issued").textContent = `Every member keeps the same ledger. ${whole.format(found.issued)} points were issued up to round ${whole.format(found.round)}. They become final when the work behind them can no longer be disputed.`;
+  at("issued").textContent = `Every member keeps the same ledger. ${whole.format(found.issued)} points were issued so far. They become final when the work behind them can no longer be disputed.`;
   list();
 }
 
