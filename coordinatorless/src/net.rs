@@ -20,6 +20,7 @@
 //! | `pace.rs` | ends a transfer when its bytes stop arriving |
 //! | `gossip.rs` | announcements to the whole run |
 //! | `requests.rs` | a request to one peer, and its response |
+//! | `introductions.rs` | new peers find each other, and share a download |
 //! | `blobs.rs` | contributions and snapshots, addressed by hash |
 //! | `data.rs` | blocks (parts) of the data set that the run trains on |
 //! | `transfers.rs` | the methods for both |
@@ -68,6 +69,7 @@ mod endpoint;
 mod frames;
 mod gossip;
 mod https;
+mod introductions;
 mod links;
 mod lookup;
 mod moves;
@@ -301,12 +303,13 @@ impl Net {
                 stop.clone(),
             );
             let past = PastServer::default();
+            let answerer = Answerer::new(events.clone(), gate.clone(), past.clone(), book.clone());
             let router = Router::builder(endpoint.clone())
                 .incoming_filter(dial::ignore_others(endpoint.id()))
                 .accept(link_alpn, links.clone())
                 .accept(dial::VERSION, TellVersion)
                 .accept(alpn("knock", config.run), gate.door.clone())
-                .accept(&sync_alpn, Answerer::new(events.clone(), gate.clone(), past.clone()))
+                .accept(&sync_alpn, answerer)
                 .accept(&data_alpn, data.clone())
                 .accept(iroh_gossip::ALPN, gossip.clone())
                 .accept(iroh_blobs::ALPN, blobs.protocol(upload.clone(), gate.clone()))
@@ -513,6 +516,24 @@ impl Net {
     /// Bytes sent and received over all connections since the start.
     pub fn traffic(&self) -> (u64, u64) {
         self.inner.meter.totals()
+    }
+
+    /// Counts bytes that this peer has received outside this network, and waits until its limit on downloads allows them.
+    #[doc(hidden)]
+    pub fn received_elsewhere(&self, bytes: u64) -> BoxFuture<'_, ()> {
+        self.inner.meter.add_elsewhere(bytes);
+        async move {
+            if let Some(rate) = &self.inner.download {
+                rate.take(bytes).await;
+            }
+        }
+        .boxed()
+    }
+
+    /// Returns the bytes sent and received since the last call, with those of [`Net::received_elsewhere`].
+    #[doc(hidden)]
+    pub fn take_traffic(&self) -> u64 {
+        self.inner.meter.take()
     }
 
     /// Bytes of blobs sent and received since the start. Unlike [`Net::traffic`], they stand still in an idle run.

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
-use datasets::source::hub::{self, Model};
+use datasets::source::hub::{self, Model, Pinned};
 use datasets::vocabulary::{ADDED_TOKENS, FILES, is_named_template};
 use observer::folders::cache_home;
 use observer::output::{describe, usage};
@@ -15,7 +15,7 @@ use trainer::checkpoint::model_config;
 
 /// The file in a peer's directory that names the model on the Hub from which its run starts.
 pub(crate) const ORIGIN: &str = "start.json";
-const WEIGHTS: &str = "model.safetensors";
+pub(crate) const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 
 /// Returns the path of a model's files: `path` itself, or the folder or file to which `hf://ORG/NAME` is downloaded. `wanted` selects the files to
@@ -42,7 +42,8 @@ pub(crate) fn downloaded(address: &str, option: &str) -> Result<PathBuf> {
     })
 }
 
-fn cache() -> PathBuf {
+/// Returns the folder in which Murmur keeps files of the Hub.
+pub(crate) fn cache() -> PathBuf {
     cache_home().join("hub")
 }
 
@@ -83,6 +84,15 @@ fn download(address: &str, wanted: fn(&str) -> bool) -> Result<PathBuf> {
     Ok(model.fetch(|name| weights.contains(name))?)
 }
 
+/// Returns the files with the weights of a model on this machine: a GGUF file itself, or those in a folder.
+pub(crate) fn weights_in(model: &Path) -> Result<Vec<PathBuf>> {
+    Ok(match model.join(WEIGHTS) {
+        _ if model.is_file() => vec![model.to_owned()],
+        whole if whole.exists() => vec![whole],
+        _ => Vec::from_iter(shards(&model.join(INDEX))?.iter().map(|name| model.join(name))),
+    })
+}
+
 /// Returns the files that an index names. Some repositories have a second copy of the weights beside them.
 fn shards(index: &Path) -> Result<BTreeSet<String>> {
     let index: Value = serde_json::from_slice(&fs::read(index)?).unwrap_or_default();
@@ -92,12 +102,12 @@ fn shards(index: &Path) -> Result<BTreeSet<String>> {
     Ok(files.values().filter_map(Value::as_str).map(str::to_owned).collect())
 }
 
-/// Notes in a peer's directory which model of the Hub its run starts from, if [`on_disk`] has downloaded `folder`.
-pub(crate) fn note_origin(folder: &Path, dir: &PeerDir) -> Result<()> {
-    let Some((name, commit)) = hub::origin(folder, &cache()) else {
+/// Notes in a peer's directory which model of the Hub its run starts from, unless that is only a folder of a repository.
+pub(crate) fn note_origin(model: &Pinned, dir: &PeerDir) -> Result<()> {
+    let Some(commit) = model.whole_commit() else {
         return Ok(());
     };
-    let origin = json!({"base_model_name_or_path": name, "revision": commit});
+    let origin = json!({"base_model_name_or_path": model.name(), "revision": commit});
     write_whole(&dir.path().join(ORIGIN), origin.to_string().as_bytes())
 }
 

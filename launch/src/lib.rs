@@ -36,5 +36,6 @@ pub mod peer;
 pub mod peer_files;
 mod recipe;
 pub mod run_file;
+mod start_model;
 mod trainer_config;
 mod vocabulary;

@@ -1,23 +1,23 @@
 //! Models with their vocabularies: a peer's current model, one from elsewhere (a Hugging Face folder, a GGUF file, or a name on
 //! the Hugging Face Hub), and the model that a run starts from.
 //!
-//! `[model] from = "PATH"` in RUN.toml names a model to start from. `murmur new` copies it to `start.safetensors` in the peer's directory. The run's
-//! configuration contains the file's hash (the model root), by which joining peers download it.
+//! `[model] from = "PATH"` in RUN.toml names a model to start from. `murmur new` puts it into the peer's directory. The run's
+//! configuration contains its hash (the model root), by which every peer checks it.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::Result;
 use clap::Args;
 use coordinatorless::released::protocol_8;
 use coordinatorless::types::Hash;
 use gradient_verify::proof::{Identity, shape_of};
 use observer::output::usage;
-use observer::peer_dir::{DirArg, PeerDir, write_whole};
+use observer::peer_dir::{DirArg, PeerDir};
 use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::checkpoint::gguf::Gguf;
-use trainer::checkpoint::{self, Dtype, ImportError, import_folder, import_gguf, is_captured, model_root_with};
+use trainer::checkpoint::{Dtype, ImportError, import_folder, import_gguf, is_captured, model_root_with};
 use trainer::config::ModelConfig;
 use trainer::model::{Layout, Model, merge_adapters};
 use trainer::outer_step::agreed_layout;
@@ -26,13 +26,16 @@ use crate::device::model_for_inference;
 use crate::hub::{is_model_file, on_disk};
 use crate::learned::with_end_tokens;
 use crate::peer_files::{ModelVersion, load_model, vocabulary, with_stored_outer_state};
-use crate::run_file::RunPlan;
-use crate::trainer_config::{model_of, start_root, trainer_of};
+use crate::start_model::{StartModel, load_snapshot};
+use crate::trainer_config::{model_of, trainer_of};
 use crate::vocabulary::Vocabulary;
 
 mod any;
+mod install;
 
 pub(crate) use any::AnyModel;
+pub use install::install_start_model;
+pub(crate) use install::{Installed, Originals};
 
 /// The public functions of [`LoadedModel`] and proofs know only the built-in families.
 const IS_CAPTURED: &str = "this is a captured model, and proofs work only with the built-in families";
@@ -118,8 +121,8 @@ impl LoadedModel {
         };
         let layout = agreed_layout(&config, &training);
         let (mut params, version) = load_model(dir, &layout)?;
-        if let (Some(lora), Some(root)) = (training.lora, start_root(&run)?) {
-            let mut base = load_start_model(&dir.start_model(), &Layout::new(&config), root)?;
+        if let (Some(lora), Some(start)) = (training.lora, StartModel::of(&run)?) {
+            let mut base = start.load(dir)?;
             merge_adapters(&config, lora, &params, &mut base);
             params = base;
         }
@@ -188,70 +191,16 @@ impl LoadedModel {
     }
 }
 
-/// Text that two tokenizers must split into the same tokens to count as equal.
-const SAMPLE: &str = "Hello world, it's 1789 already!\n\n\tnaïve café (don't)";
-
-/// Copies the model that the run starts from to the peer's directory. Returns its model root, or `None` if the run starts from random parameters.
+/// Reads the model that the run starts from. `path` is [`PeerDir::start_model`], also in a directory that keeps the model's
+/// published files in place of that snapshot.
 ///
 /// # Errors
-/// The model cannot be read, or its tokenizer is not the run's (exit code 2).
-pub fn install_start_model(plan: &RunPlan, dir: &PeerDir) -> Result<Option<Hash>> {
-    let Some(path) = &plan.from else {
-        return Ok(None);
-    };
-    let loaded = AnyModel::of_path(path, "model.from")?.loaded;
-    must_read_alike(plan, path, &loaded.vocabulary)?;
-    let (rows, tokens) = (loaded.config.vocab_size, plan.tokenizer.size());
-    if loaded.vocabulary.known().is_none() && rows > tokens + (tokens / 8).max(256) {
-        tracing::warn!(
-            "the model has rows for {rows} tokens, but the run's tokenizer has only {tokens}, so it was probably made for another one; name that with `tokenizer`"
-        );
-    }
-    crate::hub::note_origin(path, dir)?;
-    save_start_model(plan, dir, &loaded.params).map(Some)
-}
-
-/// Writes the parameters that a run starts from, and the graph of a captured model. Returns the model root.
-pub(crate) fn save_start_model(plan: &RunPlan, dir: &PeerDir, params: &[f32]) -> Result<Hash> {
-    let layout = plan.architecture().layout();
-    ensure!(params.len() == layout.total, "the model has just changed; try again");
-    checkpoint::save(&dir.start_model(), &layout, params)?;
-    if let Some(graph) = plan.graph() {
-        write_whole(&dir.start_graph(), graph.bytes())?;
-    }
-    Ok(Hash(model_root_with(&layout, params, 1)))
-}
-
-/// Checks that the model was trained with the run's tokenizer. A model without a tokenizer passes.
-fn must_read_alike(plan: &RunPlan, path: &Path, theirs: &Vocabulary) -> Result<()> {
-    let Some(theirs) = theirs.known() else {
-        return Ok(());
-    };
-    // The token that begins a text does not count: releases did not read it from GGUF files.
-    let ours = plan.tokenizer.encode(SAMPLE).map_err(usage)?;
-    let theirs = theirs.encode(SAMPLE).map_err(usage)?;
-    if ours == theirs {
-        return Ok(());
-    }
-    Err(usage(format!(
-        "model.from: {} has another tokenizer than the run: it splits a sample text into {} tokens, tokenizer = \"{}\" into {} (or others); start from a model with the run's tokenizer",
-        path.display(),
-        theirs.len(),
-        plan.tokenizer.name(),
-        ours.len()
-    )))
-}
-
-/// Reads the model that the run starts from.
-///
-/// # Errors
-/// The file is missing or damaged.
+/// A file is missing or damaged.
 pub fn load_start_model(path: &Path, layout: &Layout, root: Hash) -> Result<Vec<f32>> {
-    let problem = "the model that the run starts from cannot be used; join again in a new directory to fetch it";
-    let params = checkpoint::load(path, layout).context(problem)?;
-    let found = Hash(model_root_with(layout, &params, 1));
-    if found != root {
-        bail!("{problem}: {} has the root {found}, expected {root}", path.display());
+    let dir = PeerDir::new(path.parent().unwrap_or(path));
+    let of_run = || StartModel::of(&dir.run_config().ok()?).ok()?;
+    match (!path.exists() && path == dir.start_model()).then(of_run).flatten() {
+        Some(start) if start.root == root => start.load(&dir),
+        _ => load_snapshot(path, layout, root),
     }
-    Ok(params)
 }

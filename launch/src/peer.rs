@@ -369,7 +369,7 @@ fn node_config(
 /// the vocabulary and the start model.
 fn shared_files(dir: &PeerDir, context: &RunContext) -> Vec<PathBuf> {
     let data = dir.data();
-    let start = context.start.iter().map(|(path, _)| path.clone());
+    let start = context.start_model.iter().flat_map(|start| start.paths(dir));
     let vocabulary = Some(vocabulary_path(&data)).filter(|path| path.exists());
     let lists = [datasets::list_path(&data), datasets::provenance_path(&data)];
     std::iter::once(datasets::manifest_path(&data))

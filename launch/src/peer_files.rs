@@ -89,7 +89,7 @@ pub fn delete_damaged(dir: &PeerDir) -> Result<Vec<PathBuf>> {
     for (folder, ending) in [(dir.snapshots(), "safetensors"), (blobs.join("data"), "data")] {
         for path in files(&folder, ending) {
             if hash_in_name(&path)
-                .is_some_and(|name| !is_partial(&path) && hash(&path).is_ok_and(|found| found != name))
+                .is_some_and(|name| !is_partial(&path) && hash_of_file(&path).is_ok_and(|found| found != name))
             {
                 differing.push(path);
             }
@@ -152,7 +152,7 @@ fn is_partial(path: &Path) -> bool {
         .any(|kind| path.with_extension(kind).exists())
 }
 
-fn hash(path: &Path) -> std::io::Result<Hash> {
+pub(crate) fn hash_of_file(path: &Path) -> std::io::Result<Hash> {
     let mut hasher = blake3::Hasher::new();
     hasher.update_reader(File::open(path)?)?;
     Ok(Hash(*hasher.finalize().as_bytes()))

@@ -442,6 +442,10 @@ impl RunPlan {
         Ok(config)
     }
 
+    pub(crate) fn rules(&self) -> Rules {
+        Rules::of(self.protocol)
+    }
+
     /// Does the same as [`Self::agree`], but leaves out `verification.accumulator_zero`.
     fn configure(
         &self,

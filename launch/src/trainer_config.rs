@@ -15,6 +15,8 @@ use trainer::config::{InnerState, LateConfig, ModelConfig, OptimizerKind, Traini
 pub const START_KEY: &str = "start";
 /// Key in the same table for the [`trainer::checkpoint::Origin`] of that model.
 pub const ORIGIN_KEY: &str = "origin";
+/// Key in the same table for the files in which that model was published.
+pub(crate) const PUBLISHED_KEY: &str = "published";
 
 /// Key in a run's `[model]` table for the outline of a captured model, which takes the place of a decoder's shape.
 const GRAPH_KEY: &str = "graph";
@@ -88,10 +90,11 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingC
 }
 
 fn architecture_of(stored: &Table) -> Result<Architecture> {
+    let is_of_start = |key: &&String| [ORIGIN_KEY, PUBLISHED_KEY].contains(&key.as_str());
     // With other keys, the table is refused as a decoder's.
     match stored
         .get(GRAPH_KEY)
-        .filter(|_| stored.keys().filter(|key| *key != ORIGIN_KEY).count() == 2 && stored.contains_key(START_KEY))
+        .filter(|_| stored.keys().filter(|key| !is_of_start(key)).count() == 2 && stored.contains_key(START_KEY))
     {
         Some(outline) => Ok(Architecture::Graph(
             outline
@@ -111,6 +114,7 @@ pub fn model_of(stored: &Table) -> Result<ModelConfig> {
     let mut model = fill_absent("model", stored);
     model.remove(START_KEY);
     model.remove(ORIGIN_KEY);
+    model.remove(PUBLISHED_KEY);
     model.try_into().map_err(|error| unknown("model", &error))
 }
 

@@ -43,6 +43,8 @@ mod tensors;
 pub use gguf_vocabulary::gguf_vocabulary;
 pub use graph::{CapturedError, Written, export_graph, import_graph, import_parameters, is_captured, write_tensors};
 pub use hf_config::{HfConfigError, hf_config, read_hf_config};
+#[doc(hidden)]
+pub use import::import_weights;
 pub use import::{Imported, import, import_folder, import_gguf, model_config};
 #[doc(hidden)]
 pub use origin::Origin;

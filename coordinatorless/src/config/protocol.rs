@@ -49,6 +49,8 @@ switches! {
     has_present_tokenizers since 16;
     /// `[model]` may hold what the first model has learned elsewhere.
     has_origin since 17;
+    /// `[model]` may list the files in which the start model was published, which then travel in place of a snapshot.
+    has_published_start since 18;
     /// A captured module has the groups, the names and the auxiliary losses that capturing gives it today.
     has_present_capture since 17;
     /// The cap on a voter at most doubles the others' shares, and weights freeze while most voters deliver nothing (R5).

@@ -140,6 +140,10 @@ pub(super) struct Meter {
 
 #[derive(Debug, Default)]
 struct Counts {
+    /// Bytes that were received outside the endpoint.
+    elsewhere: u64,
+    /// The sum of all results of [`Meter::take`].
+    taken: u64,
     /// Bytes sent and received over connections that are closed now.
     sent: u64,
     received: u64,
@@ -159,6 +163,19 @@ impl Meter {
         open.fold((counts.sent, counts.received), |(sent, received), stats| {
             (sent + stats.udp_tx.bytes, received + stats.udp_rx.bytes)
         })
+    }
+
+    pub fn add_elsewhere(&self, bytes: u64) {
+        self.counts().elsewhere += bytes;
+    }
+
+    /// Returns the bytes of both directions since the last call.
+    pub fn take(&self) -> u64 {
+        let (sent, received) = self.totals();
+        let mut counts = self.counts();
+        let new = (sent + received + counts.elsewhere).saturating_sub(counts.taken);
+        counts.taken += new;
+        new
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {

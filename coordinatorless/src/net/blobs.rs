@@ -287,6 +287,11 @@ impl Blobs {
         self.downloads.longest()
     }
 
+    /// Returns whether a peer accepts a connection for blobs, which then stays open.
+    pub async fn reaches(&self, peer: PeerId) -> bool {
+        self.connect(peer).await.is_ok()
+    }
+
     /// Peers with an open connection for blobs.
     pub fn connected(&self) -> Vec<PeerId> {
         self.pool.connected()

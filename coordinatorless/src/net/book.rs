@@ -45,7 +45,7 @@ pub(super) const MAX_CARD: usize = 2048;
 /// Maximum number of peers in the address book.
 const MAX_PEERS: usize = 1024;
 /// Maximum number of other peers' cards that are sent over a new link.
-const MAX_HANDED: usize = 64;
+pub(super) const MAX_HANDED: usize = 64;
 /// Goes into the hash that the owner of a card signs, so that a signature of anything else never fits a card.
 const CONTEXT: &str = "murmur/v1/address";
 /// The file in a peer's directory with the addresses of other peers.

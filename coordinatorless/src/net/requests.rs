@@ -23,6 +23,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::book::Book;
 use super::endpoint::{Gate, MAX_STRANGERS, peer_id};
 use super::pace::Pace;
 use super::pool::Pool;
@@ -54,6 +55,8 @@ const CHUNK: usize = 64 << 10;
 const KINDS: u8 = 8;
 /// The end of a request about the past, and of its answer.
 const PAST: [u8; size_of::<ArchivedRequest>()] = [0xf5; size_of::<ArchivedRequest>()];
+/// The end of a request with a new peer's address card, and of the answer with other peers' cards.
+pub(super) const INTRODUCE: [u8; size_of::<ArchivedRequest>()] = [0xe7; size_of::<ArchivedRequest>()];
 
 /// Answers a request about the past. It gets the asking peer, and whether that is a member.
 pub(crate) type AnswerPast = Arc<dyn Fn(Vec<u8>, PeerId, bool) -> BoxFuture<'static, Option<Vec<u8>>> + Send + Sync>;
@@ -230,7 +233,12 @@ pub(super) async fn ask_past(
 }
 
 /// Sends an encoded request and reads the response. It may take longer than `deadline` while it keeps arriving.
-async fn exchange(pool: &Pool, peer: PeerId, question: &[u8], deadline: Duration) -> Result<Vec<u8>, NetError> {
+pub(super) async fn exchange(
+    pool: &Pool,
+    peer: PeerId,
+    question: &[u8],
+    deadline: Duration,
+) -> Result<Vec<u8>, NetError> {
     let late = || NetError::Timeout { peer, limit: deadline };
     let mut pace = Pace::at_least(RECORDS_RATE, deadline);
     let sent = async {
@@ -252,6 +260,7 @@ pub(super) struct Answerer {
     gate: Gate,
     permits: Arc<Permits>,
     past: PastServer,
+    book: Arc<Book>,
 }
 
 /// The number of open requests of each peer.
@@ -297,12 +306,13 @@ impl Drop for Permit {
 
 impl Answerer {
     /// Passes requests to the driver (the node's event loop) through `events`.
-    pub fn new(events: mpsc::Sender<NetEvent>, gate: Gate, past: PastServer) -> Self {
+    pub fn new(events: mpsc::Sender<NetEvent>, gate: Gate, past: PastServer, book: Arc<Book>) -> Self {
         Self {
             events,
             gate,
             permits: Arc::default(),
             past,
+            book,
         }
     }
 
@@ -341,6 +351,11 @@ impl Answerer {
 
     /// Answers a request that is no [`Request`].
     async fn answer_other(&self, from: PeerId, question: &[u8]) -> Vec<u8> {
+        if let Some(card) = question.strip_suffix(&INTRODUCE)
+            && self.book.learn(card).is_ok()
+        {
+            return [&self.book.cards().to_canonical()[..], &INTRODUCE].concat();
+        }
         let answer = match question.strip_suffix(&PAST) {
             Some(question) => self.past.answer(question, from, self.gate.is_member(&from)).await,
             None => None,

@@ -426,6 +426,21 @@ async fn a_long_blob_comes_from_all_providers_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_peers_that_know_the_same_host_find_and_serve_each_other() {
+    let (host, early, late) = (Peer::start(1).await, Peer::start(2).await, Peer::start(3).await);
+    let (blob, known) = (pieces(1), [host.id()]);
+    let hash = early.net.put(blob.clone()).await.unwrap();
+    early.knows(&host).await;
+    late.knows(&host).await;
+    assert_eq!(early.net.meet_others(host.id(), &known, 4).await, []);
+    assert_eq!(late.net.meet_others(host.id(), &known, 0).await, []);
+    let found = late.net.meet_others(host.id(), &known, 4).await;
+    assert_eq!(found, [early.id()]);
+    assert_eq!(early.net.meet_others(host.id(), &known, 4).await, [late.id()]);
+    late.net.fetch(hash, blob.len() as u64, found, SOON).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaves_of_a_long_blob_come_with_their_proof_and_are_served_on() {
     let (author, auditor, other) = (Peer::start(1).await, Peer::start(2).await, Peer::start(3).await);
     auditor.knows(&author).await;

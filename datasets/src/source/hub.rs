@@ -15,6 +15,7 @@
 mod dataset;
 mod http;
 mod model;
+mod pinned;
 mod repository;
 mod settings;
 mod transfer;
@@ -23,10 +24,14 @@ use std::path::{Path, PathBuf};
 
 pub use self::http::prepare_tls;
 use self::http::{Http, MAX_PAGE_BYTES};
-#[doc(hidden)]
-pub use self::model::cached_file;
 pub use self::model::{Model, origin};
+#[doc(hidden)]
+pub use self::model::{cached_file, link_or_copy};
+#[doc(hidden)]
+pub use self::pinned::{Pinned, Undelivered};
 use self::repository::Repository;
+#[doc(hidden)]
+pub use self::transfer::limit_downloads;
 use self::transfer::remote;
 pub use self::transfer::{download, fetch};
 use super::file::{Found, Place, SourceError, SourceFile};

@@ -164,6 +164,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "ids",
             "run_file",
             "peer_files",
+            "start_model",
             "learned",
             "model_folder",
             "model_source",

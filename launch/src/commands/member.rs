@@ -192,6 +192,9 @@ pub fn new(args: &NewArgs) -> Result<()> {
             "--no-training: a run's founder must train, because it has all votes at first. Start the server with `murmur join TICKET --no-training`",
         ));
     }
+    if let Some(limit) = args.peer.given().max_download {
+        datasets::source::hub::limit_downloads(limit.0);
+    }
     let shared = args.meet.as_deref().and_then(meet::run_in);
     let (mut plan, source) = args.plan.load(shared.as_ref().map(PeerDir::path).or(dir.as_deref()))?;
     plan.add_stewards(&args.stewards)?;

@@ -30,10 +30,10 @@ use super::data::sets::Sets;
 use super::data::text::{Sources, Text};
 use super::settings::Settings;
 use crate::captured::{read_graph, sandboxed};
-use crate::model_source;
 use crate::peer_files::{dataset, vocabulary};
 use crate::run_file::codec_of;
-use crate::trainer_config::{start_root, trainer_of};
+use crate::start_model::StartModel;
+use crate::trainer_config::trainer_of;
 
 /// Takes a record of a [`ModelSource`](coordinatorless::node::ModelSource), and returns it with its shards.
 pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShards>;
@@ -58,8 +58,11 @@ pub struct RunContext {
     pub text: Text,
     /// The text's vocabulary, which is also the model's.
     pub vocabulary: Vocabulary,
-    /// The file and the hash (model root) of the model that the run starts from, unless that model is random.
+    /// The path and the hash (model root) with which [`load_start_model`](crate::model_source::load_start_model) reads the
+    /// model that the run starts from, unless that model is random.
     pub start: Option<(PathBuf, Hash)>,
+    pub(super) start_model: Option<StartModel>,
+    dir: PeerDir,
     architecture: Architecture,
     graph: Option<Arc<Graph>>,
     run: RunId,
@@ -86,11 +89,13 @@ impl RunContext {
             )));
         }
         let order = Order::new(blake3::derive_key("murmur/v1/data-order", &run.0), data.manifest());
-        let start = start_root(&config)?.map(|root| (dir.start_model(), root));
+        let start_model = StartModel::of(&config)?;
         Ok(Self {
             run,
             charters: Charters::default(),
-            start,
+            start: start_model.as_ref().map(|start| (dir.start_model(), start.root)),
+            start_model,
+            dir: dir.clone(),
             sets: Sets::new(dir.data(), run, data.manifest().clone(), config.to_typed().mix),
             layout: model.trained_layout(&training),
             agreed: model.agreed_layout(&training),
@@ -192,8 +197,8 @@ impl RunContext {
     }
 
     fn start_parameters(&self) -> Result<Vec<f32>> {
-        match &self.start {
-            Some((path, root)) => model_source::load_start_model(path, &self.architecture.layout(), *root),
+        match &self.start_model {
+            Some(start) => start.load(&self.dir),
             None => Ok(init_flat(&self.model, self.training.init_seed)),
         }
     }

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::data::mirrors;
 
 /// The seconds of traffic that a crash may leave uncounted.
-const STORE_SECS: u64 = 5;
+pub(super) const STORE_SECS: u64 = 5;
 
 /// The error with which a peer stops for a rest.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ pub struct Leaving {
     net: Net,
     /// `None` for a peer that cannot rest.
     local: Option<OwnSettings>,
-    /// The traffic of all starts, and the bytes of this start that it contains.
-    traffic: Mutex<(Traffic, u64)>,
+    /// The traffic of all starts.
+    traffic: Mutex<Traffic>,
     has_signal: AtomicBool,
     is_rest_due: AtomicBool,
 }
@@ -45,7 +45,7 @@ pub struct Leaving {
 impl Leaving {
     pub fn new(dir: &PeerDir, net: &Net, local: Option<OwnSettings>) -> Arc<Self> {
         Arc::new(Self {
-            traffic: Mutex::new((Traffic::read(dir.path()), 0)),
+            traffic: Mutex::new(Traffic::read(dir.path())),
             dir: dir.clone(),
             net: net.clone(),
             local,
@@ -90,11 +90,8 @@ impl Leaving {
 
     /// Adds the traffic since the last call, and writes the totals if it `stores`. Returns whether a rest is due.
     pub fn count_traffic(&self, stores: bool) -> bool {
-        let (traffic, counted) = &mut *self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
-        let (sent, received) = self.net.traffic();
-        let new = (sent + received + mirrors::RECEIVED.load(Ordering::Relaxed)).saturating_sub(*counted);
-        traffic.add(now(), new);
-        *counted += new;
+        let traffic = &mut *self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        add_traffic(traffic, &self.net);
         if stores
             && traffic.total > 0
             && let Err(error) = traffic.write(self.dir.path())
@@ -105,4 +102,9 @@ impl Leaving {
             .as_ref()
             .is_some_and(|local| due(self.dir.path(), local, traffic, now()).is_some())
     }
+}
+
+/// Adds the bytes that this peer has sent and received since the last call.
+pub(super) fn add_traffic(traffic: &mut Traffic, net: &Net) {
+    traffic.add(now(), net.take_traffic() + mirrors::RECEIVED.swap(0, Ordering::Relaxed));
 }

@@ -131,7 +131,10 @@ pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path,
                 let released = AnyVocabulary::Known(tokenizer.clone()).as_released(true);
                 released.files().get("tokenizer.json") == stored.get("tokenizer.json")
             }
-            false => ours == stored || (ours.remove(ADDED_TOKENS).is_some() && ours == stored),
+            false => {
+                ours.retain(|name, _| name != ADDED_TOKENS || stored.contains_key(name));
+                ours == stored
+            }
         };
         Vocabulary::from_files(stored)
             .ok()

@@ -4,6 +4,7 @@
 mod datasets;
 mod models;
 mod server;
+mod start;
 
 use std::collections::HashSet;
 use std::fs;

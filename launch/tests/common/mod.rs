@@ -200,7 +200,7 @@ pub fn start_program(program: &Path, home: &Path, name: &str, bind: &str, args: 
 }
 
 /// Starts the command `murmur VERB …` of a peer, without a relay and with its output in `NAME.log`.
-fn spawn_peer(mut command: Command, home: &Path, name: &str, bind: &str, verb: &str) -> Running {
+pub fn spawn_peer(mut command: Command, home: &Path, name: &str, bind: &str, verb: &str) -> Running {
     let log = fs::OpenOptions::new()
         .create(true)
         .append(true)

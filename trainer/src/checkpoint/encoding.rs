@@ -69,11 +69,12 @@ impl Encoding {
     pub(crate) fn decode(self, bytes: &[u8], out: &mut Vec<f32>) {
         let (_, block) = self.block();
         debug_assert!(bytes.len().is_multiple_of(block));
-        let blocks = bytes.chunks_exact(block);
+        let (blocks, words) = (bytes.chunks_exact(block), bytes.as_chunks::<2>().0.iter());
         match self {
-            Self::F32 => out.extend(blocks.map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]))),
-            Self::F16 => out.extend(blocks.map(half)),
-            Self::Bf16 => out.extend(blocks.map(|b| f32::from_bits(u32::from(word(b)) << 16))),
+            // With a constant width, the compiler converts several values at once.
+            Self::F32 => out.extend(bytes.as_chunks().0.iter().map(|b| f32::from_le_bytes(*b))),
+            Self::F16 => out.extend(words.map(|b| half(b))),
+            Self::Bf16 => out.extend(words.map(|b| f32::from_bits(u32::from(word(b)) << 16))),
             Self::Q4_0 => blocks.for_each(|b| nibbles(&b[2..], out, |q| (q - 8.0) * half(b))),
             Self::Q4_1 => blocks.for_each(|b| nibbles(&b[4..], out, |q| q * half(b) + half(&b[2..]))),
             Self::Q5_0 => blocks.for_each(|b| out.extend(five_bits(&b[2..]).map(|q| (q - 16.0) * half(b)))),
@@ -158,12 +159,13 @@ fn word(bytes: &[u8]) -> u16 {
 fn half(bytes: &[u8]) -> f32 {
     let bits = word(bytes);
     let sign = if bits >> 15 == 1 { -1.0 } else { 1.0 };
-    let (exponent, mantissa) = (i32::from(bits >> 10 & 31), f32::from(bits & 1023));
+    let (exponent, mantissa) = (u32::from(bits >> 10 & 31), bits & 1023);
     sign * match exponent {
-        0 => mantissa * 2.0_f32.powi(-24),
-        31 if mantissa == 0.0 => f32::INFINITY,
+        0 => f32::from(mantissa) / 16_777_216.0,
+        31 if mantissa == 0 => f32::INFINITY,
         31 => f32::NAN,
-        _ => (1024.0 + mantissa) * 2.0_f32.powi(exponent - 25),
+        // The exponent has a bias of 15, and that of single precision one of 127.
+        _ => f32::from_bits((exponent + 112) << 23 | u32::from(mantissa) << 13),
     }
 }
 
@@ -193,6 +195,15 @@ mod tests {
         }
         assert!(decoded(Encoding::F16, &0x7e00_u16.to_le_bytes())[0].is_nan());
         assert_eq!(decoded(Encoding::Bf16, &[0x80, 0xbf]), [-1.0]);
+    }
+
+    #[test]
+    fn every_finite_half_has_the_bits_that_libtorch_gives_it() {
+        let finite = (0..=u16::MAX).filter(|bits| bits >> 10 & 31 != 31);
+        let bytes: Vec<u8> = finite.flat_map(u16::to_le_bytes).collect();
+        let theirs = tch::Tensor::from_data_size(&bytes, &[bytes.len() as i64 / 2], tch::Kind::Half);
+        let bits = |values: Vec<f32>| Vec::from_iter(values.into_iter().map(f32::to_bits));
+        assert!(bits(decoded(Encoding::F16, &bytes)) == bits(crate::cpu::host_vec(&theirs)));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! cause neither a panic, nor reads outside the file, nor allocations much larger than the file.
 
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -51,9 +51,32 @@ pub fn model_config(path: &Path) -> Result<ModelConfig, ImportError> {
 /// Imports a Hugging Face folder.
 pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
     let (config, limit) = folder_config(folder)?;
-    let archive = safetensors::open_folder(folder)?;
-    let layout = Layout::new(&config);
-    let mut parts = hf_parts(&config, &layout);
+    let (params, dtype) = hf_parameters(&config, &safetensors::open_folder(folder)?)?;
+    Ok(Imported {
+        config,
+        params,
+        dtype,
+        limit,
+    })
+}
+
+/// Reads the parameters of a model whose shape is known: from one GGUF file, or from safetensors files.
+pub fn import_weights(config: &ModelConfig, files: &[PathBuf]) -> Result<Vec<f32>, ImportError> {
+    match files {
+        [file] if file.extension().is_some_and(|ending| ending == "gguf") => {
+            let layout = Layout::new(config);
+            let is_ignored = |name: &str| name == gguf::ROPE_FACTORS;
+            let archive = Gguf::open(file)?.archive;
+            archive.assemble(&layout, &gguf_parts(config, &layout), is_ignored)
+        }
+        _ => Ok(hf_parameters(config, &safetensors::open_files(files)?)?.0),
+    }
+}
+
+/// Returns the parameters in safetensors files, and the smallest type that holds them.
+fn hf_parameters(config: &ModelConfig, archive: &Archive) -> Result<(Vec<f32>, Dtype), ImportError> {
+    let layout = Layout::new(config);
+    let mut parts = hf_parts(config, &layout);
     // The names of tensors lack the prefix if the model was saved without its head, as by the class `LlamaModel` and in
     // OpenAI's files of GPT-2.
     let prefix = config.family.facts().prefix;
@@ -77,14 +100,10 @@ pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
         is_ignored(name) || (copy && name == "lm_head.weight")
     })?;
     if copy {
-        must_be_the_embedding(&archive, &parts, &params)?;
+        must_be_the_embedding(archive, &parts, &params)?;
     }
-    Ok(Imported {
-        dtype: archive.dtype(&parts, &params),
-        config,
-        params,
-        limit,
-    })
+    let dtype = archive.dtype(&parts, &params);
+    Ok((params, dtype))
 }
 
 /// Reads the model's configuration from the `config.json` in `folder`. If the model handles long texts by a method that

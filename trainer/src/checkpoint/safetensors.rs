@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -54,14 +54,26 @@ pub(crate) fn open_folder(folder: &Path) -> Result<Archive, ImportError> {
         folder.join("model.safetensors"),
         folder.join("model.safetensors.index.json"),
     );
-    let mut archive = match whole.exists() || !index.exists() {
-        true => open_one(&whole)?,
-        false => open_sharded(
-            folder,
-            &index,
-            &std::fs::read_to_string(&index).map_err(read_error(&index))?,
-        )?,
+    if whole.exists() || !index.exists() {
+        return open_files(&[whole]);
+    }
+    let text = std::fs::read_to_string(&index).map_err(read_error(&index))?;
+    unwrapped(open_sharded(folder, &index, &text)?)
+}
+
+/// Opens the files that together hold a model's weights.
+pub(crate) fn open_files(paths: &[PathBuf]) -> Result<Archive, ImportError> {
+    let mut archive = Archive {
+        path: paths.first().cloned().unwrap_or_default(),
+        files: Vec::new(),
+        tensors: BTreeMap::new(),
     };
+    paths.iter().try_for_each(|path| add(&mut archive, path))?;
+    unwrapped(archive)
+}
+
+/// Renames all tensors by [`without_wrappers`].
+fn unwrapped(mut archive: Archive) -> Result<Archive, ImportError> {
     for (name, stored) in std::mem::take(&mut archive.tensors) {
         let name = without_wrappers(&name);
         if archive.tensors.insert(name.clone(), stored).is_some() {
@@ -87,16 +99,6 @@ fn without_wrappers(name: &str) -> String {
     ];
     let parts: Vec<&str> = name.split('.').filter(|part| !wrappers.contains(part)).collect();
     parts.join(".")
-}
-
-fn open_one(path: &Path) -> Result<Archive, ImportError> {
-    let mut archive = Archive {
-        path: path.to_owned(),
-        files: Vec::new(),
-        tensors: BTreeMap::new(),
-    };
-    add(&mut archive, path)?;
-    Ok(archive)
 }
 
 fn open_sharded(folder: &Path, path: &Path, text: &str) -> Result<Archive, ImportError> {

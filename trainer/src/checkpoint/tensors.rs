@@ -307,10 +307,14 @@ impl Archive {
                 "no such tensor in this model",
             ));
         }
-        let mut flat = vec![0.0; layout.total];
+        // The parts follow each other in the layout.
+        let mut flat = Vec::with_capacity(layout.total);
         for part in parts {
-            let values = to_layout_order(part, self.read(&part.name)?);
-            flat[part.range.clone()].copy_from_slice(&values);
+            debug_assert_eq!(flat.len(), part.range.start);
+            match part.change {
+                Change::AsIs => self.append(&part.name, usize::MAX, &mut flat)?,
+                _ => flat.extend(to_layout_order(part, self.read(&part.name)?)),
+            }
         }
         check_finite(layout, &flat)?;
         Ok(flat)
@@ -371,6 +375,13 @@ impl Archive {
 
     /// Reads the first values of a tensor: as many whole blocks as `most` values fill.
     pub(crate) fn read_start(&self, name: &str, most: usize) -> Result<Vec<f32>, ImportError> {
+        let mut values = Vec::new();
+        self.append(name, most, &mut values)?;
+        Ok(values)
+    }
+
+    /// Appends to `out` the values that [`Self::read_start`] describes.
+    fn append(&self, name: &str, most: usize, out: &mut Vec<f32>) -> Result<(), ImportError> {
         let absent = || {
             unexpected(
                 &self.path,
@@ -387,15 +398,15 @@ impl Archive {
         let mut left = count / values * bytes;
         let mut file = file;
         file.seek(SeekFrom::Start(stored.offset)).map_err(read_error(path))?;
-        let mut out = Vec::with_capacity(count);
+        out.reserve(count);
         let mut buffer = vec![0; bytes * (64 * 1024 / bytes)];
         while left > 0 {
             let piece = left.min(buffer.len());
             file.read_exact(&mut buffer[..piece]).map_err(read_error(path))?;
-            encoding.decode(&buffer[..piece], &mut out);
+            encoding.decode(&buffer[..piece], out);
             left -= piece;
         }
-        Ok(out)
+        Ok(())
     }
 }
 

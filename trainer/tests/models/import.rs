@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use safetensors::SafeTensors;
 use serde_json::json;
 use trainer::checkpoint::gguf::Gguf;
-use trainer::checkpoint::{Dtype, export_hf, export_hf_as, gguf_vocabulary, import};
+use trainer::checkpoint::{Dtype, export_hf, export_hf_as, gguf_vocabulary, import, import_weights};
 use trainer::config::{Family, ModelConfig};
 use trainer::model::{Layout, init_flat};
 
@@ -57,6 +57,9 @@ fn a_folder_and_a_gguf_file_of_one_model_are_one_model() {
     assert_eq!(ours.config, config);
     assert_eq!(theirs.config, config);
     assert_eq!(ours.params, theirs.params);
+    for weights in [file, folder.path().join("model.safetensors")] {
+        assert_eq!(import_weights(&config, &[weights]).unwrap(), ours.params);
+    }
 }
 
 #[test]

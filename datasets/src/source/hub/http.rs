@@ -138,9 +138,14 @@ pub(super) struct Page {
 
 impl Http {
     pub fn new() -> Result<Self, Refusal> {
+        Self::with_patience(PATIENCE)
+    }
+
+    /// Takes the timeout for a connection, and for each part of an answer.
+    pub fn with_patience(patience: Duration) -> Result<Self, Refusal> {
         prepare_tls();
         let client = |redirects| {
-            let builder = Client::builder().connect_timeout(PATIENCE).timeout(PATIENCE);
+            let builder = Client::builder().connect_timeout(patience).timeout(patience);
             let client = builder.user_agent(USER_AGENT).redirect(redirects).build();
             client.map_err(|error| Refusal::Invalid(format!("cannot prepare downloads: {error}")))
         };

@@ -3,12 +3,12 @@
 //! The cache has a folder `ORG--NAME@COMMIT` for each commit, and a file `ORG--NAME@REVISION.commit` with the commit
 //! that a revision last stood for.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::http::{Http, Refusal};
 use super::repository::{Entry, Repository, below, is_commit, parent};
-use super::transfer::{fetch, megabytes, remote};
+use super::transfer::{fetch_rest, megabytes, remote};
 use crate::source::file::SourceError;
 
 /// Downloads of at least this many bytes are announced.
@@ -144,16 +144,18 @@ impl Model {
     fn fetch_one(&self, file: &Entry) -> Result<(), SourceError> {
         let (path, folder) = (self.root.join(&file.path), self.root.join(parent(&file.path)));
         fs::create_dir_all(&folder).map_err(|error| SourceError::io(&folder, error))?;
-        let part = self.root.join(format!("{}.part", file.path));
         if let Some(own) = self.repository.downloaded(&file.path) {
-            fs::copy(own, &part).map_err(|error| SourceError::io(&part, error))?;
-        } else {
-            if file.size >= LARGE {
-                tracing::info!("downloading {:?} ({})", file.path, megabytes(file.size));
-            }
-            let (name, url) = (self.repository.name_of(&file.path), self.repository.url_of(&file.path));
-            fetch(&name, &url, Some(file.size), &part)?;
+            return link_or_copy(&own, &path).map_err(|error| SourceError::io(&path, error));
         }
+        if file.size >= LARGE {
+            tracing::info!("downloading {:?} ({})", file.path, megabytes(file.size));
+        }
+        let part = self.root.join(format!("{}.part", file.path));
+        // Only the files of a commit never change, so only their downloads can continue in another process.
+        let held = fs::metadata(&part).map_or(0, |part| part.len());
+        let held = held * u64::from(held < file.size && is_commit(&self.repository.revision));
+        let (name, url) = (self.repository.name_of(&file.path), self.repository.url_of(&file.path));
+        fetch_rest(&name, &url, held, file.size, &part)?;
         fs::rename(&part, &path).map_err(|error| SourceError::io(&path, error))
     }
 }
@@ -165,7 +167,21 @@ pub fn cached_file(address: &str, cache: &Path) -> Result<PathBuf, SourceError> 
     Model::listed_or_cached(address, repository, cache)?.fetch(|_| true)
 }
 
-fn in_cache(cache: &Path, repository: &Repository, ending: &str) -> PathBuf {
+/// Gives the file `from` the second name `to`, so that it takes no more room. Where that is impossible, as across file
+/// systems, copies it. `to` appears whole, and replaces an earlier file.
+pub fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    let aside = to.with_added_extension(format!("{}.new", std::process::id()));
+    let _ = fs::remove_file(&aside);
+    // The cache of Hugging Face's tools consists of symbolic links.
+    let from = from.canonicalize()?;
+    let made = fs::hard_link(&from, &aside).or_else(|_| fs::copy(&from, &aside).map(drop));
+    let outcome = made.and_then(|()| fs::rename(&aside, to));
+    // The name also stays if `to` was the same file already.
+    let _ = fs::remove_file(&aside);
+    outcome
+}
+
+pub(super) fn in_cache(cache: &Path, repository: &Repository, ending: &str) -> PathBuf {
     let (name, revision) = (repository.name.replace('/', "--"), repository.escaped_revision());
     cache.join(format!("{name}@{revision}{ending}"))
 }

@@ -61,6 +61,12 @@ pub(super) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns whether a name means the same in a URL and in a path, and leads to no other folder.
+pub(super) fn is_plain(name: &str) -> bool {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    !name.is_empty() && !name.starts_with('.') && name.chars().all(allowed)
+}
+
 impl Repository {
     /// Reads `hf://datasets/ORG/NAME@REVISION/PATH`, or the same without `datasets/` for a model.
     pub fn parse(url: &str) -> Option<Self> {
@@ -87,10 +93,6 @@ impl Repository {
         let revision = match revision {
             "~parquet" => PARQUET.into(),
             _ => percent_decode_str(revision).decode_utf8().ok()?,
-        };
-        let is_plain = |part: &str| {
-            let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            !part.is_empty() && !part.starts_with('.') && part.chars().all(allowed)
         };
         let is_valid = [organization, name]
             .into_iter()

@@ -1,9 +1,10 @@
 //! Downloads one file, continues after broken connections, and reports the progress.
 
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use reqwest::StatusCode;
@@ -15,16 +16,38 @@ const BUFFER: usize = 1 << 20;
 /// The time between two lines about the progress of a download.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
+/// The bytes a second that all downloads of this process may take, and the time at which those so far were due.
+static LIMIT: Mutex<Option<(u64, Instant)>> = Mutex::new(None);
+
+/// Limits all further downloads of this process together.
+pub fn limit_downloads(bytes_per_sec: u64) {
+    *LIMIT.lock().unwrap_or_else(PoisonError::into_inner) = Some((bytes_per_sec.max(1), Instant::now()));
+}
+
+/// Waits until the limit allows these bytes. A pause earns up to a second in advance.
+fn wait_for_limit(bytes: usize) {
+    if let Some((rate, due)) = &mut *LIMIT.lock().unwrap_or_else(PoisonError::into_inner) {
+        let earliest = Instant::now().checked_sub(Duration::from_secs(1));
+        *due = earliest.unwrap_or(*due).max(*due) + Duration::from_secs_f64(bytes as f64 / *rate as f64);
+        std::thread::sleep(due.saturating_duration_since(Instant::now()));
+    }
+}
+
 /// Downloads `url` to the file `to`. Messages call the file `name`. More than `limit` bytes are an error. If a
 /// connection breaks off, the next connection continues at the first missing byte.
 pub fn download(name: &Path, url: &str, limit: u64, to: &Path) -> Result<(), SourceError> {
-    transfer(name, url, 0..=limit, to).map(drop)
+    transfer(name, url, 0, 0..=limit, to).map(drop)
+}
+
+/// Completes a file of exactly `bytes`, of which `to` has the first `held`.
+pub(super) fn fetch_rest(name: &Path, url: &str, held: u64, bytes: u64, to: &Path) -> Result<(), SourceError> {
+    transfer(name, url, held, bytes..=bytes, to).map(drop)
 }
 
 /// Does the same as [`download`] for a source. It must have exactly `bytes`, if a list has named its size. Otherwise it
 /// must not be a web page in place of the file, which an address from a browser often gives.
 pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<(), SourceError> {
-    let is_html = transfer(name, url, bytes.map_or(0..=u64::MAX, |bytes| bytes..=bytes), to)?;
+    let is_html = transfer(name, url, 0, bytes.map_or(0..=u64::MAX, |bytes| bytes..=bytes), to)?;
     let is_meant = bytes.is_some() || name.extension().is_some_and(|own| own == "html" || own == "htm");
     // Some servers call every file HTML.
     let mut start = Vec::new();
@@ -38,14 +61,16 @@ pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<()
     Ok(())
 }
 
-/// Downloads a file whose size must be `allowed`. Returns whether the server calls it HTML.
-fn transfer(name: &Path, url: &str, allowed: RangeInclusive<u64>, to: &Path) -> Result<bool, SourceError> {
+/// Downloads a file whose size must be `allowed`, from the byte `held` on. Returns whether the server calls it HTML.
+fn transfer(name: &Path, url: &str, held: u64, allowed: RangeInclusive<u64>, to: &Path) -> Result<bool, SourceError> {
     let shown = name.display().to_string();
     let failed = |reason: String| remote(&shown, reason);
     let http = Http::new().map_err(|refusal| failed(refusal.explain(&shown)))?;
     let (least, limit) = allowed.into_inner();
-    let mut file = File::create(to).map_err(|error| SourceError::io(to, error))?;
-    let (mut received, mut furthest, mut attempts) = (0, 0, 0);
+    let opened = File::options().write(true).create(true).truncate(held == 0).open(to);
+    let opened = opened.and_then(|mut file| file.seek(SeekFrom::Start(held)).map(|_| file));
+    let mut file = opened.map_err(|error| SourceError::io(to, error))?;
+    let (mut received, mut furthest, mut attempts) = (held, held, 0);
     let (mut buffer, mut reported) = (vec![0; BUFFER], Instant::now());
     let mut is_html = false;
     let short = |received| format!("expected {least} bytes, and the server sends only {received}");
@@ -80,6 +105,7 @@ fn transfer(name: &Path, url: &str, allowed: RangeInclusive<u64>, to: &Path) -> 
             let written = file.write_all(&buffer[..count]);
             written.map_err(|error| SourceError::io(to, error))?;
             received += count as u64;
+            wait_for_limit(count);
             if received > furthest {
                 (furthest, attempts) = (received, 0);
             }

@@ -157,7 +157,8 @@ impl OwnSettings {
         self.no_training == Some(true)
     }
 
-    pub(crate) fn traffic_limit(&self) -> TrafficLimit {
+    #[doc(hidden)]
+    pub fn traffic_limit(&self) -> TrafficLimit {
         self.max_traffic.as_ref().map(|limit| limit.value).unwrap_or_default()
     }
 

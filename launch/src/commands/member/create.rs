@@ -16,17 +16,19 @@ use observer::peer_dir::{OwnSettings, PeerDir, UNFINISHED, is_in_use};
 use super::inputs::compare_text;
 use super::successor::Source;
 use crate::commands::data;
+use crate::learned;
+use crate::model_source::{Installed, Originals};
 use crate::peer::resources::{capacity, place};
 use crate::run_file::{RunPlan, Text};
-use crate::{learned, model_source};
 
 /// Files and folders of a new peer, besides `run.toml`.
-const PARTS: [&str; 7] = [
+const PARTS: [&str; 8] = [
     "data",
     "key",
     "peer.toml",
     "start.graph",
     "start.safetensors",
+    crate::start_model::FOLDER,
     crate::hub::ORIGIN,
     carried::FILE,
 ];
@@ -206,7 +208,7 @@ fn fill(
     // Checks the start model first, because preparing the text may take hours.
     let start = match source {
         Some(source) => Some(source.install(plan, dir)?),
-        None => model_source::install_start_model(plan, dir)?,
+        None => Installed::of_plan(plan, Originals::of(plan).as_ref(), dir)?,
     };
     let keys = dir.key()?;
     let (manifest, report) = data::prepare(plan, sources, &dir.data())?;
@@ -222,12 +224,15 @@ fn fill(
         payout_address: local.payout_address.clone().unwrap_or_default(),
         ..founder(&keys)
     };
-    let config = plan.agree(Hash(manifest.root()), manifest.train_sequences, start, vec![founder])?;
+    let root = start.as_ref().map(|start| start.root);
+    let config = plan.agree(Hash(manifest.root()), manifest.train_sequences, root, vec![founder])?;
     let mut config = data::prepare_sets(plan, &dir.data(), config)?;
     learned::store_origin(plan, source.map(|source| &source.dir), &mut config)?;
-    if let Some(root) = start.filter(|_| plan.training.lora.is_some()) {
-        let params = model_source::load_start_model(&dir.start_model(), &plan.architecture().layout(), root)?;
-        learned::warn_of_untrained_ends(dir, &plan.tokenizer, &plan.model, &params);
+    if let Some(start) = start {
+        start.list_in(&mut config)?;
+        if plan.training.lora.is_some() {
+            learned::warn_of_untrained_ends(dir, &plan.tokenizer, &plan.model, &start.params);
+        }
     }
     dir.write_own_settings(local)?;
     if let Some(earlier) = &report.earlier {

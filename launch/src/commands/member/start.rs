@@ -25,11 +25,13 @@ use super::meet::Meeting;
 use super::options::complete_follow;
 use super::role;
 use crate::captured::must_have_sandbox;
+use crate::peer::joining::start::Fetch;
 use crate::peer::joining::{admission, arrival, network};
 use crate::peer::leaving::RestIsDue;
 use crate::peer::resources::{capacity, place};
 use crate::peer::{self, Prepared, RunOptions};
 use crate::peer_files::{delete_damaged, delete_unfinished};
+use crate::start_model::StartModel;
 use crate::trainer_config::trainer_of;
 
 /// Says who decides when a peer works.
@@ -296,6 +298,7 @@ pub(super) async fn join_first_time(
 ) -> Result<()> {
     let (store, keys) = open(&dir)?;
     keep_wishes(&dir, local.clone())?;
+    delete_damaged(&dir)?;
     let (archive, meeting) = (local.archive, schedule.meeting());
     // Records that are here already stay, unless the user says otherwise.
     if archive.is_some() || store.tip()?.is_none() {
@@ -375,7 +378,8 @@ async fn fetch_all(
     peers.sort_by_key(|peer| !reached.contains(peer));
     let config = &agreed.settings;
     // A former member of a private run may come without a pass.
-    if !config.to_typed().steering.inviters.is_empty() {
+    let has_inviters = !config.to_typed().steering.inviters.is_empty();
+    if has_inviters {
         net.set_access(Access::Closed);
     }
     progress.line(&format!("The run is called {}.", config.name));
@@ -386,7 +390,24 @@ async fn fetch_all(
     network::fetch_data(net, dir, config, local, &peers).await?;
     network::fetch_graph(net, dir, config, &peers, progress).await?;
     network::fetch_carried(net, dir, config, &peers).await?;
-    network::fetch_start(net, dir, config, &peers, progress).await?;
+    if let Some(start) = &StartModel::of(config)? {
+        // Only the records tell which other new peers may fetch from this one.
+        let admit_others = async {
+            if has_inviters {
+                fetch_chain(net, store, config, ticket, &peers).await?;
+                net.set_access(admission::access(store, ticket.run, config)?);
+            }
+            Ok(())
+        };
+        let fetch = Fetch {
+            start,
+            net,
+            dir,
+            peers: &peers,
+            progress,
+        };
+        fetch.run(local, admit_others).await?;
+    }
     let round = fetch_chain(net, store, config, ticket, &peers).await?;
     let base = store.base()?;
     let state = match base {

@@ -20,7 +20,7 @@ use trainer::optimizer::learning_rate;
 
 use crate::captured::read_graph;
 use crate::ids::known_ids;
-use crate::model_source::{AnyModel, save_start_model};
+use crate::model_source::{AnyModel, Installed};
 use crate::peer_files::{ModelVersion, dataset, saved_version};
 use crate::run_file::{Inherited, RunPlan, Text};
 use crate::trainer_config::{model_of, planned_trainer_of, stored_tables};
@@ -229,11 +229,11 @@ impl Source {
         }
     }
 
-    /// Copies the model, the points and the member's key to the successor's directory. Returns the model's root.
+    /// Copies the model, the points and the member's key to the successor's directory.
     ///
     /// # Errors
     /// The model is damaged or has changed, or the disk fails.
-    pub fn install(&self, plan: &RunPlan, dir: &PeerDir) -> Result<Hash> {
+    pub fn install(&self, plan: &RunPlan, dir: &PeerDir) -> Result<Installed> {
         let loaded = AnyModel::of_dir(&self.dir)?.loaded;
         if loaded.version != Some(self.version) {
             return Err(usage(format!(
@@ -254,7 +254,7 @@ impl Source {
         if key.is_file() {
             fs::copy(&key, dir.path().join("key")).with_context(|| format!("cannot copy {}", key.display()))?;
         }
-        save_start_model(plan, dir, &loaded.params)
+        Installed::new(plan, loaded.params, None, dir)
     }
 }
 

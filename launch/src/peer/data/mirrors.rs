@@ -19,7 +19,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a mirror is left alone after it failed.
 const REST: Duration = Duration::from_secs(30);
 
-/// The bytes that this process has received from mirrors.
+/// The bytes that this process has received from mirrors, and not counted yet.
 pub(in crate::peer) static RECEIVED: AtomicU64 = AtomicU64::new(0);
 
 /// The mirrors of a run's text.

@@ -28,18 +28,23 @@ const REFUSED_SECS: u32 = 5;
 pub fn at_start(dir: &PeerDir, keys: &Keys, run: RunId, store: &Store, ticket: Option<&Ticket>) -> Result<Admission> {
     let guest = read_pass(dir, run)?.map(|invitation| invitation.accept(run, keys));
     let access = match (dir.run_file().is_file(), &guest) {
-        (true, _) => {
-            let config = dir.run_config()?;
-            let stored = store.state_at_or_below(Round(u64::MAX))?;
-            let state = stored.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
-            let state = state.unwrap_or_else(|| ChainState::genesis_of(run, &config));
-            state.guest_list(&config).into()
-        }
+        (true, _) => access(store, run, &dir.run_config()?)?,
         (false, Some(_)) => Access::Closed,
         (false, None) => Access::Public,
     };
     let hosts = ticket.into_iter().flat_map(|ticket| &ticket.peers);
     Ok(Admission::new(access, guest, hosts.map(|peer| peer.id)))
+}
+
+/// Returns the peers that the run admits after the last stored record.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn access(store: &Store, run: RunId, config: &RunConfig) -> Result<Access> {
+    let stored = store.state_at_or_below(Round(u64::MAX))?;
+    let state = stored.and_then(|(_, bytes)| ChainState::from_bytes(&bytes).ok());
+    let state = state.unwrap_or_else(|| ChainState::genesis_of(run, config));
+    Ok(state.guest_list(config).into())
 }
 
 /// Adds the cause to an error of joining, if a peer of the ticket that the user has just given has refused this peer.

@@ -1,24 +1,32 @@
 //! Downloads a blob of any size for a new member, and shows the progress of long downloads.
 
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use coordinatorless::net::{FetchError, Net, Pace};
 use coordinatorless::types::{Hash, PeerId};
 use observer::output::{Bytes, Progress};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// How long a download waits for its first bytes, for each provider.
 const FIRST_BYTES: Duration = Duration::from_secs(20);
 /// How long a download that has begun may be interrupted: long enough for a router to restart.
-const INTERRUPTION: Duration = Duration::from_secs(600);
+pub(super) const INTERRUPTION: Duration = Duration::from_secs(600);
 /// Time between two attempts, and between two looks at the progress.
 const TICK: Duration = Duration::from_secs(1);
 /// The first and the longest time between two lines of progress.
 const LINE_EVERY: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// New peers share the download of a blob of more bytes than this.
+pub(super) const SHARED: u64 = 4 << 20;
+/// The most providers that a download takes besides the peers of the ticket.
+const MAX_OTHERS: usize = 16;
+/// The first and the longest time between two searches for them. Each new provider interrupts the pieces on their way.
+const SEARCH_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// Downloads a blob of at most `max_len` bytes. Continues after interruptions, for as long as bytes keep arriving.
-/// `meter` shows the progress.
+/// A long blob also comes from the peers that the `providers` know. `meter` shows the progress.
 ///
 /// # Errors
 /// No peer provides the blob, it is too long, or the disk fails.
@@ -30,9 +38,15 @@ pub async fn download(
     mut meter: impl FnMut(u64),
 ) -> Result<bytes::Bytes> {
     let mut failure = None;
+    let (found, mut all) = watch::channel(providers.to_vec());
     let attempts = async {
         loop {
-            match net.fetch_steadily(hash, max_len, providers).await {
+            let present = all.borrow_and_update().clone();
+            let outcome = tokio::select! {
+                outcome = net.fetch_steadily(hash, max_len, &present) => outcome,
+                Ok(()) = all.changed() => continue,
+            };
+            match outcome {
                 Err(error @ FetchError::NotFound { .. }) => failure = Some(error),
                 outcome => return outcome,
             }
@@ -45,6 +59,7 @@ pub async fn download(
             let bytes = net.get(hash).await?;
             return bytes.with_context(|| format!("{} was downloaded, but is missing in the store", hash.short()));
         }
+        never = search(net, providers, &found), if max_len > SHARED => match never {},
         held = until_stalled(net, hash, FIRST_BYTES * providers.len() as u32, &mut meter) => held,
     };
     let text = match held {
@@ -61,6 +76,25 @@ pub async fn download(
         Some(failure) => anyhow!(failure).context(text),
         None => anyhow!(text),
     })
+}
+
+/// Asks the `hosts` again and again for other peers, and adds those that answer to the hosts in `found`.
+async fn search(net: &Net, hosts: &[PeerId], found: &watch::Sender<Vec<PeerId>>) -> Infallible {
+    let mut pause = SEARCH_EVERY.0;
+    loop {
+        let (reached, mut all) = (net.reached(), found.borrow().clone());
+        all.retain(|peer| hosts.contains(peer) || reached.contains(peer));
+        let room = (hosts.len() + MAX_OTHERS).saturating_sub(all.len());
+        // New peers with the same ticket meet at the same host.
+        if let Some(host) = hosts.iter().find(|host| reached.contains(host)).filter(|_| room > 0) {
+            let new = net.meet_others(*host, &all, room).await;
+            if !new.is_empty() {
+                found.send_replace([all, new].concat());
+            }
+        }
+        sleep(pause).await;
+        pause = (2 * pause).min(SEARCH_EVERY.1);
+    }
 }
 
 /// Returns how many bytes of a blob this peer has, once they have stopped arriving.

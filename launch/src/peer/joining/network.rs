@@ -22,15 +22,13 @@ use observer::commands::ledger::state_after;
 use observer::output::{Bytes, Progress, complain, usage};
 use observer::peer_dir::{OwnSettings, PeerDir, write_whole};
 use tokio::sync::mpsc;
-use trainer::checkpoint;
 use trainer::graph::Graph;
 
 use super::admission;
 use super::download::{Meter, download};
 use crate::captured::read_graph;
-use crate::model_source;
 use crate::peer::resources::capacity;
-use crate::trainer_config::{start_root, trainer_of};
+use crate::trainer_config::trainer_of;
 
 /// How long a starting peer waits for its relay.
 const RELAY: Duration = Duration::from_secs(10);
@@ -228,34 +226,6 @@ pub async fn fetch_graph(
     let bytes = download(net, hash, outline.bytes, providers, |held| meter.show(held, progress)).await?;
     let graph = Graph::from_bytes(bytes.into()).and_then(|graph| graph.of_run(outline));
     write_whole(&dir.start_graph(), graph.map_err(|error| refused(&error))?.bytes())
-}
-
-/// Downloads the model that the run starts from, unless it is here or the run starts from random parameters.
-///
-/// # Errors
-/// No peer provides it, or the disk fails.
-pub async fn fetch_start(
-    net: &Net,
-    dir: &PeerDir,
-    config: &RunConfig,
-    providers: &[PeerId],
-    progress: &Progress,
-) -> Result<()> {
-    let Some(root) = start_root(config)? else {
-        return Ok(());
-    };
-    let (layout, path) = (trainer_of(config)?.0.layout(), dir.start_model());
-    if model_source::load_start_model(&path, &layout, root).is_ok() {
-        return Ok(());
-    }
-    let size = checkpoint::snapshot_len(&layout);
-    progress.line(&format!(
-        "Downloading the model that the run starts from: {}.",
-        Bytes(size)
-    ));
-    let mut meter = Meter::new(net.held(root).await, size);
-    let model = download(net, root, size, providers, |held| meter.show(held, progress)).await?;
-    write_whole(&path, &model)
 }
 
 /// Downloads the points that a successor run carries over, unless they are here.

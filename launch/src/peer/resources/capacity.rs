@@ -14,6 +14,7 @@
 //! Muon's step adds at most six times one matrix, or 25 MB, and applying a round adds 2 MB for each thread. Encoding,
 //! joining and exporting use mapped files.
 
+use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,7 +40,8 @@ use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
 use crate::peer_files::ALWAYS_SAVED;
 use crate::run_file::{audited_leaves, codec_of, memory_of};
-use crate::trainer_config::{start_root, trainer_of};
+use crate::start_model::{self, StartModel};
+use crate::trainer_config::trainer_of;
 
 /// Number of models on disk: the last two snapshots, the next one while it is written, and the current model.
 const MODELS: u64 = 4;
@@ -78,9 +80,9 @@ pub(crate) fn disk_for(config: &RunConfig, data: u64) -> Result<u64> {
 pub(crate) fn disk_with(config: &RunConfig, data: u64, round_bytes: u64) -> Result<u64> {
     let (model, training) = trainer_of(config)?;
     let agreed = model.agreed_layout(&training).total as u64;
-    let start = start_root(config)?.map_or(0, |_| model.param_count() as u64);
+    let start = StartModel::of(config)?.map_or(0, |start| start.bytes());
     let old = max_old_snapshots(4 * agreed) * u64::from(Rules::of(config.protocol).has_amendments());
-    let models = 4 * (agreed * (MODELS + old) + start) + model.outline().map_or(0, |outline| outline.bytes);
+    let models = 4 * agreed * (MODELS + old) + start + model.outline().map_or(0, |outline| outline.bytes);
     let rounds = kept_accumulators(config) as u64;
     let samples = (2 * rounds + 2 * config.storage.snapshot_rounds) * sample_bytes(config)?;
     let contributions = round_bytes.saturating_mul(config.storage.snapshot_rounds.saturating_mul(2));
@@ -278,11 +280,16 @@ pub fn must_fit_on_disk(config: &RunConfig, data: u64, dir: &PeerDir, limit: Opt
         "data",
         "samples",
         "snapshots",
+        start_model::FOLDER,
         "start.graph",
         "start.safetensors",
         UNFINISHED,
     ];
-    let held = there.iter().map(|name| bytes_in(&dir.path().join(name))).sum();
+    let mut seen = HashSet::new();
+    let held = there
+        .iter()
+        .map(|name| new_bytes_in(&dir.path().join(name), &mut seen))
+        .sum();
     compare_disk(needed.saturating_sub(held), free_disk(dir.path())?, dir.path())
 }
 
@@ -300,11 +307,17 @@ fn compare_disk(missing: u64, free: u64, dir: &Path) -> Result<()> {
 
 /// Returns the size of a file, or of all files in a folder, in bytes. A missing file has size 0.
 pub(super) fn bytes_in(path: &Path) -> u64 {
+    new_bytes_in(path, &mut HashSet::new())
+}
+
+/// Counts a file with several names once. `seen` has the device and the inode of each such file so far.
+fn new_bytes_in(path: &Path, seen: &mut HashSet<(u64, u64)>) -> u64 {
     match path.metadata() {
         Ok(found) if found.is_dir() => {
             let entries = path.read_dir().into_iter().flatten().flatten();
-            entries.map(|entry| bytes_in(&entry.path())).sum()
+            entries.map(|entry| new_bytes_in(&entry.path(), seen)).sum()
         }
+        Ok(found) if found.nlink() > 1 && !seen.insert((found.dev(), found.ino())) => 0,
         // The file of an incomplete blob has holes, which take no space.
         found => found.map_or(0, |found| found.len().min(found.blocks() * 512)),
     }
@@ -380,6 +393,7 @@ mod tests {
         std::fs::create_dir_all(home.path().join("blobs/data")).unwrap();
         std::fs::write(home.path().join("blobs/data/1"), [0; 300]).unwrap();
         std::fs::write(home.path().join("blobs/blobs.db"), [0; 20]).unwrap();
+        std::fs::hard_link(home.path().join("blobs/data/1"), home.path().join("start")).unwrap();
         assert_eq!(bytes_in(home.path()), 320);
         assert_eq!(bytes_in(&home.path().join("absent")), 0);
     }

@@ -26,7 +26,7 @@ const READ: [&str; 7] = [
 /// Folders in which a peer changes files in place.
 const CHANGED_FOLDERS: [&str; 2] = ["blobs", "wal"];
 /// Folders in which a peer adds, reads and deletes files, but changes none.
-const FOLDERS: [&str; 2] = ["accumulator", "snapshots"];
+const FOLDERS: [&str; 3] = ["accumulator", "snapshots", crate::start_model::FOLDER];
 
 /// Checks that this user can keep a peer's files in `dir`, which need not exist yet.
 ///
@@ -59,10 +59,10 @@ pub fn must_be_usable(dir: &PeerDir) -> Result<()> {
         }
     }
     for (names, rights) in [
-        (CHANGED_FOLDERS, Access::READ_OK | Access::WRITE_OK),
-        (FOLDERS, Access::READ_OK),
+        (&CHANGED_FOLDERS[..], Access::READ_OK | Access::WRITE_OK),
+        (&FOLDERS[..], Access::READ_OK),
     ] {
-        for name in names.map(|name| path.join(name)) {
+        for name in names.iter().map(|name| path.join(name)) {
             if is_there(&name.as_path()) {
                 place.must_hold_files(&name, rights)?;
             }

@@ -19,6 +19,8 @@ pub struct State {
     /// The files of every repository and revision.
     pub files: Vec<(String, Vec<u8>)>,
     pub faults: Vec<Fault>,
+    /// The next answer breaks off after this many bytes of its body.
+    pub cut: Option<usize>,
     /// The requests so far, with their headers.
     pub requests: Vec<String>,
 }
@@ -89,12 +91,24 @@ fn answer(mut stream: TcpStream, state: &Mutex<State>) {
             Vec::new(),
         )),
     };
+    let from = head
+        .iter()
+        .find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-'));
+    let (status, body) = match from.and_then(|from| body.get(from.parse::<usize>().ok()?..)) {
+        Some(rest) if status == "200 OK" => ("206 Partial Content", rest),
+        _ => (status, &body[..]),
+    };
     let length = match headers.contains("Content-Length") {
         true => String::new(),
         false => format!("Content-Length: {}\r\n", body.len()),
     };
     let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\n{length}{headers}\r\n");
-    let body = if first.starts_with("HEAD") { &[][..] } else { &body };
+    let sent = state.cut.take().unwrap_or(usize::MAX).min(body.len());
+    let body = if first.starts_with("HEAD") {
+        &[][..]
+    } else {
+        &body[..sent]
+    };
     // The client may have gone.
     let _ = stream.write_all(&[head.as_bytes(), body].concat());
 }

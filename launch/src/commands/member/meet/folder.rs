@@ -25,6 +25,7 @@ use observer::peer_dir::{PeerDir, write_whole};
 use rustix::fs::{Access, access};
 
 use super::tickets::Tickets;
+use crate::start_model;
 
 /// Seats of the folder's pass. A slot takes one, once.
 const SEATS: u32 = 1024;
@@ -156,6 +157,9 @@ impl Folder {
 /// blocks and the model are left out, and the peer fetches what it needs.
 pub fn link_files(from: &PeerDir, to: &PeerDir) -> Result<()> {
     let _ = fs::hard_link(from.start_model(), to.start_model());
+    if start_model::folder(from).is_dir() {
+        let _ = link_folder(&start_model::folder(from), &start_model::folder(to));
+    }
     link_folder(&from.data(), &to.data()).with_context(|| format!("cannot write to {}", to.data().display()))?;
     // The run file of a successor run cannot be read without the vocabulary and the graph.
     if fs::hard_link(from.start_graph(), to.start_graph()).is_err()

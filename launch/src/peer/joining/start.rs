@@ -1,0 +1,206 @@
+//! Brings the model that a run starts from to a new member, by the shortest way: from a cache on this machine, from the
+//! Hub, or from other peers. A file gets its name only if it has the hash that the run names, and only such files are served.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use coordinatorless::net::Net;
+use coordinatorless::types::PeerId;
+use datasets::source::hub::Pinned;
+use observer::allowance::TrafficLimit;
+use observer::events::now;
+use observer::output::{Bytes, Progress};
+use observer::peer_dir::{OwnSettings, PeerDir, write_whole};
+use observer::rest::Traffic;
+
+use super::download::{Meter, SHARED, download};
+use super::hub;
+use crate::hub::{cache, note_origin};
+use crate::peer::leaving::{STORE_SECS, add_traffic};
+use crate::peer_files::hash_of_file;
+use crate::start_model::{StartFile, StartModel, adopt, place};
+
+const THE_MODEL: &str = "the model that the run starts from";
+
+/// A new member's way to the start model.
+pub struct Fetch<'a> {
+    pub start: &'a StartModel,
+    pub net: &'a Net,
+    pub dir: &'a PeerDir,
+    /// The peers of the ticket.
+    pub peers: &'a [PeerId],
+    pub progress: &'a Progress,
+}
+
+impl Fetch<'_> {
+    /// Fetches the files that are not here yet. `admit_others` runs before this peer shares a download with other new peers.
+    ///
+    /// # Errors
+    /// No source has the model, the member's traffic is used up, or the disk fails.
+    pub async fn run(&self, local: &OwnSettings, admit_others: impl Future<Output = Result<()>>) -> Result<()> {
+        let mut missing: Vec<&StartFile> = self.start.files.iter().collect();
+        missing.retain(|file| !is_file(&self.path(file), file));
+        if let Some(pinned) = &self.start.hub {
+            self.take_from_caches(pinned, &mut missing).await?;
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let downloads = async {
+            if let Some(pinned) = self.start.hub.as_ref().filter(|_| !Pinned::is_offline()) {
+                self.download_from_hub(pinned, &mut missing).await?;
+            }
+            if missing.iter().any(|file| file.bytes > SHARED) {
+                admit_others.await?;
+            }
+            self.download_from_peers(&missing).await
+        };
+        let mut traffic = Traffic::read(self.dir.path());
+        let outcome = tokio::select! {
+            biased;
+            error = self.until_used_up(&mut traffic, local) => Err(error),
+            outcome = downloads => outcome,
+        };
+        add_traffic(&mut traffic, self.net);
+        outcome.and(traffic.write(self.dir.path()))
+    }
+
+    async fn take_from_caches(&self, pinned: &Pinned, missing: &mut Vec<&StartFile>) -> Result<()> {
+        let mut taken = 0;
+        for file in std::mem::take(missing) {
+            let mut copies = [pinned.cached(&file.name, &cache())]
+                .into_iter()
+                .chain(pinned.downloaded(&file.name));
+            let Some(copy) = copies.find(|copy| is_file(copy, file)) else {
+                missing.push(file);
+                continue;
+            };
+            adopt(&copy, &self.path(file))?;
+            self.complete(pinned, file).await?;
+            taken += file.bytes;
+        }
+        if taken > 0 {
+            let line = format!("Found {THE_MODEL} in this machine's cache: {}.", Bytes(taken));
+            self.progress.line(&line);
+        }
+        Ok(())
+    }
+
+    async fn download_from_hub(&self, pinned: &Pinned, missing: &mut Vec<&StartFile>) -> Result<()> {
+        let source = format!("{} on the Hugging Face Hub", pinned.name());
+        let begun = self.part(missing[0]).metadata().map_or(0, |part| part.len());
+        let (mut done, mut meter) = self.announce(missing, begun, &source);
+        while let Some(&file) = missing.first() {
+            let (path, part) = (self.path(file), self.part(file));
+            let show = |held| meter.show(done + held, self.progress);
+            let mut failure = hub::download(self.net, (pinned, file), &part, self.peers, show).await?;
+            if failure.is_none() && !is_file(&part, file) {
+                fs::remove_file(&part)?;
+                failure = Some(format!("its {} is not the file that the run names", file.name));
+            }
+            if let Some(reason) = failure {
+                self.progress.line(&format!("The Hub does not deliver it ({reason})."));
+                break;
+            }
+            place(&path, || fs::rename(&part, &path))?;
+            keep_in_cache(&path, &pinned.cached(&file.name, &cache()));
+            self.complete(pinned, file).await?;
+            done += missing.remove(0).bytes;
+        }
+        Ok(())
+    }
+
+    async fn download_from_peers(&self, missing: &[&StartFile]) -> Result<()> {
+        let Some(first) = missing.first() else { return Ok(()) };
+        let (mut done, mut meter) = self.announce(missing, self.net.held(first.hash).await, "other peers");
+        for file in missing {
+            let show = |held| meter.show(done + held, self.progress);
+            let bytes = download(self.net, file.hash, file.bytes, self.peers, show).await?;
+            let (path, blob) = (self.path(file), self.blob(file));
+            // The store keeps short blobs in its database.
+            match blob.metadata().is_ok_and(|blob| blob.len() == file.bytes) {
+                true => adopt(&blob, &path)?,
+                false => place(&path, || write_whole(&path, &bytes).map_err(std::io::Error::other))?,
+            }
+            let _ = fs::remove_file(self.part(file));
+            done += file.bytes;
+        }
+        Ok(())
+    }
+
+    /// Names the source of the `missing` files, of which `begun` bytes are here. Returns the length of the other files, and
+    /// a meter for the whole model.
+    fn announce(&self, missing: &[&StartFile], begun: u64, source: &str) -> (u64, Meter) {
+        let all = self.start.bytes();
+        let done = all - missing.iter().map(|file| file.bytes).sum::<u64>();
+        let line = format!("Downloading {THE_MODEL}: {}, from {source}.", Bytes(all));
+        self.progress.line(&line);
+        (done, Meter::new(done + begun, all))
+    }
+
+    /// Notes that the Hub's model has proved to be the run's, and deletes what unfinished downloads have left of its file.
+    async fn complete(&self, pinned: &Pinned, file: &StartFile) -> Result<()> {
+        if file.name.ends_with(".safetensors") {
+            note_origin(pinned, self.dir)?;
+        }
+        let _ = fs::remove_file(self.part(file));
+        if self.blob(file).exists() && !self.net.has(file.hash).await {
+            // The store refers to the complete file from now on, but would keep its own.
+            self.net.put_file(&self.path(file)).await?;
+            self.net.flush_blobs().await?;
+            let _ = fs::remove_file(self.blob(file));
+        }
+        Ok(())
+    }
+
+    /// Counts the traffic until it reaches the member's limit.
+    async fn until_used_up(&self, traffic: &mut Traffic, local: &OwnSettings) -> anyhow::Error {
+        let (TrafficLimit { period, bytes }, mut secs) = (local.traffic_limit(), 0);
+        loop {
+            add_traffic(traffic, self.net);
+            if let Some(limit) = bytes.filter(|limit| traffic.within(period, now()) >= *limit) {
+                return anyhow!(
+                    "this peer has used the {} of --max-traffic before it has {THE_MODEL} ({}). The same command continues the download when the next {period} begins, or now with a higher limit",
+                    Bytes(limit),
+                    Bytes(self.start.bytes())
+                );
+            }
+            secs += 1;
+            if secs % STORE_SECS == 0
+                && let Err(error) = traffic.write(self.dir.path())
+            {
+                return error;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    fn path(&self, file: &StartFile) -> PathBuf {
+        self.start.path(self.dir, file)
+    }
+
+    /// Returns the file with the unchecked bytes from the Hub.
+    fn part(&self, file: &StartFile) -> PathBuf {
+        self.path(file).with_added_extension("part")
+    }
+
+    /// Returns the file in which the blob store keeps the bytes from peers.
+    fn blob(&self, file: &StartFile) -> PathBuf {
+        self.net.blobs_folder().join(format!("data/{}.data", file.hash))
+    }
+}
+
+/// Returns whether `path` has the bytes of `file`.
+fn is_file(path: &Path, file: &StartFile) -> bool {
+    let has_length = |found: fs::Metadata| found.is_file() && found.len() == file.bytes;
+    path.metadata().is_ok_and(has_length) && hash_of_file(path).is_ok_and(|hash| hash == file.hash)
+}
+
+/// Keeps a file of the Hub for the member's next run, if that takes no room. Files from peers never enter the cache,
+/// because only a founder says that they are the Hub's.
+fn keep_in_cache(path: &Path, cached: &Path) {
+    let _ = fs::remove_file(cached);
+    let _ = fs::create_dir_all(cached.parent().unwrap_or(cached)).and_then(|()| fs::hard_link(path, cached));
+}
