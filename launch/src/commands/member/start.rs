@@ -19,6 +19,7 @@ use observer::health;
 use observer::output::{Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{Following, OwnSettings, PeerDir, free_disk, write_whole};
 use observer::rest::{Traffic, due};
+use tokio::sync::watch;
 
 use super::create::remove_unfinished;
 use super::meet::Meeting;
@@ -320,8 +321,9 @@ pub(super) async fn join_first_time(
         None => None,
     };
     let ticket = chosen.as_ref().unwrap_or(ticket);
-    let fetched = fetch_all(&net, &dir, &store, ticket, &local, &progress);
-    let prepared = arrival::calling(&net, ticket, local.name.clone().unwrap_or_default(), fetched)
+    let (percent, of_start) = watch::channel(None);
+    let fetched = fetch_all(&net, &dir, &store, ticket, &local, &progress, percent);
+    let prepared = arrival::calling(&net, ticket, local.name.clone().unwrap_or_default(), of_start, fetched)
         .await
         .and_then(|config| {
             complete_follow(&mut local, &dir, &store, &config.settings)?;
@@ -367,6 +369,7 @@ async fn fetch_all(
     ticket: &Ticket,
     local: &OwnSettings,
     progress: &Progress,
+    percent: watch::Sender<Option<u8>>,
 ) -> Result<AgreedConfig> {
     let has_relay = local.relay.as_deref() != Some("none");
     let mut peers: Vec<PeerId> = ticket.peers.iter().map(|peer| peer.id).collect();
@@ -405,6 +408,7 @@ async fn fetch_all(
             dir,
             peers: &peers,
             progress,
+            percent,
         };
         fetch.run(local, admit_others).await?;
     }

@@ -27,13 +27,22 @@ async fn fetching(net: &Net) -> Option<Arrival> {
 }
 
 /// Calls the peers of a ticket while a new peer fetches the run's files with `work`. Tells the user if the run has ended.
-pub async fn calling<T>(net: &Net, ticket: &Ticket, name: Name, work: impl Future<Output = T>) -> T {
+/// `of_start` has the percentage of the start model while it is downloaded, from whichever source.
+pub async fn calling<T>(
+    net: &Net,
+    ticket: &Ticket,
+    name: Name,
+    of_start: watch::Receiver<Option<u8>>,
+    work: impl Future<Output = T>,
+) -> T {
     let (net, hosts) = (net.clone(), Vec::from_iter(ticket.peers.iter().map(|peer| peer.id)));
     // The work may keep its thread for long, to check or convert a model.
     let calls = tokio::spawn(async move {
         let (lobby, mut has_told) = (Lobby::default(), false);
         loop {
-            let arrival = fetching(&net).await.unwrap_or(Arrival::Fetching(None));
+            let percent = *of_start.borrow();
+            let of_blob = fetching(&net).await.filter(|_| percent.is_none());
+            let arrival = of_blob.unwrap_or(Arrival::Fetching(percent));
             let answer = lobby.call(&net, hosts.clone(), &name, arrival).await;
             if answer == Some(Reception::Ended) && !std::mem::replace(&mut has_told, true) {
                 Progress::new(false)

@@ -14,6 +14,7 @@ use observer::events::now;
 use observer::output::{Bytes, Progress};
 use observer::peer_dir::{OwnSettings, PeerDir, write_whole};
 use observer::rest::Traffic;
+use tokio::sync::watch;
 
 use super::download::{Meter, SHARED, download};
 use super::hub;
@@ -32,6 +33,8 @@ pub struct Fetch<'a> {
     /// The peers of the ticket.
     pub peers: &'a [PeerId],
     pub progress: &'a Progress,
+    /// Takes the percentage of the model that is here, for the members that wait for this one.
+    pub percent: watch::Sender<Option<u8>>,
 }
 
 impl Fetch<'_> {
@@ -63,6 +66,7 @@ impl Fetch<'_> {
             error = self.until_used_up(&mut traffic, local) => Err(error),
             outcome = downloads => outcome,
         };
+        self.percent.send_replace(None);
         add_traffic(&mut traffic, self.net);
         outcome.and(traffic.write(self.dir.path()))
     }
@@ -94,7 +98,7 @@ impl Fetch<'_> {
         let (mut done, mut meter) = self.announce(missing, begun, &source);
         while let Some(&file) = missing.first() {
             let (path, part) = (self.path(file), self.part(file));
-            let show = |held| meter.show(done + held, self.progress);
+            let show = |held| self.show(&mut meter, done + held);
             let mut failure = hub::download(self.net, (pinned, file), &part, self.peers, show).await?;
             if failure.is_none() && !is_file(&part, file) {
                 fs::remove_file(&part)?;
@@ -116,7 +120,7 @@ impl Fetch<'_> {
         let Some(first) = missing.first() else { return Ok(()) };
         let (mut done, mut meter) = self.announce(missing, self.net.held(first.hash).await, "other peers");
         for file in missing {
-            let show = |held| meter.show(done + held, self.progress);
+            let show = |held| self.show(&mut meter, done + held);
             let bytes = download(self.net, file.hash, file.bytes, self.peers, show).await?;
             let (path, blob) = (self.path(file), self.blob(file));
             // The store keeps short blobs in its database.
@@ -138,6 +142,12 @@ impl Fetch<'_> {
         let line = format!("Downloading {THE_MODEL}: {}, from {source}.", Bytes(all));
         self.progress.line(&line);
         (done, Meter::new(done + begun, all))
+    }
+
+    fn show(&self, meter: &mut Meter, held: u64) {
+        let percent = (held.saturating_mul(100) / self.start.bytes().max(1)).min(100);
+        self.percent.send_replace(u8::try_from(percent).ok());
+        meter.show(held, self.progress);
     }
 
     /// Notes that the Hub's model has proved to be the run's, and deletes what unfinished downloads have left of its file.
