@@ -40,5 +40,6 @@ pub mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};
+    pub use crate::chain::roster::MAX_GATHERED;
     pub use crate::config::protocol::Rules;
 }

@@ -116,6 +116,9 @@ impl ChainState {
             true => next.count_presence(record, base),
             false => next.count_work(config, record, base),
         }
+        if entries.roster.is_some() {
+            next.disarm_absent(config, record, self);
+        }
         next.update_retry_queue(config, record, base);
         let changes = |id: &PeerId| entries.membership.iter().any(|change| subject(change) == *id);
         next.change_members(round, &entries.membership, config, &mut notices);

@@ -5,7 +5,8 @@
 //! is the parent of that round's commits. So no commit counts under another roster than the one that it was trained for.
 //!
 //! The first record contains the roster. The founder alone certifies that record, as in every run, so the roster needs no
-//! other proof. From then on, the gathered members vote as if they had founded the run.
+//! other proof. From then on, the gathered members vote as if they had founded the run, unless round 1 has counted none of
+//! their work.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ use crate::types::*;
 use crate::wire::{Canonical, Keys, Scheme};
 
 /// The most members in a roster. Their requests fit into one message, even with passes.
-pub(crate) const MAX_GATHERED: usize = 48;
+pub const MAX_GATHERED: usize = 48;
 
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Roster {
@@ -96,6 +97,19 @@ impl ChainState {
         members.iter_mut().for_each(|one| one.genesis_tokens = share.max(1));
         state.agreed.record = roster.hash();
         Ok(state)
+    }
+
+    /// Takes the votes of the gathered members that had batches in the state `before` the first record, and delivered nothing.
+    /// A friend whose computer fails in its first step would otherwise leave the founder without a majority.
+    pub(in crate::chain) fn disarm_absent(&mut self, config: &RunConfig, record: &Record, before: &Self) {
+        let (founder, assignment) = (before.gatherer(config), before.assignment(config));
+        let is_absent =
+            |id: PeerId| assignment.quota(&id) > 0 && record.contributions.iter().all(|one| one.member != id);
+        for member in &mut self.agreed.members {
+            if Some(member.id) != founder && is_absent(member.id) {
+                member.genesis_tokens = 0;
+            }
+        }
     }
 
     /// Checks that the next record has the roster that has made this state, and no other.

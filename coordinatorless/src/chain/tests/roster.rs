@@ -64,6 +64,19 @@ fn work_counts_only_under_the_roster_that_assigned_it() {
 }
 
 #[test]
+fn a_gathered_member_that_delivers_nothing_gets_no_votes() {
+    let mut run = Run::founded(|_| ());
+    let roster = run.roster_of(&[1, 2]);
+    run.chain = run.under(&roster).unwrap();
+    let work = [0, 1].map(|at| run.sign(at, run.commit(at, 1)));
+    let entry = vec![roster_entry(run.chain.agreed.run, &roster)];
+    run.advance(&run.record_of(work.into(), entry, Vec::new()));
+    let voters = run.chain.voters();
+    let halves = [0, 1, 2].map(|at| 2 * voters.weight_of(&run.keys[at].id()) / voters.total());
+    assert_eq!((halves, voters.len()), ([1, 1, 0], 2));
+}
+
+#[test]
 fn a_roster_admits_only_peers_that_may_join() {
     let run = Run::founded(|_| ());
     let valid = run.roster_of(&[1, 2]);

@@ -74,7 +74,7 @@ impl State {
         self.peers.expect_all(&self.ctx);
         self.training.take_spent(self.ctx.now);
         self.connect(&self.ctx.chain.clone());
-        self.start_round(true);
+        self.start_round(!self.ctx.observing);
         self.send_heartbeat();
     }
 
