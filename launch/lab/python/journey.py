@@ -40,6 +40,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--line", default="100/20", help="Mbit/s down and up")
     parser.add_argument("--ping", type=float, default=40, help="the round trip between two hosts, in ms")
     parser.add_argument("--loss", type=float, default=0.1, help="the percentage of packets that get lost")
+    parser.add_argument("--hub-mbit", type=float, default=1000, help="the upload of the stand-in for the Hub")
     parser.add_argument("--tokens-per-sec", help="one friend's speed, for the forecast; without it, `init` chooses")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="passed to `murmur new`")
     return parser.parse_args()
@@ -132,7 +133,7 @@ def main(args: argparse.Namespace) -> None:
     args.out.mkdir(parents=True)
     down, _, up = args.line.partition("/")
     home = Line(float(down), float(up or down), QUEUE_MS, args.ping / 4, args.loss / 2)
-    hub = Line(1000, 1000, QUEUE_MS, home.delay_ms, home.loss_percent)
+    hub = Line(1000, args.hub_mbit, QUEUE_MS, home.delay_ms, home.loss_percent)
     with tempfile.TemporaryDirectory() as folder, far_hosts([home] * args.friends + [hub], Path(folder)) as hosts:
         report = together(Friends(hosts, args), args)
     if args.held_out:

@@ -151,11 +151,20 @@ impl Model {
             tracing::info!("downloading {:?} ({})", file.path, megabytes(file.size));
         }
         let part = self.root.join(format!("{}.part", file.path));
+        // Two processes must not write one file. The second finds it complete.
+        let io = |error| SourceError::io(&part, error);
+        let locked = fs::File::options().append(true).create(true).open(&part).map_err(io)?;
+        // Some network file systems have no locks.
+        if locked.lock().is_ok() && fs::metadata(&path).is_ok_and(|own| own.len() == file.size) {
+            let _ = fs::remove_file(&part);
+            return Ok(());
+        }
         // Only the files of a commit never change, so only their downloads can continue in another process.
         let held = fs::metadata(&part).map_or(0, |part| part.len());
         let held = held * u64::from(held < file.size && is_commit(&self.repository.revision));
         let (name, url) = (self.repository.name_of(&file.path), self.repository.url_of(&file.path));
         fetch_rest(&name, &url, held, file.size, &part)?;
+        locked.sync_all().map_err(io)?;
         fs::rename(&part, &path).map_err(|error| SourceError::io(&path, error))
     }
 }

@@ -24,6 +24,10 @@ use crate::peer_files::hash_of_file;
 use crate::start_model::{StartFile, StartModel, adopt, place};
 
 const THE_MODEL: &str = "the model that the run starts from";
+/// How long a member watches the Hub before it tries the peers, and how long it tries them.
+const TRIAL: Duration = Duration::from_secs(10);
+/// The bytes that a home line sends in a second. A Hub that is as fast is not compared with the peers.
+const HOME_UPLOAD: u64 = 2_500_000;
 
 /// A new member's way to the start model.
 pub struct Fetch<'a> {
@@ -99,7 +103,10 @@ impl Fetch<'_> {
         while let Some(&file) = missing.first() {
             let (path, part) = (self.path(file), self.part(file));
             let show = |held| self.show(&mut meter, done + held);
-            let mut failure = hub::download(self.net, (pinned, file), &part, self.peers, show).await?;
+            let mut failure = tokio::select! {
+                failure = hub::download(self.net, (pinned, file), &part, self.peers, show) => failure?,
+                () = self.until_peers_are_sooner(file) => Some("it is slower than the other peers".to_owned()),
+            };
             if failure.is_none() && !is_file(&part, file) {
                 fs::remove_file(&part)?;
                 failure = Some(format!("its {} is not the file that the run names", file.name));
@@ -114,6 +121,27 @@ impl Fetch<'_> {
             done += missing.remove(0).bytes;
         }
         Ok(())
+    }
+
+    /// Watches the download of a file from the Hub. If it is slow, tries the peers beside it, and returns if they would
+    /// finish much sooner. Their bytes are not lost then.
+    async fn until_peers_are_sooner(&self, file: &StartFile) {
+        let from_hub = || self.part(file).metadata().map_or(0, |part| part.len());
+        // The time between two trials doubles, so that they cost little traffic.
+        for pause in (0..).map(|trials| TRIAL.saturating_mul(2_u32.saturating_pow(trials))) {
+            let before = from_hub();
+            tokio::time::sleep(pause).await;
+            let hub_secs = secs_left(file.bytes, (before, from_hub()), pause);
+            let is_slow = from_hub().saturating_sub(before) < HOME_UPLOAD.saturating_mul(pause.as_secs());
+            if !is_slow || hub_secs < 6.0 * TRIAL.as_secs_f64() {
+                continue;
+            }
+            let before = self.net.held(file.hash).await;
+            let _ = tokio::time::timeout(TRIAL, self.net.fetch_steadily(file.hash, file.bytes, self.peers)).await;
+            if 2.0 * secs_left(file.bytes, (before, self.net.held(file.hash).await), TRIAL) < hub_secs {
+                return;
+            }
+        }
     }
 
     async fn download_from_peers(&self, missing: &[&StartFile]) -> Result<()> {
@@ -200,6 +228,11 @@ impl Fetch<'_> {
     fn blob(&self, file: &StartFile) -> PathBuf {
         self.net.blobs_folder().join(format!("data/{}.data", file.hash))
     }
+}
+
+/// Returns the seconds that the rest of a file takes, if the bytes that are here have gone from `before` to `now` in `time`.
+fn secs_left(bytes: u64, (before, now): (u64, u64), time: Duration) -> f64 {
+    time.as_secs_f64() * bytes.saturating_sub(now) as f64 / now.saturating_sub(before).max(1) as f64
 }
 
 /// Returns whether `path` has the bytes of `file`.
