@@ -168,7 +168,12 @@ fn first_momentum_bytes(config: &RunConfig) -> Result<u64> {
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
 /// trains less, or not at all, in the round of an audit.
 pub fn takes_turns(model: &Architecture, training: &TrainingConfig, free: Option<Free>) -> bool {
-    let audit = model.memory(training).total();
+    // An audit of adapters keeps its activations only if memory is to spare.
+    let least = TrainingConfig {
+        recompute: training.recompute || training.lora.is_some(),
+        ..training.clone()
+    };
+    let audit = model.memory(&least).total();
     audit > AUDIT_BESIDE_TRAINING || free.is_some_and(|free| free.bytes < memory_of(model, training) + audit)
 }
 
