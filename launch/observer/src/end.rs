@@ -33,8 +33,9 @@ pub fn shown_round(dir: &Path, round: u64) -> u64 {
 #[doc(hidden)]
 pub fn after_round(dir: &Path, round: Round) -> String {
     match shown_round(dir, round.0) {
-        trained if trained < round.0 => format!("at the end of the run ({})", count(trained, "round")),
-        _ => format!("after round {round}"),
+        trained if trained == round.0 => format!("after round {round}"),
+        trained if RunEnded::read(dir).is_some() => format!("at the end of the run ({})", count(trained, "round")),
+        trained => format!("after round {trained}, while the run closes"),
     }
 }
 

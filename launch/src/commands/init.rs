@@ -32,9 +32,9 @@ pub struct InitArgs {
     /// Length of the run in days, instead of --tokens.
     #[arg(long, value_name = "DAYS", conflicts_with = "tokens")]
     days: Option<f64>,
-    /// Number of members that you expect.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MAX_MEMBERS as u64))]
-    members: u64,
+    /// Number of members that you expect. At a terminal, `murmur new` waits for a number that you name [default: 4].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=MAX_MEMBERS as u64))]
+    members: Option<u64>,
     #[command(flatten)]
     machine: MachineArgs,
     /// bytes, gpt2, hf://ORG/NAME or a path [default: the model's own, or one that suits the preset].
@@ -62,8 +62,9 @@ impl InitArgs {
             lora: self.lora,
             is_open: self.open,
             length,
+            names_members: self.members.is_some(),
             expected: Expected {
-                members: self.members as usize,
+                members: self.members.map_or(Expected::USUAL.members, |members| members as usize),
                 ..self.machine.over(Expected::USUAL)
             },
         })

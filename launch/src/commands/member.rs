@@ -16,7 +16,7 @@ use clap::Args;
 use coordinatorless::chain::max_members;
 use coordinatorless::chain::trace_proof::Traces;
 use coordinatorless::config::{AgreedConfig, RunConfig};
-use coordinatorless::internal::Rules;
+use coordinatorless::internal::{MAX_GATHERED, Rules};
 use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::RunId;
 use observer::amendments::Amendments;
@@ -137,7 +137,7 @@ impl NewArgs {
     fn members_to_await(&self, config: &RunConfig, planned: Option<usize>) -> Result<Option<u32>> {
         let (can_wait, places) = (
             Rules::of(config.protocol).gathers(),
-            max_members(config.storage.max_contribution_bytes),
+            max_members(config.storage.max_contribution_bytes).min(MAX_GATHERED + 1),
         );
         let is_attended = std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && self.meet.is_none();
         match self.wait_for {
@@ -146,7 +146,7 @@ impl NewArgs {
                 config.protocol
             ))),
             Some(members) if members as usize > places => Err(usage(format!(
-                "--wait-for {members}: this run has places for {places} members"
+                "--wait-for {members}: the first round has places for {places} members. Wait for fewer; the others can join later"
             ))),
             None if can_wait && is_attended => Ok(planned.map(|members| members.min(places) as u32)),
             given => Ok(given),

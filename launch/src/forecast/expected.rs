@@ -77,14 +77,9 @@ impl Expected {
         Ok(())
     }
 
-    /// Adds the table `[plan]` to a run file.
+    /// Adds the members' computer and line to the table `[plan]` of a run file.
     pub fn write(&self, file: &mut Choices) {
         let line = format!("{}/{}", self.line.down_mbit, self.line.up_mbit);
-        file.add(
-            "plan.members",
-            &self.members,
-            "At a terminal, `murmur new` waits for them.",
-        );
         file.add("plan.card", &self.card.map(|card| card.name), "Each member's card.");
         file.add("plan.line", &line, "Each member's Mbit/s, down and up.");
         file.add("plan.ping_ms", &self.ping_ms, "The round trip between two members.");

@@ -13,6 +13,8 @@ pub struct Wish {
     pub is_open: bool,
     pub length: Length,
     pub expected: Expected,
+    /// Whether the founder has named the number of members. Only then does `murmur new` wait for them.
+    pub names_members: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
