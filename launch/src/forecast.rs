@@ -177,7 +177,8 @@ impl Forecast {
         );
         let whole = |rounds: u64| start_secs + rounds as f64 * (round_secs + audit_secs) + end_secs;
         let all_steps = to_come.map(|tokens| tokens.div_ceil(plan.training.tokens_per_step()));
-        let alone = |steps: u64| ends::start_secs(plan, 1, machine) + steps as f64 * step_secs;
+        let own_ends = ends::start_secs(plan, 1, machine) + ends::end_secs(1, machine);
+        let alone = |steps: u64| own_ends + steps as f64 * step_secs;
         // A member keeps its own pieces and those that it sums for about as long as the sums.
         let kept = |(_, bytes)| bytes + (1 + SUMMERS as u64) * contribution_bytes;
         let all_bytes = sums.map_or(contribution_bytes.saturating_mul(members as u64), kept);

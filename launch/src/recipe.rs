@@ -14,7 +14,7 @@ use self::subject::Subject;
 pub use self::wish::{Length, Wish};
 use crate::device::threads;
 use crate::forecast::card::Card;
-use crate::forecast::rounds::{Rounds, Sizing, TOKENS_PER_PARAMETER};
+use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::MOST_EPOCHS;
 use crate::run_file::{LARGE_MODEL, RunPlan, Variants, choose, memory_of, two_digits};
 
@@ -222,6 +222,9 @@ impl Recipe {
     fn choose_rest(&mut self) {
         let (plan, steps) = (&mut self.plan, self.rounds.work.steps);
         choose! { plan: membership.round_batches = 4 * steps, "A round has room for the steps of four members."; }
+        if self.rounds.run_secs() < SHORT_RUN && !self.wish.is_open {
+            choose! { plan: verification.speed_test_secs = 0.0, "Speed tests would cost a short run more than they gain."; }
+        }
         let (file, context) = (&mut plan.choices, plan.training.seq_len as u64);
         if let Some(text) = self.subject.text_tokens {
             let permille = (1000 * HELD_OUT * context).div_ceil(text).clamp(1, 50);
@@ -237,6 +240,8 @@ impl Recipe {
             file.add("training.lora.rank", &lora.rank, why);
             file.add("training.lora.alpha", &lora.alpha, "The learning rate suits it.");
         }
+        let members = self.wish.names_members.then_some(self.wish.expected.members);
+        file.add("plan.members", &members, "At a terminal, `murmur new` waits for them.");
         self.wish.expected.write(file);
     }
 

@@ -11,7 +11,9 @@ use serde::Serialize;
 use toml::Value;
 
 use super::card::CardMemory;
-use super::rounds::{GOOD_SHARE, LEAST_K, MOST_STEPS, Sizing, TOKENS_PER_PARAMETER, Work, fewest_rounds};
+use super::rounds::{
+    FEWEST_LORA_STEPS, GOOD_SHARE, LEAST_K, MOST_STEPS, Sizing, TOKENS_PER_PARAMETER, Work, fewest_rounds,
+};
 use super::{Forecast, Machine};
 use crate::run_file::{Choices, RunPlan, Variants};
 
@@ -78,7 +80,10 @@ impl<'a> Adviser<'a> {
                 "With {members}, a round takes longer than members wait, so no work would count. The run needs longer rounds, smaller updates or fewer members."
             ));
         }
-        if let Some(rounds) = base.rounds.filter(|rounds| *rounds < few) {
+        let training = &self.plan.training;
+        let has_shortest_rounds =
+            training.lora.is_some() && base.steps * training.batch_sequences as u64 <= FEWEST_LORA_STEPS;
+        if let Some(rounds) = base.rounds.filter(|rounds| *rounds < few && !has_shortest_rounds) {
             all.push(format!(
                 "With {members}, the run has only {} of {} tokens. With fewer than {few} rounds, a model learns less from the same text. Plan more tokens, or fewer steps in a round.",
                 count(rounds, "round"),

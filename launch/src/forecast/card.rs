@@ -111,10 +111,10 @@ impl Card {
             Precision::Bf16 => (self.peaks[2], 2.0),
         };
         let secs = (1.0 / (PEAK_SHARE * peak) + TRAFFIC * bytes / (plan.width() * self.bandwidth)) / 1e12;
-        // LoRA runs the blocks twice, too, but saves the gradients of their weights.
         let is_held = || self.holds(on_card(&model, plan.graph(), training, GPU.into(), false));
-        let recomputes = training.lora.is_none() && (training.recompute || !is_held());
-        let passes = if recomputes { 4.0 / 3.0 } else { 1.0 };
+        // The forward pass is a third of the operations, and so are the gradients of the weights, which LoRA leaves out.
+        let thirds = 3 - u8::from(training.lora.is_some()) + u8::from(training.recompute || !is_held());
+        let passes = f64::from(thirds) / 3.0;
         Pace {
             token_secs: passes * secs * model.flops_per_token_at(training.seq_len) as f64,
             muon_secs: secs * plan.muon_operations(),

@@ -7,19 +7,22 @@ use crate::run_file::RunPlan;
 const LOAD_SECS: f64 = 1.5e-8;
 /// Seconds for starting a peer, whatever the model.
 const START_SECS: f64 = 1.0;
+/// An evaluation takes about as long as training on this many tokens. A peer makes one at the start, and two later.
+const EVALUATION_TOKENS: f64 = 600.0;
 /// The round trips of a join, without the download.
 const JOIN_TRIPS: f64 = 20.0;
 /// The share of a line that carries the bytes of a file. Headers take the rest.
 const PAYLOAD: f64 = 0.93;
 /// Rounds without training in which members finish their audits and sign the points.
-const CLOSING_ROUNDS: f64 = 8.0;
+const CLOSING_ROUNDS: f64 = 9.0;
 /// Seconds for which a peer serves others after the end.
-const STAY_SECS: f64 = 3.0;
+const STAY_SECS: f64 = 2.0;
 
 /// Returns the seconds from `murmur new` until all members train, if they join as soon as there is a ticket.
 pub(super) fn start_secs(plan: &RunPlan, members: usize, machine: &Machine) -> f64 {
+    let evaluation = EVALUATION_TOKENS * machine.pace.token_secs;
     let Some(bytes) = plan.start_bytes() else {
-        return START_SECS * members.min(2) as f64;
+        return START_SECS * members.min(2) as f64 + evaluation;
     };
     let own = START_SECS + LOAD_SECS * plan.architecture().param_count() as f64;
     // Joiners pass on what they get from the founder, so its upload carries the model about once.
@@ -28,13 +31,11 @@ pub(super) fn start_secs(plan: &RunPlan, members: usize, machine: &Machine) -> f
         false => machine.line.slower_mbit(),
     };
     let join = JOIN_TRIPS * machine.ping_ms / 1000.0 + bytes as f64 / (PAYLOAD * mbit * 125_000.0) + own;
-    own + if members > 1 { join } else { 0.0 }
+    own + evaluation + if members > 1 { join } else { 0.0 }
 }
 
 /// Returns the seconds from the last trained round until all peers have stopped, without the audits of that round.
 pub(super) fn end_secs(members: usize, machine: &Machine) -> f64 {
-    match members {
-        1 => 0.0,
-        _ => CLOSING_ROUNDS * agree_secs(machine) + STAY_SECS,
-    }
+    let closing = CLOSING_ROUNDS * agree_secs(machine) + STAY_SECS;
+    2.0 * EVALUATION_TOKENS * machine.pace.token_secs + if members > 1 { closing } else { 0.0 }
 }

@@ -26,10 +26,12 @@ pub const LEAST_K: usize = 64;
 pub const MOST_STEPS: u64 = 60;
 /// The steps of a usual round, of one in a short run, and of one in a run that is too short for that.
 const STEPS: [u64; 3] = [30, 15, 5];
+/// The fewest steps of a round with adapters. Their updates are small, and a short run learns more in more rounds.
+pub const FEWEST_LORA_STEPS: u64 = 2;
 /// From this many members on, sums by slice need less traffic than whole updates with [`LEAST_K`].
 const SLICES_FROM: usize = 13;
 /// A run that ends within this many seconds keeps its largest updates, even if members wait for them.
-const SHORT_RUN: f64 = 3600.0;
+pub const SHORT_RUN: f64 = 3600.0;
 /// Rounds may take at least this many seconds, so that a short delay costs no member its work.
 const LEAST_TRAIN_SECS: f64 = 20.0;
 
@@ -132,6 +134,7 @@ impl<'a> Sizing<'a> {
     /// Returns the work with about so many sequences in a step.
     pub fn work_of(&self, sequences: u64) -> Work {
         let ([usual, _, fewest], sequences) = (STEPS, self.whole_batch(sequences));
+        let fewest = self.plan.training.lora.map_or(fewest, |_| FEWEST_LORA_STEPS);
         Work {
             sequences,
             steps: (self.room() / sequences).clamp(fewest, usual),

@@ -108,7 +108,7 @@ fn the_whole_time_has_the_download_the_round_trips_and_the_end() {
         "a round waits for either auditor"
     );
     let alone = 86_400.0 * forecast.days_alone.unwrap();
-    assert!((330.0..340.0).contains(&alone), "{alone}");
+    assert!((333.0..345.0).contains(&alone), "{alone}");
 
     plan.from = Some("absent".into());
     let bits = 16.0 * plan.architecture().param_count() as f64;

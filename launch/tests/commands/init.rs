@@ -274,6 +274,10 @@ fn init_new_and_plan_tell_the_same_length_for_any_members() {
             "--rounds 0",
         );
         assert!(said.contains(words), "{said}");
+        let is_awaited = fs::read_to_string(home.join("init.toml"))
+            .unwrap()
+            .contains("\nmembers = ");
+        assert_eq!(is_awaited, options.contains("--members"), "{options}");
     }
 }
 
@@ -299,6 +303,9 @@ fn a_run_on_conversations_has_the_planned_rounds_and_a_short_introduction() {
     let options = "--model base --text chats.jsonl --lora --members 1 --card cpu";
     let (rounds, said) = one_length(home, "lora", options, "--set timing.train_secs=600");
     assert!(said.contains(&format!(" tokens in {rounds} rounds.")), "{said}");
+    let planned = report(home, "plan init.toml");
+    assert!(rounds < 30 && planned["forecasts"][0]["steps"] == 2, "{planned}");
+    assert_eq!(planned["warnings"], json!([]), "no shorter rounds would help");
     // A quick round may end before the peer knows its address, and so before the ticket.
     let start = said
         .lines()
