@@ -222,7 +222,7 @@ class Stopped(TypedDict):
 
 
 class RoundTrained(TypedDict):
-    """This peer has finished its own steps of a round. `gradient_norm` is their mean, before clipping."""
+    """This peer has finished its own steps of a round."""
 
     t: float
     ev: Literal["round_trained"]
