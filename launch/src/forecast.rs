@@ -44,8 +44,6 @@ const ENCODE_SECS: f64 = 4.0 / 1.1e9;
 const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 11e9;
 /// The same for a value of a dense contribution; an estimate.
 const DENSE_VALUE_SECS: f64 = 4e-9;
-/// The seconds and the round trips that a round takes without training and with tiny contributions.
-const AGREEMENT: (f64, f64) = (0.16, 4.5);
 /// Bytes of a heartbeat without its three sets of members.
 const HEARTBEAT_BYTES: f64 = 162.0;
 /// Bytes that a voter receives about each other member in a round: its commit, its votes, and its part of the record.
@@ -242,10 +240,6 @@ fn audit_secs(config: &RunConfig, members: usize, machine: &Machine, train_secs:
     (chance * train_secs).max(anybody * wait)
 }
 
-fn agree_secs(machine: &Machine) -> f64 {
-    AGREEMENT.0 + AGREEMENT.1 * machine.ping_ms / 1000.0
-}
-
 fn sparse_k(codec: &AnyCodec) -> Option<usize> {
     match codec {
         AnyCodec::Sparse(codec) => Some(codec.k()),
@@ -330,7 +324,7 @@ impl Exchange {
         let (line, rate) = (machine.line, machine.line.slower_mbit() * 125_000.0);
         let summing = (self.pieces / line.up_mbit).max(self.summed / line.down_mbit) / 125_000.0;
         match self.bytes > 0.0 {
-            true => summing + self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + agree_secs(machine),
+            true => summing + self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + machine.agree_secs(),
             false => 0.0,
         }
     }

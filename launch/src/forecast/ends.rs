@@ -1,6 +1,6 @@
 //! The time before a run's first round and after its last. `launch/lab/results/journey.md` has the measurements.
 
-use super::{Machine, agree_secs};
+use super::expected::Machine;
 use crate::run_file::RunPlan;
 
 /// Seconds that one core needs for each parameter of a start model, to check and to load it.
@@ -36,6 +36,6 @@ pub(super) fn start_secs(plan: &RunPlan, members: usize, machine: &Machine) -> f
 
 /// Returns the seconds from the last trained round until all peers have stopped, without the audits of that round.
 pub(super) fn end_secs(members: usize, machine: &Machine) -> f64 {
-    let closing = CLOSING_ROUNDS * agree_secs(machine) + STAY_SECS;
+    let closing = CLOSING_ROUNDS * machine.agree_secs() + STAY_SECS;
     2.0 * EVALUATION_TOKENS * machine.pace.token_secs + if members > 1 { closing } else { 0.0 }
 }

@@ -12,6 +12,8 @@ use crate::run_file::{Choices, RunPlan, two_digits};
 
 /// Members are assumed to have a GPU for models with at least this many parameters.
 const GPU_PARAMS: usize = 100_000_000;
+/// The seconds and the round trips in which members agree on a round.
+const AGREEMENT: (f64, f64) = (0.16, 4.5);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Expected {
@@ -37,6 +39,13 @@ pub struct Machine {
     pub card: Card,
     #[serde(skip)]
     pub pace: Pace,
+}
+
+impl Machine {
+    /// Returns the seconds of a round without training and with tiny contributions.
+    pub(super) fn agree_secs(&self) -> f64 {
+        AGREEMENT.0 + AGREEMENT.1 * self.ping_ms / 1000.0
+    }
 }
 
 impl Expected {

@@ -91,7 +91,10 @@ fn days_are_the_tokens_by_the_speed_of_all_plus_waiting_and_audits() {
 
 #[test]
 fn the_whole_time_has_the_download_the_round_trips_and_the_end() {
-    let (_, mut plan) = load("model = '135m'", &["training.schedule.total_tokens=100k"]);
+    let (_, mut plan) = load(
+        "model = '135m'\ntiming.train_secs = 600",
+        &["training.schedule.total_tokens=100k"],
+    );
     let secs = |plan: &RunPlan, members, ping_ms| {
         let machine = Machine {
             ping_ms,
