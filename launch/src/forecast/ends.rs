@@ -1,6 +1,7 @@
 //! The time before a run's first round and after its last. `launch/lab/results/journey.md` has the measurements.
 
 use super::expected::Machine;
+use crate::model_source::Originals;
 use crate::run_file::RunPlan;
 
 /// Seconds that one core needs for each parameter of a start model, to check and to load it.
@@ -21,12 +22,14 @@ const STAY_SECS: f64 = 2.0;
 /// Returns the seconds from `murmur new` until all members train, if they join as soon as there is a ticket.
 pub(super) fn start_secs(plan: &RunPlan, members: usize, machine: &Machine) -> f64 {
     let evaluation = EVALUATION_TOKENS * machine.pace.token_secs;
-    let Some(bytes) = plan.start_bytes() else {
+    if plan.from.is_none() {
         return START_SECS * members.min(2) as f64 + evaluation;
-    };
-    let own = START_SECS + LOAD_SECS * plan.architecture().param_count() as f64;
+    }
+    let (params, originals) = (plan.architecture().param_count() as u64, Originals::of(plan));
+    let bytes = originals.as_ref().map_or(4 * params, |files| files.bytes);
+    let own = START_SECS + LOAD_SECS * params as f64;
     // Joiners pass on what they get from the founder, so its upload carries the model about once.
-    let mbit = match plan.starts_from_hub() {
+    let mbit = match originals.is_some_and(|files| files.hub.is_some()) {
         true => machine.line.down_mbit,
         false => machine.line.slower_mbit(),
     };

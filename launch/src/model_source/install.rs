@@ -33,6 +33,8 @@ pub(crate) struct Installed {
 pub(crate) struct Originals {
     pub hub: Option<Pinned>,
     files: Vec<(String, PathBuf)>,
+    /// The length of all files.
+    pub bytes: u64,
 }
 
 impl Originals {
@@ -60,8 +62,9 @@ impl Originals {
         let (lens, layout) = (lens.collect::<Option<Vec<u64>>>()?, plan.architecture().layout());
         let listed = files.iter().zip(&lens).map(|((name, _), len)| (name.as_str(), *len));
         Published::check(listed, &layout).ok()?;
-        let is_shorter = lens.iter().sum::<u64>() < 4 * layout.total as u64;
-        (hub.is_some() || is_shorter).then_some(Self { hub, files })
+        let bytes: u64 = lens.iter().sum();
+        let is_shorter = bytes < 4 * layout.total as u64;
+        (hub.is_some() || is_shorter).then_some(Self { hub, files, bytes })
     }
 
     fn install(&self, dir: &PeerDir) -> Result<Published> {

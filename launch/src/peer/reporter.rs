@@ -640,9 +640,11 @@ impl Reporter {
                         founder,
                         ..
                     } = Standing::of(&node.chain, &self.context.config, &self.me);
-                    let founder = founder.unwrap_or_default();
+                    // Gathered friends share the votes at once.
+                    let founder = founder.filter(|_| !self.role.lobby.is_waiting() || node.chain.has_open_rules());
+                    let founder = founder.map(|text| text + "\n").unwrap_or_default();
                     format!(
-                        "Others can join with: murmur join {ticket}\n{advice}\n{founder}\nFor a newer ticket: murmur ticket"
+                        "Others can join with: murmur join {ticket}\n{advice}\n{founder}For a newer ticket: murmur ticket"
                     )
                 }
             };

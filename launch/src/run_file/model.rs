@@ -12,7 +12,6 @@ use trainer::checkpoint;
 use trainer::config::ModelConfig;
 use trainer::graph::Outline;
 
-use super::RunPlan;
 use super::table::path_in;
 use crate::hub::{is_model_file, is_vocabulary_file, on_disk};
 use crate::trainer_config::plain;
@@ -20,34 +19,6 @@ use crate::vocabulary::Vocabulary as AnyVocabulary;
 
 /// The settings of a model that change none of its parameters, unless it has learned positions.
 const FREE: [&str; 3] = ["max_seq_len", "rope_theta", "rope_scaling"];
-
-impl RunPlan {
-    /// Returns the length of the start model's weights, or `None` if the run starts from random ones. Takes two bytes for
-    /// each parameter if the files are not here.
-    pub(crate) fn start_bytes(&self) -> Option<u64> {
-        let from = self.from.as_ref()?;
-        let files = std::fs::read_dir(from)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path());
-        let is_weights = |path: &PathBuf| {
-            path.extension()
-                .is_some_and(|end| end == "safetensors" || end == "gguf")
-        };
-        let weights = files.chain([from.clone()]).filter(is_weights);
-        match weights.filter_map(|path| Some(path.metadata().ok()?.len())).sum() {
-            0 => Some(2 * self.architecture().param_count() as u64),
-            bytes => Some(bytes),
-        }
-    }
-
-    /// Returns whether members can fetch the start model from the Hub.
-    pub(crate) fn starts_from_hub(&self) -> bool {
-        let from = self.choices.named("model.from").and_then(Value::as_str);
-        from.is_some_and(|from| from.starts_with("hf://"))
-    }
-}
 
 /// Returns the default for a run file that names no model.
 pub(super) fn default_model() -> Value {

@@ -109,6 +109,15 @@ fn exports_keep_all_chat_templates_and_adapters_name_their_model_on_the_hub() {
         "1",
     ];
     succeeds(hub.murmur(home, &train));
+    let start_secs = |line| {
+        let plan = hub
+            .murmur(home, &["plan", "run.toml", "--json", "--line", line])
+            .output();
+        crate::common::json(&plan.unwrap())["forecasts"][0]["start_secs"]
+            .as_f64()
+            .unwrap()
+    };
+    assert_eq!(start_secs("100/0.1"), start_secs("100"), "the founder uploads no model");
     succeeds(hub.murmur(home, &["export", "--dir", "peer", "--adapters", "out"]));
     succeeds(hub.murmur(home, &["export", "--dir", "peer", "whole"]));
     for folder in ["out", "whole"] {
