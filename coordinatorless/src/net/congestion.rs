@@ -86,7 +86,7 @@ struct Window {
     period: u128,
     /// The shortest round trip of this period and of the last one.
     shortest: [Duration; 2],
-    /// What replaces [`SHORT_QUEUE`] in a router with a short queue, and the last period in which it does.
+    /// The limit that replaces [`SHORT_QUEUE`] behind a router with a short queue, and the last period that uses it.
     shallow: Option<(Duration, u128)>,
     trip: Trip,
     /// The bytes that were sent and lost in the last round trips, while they are too few to show that loss is light.
@@ -99,7 +99,7 @@ struct Window {
     draining: Option<f64>,
 }
 
-/// What one round trip has shown. It ends when a packet that was sent during it is acknowledged.
+/// The measurements of one round trip. It ends when a packet that was sent during it is acknowledged.
 #[derive(Clone, Debug)]
 struct Trip {
     began: Instant,

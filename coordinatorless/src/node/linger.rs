@@ -14,7 +14,7 @@ const RESTARTED: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(3600);
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
 
-/// What a peer that has the end knows of the others.
+/// The signs that other peers still need this one after the run has ended.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Demand {
     /// Bytes of blobs and text that this peer has served to anybody, plus those of blobs that it has fetched.

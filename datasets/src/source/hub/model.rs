@@ -176,8 +176,8 @@ pub fn cached_file(address: &str, cache: &Path) -> Result<PathBuf, SourceError> 
     Model::listed_or_cached(address, repository, cache)?.fetch(|_| true)
 }
 
-/// Gives the file `from` the second name `to`, so that it takes no more room. Where that is impossible, as across file
-/// systems, copies it. `to` appears whole, and replaces an earlier file.
+/// Gives the file `from` the second name `to`, so that it takes no more room. Copies the file if linking fails, as
+/// across file systems. `to` appears whole, and replaces an earlier file.
 pub fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     let aside = to.with_added_extension(format!("{}.new", std::process::id()));
     let _ = fs::remove_file(&aside);
