@@ -1,6 +1,7 @@
 """Builds hosts whose lines have delay and loss. Needs root, a C++ compiler, iproute2 and util-linux.
 
-Each host is a network namespace without a name. Its only route leads to the other hosts, through `wire.cpp`.
+Each host is a network namespace without a name, and has a /dev/shm of its own. Its only route leads to the other hosts,
+through `wire.cpp`.
 """
 
 import os
@@ -26,14 +27,19 @@ class Line:
     loss_percent: float
 
 
+def build_wire(folder: Path) -> Path:
+    source = Path(__file__).with_name("wire.cpp")
+    subprocess.run([os.environ.get("CXX", "c++"), "-std=c++20", "-O1", "-o", folder / "wire", source], check=True)
+    return folder / "wire"
+
+
 class Hosts:
-    def __init__(self, lines: Sequence[Line], folder: Path, stack: ExitStack) -> None:
+    def __init__(self, lines: Sequence[Line], folder: Path, wire: Path, stack: ExitStack) -> None:
         self.folder, self.stack = folder, stack
-        source = Path(__file__).with_name("wire.cpp")
-        subprocess.run([os.environ.get("CXX", "c++"), "-std=c++20", "-O1", "-o", folder / "wire", source], check=True)
-        holders = [self.spawn(["unshare", "--net", "sh", "-c", "echo $$; exec cat"]) for _ in lines]
+        hold = "mount -t tmpfs tmpfs /dev/shm && echo $$ && exec cat"
+        holders = [self.spawn(["unshare", "--net", "--mount", "sh", "-c", hold]) for _ in lines]
         self.pids = [answer(holder, "") for holder in holders]
-        self.wire = self.spawn([str(folder / "wire"), *self.pids])
+        self.wire = self.spawn([str(wire), *self.pids])
         answer(self.wire, "".join(" ".join(map(str, astuple(line))) + "\n" for line in lines))
         for host in range(len(lines)):
             own = f"address add {self.address(host)}/24 dev line"
@@ -45,8 +51,16 @@ class Hosts:
         return f"198.51.100.{host + 1}"
 
     def inside(self, host: int) -> list[str]:
-        """Returns the words that run a command on a host."""
-        return ["nsenter", "--net", "--target", self.pids[host]]
+        """Returns the words that run a command on a host, in the hosts' folder."""
+        return ["nsenter", "--net", "--mount", "--wd", "--target", self.pids[host]]
+
+    def memory(self, host: int) -> Path:
+        """Returns a path to the host's /dev/shm."""
+        return Path(f"/proc/{self.pids[host]}/root/dev/shm")
+
+    def plug(self, host: int, is_connected: bool) -> None:
+        """Connects a host, or lets it lose all packets."""
+        subprocess.run([*self.inside(host), "ip", "link", "set", "line", "up" if is_connected else "down"], check=True)
 
     def spawn(self, command: list[str], log: IO[str] | None = None, env: Mapping[str, str] | None = None) -> Process:
         """Starts a process that ends with the hosts. Its output goes to `log`, or else to a pipe."""
@@ -85,8 +99,8 @@ def end(process: Process) -> None:
 
 
 @contextmanager
-def far_hosts(lines: Sequence[Line], folder: Path) -> Iterator[Hosts]:
-    """Builds a host for each line. Its processes work in `folder`."""
+def far_hosts(lines: Sequence[Line], folder: Path, wire: Path | None = None) -> Iterator[Hosts]:
+    """Builds a host for each line. Its processes work in `folder`. `wire` is from `build_wire`."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with ExitStack() as stack:
-        yield Hosts(lines, folder, stack)
+        yield Hosts(lines, folder, wire or build_wire(folder), stack)

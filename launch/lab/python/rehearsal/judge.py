@@ -1,0 +1,171 @@
+"""Judges a finished run by what its users see.
+
+Work is counted in steps, and a step is worth one point. A computer's work is what its own terminal shows: the steps of
+the rounds that it finished, and those that it replayed as an auditor. Entry tests are no work. The multiplier for long
+membership adds less than 0.3% in a run this short.
+"""
+
+import hashlib
+import re
+from dataclasses import dataclass
+from datetime import datetime
+from typing import NamedTuple
+
+from .computer import Computer, Failure
+from .story import CRASHES
+
+TOLERANCE = 0.02
+# A peer may finish an audit within so many seconds after its user has told it to leave.
+SIGN_OFF_SECS = 3
+PROMISE = "our work counts"
+STEP = re.compile(r"^(\S+)Z +DEBUG trained round=(\d+) step=(\d+)", re.MULTILINE)
+REPLAY = re.compile(r"^(\S+)Z +INFO peer (\w+) claimed (\d+) steps? in round (\d+)", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class Account:
+    """One member's work and pay, in points."""
+
+    name: str
+    work: float
+    # The part of the work during which the peer said that its work counts.
+    promised: float
+    # The part of the work that was in progress at a crash, and so may be unpaid.
+    excused: float
+    # The worth of the member's largest round.
+    round: float
+    paid: int
+
+    def due(self) -> float:
+        """Returns the pay that is nearest to the real one, and still fair."""
+        return min(max(self.paid, self.work - self.excused), self.work)
+
+
+def claims_to_train(health: str) -> bool:
+    """Whether a peer's health names nothing that the peer waits for."""
+    return (PROMISE in health or "trains alone" in health) and "wait" not in health
+
+
+def unix_time(stamp: str) -> float:
+    return datetime.fromisoformat(stamp + "+00:00").timestamp()
+
+
+class Trained(NamedTuple):
+    """A round that a computer has trained to its end."""
+
+    at: float
+    round: int
+    steps: int
+
+
+def finished_rounds(computer: Computer) -> list[Trained]:
+    lines = STEP.findall(computer.terminal())
+    steps = [Trained(unix_time(stamp), int(number), int(step) + 1) for stamp, number, step in lines]
+    rounds = []
+    for event in computer.logged("round_trained"):
+        own = [step for step in steps if step.round == event["round"] and step.at < event["t"]]
+        if not own:
+            raise SystemExit(f"{computer.log} lacks the steps of round {event['round']}, which the rehearsal needs")
+        rounds.append(own[-1])
+    return rounds
+
+
+def last_round(computer: Computer, before: float) -> int:
+    return next((one["round"] for one in reversed(computer.logged("round_decided")) if one["t"] < before), 0)
+
+
+def lost_in_crashes(computer: Computer, rounds: list[Trained], crashes: list[float]) -> int:
+    """Returns the steps of the rounds that were in progress when any member crashed, and then did not count."""
+    counted = {event["round"]: computer.id() in event["contributors"] for event in computer.logged("round_decided")}
+    latest = {one.round: one for one in rounds}
+    missed = [one for one in rounds if one != latest[one.round] or not counted.get(one.round)]
+    steps = 0
+    for crash in crashes:
+        # The crashed member may have voted already, so that the round after is the one that suffers.
+        if lost := next((one for one in missed if 1 <= one.round - last_round(computer, crash) <= 2), None):
+            missed.remove(lost)
+            steps += lost.steps
+    return steps
+
+
+def setting(computer: Computer, name: str) -> int:
+    return int(re.findall(rf"^{name} = (\d+)$", (computer.dir / "run.toml").read_text(), re.MULTILINE)[0])
+
+
+def audits(computer: Computer) -> tuple[float, float]:
+    """Returns the worth of all audits of a computer, and of those in progress when it went away or the run regrouped.
+
+    An auditor must hold its verdict back for half of `verdict_rounds`, so an audit is in progress for that long.
+    """
+    bounty = setting(computer, "audit_bounty_permille") / 1000
+    held_rounds = setting(computer, "verdict_rounds") // 2 + 1
+    verdicts = [event for event in computer.logged("audit") if event["auditor"] == computer.id()]
+    breaks = sorted([at for at, _ in computer.departures] + [event["t"] for event in computer.logged("regrouped")])
+    worth = in_progress = 0.0
+    for stamp, member, steps, number in REPLAY.findall(computer.terminal()):
+        worth += bounty * int(steps)
+        broken_at = next((at for at in breaks if at > unix_time(stamp) - SIGN_OFF_SECS), None)
+        if broken_at and last_round(computer, broken_at) <= int(number) + held_rounds:
+            own = [one for one in verdicts if one["round"] == int(number) and one["member"].startswith(member)]
+            in_progress += bounty * int(steps) * all(one["t"] > broken_at for one in own)
+    return worth, in_progress
+
+
+def account(computer: Computer, paid: int, crashes: list[float]) -> Account:
+    """`crashes` has the times of all members' crashes."""
+    rounds, (audited, in_progress) = finished_rounds(computer), audits(computer)
+
+    def is_promised(at: float) -> bool:
+        return PROMISE in next((text for since, text in reversed(computer.said) if since <= at), "")
+
+    return Account(
+        name=computer.name,
+        work=sum(one.steps for one in rounds) + audited,
+        promised=sum(one.steps for one in rounds if is_promised(one.at)),
+        excused=lost_in_crashes(computer, rounds, crashes) + in_progress,
+        round=max((one.steps for one in rounds), default=0),
+        paid=paid,
+    )
+
+
+def judge_pay(accounts: list[Account]) -> tuple[list[str], float]:
+    """Returns the problems, and the largest difference between a member's shares of the points and of the work."""
+    all_paid, all_due = sum(one.paid for one in accounts), sum(one.due() for one in accounts)
+    if not all_paid or not all_due:
+        return [f"the run pays {all_paid} points for {all_due:g} steps"], 1.0
+    problems, largest = [], 0.0
+    for one in accounts:
+        share, fair = one.paid / all_paid, one.due() / all_due
+        largest = max(largest, abs(share - fair))
+        if abs(share - fair) * all_due > max(TOLERANCE * one.due(), one.round) + 1e-9:
+            problems.append(f"{one.name} has {share:.1%} of the final points for {fair:.1%} of the work")
+        # Lost work is first taken from the part that the peer has not promised.
+        broken = one.due() - one.paid - (one.work - one.promised)
+        if broken > max(TOLERANCE * one.promised, one.round):
+            problems.append(f'{one.name} said "your work counts" during at least {broken:g} steps that are not paid')
+    return problems, largest
+
+
+def model_of(computer: Computer) -> str:
+    folder = computer.dir.with_suffix(".model")
+    computer.ask("export", "--dir", computer.name, folder)
+    return hashlib.sha256(b"".join(file.read_bytes() for file in sorted(folder.glob("*.safetensors")))).hexdigest()[:8]
+
+
+def differences(what: str, values: dict[str, object]) -> list[str]:
+    return [f"the peers end with different {what}: {values}"] if len(set(map(str, values.values()))) > 1 else []
+
+
+def judge(computers: list[Computer]) -> tuple[list[str], list[Account], float]:
+    """Returns the problems, the members' accounts, and the largest deviation of a share."""
+    if not (finished := [computer for computer in computers if computer.has_finished()]):
+        raise Failure("no peer has seen the end of the run")
+    payouts = {one.name: {row["id"]: row["points"] for row in one.report("payout")["members"]} for one in finished}
+    points = payouts[finished[0].name]
+    crashes = [at for computer in computers for at, act in computer.departures if act in CRASHES]
+    joined = [computer for computer in computers if computer.events]
+    accounts = [account(one, points.get(one.id(), 0), crashes) for one in joined]
+    problems, deviation = judge_pay(accounts)
+    problems += differences("payouts", {name: sorted(payout.values()) for name, payout in payouts.items()})
+    problems += differences("models", {computer.name: model_of(computer) for computer in joined})
+    return problems, accounts, deviation

@@ -1,0 +1,312 @@
+"""Performs a story with real peers, as their users would."""
+
+import re
+import time
+from collections.abc import Callable
+
+from .computer import Computer, Failure
+from .judge import claims_to_train
+from .story import CRASHES, LONG_MORNING, STEP_TOKENS, TINY, Act, Event, Story
+
+LOOK_SECS = 0.25
+# The length of a beat in which the run cannot go on.
+BEAT_SECS = 4
+# A user gives up on a start, a stop or a round after so many seconds.
+PATIENCE = 100
+# A peer may claim to train for so many seconds without doing it.
+IDLE_SECS = 60
+# After the last event, the run must end within so many seconds.
+ENDING_SECS = 600
+
+
+class Play:
+    def __init__(self, story: Story, computers: list[Computer], can_gather: bool) -> None:
+        self.story, self.computers, self.founder, self.can_gather = story, computers, computers[0], can_gather
+        self.began = time.monotonic()
+        self.diary: list[str] = []
+        self.problems: list[str] = []
+        # The records that any peer has logged.
+        self.records: set[str] = set()
+        self.round = 0
+        # When each peer last trained, or gave a reason not to.
+        self.busy_at: dict[str, float] = {}
+        self.invitation = ""
+        self.wants_pause = False
+        # When a user last proposed to go on, or voted on each amendment.
+        self.resumed_at = 0.0
+        self.voted_at: dict[tuple[str, str], float] = {}
+
+    def note(self, text: str) -> None:
+        self.diary.append(f"{time.monotonic() - self.began:4.0f} s, round {self.round:2}: {text}")
+
+    def present(self) -> list[Computer]:
+        return [computer for computer in self.computers if computer.is_on()]
+
+    def perform(self) -> None:
+        self.found()
+        beat = 0
+        for event in self.story.events:
+            for _ in range(beat, event.beat):
+                self.beat()
+            beat = event.beat
+            self.act(event)
+        self.finish()
+
+    def found(self) -> None:
+        story, founder, folder = self.story, self.founder, self.founder.hosts.folder
+        (folder / "text.txt").write_text("".join(f"{line} starlings wheel over the field\n" for line in range(3000)))
+        init = ["init", "--text", "text.txt", "--tokens", story.tokens, "--members", len(story.members)]
+        model = ["--model", "demo"]
+        if story.model == "lora":
+            (folder / "base.toml").write_text(founder.ask(*init, *model))
+            sets = [f"--set={setting}" for setting in [*TINY.split(), "held_out_permille=1"]]
+            founder.ask("train", "base.toml", "--rounds", 1, "--dir", "first", "--threads", 1, "--device", "cpu", *sets)
+            founder.ask("export", "--dir", "first", "base")
+            model = ["--model", "base", "--lora"]
+        (folder / "run.toml").write_text(founder.ask(*init, *model, *["--open"] * (story.kind == "open")))
+        words = ["new", "run.toml", "--steward", "self", *["--private"] * (story.kind == "private")]
+        words += [f"--wait-for={story.gathered}"] * self.can_gather
+        self.note(f"{founder.name} founds a run of {story.tokens // STEP_TOKENS} steps")
+        drawn = [f"--set={setting}" for setting in story.drawn]
+        self.start_first(founder, words + [f"--set={setting}" for setting in story.settings], drawn)
+        if any(member.has_pass for member in story.members):
+            self.invitation = ticket_in(founder.ask("invite", "--seats", len(story.members), "--dir", founder.name))
+
+    def start_first(self, computer: Computer, words: list[str], settings: list[str]) -> None:
+        """Starts a new peer. If the program refuses, leaves out the drawn option that it names, or a drawn setting."""
+        drawn = settings + computer.member.options
+        while True:
+            computer.start(*words, *computer.first_options(), *drawn)
+            self.until(f"{computer.name} starts", lambda: computer.events or computer.exit_code() is not None, computer)
+            refusal = computer.terminal().rpartition("murmur: ")[2] if computer.exit_code() == 2 else ""
+            named = [word for word in drawn if word.removeprefix("--set=").split("=")[0].split(".")[-1] in refusal]
+            named += [word for word in reversed(settings) if word in drawn and refusal]
+            if not named:
+                break
+            self.note(f"{computer.name} leaves out {named[0]}: {refusal.strip()[:100]}")
+            drawn.remove(named[0])
+        self.look()
+        self.note(f"{computer.name} runs with {computer.member.steps} steps a round {' '.join(drawn)}")
+
+    def act(self, event: Event) -> None:
+        computer = self.computers[event.member]
+        if event.act == Act.JOIN:
+            self.join(computer)
+        elif event.act == Act.RETURN:
+            self.bring_back(computer)
+        elif event.act == Act.RETIRE:
+            advice = computer.status.get("outlook", {}).get("standing", {}).get("founder") or ""
+            self.note(f"{computer.name} {event.act.value}: {advice}")
+            if "should stay" not in advice:
+                self.send_away(computer, Act.CTRL_C)
+        elif event.act == Act.AMEND:
+            self.propose(self.story.amendment)
+        elif event.act == Act.PAUSE:
+            self.wants_pause = True
+            self.propose("paused=true")
+        elif event.act == Act.RESUME:
+            self.wants_pause = False
+        else:
+            self.send_away(computer, event.act)
+
+    def join(self, computer: Computer) -> None:
+        member = computer.member
+        if self.progress() >= 1:
+            return self.note(f"{computer.name} does not join, because training is complete")
+        ticket = self.invitation
+        if not member.has_pass:
+            ticket = ticket_in(self.founder.ask("ticket", "--dir", self.founder.name))
+        self.note(f"{computer.name} joins" + " with a pass" * member.has_pass + " to serve" * member.is_server)
+        self.start_first(computer, ["join", ticket], [])
+
+    def send_away(self, computer: Computer, act: Act) -> None:
+        if not computer.is_on():
+            return
+        self.note(f"{computer.name} {act.value}, with {max(self.votes([computer])):.0%} of the votes")
+        computer.go_away(act)
+        if act == Act.REST:
+            self.until(f"{computer.name} goes to rest", lambda: computer.is_resting() or computer.has_finished())
+        elif act == Act.CTRL_C:
+            self.until(f"{computer.name} stops at Ctrl-C", lambda: computer.exit_code() is not None)
+            if computer.exit_code() != 0:
+                raise Failure(f"{computer.name} exits with {computer.exit_code()} at Ctrl-C: {computer.last_words()}")
+
+    def bring_back(self, computer: Computer) -> None:
+        if computer.absence is None or computer.has_finished():
+            return
+        self.note(f"{computer.name} comes back")
+        self.restart(computer)
+
+    def restart(self, computer: Computer) -> None:
+        # A laptop that wakes goes on with the same start.
+        starts = len(computer.logged("started")) + (computer.absence != Act.SLEEP)
+        computer.come_back()
+        self.until(
+            f"{computer.name} starts again", lambda: len(computer.logged("started")) >= starts or not computer.is_on()
+        )
+
+    def propose(self, setting: str) -> None:
+        """Lets the first member that may do so propose a change."""
+        refusal = "nobody is there"
+        for computer in self.present():
+            done = computer.run("propose", "--set", setting, "--reason", "rehearsal", "--yes", "--dir", computer.name)
+            if done.returncode == 0:
+                return self.note(f"{computer.name} proposes {setting}")
+            refusal = done.stderr.strip().rpartition("\n")[2][:150]
+        self.note(f"nobody can propose {setting}: {refusal}")
+
+    def steer(self) -> None:
+        """Votes for the amendments that a peer does not follow by itself, and ends a pause that is over."""
+        now = time.monotonic()
+        views = [(computer, computer.status.get("amendments", {})) for computer in self.present()]
+        for computer, amendments in views:
+            voted = {event["id"] for event in computer.logged("amendment_voted")}
+            for one in {one["id"] for one in amendments.get("open", [])} - voted:
+                if now - self.voted_at.setdefault((computer.name, one), now) > 2 * BEAT_SECS:
+                    self.voted_at[computer.name, one] = now
+                    computer.run("vote", one, "yes", "--dir", computer.name)
+        is_stuck = views and all(amendments.get("paused") and not amendments["open"] for _, amendments in views)
+        if is_stuck and not self.wants_pause and now - self.resumed_at > 3 * BEAT_SECS:
+            self.resumed_at = now
+            self.propose("paused=false")
+
+    def look(self, starting: Computer | None = None) -> None:
+        """Reads all peers' news. Fails if a peer other than `starting` has exited before the run's end."""
+        time.sleep(LOOK_SECS)
+        now = time.monotonic()
+        for computer in self.computers:
+            code, news = computer.exit_code(), computer.look()
+            for event in news:
+                if event["ev"] == "round_decided" and event["record"] not in self.records:
+                    self.records.add(event["record"])
+                    self.round = event["round"]
+                elif event["ev"] == "regrouped":
+                    self.note(
+                        f"{computer.name} follows branch {event['branch']}, which {len(event['survivors'])} began"
+                    )
+            is_off = computer.absence in (Act.CTRL_C, Act.POWER_CUT) or computer is starting
+            if code is not None and not is_off and not computer.has_finished():
+                raise Failure(f"{computer.name} exits with {code}: {computer.last_words()}")
+            has_trained = any(event["ev"] == "round_trained" for event in news)
+            if has_trained or not computer.is_on() or not claims_to_train(computer.health()):
+                self.busy_at[computer.name] = now
+            elif now - self.busy_at.setdefault(computer.name, now) > IDLE_SECS:
+                self.busy_at[computer.name] = now
+                self.problems.append(
+                    f'{computer.name} has not trained for {IDLE_SECS} s, and says "{computer.health()}"'
+                )
+        self.steer()
+
+    def until(self, what: str, holds: Callable[[], object], starting: Computer | None = None) -> None:
+        if not self.wait(PATIENCE, holds, starting):
+            raise Failure(f"not within {PATIENCE} s: {what}")
+
+    def wait(self, secs: float, holds: Callable[[], object], starting: Computer | None = None) -> bool:
+        deadline = time.monotonic() + secs
+        while not holds():
+            if time.monotonic() > deadline:
+                return False
+            self.look(starting)
+        return True
+
+    def votes(self, computers: list[Computer]) -> list[float]:
+        """Returns the share of the votes that each present peer shows for these members."""
+        ids = {computer.id() for computer in computers if computer.events}
+        views = [computer.status.get("members", []) for computer in self.present()]
+        return [sum(one["weight"] for one in view if one["id"] in ids) for view in views] or [0]
+
+    def has_quorum(self) -> bool:
+        return min(self.votes(self.present())) > 0.67
+
+    def progress(self) -> float:
+        tokens = [computer.status.get("outlook", {}).get("model_tokens", 0) for computer in self.computers]
+        return float(max(tokens) / self.story.tokens)
+
+    def must_train(self) -> bool:
+        """Whether a user can expect the next round, because the members with the votes are there."""
+        is_paused = any(computer.status.get("amendments", {}).get("paused") for computer in self.present())
+        return self.has_quorum() and not is_paused and self.progress() < 1
+
+    def beat(self) -> None:
+        records, end = len(self.records), time.monotonic() + BEAT_SECS
+        self.until(
+            "the next round, although the voters are there",
+            lambda: len(self.records) > records or time.monotonic() > end and not self.must_train(),
+        )
+
+    def finish(self) -> None:
+        """Lets the run end, and then brings back the members that have missed the end."""
+        if self.story.last_exit:
+            self.leave_before_the_end(self.computers[self.story.last_exit[0]], self.story.last_exit[1])
+        self.await_the_end()
+        for computer in self.computers:
+            if computer.absence and not computer.has_finished():
+                self.return_after_the_end(computer)
+        for server in self.present():
+            self.stop_serving(server)
+
+    def stop_serving(self, server: Computer) -> None:
+        roots = {one.status["model_root"] for one in self.computers if one.has_finished()}
+        self.wait(PATIENCE, lambda: server.status.get("model_root") in roots)
+        self.send_away(server, Act.CTRL_C)
+
+    def leave_before_the_end(self, computer: Computer, act: Act) -> None:
+        last_rounds = 3 * STEP_TOKENS * sum(member.steps for member in self.story.members) / self.story.tokens
+        self.until_moving(lambda: self.progress() >= 1 - last_rounds)
+        is_needed = act in CRASHES and max(self.votes([computer])) > 0.33
+        self.send_away(computer, act)
+        # Without so many votes, the others cannot make points final.
+        if is_needed:
+            for _ in range(4):
+                self.beat()
+            self.bring_back(computer)
+
+    def await_the_end(self) -> None:
+        self.until_moving(lambda: all(computer.member.is_server for computer in self.present()))
+        self.note("the peers have ended")
+
+    def until_moving(self, holds: Callable[[], object]) -> None:
+        """Waits for as long as the run goes on. If it lacks the votes of absent members, they come back."""
+        deadline = time.monotonic() + ENDING_SECS
+        before: list[object] = []
+
+        def rounds() -> list[object]:
+            return [computer.status.get("round") for computer in self.present()]
+
+        def has_moved() -> object:
+            return holds() or rounds() != before
+
+        while not holds():
+            before = rounds()
+            absent = [computer for computer in self.computers if computer.absence and not computer.has_finished()]
+            if time.monotonic() > deadline:
+                raise Failure(f"the run has not ended {ENDING_SECS} s after the last event")
+            if self.wait(LONG_MORNING * BEAT_SECS, has_moved):
+                continue
+            if absent and not self.has_quorum():
+                self.bring_back(absent[0])
+            else:
+                self.until("the run goes on, or its peers end", has_moved)
+
+    def return_after_the_end(self, computer: Computer) -> None:
+        """A member that has signed off first finds nobody. Then another one starts its peer again, as the book advises.
+
+        After a crash, a voter cannot know that the others have ended, so one of them is there from the beginning.
+        """
+        if computer.absence not in CRASHES:
+            self.bring_back(computer)
+            self.wait(LONG_MORNING * BEAT_SECS, lambda: not computer.is_on())
+        helper = next((one for one in self.computers if one.has_finished()), None)
+        if helper and not computer.has_finished():
+            self.note(f"{helper.name} starts its peer again, for {computer.name}")
+            self.restart(helper)
+        self.bring_back(computer)
+        self.until(f"{computer.name} learns of the end, and stops", computer.has_finished)
+        if helper:
+            self.send_away(helper, Act.CTRL_C)
+
+
+def ticket_in(text: str) -> str:
+    if not (found := re.search(r"murmur\d\w{40,}", text)):
+        raise Failure(f"no ticket in {text!r}")
+    return found[0]

@@ -1,0 +1,227 @@
+"""Draws a run from a seed: its kind, its members, and what happens to them.
+
+A story's time is counted in beats. A beat is a round, or a few seconds while the run cannot go on.
+"""
+
+from dataclasses import dataclass
+from enum import Enum
+from random import Random
+
+from far_hosts import Line
+
+from . import tables
+
+NAMES = ["ada", "ben", "cleo", "dev", "eva"]
+STEP_TOKENS = 32
+# `murmur init` takes no shorter run.
+LEAST_TOKENS = 1000
+MOST_STEPS = 3
+# The seconds of a step, by the steps that a computer finishes in a round. Each round then takes about three seconds;
+# shorter ones would drop the audits of absent members.
+STEP_SECS = {3: 0.85, 2: 1.35, 1: 2.7}
+# Early risers need so many beats to give up on the others, and to train some rounds.
+LONG_MORNING = 11
+
+COMMON = f"""training.seq_len={STEP_TOKENS} training.batch_sequences=1 training.micro_batch=1 held_out_permille=1
+    training.max_inner_steps={MOST_STEPS} training.scale.member_batches={MOST_STEPS}
+    membership.round_batches={MOST_STEPS} membership.regroup_secs=3 timing.train_secs=2 timing.collect_secs=8
+    steward_wait_secs=0 rewards.flops_per_token={10**9 // STEP_TOKENS}"""
+TINY = "model.dim=32 model.layers=1 model.heads=2 model.kv_heads=2 model.ffn=64"
+MODELS = {
+    "tiny": TINY,
+    "lora": "training.lora.rank=4",
+    "slices": f"{TINY} training.scale.slices_from=1 training.scale.slices=4",
+    # Just above 0.5M parameters, where audits take samples of the accumulators.
+    "sampled": "model.dim=128 model.layers=1 model.ffn=1120 training.optimizer.kind=adamw training.compression.k=16",
+}
+# These settings would turn the samples off, and multiply the traffic.
+NOT_SAMPLED = ("training.algorithm", "training.compression.")
+
+
+class Act(Enum):
+    JOIN = "joins"
+    REST = "rests"
+    CTRL_C = "presses Ctrl-C"
+    POWER_CUT = "loses power"
+    SLEEP = "closes the laptop"
+    RETURN = "comes back"
+    RETIRE = "leaves, if the status allows it"
+    PAUSE = "proposes a pause"
+    RESUME = "proposes to go on"
+    AMEND = "proposes an amendment"
+
+
+# The ways to go away without signing off.
+CRASHES = (Act.POWER_CUT, Act.SLEEP)
+
+
+@dataclass(frozen=True)
+class Event:
+    beat: int
+    act: Act
+    member: int
+
+
+@dataclass(frozen=True)
+class Member:
+    name: str
+    steps: int
+    line: Line
+    options: list[str]
+    has_pass: bool
+    is_server: bool
+
+
+@dataclass(frozen=True)
+class Story:
+    seed: int
+    kind: str
+    model: str
+    members: list[Member]
+    # The number of members for which the founder waits.
+    gathered: int
+    # The settings that the story needs, and those from the product's table.
+    settings: list[str]
+    drawn: list[str]
+    amendment: str
+    events: list[Event]
+    # This member goes away in this manner shortly before the end, and misses it.
+    last_exit: tuple[int, Act] | None
+    tokens: int
+
+    def title(self) -> str:
+        return f"{self.kind}, {self.model}, {len(self.members)} members"
+
+
+def pick(seed: str, table: tables.Table, chance: float) -> list[str]:
+    """Gives each entry dice of its own, so that a new entry does not change what a seed draws of the others."""
+    dice = {name: Random(f"{seed} {name}") for name in table}
+    return [dice[name].choice(values) for name, values in table.items() if dice[name].random() < chance]
+
+
+def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
+    """`new` and `join` are the options of these commands."""
+    dice = Random(seed)
+    kind = dice.choice(["friends", "friends", "private", "open", "open"])
+    model = dice.choice(["tiny", "lora", "slices", "sampled", *["sampled"] * (kind == "open")])
+    workers = dice.choice([3, 3, 4] if kind == "open" else [2, 3, 3, 4])
+
+    def member(dice: Random, number: int, is_server: bool) -> Member:
+        mbit = dice.choice([20, 100]), dice.choice([5, 20])
+        line = Line(*mbit, queue_ms=100, delay_ms=dice.choice([5, 15, 40]), loss_percent=dice.choice([0, 0.1, 0.5]))
+        own = pick(f"{seed} {NAMES[number]}", tables.drawable(join if number else new, tables.FIXED_OPTIONS), 0.25)
+        if not is_server and dice.random() < 0.3:
+            own = [word for word in own if not word.startswith("--spare-disk")] + ["--spare-disk=true"]
+        has_pass = kind == "private" or kind == "open" and number == 1 and dice.random() < 0.5
+        return Member(NAMES[number], dice.choice([3, 3, 2, 1]), line, own, has_pass, is_server)
+
+    members = [member(dice, number, number == workers) for number in range(workers + (dice.random() < 0.15))]
+    plot = Plot(dice, members, kind == "open")
+    late = Random(f"{seed} latecomer")
+    if len(members) < 4 and late.random() < (0.6 if kind == "open" else 0.15):
+        plot.latecomer(len(members), late.randint(0, 6))
+        members = [*members, member(late, len(members), False)]
+    trusted = [number for number in plot.punctual if kind != "open" or number == 0 or members[number].has_pass]
+    table, amendable = tables.settings(tables.SETTINGS_PAGE.read_text())
+    table = tables.drawable(table, tables.FIXED_SETTINGS)
+    table = {key: values for key, values in table.items() if model != "sampled" or not key.startswith(NOT_SAMPLED)}
+    settings = [
+        f"verification.audit_permille={dice.choice([100, 100, 300])}",
+        f"membership.regroup_minority_factor={dice.choice([2, 3])}",
+        f"membership.finality_rounds={dice.choice([8, 16])}",
+    ]
+    amended = min(amendable & table.keys(), key=lambda key: Random(f"{seed} amend {key}").random())
+    leaver = dice.randrange(workers), dice.choice([Act.REST, Act.REST, Act.CTRL_C, Act.POWER_CUT, Act.SLEEP])
+    return Story(
+        seed=seed,
+        kind=kind,
+        model=model,
+        members=members,
+        gathered=len(trusted) if dice.random() < 0.6 else 1,
+        settings=COMMON.split() + MODELS[model].split() + settings,
+        drawn=pick(str(seed), table, 0.06),
+        amendment=Random(seed).choice(table[amended]),
+        events=sorted(plot.events, key=lambda event: event.beat),
+        last_exit=leaver if dice.random() < 0.3 and not plot.has_retired else None,
+        tokens=max(plot.tokens(), LEAST_TOKENS),
+    )
+
+
+class Plot:
+    """The events of a story. Those of different members may overlap."""
+
+    def __init__(self, dice: Random, members: list[Member], is_open: bool) -> None:
+        self.dice, self.members = dice, members
+        self.workers = [number for number, member in enumerate(members) if not member.is_server]
+        self.strangers = [number for number in self.workers[1:] if is_open and not members[number].has_pass]
+        self.events: list[Event] = []
+        # The beats in which each member is away, and those in which the run makes no tokens.
+        self.away: list[set[int]] = [set() for _ in members]
+        self.idle: set[int] = set()
+        self.has_retired = False
+
+        arrivals = [0] + [dice.randint(2, 8) if dice.random() < 0.3 else 0 for _ in members[1:]]
+        self.punctual = [number for number in self.workers if arrivals[number] == 0]
+        for number, beat in list(enumerate(arrivals))[1:]:
+            self.events.append(Event(beat, Act.JOIN, number))
+            # A stranger also waits for its entry test.
+            self.away[number] |= set(range(max(beat + 1, 8 * (number in self.strangers))))
+        self.first = max(5 + 6 * is_open, max(arrivals) + 1)
+        self.last = self.first + dice.randint(3, 10)
+        if dice.random() < 0.35:
+            self.evening()
+        for _ in range(dice.randint(1, 4)):
+            dice.choice([self.absence] * 5 + [self.pause, self.amendment])()
+        if dice.random() < 0.2:
+            self.retirement()
+
+    def end(self) -> int:
+        return max(self.last, *(event.beat for event in self.events))
+
+    def leave(self, member: int, act: Act, beat: int, back: int) -> None:
+        beats = set(range(beat, back + 1))
+        if not beats & self.away[member]:
+            self.away[member] |= beats
+            self.events += [Event(beat, act, member), Event(back, Act.RETURN, member)]
+
+    def absence(self) -> None:
+        act = self.dice.choice([Act.REST, Act.CTRL_C, Act.POWER_CUT, Act.POWER_CUT, Act.SLEEP])
+        beat, length = self.dice.randint(self.first, self.last), self.dice.choice([1, 3, 6, 11])
+        self.leave(self.dice.choice(self.workers + self.strangers), act, beat, beat + length)
+
+    def evening(self) -> None:
+        """All members go to rest, one after the other. Usually the last of them also sleeps longest."""
+        order = self.dice.sample(self.workers, len(self.workers))
+        beat = self.dice.randint(self.first, self.last)
+        night = beat + len(order)
+        late = order[-1] if self.dice.random() < 0.7 else order[0]
+        for place, member in enumerate(order):
+            act = self.dice.choice([Act.REST, Act.REST, Act.CTRL_C])
+            self.leave(member, act, beat + place, night + LONG_MORNING * (member == late))
+        self.idle |= set(range(night, night + LONG_MORNING))
+        self.last = max(self.last, night + LONG_MORNING)
+
+    def pause(self) -> None:
+        beat = self.dice.randint(self.first, self.last)
+        beats = range(beat, beat + self.dice.randint(3, 6))
+        self.idle |= set(beats[2:])
+        self.events += [Event(beat, Act.PAUSE, 0), Event(beats.stop, Act.RESUME, 0)]
+
+    def amendment(self) -> None:
+        self.events.append(Event(self.dice.randint(self.first, self.last), Act.AMEND, 0))
+
+    def retirement(self) -> None:
+        beat = self.end() + 1
+        self.has_retired = True
+        self.away[0] |= set(range(beat, beat + 100))
+        self.events.append(Event(beat, Act.RETIRE, 0))
+
+    def latecomer(self, member: int, beats_early: int) -> None:
+        """A further member joins shortly before the last event, while the founder is there to give it a ticket."""
+        beat = next(beat for beat in range(self.end() - beats_early, -99, -1) if beat not in self.away[0])
+        self.events.append(Event(max(beat, 0), Act.JOIN, member))
+
+    def tokens(self) -> int:
+        """Returns a length with which the run ends some rounds after the last event."""
+        beats = set(range(self.end() + 5)) - self.idle
+        return STEP_TOKENS * sum(self.members[one].steps * len(beats - self.away[one]) for one in self.workers)
