@@ -25,7 +25,7 @@ pub mod settings;
 pub(crate) mod steering;
 pub(crate) mod waiting;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
@@ -44,13 +44,14 @@ use observer::peer_dir::{OwnSettings, PeerDir};
 use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
+use self::compute::accumulators::all_accumulators;
 use self::compute::auditor::Backlog;
 use self::compute::contributions::Contributions;
 #[doc(hidden)]
 pub use self::compute::lottery;
 pub use self::compute::speed_test;
 use self::compute::threads::{Channels, Threads};
-use self::compute::{accumulators, slices, training};
+use self::compute::{slices, training};
 use self::context::RunContext;
 use self::data::text::Sources;
 pub use self::data::{mirrors, text};
@@ -137,9 +138,10 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let is_server = local.is_server();
     let in_memory = InMemory::restore(&dir, &keys)?;
     capacity::must_fit(&config, context.graph(), text, &dir, &local)?;
-    if local.spare_disk == Some(true) && !is_server {
-        in_memory.begin(&context, &local)?;
-    }
+    let accumulators = match local.spare_disk == Some(true) && !is_server {
+        true => in_memory.begin(&context, &local)?,
+        false => dir.accumulators(),
+    };
     let sources = Sources {
         mirrors: local.mirrors.clone(),
         peers: None,
@@ -186,7 +188,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     };
     let (computing, trainer_commands) = Threads::start(
         &context,
-        &dir,
+        (&dir, &accumulators),
         keys.id(),
         &local,
         options.last_round,
@@ -240,7 +242,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     };
     let entrant = lottery::Entrant::new(keys.id(), own_devices, threads(local.threads)?);
     let mut node = Node {
-        config: node_config(&context, &dir, &keys, local, options.last_round),
+        config: node_config(&context, (&dir, &accumulators), &keys, local, options.last_round),
         store,
         net,
         events,
@@ -285,8 +287,10 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     refusal.abort();
     let join = || {
         // The accumulators matter more than the saved model, if a service manager does not wait for both.
+        let _reported_by_drop = in_memory.save();
+        let computed = computing.join();
         drop(in_memory);
-        computing.join()
+        computed
     };
     let computed = tokio::task::spawn_blocking(join).await?;
     // The reporter has stayed, because the threads may have finished an evaluation meanwhile.
@@ -345,7 +349,7 @@ fn must_know_protocol(chain: &ChainState, first: &RunConfig) -> Result<()> {
 
 fn node_config(
     context: &RunContext,
-    dir: &PeerDir,
+    (dir, accumulators): (&PeerDir, &Path),
     keys: &Keys,
     local: OwnSettings,
     last_round: Option<u64>,
@@ -358,7 +362,7 @@ fn node_config(
         opens_leaves: context.opens_leaves(),
         shared_files: shared_files(dir, context),
         snapshots: dir.snapshots(),
-        accumulators: accumulators::all_accumulators(&dir.accumulators()),
+        accumulators: all_accumulators(accumulators),
         last_round: last_round.map(Round),
         // The node need not watch the disk: the reporter warns once when `--max-disk` is exceeded.
         disk_budget: None,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::storage::hash_in_name;
 use crate::chain::ChainState;
 use crate::chain::branches::branch_base;
 use crate::chain::verify::{RECORDS_AT_ONCE, verify_many};
@@ -37,7 +38,8 @@ pub(in crate::node) async fn restore_files(net: Net, store: Arc<Store>, files: V
     let moved = has_moved(&net, &store);
     let mut all = true;
     for (name, file) in files {
-        if !moved && net.has(name).await {
+        // An accumulator, whose name is its hash, can move to another folder between two starts.
+        if !moved && hash_in_name(&file).is_none() && net.has(name).await {
             continue;
         }
         // The blob store computes the hash again. So a damaged file gets another hash, and nobody asks for it.

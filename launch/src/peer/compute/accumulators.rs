@@ -7,6 +7,7 @@
 //! delete those of another. So a peer that changes to another branch can still be audited on the branch that it left.
 
 use std::fs;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -67,7 +68,9 @@ impl Accumulators {
     pub(in crate::peer) fn save(&self, branch: Branch, parts: &[&[f32]]) -> Result<(Hash, PathBuf)> {
         let parts: Vec<&[u8]> = parts.iter().map(|part| accumulator_as_bytes(part)).collect();
         let folder = self.folder.join(branch.to_string());
-        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        // The system may empty a folder in memory at any time, and other users can look into that place.
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+        created.with_context(|| format!("cannot create {}", folder.display()))?;
         // The threads hash while the disk writes, so the file gets its name last.
         let unnamed = folder.join("unnamed");
         let mut root = Hash::default();

@@ -1,6 +1,7 @@
 //! The threads that compute: [`model`] owns the model that all peers share, [`training`] trains, [`auditor`] audits and
 //! evaluates.
 
+use std::path::Path;
 use std::sync::{Arc, mpsc as std_mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -87,7 +88,7 @@ impl Threads {
     /// There is no such device, the model does not fit on it, or a thread cannot be started.
     pub fn start(
         context: &Arc<RunContext>,
-        dir: &PeerDir,
+        (dir, accumulators): (&PeerDir, &Path),
         me: PeerId,
         local: &OwnSettings,
         last_round: Option<u64>,
@@ -158,7 +159,7 @@ impl Threads {
         };
         let training = training::Setup {
             context: context.clone(),
-            dir: dir.clone(),
+            accumulators: accumulators.to_owned(),
             me,
             model: trained,
             device,

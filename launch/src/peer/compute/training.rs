@@ -10,6 +10,7 @@
 //! step, since its deadline counts from the request.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -24,7 +25,6 @@ use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, DataRange, Hash, PeerId, Round, Trace};
 use observer::events::{Doing, RoundTrained, Stage, now};
 use observer::output::{Progress, describe};
-use observer::peer_dir::PeerDir;
 use tch::{Device, TchError};
 use trainer::codec::Codec;
 use trainer::collective::CollectiveError;
@@ -53,8 +53,8 @@ const MOST_FAILURES: u32 = 5;
 pub struct Setup {
     /// The run's settings and data.
     pub context: Arc<RunContext>,
-    /// This peer's directory.
-    pub dir: PeerDir,
+    /// The folder of this peer's accumulators.
+    pub accumulators: PathBuf,
     /// This peer's id.
     pub me: PeerId,
     /// The model on each device. The devices share every batch.
@@ -161,7 +161,7 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     let context = &setup.context;
     let mut trainer = Trainer {
         accumulators: Accumulators::open(
-            setup.dir.accumulators(),
+            setup.accumulators.clone(),
             context.local_state_len(),
             kept_accumulators(&context.config),
             setup.threads,

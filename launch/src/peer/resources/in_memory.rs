@@ -1,11 +1,11 @@
 //! `--spare-disk`: keeps a peer's accumulators in memory while it runs.
 //!
-//! The folder `accumulator` becomes a link into `/dev/shm`, so all readers find the files as usual, and the files outlast a
-//! killed process. They go back to the disk when the peer stops.
+//! They lie in a folder of `/dev/shm`, where they outlast a killed process, and go back to the disk when the peer stops. A
+//! file is named by its hash and appears whole, so a move that a kill has interrupted can simply be repeated.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -21,10 +21,23 @@ use crate::peer::context::RunContext;
 
 const MEMORY: &str = "/dev/shm";
 
-/// Moves the accumulators back to the disk when it is dropped.
+/// The two folders of a peer's accumulators. Moves the accumulators to the disk when it is dropped.
 pub struct InMemory {
-    link: PathBuf,
-    folder: PathBuf,
+    disk: PathBuf,
+    memory: PathBuf,
+}
+
+/// Returns the folder in memory of the peer with these keys. A copy of its directory gets another one.
+pub fn folder_of(dir: &PeerDir, keys: &Keys) -> io::Result<PathBuf> {
+    let name = Hash::of(&[&keys.secret()[..], &dir.path().metadata()?.ino().to_le_bytes()].concat());
+    Ok(Path::new(MEMORY).join(format!("murmur-{name}")))
+}
+
+/// Returns the target of `path` if it is the link into memory that a killed peer of release 0.2 leaves in place of its
+/// folder. Other links are the user's.
+pub(super) fn released_link(path: &Path) -> Option<PathBuf> {
+    let target = fs::read_link(path).ok();
+    target.filter(|target| target.to_string_lossy().starts_with(&format!("{MEMORY}/murmur-")))
 }
 
 impl InMemory {
@@ -33,24 +46,22 @@ impl InMemory {
     /// # Errors
     /// The disk fails.
     pub fn restore(dir: &PeerDir, keys: &Keys) -> Result<Self> {
-        // A copy of the directory gets a folder of its own.
-        let name = Hash::of(&[&keys.secret()[..], &dir.path().metadata()?.ino().to_le_bytes()].concat());
         let this = Self {
-            link: dir.accumulators(),
-            folder: Path::new(MEMORY).join(format!("murmur-{name}")),
+            disk: dir.accumulators(),
+            memory: folder_of(dir, keys)?,
         };
-        this.to_disk()
-            .with_context(|| format!("cannot restore {}", this.link.display()))?;
+        let restored = this.replace_released_link().and_then(|()| this.move_to_disk());
+        restored.with_context(|| format!("cannot restore {}", this.disk.display()))?;
         Ok(this)
     }
 
-    /// Moves the accumulators into memory.
+    /// Moves the accumulators into memory, and returns their folder.
     ///
     /// # Errors
     /// The memory has no room for them beside training (exit code 2), or the disk fails.
-    pub fn begin(&self, context: &RunContext, local: &OwnSettings) -> Result<()> {
+    pub fn begin(&self, context: &RunContext, local: &OwnSettings) -> Result<PathBuf> {
         let files = most_accumulators(&context.config)?;
-        let needed = (4 * context.local_state_len() as u64 * files).max(bytes_in(&self.link));
+        let needed = (4 * context.local_state_len() as u64 * files).max(bytes_in(&self.disk));
         let devices = devices(local.device.as_deref())?;
         let training = memory_for(&context.config, context.graph(), &devices, local.stream_blocks)?;
         let beside = memory::free().map_or(u64::MAX, |free| free.bytes.saturating_sub(training));
@@ -62,83 +73,98 @@ impl InMemory {
                 Bytes(free)
             )));
         }
-        self.to_memory()
+        self.move_to_memory()
             .with_context(|| format!("--spare-disk: cannot use {MEMORY}"))?;
         Progress::new(false).line(&format!(
             "This peer keeps up to {} of unsent work in memory (--spare-disk). A power cut loses it. If one of the last two rounds is audited then, that costs the pay of {} rounds.",
             Bytes(needed),
             context.config.verification.unopened_costs()
         ));
+        Ok(self.memory.clone())
+    }
+
+    /// Copies the accumulators to the disk. Threads can still use those in memory.
+    pub fn save(&self) -> io::Result<()> {
+        copy_own(&self.memory, &self.disk)
+    }
+
+    fn move_to_memory(&self) -> io::Result<()> {
+        DirBuilder::new().mode(0o700).create(&self.memory)?;
+        copy_own(&self.disk, &self.memory)?;
+        // The folder itself stays, because it may be the user's link to another disk.
+        for branch in entries(&self.disk) {
+            let _ = fs::remove_dir_all(branch);
+        }
         Ok(())
     }
 
-    fn to_memory(&self) -> io::Result<()> {
-        let _absent = fs::remove_dir_all(&self.folder);
-        DirBuilder::new().mode(0o700).create(&self.folder)?;
-        fs::create_dir_all(&self.link)?;
-        copy(&self.link, &self.folder)?;
-        let _absent = fs::remove_dir_all(self.aside());
-        fs::rename(&self.link, self.aside())?;
-        symlink(&self.folder, &self.link)?;
-        fs::remove_dir_all(self.aside())
+    fn move_to_disk(&self) -> io::Result<()> {
+        self.save()?;
+        let _absent = fs::remove_dir_all(&self.memory);
+        Ok(())
     }
 
-    /// The folder that has all accumulators in the moment when the link replaces the folder, or the folder the link.
-    fn aside(&self) -> PathBuf {
-        self.link.with_extension("new")
-    }
-
-    /// Leaves a link alone that is not one of Murmur's. The user may have linked the folder to another disk.
-    fn to_disk(&self) -> io::Result<()> {
-        let aside = self.aside();
-        if self.link.symlink_metadata().is_err() && aside.exists() {
-            let _absent = fs::remove_dir_all(&self.folder);
-            return fs::rename(aside, &self.link);
+    /// Release 0.2 has the accumulators behind a link, or in `accumulator.new` while it makes or removes that link.
+    fn replace_released_link(&self) -> io::Result<()> {
+        // In a copy of a directory, the link leads to the files of the original, which stay.
+        if let Some(target) = released_link(&self.disk) {
+            fs::remove_file(&self.disk)?;
+            copy_own(&target, &self.disk)?;
         }
-        let is_own = |target: PathBuf| target.to_string_lossy().starts_with(&format!("{MEMORY}/murmur-"));
-        if !fs::read_link(&self.link).is_ok_and(is_own) {
-            return Ok(());
-        }
-        let _absent = fs::remove_dir_all(&aside);
-        fs::create_dir(&aside)?;
-        // After a reboot, the folder is gone, or another user has made it.
-        if self
-            .link
-            .metadata()
-            .is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw())
-        {
-            copy(&self.link, &aside)?;
-        }
-        fs::remove_file(&self.link)?;
-        fs::rename(aside, &self.link)?;
-        let _absent = fs::remove_dir_all(&self.folder);
+        let aside = self.disk.with_extension("new");
+        copy_own(&aside, &self.disk)?;
+        let _absent = fs::remove_dir_all(aside);
         Ok(())
     }
 }
 
 impl Drop for InMemory {
     fn drop(&mut self) {
-        if let Err(error) = self.to_disk() {
+        if let Err(error) = self.move_to_disk() {
             tracing::warn!(
                 "this peer's unsent work stays in {} until its next start: {error}",
-                self.folder.display()
+                self.memory.display()
             );
         }
     }
 }
 
-/// Copies the content of a folder with its times, which give the order of the accumulators.
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let copy_entry = |entry: fs::DirEntry| {
-        let (found, target) = (entry.metadata()?, to.join(entry.file_name()));
-        match found.is_dir() {
-            true => fs::create_dir(&target).and_then(|()| copy(&entry.path(), &target))?,
-            false => drop(fs::copy(entry.path(), &target)?),
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let all = fs::read_dir(folder).into_iter().flatten().flatten();
+    all.map(|entry| entry.path())
+}
+
+/// Copies the accumulators in `from`, unless another user has made that folder in memory, as anybody can after a reboot.
+fn copy_own(from: &Path, to: &Path) -> io::Result<()> {
+    let is_own = |found: fs::Metadata| !from.starts_with(MEMORY) || found.uid() == rustix::process::geteuid().as_raw();
+    match from.symlink_metadata().is_ok_and(is_own) {
+        true => copy_missing(from, to),
+        false => Ok(()),
+    }
+}
+
+/// Copies the files of a folder that `to` lacks. Keeps their times, which give the order of the accumulators.
+fn copy_missing(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    let copy_entry = |path: PathBuf| {
+        let (found, name) = (path.metadata()?, path.file_name().unwrap_or_default());
+        let (target, unnamed) = (to.join(name), to.join("unnamed"));
+        let finish = |file: &Path| {
+            let file = File::open(file)?;
+            file.set_modified(found.modified()?).and_then(|()| file.sync_all())
+        };
+        if found.is_dir() {
+            return copy_missing(&path, &target).and_then(|()| finish(&target));
         }
-        let file = File::open(target)?;
-        file.set_modified(found.modified()?).and_then(|()| file.sync_all())
+        let is_whole = name.to_str().and_then(Hash::from_hex).is_some();
+        if is_whole && !target.exists() {
+            fs::copy(&path, &unnamed)?;
+            finish(&unnamed)?;
+            fs::rename(unnamed, target)?;
+        }
+        Ok(())
     };
-    fs::read_dir(from)?.try_for_each(|entry| match copy_entry(entry?) {
+    entries(from).try_for_each(|path| match copy_entry(path) {
         // A thread that has not ended yet may still delete old files.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         copied => copied,
@@ -150,15 +176,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kill_in_the_middle_of_a_move_loses_nothing() {
+    fn a_start_gathers_the_accumulators_wherever_a_kill_has_left_them() {
         let home = tempfile::tempdir().unwrap();
-        let moved = InMemory {
-            link: home.path().join("accumulator"),
-            folder: home.path().join("memory"),
+        let folders = InMemory {
+            disk: home.path().join("accumulator"),
+            memory: home.path().join("memory"),
         };
-        fs::create_dir(moved.aside()).unwrap();
-        fs::write(moved.aside().join("7"), "work").unwrap();
-        moved.to_disk().unwrap();
-        assert_eq!(fs::read(moved.link.join("7")).unwrap(), b"work");
+        let name = |work: &str| format!("0/{}", Hash::of(work.as_bytes()));
+        let places = ["accumulator", "memory", "accumulator.new"];
+        for place in places {
+            fs::create_dir_all(home.path().join(place).join("0")).unwrap();
+            fs::write(home.path().join(place).join(name(place)), place).unwrap();
+        }
+        fs::write(folders.memory.join("0/unnamed"), "half").unwrap();
+        folders.replace_released_link().unwrap();
+        folders.move_to_disk().unwrap();
+        folders.move_to_memory().unwrap();
+        assert_eq!(entries(&folders.disk).count(), 0);
+        folders.move_to_disk().unwrap();
+        for place in places {
+            assert_eq!(fs::read(folders.disk.join(name(place))).unwrap(), place.as_bytes());
+        }
+        let counts = [home.path(), &folders.disk.join("0")].map(|folder| entries(folder).count());
+        assert_eq!(counts, [1, 3]);
     }
 }

@@ -11,6 +11,8 @@ use rustix::fs::{Access, access, statfs};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use super::in_memory::released_link;
+
 /// Files that a peer changes in place.
 const CHANGED: [&str; 4] = ["events.jsonl", "lock", "port", "records.redb"];
 /// Files that a peer only reads, or replaces by new ones.
@@ -63,7 +65,8 @@ pub fn must_be_usable(dir: &PeerDir) -> Result<()> {
         (&FOLDERS[..], Access::READ_OK),
     ] {
         for name in names.iter().map(|name| path.join(name)) {
-            if is_there(&name.as_path()) {
+            // The peer replaces its own link into memory, which leads nowhere after a power cut.
+            if is_there(&name.as_path()) && released_link(&name).is_none() {
                 place.must_hold_files(&name, rights)?;
             }
         }

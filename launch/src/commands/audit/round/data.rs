@@ -26,6 +26,7 @@ use tempfile::TempDir;
 use crate::peer::compute::accumulators::find_accumulator;
 use crate::peer::context::RunContext;
 use crate::peer::joining::network;
+use crate::peer::resources::in_memory;
 use crate::peer::text::Sources;
 
 /// Maximum number of peers to download from.
@@ -272,7 +273,10 @@ impl<'a> RoundData<'a> {
     ) -> Result<AccumulatorOpening> {
         let commit = order.contribution.commit.clone();
         let zero = context.config.verification.accumulator_zero;
-        let file = |root: Hash| std::fs::read(find_accumulator(&self.dir.accumulators(), root)?).ok();
+        let mut folders = vec![self.dir.accumulators()];
+        let keys = self.dir.path().join("key").is_file().then(|| self.dir.key());
+        folders.extend(keys.and_then(|keys| in_memory::folder_of(self.dir, &keys.ok()?).ok()));
+        let file = |root: Hash| std::fs::read(folders.iter().find_map(|folder| find_accumulator(folder, root))?).ok();
         let whole = |root: Hash| self.here(root).or_else(|| file(root).map(Bytes::from));
         let roots = [commit.accumulator_before, commit.accumulator_after];
         let both = |one: &dyn Fn(Hash) -> Option<Bytes>| {
