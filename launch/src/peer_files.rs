@@ -117,7 +117,11 @@ pub fn delete_damaged(dir: &PeerDir) -> Result<Vec<PathBuf>> {
 
 /// Deletes the models that a killed process has left half written. The caller must have locked the directory.
 pub(crate) fn delete_unfinished(dir: &PeerDir) {
-    for path in files(&dir.snapshots(), "part") {
+    let mut unfinished = files(dir.path(), "new");
+    unfinished.retain(|path| path.file_prefix().is_some_and(|name| name == "start"));
+    unfinished.extend(files(&dir.path().join("start"), "new"));
+    unfinished.extend(files(&dir.snapshots(), "part"));
+    for path in unfinished {
         // After a failure, the next start tries again.
         let _ = fs::remove_file(path);
     }
@@ -301,6 +305,22 @@ mod tests {
     use trainer::config::ModelConfig;
 
     use super::*;
+
+    #[test]
+    fn half_a_copy_of_the_start_model_goes_and_a_begun_download_stays() {
+        let temp = tempfile::tempdir().unwrap();
+        let names = [
+            "start/a.gguf.new",
+            "start.safetensors.new",
+            "start.new",
+            "start/a.gguf.part",
+        ];
+        let paths = names.map(|name| temp.path().join(name));
+        fs::create_dir(temp.path().join("start")).unwrap();
+        paths.iter().for_each(|path| fs::write(path, "half").unwrap());
+        delete_unfinished(&PeerDir::new(temp.path()));
+        assert_eq!(paths.map(|path| path.exists()), [false, false, false, true]);
+    }
 
     #[test]
     fn a_changed_snapshot_goes_with_the_blobs_and_whole_ones_stay() {
