@@ -65,9 +65,8 @@ pub fn after_rounds(training: &TrainingConfig, rounds: u64) -> TrainingConfig {
 pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingConfig)> {
     let model = architecture_of(&config.model)?;
     let typed = config.to_typed();
-    let training = fill_absent("training", &typed.trainer);
     let sketched = config.training.get(SKETCHED_STEPS);
-    let training: TrainingConfig = training.try_into().map_err(|error| unknown("training", &error))?;
+    let training = read_training(&typed.trainer).map_err(|error| unknown("training", &error))?;
     // The optimizer's state would lie where auditors look for the sketches.
     let is_valid = sketched_steps(config) > 0 && training.optimizer.state == InnerState::Reset;
     if let Some(found) = sketched.filter(|found| !is_valid || found.as_integer() > Some(MAX_STEPS as i64)) {
@@ -87,6 +86,11 @@ pub fn planned_trainer_of(config: &RunConfig) -> Result<(Architecture, TrainingC
     must_take_first_momentum(&training, &typed.scale)?;
     must_have_base(&training, config.model.contains_key(START_KEY))?;
     Ok((model, training))
+}
+
+/// Reads the trainer's part of the table `[training]`.
+pub(crate) fn read_training(stored: &Table) -> Result<TrainingConfig, toml::de::Error> {
+    fill_absent("training", stored).try_into()
 }
 
 fn architecture_of(stored: &Table) -> Result<Architecture> {
@@ -213,9 +217,20 @@ pub fn plain(error: &toml::de::Error) -> String {
         .lines()
         .find_map(|line| line.trim().strip_prefix("in `"))
         .map(|rest| rest.trim_end_matches('`'));
+    let message = without_types(error.message());
     match within {
-        Some(field) => format!("{field}: {}", error.message()),
-        None => error.message().to_owned(),
+        Some(field) => format!("{field}: {message}"),
+        None => message,
+    }
+}
+
+/// Replaces the names of Rust's numeric types in a message by what a user has to write.
+fn without_types(message: &str) -> String {
+    let (found, expected) = message.rsplit_once(", expected ").unwrap_or_default();
+    match expected {
+        "f32" | "f64" => format!("{found}, expected a number, with a point before its decimals"),
+        "u8" | "u16" | "u32" | "u64" | "usize" => format!("{found}, expected a whole number in the setting's range"),
+        _ => message.to_owned(),
     }
 }
 

@@ -62,8 +62,11 @@ pub(super) fn table(text: &str) -> Result<Table> {
         match tries.next().and_then(|_| mended(line)).filter(|new| new != line) {
             Some(new) => text.replace_range(start..end, &new),
             None => {
+                let is_digit = |byte: &u8| byte.is_ascii_digit();
+                let has_comma = |three: &[u8]| is_digit(&three[0]) && three[1] == b',' && is_digit(&three[2]);
                 let advice = match line.contains('\\') {
                     true => "Write a path with / instead of \\, or put it between single quotes.",
+                    false if line.as_bytes().windows(3).any(has_comma) => "Write a point before decimals, not a comma.",
                     false => "",
                 };
                 return Err(usage(format!("the run file is not valid TOML: {error}{advice}")));
@@ -236,7 +239,9 @@ mod tests {
             let message = refused("", &[&format!("training.schedule.total_tokens={value}")]);
             assert!(message.contains("total_tokens"), "{message}");
         }
-        assert!(refused("training.optimizer.lr = 0,001", &[]).contains("line 1"));
+        let comma = refused("training.optimizer.lr = 0,001", &[]);
+        assert!(comma.contains("line 1") && comma.contains("not a comma"), "{comma}");
+        assert!(refused("", &["training.optimizer.lr=0,001"]).contains("point before its decimals"));
         assert!(refused(r#"text = "C:\Users\me""#, &[]).contains("single quotes"));
     }
 

@@ -14,13 +14,14 @@ use trainer::codec::Codec;
 
 use crate::ids::id_of;
 use crate::run_file::{codec_of, typed_value};
-use crate::trainer_config::trainer_of;
+use crate::trainer_config::{plain, read_training, trainer_of};
 
 const TOTAL_TOKENS: &str = "training.schedule.total_tokens";
 const MAX_INNER_STEPS: &str = "training.max_inner_steps";
 const MICRO_BATCH: &str = "training.micro_batch";
 const MIRRORS: &str = "data.mirrors";
 const TRAIN_SECS: &str = "timing.train_secs";
+const NUMBER: &str = "a number, with a point before its decimals, such as 2000, 0.002 or 1.5B";
 
 /// Keys with their values in TOML. An empty value removes its setting.
 pub type Set = BTreeMap<String, String>;
@@ -40,6 +41,11 @@ pub fn read(sets: &[String], present: &RunConfig, members: &[PeerId]) -> Result<
         all.insert(key.to_owned(), value.map(|value| value.to_string()).unwrap_or_default());
     }
     add_consequences(&mut all, present);
+    // The check of an amendment would blame such a value on this program's version.
+    if let Ok(new) = present.with(&Vec::from_iter(all.clone())) {
+        let wrong = |error| usage(format!("--set training.{}", printable(&plain(&error))));
+        read_training(&new.to_typed().trainer).map_err(wrong)?;
+    }
     let as_stored = |key: &str, text: &str| {
         present
             .with(&[(key.to_owned(), text.to_owned())])
@@ -138,8 +144,23 @@ fn value_of(key: &str, text: &str, present: &RunConfig, members: &[PeerId]) -> R
         }
         MIRRORS => Some(items().collect::<Vec<_>>().into()),
         _ if is_none && !present.value(key).is_some_and(|value| value.is_bool()) => None,
-        _ => Some(typed_value(key, text)),
+        _ if key == keys::OPEN => Some(of_right_kind(typed_value(key, text), Some(false.into()))?),
+        _ => Some(of_right_kind(typed_value(key, text), present.value(key))?),
     })
+}
+
+/// Refuses a value that is no switch or no number, if the setting's `present` value is one. No setting is negative.
+fn of_right_kind(value: Value, present: Option<Value>) -> Result<Value, String> {
+    let is_number = |value: &Value| value.is_integer() || value.is_float();
+    let begins_as_number = |text: &str| text.starts_with(|c: char| c.is_ascii_digit());
+    let expected = match (&value, present) {
+        (_, Some(Value::Boolean(_))) if !value.is_bool() => "true or false",
+        (Value::Integer(..0), _) => "a number that is not negative",
+        (_, Some(present)) if is_number(&present) && !is_number(&value) => NUMBER,
+        (Value::String(text), None) if begins_as_number(text) => NUMBER,
+        _ => return Ok(value),
+    };
+    Err(format!("expected {expected}"))
 }
 
 /// Adds the settings that were in step with a changed one, unless the user has named them.
@@ -217,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_key_or_id_gets_the_remedy() {
+    fn a_wrong_key_or_value_gets_the_remedy() {
         for (wrong, words) in [
             ("training.seq_len=512", "successor run"),
             ("lr=0.1", "training.optimizer.lr"),
@@ -226,6 +247,16 @@ mod tests {
             ("model.dim=8", "new run"),
             ("paused", "key=value"),
             ("barred=a", "2 members"),
+            ("training.optimizer.lr=0,002", "point before its decimals"),
+            ("training.compression.k=", "expected a number"),
+            ("training.compression.k=1.5", "compression.k: invalid type"),
+            ("training.max_inner_steps=-3", "not negative"),
+            (
+                "training.schedule.shape=cosin",
+                "--set training.schedule.shape: unknown",
+            ),
+            ("end_tokens=1,5B", "point before its decimals"),
+            ("paused=maybe", "true or false"),
         ] {
             let message = set(&[wrong]).unwrap_err().to_string();
             assert!(message.contains(words), "{message}");

@@ -44,7 +44,7 @@ pub fn check(
     );
     if new.protocol > PROTOCOL {
         return Err(usage(format!(
-            "this program knows protocols up to {PROTOCOL}; install a release that knows protocol {}",
+            "this program knows protocols up to {PROTOCOL}; check the number, or install a release that knows protocol {}",
             new.protocol
         )));
     }
