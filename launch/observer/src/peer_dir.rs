@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::types::RunId;
 
-pub(crate) use self::disk::last_holder;
+pub(crate) use self::disk::{Absence, last_holder};
 pub use self::disk::{free_disk, is_in_use, write_in_parts, write_whole};
 #[doc(hidden)]
 pub use self::options::{MachineOptions, NetworkOptions, OwnSettings};
@@ -59,6 +59,11 @@ impl DirArg {
     /// There is no peer, or more than one (exit code 2).
     pub fn find(&self) -> Result<PeerDir> {
         PeerDir::find(self.dir.as_deref())
+    }
+
+    /// Replaces the `error` of a search by the peer that is still joining its run, if there is one.
+    pub(crate) fn or_joining(&self, error: anyhow::Error) -> Result<PeerDir> {
+        PeerDir::joining(self.dir.as_deref()).ok_or(error)
     }
 }
 
@@ -118,6 +123,20 @@ impl PeerDir {
             )));
         }
         Ok(found.pop().map(Self))
+    }
+
+    /// Returns the peer that has begun to join a run and has not finished: that in `given`, or the only such peer in the default folder.
+    #[doc(hidden)]
+    pub fn joining(given: Option<&Path>) -> Option<Self> {
+        let mut found = match given {
+            Some(path) => vec![Self::new(path)],
+            None => {
+                let entries = fs::read_dir(data_home().ok()?.join("peers")).ok()?.flatten();
+                entries.map(|entry| Self(entry.path())).collect()
+            }
+        };
+        found.retain(|dir| !dir.run_file().exists() && dir.peer_table().is_ok_and(|all| all.contains_key("ticket")));
+        found.pop().filter(|_| found.is_empty())
     }
 
     fn must_exist(self) -> Result<Self> {

@@ -22,6 +22,9 @@ from ._command import AnyPath, Failed, _call, _path, _warn, _words
 from ._tokenizer import unused_rows
 from .events import Event
 
+# Seconds after which a peer that somebody else started counts as gone, as in `murmur wait`.
+_PATIENCE = 25.0
+
 
 class Run:
     """A peer of a run. Used as `with … as run`, it leaves the run at the end of the block; else it goes on until `stop`."""
@@ -87,7 +90,7 @@ class Run:
 
     def ticket(self, timeout: float = 600) -> str:
         """Returns a ticket for others to join with. Waits up to `timeout` seconds until the peer can be reached."""
-        deadline = time.monotonic() + timeout
+        deadline, absence = time.monotonic() + timeout, _Absence()
         while True:
             try:
                 return _call("ticket", "--dir", str(self._own_dir(timeout))).strip()
@@ -96,20 +99,23 @@ class Run:
                 # If somebody else started the peer, code 2 means that it has stopped or trains alone.
                 if self._process is None and error.code == 2:
                     raise
-                if time.monotonic() > deadline:
+                if time.monotonic() > deadline or self._is_gone(absence):
                     raise
                 time.sleep(0.2)
 
     def events(self, follow: bool = True) -> Iterator[Event]:
-        """Yields all events so far. With `follow`, then waits for new events and yields them until the peer stops."""
+        """Yields all events so far. With `follow`, then waits for new events and yields them until the peer stops or dies."""
+        absence = _Absence()
         while not (path := self._own_dir() / "events.jsonl").exists():
             if not follow:
                 return
             self._must_run()
+            if self._is_gone(absence):
+                raise Failed(1, f"the peer in {self.dir} has stopped before its first event")
             time.sleep(0.1)
         inode, offset, last, has_stopped = 0, 0, b"", False
         while True:
-            is_over = not follow or (self._process is not None and not self.is_running())
+            is_over = not follow or self._is_gone(absence)
             if (present := self.dir / "events.jsonl").exists():
                 path = present
             with path.open("rb") as file:
@@ -143,6 +149,9 @@ class Run:
         dir = self._own_dir(timeout)
         left = min(timeout, max(round(deadline - time.monotonic(), 1), 0.1))
         args = [binary(), "wait", "--dir", str(dir), "--timeout", str(left), *conditions]
+        if self._process is not None:
+            # This call watches its own process.
+            args += ["--patience", str(left)]
         with subprocess.Popen(args, stderr=subprocess.PIPE, text=True) as waiting:
             try:
                 while True:
@@ -237,9 +246,37 @@ class Run:
         with tempfile.TemporaryDirectory() as folder:
             load_into(model, self.export(Path(folder) / "model"))
 
+    def _is_gone(self, absence: _Absence) -> bool:
+        return absence.is_long(self.dir) if self._process is None else not self.is_running()
+
     def _must_run(self) -> None:
         if self._process is not None and not self.is_running():
             raise Failed(self._process.returncode, self._output())
+
+
+class _Absence:
+    """Measures for how long a peer has been gone from a directory that it has used."""
+
+    def __init__(self) -> None:
+        self._seen, self._written = time.monotonic(), 0.0
+
+    def is_long(self, dir: Path) -> bool:
+        before = self._written
+        # A new status shows a peer whose lock this machine cannot see.
+        with contextlib.suppress(OSError):
+            self._written = (dir / "status.json").stat().st_mtime
+        try:
+            with (dir / "lock").open("rb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            is_gone = self._written == before
+        except FileNotFoundError:
+            # The peer has not started yet, unless its directory was deleted.
+            is_gone = self._written > 0 and not dir.exists()
+        except OSError:
+            is_gone = False
+        if not is_gone:
+            self._seen = time.monotonic()
+        return time.monotonic() - self._seen > _PATIENCE
 
 
 class _Task(Run):

@@ -1,8 +1,11 @@
 //! A peer on somebody's computer: it rests, spares the disk, or only serves. Its status says what holds now.
 
 use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
+use coordinatorless::types::Hash;
+use observer::peer_dir::PeerDir;
 use serde_json::Value;
 
 use crate::common::{ends_within, json, leave, murmur, refused, run_file, said, status_says, stderr, until, up, wait};
@@ -68,9 +71,9 @@ fn a_resting_peer_frees_the_computer_and_keeps_its_points() {
     drop(b);
     refused(
         home,
-        &["wait", "--dir", "b", "--until", "healthy", "--timeout", "1"],
+        &["wait", "--dir", "b", "--until", "healthy", "--patience", "0.2"],
         1,
-        &["has stopped"],
+        &["has stopped at round"],
     );
     let b = up(home, "b", &["join", "--payout-address", "new-address"]);
     until(home, "the ledger has the address", 150, || {
@@ -146,7 +149,10 @@ fn a_large_model_is_saved_on_request_and_its_accumulators_can_stay_in_memory() {
     assert_eq!(saved(), Some(0));
     must(home, "export --dir a out");
     assert!(saved() >= Some(3));
-    let memory = fs::read_link(home.join("a/accumulator")).unwrap();
+    let (dir, link) = (PeerDir::new(home.join("a")), home.join("a/accumulator"));
+    let inode = dir.path().metadata().unwrap().ino().to_le_bytes();
+    let name = Hash::of(&[&dir.key().unwrap().secret()[..], &inode].concat());
+    let memory = Path::new("/dev/shm").join(format!("murmur-{name}"));
     drop(a);
     for option in ["--spare-disk", "--spare-disk=false"] {
         let a = up(home, "a", &["join", option]);
@@ -156,10 +162,13 @@ fn a_large_model_is_saved_on_request_and_its_accumulators_can_stay_in_memory() {
     }
     assert!(!said(home, "a").contains("accumulator is lost"), "{}", said(home, "a"));
 
+    // Release 0.2 leaves this link after a power cut.
+    fs::remove_dir_all(&link).unwrap();
+    symlink(&memory, &link).unwrap();
     let killed = up(home, "a", &["join", "--spare-disk"]);
     rounds_pass(home, "a", 2);
     drop(killed);
-    assert!(memory.exists());
+    assert!(memory.exists() && !link.is_symlink());
     let _renamed = up(home, "a", &["join", "--new-key", "--spare-disk=false"]);
     until(home, "the former key's memory is free", 60, || !memory.exists());
 }

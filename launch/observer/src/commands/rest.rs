@@ -45,7 +45,8 @@ pub fn run(args: &RestArgs) -> Result<()> {
             args.time
         ))
     };
-    let (secs, dir) = (secs.ok_or_else(wrong)?, args.dir.find()?);
+    let (secs, dir) = (secs.ok_or_else(wrong)?, args.dir.find());
+    let dir = dir.or_else(|error| args.dir.or_joining(error))?;
     if secs > 0.0 && !is_in_use(dir.path()) {
         return Err(usage(format!(
             "the peer in {} is not running, so it needs no rest",

@@ -18,7 +18,7 @@ use crate::held_out::HeldOutLosses;
 use crate::names::NameColumn;
 use crate::outlook::Outlook;
 use crate::output::{Bytes, count, print_json, thousands, usage};
-use crate::peer_dir::{DirArg, PeerDir};
+use crate::peer_dir::{Absence, DirArg, PeerDir};
 use crate::peer_view::{Activity, PeerView};
 use crate::sets::SetStatus;
 use crate::slots;
@@ -66,7 +66,7 @@ struct Report {
 }
 
 pub fn status(args: &StatusArgs) -> Result<()> {
-    let dir = slots::find(&args.dir)?;
+    let dir = slots::find(&args.dir).or_else(|error| args.dir.or_joining(error))?;
     let peer = PeerView::read(&dir);
     let status = peer.status.as_ref().with_context(|| match peer.rest() {
         Some(rest) => format!("the peer in {} has not worked yet. {rest}", dir.path().display()),
@@ -246,9 +246,12 @@ pub struct WaitArgs {
     /// Seconds after which to give up, with exit code 1.
     #[arg(long, default_value_t = 3600.0, value_name = "SECS")]
     pub timeout: f64,
+    /// Seconds in which a peer that has stopped must start again. After them, the exit code is 1.
+    #[arg(long, default_value_t = Absence::PATIENCE_SECS, value_name = "SECS")]
+    patience: f64,
 }
 
-/// Waits until all conditions hold. The peer's directory need not exist yet.
+/// Waits until all conditions hold, or the peer is gone. The peer's directory need not exist yet.
 pub fn wait(args: &WaitArgs) -> Result<()> {
     if !(args.timeout > 0.0 && args.timeout <= 1e7) {
         return Err(usage(format!(
@@ -264,7 +267,7 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
         )));
     }
     let deadline = Instant::now() + Duration::from_secs_f64(args.timeout);
-    let mut written = None;
+    let (mut written, mut absence) = (None, Absence::default());
     loop {
         let dir = match &given {
             Some(dir) => Some(slots::newest(dir).unwrap_or_else(|| dir.clone())),
@@ -293,6 +296,16 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             bail!(
                 "the run has ended in round {} without reaching {}",
                 ended.trained_round,
+                open.text
+            );
+        }
+        // A cluster may take long to start its next task.
+        if let Some(dir) = dir.as_ref().filter(|_| !given.as_ref().is_some_and(PeerDir::has_slots))
+            && absence.secs(dir.path()) > args.patience.max(0.0)
+        {
+            bail!(
+                "the peer in {} has stopped at round {round} without reaching {}. Start it again, or wait longer for its start with --patience",
+                dir.path().display(),
                 open.text
             );
         }

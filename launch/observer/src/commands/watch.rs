@@ -25,7 +25,7 @@ use crate::amendments::{AmendmentEvent, Amendments, OpenAmendment};
 use crate::events::{Tail, now};
 use crate::news::event_line;
 use crate::output::{Progress, complain, exit_without_reader, is_screen};
-use crate::peer_dir::{DirArg, PeerDir, is_in_use};
+use crate::peer_dir::{Absence, DirArg, PeerDir, is_in_use};
 use crate::peer_view::PeerView;
 use crate::slots;
 
@@ -130,10 +130,14 @@ async fn print_lines(dir: &PeerDir) -> Result<()> {
     earlier[first..].iter().for_each(|line| println!("{line}"));
     let mut known = peer.amendments;
     known.open.clear();
+    let mut absence = Absence::default();
     loop {
         // The event log is read after this, so nothing that the peer wrote before it stopped is missing.
         let peer = PeerView::read(dir);
-        let has_stopped = peer.status.is_some() && !peer.is_live && !is_in_use(dir.path());
+        let has_stopped = match peer.status {
+            Some(_) => !peer.is_live && !is_in_use(dir.path()),
+            None => absence.secs(dir.path()) > Absence::PATIENCE_SECS,
+        };
         new_lines().iter().for_each(|line| println!("{line}"));
         if has_stopped {
             let dir = DirArg {

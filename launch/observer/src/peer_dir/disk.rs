@@ -4,12 +4,36 @@ use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::time::{Instant, SystemTime};
 
 use anyhow::{Context, Result};
 
 /// Returns whether a process uses a peer's directory.
 pub fn is_in_use(dir: &Path) -> bool {
     File::open(dir.join("lock")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Measures for how long a peer has been gone from a directory that it has used.
+#[derive(Default)]
+pub(crate) struct Absence {
+    since: Option<Instant>,
+    /// The time of the last change of the status, which shows a peer whose lock this machine cannot see.
+    written: Option<SystemTime>,
+}
+
+impl Absence {
+    /// Seconds after which a peer counts as gone. It may be restarting, and it renews its status more often than this.
+    pub(crate) const PATIENCE_SECS: f64 = 25.0;
+
+    /// Looks at the directory again, and returns the seconds of the absence so far.
+    pub(crate) fn secs(&mut self, dir: &Path) -> f64 {
+        let written = dir.join("status.json").metadata().and_then(|file| file.modified()).ok();
+        let is_new = written.is_some_and(|written| self.written.replace(written) != Some(written));
+        let was_used = dir.join("lock").exists() || (self.written.is_some() && !dir.exists());
+        let is_gone = was_used && !is_in_use(dir) && !is_new;
+        self.since = is_gone.then(|| self.since.unwrap_or_else(Instant::now));
+        self.since.map_or(0.0, |since| since.elapsed().as_secs_f64())
+    }
 }
 
 /// Returns the id of the process that has locked a peer's directory last. That process may run on another machine.
