@@ -1,11 +1,23 @@
 //! The hours and the traffic that the owner of a computer allows a peer. Both follow the computer's local time.
 
 use std::fmt;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
 use std::str::FromStr;
+
+use chrono::{DateTime, Datelike, Local, Timelike};
 
 use crate::output::Bytes;
 
 const DAY_MINUTES: u32 = 24 * 60;
+/// The folders in which chrono looks for the file of a time zone.
+const ZONE_FOLDERS: [&str; 4] = [
+    "/usr/share/zoneinfo",
+    "/share/zoneinfo",
+    "/etc/zoneinfo",
+    "/usr/share/lib/zoneinfo",
+];
 
 /// A moment in local time.
 #[derive(Clone, Copy, Debug)]
@@ -20,18 +32,48 @@ pub struct LocalTime {
 
 impl LocalTime {
     pub fn at(unix_secs: f64) -> Self {
-        let time = unix_secs as libc::time_t;
-        // SAFETY: `tm` consists of numbers and a pointer, so all of its bytes may be zero.
-        let mut parts: libc::tm = unsafe { std::mem::zeroed() };
-        // SAFETY: the call reads `time`, writes `parts`, and keeps neither pointer.
-        unsafe { libc::localtime_r(&raw const time, &raw mut parts) };
-        let local = time + parts.tm_gmtoff;
+        let local = local(unix_secs).naive_local();
         Self {
-            day: local.div_euclid(86_400),
-            of_month: parts.tm_mday.into(),
-            minute: (local.rem_euclid(86_400) / 60) as u32,
+            day: local.and_utc().timestamp().div_euclid(86_400),
+            of_month: local.day().into(),
+            minute: 60 * local.hour() + local.minute(),
         }
     }
+}
+
+fn local(unix_secs: f64) -> DateTime<Local> {
+    let utc = DateTime::from_timestamp(unix_secs as i64, 0).unwrap_or_default();
+    utc.with_timezone(&Local)
+}
+
+/// Returns the local time with its distance from UTC, such as `14:03 (UTC+01:00)`.
+pub fn clock_in_words(unix_secs: f64) -> String {
+    local(unix_secs).format("%H:%M (UTC%:z)").to_string()
+}
+
+/// Returns whether the clock can follow this value of `TZ`. With any other, it silently takes the system's zone or UTC.
+pub fn is_zone(text: &str) -> bool {
+    let name = text.strip_prefix(':').unwrap_or(text);
+    let is_zone_file = |folder: &&str| {
+        let mut start = [0; 4];
+        let read = File::open(Path::new(folder).join(name)).and_then(|mut file| file.read_exact(&mut start));
+        read.is_ok() && start == *b"TZif"
+    };
+    ["", "UTC", "Etc/UTC", "localtime"].contains(&name) || ZONE_FOLDERS.iter().any(is_zone_file) || is_zone_rule(text)
+}
+
+/// Returns whether a text has the form of a POSIX rule: `JST-9`, `<+07>-7` or `CET-1CEST,M3.5.0,M10.5.0/3`.
+fn is_zone_rule(text: &str) -> bool {
+    let offset = match text.strip_prefix('<') {
+        Some(rest) => rest.split_once('>').map_or("", |(_, offset)| offset),
+        None => text.trim_start_matches(|c: char| c.is_ascii_alphabetic()),
+    };
+    let digits = offset.strip_prefix(['+', '-']).unwrap_or(offset);
+    let hours = digits.split(|c: char| !c.is_ascii_digit()).next();
+    let summer = digits.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':');
+    text.len() - offset.len() >= 3
+        && hours.is_some_and(|hours| hours.parse::<u8>().is_ok_and(|hours| hours < 24))
+        && (summer.is_empty() || summer.matches(',').count() == 2)
 }
 
 pub(crate) fn clock(minute: u32) -> String {
@@ -53,6 +95,12 @@ impl Hours {
             .map(|(from, _)| *from)
             .min_by_key(|from| span(minute, *from));
         next.filter(|_| !self.0.iter().any(is_within))
+    }
+
+    /// Returns the longest time of work between two rests, or `None` if the peer always works.
+    pub fn longest_minutes(&self) -> Option<u32> {
+        let work_from = |from: u32| (0..DAY_MINUTES).find(|at| self.next_start((from + at) % DAY_MINUTES).is_some());
+        self.0.iter().filter_map(|(from, _)| work_from(*from)).max()
     }
 }
 
@@ -173,6 +221,24 @@ mod tests {
         );
         for wrong in ["", "22", "7-7", "22:60-7", "25-7", "13pm-7", "22.5-7", "22-7,"] {
             assert!(wrong.parse::<Hours>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_mistyped_zone_is_no_zone() {
+        for zone in ["", "UTC", "JST-9", "IST-5:30", "<+07>-7", "CET-1CEST,M3.5.0,M10.5.0/3"] {
+            assert!(is_zone(zone), "{zone}");
+        }
+        for wrong in [
+            "America/NewYork",
+            "Europe",
+            "Berlin",
+            "CEST",
+            "+02:00",
+            "UTC+0200",
+            "zone.tab",
+        ] {
+            assert!(!is_zone(wrong), "{wrong}");
         }
     }
 

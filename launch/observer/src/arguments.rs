@@ -5,10 +5,11 @@
 
 use std::any::TypeId;
 use std::error::Error;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
-use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::builder::{PathBufValueParser, PossibleValue, TypedValueParser, ValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Command};
 use coordinatorless::ticket::{self, Ticket};
@@ -138,20 +139,47 @@ type Rewrite = fn(&str) -> Result<String, String>;
 
 /// Lets an argument read its value after `rewrite`. Its own parser still checks the bounds.
 fn rewritten<T: Clone + Send + Sync + 'static>(arg: Arg, rewrite: Rewrite) -> Arg {
-    let own = Arg::new("value").value_parser(arg.get_value_parser().clone());
-    arg.value_parser(move |text: &str| {
-        // Only a command can call a parser of unknown type.
-        let parse = |text: &str| -> Result<T, String> {
-            let matches = Command::new("").arg(own.clone()).try_get_matches_from(["", "--", text]);
-            let cause = |error: clap::Error| error.source().map_or(error.kind().to_string(), ToString::to_string);
-            let value = matches.map_err(cause)?.remove_one("value");
-            value.ok_or_else(|| "it is empty".to_owned())
-        };
-        match rewrite(text) {
-            Ok(plain) => parse(&plain),
-            Err(advice) => parse(text).map_err(|_| advice),
-        }
+    let own = arg.get_value_parser().clone();
+    arg.value_parser(move |text: &str| match rewrite(text) {
+        Ok(plain) => parse::<T>(&own, &plain),
+        Err(advice) => parse(&own, text).map_err(|_| advice),
     })
+}
+
+/// Calls a parser of unknown type, which only a command can do.
+fn parse<T: Clone + Send + Sync + 'static>(parser: &ValueParser, text: &str) -> Result<T, String> {
+    let command = Command::new("").arg(Arg::new("value").value_parser(parser.clone()));
+    let cause = |error: clap::Error| match (error.source(), error.get(ContextKind::ValidValue)) {
+        (Some(source), _) => source.to_string(),
+        (None, Some(values)) => format!("expected one of {values}"),
+        (None, None) => error.kind().to_string(),
+    };
+    let mut matches = command.try_get_matches_from(["", "--", text]).map_err(cause)?;
+    matches.remove_one("value").ok_or_else(|| "it is empty".to_owned())
+}
+
+/// Turns an argument of the type `T` into one of `Option<T>`, which reads these `words` as `None`.
+pub(crate) fn with_absence<T: Clone + Send + Sync + 'static>(arg: Arg, words: &'static [&'static str]) -> Arg {
+    let arg = lenient_arg(arg);
+    let own = arg.get_value_parser().clone();
+    arg.value_parser(WithAbsence::<T>(own, words, PhantomData))
+}
+
+#[derive(Clone)]
+struct WithAbsence<T>(ValueParser, &'static [&'static str], PhantomData<T>);
+
+impl<T: Clone + Send + Sync + 'static> TypedValueParser for WithAbsence<T> {
+    type Value = Option<T>;
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<Option<T>, clap::Error> {
+        let (own, words) = (self.0.clone(), self.1);
+        let read = move |text: &str| (!words.contains(&text)).then(|| parse::<T>(&own, text)).transpose();
+        read.parse_ref(command, arg, value)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        self.0.possible_values()
+    }
 }
 
 fn whole(text: &str) -> Result<String, String> {

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use crate::allowance::{LocalTime, Period, TrafficLimit, clock};
+use crate::allowance::{LocalTime, Period, TrafficLimit, clock, clock_in_words};
 use crate::health::time;
 use crate::output::Bytes;
 use crate::peer_dir::{OwnSettings, write_whole};
@@ -77,7 +77,8 @@ pub fn due(dir: &Path, local: &OwnSettings, traffic: &Traffic, now: f64) -> Opti
     }
     let start = clock(local.hours.as_ref()?.value.next_start(LocalTime::at(now).minute)?);
     Some(format!(
-        "Resting until {start}, because of --hours. To go on sooner, start this peer with --hours always."
+        "Resting until {start}, because of --hours; this computer's clock shows {}. To go on sooner, start this peer with --hours always.",
+        clock_in_words(now)
     ))
 }
 

@@ -67,6 +67,12 @@ def _value_name(command: tuple[str, ...], option: str) -> str:
     return found[1] if found else ""
 
 
+def _is_remembered(command: tuple[str, ...], option: str) -> bool:
+    """Returns whether a command's help lists an option under a heading of options that the peer remembers."""
+    sections = re.split(r"^(?=\S)", _call(*command, "--help"), flags=re.MULTILINE)
+    return any("remembered" in one.split("\n")[0] and re.search(rf"^ +{re.escape(option)}[ \[=]", one, re.MULTILINE) for one in sections)
+
+
 def _words(options: Mapping[str, Any], *command: str) -> Iterator[str]:
     """Writes keyword arguments as options of a command.
 
@@ -81,6 +87,7 @@ def _words(options: Mapping[str, Any], *command: str) -> Iterator[str]:
         if value is not None and len(values) != 1 and name != "set" and (form := _value_name(command, option)):
             if not values:
                 values = [word for word in form.split("|") if word in ("false", "none", "always")][:1]
+                values = values or ["default"] * _is_remembered(command, option)
             elif "," in form:
                 values = [",".join(map(str, values))]
             if value is False and not values:

@@ -329,6 +329,7 @@ for name in switches:
     assert list(_words({name: False}, "join")) == [f"--{name}=false"], name
 given = {"private": False, "name": None, "relay": False, "follow": ["a", "b"], "set": {"a": {"b": [1]}, "c": None}}
 assert list(_words(given, "new")) == ["--relay=none", "--follow=a,b", '--set=a={"b" = [1]}', "--set=c=none"]
+assert list(_words({"max_upload": False, "mirror": []}, "join")) == ["--max-upload=default", "--mirror=default"]
 
 def refused(call, words):
     try:

@@ -51,7 +51,7 @@ fn install(dir: &DirArg, print: bool) -> Result<()> {
     let program = std::env::current_exe().context("cannot find out where this program is")?;
     // This process may be `murmur-compute`, but the service starts `murmur`.
     let program = program.with_file_name("murmur");
-    let text = unit(&program, &service.dir)?;
+    let text = unit(&program, &service.dir, std::env::var("TZ").ok().as_deref())?;
     if print {
         print!("{text}");
         return Ok(());
@@ -156,19 +156,21 @@ fn systemctl(args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the text of the unit that runs the peer in `dir`.
+/// Returns the text of the unit that runs the peer in `dir`. `zone` is the user's `TZ`, which `--hours` follows.
 ///
 /// The colon before the program's path turns off variables, so a dollar sign stands for itself. `TimeoutStopSec` gives
 /// a peer time to say goodbye to the others and to finish what it is writing.
-fn unit(program: &Path, dir: &Path) -> Result<String> {
+fn unit(program: &Path, dir: &Path, zone: Option<&str>) -> Result<String> {
     let (program, dir) = (word(program)?, word(dir)?);
+    let zone = zone.map(|zone| word(Path::new(&format!("TZ={zone}")))).transpose()?;
+    let zone = zone.map_or(String::new(), |variable| format!("Environment={variable}\n"));
     Ok(format!(
         "[Unit]
 Description=Murmur peer
 
 [Service]
 ExecStart=:{program} join --dir {dir}
-Restart=on-failure
+{zone}Restart=on-failure
 RestartSec=30
 RestartPreventExitStatus={BANNED}
 TimeoutStopSec=90
@@ -197,10 +199,12 @@ mod tests {
 
     #[test]
     fn the_unit_starts_programs_and_peers_in_unusual_folders() {
-        let text = unit(Path::new("/opt/my apps/100%/murmur"), Path::new(r#"/srv/"$1" \ 5%"#)).unwrap();
+        let (program, dir) = (Path::new("/opt/my apps/100%/murmur"), Path::new(r#"/srv/"$1" \ 5%"#));
+        let text = unit(program, dir, Some("Asia/Tokyo")).unwrap();
+        assert!(text.contains("\nEnvironment=\"TZ=Asia/Tokyo\"\nRestart="), "{text}");
         let line = r#"ExecStart=:"/opt/my apps/100%%/murmur" join --dir "/srv/\"$1\" \\ 5%%""#;
         assert!(text.lines().any(|found| found == line), "{text}");
-        assert!(unit(Path::new("/a\nb"), Path::new("/")).is_err());
+        assert!(unit(Path::new("/a\nb"), Path::new("/"), None).is_err());
     }
 
     #[test]

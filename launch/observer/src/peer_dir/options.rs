@@ -1,14 +1,15 @@
 //! The table of a peer's options. One entry gives the flag, its help, the variable, the key in `peer.toml` and the field
-//! of [`OwnSettings`]. A flag overrides its variable, which overrides the file.
+//! of [`OwnSettings`]. A flag overrides its variable, which overrides the file. The value `default` removes the key.
 
 use std::net::SocketAddr;
 
-use clap::Args;
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use coordinatorless::names::Name;
 use serde::{Deserialize, Serialize};
 
 use super::values::{Following, KnownPeer, PublicAddress, Written, payout_address, switch};
 use crate::allowance::{Hours, TrafficLimit};
+use crate::arguments::with_absence;
 use crate::output::Bytes;
 
 /// Default limit for the text that a peer has downloaded and keeps, in bytes.
@@ -40,18 +41,49 @@ macro_rules! options {
         }
 
         $(
-            #[derive(Debug, Args)]
-            $(#$about)*
+            #[derive(Debug)]
             #[doc(hidden)]
             pub struct $group {
-                $($(#[doc = $help])* #[arg $flag] $key: $holder<$value>,)*
+                // The given values. `None` is the word that resets the option.
+                $($key: Vec<Option<$value>>,)*
+            }
+
+            impl Args for $group {
+                fn augment_args(command: Command) -> Command {
+                    #[derive(Args)]
+                    $(#$about)*
+                    #[group(skip)]
+                    #[allow(dead_code, reason = "it only declares the flags")]
+                    struct Flags {
+                        $($(#[doc = $help])* #[arg $flag] $key: $holder<$value>,)*
+                    }
+                    Flags::augment_args(command)$(.mut_arg(stringify!($key), resettable::<$value>))*
+                }
+
+                fn augment_args_for_update(command: Command) -> Command {
+                    Self::augment_args(command)
+                }
+            }
+
+            impl FromArgMatches for $group {
+                fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+                    let mut given = Self { $($key: Vec::new(),)* };
+                    given.update_from_arg_matches(matches).map(|()| given)
+                }
+
+                fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+                    $(if let Some(values) = matches.get_many::<Option<$value>>(stringify!($key)) {
+                        self.$key = values.cloned().collect();
+                    })*
+                    Ok(())
+                }
             }
 
             impl $group {
                 /// Overrides `settings` with the options that the user has given.
                 pub fn apply(&self, settings: &mut OwnSettings) {
-                    $(if !self.$key.as_slice().is_empty() {
-                        settings.$key.clone_from(&self.$key);
+                    $(if !self.$key.is_empty() {
+                        settings.$key = Holder::of(self.$key.iter().flatten().cloned().collect());
                     })*
                 }
             }
@@ -59,9 +91,34 @@ macro_rules! options {
     };
 }
 
+/// The type of a field of [`OwnSettings`].
+trait Holder<T> {
+    fn of(values: Vec<T>) -> Self;
+}
+
+impl<T> Holder<T> for Option<T> {
+    fn of(mut values: Vec<T>) -> Self {
+        values.pop()
+    }
+}
+
+impl<T> Holder<T> for Vec<T> {
+    fn of(values: Self) -> Self {
+        values
+    }
+}
+
+/// Lets an option take the word `default`, and also `none` unless that is one of its values.
+fn resettable<T: Clone + Send + Sync + 'static>(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "follow" | "name" | "relay" => with_absence::<T>(arg, &["default"]),
+        _ => with_absence::<T>(arg, &["default", "none"]),
+    }
+}
+
 options! {
     /// Settings that a peer also has if it trains alone.
-    #[command(next_help_heading = "Options of this peer, remembered for its next start")]
+    #[command(next_help_heading = "Options of this peer, remembered for its next start; the value default resets one")]
     struct MachineOptions {
         /// Compute on cpu, cuda, cuda:N, auto (a GPU if there is one), or several GPUs: cuda:0,cuda:1 or cuda:all [default: auto].
         #[arg(long, env = "MURMUR_DEVICE", value_name = "DEVICE")]
@@ -146,6 +203,13 @@ options! {
     }
 }
 
+impl NetworkOptions {
+    /// Whether the user has reset `--archive`, which the peer's database remembers.
+    pub fn resets_archive(&self) -> bool {
+        self.archive.contains(&None)
+    }
+}
+
 impl OwnSettings {
     /// Returns how many bytes of downloaded text this peer keeps at most. Text that was in its directory from the start does not count.
     pub fn data_cache(&self) -> u64 {
@@ -164,6 +228,11 @@ impl OwnSettings {
 
     /// Whether the hours or the limit on traffic can make this peer rest.
     pub fn wants_rests(&self) -> bool {
-        self.hours.as_ref().is_some_and(|hours| hours.value != Hours::default()) || self.traffic_limit().bytes.is_some()
+        self.has_hours() || self.traffic_limit().bytes.is_some()
+    }
+
+    /// Whether this peer works only in certain hours.
+    pub fn has_hours(&self) -> bool {
+        self.hours.as_ref().is_some_and(|hours| hours.value != Hours::default())
     }
 }

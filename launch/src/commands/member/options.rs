@@ -8,6 +8,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::store::Store;
 use coordinatorless::types::{PeerId, Round};
+use observer::allowance::is_zone;
 use observer::output::{Bytes, usage};
 use observer::passes::keep_pass;
 use observer::peer_dir::{Following, MachineOptions, NetworkOptions, OwnSettings, PeerDir};
@@ -28,12 +29,12 @@ pub struct PeerOptions {
 impl PeerOptions {
     /// Returns the remembered settings, overridden by the options that were given.
     pub(crate) fn applied_to(&self, mut local: OwnSettings) -> OwnSettings {
-        let remembered_role = local.no_training.take();
         self.machine.apply(&mut local);
         self.network.apply(&mut local);
         // Only a given `--no-training` implies `--archive`, so that a server keeps its `--archive=false` at a restart.
-        local.archive = local.archive.or(local.is_server().then_some(true));
-        local.no_training = local.no_training.or(remembered_role);
+        let mut given = OwnSettings::default();
+        self.network.apply(&mut given);
+        local.archive = local.archive.or(given.is_server().then_some(true));
         local.alone = false;
         local
     }
@@ -47,6 +48,11 @@ impl PeerOptions {
     pub(super) fn for_start(&self, dir: &PeerDir, ticket: Option<&str>) -> Result<OwnSettings> {
         let mut local = self.applied_to(dir.own_settings()?);
         check(&local)?;
+        if self.network.resets_archive() && dir.run_file().is_file() {
+            let me = dir.key()?.id();
+            let is_founder = dir.run_config()?.genesis.iter().any(|founder| founder.id == me);
+            local.archive = Some(is_founder || local.is_server());
+        }
         if let Some(text) = ticket {
             local.ticket = Some(keep_pass(dir, text)?);
         }
@@ -78,7 +84,12 @@ pub(super) fn check(local: &OwnSettings) -> Result<()> {
     devices(local.device.as_deref())?;
     threads(local.threads)?;
     network::relay(local.relay.as_deref())?;
-    Ok(())
+    match std::env::var("TZ") {
+        Ok(zone) if local.has_hours() && !is_zone(&zone) => Err(usage(format!(
+            "--hours: TZ={zone:?} is no time zone that this computer knows, so the peer would work in the wrong hours. Correct it, as in TZ=America/New_York, or install the package tzdata"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Network options that `murmur train` takes, although it has no network.
@@ -148,13 +159,16 @@ mod tests {
     }
 
     #[test]
-    fn every_option_is_remembered_and_a_restart_replaces_it() {
+    fn every_option_is_remembered_and_a_restart_replaces_or_resets_it() {
         for arg in command().get_arguments() {
             let (temp, name) = (tempfile::tempdir().unwrap(), arg.get_long().unwrap());
             let [one, other] = samples(&arg.get_value_names().unwrap()[0]).map(|value| format!("--{name}={value}"));
             let first = start(temp.path(), &one);
             assert_eq!(start(temp.path(), ""), (first.0.clone(), None), "--{name} is forgotten");
             assert_ne!(first, start(temp.path(), &other), "--{name} is ignored at a restart");
+            start(temp.path(), &one);
+            let reset = start(temp.path(), &format!("--{name}=default"));
+            assert_eq!(reset, (String::new(), None), "--{name} cannot be reset");
         }
     }
 
