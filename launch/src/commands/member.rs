@@ -2,6 +2,7 @@
 
 mod create;
 mod inputs;
+mod kept;
 mod meet;
 mod options;
 mod role;
@@ -25,6 +26,7 @@ use observer::peer_dir::{MachineOptions, OwnSettings, PeerDir, payout_address};
 
 pub(crate) use self::create::create_from;
 use self::create::text_in_words;
+use self::kept::{keep_member, kept_options};
 use self::meet::Meeting;
 pub use self::options::PeerOptions;
 use self::options::{UnusedOptions, check};
@@ -37,7 +39,7 @@ pub use crate::compat::create;
 pub use crate::compat::peer_file::{create_telling, resume};
 use crate::forecast::{Expected, length_in_words};
 use crate::peer::resources::in_memory::InMemory;
-use crate::peer::resources::place;
+use crate::peer::resources::{capacity, place};
 use crate::peer::{RunOptions, waiting};
 use crate::run_file::{RunPlan, run_text};
 
@@ -86,6 +88,9 @@ pub struct JoinArgs {
     /// Take a new key, and join as a new member with the data and the model that are here. For a copy of another peer's directory.
     #[arg(long)]
     new_key: bool,
+    /// Join a successor run with the key and the options of the peer in this directory, which was a member of its predecessor.
+    #[arg(long = "continue", value_name = "DIR", conflicts_with_all = ["new_key", "meet"])]
+    predecessor: Option<PathBuf>,
     /// Find the other copies of this command through a folder that they share, as the tasks of a cluster do. They need no ticket if the folder has the run. Each takes a peer's directory in FOLDER/peers, unless --dir names one.
     #[arg(long, value_name = "FOLDER", conflicts_with = "new_key")]
     meet: Option<PathBuf>,
@@ -124,7 +129,7 @@ struct PlanArgs {
     /// ~/.local/share/murmur/peers].
     #[arg(long, env = "MURMUR_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Succeed the run of the stopped peer in this directory: take over its model, settings, place in the schedule and final points.
+    /// Succeed the run of the stopped peer in this directory: take over its model, settings, place in the schedule and final points, and this peer's key and options.
     #[arg(long = "continue", value_name = "DIR")]
     predecessor: Option<PathBuf>,
     /// Succeed that run even if members with at most half of its votes went on alone.
@@ -241,8 +246,11 @@ fn found(
     dir: Option<&Path>,
 ) -> Result<(PeerDir, OwnSettings)> {
     let progress = Progress::new(false);
-    let local = args.peer.given();
+    let local = args.peer.applied_to(founders_options(source)?);
     check(&local)?;
+    if let Some(limit) = local.max_download {
+        datasets::source::hub::limit_downloads(limit.0);
+    }
     let verdict = plan.check_economics(args.unsafe_economics)?;
     let expected = Expected::of(plan)?;
     let planned = plan.expected.contains_key("members").then_some(expected.members);
@@ -254,6 +262,7 @@ fn found(
     args.tell_economics(plan);
     must_have_sandbox(&plan.architecture(), &local)?;
     let (dir, config) = create_from(plan, source, dir, &local, progress)?;
+    capacity::warn_of_disk(&config, planned.unwrap_or(1), &dir, local.max_disk);
     awaited.map_or(Ok(()), |members| waiting::remember(&dir, members))?;
     progress.head(&format!(
         "Created the run {} ({}). {} This peer's files are in {}.",
@@ -263,6 +272,12 @@ fn found(
         dir.path().display()
     ));
     Ok((dir, local))
+}
+
+/// Returns the options that the founder of a successor keeps, or else none. A founder must train.
+fn founders_options(source: Option<&Source>) -> Result<OwnSettings> {
+    let kept = source.map(|source| kept_options(&source.dir, true)).transpose()?;
+    Ok(kept.unwrap_or_default())
 }
 
 /// Describes the model of a new run, and warns of settings that do not suit it.
@@ -370,7 +385,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     let dir = match (&args.dir, &ticket) {
         (Some(dir), _) => PeerDir::new(dir),
         (None, Some(ticket)) => PeerDir::default_for(ticket.run)?,
-        (None, None) => PeerDir::find(None)?,
+        (None, None) => PeerDir::find(None).or_else(|error| PeerDir::joining(None).ok_or(error))?,
     };
     place::must_be_usable(&dir)?;
     restore_run_file(&dir)?;
@@ -381,10 +396,11 @@ pub fn join(args: &JoinArgs) -> Result<()> {
             dir.checked_config()
                 .map_err(|edited| usage(format!("the ticket is for run {}, but {edited:#}", ticket.run.short())))?;
             return Err(usage(format!(
-                "{} holds a peer of run {}, but the ticket is for run {}; choose another --dir",
+                "{} holds a peer of run {}, but the ticket is for run {}; choose another --dir. If that run succeeds this one, also add --continue {}",
                 dir.path().display(),
                 config.id().short(),
-                ticket.run.short()
+                ticket.run.short(),
+                quoted(dir.path())
             )));
         }
         let local = args.peer.for_start(&dir, args.ticket.as_deref())?;
@@ -397,13 +413,17 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         };
         return run_joined(dir, local, options, Schedule::Own);
     }
-    let Some(ticket) = ticket else {
+    let of_last_attempt = dir.own_settings()?.ticket.and_then(|text| text.parse().ok());
+    let Some(ticket) = ticket.or(of_last_attempt) else {
         return Err(usage(format!(
             "{} holds no peer yet; give a ticket to join a run: murmur join TICKET --dir {}",
             dir.path().display(),
             quoted(dir.path())
         )));
     };
+    if let Some(from) = &args.predecessor {
+        keep_member(&PeerDir::new(from), &dir)?;
+    }
     let local = args.peer.for_start(&dir, args.ticket.as_deref())?;
     in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, Schedule::Own))
 }
@@ -434,9 +454,12 @@ pub fn train(args: &TrainArgs) -> Result<()> {
     let (mut plan, source) = args.plan.load(dir.as_deref())?;
     let existing = existing(&plan, dir.as_deref())?.map(|(dir, _)| dir);
     let remembered = existing.as_ref().map(PeerDir::own_settings).transpose()?;
-    let mut local = remembered.unwrap_or_default();
+    let mut local = remembered.map_or_else(|| founders_options(source.as_ref()), Ok)?;
     args.machine.apply(&mut local);
-    local.payout_address = args.payout_address.clone().or(local.payout_address);
+    local.payout_address = match args.payout_address.as_deref() {
+        Some("default" | "none") => None,
+        given => given.map(str::to_owned).or(local.payout_address),
+    };
     local.alone = true;
     check(&local)?;
     let dir = match existing {

@@ -4,5 +4,6 @@ pub(crate) mod admission;
 pub(crate) mod arrival;
 pub(super) mod download;
 mod hub;
+pub(crate) mod limits;
 pub(crate) mod network;
 pub(crate) mod start;

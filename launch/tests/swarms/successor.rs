@@ -245,6 +245,9 @@ fn a_member_of_a_successor_gets_its_stewards_and_its_carried_points() {
     let home = ended_run();
     let home = home.path();
     let other = PeerDir::new(home).key().unwrap().id();
+    let options = |address| format!("payout_address = '{address}'\nmax_upload = 90000000");
+    fs::write(home.join("first/peer.toml"), options("founders-address")).unwrap();
+    fs::write(home.join("peer.toml"), options("members-address")).unwrap();
     let line = format!(
         "new run.toml --continue first {LONGER} --set training.end_tokens=never --unsafe-economics --steward self \
         --set stewards=[\"{other}\"] --set steward_wait_secs=2min"
@@ -253,8 +256,14 @@ fn a_member_of_a_successor_gets_its_stewards_and_its_carried_points() {
     let ticket = || murmur(home, &["ticket", "--dir", "founder"]);
     until(home, "a ticket", 120, || ticket().status.success());
     let ticket = String::from_utf8(ticket().stdout).unwrap();
-    let _member = up(home, "member", &["join", ticket.trim()]);
+    let _member = up(home, "member", &["join", ticket.trim(), "--continue", "."]);
     wait(home, "member", &["round>=1"]);
+    for name in ["founder", "member"] {
+        let kept = PeerDir::new(home.join(name)).own_settings().unwrap();
+        assert_eq!(kept.payout_address, Some(format!("{name}s-address")));
+        assert_eq!(kept.max_upload.map(|rate| rate.0), Some(90_000_000));
+    }
+    assert_eq!(PeerDir::new(home.join("member")).key().unwrap().id(), other);
     let carried = |name| report(home, &format!("ledger show --dir {name}"))["predecessor"].clone();
     assert!(carried("member")["points"].as_u64() > Some(0));
     assert_eq!(carried("member"), carried("founder"));

@@ -8,12 +8,15 @@ use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::internal::Rules;
 use coordinatorless::types::Round;
+use observer::allowance::clock_in_words;
 use observer::commands::rest::RESTING;
-use observer::output::usage;
-use observer::peer_dir::{OwnSettings, PeerDir};
+use observer::events::now;
+use observer::output::{Progress, usage};
+use observer::peer_dir::{Following, OwnSettings, PeerDir};
 
 use super::options::PeerOptions;
 use crate::peer::Prepared;
+use crate::peer::resources::capacity;
 
 /// Refuses the options that would harm the run, and warns of those that cannot act as the user expects.
 pub fn check(start: &Prepared) -> Result<()> {
@@ -31,6 +34,8 @@ pub fn check(start: &Prepared) -> Result<()> {
             "--no-training: this peer's key has more than a third of the votes, so the run needs its work and its audits. Add --new-key, or start the server in another --dir",
         ));
     }
+    let members = chain.active().count() + usize::from(!chain.is_active(&me));
+    capacity::warn_of_disk(&chain.settings(&agreed.settings), members, &start.dir, local.max_disk);
     if local.keep_last.is_some() && local.keep_every.is_none() {
         tracing::warn!("--keep-last has no effect, because this peer keeps no series of models; add --keep-every N");
     }
@@ -50,6 +55,18 @@ pub fn check(start: &Prepared) -> Result<()> {
             "under protocol {protocol}, the ledger takes a new --payout-address only when a member joins again. If `murmur ledger show` keeps the old one, stop this peer with Ctrl-C for a round"
         );
     }
+    if local.payout_address.is_none() && known.is_some_and(|known| !known.is_empty()) {
+        tracing::warn!(
+            "this peer has no --payout-address, and the ledger still has its former one. That lasts until the peer joins again after a break; to keep the address, give it again"
+        );
+    }
+    if local.has_hours() && !start.options.alone {
+        let line = format!(
+            "--hours follows this computer's clock, which shows {}.",
+            clock_in_words(now())
+        );
+        Progress::new(false).line(&line);
+    }
     if local.wants_rests() && !Rules::of(protocol).trusts_members() {
         tracing::warn!(
             "under protocol {protocol}, each rest costs the points of this peer's last rounds. Breaks are free from protocol 17 on"
@@ -58,14 +75,19 @@ pub fn check(start: &Prepared) -> Result<()> {
     Ok(())
 }
 
-/// Replaces this process by that of a resting peer. Returns only if that fails.
-pub fn rest(dir: &PeerDir, last_round: Option<u64>) -> Result<()> {
+/// Replaces this process by that of a resting peer. Returns only if that fails. `follow` is the option of a peer
+/// that has not joined yet.
+pub fn rest(dir: &PeerDir, last_round: Option<u64>, follow: Option<&Following>) -> Result<()> {
     let program = std::env::current_exe()?.with_file_name("murmur");
     let mut command = Command::new(&program);
     command
         .args([RESTING, "join", "--dir"])
         .arg(std::path::absolute(dir.path())?);
     command.args(last_round.map(|round| format!("--rounds={round}")));
+    // Only the records complete these digits, so `peer.toml` lacks them.
+    if let Some(Following::Digits(digits)) = follow {
+        command.arg(format!("--follow={digits}"));
+    }
     let words: Vec<_> = std::env::args_os().collect();
     if let Some(at) = words
         .iter()

@@ -27,7 +27,7 @@ use super::options::complete_follow;
 use super::role;
 use crate::captured::must_have_sandbox;
 use crate::peer::joining::start::Fetch;
-use crate::peer::joining::{admission, arrival, network};
+use crate::peer::joining::{admission, arrival, limits, network};
 use crate::peer::leaving::RestIsDue;
 use crate::peer::resources::{capacity, place};
 use crate::peer::{self, Prepared, RunOptions};
@@ -103,7 +103,7 @@ async fn run(start: Prepared, schedule: Schedule<'_>) -> Result<()> {
         None => peer::run_until_rest(start, matches!(schedule, Schedule::Own)).await,
     };
     if outcome.as_ref().is_err_and(|error| error.is::<RestIsDue>()) {
-        return role::rest(&PeerDir::new(&folder), last_round);
+        return role::rest(&PeerDir::new(&folder), last_round, None);
     }
     outcome.map_err(|error| match is_disk_full(&error, &folder) {
         true => error.context(format!(
@@ -180,7 +180,7 @@ pub fn run_joined(dir: PeerDir, mut local: OwnSettings, options: RunOptions, sch
     let can_rest = matches!(schedule, Schedule::Own) && !options.has_new_ticket;
     if can_rest && due(dir.path(), &local, &Traffic::read(dir.path()), now()).is_some() {
         drop(store);
-        return role::rest(&dir, options.last_round);
+        return role::rest(&dir, options.last_round, None);
     }
     in_runtime(async move {
         let run_id = agreed.id();
@@ -199,6 +199,7 @@ pub fn run_joined(dir: PeerDir, mut local: OwnSettings, options: RunOptions, sch
             && let Some((_, state)) = store.state_at_or_below(Round(u64::MAX))?
         {
             let chain = ChainState::from_bytes(&state).context("the state after the last record cannot be read")?;
+            warn_of_shortfalls(&chain.settings(&agreed.settings), &local)?;
             network::must_have_own_key(&dir, &keys, chain, &reachable, ticket.as_ref()).await?;
         }
         let (net, events) = network::start(&dir, &store, &keys, run_id, &reachable, ticket.as_ref()).await?;
@@ -231,6 +232,13 @@ pub fn run_joined(dir: PeerDir, mut local: OwnSettings, options: RunOptions, sch
         };
         run(start, schedule).await
     })
+}
+
+fn warn_of_shortfalls(config: &RunConfig, local: &OwnSettings) -> Result<()> {
+    for warning in limits::shortfalls(config, local)? {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
 }
 
 /// Waits until the newest records of a shared folder can be had. If the other tasks have regrouped meanwhile, fetches their
@@ -280,6 +288,9 @@ fn keep_wishes(dir: &PeerDir, given: OwnSettings) -> Result<()> {
         name: given.name,
         hours: given.hours,
         max_traffic: given.max_traffic,
+        max_upload: given.max_upload,
+        max_download: given.max_download,
+        payout_address: given.payout_address,
         no_training: given.no_training,
         spare_disk: given.spare_disk,
         public_address: given.public_address,
@@ -299,6 +310,7 @@ pub(super) async fn join_first_time(
 ) -> Result<()> {
     let (store, keys) = open(&dir)?;
     keep_wishes(&dir, local.clone())?;
+    delete_unfinished(&dir);
     delete_damaged(&dir)?;
     let (archive, meeting) = (local.archive, schedule.meeting());
     // Records that are here already stay, unless the user says otherwise.
@@ -322,7 +334,7 @@ pub(super) async fn join_first_time(
     };
     let ticket = chosen.as_ref().unwrap_or(ticket);
     let (percent, of_start) = watch::channel(None);
-    let fetched = fetch_all(&net, &dir, &store, ticket, &local, &progress, percent);
+    let fetched = fetch_all(&net, &dir, &store, ticket, (&local, schedule), &progress, percent);
     let prepared = arrival::calling(&net, ticket, local.name.clone().unwrap_or_default(), of_start, fetched)
         .await
         .and_then(|config| {
@@ -332,6 +344,10 @@ pub(super) async fn join_first_time(
             write_whole(&dir.run_file(), config.text().as_bytes())
         });
     if let Err(error) = prepared {
+        if error.is::<RestIsDue>() {
+            net.shutdown().await;
+            return role::rest(&dir, options.last_round, local.follow.as_ref());
+        }
         if let Some(meeting) = meeting {
             meeting.start_again_if_gone(&net, ticket).await;
         }
@@ -367,7 +383,7 @@ async fn fetch_all(
     dir: &PeerDir,
     store: &Store,
     ticket: &Ticket,
-    local: &OwnSettings,
+    (local, schedule): (&OwnSettings, Schedule<'_>),
     progress: &Progress,
     percent: watch::Sender<Option<u8>>,
 ) -> Result<AgreedConfig> {
@@ -390,29 +406,52 @@ async fn fetch_all(
     if !local.is_server() {
         must_have_sandbox(&trainer_of(config)?.0, local)?;
     }
-    network::fetch_data(net, dir, config, local, &peers).await?;
-    network::fetch_graph(net, dir, config, &peers, progress).await?;
-    network::fetch_carried(net, dir, config, &peers).await?;
-    if let Some(start) = &StartModel::of(config)? {
-        // Only the records tell which other new peers may fetch from this one.
-        let admit_others = async {
-            if has_inviters {
-                fetch_chain(net, store, config, ticket, &peers).await?;
-                net.set_access(admission::access(store, ticket.run, config)?);
-            }
-            Ok(())
-        };
-        let fetch = Fetch {
-            start,
-            net,
-            dir,
-            peers: &peers,
-            progress,
-            percent,
-        };
-        fetch.run(local, admit_others).await?;
+    capacity::must_fit_on_disk(config, 0, dir, local.max_disk)?;
+    if let Some(predecessor) = config.predecessor() {
+        progress.line(&format!(
+            "It succeeds the run {}. A member of that run keeps its key, its --payout-address and its other options only if it joins with --continue OLD_DIR.",
+            predecessor.run.short()
+        ));
     }
-    let round = fetch_chain(net, store, config, ticket, &peers).await?;
+    let start = StartModel::of(config)?;
+    let fetch = start.as_ref().map(|start| Fetch {
+        start,
+        net,
+        dir,
+        peers: &peers,
+        progress,
+        percent,
+    });
+    let (mut missing, mut start_bytes) = (Vec::new(), 0);
+    if let Some(fetch) = &fetch {
+        missing = fetch.missing().await?;
+        start_bytes = fetch.lacking_bytes(&missing).await;
+    }
+    limits::must_allow_model(config, ticket.checkpoint.1, start_bytes, local)?;
+    warn_of_shortfalls(config, local)?;
+    // With the ticket and all options, `murmur join` continues after a rest or an interruption.
+    dir.write_own_settings(local)?;
+    let downloads = async {
+        network::fetch_data(net, dir, config, local, &peers).await?;
+        network::fetch_graph(net, dir, config, &peers, progress).await?;
+        network::fetch_carried(net, dir, config, &peers).await?;
+        if let Some(fetch) = &fetch {
+            // Only the records tell which other new peers may fetch from this one.
+            let admit_others = async {
+                if has_inviters {
+                    fetch_chain(net, store, config, ticket, &peers).await?;
+                    net.set_access(admission::access(store, ticket.run, config)?);
+                }
+                Ok(())
+            };
+            fetch.download(missing, admit_others).await?;
+        }
+        fetch_chain(net, store, config, ticket, &peers).await
+    };
+    let resting = matches!(schedule, Schedule::Own).then_some(local);
+    let round = limits::until_rest(dir, net, resting, downloads).await?;
+    // The run may be much further than its ticket.
+    limits::must_allow_model(config, round, 0, local)?;
     let base = store.base()?;
     let state = match base {
         Round(0) => String::new(),

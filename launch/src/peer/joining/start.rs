@@ -5,21 +5,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use coordinatorless::net::Net;
 use coordinatorless::types::PeerId;
 use datasets::source::hub::Pinned;
-use observer::allowance::TrafficLimit;
-use observer::events::now;
 use observer::output::{Bytes, Progress};
-use observer::peer_dir::{OwnSettings, PeerDir, write_whole};
-use observer::rest::Traffic;
+use observer::peer_dir::{PeerDir, write_whole};
 use tokio::sync::watch;
 
 use super::download::{Meter, SHARED, download};
 use super::hub;
 use crate::hub::{cache, note_origin};
-use crate::peer::leaving::{STORE_SECS, add_traffic};
 use crate::peer_files::hash_of_file;
 use crate::start_model::{StartFile, StartModel, adopt, place};
 
@@ -41,38 +37,49 @@ pub struct Fetch<'a> {
     pub percent: watch::Sender<Option<u8>>,
 }
 
-impl Fetch<'_> {
-    /// Fetches the files that are not here yet. `admit_others` runs before this peer shares a download with other new peers.
+impl<'a> Fetch<'a> {
+    /// Takes the files that this machine's caches have, and returns those that are still missing.
     ///
     /// # Errors
-    /// No source has the model, the member's traffic is used up, or the disk fails.
-    pub async fn run(&self, local: &OwnSettings, admit_others: impl Future<Output = Result<()>>) -> Result<()> {
+    /// The disk fails.
+    pub async fn missing(&self) -> Result<Vec<&'a StartFile>> {
         let mut missing: Vec<&StartFile> = self.start.files.iter().collect();
         missing.retain(|file| !is_file(&self.path(file), file));
         if let Some(pinned) = &self.start.hub {
             self.take_from_caches(pinned, &mut missing).await?;
         }
-        if missing.is_empty() {
-            return Ok(());
+        Ok(missing)
+    }
+
+    /// Returns the bytes of the `missing` files that no earlier download has brought.
+    pub async fn lacking_bytes(&self, missing: &[&StartFile]) -> u64 {
+        let mut lacking = 0;
+        for file in missing {
+            let from_hub = self.part(file).metadata().map_or(0, |part| part.len());
+            lacking += file.bytes.saturating_sub(from_hub.max(self.net.held(file.hash).await));
         }
-        let downloads = async {
-            if let Some(pinned) = self.start.hub.as_ref().filter(|_| !Pinned::is_offline()) {
-                self.download_from_hub(pinned, &mut missing).await?;
-            }
-            if missing.iter().any(|file| file.bytes > SHARED) {
-                admit_others.await?;
-            }
-            self.download_from_peers(&missing).await
-        };
-        let mut traffic = Traffic::read(self.dir.path());
-        let outcome = tokio::select! {
-            biased;
-            error = self.until_used_up(&mut traffic, local) => Err(error),
-            outcome = downloads => outcome,
-        };
+        lacking
+    }
+
+    /// Downloads the `missing` files. `admit_others` runs before this peer shares a download with other new peers.
+    ///
+    /// # Errors
+    /// No source has the model, or the disk fails.
+    pub async fn download(
+        &self,
+        mut missing: Vec<&StartFile>,
+        admit_others: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let uses_hub = !missing.is_empty() && !Pinned::is_offline();
+        if let Some(pinned) = self.start.hub.as_ref().filter(|_| uses_hub) {
+            self.download_from_hub(pinned, &mut missing).await?;
+        }
+        if missing.iter().any(|file| file.bytes > SHARED) {
+            admit_others.await?;
+        }
+        self.download_from_peers(&missing).await?;
         self.percent.send_replace(None);
-        add_traffic(&mut traffic, self.net);
-        outcome.and(traffic.write(self.dir.path()))
+        Ok(())
     }
 
     async fn take_from_caches(&self, pinned: &Pinned, missing: &mut Vec<&StartFile>) -> Result<()> {
@@ -191,28 +198,6 @@ impl Fetch<'_> {
             let _ = fs::remove_file(self.blob(file));
         }
         Ok(())
-    }
-
-    /// Counts the traffic until it reaches the member's limit.
-    async fn until_used_up(&self, traffic: &mut Traffic, local: &OwnSettings) -> anyhow::Error {
-        let (TrafficLimit { period, bytes }, mut secs) = (local.traffic_limit(), 0);
-        loop {
-            add_traffic(traffic, self.net);
-            if let Some(limit) = bytes.filter(|limit| traffic.within(period, now()) >= *limit) {
-                return anyhow!(
-                    "this peer has used the {} of --max-traffic before it has {THE_MODEL} ({}). The same command continues the download when the next {period} begins, or now with a higher limit",
-                    Bytes(limit),
-                    Bytes(self.start.bytes())
-                );
-            }
-            secs += 1;
-            if secs % STORE_SECS == 0
-                && let Err(error) = traffic.write(self.dir.path())
-            {
-                return error;
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
     }
 
     fn path(&self, file: &StartFile) -> PathBuf {

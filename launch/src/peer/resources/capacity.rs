@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use coordinatorless::chain::audits::OPENED_LEAVES;
+use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Rules;
 use coordinatorless::node::{ACCUMULATOR_BRANCHES, max_old_snapshots};
@@ -38,6 +39,7 @@ use trainer::placement::Placement;
 use super::ladder::{Ladder, Room};
 use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
+use crate::peer::settings::Settings;
 use crate::peer_files::ALWAYS_SAVED;
 use crate::run_file::{audited_leaves, codec_of, memory_of};
 use crate::start_model::{self, StartModel};
@@ -272,10 +274,34 @@ fn compare_memory(needed: u64, free: Option<Free>) -> Result<()> {
 /// The run needs more than `limit` bytes, or the disk has no room for what the run still has to add to the files in
 /// `dir` (exit code 2).
 pub fn must_fit_on_disk(config: &RunConfig, data: u64, dir: &PeerDir, limit: Option<Bytes>) -> Result<()> {
-    let needed = disk_for(config, data)?;
+    must_hold(disk_for(config, data)?, dir, limit)
+}
+
+/// Warns if the disk or `limit` has no room for the updates of so many members. Their number may still change.
+pub fn warn_of_disk(config: &RunConfig, members: usize, dir: &PeerDir, limit: Option<Bytes>) {
+    if members > config.genesis.len()
+        && let Ok(needed) = disk_for_members(config, bytes_in(&dir.data()), members as u64)
+        && let Err(error) = must_hold(needed, dir, limit)
+    {
+        tracing::warn!("with {members} members, this peer's files will outgrow their room: {error}");
+    }
+}
+
+fn disk_for_members(config: &RunConfig, data: u64, members: u64) -> Result<u64> {
+    let settings = Settings::with_members(config, members)?;
+    // With slices, a member keeps its own pieces, those that it sums, and the sums.
+    let updates = if settings.slices.is_some() {
+        2 + SUMMERS as u64
+    } else {
+        members
+    };
+    disk_with(config, data, settings.codec.max_total_bytes().saturating_mul(updates))
+}
+
+fn must_hold(needed: u64, dir: &PeerDir, limit: Option<Bytes>) -> Result<()> {
     if let Some(limit) = limit.filter(|limit| limit.0 < needed) {
         return Err(usage(format!(
-            "--max-disk {limit}: this run needs at least {} for its text, models and updates; allow more, or leave this option out",
+            "--max-disk {limit}: this run needs at least {} for its text, models and updates; allow more, or lift the limit with --max-disk none",
             Bytes(needed)
         )));
     }
@@ -377,6 +403,8 @@ mod tests {
         assert!(sparse > text + 20 * model, "models and accumulators: {sparse}");
         let dense = ["training.compression.algorithm=dense", "storage.snapshot_rounds=100"];
         assert!(needed(&dense) > sparse + 190 * model, "contributions of 200 rounds");
+        let with_members = |members| disk_for_members(&run(&dense), text, members).unwrap();
+        assert!(with_members(4) > with_members(1) + 3 * 190 * model);
 
         let home = tempfile::tempdir().unwrap();
         let dir = PeerDir::new(home.path().join("not/there/yet"));

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use murmur::model_source::load_start_model;
+use observer::allowance::LocalTime;
+use observer::events::now;
 use observer::peer_dir::PeerDir;
+use observer::rest::Traffic;
 use serde_json::{Map, Value, json};
 use trainer::checkpoint::{Dtype, export_hf_as, import};
 use trainer::config::{Family, ModelConfig};
@@ -192,20 +195,42 @@ fn a_new_member_takes_the_start_model_from_the_first_source_that_has_the_right_b
     assert!(!run.join(&hub, "broken").contains("other peers"));
     assert_eq!((hub.asked("bytes=999-"), hub.asked("")), (1, 3));
 
-    // The Hub's bytes count as traffic, and the next attempt goes on after them.
+    // A peer downloads nothing if its limit cannot suffice, or outside its hours.
     let hub = run.hub();
-    let slow = [
-        "join",
-        &run.ticket,
-        "--max-download",
-        "20k",
-        "--max-traffic",
-        "80kB/day",
-    ];
-    let mut stopped = run.spawn("direct", run.command(&hub, "direct", &slow));
-    assert_eq!(ends_within(&mut stopped.0, 90), Some(1), "{}", said(home, "direct"));
-    assert!(said(home, "direct").contains("of --max-traffic"));
-    let faster = ["join", &run.ticket, "--max-download", "1G", "--max-traffic", "none"];
+    let join = |options: &[&str]| {
+        run.spawn(
+            "direct",
+            run.command(&hub, "direct", &[&["join"][..], options].concat()),
+        )
+    };
+    let mut refused = join(&[&run.ticket, "--max-traffic", "10kB/day"]);
+    assert_eq!(ends_within(&mut refused.0, 90), Some(2), "{}", said(home, "direct"));
+    assert!(said(home, "direct").contains("must first download"));
+    let minute = (LocalTime::at(now()).minute + 600) % 1380;
+    let hours = format!("{0}:00-{0}:30", minute / 60);
+    let resting = join(&[&run.ticket, "--max-traffic", "none", "--hours", &hours]);
+    until(home, "it waits", 90, || said(home, "direct").contains("Resting until"));
+    assert_eq!(hub.asked(""), 0);
+    drop(resting);
+
+    // A rest interrupts the download, and the Hub's bytes count as traffic. The peer remembers its ticket.
+    let resting = join(&["--hours", "none", "--max-download", "20k"]);
+    let part = home.join("direct/start").join(SHARDS[0]).with_added_extension("part");
+    let held = || part.metadata().map_or(0, |part| part.len());
+    until(home, "the download begins", 90, || hub.asked("") > 0);
+    let rest = |time| {
+        assert!(
+            common::murmur(home, &["rest", time, "--dir", "direct"])
+                .status
+                .success()
+        )
+    };
+    rest("1h");
+    until(home, "it rests", 90, || said(home, "direct").contains("Resting for"));
+    assert!(Traffic::read(&home.join("direct")).total >= held());
+    drop(resting);
+    rest("0");
+    let faster = ["join", "--max-download", "none"];
     let _direct = run.join_with("direct", run.command(&hub, "direct", &faster));
     assert!(!said(home, "direct").contains("other peers"));
     let expected = format!("GET /a/b/resolve/{COMMIT}/");

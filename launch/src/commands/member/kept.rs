@@ -1,0 +1,67 @@
+//! What a member of a run keeps in its successor: its key and its options.
+
+use std::fs;
+
+use anyhow::{Context, Result};
+use coordinatorless::store::Store;
+use observer::output::{Progress, usage};
+use observer::peer_dir::{OwnSettings, PeerDir};
+use toml::Table;
+
+/// Returns the options that the peer in `from` remembers, and names them to the user.
+///
+/// # Errors
+/// Its `peer.toml` has an invalid value (exit code 2).
+pub(super) fn kept_options(from: &PeerDir, is_founder: bool) -> Result<OwnSettings> {
+    let old = from.own_settings().context("--continue")?;
+    let kept = OwnSettings {
+        // A founder must train.
+        no_training: old.no_training.filter(|_| !is_founder),
+        alone: false,
+        ticket: None,
+        known: Vec::new(),
+        ..old
+    };
+    let option = |key: &String| format!("--{}", key.replace("mirrors", "mirror").replace('_', "-"));
+    let options: Vec<String> = Table::try_from(&kept)?.keys().map(option).collect();
+    if !options.is_empty() {
+        Progress::new(false).line(&format!(
+            "This peer keeps the options in {}, unless you give others: {}.",
+            from.path().display(),
+            options.join(", ")
+        ));
+    }
+    Ok(kept)
+}
+
+/// Gives the new peer in `dir` the key and the options of the peer in `from`, unless an earlier attempt has done so.
+///
+/// # Errors
+/// `from` has no key, or `dir` has another one (exit code 2), or the disk fails.
+pub(super) fn keep_member(from: &PeerDir, dir: &PeerDir) -> Result<()> {
+    let [old, new] = [from, dir].map(|dir| dir.path().join("key"));
+    if !old.is_file() {
+        return Err(usage(format!(
+            "--continue: {} has no key; name the directory of your peer in the earlier run",
+            from.path().display()
+        )));
+    }
+    if new.exists() && dir.key()?.id() != from.key()?.id() {
+        return Err(usage(format!(
+            "--continue: {} has another key already; choose another --dir",
+            dir.path().display()
+        )));
+    }
+    dir.create()?;
+    if !dir.path().join("peer.toml").exists() {
+        dir.write_own_settings(&kept_options(from, false)?)?;
+        if Store::open_read_only(from.path()).is_ok_and(|store| store.prunes().is_ok_and(|prunes| !prunes)) {
+            Progress::new(false).line("The earlier peer kept all records. This one does so only with --archive.");
+        }
+    }
+    // The key appears whole, and keeps its permissions.
+    let aside = new.with_extension("new");
+    let copied = fs::copy(&old, &aside).and_then(|_| fs::File::open(&aside)?.sync_all());
+    let renamed = copied.and_then(|()| fs::rename(aside, new));
+    renamed.with_context(|| format!("cannot copy {}", old.display()))
+}
