@@ -58,7 +58,8 @@ pub struct Pass {
 
 impl Pass {
     /// Whether the pass has expired by this machine's clock.
-    pub(crate) fn has_expired(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_expired(&self) -> bool {
         unix_time() >= self.terms.expires
     }
 }

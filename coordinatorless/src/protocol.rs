@@ -26,6 +26,7 @@
 //! | `audits` | audits that this peer must do |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
 //! | `entry_test` | in an open run: this peer's application, and the checks of the others' |
+//! | `test_requests` | in an open run: whether a key has asked for an entry test |
 //! | `regroup` | statements of members that continue without a quorum |
 //! | `sync` | requests for other peers' records |
 //!
@@ -73,7 +74,7 @@
 //! | R35 | summers sum the slices of a large run | `chain::seats`, `summing`, `sums` |
 //! | R36 | a record counts the members that its sums list | [`crate::chain::slices`], `sums` |
 //! | R37 | sums are audited | `chain::sum_audits`, `sum_checks`, `sum_reports` |
-//! | R38 | strangers enter an open run by a test | `chain::open::places`, `entry_test` |
+//! | R38 | strangers enter an open run by a test | `chain::open`, `entry_test`, `test_requests` |
 //! | R39 to R41 | only confirmed work votes there; audits have a budget, and disputes a jury | `chain::open` |
 //! | R42 | a founder gathers members before round 1 | `chain::roster`, `gathering` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
@@ -122,6 +123,7 @@ use branches::sync::ChainSync;
 use checks::audits::Audits;
 use checks::entry_test::EntryTest;
 use checks::speed_tests::SpeedTests;
+use checks::test_requests::TestRequests;
 use context::{Context, Outbox, Topology};
 use event::{Effect, Event, Timer};
 use round::contributions::{Contributions, Training};
@@ -190,6 +192,7 @@ pub struct State {
     audits: Audits,
     speed_tests: SpeedTests,
     entry_test: EntryTest,
+    test_requests: TestRequests,
     regrouping: Regrouping,
     gathering: Gathering,
     sync: ChainSync,
@@ -267,6 +270,7 @@ impl State {
             audits: Audits::default(),
             speed_tests: SpeedTests::default(),
             entry_test: EntryTest::default(),
+            test_requests: TestRequests::default(),
             regrouping,
             gathering: Gathering::new(gathered.and(roster)),
             sync: ChainSync::default(),
@@ -436,6 +440,8 @@ impl State {
         self.regrouping.repeat_proof(&mut self.out);
         self.pool.repeat_evidence(&self.ctx, &mut self.out);
         self.entry_test.repeat(&self.ctx, &mut self.out);
+        let (join, has_pass) = (self.pool.own_request(&self.ctx), self.pool.guest.is_some());
+        self.test_requests.ask(&self.ctx, join, has_pass, &mut self.out);
         self.speed_tests.repeat_claim(&self.ctx, &mut self.out);
         self.speed_tests.check_openings(&self.ctx, &self.peers, &mut self.out);
         if self

@@ -122,7 +122,14 @@ impl ChainState {
         next.update_retry_queue(config, record, base);
         let changes = |id: &PeerId| entries.membership.iter().any(|change| subject(change) == *id);
         next.change_members(round, &entries.membership, config, &mut notices);
-        next.update_places(config, round, entries.applications, changes, &mut notices);
+        next.update_places(
+            config,
+            round,
+            self.is_test(config),
+            entries.applications,
+            changes,
+            &mut notices,
+        );
 
         next.agreed.round = round;
         next.agreed.record = record.hash();

@@ -74,6 +74,8 @@ switches! {
     samples_small_models since 17;
     /// A founder can admit members before round 1 (R42).
     gathers since 18;
+    /// An entry test happens only if a key asks for it, and a recent matching audit waives it (R38).
+    tests_on_request since 18;
     /// The end of a run takes no longer than its audits, if all voters are present (R31).
     ends_promptly since 18;
 }

@@ -3,3 +3,4 @@
 pub(super) mod audits;
 pub(super) mod entry_test;
 pub(super) mod speed_tests;
+pub(super) mod test_requests;

@@ -9,9 +9,11 @@
 //! - Honest cards show their speed in a test, with the lottery's error. Those of liars show more ([`Attack::overstatement`]).
 //! - Lying voters vouch for each other without a replay, and do no other audit. Their proposals leave out the honest
 //!   applications and verdicts.
-//! - No message is lost, no peer crashes, and nobody signs anything.
+//! - A test is called as soon as a key asks, and liars ask all the time.
+//! - No message is lost, and nobody signs anything. Only [helpers](Crowd::helpers) are ever away, and then answer no auditor.
 
 mod attack;
+mod evenings;
 mod launch;
 
 pub use attack::{Attack, Lie};
@@ -19,7 +21,7 @@ pub use attack::{Attack, Lie};
 /// The batches that a card trains in a round.
 const CARD: u64 = 60;
 
-/// A launch. All honest peers have one card each, and are there from the first round.
+/// A launch. All honest peers have one card each.
 #[derive(Clone, Copy, Debug)]
 pub struct Crowd {
     /// Whether the run is open. Otherwise it has the rules of a run among friends.
@@ -28,6 +30,8 @@ pub struct Crowd {
     pub guests: usize,
     /// Honest peers without one.
     pub strangers: usize,
+    /// So many of these help only for two hours each evening, with rounds of ten minutes and one power cut a week.
+    pub helpers: usize,
     /// Keys without hardware that ask to join.
     pub idle_keys: usize,
     pub attack: Attack,
@@ -49,8 +53,15 @@ pub struct Outcome {
     pub honest_tokens: u64,
     pub liars_tokens: u64,
     pub false_tokens: u64,
-    /// The batches that the liars' keys were assigned in the round after each test, added up.
+    /// The batches that the liars' keys were assigned in the round after the first test.
     pub liars_batches: u64,
+    /// The most keys of liars that have had a waiver at once.
+    pub liars_waivers: usize,
+    /// The batches that the helpers' cards could have trained while they were on, and those that they were given.
+    pub helpers_online: u64,
+    pub helpers_trained: u64,
+    /// The number of entry tests.
+    pub tests: u64,
     /// The number of idle keys that became members.
     pub idle_members: usize,
     /// The number of honest peers that were banned.
@@ -64,6 +75,7 @@ impl Crowd {
             is_open: true,
             guests: 0,
             strangers,
+            helpers: 0,
             idle_keys: 0,
             attack: Attack::NONE,
             rounds: 100,

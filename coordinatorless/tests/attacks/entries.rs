@@ -92,7 +92,8 @@ async fn false_entries_get_one_check_for_each_connection_and_keep_nobody_out() {
     let memory = crate::flood::resident();
     let took = peers[0].decides(8).await;
     let (sent, checked) = (sent.load(Ordering::Relaxed), FALSE_PROOFS.load(Ordering::Relaxed));
-    let tests = peers[0].round().0 / 8;
+    // The run has saved two more tests at its start.
+    let tests = peers[0].round().0 / 8 + 2;
     println!(
         "{sent} false entries, {checked} checks in {tests} tests; eight rounds took {took:.1?}; {memory} bytes, then {}",
         crate::flood::resident()

@@ -119,6 +119,19 @@ fn targets(seeds: u64) -> Result<()> {
         format!("one card gets {one:.1} batches with one key, {some:.1} with 10 keys, and {many:.1} with 200"),
     );
 
+    let month = Crowd {
+        guests: 3,
+        helpers: 4,
+        rounds: 30 * 144,
+        ..Crowd::of(8)
+    };
+    let share = |one: &Outcome| 100 * one.helpers_trained / one.helpers_online;
+    let least = launches(month, seeds).iter().map(share).min().unwrap_or(0);
+    tell(
+        least >= 80,
+        format!("strangers that help for two hours each evening train for at least {least}% of that time"),
+    );
+
     let calm = launches(Crowd::of(HONEST), seeds);
     let last = |of: fn(&Outcome) -> Option<u64>| calm.iter().map(|one| of(one).unwrap_or(u64::MAX)).max().unwrap_or(0);
     let counted = last(|one| one.all_count);

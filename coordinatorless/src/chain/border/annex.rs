@@ -36,7 +36,7 @@ pub enum Kind {
     Report = 9,
     /// An entry of a record: such reports.
     Reports = 10,
-    /// A message with a key's result of an open run's entry test.
+    /// A message with a key's result of an open run's entry test, or its request for one.
     Application = 11,
     /// An entry of a record: such results.
     Applications = 12,
@@ -72,6 +72,10 @@ pub enum Part {
     Juries = 11,
     /// The round in which all points have vested, if the audits were over early.
     Settled = 12,
+    /// The entry test that an open run has called.
+    Schedule = 13,
+    /// The strangers that need no entry test, because an audit has matched their work.
+    Waivers = 14,
 }
 
 /// The first 31 bytes of a reserved account's id.

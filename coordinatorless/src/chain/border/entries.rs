@@ -72,7 +72,7 @@ pub(crate) struct Entries<'a> {
     /// Without the sums of a record that this one recovers.
     pub sums: Vec<SignedSum>,
     pub reports: Vec<SignedReport>,
-    /// `None` unless the record ends an entry test.
+    /// `None` unless the record ends an entry test, or calls one.
     pub applications: Option<Vec<SignedApplication>>,
     pub roster: Option<Roster>,
 }
@@ -123,7 +123,7 @@ pub(crate) fn reports_entry(run: RunId, reports: &Vec<SignedReport>) -> Option<C
     (!reports.is_empty()).then(|| entry(run, Kind::Reports, Part::SumDisputes, reports))
 }
 
-/// Returns the entry that ends an entry test with these results. There may be none.
+/// Returns the entry that ends an entry test with these results. There may be none. In another round, it calls a test.
 pub(crate) fn applications_entry(run: RunId, results: &Vec<SignedApplication>) -> Change {
     entry(run, Kind::Applications, Part::Efforts, results)
 }

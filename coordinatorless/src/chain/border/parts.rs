@@ -9,7 +9,9 @@ use crate::chain::money::ledger::Ledger;
 use crate::chain::money::standing::Standing;
 use crate::chain::open::budget::Draw;
 use crate::chain::open::juries::Jury;
+use crate::chain::open::schedule::Schedule;
 use crate::chain::open::trust::Efforts;
+use crate::chain::open::waivers::Waivers;
 use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
 use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
@@ -54,6 +56,8 @@ parts! {
     Draws: Vec<Draw>, draws, set_draws;
     Juries: Vec<Jury>, juries, set_juries;
     Settled: Round, settled, set_settled;
+    Schedule: Schedule, schedule, set_schedule;
+    Waivers: Waivers, waivers, set_waivers;
 }
 
 impl Ledger {
@@ -80,6 +84,8 @@ thread_local! {
     static JURIES: Decoded<Vec<Jury>> = RefCell::default();
     /// A test may admit hundreds of keys, and each one's standing is looked up.
     static STANDINGS: Decoded<Vec<Standing>> = RefCell::default();
+    /// Each stranger's waiver is looked up in every round.
+    static WAIVERS: Decoded<Waivers> = RefCell::default();
 }
 
 impl Ledger {
@@ -97,6 +103,10 @@ impl Ledger {
 
     pub(in crate::chain) fn shared_standings(&self) -> Arc<Vec<Standing>> {
         STANDINGS.with(|last| self.shared(Part::Standings, last, Self::standings))
+    }
+
+    pub(in crate::chain) fn shared_waivers(&self) -> Arc<Waivers> {
+        WAIVERS.with(|last| self.shared(Part::Waivers, last, Self::waivers))
     }
 
     pub(in crate::chain) fn shared_juries(&self) -> Arc<Vec<Jury>> {

@@ -347,6 +347,7 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
         // Members on probation could otherwise confirm each other's invented work. In an open run they audit only if no other voter is left.
         if !state.is_on_probation(&auditor) || state.has_open_rules() {
             state.confirm(&member, claim.tokens, round);
+            state.renew_claim(config, member, round);
         }
     }
     let mut disputes = state.agreed.disputes.iter_mut();

@@ -176,7 +176,8 @@ impl ChainState {
     }
 
     /// Whether the peer `id` should show this pass when it asks to join. An open run also takes it without one, by the entry test.
-    pub(crate) fn wants_pass(&self, config: &RunConfig, id: &PeerId, pass: &Pass) -> bool {
+    #[doc(hidden)]
+    pub fn wants_pass(&self, config: &RunConfig, id: &PeerId, pass: &Pass) -> bool {
         let list = self
             .passes(config)
             .filter(|list| list.check_peer(id) == Err(Refusal::NoPass));

@@ -54,7 +54,7 @@ impl ChainState {
     }
 
     /// The tokens of an active member's largest recent round.
-    fn lately(&self, member: &Member) -> Option<u64> {
+    pub(in crate::chain) fn lately(&self, member: &Member) -> Option<u64> {
         let work = member.work.iter().rev();
         let recent = work.take_while(|(at, _)| at.0 + RECENT_ROUNDS > self.agreed.round.0);
         let largest = recent.map(|(_, tokens)| *tokens).max();

@@ -1,12 +1,12 @@
 //! The entry test of an open run, and the batches of its strangers (R38).
 //!
-//! Every eighth round is a test. All applicants and newcomers spend it on the [`lottery`](crate::chain::checks::lottery), while the other
-//! members train. Its numbers follow from the last record, and only the next record takes results, so nobody has to time the
+//! A test is a round that the `schedule` names. All applicants and newcomers spend it on the [`lottery`](crate::chain::checks::lottery),
+//! while the other members train. Its numbers follow from the last record, and only the next record takes results, so nobody has to time the
 //! test. All keys take it at once, so 200 keys on one machine show that machine's speed together.
 //!
 //! A newcomer gets at most the batches that its last test is worth. A stranger needs no test once three audits have matched,
 //! and a quarter of the weight window has its work. Its recent work then takes the place of the test. Older work does not,
-//! or liars could save up batches under ever more keys.
+//! or liars could save up batches under ever more keys. Until then, a few keys get `waivers`.
 //!
 //! In a full run, a larger machine displaces a small one that has no vote. Otherwise a few cards could hold all places with keys
 //! that do one batch each.
@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::trust::number_of;
-use crate::chain::checks::lottery::{self, Proof};
+use crate::chain::checks::lottery::{self, Proof, WINNERS};
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::membership::scale::next_quota;
 use crate::chain::money::ledger::REQUIRED_PROOFS;
@@ -34,10 +34,10 @@ use crate::notice::Notice;
 use crate::types::*;
 use crate::wire::{Scheme, Signed};
 
-/// The number of rounds from one test to the next.
-const TEST_EVERY: u64 = 8;
 /// The most applications in a record. They take a quarter of it.
 pub(crate) const MAX_APPLICATIONS: usize = 256;
+/// A request for a test is valid for so many rounds. An older one is from a peer that is still catching up.
+const REQUEST_ROUNDS: u64 = 8;
 /// A stranger needs no test if it has worked in so many rounds of the weight window.
 const SEASON_SHARE: u64 = 4;
 /// A newcomer's round is at most this many times as large as most voters' rounds, or they could not audit it in time.
@@ -53,6 +53,21 @@ pub(crate) struct Application {
     /// The request to join, for the round of the test.
     pub join: Join,
     pub proof: Proof,
+}
+
+impl Application {
+    /// Returns a request for a test.
+    pub fn without_work(join: Join) -> Self {
+        let proof = Proof {
+            rows: 0,
+            winners: [0; WINNERS],
+        };
+        Self { join, proof }
+    }
+
+    pub fn is_request(&self) -> bool {
+        self.proof.rows == 0
+    }
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -78,20 +93,6 @@ impl SignedApplication {
 }
 
 impl ChainState {
-    /// The round of the next entry test; `None` unless the run is open and trains. A test is repeated until a record has its
-    /// results, because a hand-over or a regroup may cut its round short. A gathered run begins with a test (R42).
-    #[doc(hidden)]
-    pub fn next_test(&self, config: &RunConfig) -> Option<Round> {
-        let pause = if self.is_gathered() { 0 } else { TEST_EVERY };
-        let due = || Round(self.efforts().tested_in.0 + pause).max(self.agreed.round.next());
-        (self.has_open_rules() && !self.is_idle(config)).then(due)
-    }
-
-    /// Whether the next round is an entry test.
-    pub(crate) fn is_test(&self, config: &RunConfig) -> bool {
-        self.next_test(config) == Some(self.agreed.round.next())
-    }
-
     /// The random bytes from which the numbers of the next round's test follow.
     pub(crate) fn challenge(&self) -> [u8; 32] {
         lottery::challenge(&self.agreed.seed, &self.agreed.record)
@@ -102,7 +103,7 @@ impl ChainState {
     pub fn needs_test(&self, config: &RunConfig, id: &PeerId) -> bool {
         let season = self.season(config);
         let is_seasoned = |member| self.seasoned_tokens(member, season).is_some();
-        self.is_stranger(id) && !self.member(id).is_some_and(is_seasoned)
+        self.is_stranger(id) && !self.member(id).is_some_and(is_seasoned) && !self.is_waived(config, id)
     }
 
     pub(super) fn season(&self, config: &RunConfig) -> u64 {
@@ -118,13 +119,37 @@ impl ChainState {
     }
 
     /// Whether a key can join only by the entry test, or with a pass. A stranger with a result of the last test may return without one.
-    pub(crate) fn must_apply(&self, config: &RunConfig, id: &PeerId) -> bool {
+    #[doc(hidden)]
+    pub fn must_apply(&self, config: &RunConfig, id: &PeerId) -> bool {
         self.needs_test(config, id) && number_of(&self.efforts().tested, id) == 0
     }
 
     /// The tokens that a member with this proof could train on in a round.
     pub(crate) fn worth(&self, config: &RunConfig, proof: &Proof) -> u64 {
         u64::try_from(proof.operations() / u128::from(config.rewards.flops_per_token)).unwrap_or(u64::MAX)
+    }
+
+    fn check_applicant(&self, config: &RunConfig, join: &Join, id: &PeerId) -> Result<(), &'static str> {
+        if !self.needs_test(config, id) {
+            Err("the key needs no test")
+        } else if !self.is_open(config) && self.ledger.get(id).is_none() {
+            Err("the run has closed again, and tests only the keys that it knows")
+        } else if self.member(id).is_some_and(|one| one.status == MemberStatus::Banned) {
+            Err("the key is banned")
+        } else {
+            self.check_joiner(join, id)
+        }
+    }
+
+    /// Whether a proposer should call a test for this request. One from before the last test has had its answer.
+    pub(crate) fn deserves_test(&self, config: &RunConfig, request: &SignedApplication) -> bool {
+        let (id, join) = (&request.applicant, &request.application.join);
+        let is_fresh = join.slot.round.0.saturating_add(REQUEST_ROUNDS) > self.agreed.round.0;
+        self.can_call_test(config)
+            && is_fresh
+            && join.slot.round > self.efforts().tested_in
+            && self.must_apply(config, id)
+            && self.check_applicant(config, join, id).is_ok()
     }
 
     /// Checks whether the next record may contain this application. Does not recompute its proof.
@@ -137,16 +162,10 @@ impl ChainState {
         let (id, Application { join, proof }) = (signed.applicant, &signed.application);
         let checked = if !self.is_test(config) || join.slot != self.next_slot() {
             Err("for another run or branch, or for a round without a test")
-        } else if !self.needs_test(config, &id) {
-            Err("the key needs no test")
-        } else if !self.is_open(config) && self.ledger.get(&id).is_none() {
-            Err("the run has closed again, and tests only the keys that it knows")
         } else if self.worth(config, proof) < self.batch_tokens(config) {
             Err("its work is worth less than one batch")
-        } else if self.member(&id).is_some_and(|one| one.status == MemberStatus::Banned) {
-            Err("the key is banned")
         } else {
-            self.check_joiner(join, &id)
+            self.check_applicant(config, join, &id)
         };
         checked
             .and_then(|()| signed.message().verify(scheme).map_err(|_| "invalid signature"))
@@ -157,7 +176,7 @@ impl ChainState {
             })
     }
 
-    /// Checks the results of a test that a record contains.
+    /// Checks the results of a test that a record contains, or its call for one.
     pub(in crate::chain) fn check_applications(
         &self,
         config: &RunConfig,
@@ -165,7 +184,8 @@ impl ChainState {
         scheme: Scheme,
     ) -> Result<(), RuleViolation> {
         let is_sorted = all.windows(2).all(|pair| pair[0].applicant < pair[1].applicant);
-        if !self.is_test(config) || !is_sorted || all.len() > MAX_APPLICATIONS {
+        let is_due = self.is_test(config) || (all.is_empty() && self.can_call_test(config));
+        if !is_due || !is_sorted || all.len() > MAX_APPLICATIONS {
             return Err(RuleViolation::Shape(
                 "has applications in a round without a test, or too many, or unsorted ones",
             ));
@@ -175,11 +195,12 @@ impl ChainState {
     }
 
     /// Takes the `results` of the test in `round`, if its record has any, and removes the newcomers with neither a result nor a vote. The
-    /// applicants then get places, unless the record `changes` their membership in another way.
+    /// applicants then get places, unless the record `changes` their membership in another way. Outside a test, empty results call one.
     pub(in crate::chain) fn update_places(
         &mut self,
         config: &RunConfig,
         round: Round,
+        is_test: bool,
         results: Option<Vec<SignedApplication>>,
         changes: impl Fn(&PeerId) -> bool,
         notices: &mut Vec<Notice>,
@@ -187,12 +208,16 @@ impl ChainState {
         if !self.has_open_rules() {
             return;
         }
-        let mut efforts = self.efforts();
+        let has_entry = results.is_some();
+        let (results, mut efforts) = (results.filter(|_| is_test), self.efforts());
+        if has_entry {
+            self.end_or_call_test(config, round, is_test);
+        }
         if let Some(results) = &results {
             let worth = |one: &SignedApplication| (one.applicant, self.worth(config, &one.application.proof));
             let halved = |(id, tokens): &(PeerId, u64)| {
                 let is_kept = self.member(id)?.is_confirmed() && tokens / 2 >= self.batch_tokens(config);
-                is_kept.then_some((*id, tokens / 2))
+                (is_kept && self.waived_tokens(id) == 0).then_some((*id, tokens / 2))
             };
             let tested: BTreeMap<PeerId, u64> = efforts
                 .tested
@@ -203,9 +228,12 @@ impl ChainState {
             (efforts.tested_in, efforts.tested) = (round, tested.into_iter().collect());
             self.ledger.set_efforts(&efforts);
         }
+        self.grant_waivers(config);
+        // A key that has joined for a waiver may not get one, and the next test may be far off.
+        let is_strict = results.is_some() || (self.rules(config).tests_on_request() && !self.is_idle(config));
         let is_unfounded = |id: &PeerId| {
-            let is_due = self.is_on_probation(id) || (results.is_some() && self.needs_test(config, id));
-            is_due && number_of(&self.agreed.weights, id) == 0 && number_of(&efforts.tested, id) == 0
+            let is_due = || self.is_on_probation(id) || (is_strict && self.needs_test(config, id));
+            number_of(&self.agreed.weights, id) == 0 && number_of(&efforts.tested, id) == 0 && is_due()
         };
         let (unfounded, others): (Vec<PeerId>, Vec<PeerId>) = self.active().partition(is_unfounded);
         for id in unfounded.into_iter().filter(|_| !others.is_empty()) {
@@ -262,7 +290,8 @@ impl ChainState {
         let trusted = self.ledger.trusted().unwrap_or_default();
         let entitled = |id: PeerId| {
             let seasoned = self.member(&id).and_then(|member| self.seasoned_tokens(member, season));
-            (seasoned.unwrap_or_else(|| number_of(&tested, &id)), id)
+            let shown = || number_of(&tested, &id).max(self.waived_tokens(&id));
+            (seasoned.unwrap_or_else(shown), id)
         };
         let has_no_claim = |id: &PeerId| trusted.binary_search(id).is_err() && number_of(&self.agreed.weights, id) == 0;
         let mut members: Vec<(u64, PeerId)> = self.active().filter(has_no_claim).map(entitled).collect();
@@ -280,13 +309,14 @@ impl ChainState {
         let (tested, batch, season) = (self.efforts().tested, self.batch_tokens(config), self.season(config));
         let (is_test, auditable) = (self.is_test(config), self.auditable_tokens());
         let quota = |member: &Member| {
+            let waived = self.waived_tokens(&member.id);
             let allowed = match self.seasoned_tokens(member, season) {
                 Some(tokens) => tokens,
-                None if is_test => return None,
+                None if is_test && waived == 0 => return None,
                 None => number_of(&tested, &member.id).min(auditable),
             };
             let grown = member.largest_round().map_or(most, |tokens| next_quota(tokens / batch));
-            Some((allowed / batch).min(grown).clamp(1, most))
+            Some((allowed / batch).min(grown).max(waived / batch).clamp(1, most))
         };
         strangers.sort_by_key(|member| (member.missed_rounds, member.id));
         let mut quotas: Vec<(PeerId, u64)> = (strangers.into_iter())

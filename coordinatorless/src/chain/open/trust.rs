@@ -10,8 +10,8 @@
 //! the first matches leaves the window. It lifts no key above a quarter of the votes, so the run survives each trusted key, and
 //! the loan needs several of them to have its full effect. Two of them may hold half of the votes.
 //!
-//! **Hiding costs the votes.** A stranger whose round cannot be checked, even with an excuse, loses its weight, and takes the test
-//! again. Otherwise it could invent work, and go away whenever an auditor asks.
+//! **Hiding costs the votes.** A stranger whose round cannot be checked, even with an excuse, loses its weight, and the result of
+//! its test. Otherwise it could invent work, and go away whenever an auditor asks.
 //!
 //! **Audits count as work.** Otherwise voters that audit would lose weight to those that do not, and to members without a vote.
 //! Audits only fill a member's rounds up to its largest one, because liars can vouch for each other without a replay.
@@ -184,6 +184,9 @@ impl ChainState {
         if let Some(member) = self.member_mut(id) {
             member.weightless_until = now;
         }
+        if self.is_active(id) && self.member(id).is_some_and(|member| member.missed_rounds == 0) {
+            self.revoke_claim(id);
+        }
     }
 
     /// Lets the audits fade by one round of training.
@@ -205,7 +208,12 @@ impl ChainState {
     /// Returns weights for these members, when no voter is left. In an open run they follow the last test, because keys cost nothing.
     pub(in crate::chain) fn last_resort_weights(&self, members: Vec<PeerId>) -> Vec<(PeerId, u64)> {
         let tested = self.efforts().tested;
-        let weigh = |id| (id, number_of(&tested, &id).clamp(1, 1 << 24));
+        let weigh = |id| {
+            (
+                id,
+                number_of(&tested, &id).max(self.waived_tokens(&id)).clamp(1, 1 << 24),
+            )
+        };
         let mut weights: Vec<(PeerId, u64)> = members.into_iter().map(weigh).collect();
         weights.sort_by_key(|(_, weight)| Reverse(*weight));
         weights.truncate(MAX_VOTERS);

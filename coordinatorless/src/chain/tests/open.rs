@@ -18,9 +18,8 @@ fn open_run() -> Run {
     run.config.membership.round_batches = 8;
     run.config.validate().unwrap();
     run.chain = ChainState::genesis(&run.config);
-    while !run.chain.is_test(&run.config) {
-        run.step(Vec::new(), Vec::new());
-    }
+    (0..6).for_each(|_| run.step(Vec::new(), Vec::new()));
+    run.call_test();
     run
 }
 
@@ -84,6 +83,22 @@ impl Run {
         self.full(vec![applications_entry(self.chain.agreed.run, &results)], Vec::new())
     }
 
+    /// Calls a test, and lets the run go on until it begins.
+    fn call_test(&mut self) {
+        self.advance(&self.results(Vec::new()));
+        while !self.chain.is_test(&self.config) {
+            self.step(Vec::new(), Vec::new());
+        }
+    }
+
+    /// Lets a member sign off, and the run go on until the chain has forgotten it.
+    fn forget(&mut self, at: usize) {
+        self.step(vec![self.request(&self.keys[at])], Vec::new());
+        while self.chain.member(&self.id(at)).is_some() {
+            self.step(Vec::new(), Vec::new());
+        }
+    }
+
     /// Ends a test in which each of these keys shows four batches.
     fn test(&mut self, keys: &[usize]) {
         self.advance(&self.results(keys.iter().map(|at| self.application(*at, 4.0)).collect()));
@@ -100,13 +115,6 @@ impl Run {
                 VrfKeys::derive(&self.keys[auditor]).prove_selection(&last.seed, last.round, &member, hit)
             {
                 return (last.round, proof);
-            }
-            if self.chain.is_test(&self.config) {
-                let newcomers: Vec<usize> = (1..4).filter(|at| self.chain.is_active(&self.id(*at))).collect();
-                let newcomers = newcomers
-                    .into_iter()
-                    .filter(|at| self.chain.needs_test(&self.config, &self.id(*at)));
-                self.test(&newcomers.collect::<Vec<_>>());
             }
         }
         panic!("never drawn")
@@ -155,8 +163,9 @@ fn a_stranger_gets_the_batches_that_its_test_is_worth_and_loses_its_place_withou
     let old = run.application(3, 4.0);
     run.advance(&run.results(vec![run.application(1, 3.5), run.application(2, 500.0)]));
     assert_eq!([0, 1, 2, 3].map(|at| run.quota(at)), [8, 3, 8, 0]);
-    assert!(run.apply(&run.results(Vec::new())).is_err(), "a round without a test");
-    (0..7).for_each(|_| run.step(Vec::new(), Vec::new()));
+    let untimely = run.results(vec![run.application(3, 4.0)]);
+    assert!(run.apply(&untimely).is_err(), "a round without a test");
+    run.call_test();
     assert_eq!(
         [0, 1, 2].map(|at| run.quota(at)),
         [8, 0, 0],
@@ -168,6 +177,51 @@ fn a_stranger_gets_the_batches_that_its_test_is_worth_and_loses_its_place_withou
     run.test(&[2]);
     assert_eq!([1, 2].map(|at| run.chain.is_active(&run.id(at))), [false, true]);
     assert_eq!(ChainState::from_bytes(&run.chain.to_bytes()).unwrap(), run.chain);
+}
+
+#[test]
+fn tests_happen_on_request_and_in_the_long_run_in_every_eighth_round() {
+    let mut run = open_run();
+    let request = |run: &Run, at: usize| run.application(at, 0.0);
+    let answered = request(&run, 2);
+    run.test(&[1]);
+    let deserves = |one: &SignedApplication| run.chain.deserves_test(&run.config, one);
+    assert!(deserves(&request(&run, 2)) && !deserves(&answered));
+    assert!(!deserves(&request(&run, 1)) && !deserves(&request(&run, FOUNDER)));
+    for _ in 0..22 {
+        assert_eq!(run.chain.next_test(&run.config), None);
+        run.step(Vec::new(), Vec::new());
+    }
+    let rounds = [(); 6].map(|()| {
+        run.call_test();
+        run.test(&[]);
+        run.chain.agreed.round.0
+    });
+    assert_eq!(rounds, [32, 34, 36, 40, 48, 56]);
+}
+
+#[test]
+fn a_recent_match_waives_the_test_until_it_expires_or_the_member_hides() {
+    let mut run = open_run();
+    // A month then has 100 rounds.
+    run.config.rewards.nominal_round_secs = 25_920;
+    run.test(&[1]);
+    run.confirm(1);
+    run.call_test();
+    assert_eq!(run.quota(1), 6, "it trains during a test");
+    run.test(&[]);
+    run.forget(1);
+
+    let (away, returns) = (run.chain.clone(), |run: &Run| vec![run.asking(1, run.join_of(1))]);
+    run.step(returns(&run), Vec::new());
+    assert_eq!(run.quota(1), 6, "a quarter more than its matched round");
+    run.accuse(FOUNDER, 1, Finding::NotOpened);
+    assert!(run.chain.must_apply(&run.config, &run.id(1)));
+
+    run.chain = away;
+    (0..30).for_each(|_| run.step(Vec::new(), Vec::new()));
+    let late = run.apply(&run.full(returns(&run), Vec::new()));
+    assert!(late.unwrap_err().to_string().contains("entry test"));
 }
 
 #[test]
@@ -310,7 +364,14 @@ fn in_a_full_run_twice_the_work_takes_the_place_of_a_stranger_without_a_vote() {
     let mut test = |results: &[SignedApplication]| {
         run.chain.agreed.weights.push((mute(1), 1));
         run.chain.agreed.weights.sort();
-        (run.chain).update_places(&run.config, round, Some(results.to_vec()), |_| false, &mut Vec::new());
+        (run.chain).update_places(
+            &run.config,
+            round,
+            true,
+            Some(results.to_vec()),
+            |_| false,
+            &mut Vec::new(),
+        );
         assert_eq!(run.chain.active().count(), places);
         [1, 2, places, places + 1].map(|at| run.chain.is_active(&mute(at)))
     };
@@ -350,9 +411,7 @@ fn a_run_that_has_closed_again_tests_only_the_keys_that_it_knows() {
     let mut run = open_run();
     run.test(&[1]);
     run.pass_data(run.data_amendment(&[(crate::config::steering::keys::OPEN.into(), "false".into())]));
-    while !run.chain.is_test(&run.config) {
-        run.step(Vec::new(), Vec::new());
-    }
+    run.call_test();
     let refused = run.apply(&run.results(vec![run.application(2, 4.0)])).unwrap_err();
     assert!(refused.to_string().contains("closed again"), "{refused}");
     run.test(&[1]);

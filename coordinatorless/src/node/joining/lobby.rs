@@ -126,6 +126,11 @@ impl Lobby {
         self.shared().wanted.is_some()
     }
 
+    /// Whether this peer has the run's last record.
+    pub fn has_ended(&self) -> bool {
+        self.shared().has_ended
+    }
+
     /// Notes whether the founder itself could train at once.
     pub fn set_ready(&self, is_ready: bool) {
         self.shared().is_ready = is_ready;

@@ -52,6 +52,7 @@ impl State {
         self.leaving.start_round(&self.ctx);
         let wants_place = || self.pool.own_request(&self.ctx).is_some();
         self.entry_test.start_round(&self.ctx, wants_place, &mut self.out);
+        self.test_requests.start_round(&self.ctx);
         self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
         let takes_part = votes && !self.ctx.is_finished() && !self.ctx.is_waiting;
         let outputs = self.proposals.start_round(&self.ctx, takes_part);

@@ -57,6 +57,9 @@ impl State {
             Message::Ballot(one) => self.amendments.on_ballot(&self.ctx, signed, one, false, &mut self.out),
             Message::Signature(signature) => self.leaving.on_signature(&self.ctx, signer, signature),
             Message::Report(report) => self.sum_reports.on_report(&self.ctx, report, &mut self.out),
+            Message::Application(one) if one.application.is_request() => {
+                self.test_requests.on_request(&self.ctx, &one, &mut self.out);
+            }
             Message::Application(one) => self.entry_test.on_application(&self.ctx, from, *one),
             Message::Request(slot, record) if from == signer => {
                 self.proposals.on_request(&self.ctx, signer, (slot, record))

@@ -105,7 +105,8 @@ impl State {
         changes.extend(self.amendments.enactment(ctx));
         changes.extend(sums_entry(ctx.slot().run, &sums));
         changes.extend(self.sum_reports.entry(ctx));
-        let tested = self.entry_test.results(ctx);
+        let call = self.test_requests.is_asked().then(Vec::new);
+        let tested = self.entry_test.results(ctx).or(call);
         changes.extend(tested.map(|results| applications_entry(ctx.slot().run, &results)));
         let roster = self.gathering.roster.as_ref();
         changes.extend(roster.map(|roster| roster_entry(ctx.slot().run, roster)));

@@ -34,6 +34,8 @@ pub struct Attack {
     pub parks: bool,
     /// The liars work honestly, with one key for each card, until this round. Then their cards train for new keys.
     pub sleeps_until: u64,
+    /// Whether each key signs off after its first match until then, so that all can return at once for their waivers.
+    pub hoards: bool,
 }
 
 impl Attack {
@@ -48,6 +50,7 @@ impl Attack {
         stonewalls: false,
         parks: false,
         sleeps_until: 0,
+        hoards: false,
     };
 
     /// Returns the strategies against which the rules are measured, for so many cards. They assume that a card shows four
@@ -81,6 +84,14 @@ impl Attack {
                 with(|one| (one.lie, one.key_size, one.sleeps_until) = (Some(Lie::Hide), 0.25, 70)),
             ),
             ("open true work only to juries", with(|one| one.stonewalls = true)),
+            (
+                "hoard matches, then return at once",
+                with(|one| (one.hoards, one.sleeps_until) = (true, 100)),
+            ),
+            (
+                "work on one fast machine under many keys",
+                with(|one| (one.lie, one.key_size) = (None, 0.5)),
+            ),
         ]
     }
 }

@@ -7,6 +7,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use super::attack::Lie;
+use super::evenings::{Presence, presence};
 use super::{CARD, Crowd, Outcome};
 use crate::chain::audits::{self, trace_request_deadline};
 use crate::chain::border::Entries;
@@ -14,7 +15,7 @@ use crate::chain::ledger::REQUIRED_PROOFS;
 use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
 use crate::chain::members::MemberStatus;
 use crate::chain::open::places::{Application, MAX_APPLICATIONS, SignedApplication};
-use crate::chain::{ChainState, Draft, limits};
+use crate::chain::{ChainState, Draft, limits, subject};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::pass::{Invitation, Terms};
 use crate::sim::scenario::Scenario;
@@ -29,6 +30,7 @@ struct Card {
     /// Its audits that are not done yet, each with the batches that remain.
     audits: VecDeque<(SignedVerdict, u64)>,
     has_counted: bool,
+    is_helper: bool,
 }
 
 pub(super) struct Launch {
@@ -41,6 +43,8 @@ pub(super) struct Launch {
     /// The signed requests of all keys that try to join without a test.
     requests: Vec<Change>,
     idle: BTreeSet<PeerId>,
+    /// The liars' keys that have signed off with a match.
+    hoard: BTreeSet<PeerId>,
     /// The claimed work that was not done.
     lies: BTreeMap<(Round, PeerId), Lie>,
     /// The verdicts that wait for a record.
@@ -77,7 +81,7 @@ impl Launch {
                 .extend(toml::toml! { steering = { open = true, inviters = inviters } });
         }
         (config.protocol, config.verification.verdict_rounds) = (PROTOCOL, 10);
-        config.storage.max_contribution_bytes = 1 << 20;
+        (config.storage.max_contribution_bytes, config.rewards.nominal_round_secs) = (1 << 20, 600);
         let chain = ChainState::genesis(&config);
 
         let keys: Vec<Keys> = (1..=crowd.guests + crowd.strangers + crowd.idle_keys)
@@ -107,6 +111,7 @@ impl Launch {
             idle: idle.iter().map(Keys::id).collect(),
             founder: founder.id(),
             rng: ChaCha12Rng::seed_from_u64(seed),
+            hoard: BTreeSet::new(),
             lies: BTreeMap::new(),
             verdicts: BTreeMap::new(),
             begun: BTreeSet::new(),
@@ -115,6 +120,9 @@ impl Launch {
             config,
             chain,
         };
+        for keys in honest.iter().rev().take(crowd.helpers) {
+            launch.honest.entry(keys.id()).or_default().is_helper = true;
+        }
         // Without a test, liars take as many keys as they like.
         for at in (0..8 * crowd.attack.cards).filter(|_| !is_open) {
             let (keys, join) = (scenario.keys(usize::MAX - at), request(launch.chain.next_slot()));
@@ -141,6 +149,13 @@ impl Launch {
         !self.honest.contains_key(id) && !self.idle.contains(id)
     }
 
+    fn presence(&self, id: &PeerId) -> Presence {
+        match self.honest.get(id).is_some_and(|card| card.is_helper) {
+            true => presence(self.round()),
+            false => Presence::Whole,
+        }
+    }
+
     fn batch(&self) -> u64 {
         self.config.data.batch_tokens()
     }
@@ -150,6 +165,13 @@ impl Launch {
         let is_test = self.chain.is_test(&self.config);
         let (assignment, mut work, mut results) = (self.chain.assignment(&self.config), Vec::new(), Vec::new());
         for id in self.honest.keys().copied().collect::<Vec<_>>() {
+            let (presence, is_helper) = (self.presence(&id), self.honest[&id].is_helper);
+            self.outcome.helpers_online +=
+                CARD * u64::from(is_helper && !matches!(presence, Presence::Away | Presence::Leaves));
+            if presence != Presence::Whole {
+                continue;
+            }
+            self.outcome.helpers_trained += u64::from(is_helper) * assignment.quota(&id).min(CARD);
             let tests = is_test && self.chain.needs_test(&self.config, &id);
             let left = self.audit(id, if tests { CARD / 2 } else { CARD - 1 });
             match tests {
@@ -159,16 +181,51 @@ impl Launch {
         }
         if is_test {
             results.extend(self.liars_applications());
+            self.outcome.tests += 1;
         }
         let quotas = assignment.members.iter().map(|(id, _)| (*id, assignment.quota(id)));
         let of_liars: Vec<(PeerId, u64)> = quotas.filter(|(id, _)| self.is_liar(id)).collect();
-        if self.chain.next_test(&self.config) == Some(Round(self.round().0 + 7)) {
-            self.outcome.liars_batches += of_liars.iter().map(|(_, quota)| quota).sum::<u64>();
+        if self.outcome.tests == 1 && !is_test && self.outcome.liars_batches == 0 {
+            self.outcome.liars_batches = of_liars.iter().map(|(_, quota)| quota).sum::<u64>();
         }
         work.extend(self.liars_work(of_liars, is_test));
         work.retain(|(_, batches)| *batches > 0);
         work.sort();
-        self.decide(&work, is_test.then_some(results));
+        let is_asked = self.chain.can_call_test(&self.config) && self.is_test_wanted();
+        self.decide(&work, (is_test || is_asked).then_some(results));
+    }
+
+    fn is_test_wanted(&self) -> bool {
+        let is_there = |id: &PeerId| matches!(self.presence(id), Presence::Whole | Presence::Arrives);
+        let has_pass = |one: &Change| matches!(one, Change::Join(join, ..) if join.visit().is_some());
+        let guests: Vec<PeerId> = self.requests.iter().filter(|one| has_pass(one)).map(subject).collect();
+        let asks = |id: &PeerId| is_there(id) && !guests.contains(id) && self.chain.must_apply(&self.config, id);
+        self.crowd.attack.cards > 0 || self.honest.keys().any(asks)
+    }
+
+    /// Returns the requests of the keys that sign off in this round, or return without a test.
+    fn comings_and_goings(&mut self) -> Vec<Change> {
+        let (chain, is_hoarding) = (&self.chain, self.crowd.attack.hoards && self.is_asleep());
+        let leaves = |id: &PeerId| match self.is_liar(id) {
+            true => is_hoarding && !chain.is_on_probation(id),
+            false => self.presence(id) == Presence::Leaves,
+        };
+        let leaving: Vec<PeerId> = chain.active().filter(leaves).collect();
+        let is_back = |id: &&PeerId| matches!(self.presence(id), Presence::Whole | Presence::Arrives);
+        let may_return = |id: &&PeerId| {
+            let is_outside = chain.member(id).is_none_or(|one| one.status == MemberStatus::Inactive);
+            is_outside && chain.is_stranger(id) && !chain.must_apply(&self.config, id)
+        };
+        let keys = (self.honest.keys().filter(is_back)).chain(self.hoard.iter().filter(|_| !is_hoarding));
+        let slot = chain.next_slot();
+        let joins = keys
+            .filter(may_return)
+            .map(|id| Change::Join(request(slot), *id, UNSIGNED));
+        let all = leaving.iter().map(|id| Change::Leave(Leave { slot }, *id, UNSIGNED));
+        let all = all.chain(joins).collect();
+        self.hoard
+            .extend(leaving.into_iter().filter(|id| !self.honest.contains_key(id)));
+        all
     }
 
     /// Gives voters the audits for which they were drawn two records ago, and the disputes that ask them.
@@ -210,6 +267,7 @@ impl Launch {
                 None if draw == 0 && self.crowd.attack.stonewalls && self.is_liar(&claim.member) => {
                     (Finding::NotOpened, 0)
                 }
+                None if self.presence(&claim.member) != Presence::Whole => (Finding::NotOpened, 0),
                 None => (Finding::Match, steps),
                 Some(Lie::Hide) => (Finding::NotOpened, 0),
                 Some(Lie::Invent) if draw > 0 => (Finding::Mismatch, 1),
@@ -298,7 +356,7 @@ impl Launch {
         if attack.parks {
             keys.retain(|id| self.chain.is_on_probation(id));
         }
-        let count = match self.is_asleep() {
+        let count = match self.is_asleep() && !attack.hoards {
             true => attack.cards.saturating_sub(seasoned.len()),
             false => (attack.cards as f64 * attack.overstatement / attack.key_size).round() as usize,
         };
@@ -341,6 +399,7 @@ impl Launch {
 
     /// Appends the record that the round's first proposer would write.
     fn decide(&mut self, work: &[(PeerId, u64)], mut results: Option<Vec<SignedApplication>>) {
+        let others = self.comings_and_goings();
         let (chain, config) = (&self.chain, &self.config);
         let proposer = chain.voters().proposer(self.round(), 0);
         let is_shown = |id: &PeerId| self.is_liar(id) || !self.is_liar(&proposer);
@@ -356,7 +415,12 @@ impl Launch {
             .requests
             .iter()
             .filter(|_| self.round().0 <= crate::chain::rules::JOIN_ROUNDS);
-        let joins: Vec<&Change> = asking.filter(is_valid).take(chain.limits(config).changes).collect();
+        let changes = others.iter().chain(
+            asking
+                .filter(is_valid)
+                .filter(|one| others.iter().all(|other| subject(other) != subject(one))),
+        );
+        let membership: Vec<&Change> = changes.take(chain.limits(config).changes).collect();
         let is_due = |one: &&SignedVerdict| {
             is_shown(&one.auditor) && !chain.must_be_withheld(&config.verification, &one.verdict)
         };
@@ -389,7 +453,7 @@ impl Launch {
             recovered: None,
         };
         let entries = Entries {
-            membership: joins,
+            membership,
             applications: results,
             ..Entries::default()
         };
@@ -424,8 +488,13 @@ impl Launch {
             .filter(is_proven)
             .count();
         let is_banned = |id: &&PeerId| chain.member(id).is_some_and(|one| one.status == MemberStatus::Banned);
+        let waivers = chain
+            .active()
+            .filter(|id| self.is_liar(id) && chain.waived_tokens(id) > 0)
+            .count();
         let (outcome, now) = (&mut self.outcome, chain.agreed.round.0);
         outcome.liars_votes = outcome.liars_votes.max(lying as f64 / voters.total() as f64);
+        outcome.liars_waivers = outcome.liars_waivers.max(waivers);
         outcome.idle_members = outcome
             .idle_members
             .max(chain.active().filter(|id| self.idle.contains(id)).count());

@@ -122,6 +122,52 @@ fn a_crowd_counts_soon_and_replaces_its_founder() {
 }
 
 #[test]
+fn a_stranger_that_helps_two_hours_each_evening_trains_for_most_of_them() {
+    for days in [7, 30] {
+        let outcome = Crowd {
+            guests: 2,
+            helpers: 1,
+            rounds: days * 144,
+            ..Crowd::of(1)
+        }
+        .launch(1);
+        let (online, trained, tests) = (outcome.helpers_online, outcome.helpers_trained, outcome.tests);
+        println!("{days} days: {trained} of {online} batches, with {tests} tests");
+        assert!(online > 0 && 5 * trained >= 4 * online && 2 * tests < days);
+    }
+}
+
+#[test]
+fn hoarded_matches_and_endless_requests_gain_little() {
+    let (_, attack) = Attack::strategies(4).into_iter().find(|(_, one)| one.hoards).unwrap();
+    let crowd = Crowd {
+        attack,
+        guests: 3,
+        rounds: 128,
+        ..Crowd::of(20)
+    };
+    let outcome = crowd.launch(1);
+    assert!(!outcome.is_takeover() && outcome.false_tokens > 0, "{outcome:?}");
+    assert!((5..=16).contains(&outcome.liars_waivers), "{outcome:?}");
+    assert_eq!(outcome.tests, 128 / 8 + 2);
+}
+
+#[test]
+fn a_stranger_is_tested_when_it_asks_and_returns_without_a_test() {
+    let run = play(
+        "protocol = 18\nopen = true\npeers = 4\nrounds = 130\nfaults = [{ at_secs = 20.0, peers = [3], kind = \"join\" }, \
+         { at_secs = 60.0, peers = [3], kind = \"leave\" }, { at_secs = 260.0, peers = [3], kind = \"restart\" }]",
+    );
+    let states = states(&run);
+    assert_eq!(states.iter().filter(|state| state.is_test(&run.config)).count(), 1);
+    let mut stays: Vec<bool> = states.iter().map(|state| state.member(&id(3)).is_some()).collect();
+    stays.dedup();
+    assert_eq!(stays, [false, true, false, true], "the chain forgets the member");
+    let last = states.last().unwrap();
+    assert!(last.member(&id(3)).unwrap().worked_in(last.agreed.round));
+}
+
+#[test]
 fn false_last_steps_cost_the_honest_little() {
     let calm = Crowd {
         rounds: 60,
