@@ -170,7 +170,7 @@ impl Forecast {
         let to_come = plan.tokens_to_come().filter(|tokens| *tokens > 0);
         let rounds = to_come.map(|tokens| tokens.div_ceil(round_tokens));
         let (start_secs, end_secs) = (
-            ends::start_secs(plan, members, machine),
+            ends::start_secs(plan, members, machine) + ends::entry_secs(&config, members),
             ends::end_secs(members, machine),
         );
         let whole = |rounds: u64| start_secs + rounds as f64 * (round_secs + audit_secs) + end_secs;

@@ -41,6 +41,7 @@ use observer::end::RunEnded;
 use observer::events::{Entry, Event, EventLog, Status};
 use observer::output::describe;
 use observer::peer_dir::{OwnSettings, PeerDir};
+use observer::place::Intent;
 use tokio::sync::{mpsc, watch};
 use trainer::codec::Codec;
 
@@ -201,6 +202,10 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let role = Role {
         alone: options.alone,
         can_rest,
+        intent: match is_server {
+            true => Intent::Serve,
+            false => Intent::Train(net.guest().map(|guest| guest.pass)),
+        },
         lobby: lobby.clone(),
     };
     let reporter = Reporter::new(dir.clone(), keys.id(), context.clone(), net.clone(), log, &local, role);

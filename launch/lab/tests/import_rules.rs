@@ -125,6 +125,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "health",
             "rest",
             "about",
+            "place",
             "standing",
             "outlook",
             "end",

@@ -61,6 +61,8 @@ pub mod output;
 pub mod passes;
 pub mod peer_dir;
 mod peer_view;
+#[doc(hidden)]
+pub mod place;
 pub mod plain;
 pub mod relay_limit;
 #[doc(hidden)]

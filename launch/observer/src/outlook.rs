@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::health::time;
 use crate::output::{count, thousands};
 use crate::peer_dir::json_file;
+use crate::place::Place;
 use crate::standing::Standing;
 
 json_file!(Outlook, "outlook.json");
@@ -45,7 +46,7 @@ pub struct Copies {
 }
 
 impl Outlook {
-    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId) -> Self {
+    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId, place: Place) -> Self {
         let account = chain.ledger.get(me);
         let points = |part: fn(&Account) -> u128| account.map_or(0, part).try_into().unwrap_or(u64::MAX);
         let waiting_points = points(|account| account.provisional_points() + account.contested);
@@ -61,7 +62,7 @@ impl Outlook {
             waiting_reason: account
                 .filter(|_| waiting_points > 0)
                 .map(|account| why_waiting(chain, config, account)),
-            standing: Standing::of(chain, config, me),
+            standing: Standing::of(chain, config, place),
             ..Self::default()
         }
     }

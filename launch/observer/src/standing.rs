@@ -1,15 +1,11 @@
-//! Tells users whether their run's ticket may be posted, when its founder may leave, and when a stranger's work counts.
+//! Tells users whether their run's ticket may be posted, when its founder may leave, and what their peer's [`Place`] is.
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::ledger::REQUIRED_PROOFS;
 use coordinatorless::config::RunConfig;
-use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
 
-use crate::output::count;
+use crate::place::Place;
 
-/// Nearly every newcomer has its three matching audits after this many rounds of work, once the run has enough voters.
-const ROUNDS_TO_PROVE: u64 = 20;
 /// An open run needs so many trusted voters for the loan of votes to have its full effect (R39).
 const ENOUGH_TRUSTED: usize = 4;
 /// An open run with so many voters has passed its launch.
@@ -31,15 +27,13 @@ pub struct Standing {
 }
 
 impl Standing {
-    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId) -> Self {
-        let test = chain.next_test(config).filter(|_| chain.needs_test(config, me));
-        let entry_test = test.filter(|round| !chain.is_active(me) || *round == chain.agreed.round.next());
+    pub fn of(chain: &ChainState, config: &RunConfig, place: Place) -> Self {
         Self {
             is_open: chain.is_open(config),
             ticket: ticket(chain, config).to_owned(),
             founder: founder(chain, config),
-            entry_test: entry_test.map(|round| round.0),
-            place: test.map(|test| place(chain, config, me, test.0)),
+            entry_test: place.entry_test(),
+            place: place.in_words(),
         }
     }
 }
@@ -83,37 +77,4 @@ fn founder(chain: &ChainState, config: &RunConfig) -> Option<String> {
         "The largest founder"
     };
     Some(format!("{who} has {}% of the votes. {advice}.", 100 * heaviest / total))
-}
-
-fn place(chain: &ChainState, config: &RunConfig, me: &PeerId, test: u64) -> String {
-    let state = if !chain.is_active(me) {
-        format!(
-            "This peer takes the entry test in round {test}. If it passes, its work counts from round {}.",
-            test + 1
-        )
-    } else if chain.is_on_probation(me) {
-        "This peer's work counts. It votes once an audit has confirmed that work.".to_owned()
-    } else {
-        format!("This peer's work counts and gives it votes. As a newcomer, it spends round {test} on the entry test.")
-    };
-    let proofs = chain.ledger.get(me).map_or(0, |account| account.proofs);
-    let missing = REQUIRED_PROOFS.saturating_sub(proofs);
-    let warning = (missing > 0 && ends_soon(chain, config)).then(|| {
-        format!(
-            " The run ends soon, and pays nothing to this peer without {}.",
-            count(missing, "more matching audit")
-        )
-    });
-    state + &warning.unwrap_or_default()
-}
-
-fn ends_soon(chain: &ChainState, config: &RunConfig) -> bool {
-    let rounds = chain.agreed.auditable_rounds.iter();
-    let largest = rounds
-        .map(|round| round.work.iter().map(|claim| claim.tokens).sum::<u64>())
-        .max();
-    let soon = largest.unwrap_or(0).saturating_mul(ROUNDS_TO_PROVE);
-    chain
-        .end_tokens(config)
-        .is_some_and(|end| end.saturating_sub(chain.model_tokens()) < soon)
 }

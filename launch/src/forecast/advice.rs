@@ -22,6 +22,8 @@ use crate::run_file::{Choices, RunPlan, Variants};
 const FEW_ROUNDS: u64 = 100;
 /// An open run needs so many rounds for nearly all of a crowd to be paid (`launch/lab/results/simulator.md`).
 const OPEN_ROUNDS: u64 = 100;
+/// An open run gets a warning if a planned machine has time for the steps of so many members.
+const SPARE_QUOTAS: f64 = 4.0;
 /// The founder gets a warning if serving the text takes more than this share of its upload.
 const TEXT_SHARE: f64 = 0.2;
 const LONGER: &str = "Longer rounds or smaller updates, within the limits in which they cost little loss";
@@ -95,8 +97,16 @@ impl<'a> Adviser<'a> {
             .filter(|rounds| *rounds < OPEN_ROUNDS && self.config.to_typed().steering.open)
         {
             all.push(format!(
-                "This open run has only {}. Strangers join from round 8 on, and are paid only after three audits, so many would get nothing. Plan {OPEN_ROUNDS} rounds or more, or give people passes with `murmur invite`.",
+                "This open run has only {}. Strangers first take an entry test, and are paid only after three audits, so many would get nothing. Plan {OPEN_ROUNDS} rounds or more, or give people passes with `murmur invite`.",
                 count(rounds, "round")
+            ));
+        }
+        let timing = &self.config.timing;
+        let quotas = (timing.train_secs / base.train_secs).floor();
+        if quotas >= SPARE_QUOTAS && self.config.to_typed().steering.open {
+            all.push(format!(
+                "In this open run, a member's steps take {:.1} s of the {:.0} s that it may train. So one such computer could collect the pay and the votes of {quotas:.0} members with as many keys, and each stranger that comes later holds the run up for a test of {:.0} s. Lower timing.train_secs.",
+                base.train_secs, timing.train_secs, timing.collect_secs
             ));
         }
         let places = max_members(self.config.storage.max_contribution_bytes);

@@ -1,5 +1,7 @@
 //! The time before a run's first round and after its last. `launch/lab/results/journey.md` has the measurements.
 
+use coordinatorless::config::RunConfig;
+
 use super::expected::Machine;
 use crate::model_source::Originals;
 use crate::run_file::RunPlan;
@@ -35,6 +37,11 @@ pub(super) fn start_secs(plan: &RunPlan, members: usize, machine: &Machine) -> f
     };
     let join = JOIN_TRIPS * machine.ping_ms / 1000.0 + bytes as f64 / (PAYLOAD * mbit * 125_000.0) + own;
     own + evaluation + if members > 1 { join } else { 0.0 }
+}
+
+/// Returns the seconds of the one entry test that strangers need if they come together.
+pub(super) fn entry_secs(config: &RunConfig, members: usize) -> f64 {
+    config.timing.collect_secs * f64::from(members > 1 && config.to_typed().steering.open)
 }
 
 /// Returns the seconds from the last trained round until all peers have stopped, without the audits of that round.

@@ -138,6 +138,8 @@ fn warnings_name_what_would_spoil_a_run() {
     let open = ["open=true"];
     assert!(warned("", &open, "20", 3000.0).contains("many would get nothing"));
     assert_eq!(warned(LARGE, &open, "100/20", 3000.0), "");
+    assert!(warned("", &open, "20", 1e6).contains("with as many keys"));
+    assert!(!warned("", &[], "20", 1e6).contains("with as many keys"));
     let (_, warning, advice) = advised("", &[], 8, machine("20", 3000.0));
     assert!(warning.contains("fewer than 100 rounds"), "{warning}");
     assert_eq!(advice[0].forecast.rounds, Some(100));

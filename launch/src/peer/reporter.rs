@@ -17,6 +17,7 @@ use observer::news::event_line;
 use observer::outlook::Outlook;
 use observer::output::{Bytes, Progress, quoted};
 use observer::peer_dir::{OwnSettings, PeerDir};
+use observer::place::{Intent, Place};
 use observer::sets::SetEval;
 use observer::standing::Standing;
 use tokio::sync::{mpsc, watch};
@@ -50,6 +51,7 @@ pub struct Role {
     /// Whether the peer trains alone. Then it has no ticket.
     pub alone: bool,
     pub can_rest: bool,
+    pub intent: Intent,
     pub lobby: Lobby,
 }
 
@@ -502,7 +504,7 @@ impl Reporter {
         self.averages.add_totals(now(), agreed.tokens, own);
         let addr = PeerAddr::from(&self.net.addr().await);
         let ticket = (!self.role.alone)
-            .then(|| ticket(self.run, node, &addr, &self.net))
+            .then(|| ticket(self.run, node, &addr, &self.net, &self.role.lobby))
             .flatten();
         self.print_ticket_once(node, ticket.as_deref());
         for line in self.early_lines.take().into_iter().flatten() {
@@ -587,25 +589,26 @@ impl Reporter {
 
     fn write_outlook(&mut self, chain: &ChainState) {
         let trains = !chain.is_trained(&self.context.config) && self.checkup.gathering.is_none();
-        let mut outlook = Outlook {
+        self.checkup.place = match Place::of(chain, &self.context.config, &self.me, &self.role.intent) {
+            // The founder has not begun the run yet.
+            place if place.waits() && self.checkup.gathering.is_some() => Place::Member,
+            place => place,
+        };
+        let outlook = Outlook {
             text: copying::copies(&self.context).filter(|_| trains),
             can_rest: self.role.can_rest,
-            ..Outlook::of(chain, &self.context.config, &self.me)
+            ..Outlook::of(chain, &self.context.config, &self.me, self.checkup.place)
         };
-        let standing = &mut outlook.standing;
-        if self.checkup.is_server || self.checkup.gathering.is_some() {
-            (standing.entry_test, standing.place) = (None, None);
-        }
+        let standing = &outlook.standing;
         let told = self.outlook.as_ref().and_then(|old| old.standing.place.as_ref());
-        // A peer that catches up passes through tests that are long over.
+        // A peer that catches up passes through tests that are long over. In an idle run, its health names its place.
         if let Some(place) = standing
             .place
             .as_ref()
-            .filter(|place| told != Some(place) && self.catch_up.is_none())
+            .filter(|place| told != Some(place) && self.catch_up.is_none() && !chain.is_idle(&self.context.config))
         {
             self.progress.note(place);
         }
-        self.checkup.awaited_test = standing.entry_test.and(standing.place.clone());
         if self.outlook.as_ref() != Some(&outlook)
             && let Err(error) = self.outlook.insert(outlook).write(self.dir.path())
         {
@@ -639,7 +642,7 @@ impl Reporter {
                         ticket: advice,
                         founder,
                         ..
-                    } = Standing::of(&node.chain, &self.context.config, &self.me);
+                    } = Standing::of(&node.chain, &self.context.config, self.checkup.place);
                     // Gathered friends share the votes at once.
                     let founder = founder.filter(|_| !self.role.lobby.is_waiting() || node.chain.has_open_rules());
                     let founder = founder.map(|text| text + "\n").unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Tells members how far this peer is on its way into the run, so that a founder can wait for it, and nobody leaves it behind
-//! at the end.
+//! at the end. An open run admits a serving peer only with a pass, so the members' tickets name it for its calls.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use coordinatorless::names::Name;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Arrival, Lobby, NodeStatus, Reception};
 use coordinatorless::ticket::Ticket;
-use coordinatorless::types::Round;
+use coordinatorless::types::{PeerId, Round};
 use observer::output::Progress;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -56,6 +57,13 @@ pub async fn calling<T>(
     outcome
 }
 
+/// Returns the voters to call. Trusted and heavy ones come first, because their tickets are the ones that get posted.
+fn hosts(node: &NodeStatus) -> Vec<PeerId> {
+    let mut voters = node.weights.clone();
+    voters.sort_by_cached_key(|(id, weight)| (node.chain.is_stranger(id), Reverse(*weight)));
+    voters.into_iter().map(|(id, _)| id).collect()
+}
+
 /// A peer that has the run's files.
 pub(in crate::peer) struct Arriving {
     pub net: Net,
@@ -68,7 +76,7 @@ pub(in crate::peer) struct Arriving {
 }
 
 impl Arriving {
-    /// Calls members whenever this peer lacks the run's model, or waits for round 1. Ends with the node.
+    /// Calls members whenever this peer lacks the run's model, waits for round 1, or serves without being a member. Ends with the node.
     pub async fn run(self, leaving: Arc<Leaving>) {
         let (mut told, mut told_at) = (Arrival::Done, Instant::now());
         while self.status.has_changed().is_ok() {
@@ -83,12 +91,9 @@ impl Arriving {
             let is_news = std::mem::discriminant(&arrival) != std::mem::discriminant(&told);
             if is_news || (arrival != Arrival::Done && told_at.elapsed() >= CALL_EVERY) {
                 (told, told_at) = (arrival, Instant::now());
-                let voters = node.iter().flat_map(|node| &node.weights).map(|(id, _)| *id);
-                let reached = self.net.reached().into_iter();
-                let hosts = match node {
-                    Some(_) => voters.collect(),
-                    None => reached.collect(),
-                };
+                let hosts = node
+                    .as_ref()
+                    .map_or_else(|| self.net.reached().into_iter().collect(), hosts);
                 self.lobby.call(&self.net, hosts, &self.name, arrival).await;
             }
             sleep(LOOK_EVERY).await;
@@ -101,10 +106,12 @@ impl Arriving {
         };
         if model.next() < chain.agreed.round {
             Arrival::Loading
-        } else if chain.agreed.round > Round(0) || chain.is_active(&self.net.id()) {
+        } else if chain.is_active(&self.net.id()) || self.lobby.has_ended() {
             Arrival::Done
         } else if self.is_server {
             Arrival::Serving
+        } else if chain.agreed.round > Round(0) {
+            Arrival::Done
         } else if self.backlog.is_empty() {
             Arrival::Ready
         } else {

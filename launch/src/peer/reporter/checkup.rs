@@ -12,6 +12,7 @@ use coordinatorless::notice::Missed;
 use coordinatorless::types::PeerId;
 use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain_missed};
 use observer::peer_dir::{OwnSettings, PeerDir};
+use observer::place::Place;
 use tokio::sync::watch;
 
 use super::ending;
@@ -38,10 +39,7 @@ pub struct Checkup {
     context: Arc<RunContext>,
     net: Net,
     has_relay: bool,
-    /// Whether the peer only serves data.
-    pub is_server: bool,
-    /// Says which entry test this peer waits for, or takes. It gets no work meanwhile.
-    pub awaited_test: Option<String>,
+    pub place: Place,
     /// The member that the recent rounds have waited for.
     pub straggler: watch::Sender<Option<Straggler>>,
     /// Says for whom the run waits before its first round.
@@ -76,8 +74,7 @@ impl Checkup {
             has_relay: local.relay.as_deref() != Some("none"),
             company: stored_addresses(dir.path()).iter().map(|addr| addr.id).collect(),
             heard_at: Instant::now(),
-            is_server: local.is_server(),
-            awaited_test: None,
+            place: Place::default(),
             straggler: watch::Sender::default(),
             gathering: None,
             has_decided: false,
@@ -108,7 +105,7 @@ impl Checkup {
     /// Notes whether a round counted this peer's work.
     pub fn count(&mut self, missed: Option<Missed>) {
         self.has_decided = true;
-        match missed.filter(|_| !self.is_server && self.awaited_test.is_none()) {
+        match missed.filter(|_| self.place != Place::Server && !self.place.waits()) {
             None => (self.missed, self.reason) = (0, None),
             Some(missed) => {
                 self.missed += 1;
@@ -153,9 +150,9 @@ impl Checkup {
         if let Some(health) = ending::of_removed(node, &self.me) {
             return self.keep_ending(health);
         }
-        if self.is_server && node.chain.is_trained(&self.context.config) {
-            let text = "Training is complete. This peer serves the final model and the records until you stop it.";
-            return self.keep_ending(ending::healthy(text.to_owned()));
+        if let Some(health) = ending::of_onlooker(node, &self.context.config, self.place, self.pace.lacks_votes(moment))
+        {
+            return self.keep_ending(health);
         }
         if let Some(health) = ending::health(node, &self.context.config, self.pace.lacks_votes(moment)) {
             return self.keep_ending(disk_health(&self.dir).map_or(health, Diagnosis::of));
@@ -173,14 +170,14 @@ impl Checkup {
             disk: disk_health(&self.dir),
         };
         let mut health = Diagnosis::of(facts.verdict());
-        if self.is_server && health.cause == Cause::Healthy {
+        if self.place == Place::Server && health.cause == Cause::Healthy {
             "Healthy: this peer keeps the text, the model and the records, and does not train."
                 .clone_into(&mut health.text);
         }
         if let Some(text) = self
-            .awaited_test
-            .clone()
-            .filter(|_| matches!(health.cause, Cause::Healthy | Cause::Starting))
+            .place
+            .in_words()
+            .filter(|_| self.place.waits() && matches!(health.cause, Cause::Healthy | Cause::Starting))
         {
             health = Diagnosis {
                 cause: Cause::Starting,

@@ -5,6 +5,7 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
 use observer::health::{Cause, Diagnosis, time};
+use observer::place::Place;
 
 /// The advice for the user if too few members are left to end the run.
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";
@@ -46,6 +47,20 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Optio
     Some(healthy(format!(
         "Training is complete, and the members {doing}. Keep this peer running: it stops by itself."
     )))
+}
+
+/// Returns the health of a peer that has no part in a pause, or in the end of the run; `None` for others, and while the run trains.
+pub fn of_onlooker(node: &NodeStatus, config: &RunConfig, place: Place, lacks_votes: bool) -> Option<Diagnosis> {
+    let text = match place {
+        _ if !node.chain.is_idle(config) => return None,
+        Place::Server if node.chain.is_trained(config) => {
+            "Training is complete. This peer serves the final model and the records until you stop it.".to_owned()
+        }
+        _ if lacks_votes => return None,
+        Place::Server => "The members have paused the run. This peer goes on serving its data.".to_owned(),
+        place => place.in_words()?,
+    };
+    Some(healthy(text))
 }
 
 /// Returns the health of the peer `me` if an amendment has removed it.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
 use coordinatorless::net::Net;
-use coordinatorless::node::NodeStatus;
+use coordinatorless::node::{Arrival, Lobby, NodeStatus};
 use coordinatorless::ticket::{PeerAddr, Ticket};
 use coordinatorless::types::{PeerId, RunId};
 use observer::events::MemberStatus;
@@ -16,6 +16,8 @@ const PACE_ROUNDS: usize = 16;
 pub const IDLE_ROUNDS: u32 = 3;
 /// Maximum number of peers in a ticket.
 const TICKET_PEERS: usize = 8;
+/// So many of them may be serving peers that are no members. Anybody can claim to be one, so those that came first count.
+const TICKET_SERVERS: usize = 2;
 
 /// Speeds over the last rounds.
 #[derive(Default)]
@@ -79,16 +81,28 @@ fn push_recent<T>(recent: &mut VecDeque<T>, newest: T) {
 }
 
 /// Returns a ticket, with which others can join: the hash of the last record (what the members agreed on in a
-/// round), and the addresses of this peer and of other members. Returns `None` if nobody can reach this peer.
-pub fn ticket(run: RunId, node: &NodeStatus, own: &PeerAddr, net: &Net) -> Option<String> {
+/// round), and the addresses of this peer, of other members and of serving peers. Returns `None` if nobody can reach this peer.
+pub fn ticket(run: RunId, node: &NodeStatus, own: &PeerAddr, net: &Net, lobby: &Lobby) -> Option<String> {
     let agreed = &node.chain.agreed;
     if own.direct.is_empty() && own.relay.is_none() {
         return None;
     }
     let alive = |addr: &PeerAddr| addr.id != own.id && node.alive.contains(&addr.id);
-    let known = net.known();
-    let others = known.iter().map(PeerAddr::from).filter(alive);
-    let peers = std::iter::once(own.clone()).chain(others).take(TICKET_PEERS).collect();
+    let known: Vec<PeerAddr> = net.known().iter().map(PeerAddr::from).collect();
+    let serving = lobby
+        .callers()
+        .into_iter()
+        .filter(|one| one.arrival == Arrival::Serving);
+    let servers: Vec<&PeerAddr> = serving
+        .filter_map(|one| known.iter().find(|addr| addr.id == one.id && !alive(addr)))
+        .take(TICKET_SERVERS)
+        .collect();
+    let members = std::iter::once(own).chain(known.iter().filter(|addr| alive(addr)));
+    let peers = members
+        .take(TICKET_PEERS - servers.len())
+        .chain(servers)
+        .cloned()
+        .collect();
     let checkpoint = (agreed.branch, agreed.round, agreed.record);
     Some(Ticket { run, checkpoint, peers }.to_string())
 }

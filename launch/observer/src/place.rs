@@ -1,0 +1,160 @@
+//! A peer's role in its run, and how far a stranger has come in an open run. This one value chooses what the peer says about both.
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::ledger::REQUIRED_PROOFS;
+use coordinatorless::config::RunConfig;
+use coordinatorless::pass::Pass;
+use coordinatorless::types::PeerId;
+
+use crate::output::count;
+
+/// Nearly every newcomer has its three matching audits after this many rounds of work, once the run has enough voters.
+const ROUNDS_TO_PROVE: u64 = 20;
+
+/// The part that a user wants a peer to play.
+#[derive(Clone, Debug)]
+pub enum Intent {
+    Serve,
+    /// The peer trains, and may have a pass.
+    Train(Option<Pass>),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Place {
+    /// The peer trains, and an open run asks nothing more of it.
+    #[default]
+    Member,
+    Server,
+    /// An open run will admit the peer for its pass.
+    Invited,
+    /// The peer needs an entry test, which a paused run does not hold.
+    AwaitsResumption,
+    /// The training was complete before an open run admitted the peer.
+    TooLate,
+    /// The peer gets no work before the entry test in round `test`; `None` until a record has called one.
+    Applicant {
+        test: Option<u64>,
+        risk: Risk,
+    },
+    /// A stranger that trains, but needs more matching audits or further tests.
+    Newcomer {
+        votes: bool,
+        test: Option<u64>,
+        risk: Risk,
+    },
+}
+
+/// The matching audits that a stranger lacks, if the run may end before it has them; otherwise 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Risk(u32);
+
+impl Place {
+    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId, intent: &Intent) -> Self {
+        let Intent::Train(pass) = intent else {
+            return Self::Server;
+        };
+        if !chain.is_stranger(me) || chain.barred().contains(me) {
+            return Self::Member;
+        }
+        let (account, is_active) = (chain.ledger.get(me), chain.is_active(me));
+        if chain.is_trained(config) {
+            let has_worked = account.is_some_and(|account| account.tokens > 0);
+            return if has_worked { Self::Member } else { Self::TooLate };
+        }
+        let admits = |pass: &Pass| !pass.has_expired() && chain.wants_pass(config, me, pass);
+        if !is_active && pass.as_ref().is_some_and(admits) {
+            return Self::Invited;
+        }
+        let must_apply = chain.must_apply(config, me);
+        if chain.is_idle(config) {
+            return if must_apply && !is_active {
+                Self::AwaitsResumption
+            } else {
+                Self::Member
+            };
+        }
+        let next_test = chain.next_test(config).filter(|_| chain.needs_test(config, me));
+        let test = next_test.map(|round| round.0);
+        let missing = REQUIRED_PROOFS.saturating_sub(account.map_or(0, |account| account.proofs));
+        let risk = Risk(if ends_soon(chain, config) { missing } else { 0 });
+        if must_apply || next_test == Some(chain.agreed.round.next()) {
+            Self::Applicant { test, risk }
+        } else if is_active && (missing > 0 || test.is_some()) {
+            let votes = !chain.is_on_probation(me);
+            Self::Newcomer { votes, test, risk }
+        } else {
+            Self::Member
+        }
+    }
+
+    /// Whether the peer waits for an open run to give it work.
+    pub fn waits(self) -> bool {
+        matches!(
+            self,
+            Self::Invited | Self::AwaitsResumption | Self::TooLate | Self::Applicant { .. }
+        )
+    }
+
+    /// The round of the entry test that the peer waits for, or takes.
+    pub fn entry_test(self) -> Option<u64> {
+        match self {
+            Self::Applicant { test, .. } => test,
+            _ => None,
+        }
+    }
+
+    /// Says when the peer's work counts and votes; `None` for a member or a server.
+    pub fn in_words(self) -> Option<String> {
+        Some(match self {
+            Self::Member | Self::Server => return None,
+            Self::Invited => {
+                "This peer has a pass, so it needs no test. It trains as soon as the members have admitted it.".to_owned()
+            }
+            Self::AwaitsResumption => {
+                "The members have paused the run, so this peer cannot enter yet. If you keep it running, it asks for the entry test when the run goes on.".to_owned()
+            }
+            Self::TooLate => {
+                "Training is complete, so this peer came too late to train or to earn points. It gets the final model, and stops by itself.".to_owned()
+            }
+            Self::Applicant { test: None, risk } => {
+                format!("This peer asks the members for an entry test, and trains once it has passed.{risk}")
+            }
+            Self::Applicant { test: Some(test), risk } => format!(
+                "This peer takes the entry test in round {test}. If it passes, its work counts from round {}.{risk}",
+                test + 1
+            ),
+            Self::Newcomer { votes, test, risk } => {
+                let work = match votes {
+                    true => "This peer's work counts and gives it votes.",
+                    false => "This peer's work counts. It votes once an audit has confirmed that work.",
+                };
+                let test = test.map(|test| format!(" As a newcomer, it spends round {test} on the entry test."));
+                format!("{work}{}{risk}", test.unwrap_or_default())
+            }
+        })
+    }
+}
+
+impl std::fmt::Display for Risk {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.0 == 0 {
+            return Ok(());
+        }
+        let audits = count(self.0, "more matching audit");
+        write!(
+            out,
+            " The run ends soon, and pays nothing to this peer without {audits}."
+        )
+    }
+}
+
+fn ends_soon(chain: &ChainState, config: &RunConfig) -> bool {
+    let rounds = chain.agreed.auditable_rounds.iter();
+    let largest = rounds
+        .map(|round| round.work.iter().map(|claim| claim.tokens).sum::<u64>())
+        .max();
+    let soon = largest.unwrap_or(0).saturating_mul(ROUNDS_TO_PROVE);
+    chain
+        .end_tokens(config)
+        .is_some_and(|end| end.saturating_sub(chain.model_tokens()) < soon)
+}
