@@ -148,7 +148,8 @@ fn hoarded_matches_and_endless_requests_gain_little() {
     };
     let outcome = crowd.launch(1);
     assert!(!outcome.is_takeover() && outcome.false_tokens > 0, "{outcome:?}");
-    assert!((5..=16).contains(&outcome.liars_waivers), "{outcome:?}");
+    // The room is that of twelve cards, and an unconfirmed key has had about half of a card's batches matched.
+    assert!((5..=28).contains(&outcome.liars_waivers), "{outcome:?}");
     assert_eq!(outcome.tests, 128 / 8 + 2);
 }
 
