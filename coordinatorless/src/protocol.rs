@@ -246,6 +246,7 @@ impl State {
             leaving: false,
             is_server: false,
             is_waiting: false,
+            judged_model: None,
             samples_audits: false,
             last_round: setup.last_round,
             cache: setup.cache,
@@ -303,6 +304,11 @@ impl State {
             Input::Event(event) => self.on_event(event),
             Input::Submitted(message) => self.on_submitted(message),
             Input::Gathered(requests) => self.on_gathered(requests),
+            Input::Judged(root) => {
+                if std::mem::replace(&mut self.ctx.judged_model, root) != root && self.ctx.is_idle() {
+                    self.continue_training();
+                }
+            }
             Input::Done(done) => self.on_done(done),
             Input::AuditDropped((slot, ..)) if slot.branch != self.ctx.chain.agreed.branch => {}
             Input::AuditDropped((slot, member, draw)) => {

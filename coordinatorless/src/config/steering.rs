@@ -38,6 +38,10 @@ settings! {
         /// Inviters can still give passes, whose holders are trusted.
         #[serde(skip_serializing_if = "is_default")]
         pub open: bool = false, since 17, amended Followed, acts always;
+        /// Whether peers vote to go back, with a lower learning rate, if their own measurements show a ruined model.
+        /// No rule of the chain reads this.
+        #[serde(skip_serializing_if = "is_default")]
+        pub self_repair: bool = false, since 18, amended Followed, acts always;
     }
 }
 

@@ -57,6 +57,7 @@ struct Shared {
     submitted: Vec<Signed>,
     open: Vec<OpenAmendment>,
     models: HashSet<Hash>,
+    last_model: Option<Hash>,
 }
 
 /// The values that the deprecated setters of [`Steering`] keep for the node.
@@ -91,6 +92,17 @@ impl Steering {
     /// Names the models that the node must not delete, because an amendment may restore them.
     pub fn keep_models(&self, roots: HashSet<Hash>) {
         lock(&self.shared).models = roots;
+    }
+
+    /// Makes the node slow the end of the run down, unless the last model has this root. The owner gains time to judge that
+    /// model, and to propose a rollback. With `None`, any model will do.
+    #[doc(hidden)]
+    pub fn end_only_with(&self, root: Option<Hash>) {
+        lock(&self.shared).last_model = root;
+    }
+
+    pub(super) fn last_model(&self) -> Option<Hash> {
+        lock(&self.shared).last_model
     }
 
     pub(crate) fn attached(&self) -> MutexGuard<'_, Attached> {

@@ -7,7 +7,7 @@ use super::event::{Effect, Event};
 use super::slices::jobs::{Done, Job};
 use crate::chain::lottery::Proof;
 use crate::chain::open::places::SignedApplication;
-use crate::types::{Change, Join, Micros, PeerId, Round, Slot};
+use crate::types::{Change, Hash, Join, Micros, PeerId, Round, Slot};
 use crate::wire::Signed;
 
 #[allow(clippy::large_enum_variant)] // made once, handled at once, never stored
@@ -17,6 +17,8 @@ pub(crate) enum Input<'a> {
     Event(Event),
     /// An amendment or a ballot of this peer's user.
     Submitted(&'a Signed),
+    /// The root of the only last model with which this peer's owner is content; `None` for any model.
+    Judged(Option<Hash>),
     Done(Done),
     Tested(TestResult),
     /// The audit of a member's round, with this `draw`, has ended without a verdict.

@@ -50,6 +50,7 @@ impl Driver {
         for message in self.context.steering.take_submitted() {
             self.step(Input::Submitted(&message))?;
         }
+        self.step(Input::Judged(self.context.steering.last_model()))?;
         let (round, now) = (self.state.chain().agreed.round, self.now());
         self.waits.observe(round, now, &self.state.awaited(now));
         self.straggler.send_replace(self.waits.straggler());

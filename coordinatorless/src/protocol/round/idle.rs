@@ -1,7 +1,7 @@
 //! This peer's part in the rounds of an idle run (R31): its empty commit, and the length of these rounds.
 //!
 //! A round of a pause lasts `collect_secs`. One after training is as short as its purpose allows. Deadlines of audits count in rounds, so an auditor holds its commit
-//! back until its audits are done, and the proposer waits for it as for a member that trains.
+//! back until its audits are done, and the proposer waits for it as for a member that trains. So does a peer that still judges the last model.
 
 use super::contributions::Contributions;
 use super::peers::Peers;
@@ -20,13 +20,20 @@ const RESTART_TIME: Micros = 60 * SECOND;
 
 /// Returns this peer's empty commit if it is due. `is_auditing`: one of its audits is still in progress.
 pub(in crate::protocol) fn commit(ctx: &Context, is_auditing: bool) -> Option<Commit> {
-    if is_auditing && ctx.chain.phase(&ctx.config) == Phase::Auditing {
+    if (is_auditing && ctx.chain.phase(&ctx.config) == Phase::Auditing) || awaits_judgement(ctx) {
         return None;
     }
     Some(Commit {
         statement_signature: ctx.chain.sign_statement(&ctx.config, &ctx.keys),
         ..ctx.chain.empty_commit(ctx.model?)
     })
+}
+
+/// Whether this peer's owner still judges the last model, and an amendment could still replace it.
+fn awaits_judgement(ctx: &Context) -> bool {
+    let can_amend = |settles: Round| settles > ctx.chain.agreed.round.next();
+    ctx.judged_model.is_some_and(|root| Some(root) != ctx.model)
+        && ctx.chain.settles_in(&ctx.config).is_some_and(can_amend)
 }
 
 /// Whether this peer holds its commit back until its `own` verdicts have had time to arrive. A match needs no time in the first
