@@ -18,9 +18,11 @@ pub(crate) mod data;
 pub(crate) mod joining;
 mod learning;
 pub(crate) mod leaving;
+mod remedy;
 mod reporter;
 pub(crate) mod resources;
 pub mod round_start;
+pub(crate) mod ruin;
 pub mod settings;
 pub(crate) mod steering;
 pub(crate) mod waiting;
@@ -32,14 +34,14 @@ use anyhow::{Context, Result, anyhow};
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Lobby, Naming, Node, NodeBuilder, NodeConfig, Steering, Stop, TrainerHandle};
+use coordinatorless::node::{Lobby, Naming, Node, NodeBuilder, NodeConfig, NodeStatus, Steering, Stop, TrainerHandle};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use coordinatorless::wire::Keys;
 use datasets::vocabulary::vocabulary_path;
 use observer::end::RunEnded;
 use observer::events::{Entry, Event, EventLog, Status};
-use observer::output::describe;
+use observer::output::{describe, quoted, ruined};
 use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::place::Intent;
 use tokio::sync::{mpsc, watch};
@@ -62,7 +64,8 @@ use self::leaving::{Leaving, RestIsDue};
 use self::reporter::{ASK_THE_OTHERS, Reporter, Role};
 use self::resources::capacity;
 use self::resources::in_memory::InMemory;
-use self::steering::Voter;
+use self::ruin::Losses;
+use self::steering::{Repair, Voter};
 pub use crate::compat::peer_file::{Start, run};
 use crate::device::{devices, threads};
 
@@ -176,6 +179,8 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let (stage_sender, stage) = watch::channel(None);
     let (commands_sender, commands) = mpsc::channel(4);
     let (dropped_sender, dropped_audits) = mpsc::channel(64);
+    let (requests_sender, requests) = std::sync::mpsc::channel();
+    let losses = Losses::open(&dir);
     let channels = Channels {
         status: status.clone(),
         contributions: Contributions::new(net.clone()),
@@ -186,6 +191,8 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         leave: commands_sender.clone(),
         dropped: dropped_sender,
         backlog,
+        losses: losses.clone(),
+        requests,
     };
     let (computing, trainer_commands) = Threads::start(
         &context,
@@ -207,6 +214,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
             false => Intent::Train(net.guest().map(|guest| guest.pass)),
         },
         lobby: lobby.clone(),
+        losses: losses.clone(),
     };
     let reporter = Reporter::new(dir.clone(), keys.id(), context.clone(), net.clone(), log, &local, role);
     let straggler = reporter.straggler();
@@ -219,7 +227,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     // The voter takes this peer's part in amendments.
     let (store, steering) = (Arc::new(store), Steering::new(context.charters().clone()));
     let summer = Arc::new(slices::Summing(context.clone()));
-    let voter = Voter::new(steering::Setup {
+    let setup = steering::Setup {
         context: context.clone(),
         dir: dir.clone(),
         keys: keys.clone(),
@@ -228,7 +236,11 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         steering: steering.clone(),
         follows: local.follow.clone().and_then(Into::into),
         events: amendments_sender,
-    });
+    };
+    let voter = Voter::new(
+        setup,
+        (!is_server).then(|| Repair::new(losses.clone(), requests_sender)),
+    );
     let (runtime, votes) = (tokio::runtime::Handle::current(), voter.run(last_status.clone()));
     let voting = tokio::task::spawn_blocking(move || runtime.block_on(votes));
 
@@ -240,6 +252,9 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         commands_sender.clone(),
     );
     let refusal = tokio::spawn(refusal);
+    // Nobody may be there to resume a lone peer or a cluster's task, and a script waits for its end.
+    let giving_up = remedy::leave_at_pause(last_status.clone(), losses.clone(), commands_sender.clone());
+    let giving_up = (!can_rest).then(|| tokio::spawn(giving_up));
     let listening = tokio::spawn(leaving.clone().listen(commands_sender));
     let own_devices = match is_server {
         true => Vec::new(),
@@ -290,6 +305,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     copier.inspect(|task| task.abort());
     leaving.count_traffic(true);
     refusal.abort();
+    giving_up.inspect(|task| task.abort());
     let join = || {
         // The accumulators matter more than the saved model, if a service manager does not wait for both.
         let _reported_by_drop = in_memory.save();
@@ -303,9 +319,20 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     voting.await.context("the voter failed")?;
     let mut log = reporting.await.context("the reporter failed")?;
     let last = last_status.borrow().clone();
-    let end = last
+    let mut end = last
         .as_ref()
         .and_then(|last| RunEnded::of(&last.chain, &config, &keys.id(), last.model));
+    let mut ruin = last
+        .as_ref()
+        .filter(|_| !is_server)
+        .and_then(|last| losses.lineage(&context, &last.chain).ruin());
+    if let Some(end) = &mut end {
+        end.ruin = ruin.take();
+    }
+    let pause = |last: &NodeStatus| remedy::pause_in_words(&last.chain, &config, &quoted(dir.path()));
+    let ruin = ruin.map(|ruin| format!("{ruin} Go back to an earlier model with a lower learning rate (see `murmur propose --help`), or begin a new run."));
+    // A user who stops the peer has not asked for a result.
+    let ruin = last.as_ref().and_then(pause).or(ruin).filter(|_| !leaving.has_begun());
     // Without a signal, its last round or the end, only a lack of members stops the node of an idle run.
     let complete = last.as_ref().filter(|last| last.chain.is_trained(&config));
     let trained = complete.and_then(|last| last.chain.idle_after(&config));
@@ -323,7 +350,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
             true => Err(anyhow!(
                 "training is complete, but too few members have answered to make the points final. {ASK_THE_OTHERS}"
             )),
-            false => Ok(()),
+            false => ruin.map(ruined).map_or(Ok(()), Err),
         });
     if let Some(end) = &end {
         end.write(dir.path())?;

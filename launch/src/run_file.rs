@@ -467,7 +467,7 @@ impl RunPlan {
             training.insert(PREDECESSOR.to_owned(), Value::try_from(predecessor)?);
         }
         self.stewards
-            .store(&mut training, genesis.first().map(|founder| founder.id));
+            .store(&mut training, genesis.first().map(|founder| founder.id), self.protocol);
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
         let mut config = RunConfig {
@@ -586,6 +586,10 @@ impl RunPlan {
             ("name", self.name == config.name),
             ("[model]", is_same_model),
             ("choice of stewards", self.stewards.fit(&config.training, founder)),
+            (
+                "self_repair",
+                self.stewards.fit_repair(config.to_typed().steering.self_repair),
+            ),
             ("[data]", self.further.fits(config)),
             ("[training]", of_training.iter().all(|key| self.is_tuned(key))),
             ("[training.scale]", !of_scale.iter().any(|key| self.choices.names(key))),

@@ -48,7 +48,7 @@ pub fn program() -> clap::Command {
         .about("Trains one language model on many computers whose owners need not trust each other")
         .max_term_width(110)
         .after_help(
-            "Exit code: 0 success, 1 failure, 2 wrong usage or input, 3 this peer is banned from the run.\nExample:\n  murmur demo",
+            "Exit code: 0 success, 1 failure, 2 wrong usage or input, 3 this peer is banned from the run, 4 the model is ruined.\nExample:\n  murmur demo",
         )
         .subcommand_required(true)
         .arg_required_else_help(true)

@@ -58,6 +58,9 @@ pub struct RunEnded {
     /// Root of the final model; absent if this peer could not get the model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model_root: Option<Hash>,
+    /// Says how the final model is ruined; absent unless this peer has measured that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ruin: Option<String>,
 }
 
 impl RunEnded {
@@ -73,6 +76,7 @@ impl RunEnded {
             unproven_points: points(Account::provisional_points),
             contested: !chain.has_ended_for_good(config),
             model_root: model.filter(|(round, _)| *round > trained).map(|(_, root)| root),
+            ruin: None,
         })
     }
 
@@ -95,6 +99,11 @@ impl RunEnded {
             count(self.trained_round, "round"),
             count(self.points, "final point")
         );
+        if let Some(ruin) = &self.ruin {
+            text += &format!(
+                " {ruin} Do not use it; begin a new run with a lower training.optimizer.lr or training.outer_lr."
+            );
+        }
         if self.unproven_points > 0 {
             text += &format!(
                 " Fewer than {REQUIRED_PROOFS} audits have proven its work, so {} did not become final.",

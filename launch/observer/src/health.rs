@@ -60,6 +60,10 @@ pub enum Cause {
     DiskFull,
     LossExploded,
     WorseThanStart,
+    /// Training is complete, and the last model is ruined.
+    Ruined,
+    /// The run has paused, because two attempts to repair its model have failed.
+    RepairFailed,
     /// No round has ended for long.
     Stalled,
     /// The members have barred this peer.
@@ -103,6 +107,8 @@ impl Diagnosis {
             Cause::DiskFull => State::DiskFull,
             Cause::LossExploded
             | Cause::WorseThanStart
+            | Cause::Ruined
+            | Cause::RepairFailed
             | Cause::Stalled
             | Cause::Removed
             | Cause::Resting

@@ -34,6 +34,10 @@ const BROKEN_PIPE: u8 = 128 + 13;
 /// Exit code of a peer that is banned from its run. Starting it again is of no use.
 pub const BANNED: u8 = 3;
 
+/// Exit code if the model is ruined, or if the run has paused because it could not repair the model.
+#[doc(hidden)]
+pub const RUINED: u8 = 4;
+
 /// Erases the terminal's current line, which may show what the peer is doing ([`Progress::stage`]).
 const ERASE_LINE: &str = "\r\x1b[K";
 
@@ -172,10 +176,28 @@ pub fn usage(message: impl fmt::Display) -> anyhow::Error {
     anyhow::Error::new(Usage(message.to_string()))
 }
 
+#[derive(Debug)]
+struct Ruined(String);
+
+impl fmt::Display for Ruined {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Ruined {}
+
+/// Returns an error that ends the process with the exit code [`RUINED`].
+#[doc(hidden)]
+pub fn ruined(message: String) -> anyhow::Error {
+    anyhow::Error::new(Ruined(message))
+}
+
 pub fn exit_code(error: &anyhow::Error) -> u8 {
     match (error.downcast_ref::<Usage>(), error.downcast_ref::<NodeError>()) {
         (Some(_), _) => 2,
         (None, Some(NodeError::Banned(_))) => BANNED,
+        _ if error.is::<Ruined>() => RUINED,
         _ => 1,
     }
 }

@@ -19,7 +19,7 @@ AnyPath = Union[str, "os.PathLike[str]"]
 
 
 class Failed(RuntimeError):
-    """`murmur` failed. The text is its own message. `code` is 2 for wrong usage or input, else 1."""
+    """`murmur` failed. The text is its own message. `code` is 2 for wrong usage or input, 4 for a ruined model, else 1."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message.strip().removeprefix("murmur: ") or f"murmur ended with exit code {code}")

@@ -214,7 +214,12 @@ class Run:
     def finish(self) -> None:
         """Waits until this object's process ends: after `rounds`, or at the end of the run.
 
-        Raises `Failed` if the peer fails, or with code 143 if a task with `meet` was stopped early."""
+        Raises `Failed` if the peer fails, or with code 143 if a task with `meet` was stopped early. The code is 4 if
+        the model is ruined, or if the run has paused because it could not repair the model; the peer may then still run."""
+        while self._process is not None and self.is_running():
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(1)
+            self._must_not_wait_for_repair()
         if self._process is not None and self._process.wait():
             self._must_run()
         if self._process is not None:
@@ -248,6 +253,14 @@ class Run:
 
     def _is_gone(self, absence: _Absence) -> bool:
         return absence.is_long(self.dir) if self._process is None else not self.is_running()
+
+    def _must_not_wait_for_repair(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if self.is_running() and b'"repair_failed"' in (self.dir / "status.json").read_bytes():
+                status = self.status()
+                is_left = status["amendments"]["paused"] and not status["amendments"]["open"]
+                if is_left and status["health"]["cause"] == "repair_failed":
+                    raise Failed(4, status["health"]["text"])
 
     def _must_run(self) -> None:
         if self._process is not None and not self.is_running():

@@ -254,6 +254,7 @@ class RunEnded(TypedDict):
     unproven_points: int
     contested: bool
     model_root: NotRequired[str]
+    ruin: NotRequired[str]
 
 
 class AmendmentOpened(TypedDict):

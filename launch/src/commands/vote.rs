@@ -240,7 +240,8 @@ impl Signer {
                 open.motion.author.short()
             )));
         }
-        let (id, withdrawal) = (open.motion.id, withdrawal_of(open, &self.first, &self.chain));
+        let id = open.motion.id;
+        let withdrawal = withdrawal_of((id, open.motion.author, Round(open.expires)), &self.first, &self.chain);
         let checked = self.chain.check_amendment(&self.first, &withdrawal);
         checked.map_err(usage).context("the withdrawal is refused")?;
         self.outbox.propose(withdrawal.id(), &withdrawal.sign(&self.keys))?;

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use coordinatorless::types::{Hash, PeerId};
 use observer::commands::ledger::{self, Verified};
 use observer::events::{self, Entry, Event, EventLog, Line};
+use observer::held_out::HeldOutLosses;
 use observer::output::{Progress, count, thousands};
 use observer::peer_dir::PeerDir;
 use serde::Serialize;
@@ -21,6 +22,7 @@ use super::script::{Kill, ScriptArgs};
 use super::summary::{Caught, Figures, PeerFigures, matches, proven};
 use super::swarm::Swarm;
 use crate::commands::generate::Speaker;
+use crate::peer::ruin::FAR_WORSE;
 use crate::peer_files::dataset;
 
 /// Number of held-out sequences to evaluate.
@@ -111,7 +113,11 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
     let sample = speaker.say("KING.", &options, false)?;
     let cheats: Option<BTreeSet<PeerId>> = (!swarm.cheats.is_empty()).then(|| swarm.cheats.keys().copied().collect());
     let proven = proven(&figures, &logs);
-    let faults = faults(args, &swarm.cheats, &figures, &verified, &proven);
+    let mut faults = faults(args, &swarm.cheats, &figures, &verified, &proven);
+    let start = HeldOutLosses::read(source.dir.path()).and_then(|losses| losses.main()?.first.loss);
+    if !val_loss.is_finite() || start.is_some_and(|start| val_loss > start + FAR_WORSE) {
+        faults.push(format!("the model is ruined: its held-out loss is {val_loss:.2}"));
+    }
     let (plot, audits_matched) = (draw_losses(&figures, &swarm.folder)?, matches(&logs));
     print_model(progress, &figures, val_loss, &sample, &plot);
     print_work(progress, &figures, &verified, &audits_matched);

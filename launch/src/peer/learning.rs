@@ -13,9 +13,8 @@ use serde::{Deserialize, Serialize};
 use trainer::config::{ScheduleConfig, ScheduleShape};
 
 use super::context::RunContext;
+use super::ruin::EXPLODED;
 
-/// A held-out loss above this multiple of a blind guess's loss has exploded. A new model is near 1.
-const EXPLODED: f64 = 2.0;
 /// The held-out loss has risen if it exceeds its best value by this much. That is a perplexity higher by 10%.
 const RISE: f64 = 0.1;
 /// A rise counts after this many evaluations in a row, because short spikes are normal.
@@ -69,6 +68,8 @@ pub struct Learning {
     losses: HeldOutLosses,
     /// The round of the last rollback. Losses up to it belong to discarded models.
     restored: u64,
+    /// Whether the run repairs a ruined model by itself.
+    pub self_repair: bool,
     /// Evaluations in a row that were well above the best.
     worse: u32,
     /// The file with the best evaluation. Without it, a restarted peer would take a risen loss for the best one.
@@ -87,6 +88,7 @@ impl Learning {
             text_tokens: data.sequences.saturating_mul(u64::from(data.seq_len)),
             inherited_tokens: context.config.inherited_tokens(),
             schedule_tokens: schedule_tokens(schedule),
+            self_repair: context.config.to_typed().steering.self_repair,
             losses: HeldOutLosses::read(dir.path()).unwrap_or_default(),
             ..Self::remembering(dir.path().join("best-loss.json"))
         }
@@ -210,8 +212,14 @@ impl Learning {
     fn of_loss(&self) -> Option<(Trouble, String)> {
         let (best, last) = self.seen?;
         if last.held_out.is_nan() || last.held_out > EXPLODED * self.guess {
+            let remedy = match self.self_repair {
+                true => {
+                    "The peers vote to go back to the last good model, with a lower learning rate. Keep this one running."
+                }
+                false => "The run needs a lower learning rate and an earlier model: see `murmur propose --help`.",
+            };
             let text = format!(
-                "The model's loss has exploded: it is {:.1} on held-out text, and guessing gives {:.1}. The run needs a lower learning rate and an earlier model: see `murmur propose --help`.",
+                "The model's loss has exploded: it is {:.1} on held-out text, and guessing gives {:.1}. {remedy}",
                 last.held_out, self.guess
             );
             return Some((Trouble::Exploded, text));

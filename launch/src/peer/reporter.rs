@@ -45,6 +45,7 @@ use super::compute::evaluation::Evaluation;
 use super::context::RunContext;
 use super::copying;
 use super::learning::Learning;
+use super::ruin::Losses;
 use crate::run_file::StepBounds;
 
 pub struct Role {
@@ -53,6 +54,8 @@ pub struct Role {
     pub can_rest: bool,
     pub intent: Intent,
     pub lobby: Lobby,
+    /// The measurements by which the peer judges whether the model is ruined.
+    pub losses: Losses,
 }
 
 pub struct Reporter {
@@ -298,6 +301,7 @@ impl Reporter {
             && let Ok(settings) = self.context.settings(chain.agreed.branch, chain.agreed.round.next())
         {
             self.checkup.plan(&settings.config.timing);
+            self.learning.self_repair = settings.typed.steering.self_repair;
             self.learning.follow(&settings.training.schedule, &chain.charter());
         }
         if let Some(news) = self.sizing.follow(&self.context, chain) {
@@ -429,7 +433,7 @@ impl Reporter {
 
     /// Judges this peer's health, and tells the user if it has changed or has been bad for a while.
     fn judge_health(&mut self, node: &NodeStatus) -> Diagnosis {
-        let (mut health, telling) = self.checkup.judge(node, &mut self.learning);
+        let (mut health, telling) = self.checkup.judge(node, &mut self.learning, &self.role.losses);
         match telling {
             Telling::Ending { is_news: true } => {
                 self.progress.note(&health.text);

@@ -33,16 +33,23 @@ impl RunContext {
         Ok(momentum.map_or_else(Vec::new, |momentum| momentum.after(agreed, share)))
     }
 
+    /// Returns the agreed state in a snapshot, or else the one before round 1.
+    pub(super) fn read_snapshot(&self, snapshot: Option<&[u8]>) -> Result<Vec<f32>> {
+        match snapshot {
+            Some(bytes) => checkpoint::from_safetensors(&self.agreed, bytes).context("the snapshot cannot be read"),
+            None => self.genesis(),
+        }
+    }
+
     /// Returns the start of the round after a snapshot and the records since. `read` gives the shards of one record at a
     /// time.
     ///
     /// # Errors
     /// The bytes are no snapshot of this model, or a contribution does not decode.
     pub fn round_start(&self, source: ModelSource, read: ReadShards<'_>) -> Result<RoundStart> {
-        let mut agreed = match source.snapshot {
-            Some(bytes) => checkpoint::from_safetensors(&self.agreed, &bytes).context("the snapshot cannot be read")?,
-            None => self.genesis()?,
-        };
+        let mut agreed = self.read_snapshot(source.snapshot.as_deref())?;
+        // A large model's bytes must not stay in memory while the records are applied.
+        drop(source.snapshot);
         // The record of the next round contains the hash of this model (model root), so this check refuses a wrong
         // model from the disk or a peer.
         if let Some(step) = source.records.first() {

@@ -1,7 +1,9 @@
 //! This peer's part in amendments. It sends what its user has put into the outbox, votes by hand or by following
-//! stewards once it is ready, and writes `amendments.json`.
+//! stewards or for a repair once it is ready, and writes `amendments.json`.
 
 pub(crate) mod ready;
+mod repair;
+mod setup;
 mod text;
 pub(crate) mod withdrawal;
 
@@ -13,39 +15,22 @@ use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Ballot;
 use coordinatorless::config::RunConfig;
-use coordinatorless::net::Net;
-use coordinatorless::node::{NodeStatus, Steering};
+use coordinatorless::node::NodeStatus;
 use coordinatorless::protocol::{Consent, OpenAmendment as Open};
-use coordinatorless::store::Store;
-use coordinatorless::types::{Hash, Micros, PeerId, Round, micros};
-use coordinatorless::wire::Keys;
+use coordinatorless::types::{Hash, Micros, Round, micros};
 use futures::FutureExt;
 use observer::amendments::{AmendmentEvent, Amendments, Motion, OpenAmendment, PassedAmendment};
 use observer::events::now;
 use observer::outbox::Outbox;
 use observer::output::describe;
-use observer::peer_dir::PeerDir;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::context::RunContext;
+pub use self::repair::Repair;
+pub use self::setup::Setup;
 
 /// The pause before this peer checks an amendment again that it has refused.
 const CHECK_AGAIN: Duration = Duration::from_secs(30);
-
-/// Everything that the task needs from the start.
-pub struct Setup {
-    pub context: Arc<RunContext>,
-    pub dir: PeerDir,
-    pub keys: Keys,
-    pub store: Arc<Store>,
-    pub net: Net,
-    pub steering: Steering,
-    /// The keys whose votes this peer follows. `None`: the run's stewards.
-    pub follows: Option<Vec<PeerId>>,
-    /// Sends events to the reporter.
-    pub events: mpsc::Sender<AmendmentEvent>,
-}
 
 /// Whether this peer can vote for an amendment.
 #[derive(Default)]
@@ -65,6 +50,8 @@ pub struct Voter {
     setup: Setup,
     outbox: Outbox,
     consent: Consent,
+    /// `None` in a peer that only serves, which measures no model.
+    repair: Option<Repair>,
     /// The start of this task, and the same moment in Unix seconds.
     began: (Instant, f64),
     checks: BTreeMap<Hash, Readiness>,
@@ -74,14 +61,16 @@ pub struct Voter {
 
 impl Voter {
     /// Call this before the node starts, which could otherwise delete a model that this peer has promised to hold.
-    pub fn new(setup: Setup) -> Self {
+    pub fn new(setup: Setup, repair: Option<Repair>) -> Self {
         let shown = Amendments::read(setup.dir.path());
         let outbox = Outbox::of(setup.dir.path());
         setup
             .steering
             .keep_models(outbox.promised(Round(0)).into_iter().collect());
+        setup.steering.end_only_with(repair.as_ref().map(|_| Hash::default()));
         Self {
             outbox,
+            repair,
             consent: Consent::default(),
             began: (Instant::now(), now()),
             checks: BTreeMap::new(),
@@ -94,10 +83,10 @@ impl Voter {
     pub async fn run(mut self, mut status: watch::Receiver<Option<NodeStatus>>) {
         let mut failure = None;
         while status.changed().await.is_ok() {
-            let Some(chain) = status.borrow_and_update().as_ref().map(|node| node.chain.clone()) else {
+            let Some(node) = status.borrow_and_update().clone() else {
                 continue;
             };
-            let failed = self.update(&chain).err().map(|error| describe(&error));
+            let failed = self.update(&node).err().map(|error| describe(&error));
             if let Some(reason) = failed.as_ref().filter(|_| failed != failure) {
                 tracing::warn!("this peer cannot take part in amendments: {reason}");
             }
@@ -105,23 +94,31 @@ impl Voter {
         }
     }
 
-    fn update(&mut self, chain: &Arc<ChainState>) -> Result<()> {
-        let context = self.setup.context.clone();
+    fn update(&mut self, node: &NodeStatus) -> Result<()> {
+        let (chain, context) = (&node.chain, self.setup.context.clone());
         let (settings, mut open) = (chain.settings(&context.config), self.setup.steering.open());
+        let repairs = self
+            .repair
+            .as_mut()
+            .map(|repair| repair.update(&self.setup, node, &open));
+        // A repair that fails must not keep this peer from other votes.
+        let repairs = repairs.unwrap_or_else(|| Ok(Vec::new()));
         open.retain(|one| !withdrawal::is_withdrawal(&one.amendment, &settings));
         let steering = &chain.typed_settings(&context.config).steering;
         let mut shown = Amendments::default();
         shown.follows = self.setup.follows.clone().unwrap_or_else(|| steering.stewards.clone());
         let elapsed = micros(self.began.0.elapsed().as_secs_f64());
-        let plan = self
+        let mut plan = self
             .consent
             .plan(elapsed, &open, &shown.follows, micros(steering.wait_secs));
+        plan.extend(repairs.iter().flatten().map(|id| (*id, 0)));
         self.checks.retain(|id, _| open.iter().any(|one| one.id == *id));
         let wanted = open
             .iter()
             .filter(|one| plan.contains_key(&one.id) || self.outbox.has_wish(one.id));
         let wanted = wanted.filter_map(|one| Some(one.amendment.restore?.model_root));
         let models = wanted.chain(self.outbox.promised(chain.agreed.round));
+        let models = models.chain(self.repair.iter().flat_map(Repair::kept));
         self.setup.steering.keep_models(models.collect());
         for one in &mut open {
             let followed = plan.get(&one.id).copied();
@@ -145,11 +142,11 @@ impl Voter {
             }
             self.shown = shown;
         }
-        Ok(())
+        repairs.map(drop)
     }
 
     /// Votes yes if that is due and this peer is ready. Returns this peer's ballot. `followed` is the time from which
-    /// it follows the stewards, and `elapsed` the present time.
+    /// it follows the stewards or its own judgement, and `elapsed` the present time.
     fn vote(
         &mut self,
         chain: &Arc<ChainState>,

@@ -38,9 +38,15 @@ model=5m rewards.vesting_rounds=9
 model=5m training.precision=bf16 training.max_inner_steps=60
 model=1b tokenizer=gpt2 timing.train_secs=600";
 
-fn without_nonce(config: RunConfig) -> RunConfig {
+fn without_nonce(mut config: RunConfig) -> RunConfig {
     // The ids do not follow the protocol, so that a new one hides no other change.
     let (nonce, protocol) = (String::new(), 16);
+    // Self-repair comes with the protocol.
+    let steering = config.training["steering"].as_table_mut().unwrap();
+    assert_eq!(steering.remove("self_repair"), Some(true.into()));
+    if steering.is_empty() {
+        config.training.remove("steering");
+    }
     RunConfig {
         protocol,
         nonce,

@@ -1,6 +1,7 @@
-//! The stewards of a new run: `stewards` and `steward_wait_secs` in its file, and `--steward`.
+//! Who steers a new run: `stewards`, `steward_wait_secs` and `self_repair` in its file, and `--steward`.
 
 use anyhow::Result;
+use coordinatorless::config::is_too_new;
 use coordinatorless::config::steering::STEERING;
 use coordinatorless::types::PeerId;
 use observer::output::usage;
@@ -12,6 +13,7 @@ use crate::ids::id_of;
 const FOUNDER: &str = "self";
 const STEWARDS: &str = "stewards";
 const WAIT: &str = "steward_wait_secs";
+const REPAIR: &str = "self_repair";
 /// The table in `[training]` of a stored `run.toml`, and its key for [`WAIT`].
 const STORED: (&str, &str) = (STEERING, "wait_secs");
 
@@ -22,6 +24,7 @@ pub(super) struct Stewards {
     known: Vec<PeerId>,
     has_founder: bool,
     wait_secs: Option<f64>,
+    self_repair: Option<bool>,
 }
 
 impl Stewards {
@@ -34,7 +37,12 @@ impl Stewards {
             let secs = value.clone().try_into::<f64>().ok().filter(|secs| *secs >= 0.0);
             secs.ok_or_else(|| usage(format!("{WAIT} = {value}: expected a time, such as 3600 or \"1h\"")))
         });
+        let self_repair = file.remove(REPAIR).map(|value| {
+            let wrong = || usage(format!("{REPAIR} = {value}: expected true or false"));
+            value.as_bool().ok_or_else(wrong)
+        });
         let mut stewards = Self {
+            self_repair: self_repair.transpose()?,
             wait_secs: wait_secs.transpose()?,
             known: known.to_vec(),
             ..Self::default()
@@ -65,8 +73,14 @@ impl Stewards {
     }
 
     /// Adds the settings to the table `[training]` of a new `run.toml`.
-    pub fn store(&self, training: &mut Table, founder: Option<PeerId>) {
-        let settings = self.settings(founder);
+    pub fn store(&self, training: &mut Table, founder: Option<PeerId>, protocol: u16) {
+        let mut settings = self.settings(founder);
+        let can_repair = !is_too_new(&format!("training.{STEERING}.{REPAIR}"), protocol);
+        settings.extend(
+            self.self_repair
+                .unwrap_or(can_repair)
+                .then(|| (REPAIR.to_owned(), true.into())),
+        );
         if !settings.is_empty()
             && let Value::Table(steering) = training.entry(STORED.0).or_insert_with(|| Table::new().into())
         {
@@ -79,6 +93,11 @@ impl Stewards {
         let stored = |key: &str| training.get(STORED.0)?.get(key);
         let settings = self.settings(founder);
         settings.iter().all(|(key, value)| stored(key) == Some(value))
+    }
+
+    /// Returns whether a run has the `self_repair` that was given, if any.
+    pub fn fit_repair(&self, stored: bool) -> bool {
+        self.self_repair.is_none_or(|given| given == stored)
     }
 
     fn settings(&self, founder: Option<PeerId>) -> Table {

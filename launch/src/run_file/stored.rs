@@ -90,8 +90,15 @@ mod tests {
     fn a_restart_refuses_another_value_of_every_setting() {
         let (first, none) = (parse("", &[]).unwrap().draft().unwrap(), Amendments::default());
         assert!(restart(&first, &[], &none).unwrap().is_empty());
-        let mut sets =
-            Vec::from(["protocol=16", "mirrors=['https://example.org']", "steward_wait_secs=5"].map(str::to_owned));
+        let mut sets = Vec::from(
+            [
+                "protocol=16",
+                "mirrors=['https://example.org']",
+                "steward_wait_secs=5",
+                "self_repair=false",
+            ]
+            .map(str::to_owned),
+        );
         for row in rows() {
             // The run stores no assumptions, and Murmur computes the hash. The model is compared as a whole.
             if ["economics.", "verification.accumulator_zero", "model."]

@@ -204,14 +204,16 @@ fn fine_tuning_improves_a_model_and_the_run_says_so_or_says_that_it_does_harm() 
             assert!(shown.contains(&words), "{words}: {shown}");
         }
     }
-    let said = printed(
-        home,
-        &format!("train init.toml --dir harm --rounds 2 {patient} --set training.optimizer.lr=1"),
+    let harm = format!(
+        "train init.toml --dir harm --rounds 2 {patient} --set training.optimizer.lr=1 --set self_repair=false"
     );
+    let output = murmur(home, &Vec::from_iter(harm.split_whitespace()));
+    let said = String::from_utf8_lossy(&output.stdout);
     assert!(
         said.contains("may spoil") && said.contains("after round 2, worse than"),
         "{said}"
     );
+    assert_eq!(output.status.code(), Some(4), "{said}{}", stderr(&output));
     let status: serde_json::Value = serde_json::from_slice(&fs::read(home.join("harm/status.json")).unwrap()).unwrap();
     for health in [&status["health"], events(home, "harm", "health").last().unwrap()] {
         let is_named = health["cause"] == "worse_than_start" || health["cause"] == "loss_exploded";

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use coordinatorless::types::Hash;
 
-use crate::output::{BANNED, quoted, usage};
+use crate::output::{BANNED, RUINED, quoted, usage};
 use crate::peer_dir::{DirArg, is_in_use, write_whole};
 
 #[derive(Debug, Subcommand)]
@@ -172,7 +172,7 @@ Description=Murmur peer
 ExecStart=:{program} join --dir {dir}
 {zone}Restart=on-failure
 RestartSec=30
-RestartPreventExitStatus={BANNED}
+RestartPreventExitStatus={BANNED} {RUINED}
 TimeoutStopSec=90
 
 [Install]

@@ -14,10 +14,11 @@ use serde::Serialize;
 use crate::amendments::Amendments;
 use crate::end::RunEnded;
 use crate::events::{Diagnosed, MemberStatus, Status, now};
+use crate::health::Cause;
 use crate::held_out::HeldOutLosses;
 use crate::names::NameColumn;
 use crate::outlook::Outlook;
-use crate::output::{Bytes, count, print_json, thousands, usage};
+use crate::output::{Bytes, count, print_json, ruined, thousands, usage};
 use crate::peer_dir::{Absence, DirArg, PeerDir};
 use crate::peer_view::{Activity, PeerView};
 use crate::sets::SetStatus;
@@ -274,6 +275,9 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             None => PeerDir::only()?,
         };
         let peer = dir.as_ref().map(PeerView::read).unwrap_or_default();
+        if args.until.iter().any(|condition| condition.text.trim() == "ended") {
+            must_end_well(&peer)?;
+        }
         let (round, ended) = (peer.shown_round(), peer.ended);
         // The process of a peer in a container is invisible here, but a new status shows that it lives.
         let mut is_new = |status: &Status| {
@@ -325,6 +329,19 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
             );
         }
         std::thread::sleep(POLL);
+    }
+}
+
+/// Fails if the run has ended with a ruined model, or waits in the pause of a failed repair and nobody has proposed to go on.
+fn must_end_well(peer: &PeerView) -> Result<()> {
+    if let Some(ended) = peer.ended.as_ref().filter(|ended| ended.ruin.is_some()) {
+        return Err(ruined(ended.in_words()));
+    }
+    let is_left = peer.amendments.paused && peer.amendments.open.is_empty();
+    let status = peer.written.clone().filter(|_| is_left);
+    match status.and_then(|status| Diagnosed::of(status, &peer.dir).health) {
+        Some(health) if health.cause == Cause::RepairFailed => Err(ruined(health.text)),
+        _ => Ok(()),
     }
 }
 

@@ -73,7 +73,7 @@ pub struct Diagnosed {
     #[serde(flatten)]
     rest: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
-    health: Option<Diagnosis>,
+    pub(crate) health: Option<Diagnosis>,
 }
 
 impl Diagnosed {

@@ -296,7 +296,8 @@ impl Meeting {
                 newest.owner.short()
             ));
             net.shutdown().await;
-            exit(0);
+            let ruin = RunEnded::read(self.folder.run().path()).and_then(|end| end.ruin);
+            exit(ruin.inspect(|ruin| say(ruin)).map_or(0, |_| observer::output::RUINED));
         }
     }
 

@@ -16,7 +16,7 @@ use coordinatorless::wire::Keys;
 use observer::end::RunEnded;
 use observer::events::now;
 use observer::health;
-use observer::output::{Progress, count, quoted, thousands, usage};
+use observer::output::{Progress, count, quoted, ruined, thousands, usage};
 use observer::peer_dir::{Following, OwnSettings, PeerDir, free_disk, write_whole};
 use observer::rest::{Traffic, due};
 use tokio::sync::watch;
@@ -116,6 +116,7 @@ async fn run(start: Prepared, schedule: Schedule<'_>) -> Result<()> {
     match end {
         // A script must not export an earlier model as the run's result.
         Some(end) if end.model_root.is_none() => anyhow::bail!("{}", end.in_words()),
+        Some(end) if end.ruin.is_some() => return Err(ruined(end.in_words())),
         Some(end) => progress.line(&end.in_words()),
         None => progress.line(&format!("Stopped. To continue: {again}")),
     }

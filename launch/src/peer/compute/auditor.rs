@@ -13,8 +13,10 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, NodeStatus, TrainerEvent};
+use coordinatorless::types::Hash;
 use gradient_verify::noise::NoiseMemory;
 use observer::output::describe;
+use tokio::sync::oneshot;
 use trainer::local_round::set_threads;
 
 mod audit;
@@ -33,6 +35,7 @@ use crate::device::fault::{Fault, peer_stops};
 use crate::peer::context::RunContext;
 use crate::peer::resources::memory;
 use crate::peer::resources::placed::Placed;
+use crate::peer::ruin::Subject;
 
 /// The first and the longest pause before the next attempt of an audit that had too little memory. Each pause is twice
 /// as long as the last.
@@ -60,11 +63,14 @@ pub enum Task {
     EvaluateStart,
     /// Evaluate a model.
     Evaluate {
-        /// The round after which the model had the parameters in `agreed`.
-        round: u64,
+        of: Subject,
         /// The agreed state.
         agreed: Arc<Vec<f32>>,
+        /// Wakes its receiver when the task is dropped.
+        _done: Option<oneshot::Sender<()>>,
     },
+    /// Measure an earlier model for a repair.
+    Examine { model: Earlier, _done: oneshot::Sender<()> },
     /// Save a model for the user.
     Keep {
         /// The round after which the model had the parameters in `agreed`.
@@ -74,11 +80,21 @@ pub enum Task {
     },
 }
 
+/// The model after an earlier round.
+pub struct Earlier {
+    pub round: u64,
+    pub root: Hash,
+    /// `None` for the model that the run starts from.
+    pub snapshot: Option<Bytes>,
+}
+
 impl Task {
     fn urgency(&self) -> Urgency {
         match self {
             Self::EvaluateStart => Urgency::Model(Reverse(0)),
-            Self::Evaluate { round, .. } | Self::Keep { round, .. } => Urgency::Model(Reverse(*round)),
+            Self::Evaluate { of, .. } => Urgency::Model(Reverse(of.round)),
+            Self::Examine { model, .. } => Urgency::Model(Reverse(model.round)),
+            Self::Keep { round, .. } => Urgency::Model(Reverse(*round)),
             Self::Audit { order, .. } if order.draw > 0 => Urgency::Dispute(Reverse(order.work.round.0)),
             Self::Audit { order, .. } => Urgency::Selected(order.work.round.0),
         }
@@ -184,7 +200,19 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
                 tracing::warn!("an audit of {member} could not be done: {}", describe(&error));
                 setup.give_up(order);
             }
-            (_, Task::Evaluate { round, .. }) => tracing::warn!(round, "no evaluation: {}", describe(&error)),
+            (
+                _,
+                Task::Evaluate {
+                    of: Subject { round, .. },
+                    ..
+                }
+                | Task::Examine {
+                    model: Earlier { round, .. },
+                    ..
+                },
+            ) => {
+                tracing::warn!(round, "no evaluation: {}", describe(&error));
+            }
             // A new peer may know no holder of the text yet. Its next evaluation makes up for this one, or warns.
             (None, Task::EvaluateStart) => tracing::debug!(round = 0, "no evaluation yet: {}", describe(&error)),
             (_, Task::EvaluateStart) => tracing::warn!(round = 0, "no evaluation: {}", describe(&error)),
@@ -214,8 +242,13 @@ impl Setup {
                 self.backlog.leave();
                 evaluated
             }
-            Task::Evaluate { round, agreed } => {
-                let evaluated = self.evaluate(*round, context.parameters(agreed));
+            Task::Examine { model, .. } => {
+                let examined = self.examine(model);
+                self.backlog.leave();
+                examined
+            }
+            Task::Evaluate { of, agreed, .. } => {
+                let evaluated = self.evaluate(*of, context.parameters(agreed));
                 self.backlog.leave();
                 evaluated
             }
@@ -305,19 +338,34 @@ impl Setup {
     }
 
     fn evaluate_start(&mut self) -> Result<()> {
-        let evaluation = self.evaluator.evaluate(&self.model, 0, None)?;
+        let evaluation = self.evaluator.evaluate(&self.model, Subject::default(), None)?;
         let _ = self.evals.blocking_send(evaluation);
         Ok(())
     }
 
+    fn examine(&self, Earlier { round, root, snapshot }: &Earlier) -> Result<()> {
+        let agreed = self.context.read_snapshot(snapshot.as_deref())?;
+        let of = Subject {
+            round: *round,
+            root: *root,
+            training: None,
+        };
+        self.evaluator
+            .examine(&self.model, of, self.context.parameters(&agreed))
+    }
+
     /// Evaluates a trained model. Makes up for the start's evaluation if that has failed.
-    fn evaluate(&mut self, round: u64, params: &[f32]) -> Result<()> {
+    fn evaluate(&mut self, of: Subject, params: &[f32]) -> Result<()> {
+        // A request may have come while the same model waited here.
+        if self.evaluator.has_just_measured(of) {
+            return Ok(());
+        }
         // The next round's steps go first, so that the evaluation falls into the exchange.
         if self.can_spare_card() {
             self.model.give_way(NEXT_ROUND);
         }
-        let evaluation = self.evaluator.evaluate(&self.model, round, Some(params))?;
-        log_error(self.checkpoints.consider(round, evaluation.found, params));
+        let evaluation = self.evaluator.evaluate(&self.model, of, Some(params))?;
+        log_error(self.checkpoints.consider(of.round, evaluation.found, params));
         let _ = self.evals.blocking_send(evaluation);
         match self.evaluator.knows_start() {
             true => Ok(()),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use coordinatorless::config::mix::MAIN;
+use coordinatorless::types::Hash;
 use datasets::{NO_LOSS, Vocabulary};
 use observer::events::Status;
 use observer::held_out::HeldOutLosses;
@@ -24,6 +25,7 @@ use crate::learned::origin;
 use crate::peer::context::RunContext;
 use crate::peer::resources::capacity::takes_turns;
 use crate::peer::resources::placed::Placed;
+use crate::peer::ruin::{Losses, Measurement, Subject};
 use crate::vocabulary::decode_after;
 
 /// Most held-out sequences in an evaluation.
@@ -74,11 +76,18 @@ pub struct Evaluation {
     pub losses: HeldOutLosses,
 }
 
+/// The held-out sequences of each set.
+type Texts = Vec<(String, Vec<Vec<u32>>)>;
+
 /// Evaluates models, and keeps `held-out.json`.
 pub struct Evaluator {
     context: Arc<RunContext>,
     dir: PeerDir,
     losses: HeldOutLosses,
+    /// The measurements by which this peer judges whether the model is ruined.
+    measured: Losses,
+    /// The round and the root of the last trained model that was evaluated.
+    last: Option<(u64, Hash)>,
     budget: Budget,
     /// The end tokens that the model has from its earlier training.
     earlier_ends: Vec<u32>,
@@ -87,7 +96,7 @@ pub struct Evaluator {
 }
 
 impl Evaluator {
-    pub fn open(context: Arc<RunContext>, dir: PeerDir, budget: Budget) -> Self {
+    pub fn open(context: Arc<RunContext>, dir: PeerDir, budget: Budget, measured: Losses) -> Self {
         // Releases without `held-out.json` take the largest sample, and the peer's best loss belongs to that.
         let has_measured = Status::read(dir.path()).is_some_and(|status| status.val_loss.is_some());
         let losses = HeldOutLosses::read(dir.path()).unwrap_or_else(|| HeldOutLosses {
@@ -99,6 +108,8 @@ impl Evaluator {
             context,
             dir,
             losses,
+            measured,
+            last: None,
             budget,
             has_measured,
         }
@@ -109,24 +120,51 @@ impl Evaluator {
         self.losses.main().is_some_and(|course| course.first.round == 0)
     }
 
+    /// Returns whether the last evaluation of this process was of this model.
+    pub fn has_just_measured(&self, of: Subject) -> bool {
+        self.last == Some((of.round, of.root))
+    }
+
+    /// Measures an earlier model, of which the user hears nothing.
+    ///
+    /// # Errors
+    /// See [`Self::evaluate`].
+    pub fn examine(&self, model: &Turns<Placed>, of: Subject, params: &[f32]) -> Result<()> {
+        let texts = self.texts()?;
+        let measured = model
+            .take()
+            .run(|replicas| self.measure(replicas.lend(), of, params, &texts));
+        measured.map(drop)
+    }
+
+    fn measure(&self, model: &mut Model, of: Subject, params: &[f32], texts: &Texts) -> Result<Vec<(String, HeldOut)>> {
+        let (began, mut sets) = (Instant::now(), Vec::new());
+        for (name, sequences) in texts {
+            sets.push((
+                name.clone(),
+                held_out_loss(model, params, sequences, &self.context.vocabulary)?,
+            ));
+        }
+        let is_complete = sets.len() > self.context.sets().mix().further_sets().count();
+        let losses = sets.iter().map(|(name, found)| (name.clone(), found.loss));
+        self.measured
+            .add(Measurement::new(of, losses, is_complete), began.elapsed());
+        Ok(sets)
+    }
+
     /// Evaluates `params`, or else the model that the run starts from.
     ///
     /// # Errors
     /// The first set's text does not arrive, or the device fails.
-    pub fn evaluate(&mut self, model: &Turns<Placed>, round: u64, params: Option<&[f32]>) -> Result<Evaluation> {
+    pub fn evaluate(&mut self, model: &Turns<Placed>, of: Subject, params: Option<&[f32]>) -> Result<Evaluation> {
         // The text comes first, since training may wait for the model.
-        let (context, texts) = (&self.context, self.texts()?);
+        let (context, texts, round) = (&self.context, self.texts()?, of.round);
         let start = params.map_or_else(|| context.genesis(), |_| Ok(Vec::new()))?;
         let params = params.unwrap_or_else(|| context.parameters(&start));
         let is_end = |token| ends_sample(token, &context.vocabulary, &self.earlier_ends, &texts[0].1);
         let (mut sets, sample) = model.take().run(|replicas| {
-            let (began, mut sets) = (Instant::now(), Vec::new());
-            for (name, sequences) in &texts {
-                sets.push((
-                    name.clone(),
-                    held_out_loss(replicas.lend(), params, sequences, &context.vocabulary)?,
-                ));
-            }
+            let began = Instant::now();
+            let sets = self.measure(replicas.lend(), of, params, &texts)?;
             let sample =
                 (round > 0).then(|| catch(|| write_sample(context, replicas.lend(), params, &texts[0].1, is_end)));
             self.budget.spend(began.elapsed());
@@ -141,6 +179,7 @@ impl Evaluator {
         if let Err(error) = self.losses.write(self.dir.path()) {
             tracing::warn!("{error:#}");
         }
+        self.last = (round > 0).then_some((round, of.root)).or(self.last);
         let found = sets[0].1;
         if context.sets().mix().further_sets().next().is_none() {
             sets.clear();
@@ -156,7 +195,7 @@ impl Evaluator {
     }
 
     /// Returns the sample of each set, beginning with `main`. Leaves out a further set whose text has not arrived.
-    fn texts(&self) -> Result<Vec<(String, Vec<Vec<u32>>)>> {
+    fn texts(&self) -> Result<Texts> {
         let (context, count) = (&self.context, self.losses.sequences);
         let mut texts = vec![(
             MAIN.to_owned(),

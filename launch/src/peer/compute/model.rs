@@ -17,16 +17,18 @@ use anyhow::{Result, anyhow};
 use coordinatorless::node::{ModelSource, RecordWithShards, TrainerCommand, TrainerEvent};
 use coordinatorless::types::{Branch, Hash, PeerId, Record, Round};
 use observer::peer_dir::PeerDir;
+use tokio::sync::oneshot;
 use trainer::checkpoint;
 use trainer::local_round::set_threads;
 
-use super::auditor::{self, Backlog};
+use super::auditor::{self, Backlog, Earlier};
 use super::checkpoints::Policy;
 use super::contributions::Contributions;
 use super::evaluation::Budget;
 use super::speed_test;
 use super::training::{self, Job};
 use crate::peer::context::RunContext;
+use crate::peer::ruin::Subject;
 use crate::peer_files::{ALWAYS_SAVED, ModelVersion, link_model, save_model, save_request, save_version};
 
 /// Fewest rounds between two evaluations. The members take turns.
@@ -40,6 +42,14 @@ const SAVE_SHARE: u32 = 20;
 
 /// How often the thread looks whether a command asks for the model.
 const POLL: Duration = Duration::from_millis(200);
+
+/// Asks for a measurement outside this peer's turn.
+pub struct Request {
+    /// `None` stands for the present model.
+    pub model: Option<Earlier>,
+    /// Is dropped when the measurement has ended.
+    pub done: oneshot::Sender<()>,
+}
 
 /// Everything that the thread needs from the start.
 pub struct Setup {
@@ -63,6 +73,8 @@ pub struct Setup {
     pub knows_progress: bool,
     /// Counts the models that wait for the auditor's thread.
     pub backlog: Backlog,
+    /// Asks for further measurements.
+    pub requests: Receiver<Request>,
     /// Sends answers to the node.
     pub done: tokio::sync::mpsc::Sender<TrainerEvent>,
     /// Sends training tasks and speed tests to the training thread.
@@ -79,6 +91,8 @@ struct AgreedModel {
     /// The state with which the optimizer begins the next round.
     optimizer: Arc<Vec<f32>>,
     at: Option<ModelVersion>,
+    /// The last round that changed the model, and its training loss.
+    changed: (u64, Option<f64>),
     saved: Option<ModelVersion>,
     saved_at: Instant,
     save_took: Duration,
@@ -102,6 +116,7 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         agreed: Arc::default(),
         optimizer: Arc::default(),
         at: None,
+        changed: (0, None),
         saved: None,
         saved_at: Instant::now(),
         save_took: Duration::ZERO,
@@ -118,6 +133,9 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         };
         if answer.is_some_and(|answer| model.setup.done.blocking_send(answer).is_err()) {
             break;
+        }
+        while let Ok(request) = model.setup.requests.try_recv() {
+            model.measure(request);
         }
         model.save_now_and_then()?;
     }
@@ -185,6 +203,11 @@ impl AgreedModel {
         let round = last.map_or(source.round, |record| record.slot.round);
         // A rollback is saved at once, like a round without work: the run may be paused.
         let has_no_work = last.map_or(self.at.is_some(), |record| record.work().next().is_none());
+        let mut records = source.records.iter().rev().map(|step| &step.decided.record);
+        let worked = records.find(|record| record.work().next().is_some());
+        self.changed = worked.map_or((source.round.0, None), |record| {
+            (record.slot.round.0, training_loss(record))
+        });
         let read = |step: &_| self.setup.contributions.read(step);
         let rebuilt = self.setup.context.round_start(source, &read)?;
         self.optimizer = Arc::new(rebuilt.optimizer);
@@ -214,6 +237,7 @@ impl AgreedModel {
             self.optimizer = Arc::new(self.setup.context.advance(agreed, step)?);
             at.model_root = self.setup.context.root(agreed);
             at.round = slot.round.0;
+            self.changed = (at.round, training_loss(record));
         }
         let is_last = is_idle || self.setup.last_round == Some(slot.round.0);
         let is_first = !self.setup.knows_progress && record.work().any(|one| one.member == self.setup.me);
@@ -221,9 +245,7 @@ impl AgreedModel {
         if (is_first || is_last || self.has_turn(record))
             && self.evaluated.replace(at.model_root) != Some(at.model_root)
         {
-            self.aside(at.round, is_last, "evaluated", |round, agreed| {
-                auditor::Task::Evaluate { round, agreed }
-            });
+            self.evaluate(at.model_root, is_last, None);
         }
         if self.setup.keeping.wants(slot.round.0) && !is_idle {
             self.aside(slot.round.0, is_last, "kept", |round, agreed| auditor::Task::Keep {
@@ -283,6 +305,38 @@ impl AgreedModel {
         (has_time && selected.any(|member| member == self.setup.me)) || self.setup.keeping.measures()
     }
 
+    fn evaluate(&self, root: Hash, must_happen: bool, done: Option<oneshot::Sender<()>>) {
+        let (round, training) = self.changed;
+        self.aside(round, must_happen, "evaluated", |round, agreed| {
+            auditor::Task::Evaluate {
+                of: Subject { round, root, training },
+                agreed,
+                _done: done,
+            }
+        });
+    }
+
+    /// Passes a request on to the auditor's thread. A peer has one request at a time, so each gets a place.
+    fn measure(&mut self, Request { model, done }: Request) {
+        // The user has heard of the start already.
+        let start = self.at.filter(|_| self.changed.0 == 0).map(|at| Earlier {
+            round: 0,
+            root: at.model_root,
+            snapshot: None,
+        });
+        match (model.or(start), self.at) {
+            (Some(model), _) => self.aside(model.round, true, "evaluated", |_, _| auditor::Task::Examine {
+                model,
+                _done: done,
+            }),
+            (None, Some(at)) => {
+                self.evaluated = Some(at.model_root);
+                self.evaluate(at.model_root, true, Some(done));
+            }
+            (None, None) => {}
+        }
+    }
+
     /// Hands the model to the auditor's thread, unless too many models wait there. In that case, logs a
     /// warning, which ends with `what`: "evaluated" or "kept".
     fn aside(&self, round: u64, is_last: bool, what: &str, task: impl FnOnce(u64, Arc<Vec<f32>>) -> auditor::Task) {
@@ -327,6 +381,13 @@ impl AgreedModel {
         (self.saved, self.saved_at, self.save_took) = (Some(at), Instant::now(), began.elapsed());
         Ok(())
     }
+}
+
+/// Returns the median of the training losses that the members of a round have reported.
+fn training_loss(record: &Record) -> Option<f64> {
+    let mut losses: Vec<u64> = record.work().map(|one| one.commit.loss_micros).collect();
+    losses.sort_unstable();
+    losses.get(losses.len() / 2).map(|micros| *micros as f64 / 1e6)
 }
 
 /// Returns the positions of the contributors that evaluate after `round`.

@@ -29,6 +29,7 @@ use crate::device::{devices, threads};
 use crate::peer::context::RunContext;
 use crate::peer::resources::placed::Placed;
 use crate::peer::resources::{capacity, memory};
+use crate::peer::ruin::Losses;
 
 /// How long a peer that stops waits for its threads.
 const PATIENCE: Duration = Duration::from_millis(600);
@@ -59,6 +60,10 @@ pub struct Channels {
     pub dropped: mpsc::Sender<AuditTask>,
     /// Counts the models that wait for an evaluation.
     pub backlog: Backlog,
+    /// Takes the measurements by which this peer judges whether the model is ruined.
+    pub losses: Losses,
+    /// Asks for further ones.
+    pub requests: std_mpsc::Receiver<model::Request>,
 }
 
 /// Ends the peer when a thread ends, also by a panic. The peer would otherwise go on without training or audits.
@@ -109,7 +114,7 @@ impl Threads {
         let (audits_sender, audits) = std_mpsc::channel();
         let (tasks_sender, tasks) = std_mpsc::channel();
         let budget = Budget::default();
-        let evaluator = Evaluator::open(context.clone(), dir.clone(), budget.clone());
+        let evaluator = Evaluator::open(context.clone(), dir.clone(), budget.clone(), channels.losses.clone());
         if !evaluator.knows_start() && backlog.enter(context.agreed.total, false) {
             // Sending cannot fail, since the receiver is still here.
             let _ = audits_sender.send(auditor::Task::EvaluateStart);
@@ -125,6 +130,7 @@ impl Threads {
             last_round,
             budget,
             knows_progress,
+            requests: channels.requests,
             backlog: backlog.clone(),
             done: channels.events.clone(),
             training: tasks_sender,
@@ -164,7 +170,9 @@ impl Threads {
             model: trained,
             device,
             threads,
-            can_roll_back: Rules::of(context.config.protocol).has_amendments() && !local.alone,
+            can_roll_back: Rules::of(context.config.protocol).has_amendments()
+                && (!local.alone || context.config.to_typed().steering.self_repair),
+            losses: channels.losses,
             stop,
             done: channels.events.clone(),
             stage: channels.stage,

@@ -41,6 +41,7 @@ use crate::device::fault::{Fault, catch, peer_stops};
 use crate::peer::context::{RunContext, batch_indices};
 use crate::peer::resources::capacity::kept_accumulators;
 use crate::peer::resources::placed::Placed;
+use crate::peer::ruin::Losses;
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
 const POLL: Duration = Duration::from_millis(20);
@@ -65,6 +66,8 @@ pub struct Setup {
     pub threads: usize,
     /// Whether the members can go back to an earlier model if this one diverges.
     pub can_roll_back: bool,
+    /// Hears whether training diverges.
+    pub losses: Losses,
     /// Tells which training tasks the node, which runs the protocol, has cancelled.
     pub stop: Stop,
     /// Sends answers to the node.
@@ -370,9 +373,13 @@ impl Trainer {
             }
         }
         match &local {
-            Ok(_) => self.diverged.count(false),
+            Ok(_) => {
+                self.diverged.count(false);
+                self.setup.losses.trained(task.round.0, true);
+            }
             Err(error @ LocalError::NonFinite { step, .. }) => {
                 self.diverged.count(true);
+                self.setup.losses.trained(task.round.0, false);
                 let batch = batches.get(*step as usize);
                 tracing::warn!(round = %task.round, step, ?batch, "round abandoned: {error}");
             }

@@ -21,6 +21,7 @@ use super::verdicts::Verdicts;
 use crate::peer::context::RunContext;
 use crate::peer::copying;
 use crate::peer::learning::{Learning, Trouble};
+use crate::peer::ruin::Losses;
 
 /// Time between two reminders that something is wrong.
 const REMIND: Duration = Duration::from_secs(300);
@@ -128,7 +129,7 @@ impl Checkup {
     }
 
     /// Returns this peer's health, and how to tell it.
-    pub fn judge(&mut self, node: &NodeStatus, learning: &mut Learning) -> (Diagnosis, Telling) {
+    pub fn judge(&mut self, node: &NodeStatus, learning: &mut Learning, losses: &Losses) -> (Diagnosis, Telling) {
         let others = |ids: &mut dyn Iterator<Item = PeerId>| ids.filter(|id| *id != self.me).collect::<BTreeSet<_>>();
         let heard = others(&mut node.alive.iter().copied());
         if !heard.is_empty() {
@@ -152,9 +153,10 @@ impl Checkup {
         }
         if let Some(health) = ending::of_onlooker(node, &self.context.config, self.place, self.pace.lacks_votes(moment))
         {
-            return self.keep_ending(health);
+            return self.keep_ending(ending::of_ruin(node, &self.context, &self.dir, losses, health));
         }
         if let Some(health) = ending::health(node, &self.context.config, self.pace.lacks_votes(moment)) {
+            let health = ending::of_ruin(node, &self.context, &self.dir, losses, health);
             return self.keep_ending(disk_health(&self.dir).map_or(health, Diagnosis::of));
         }
         let failures = self.net.failures().into_iter().filter(|(id, _)| company.contains(id));

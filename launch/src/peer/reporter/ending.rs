@@ -5,7 +5,13 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
 use observer::health::{Cause, Diagnosis, time};
+use observer::output::quoted;
+use observer::peer_dir::PeerDir;
 use observer::place::Place;
+
+use crate::peer::context::RunContext;
+use crate::peer::remedy::pause_in_words;
+use crate::peer::ruin::Losses;
 
 /// The advice for the user if too few members are left to end the run.
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";
@@ -61,6 +67,24 @@ pub fn of_onlooker(node: &NodeStatus, config: &RunConfig, place: Place, lacks_vo
         place => place.in_words()?,
     };
     Some(healthy(text))
+}
+
+/// Replaces the good `health` of an idle run if self-repair has paused it, or its last model is ruined.
+pub fn of_ruin(
+    node: &NodeStatus,
+    context: &RunContext,
+    dir: &PeerDir,
+    losses: &Losses,
+    health: Diagnosis,
+) -> Diagnosis {
+    let (chain, config) = (&node.chain, &context.config);
+    let is_last = chain.is_trained(config) && node.model.is_some_and(|(_, root)| losses.ends_with(root));
+    let paused = pause_in_words(chain, config, &quoted(dir.path())).map(|text| (Cause::RepairFailed, text));
+    let ruined = || Some((Cause::Ruined, is_last.then(|| losses.lineage(context, chain).ruin())??));
+    match paused.or_else(ruined) {
+        Some((cause, text)) if health.cause == Cause::Healthy => Diagnosis { cause, text },
+        _ => health,
+    }
 }
 
 /// Returns the health of the peer `me` if an amendment has removed it.

@@ -126,10 +126,18 @@ pub fn model_after(round: Round, first: &RunConfig, chain: &ChainState, store: &
 /// # Errors
 /// No member delivers it.
 pub async fn fetch(net: &Net, amendment: &Amendment) -> Result<()> {
-    let Some(restore) = amendment.restore else {
-        return Ok(());
-    };
-    let fetched = fetch_restored(net, &restore, &net.members()).await;
+    match &amendment.restore {
+        Some(restore) => fetch_model(net, restore).await,
+        None => Ok(()),
+    }
+}
+
+/// Fetches the snapshot of an earlier model.
+///
+/// # Errors
+/// No member delivers it.
+pub async fn fetch_model(net: &Net, restore: &Restore) -> Result<()> {
+    let fetched = fetch_restored(net, restore, &net.members()).await;
     let lacking = |why| anyhow!("no member delivers the model after round {} ({why})", restore.round);
     fetched.map_err(lacking)
 }

@@ -7,8 +7,7 @@
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
-use coordinatorless::types::Round;
-use observer::amendments::OpenAmendment;
+use coordinatorless::types::{Hash, PeerId, Round};
 
 /// An amendment must name a setting. A withdrawal gives this one its present value.
 const KEY: &str = "timing.omission_secs";
@@ -17,12 +16,12 @@ fn unchanged(settings: &RunConfig) -> Vec<(String, String)> {
     Vec::from_iter(settings.value(KEY).map(|value| (KEY.to_owned(), value.to_string())))
 }
 
-/// Returns the amendment that withdraws `open`. `first` are the settings of `run.toml`.
-pub fn withdrawal_of(open: &OpenAmendment, first: &RunConfig, chain: &ChainState) -> Amendment {
-    let reason = format!("withdraws amendment {}, and needs no vote", open.motion.id.short());
-    let mut amendment = Amendment::new(chain, first, open.motion.author, reason);
+/// Returns the amendment that withdraws an open one. `first` are the settings of `run.toml`.
+pub fn withdrawal_of((id, author, expires): (Hash, PeerId, Round), first: &RunConfig, chain: &ChainState) -> Amendment {
+    let reason = format!("withdraws amendment {}, and needs no vote", id.short());
+    let mut amendment = Amendment::new(chain, first, author, reason);
     amendment.set = unchanged(&chain.settings(first));
-    amendment.expires = Round(open.expires).next();
+    amendment.expires = expires.next();
     amendment.earliest = amendment.expires;
     amendment
 }

@@ -1,0 +1,409 @@
+//! Judges whether the run's model is ruined, and which earlier model is the last good one.
+//!
+//! The judgement rests on the held-out losses that this peer has measured itself. One model is *worse* than another only
+//! if it is worse on every text. A healthy run gets better on the text that it trains on, so no change of the mix looks
+//! like ruin.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::charter::Charter;
+use coordinatorless::types::Hash;
+use observer::peer_dir::{PeerDir, write_whole};
+use serde::{Deserialize, Serialize};
+
+use super::context::RunContext;
+
+/// A held-out loss above this multiple of a blind guess's loss has exploded. A new model is near 1.
+pub const EXPLODED: f64 = 2.0;
+/// A model is clearly worse than another if its loss is higher by this much. That is a perplexity higher by 65%.
+pub const WORSE: f64 = 0.5;
+/// The margin during the warm-up, and for a last model of which there is only one measurement.
+pub const FAR_WORSE: f64 = 1.0;
+/// The share of the margin that is enough while a repair is open. Peers near the margin would otherwise take turns to propose.
+const SECONDING: f64 = 0.7;
+/// A model stays worse after this many measurements in a row, which must span [`LASTING_ROUNDS`].
+const LASTING: usize = 3;
+pub const LASTING_ROUNDS: u64 = 8;
+/// Training has diverged after this many rounds in a row whose loss was not finite. A single one may have had a bad batch.
+const DIVERGED: usize = 3;
+/// A snapshot is good if no older one is better by this much.
+const GOOD: f64 = 0.1;
+/// Stands for a loss that is not finite, which JSON cannot hold.
+const NOT_FINITE: f64 = 1e30;
+/// The most measurements that a peer keeps.
+const KEPT: usize = 64;
+
+/// A model that this peer measures. The default is the model that the run starts from.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Subject {
+    /// The round that ended with the model.
+    pub round: u64,
+    pub root: Hash,
+    /// The median training loss that the members have reported for that round. It can only excuse a model.
+    pub training: Option<f64>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Measurement {
+    pub of: Subject,
+    held_out: BTreeMap<String, f64>,
+    /// Whether every text of the run was measured.
+    is_complete: bool,
+}
+
+impl Measurement {
+    pub fn new(of: Subject, held_out: impl IntoIterator<Item = (String, f64)>, is_complete: bool) -> Self {
+        // `min` also replaces NaN.
+        let held_out = held_out.into_iter().map(|(name, loss)| (name, loss.min(NOT_FINITE)));
+        Self {
+            of,
+            held_out: held_out.collect(),
+            is_complete,
+        }
+    }
+
+    pub fn mean(&self) -> f64 {
+        self.held_out.values().sum::<f64>() / self.held_out.len() as f64
+    }
+
+    fn is_finite(&self) -> bool {
+        self.held_out.values().all(|loss| *loss < NOT_FINITE / 2.0)
+    }
+
+    /// Returns the least difference to `other` on any text, or `None` if `other` lacks one of the texts.
+    fn above(&self, other: &Self) -> Option<f64> {
+        let mut each = self.held_out.iter();
+        each.try_fold(f64::INFINITY, |least, (name, loss)| {
+            Some(least.min(loss - other.held_out.get(name)?))
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Sound,
+    /// The model is clearly worse than an earlier one, but that may be a spike.
+    Doubtful,
+    Ruined,
+}
+
+/// The measurements of the present model's ancestors.
+#[derive(Clone, Debug)]
+pub struct Lineage {
+    /// Sorted by round.
+    models: Vec<Measurement>,
+    /// The loss of a model that finds all tokens equally likely.
+    guess: f64,
+    /// The rise that counts as clearly worse at present.
+    margin: f64,
+    /// Whether this peer's training has diverged, and no other member has delivered work since. The model may look sound.
+    has_diverged: bool,
+}
+
+impl Lineage {
+    pub fn latest(&self) -> Option<&Measurement> {
+        self.models.last()
+    }
+
+    /// Narrows the margin, because a member has proposed a repair.
+    pub fn second(&mut self) {
+        self.margin *= SECONDING;
+    }
+
+    /// Counts the measurements from `round` on.
+    pub fn count_from(&self, round: u64) -> usize {
+        self.models.iter().filter(|one| one.of.round >= round).count()
+    }
+
+    /// Returns the measurement of a model, if it has all texts of the latest one. The start needs no root.
+    pub fn get(&self, round: u64, root: Hash) -> Option<&Measurement> {
+        let is_it = |one: &&Measurement| one.of.round == round && (round == 0 || one.of.root == root);
+        let found = self.models.iter().find(is_it)?;
+        self.latest()?.above(found).map(|_| found)
+    }
+
+    /// Returns the earlier model that is furthest ahead of `model`, and by how much.
+    fn best_before(&self, model: &Measurement) -> Option<(&Measurement, f64)> {
+        let earlier = self.models.iter().filter(|one| one.of.round < model.of.round);
+        let each = earlier.filter_map(|one| Some((one, model.above(one)?)));
+        each.max_by(|a, b| a.1.total_cmp(&b.1))
+    }
+
+    /// Some models begin far above a blind guess, so an explosion must also be a rise.
+    fn has_exploded(&self, model: &Measurement) -> bool {
+        let is_huge = model.of.round > 0 && model.held_out.values().all(|loss| *loss > EXPLODED * self.guess);
+        !model.is_finite() || (is_huge && self.best_before(model).is_none_or(|(_, rise)| rise > WORSE))
+    }
+
+    fn is_worse(&self, model: &Measurement) -> bool {
+        let has_risen = self.best_before(model).is_some_and(|(_, rise)| rise > self.margin);
+        self.has_exploded(model) || (model.is_complete && has_risen)
+    }
+
+    /// Returns the round since which every measured model is clearly worse.
+    pub fn worse_since(&self) -> Option<u64> {
+        let worse = self.models.iter().rev().take_while(|one| self.is_worse(one));
+        worse.last().map(|first| first.of.round)
+    }
+
+    /// Judges the latest model. `is_last`: no training follows that could mend it.
+    pub fn verdict(&self, is_last: bool) -> Verdict {
+        if self.has_diverged {
+            return Verdict::Ruined;
+        }
+        let Some((latest, since)) = self.latest().zip(self.worse_since()) else {
+            return Verdict::Sound;
+        };
+        let Some((best, rise)) = self.best_before(latest).filter(|_| !self.has_exploded(latest)) else {
+            return Verdict::Ruined;
+        };
+        // The model overfits: it does well on its training text, and no lower rate would help.
+        if latest.of.training.is_none_or(|training| training < best.mean()) {
+            return Verdict::Sound;
+        }
+        let stays = match is_last {
+            true => self.count_from(since) > 1 || rise > FAR_WORSE,
+            false => self.count_from(since) >= LASTING && latest.of.round - since >= LASTING_ROUNDS,
+        };
+        if stays { Verdict::Ruined } else { Verdict::Doubtful }
+    }
+
+    /// Says how the last model is ruined, if it is.
+    pub fn ruin(&self) -> Option<String> {
+        if self.has_diverged {
+            return Some("The model is ruined: its training ends in a loss that is not finite.".to_owned());
+        }
+        let latest = self.latest().filter(|_| self.verdict(true) == Verdict::Ruined)?;
+        let loss = match latest.is_finite() {
+            true => format!("{:.2}", latest.mean()),
+            false => "not finite".to_owned(),
+        };
+        let before = match self.best_before(latest) {
+            Some((best, _)) if best.of.round == 0 => format!("was {:.2} at the start", best.mean()),
+            Some((best, _)) => format!("was {:.2} after round {}", best.mean(), best.of.round),
+            None => format!("guessing gives {:.2}", self.guess),
+        };
+        Some(format!(
+            "The model is ruined: its held-out loss is {loss}, and {before}."
+        ))
+    }
+
+    fn is_good(&self, model: &Measurement, snapshots: &[&Measurement], margin: f64) -> bool {
+        let mut older = snapshots.iter().filter(|one| one.of.round < model.of.round);
+        !self.has_exploded(model) && older.all(|one| model.above(one).is_none_or(|rise| rise <= margin))
+    }
+
+    fn last_within(&self, snapshots: &[&Measurement], margin: f64) -> Option<u64> {
+        let is_good = |one: &&&Measurement| !self.is_worse(one) && self.is_good(one, snapshots, margin);
+        snapshots.iter().filter(is_good).map(|one| one.of.round).max()
+    }
+
+    /// Returns the round of the last good one of these snapshots.
+    pub fn last_good(&self, snapshots: &[&Measurement]) -> Option<u64> {
+        self.last_within(snapshots, GOOD)
+    }
+
+    /// Returns whether `model` may pass for the last good snapshot. The margins are wider than those of [`Self::last_good`],
+    /// so that peers whose measurements differ a little accept each other's choice.
+    pub fn accepts(&self, model: &Measurement, snapshots: &[&Measurement]) -> bool {
+        let surely_good = self.last_within(snapshots, GOOD / 2.0);
+        self.is_good(model, snapshots, 2.0 * GOOD) && surely_good.is_none_or(|round| round <= model.of.round)
+    }
+}
+
+/// This peer's measurements, which it keeps in `losses.json`. Clones share their content.
+#[derive(Clone)]
+pub struct Losses {
+    file: PathBuf,
+    /// The measurements by round, and the time that the newest one took.
+    shared: Arc<Mutex<(Vec<Measurement>, Duration)>>,
+    /// The last rounds in a row in which this peer's training loss was not finite.
+    diverged: Arc<Mutex<Vec<u64>>>,
+}
+
+impl Losses {
+    pub fn open(dir: &PeerDir) -> Self {
+        let file = dir.path().join("losses.json");
+        let read = std::fs::read(&file).ok();
+        let models = read.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Self {
+            file,
+            shared: Arc::new(Mutex::new((models.unwrap_or_default(), Duration::ZERO))),
+            diverged: Arc::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (Vec<Measurement>, Duration)> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a measurement. If there are too many, drops the oldest other one that is neither the start nor the best.
+    pub fn add(&self, mut new: Measurement, took: Duration) {
+        let (round, mut shared) = (new.of.round, self.lock());
+        shared.1 = took;
+        let models = &mut shared.0;
+        // A peer that has loaded the model from a snapshot does not know its training loss.
+        let same = models.iter().rfind(|one| one.of.root == new.of.root);
+        new.of.training = new.of.training.or(same.and_then(|one| one.of.training));
+        models.retain(|one| one.of.round != round);
+        if models.len() >= KEPT {
+            let best = models.iter().map(Measurement::mean).fold(f64::INFINITY, f64::min);
+            let oldest = models.iter().position(|one| one.of.round > 0 && one.mean() > best);
+            models.remove(oldest.unwrap_or(1));
+        }
+        models.insert(models.partition_point(|one| one.of.round < round), new);
+        let bytes = serde_json::to_vec(models).unwrap_or_default();
+        drop(shared);
+        if let Err(error) = write_whole(&self.file, &bytes) {
+            tracing::warn!("{error:#}");
+        }
+    }
+
+    /// Notes whether the loss of this peer's training in a round was finite.
+    pub fn trained(&self, round: u64, is_finite: bool) {
+        let mut rounds = self.diverged.lock().unwrap_or_else(PoisonError::into_inner);
+        rounds.retain(|earlier| !is_finite && *earlier < round);
+        rounds.extend((!is_finite).then_some(round));
+        if rounds.len() > DIVERGED {
+            rounds.remove(0);
+        }
+    }
+
+    /// Returns the time that the newest measurement took.
+    pub fn took(&self) -> Duration {
+        self.lock().1
+    }
+
+    /// Returns whether the latest measurement is of the model with this root.
+    pub fn ends_with(&self, root: Hash) -> bool {
+        self.lock().0.last().is_some_and(|last| last.of.root == root)
+    }
+
+    /// Forgets the models after `round`, which belong to a branch that this peer has left.
+    pub fn forget_after(&self, round: u64) {
+        self.lock().0.retain(|one| one.of.round <= round);
+    }
+
+    /// Returns the measurements that no rollback of `chain` has discarded.
+    pub fn lineage(&self, context: &RunContext, chain: &ChainState) -> Lineage {
+        let (charter, mut models) = (chain.charter(), self.lock().0.clone());
+        models.retain(|one| is_ancestor(&charter, one.of.round));
+        let warmup = chain.settings(&context.config).value("training.schedule.warmup_tokens");
+        let warmup = warmup.and_then(|tokens| tokens.try_into::<u64>().ok());
+        let warms_up = !chain.is_trained(&context.config) && warmup.is_some_and(|end| chain.model_tokens() < end);
+        let worked = chain
+            .agreed
+            .members
+            .iter()
+            .filter_map(|member| Some(member.work.last()?.0));
+        let changed = worked.chain(charter.passed().last().map(|last| last.round)).max();
+        let diverged = self.diverged.lock().unwrap_or_else(PoisonError::into_inner);
+        Lineage {
+            models,
+            has_diverged: diverged.len() == DIVERGED && diverged[0] > changed.unwrap_or_default().0,
+            guess: (context.model.vocab_size as f64).ln(),
+            margin: if warms_up { FAR_WORSE } else { WORSE },
+        }
+    }
+}
+
+/// Returns whether the present model descends from the one after `round`.
+pub fn is_ancestor(charter: &Charter, round: u64) -> bool {
+    let rollbacks = charter.passed().iter().rev();
+    let mut newest = u64::MAX;
+    for (passed, restored) in rollbacks.filter_map(|one| Some((one.round.0, one.restore?.round.0))) {
+        if round < passed && passed <= newest {
+            newest = restored;
+        }
+    }
+    round <= newest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::*;
+    use super::*;
+
+    /// Each model has a round and a loss for each text. Its training loss equals the first one.
+    fn lineage(models: &[(u64, &[f64])]) -> Lineage {
+        let measure = |&(round, losses): &(u64, &[f64])| {
+            let of = Subject {
+                round,
+                training: Some(losses[0]),
+                ..Subject::default()
+            };
+            let named = losses.iter().enumerate().map(|(at, loss)| (at.to_string(), *loss));
+            Measurement::new(of, named, true)
+        };
+        Lineage {
+            models: models.iter().map(measure).collect(),
+            guess: 256_f64.ln(),
+            margin: WORSE,
+            has_diverged: false,
+        }
+    }
+
+    fn every_fifth(losses: &[f64]) -> Lineage {
+        lineage(&Vec::from_iter((0..).step_by(5).zip(losses.chunks(1))))
+    }
+
+    #[test]
+    fn an_explosion_or_a_lasting_rise_is_ruin_and_noise_or_a_spike_is_not() {
+        for (losses, verdicts) in [
+            (&[5.5, 150.0][..], [Ruined; 2]),
+            (&[5.5, f64::NAN], [Ruined; 2]),
+            (&[5.5, 2.0, 2.7, 2.6, 2.8], [Ruined; 2]),
+            (&[5.5, 2.0, 2.7, 2.6], [Doubtful, Ruined]),
+            (&[2.0, 3.2], [Doubtful, Ruined]),
+            (&[2.0, 2.7], [Doubtful; 2]),
+            (&[5.5, 2.0, 4.0, 3.0, 2.1], [Sound; 2]),
+            (&[5.5, 2.0, 2.4, 2.3, 2.45, 2.4], [Sound; 2]),
+            (&[40.0, 30.0], [Sound; 2]),
+        ] {
+            let found = [false, true].map(|is_last| every_fifth(losses).verdict(is_last));
+            assert_eq!(found, verdicts, "{losses:?}");
+        }
+    }
+
+    #[test]
+    fn overfitting_and_another_mix_are_no_ruin() {
+        let mut overfit = every_fifth(&[2.0, 1.8, 2.6, 2.9, 3.2]);
+        overfit.models[4].of.training = Some(0.4);
+        assert_eq!(overfit.verdict(true), Sound);
+        let forgets = |second| lineage(&[(0, &[5.5]), (5, &[2.0]), (10, &[3.5, 4.0]), (20, &[4.8, second])]);
+        assert_eq!([1.0, 5.5].map(|second| forgets(second).verdict(true)), [Sound, Ruined]);
+    }
+
+    #[test]
+    fn peers_whose_losses_differ_a_little_accept_each_others_choice_but_no_older_or_worse_one() {
+        let choices = |third| {
+            let own = every_fifth(&[5.5, 2.0, third, 2.4, 900.0]);
+            let snapshots = Vec::from_iter(&own.models);
+            let accepted = snapshots.iter().filter(|one| own.accepts(one, &snapshots));
+            (
+                own.last_good(&snapshots),
+                Vec::from_iter(accepted.map(|one| one.of.round)),
+            )
+        };
+        assert_eq!(choices(2.09), (Some(10), vec![5, 10]));
+        assert_eq!(choices(2.11), (Some(5), vec![5, 10]));
+        assert_eq!(choices(1.9), (Some(10), vec![10]));
+    }
+
+    #[test]
+    fn a_restarted_peer_knows_its_first_best_and_latest_losses() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || Losses::open(&PeerDir::new(folder.path()));
+        let (losses, course) = (open(), [&[5.5, 2.0][..], &[3.0; KEPT], &[f64::NAN]].concat());
+        for one in every_fifth(&course).models {
+            losses.add(one, Duration::ZERO);
+        }
+        let models = open().lock().0.clone();
+        assert_eq!((models.len(), models[0].mean(), models[1].mean()), (KEPT, 5.5, 2.0));
+        assert!(!models[KEPT - 1].is_finite());
+    }
+}
