@@ -28,6 +28,7 @@
 //! | `entry_test` | in an open run: this peer's application, and the checks of the others' |
 //! | `test_requests` | in an open run: whether a key has asked for an entry test |
 //! | `regroup` | statements of members that continue without a quorum |
+//! | `absence` | whether this peer was away, and which members have signed off |
 //! | `sync` | requests for other peers' records |
 //!
 //! # The rules, and where each is implemented
@@ -58,6 +59,7 @@
 //! | R17, R18 | snapshots; joining | [`crate::node`], `pool` |
 //! | R19 | a restarted peer goes on; one without its log observes a round first | `wal`, [`State::start`] |
 //! | R20 | survivors continue without a quorum | `regroup` |
+//! | R20 | a minority waits for members that may only rest; the last voter stands by | `absence`, `standby` |
 //! | R21 | a peer that meets another branch chooses between the two | `sync` |
 //! | R22 | two contradicting votes in one slot cost the voter its weight | [`crate::chain`], `pool` |
 //! | R23 | each seed follows from a VRF output of the proposer | [`crate::chain::beacon`] |
@@ -118,6 +120,7 @@ use crate::chain::{ChainState, StateCache};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::types::*;
 use crate::wire::Keys;
+use branches::absence::Absence;
 use branches::regroup::Regrouping;
 use branches::sync::ChainSync;
 use checks::audits::Audits;
@@ -194,6 +197,7 @@ pub struct State {
     entry_test: EntryTest,
     test_requests: TestRequests,
     regrouping: Regrouping,
+    absence: Absence,
     gathering: Gathering,
     sync: ChainSync,
     sums: Sums,
@@ -208,6 +212,8 @@ pub struct State {
     timing: Timing,
     /// Whether the write-ahead log is complete. If not, this peer observes one round before it signs anything (R19).
     is_log_whole: bool,
+    /// Whether this peer stands by, and has not begun to decide the round in progress.
+    is_round_held: bool,
     out: Outbox,
 }
 
@@ -245,6 +251,7 @@ impl State {
             observing: false,
             leaving: false,
             is_server: false,
+            stands_by: false,
             is_waiting: false,
             judged_model: None,
             samples_audits: false,
@@ -273,6 +280,7 @@ impl State {
             entry_test: EntryTest::default(),
             test_requests: TestRequests::default(),
             regrouping,
+            absence: Absence::default(),
             gathering: Gathering::new(gathered.and(roster)),
             sync: ChainSync::default(),
             sums: Sums::default(),
@@ -283,6 +291,7 @@ impl State {
             logged_commits: log.commits,
             timing: Timing::default(),
             is_log_whole: setup.wal.is_some() && log.whole,
+            is_round_held: false,
             out: Outbox::default(),
             ctx,
         }
@@ -338,6 +347,9 @@ impl State {
             self.out.push(Effect::Persist(wal::lost()));
         }
         self.training.take_spent(now);
+        if self.ctx.chain.agreed.round > Round(0) {
+            self.absence.on_return(&self.ctx, false);
+        }
         if self.ctx.chain.is_gathered() {
             self.peers.expect_all(&self.ctx);
         }
@@ -412,6 +424,18 @@ impl State {
         self
     }
 
+    /// Sets whether this peer continues without absent voters, although its work may then be discarded.
+    pub(crate) fn going_on_alone(mut self, goes_on: bool) -> Self {
+        self.absence.goes_on_alone = goes_on;
+        self
+    }
+
+    /// Notes that this peer's computer has slept, or that its process was suspended.
+    pub(crate) fn wake(&mut self, now: Micros) {
+        self.ctx.now = now;
+        self.absence.on_return(&self.ctx, true);
+    }
+
     /// Sets whether audits check only a sample of the accumulators.
     pub(crate) fn sampling_audits(mut self, samples: bool) -> Self {
         self.ctx.samples_audits = samples;
@@ -436,8 +460,11 @@ impl State {
         }
         self.amendments.repeat(&self.ctx, &mut self.out);
         self.repeat_roster();
-        // An empty commit may have waited for a verdict to arrive.
-        if self.ctx.is_idle() && self.ctx.rules().ends_promptly() {
+        self.absence.on_leavers(&self.ctx, self.pool.leavers());
+        self.absence.tick(&self.ctx, &self.peers);
+        self.release_round();
+        // An empty commit may have waited for a verdict to arrive, and training for absent voters.
+        if self.ctx.rules().waits_for_absent() {
             self.continue_training();
         }
         self.hand_over();
@@ -452,7 +479,7 @@ impl State {
         self.speed_tests.check_openings(&self.ctx, &self.peers, &mut self.out);
         if self
             .regrouping
-            .tick(&self.ctx, &self.peers, &self.proposals, &mut self.out)
+            .tick(&self.ctx, &self.peers, &self.absence, &self.proposals, &mut self.out)
         {
             self.start_agreed_branch();
         }

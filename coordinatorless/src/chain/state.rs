@@ -346,7 +346,11 @@ impl ChainState {
         let fresh = self.weights_of(config, &agreed.members, last.next());
         self.agreed.has_probation = fresh.has_probation;
         // After a pause, all votes would otherwise go to those who are first to deliver.
-        let settling = config.membership.weight_delay + self.weight_window(config);
+        let window = match self.rules(config).thaws_soon() {
+            true => config.membership.weight_window,
+            false => self.weight_window(config),
+        };
+        let settling = config.membership.weight_delay + window;
         let is_recent = |resumed: &Round| last.0 < resumed.0.saturating_add(settling) && !self.is_idle(config);
         let just_resumed = self.charter().resumed_in().filter(is_recent);
         if let Some(resumed) = just_resumed {

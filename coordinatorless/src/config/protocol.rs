@@ -76,6 +76,10 @@ switches! {
     gathers since 18;
     /// An entry test happens only if a key asks for it, and a recent matching audit waives it (R38).
     tests_on_request since 18;
+    /// A minority waits for members that may only rest, and a leaver passes its votes on even to small members (R20).
+    waits_for_absent since 18;
+    /// After a pause, the weights of an open run thaw as soon as those of other runs (R5).
+    thaws_soon since 18;
     /// The end of a run takes no longer than its audits, if all voters are present (R31).
     ends_promptly since 18;
 }

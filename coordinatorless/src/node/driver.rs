@@ -139,6 +139,8 @@ struct Driver {
     status: watch::Sender<Option<NodeStatus>>,
     began: Instant,
     clock: Clock,
+    /// Follows the time of day, which goes on while the computer sleeps.
+    wall: Clock,
     timers: BTreeMap<Timer, Micros>,
     tasks: JoinSet<TaskOutcome>,
     /// The last decided round. Background tasks can wait until it reaches some round.
@@ -166,6 +168,7 @@ struct Driver {
     refusals: Refusals,
     waits: Waits,
     straggler: watch::Sender<Option<Straggler>>,
+    awaited_voters: watch::Sender<Vec<PeerId>>,
     /// Number of notices that were lost because the event log was too slow.
     lost_notices: u64,
     /// The last [`Notice::Advanced`]: the last record that was applied to the model.
@@ -187,7 +190,10 @@ pub struct NodeBuilder {
     summer: Option<Arc<dyn Summer>>,
     lottery: Option<Arc<dyn Lottery>>,
     straggler: watch::Sender<Option<Straggler>>,
+    awaited_voters: watch::Sender<Vec<PeerId>>,
     is_server: bool,
+    stands_by: bool,
+    goes_on_alone: bool,
     lobby: Lobby,
     dropped_audits: mpsc::Receiver<AuditTask>,
     /// If not, each source comes with all its shards.
@@ -203,7 +209,10 @@ impl NodeBuilder {
             summer: None,
             lottery: None,
             straggler: watch::Sender::default(),
+            awaited_voters: watch::Sender::default(),
             is_server: false,
+            stands_by: false,
+            goes_on_alone: false,
             lobby: Lobby::default(),
             dropped_audits: mpsc::channel(1).1,
             lends_shards: true,
@@ -245,6 +254,23 @@ impl NodeBuilder {
         Self { is_server, ..self }
     }
 
+    /// Sets whether this peer only stays until another member can take its votes. The node then stops by itself.
+    #[doc(hidden)]
+    pub fn standing_by(self, stands_by: bool) -> Self {
+        Self { stands_by, ..self }
+    }
+
+    /// Sets whether this peer continues without absent voters that may only rest. Its work is discarded if they have gone on.
+    pub fn going_on_alone(self, goes_on_alone: bool) -> Self {
+        Self { goes_on_alone, ..self }
+    }
+
+    /// Sets the receiver of the absent voters without which this peer does not train.
+    #[doc(hidden)]
+    pub fn awaited_voters(self, awaited_voters: watch::Sender<Vec<PeerId>>) -> Self {
+        Self { awaited_voters, ..self }
+    }
+
     /// Lets the caller see the peers on their way, and lets a founder wait for them.
     #[doc(hidden)]
     pub fn lobby(self, lobby: Lobby) -> Self {
@@ -273,12 +299,15 @@ impl NodeBuilder {
     }
 }
 
+fn unix_time() -> Micros {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+}
+
 /// Chooses the number of the first heartbeat after this start, and stores it before the peer sends any heartbeat.
 fn next_sequence(store: &Store) -> Result<u64, NodeError> {
     let noted = store.meta_get(SEQUENCE)?.and_then(|bytes| bytes.try_into().ok());
-    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let wall = u64::try_from(wall.as_micros()).unwrap_or(u64::MAX);
-    let sequence = first_sequence(noted.map_or(0, u64::from_le_bytes), wall, rand::random());
+    let sequence = first_sequence(noted.map_or(0, u64::from_le_bytes), unix_time(), rand::random());
     store.meta_put(SEQUENCE, &sequence.to_le_bytes())?;
     Ok(sequence)
 }
@@ -319,6 +348,8 @@ impl Driver {
         })
         .with_pass(net.guest())
         .serving_only(builder.is_server)
+        .standing_by(builder.stands_by)
+        .going_on_alone(builder.goes_on_alone)
         .sampling_audits(config.samples_accumulators())
         .waiting(builder.lobby.is_waiting());
         let has_ended = state.chain().has_ended(&config.run);
@@ -368,6 +399,7 @@ impl Driver {
             status,
             began: Instant::now(),
             clock: Clock::new(0, 1),
+            wall: Clock::new(unix_time(), 0),
             timers: BTreeMap::new(),
             tasks,
             decided,
@@ -383,6 +415,7 @@ impl Driver {
             refusals: Refusals::default(),
             waits: Waits::default(),
             straggler: builder.straggler,
+            awaited_voters: builder.awaited_voters,
             lost_notices: 0,
             last: None,
             linger,
@@ -445,6 +478,9 @@ impl Driver {
             self.clock.read(self.elapsed());
             self.fire_timers()?;
             self.start_if_gathered()?;
+            if self.state.is_relieved() {
+                self.leave()?;
+            }
             self.storage.follow(self.state.chain());
             if self.is_over() || (!self.state.is_server() && self.is_past_the_end()?) {
                 // The owner learns from the last status why this node has stopped.
@@ -469,6 +505,11 @@ impl Driver {
 
     /// Hands an input to the protocol, and carries out what it returns.
     fn step(&mut self, input: Input<'_>) -> Result<(), NodeError> {
+        let time = unix_time();
+        if self.wall.has_slept(time) {
+            self.state.wake(self.now());
+        }
+        self.wall.read(time);
         let Outputs {
             heard,
             effects,

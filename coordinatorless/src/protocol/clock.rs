@@ -12,6 +12,9 @@ use crate::types::*;
 /// it sends a heartbeat each second. A member seems gone only after a longer silence, so a single leap is harmless.
 const LEAP: Micros = 2 * TICK;
 
+/// After a longer gap between two readings, the other members may have gone on without this peer.
+const SLEEP: Micros = 5 * TICK;
+
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     /// The machine's time at the last reading.
@@ -29,6 +32,11 @@ impl Clock {
     /// The state machine's time while the machine's clock shows `raw`.
     pub fn at(&self, raw: Micros) -> Micros {
         self.now + raw.saturating_sub(self.raw).min(LEAP)
+    }
+
+    /// Whether the machine has slept since the last reading, if its clock now shows `raw`.
+    pub(crate) fn has_slept(&self, raw: Micros) -> bool {
+        raw.saturating_sub(self.raw) > SLEEP
     }
 
     /// The state machine's time while the machine's clock shows `raw`. The next step is measured from this reading.

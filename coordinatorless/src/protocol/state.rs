@@ -6,4 +6,5 @@ mod inbox;
 mod own_work;
 mod queries;
 mod slicing;
+mod standby;
 mod voting;

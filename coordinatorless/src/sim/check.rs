@@ -73,6 +73,7 @@ const ALL: [&str; 13] = [
 const IDLE_UNPAID: &str = "idle rounds pay only for audits";
 const ALL_STATED: &str = "the last statement has all proven points";
 const ALL_PAID: &str = "without liars, the final shares equal the shares of the points earned";
+const WORK_KEPT: &str = "without liars, breaks discard no counted work";
 const ONE_END: &str = "a run ends with one list of final points";
 const ENOUGH_WEIGHT: &str = "no amendment passes without its share of the weight";
 const CONSENT: &str = "a peer votes yes only for its user, or after most of its stewards";
@@ -83,9 +84,10 @@ const AMENDED_AS_PLANNED: &str = "amendments pass or fail as the scenario plans"
 const SUMMER_PUNISHED: &str = "a wrong sum with an honest fellow summer is punished";
 const NO_TAKEOVER: &str = "liars need a third of the hardware for a third of the votes";
 /// The invariants of a run that ends, is amended, or has lying summers or machines. Other runs' reports leave them out.
-const OF_SOME_RUNS: [&str; 12] = [
+const OF_SOME_RUNS: [&str; 13] = [
     NO_TAKEOVER,
     ALL_PAID,
+    WORK_KEPT,
     SUMMER_PUNISHED,
     IDLE_UNPAID,
     ALL_STATED,

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 
+mod absence;
 mod bench;
 mod digests;
 mod ending;

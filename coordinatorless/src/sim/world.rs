@@ -686,6 +686,9 @@ impl World {
         else {
             return;
         };
+        if clock.has_slept(raw) {
+            state.wake(clock.at(raw));
+        }
         let outputs = state.step(clock.read(raw), Input::Event(event));
         if state.is_key_in_use() {
             return self.stop_duplicate(peer);

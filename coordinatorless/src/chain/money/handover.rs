@@ -98,6 +98,15 @@ impl ChainState {
         all.iter().any(|(other, weight)| other == id && 3 * weight > total)
     }
 
+    /// Whether a member decides the rounds of a training run alone, and could pass its votes to any peer that wakes. The
+    /// strangers of an open run need its audits for that.
+    #[doc(hidden)]
+    pub fn holds_last_votes(&self, config: &RunConfig, id: &PeerId) -> bool {
+        let voters = self.voters();
+        let may_pass_on = self.rules(config).waits_for_absent() && !self.is_idle(config) && !self.has_open_rules();
+        may_pass_on && voters.quorum(voters.weight_of(id))
+    }
+
     /// Whether the active members, without those in `leaving`, have enough weight to take over.
     pub(crate) fn has_heirs(&self, config: &RunConfig, leaving: &[PeerId]) -> bool {
         let all = self.weights_among(config, |_| true);

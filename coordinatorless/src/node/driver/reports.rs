@@ -62,6 +62,7 @@ impl Driver {
         let has_ended = self.state.chain().has_ended(&self.context.config.run);
         self.lobby.follow(self.state.is_waiting(), has_ended);
         self.context.steering.show(self.state.open_amendments());
+        self.awaited_voters.send_replace(self.state.awaited_voters(self.now()));
         let status = NodeStatus {
             chain: self.state.chain().clone(),
             model: self.sync.model(),

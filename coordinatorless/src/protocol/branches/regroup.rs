@@ -14,8 +14,8 @@
 //!   member ([`ChainState::is_established`]) follows only the statements of other established members. It names the
 //!   remaining members in the first two attempts. If those fail, it leaves them out, and they join the new branch later.
 //! - **Former members.** A peer that left may come back when all members have stopped, so that nobody can admit it. If it
-//!   hears no established member, it begins a branch alone. It had no weight at the fork, so its branch yields to that
-//!   of any voter.
+//!   hears no established member, it may begin a branch alone. It had no weight at the fork, so its branch yields to that
+//!   of any voter. [`absence`](super::absence) says when a peer waits instead.
 //! - **Lock carry-over.** In the round that lost its quorum, a record may have had a polka (prevotes of more than 2/3
 //!   of the voting weight), and may even have been decided. So each statement contains the latest polka that its signer
 //!   saw. The first record of the branch must recover an old record with the latest of these polkas, or with a later
@@ -35,11 +35,12 @@
 //! - A former member's branch also yields to that of a former member with more recent work. A former member without
 //!   recent counted work begins no branch, and waits.
 //! - The last member that has worked keeps its vote when its program ends. If only members on probation or without
-//!   counted work remain, they continue as a minority, and their branch yields if that member returns.
+//!   counted work remain, they wait for that member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::absence::Absence;
 use crate::agreement::Agreement;
 use crate::chain::branches::{check_proof, is_same_statement};
 use crate::chain::rules::MAX_RECOVERED;
@@ -208,7 +209,14 @@ impl Regrouping {
 
     /// Called once a second. If a decision is overdue, and the living members have too little weight to make it, sends
     /// a statement that names them. Returns whether it sent one.
-    pub fn tick(&mut self, ctx: &Context, peers: &Peers, proposals: &Proposals, out: &mut Outbox) -> bool {
+    pub fn tick(
+        &mut self,
+        ctx: &Context,
+        peers: &Peers,
+        absence: &Absence,
+        proposals: &Proposals,
+        out: &mut Outbox,
+    ) -> bool {
         let halts = ctx.config.membership.on_quorum_loss == QuorumLoss::Halt;
         if halts || ctx.observing || ctx.leaving || ctx.is_finished() {
             return false;
@@ -247,7 +255,7 @@ impl Regrouping {
         let has_begun = |(attempt, id): &(u32, PeerId)| *attempt > self.acted && leads(id);
         let waits = !leads(&ctx.me()) && alive.iter().any(leads) && !self.statements.keys().any(has_begun);
         let patience = if waits { 2 * overdue } else { patience };
-        if ctx.now < ctx.deadline.overdue_from() + patience {
+        if ctx.now < ctx.deadline.overdue_from() + patience || !absence.may_regroup(ctx, peers, is_asked) {
             return false;
         }
         self.state_survivors(ctx, proposals, alive, out);

@@ -4,6 +4,9 @@
 //! records follow at once: the first has the requests and opens a hand-over, the second has its signatures. Neither waits
 //! for training, because a round may take ten minutes and a service manager gives a minute. So a hand-over costs the
 //! unfinished work of one round. Without it, the others would have to regroup, or statements would stop.
+//!
+//! Members with at most a fifth of the weight may not take over the statements. They still get the votes, with one record,
+//! because their work would otherwise be discarded when the leavers return.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +20,8 @@ use crate::types::*;
 const PROPOSER_GRACE: Micros = 2 * SECOND;
 /// A leaver stops waiting if the living voters have had no quorum for this long.
 const QUORUM_GRACE: Micros = 5 * SECOND;
+/// A leaver that has passed its votes on stays this long, so that the record reaches its heirs.
+const DELIVERY: Micros = 2 * SECOND;
 
 /// The most rounds in a row that a peer hurries, if that is at most half of those whose work gives weight. Otherwise liars
 /// could cut every round short by leaving and joining, until the others had no weight.
@@ -34,6 +39,8 @@ pub(in crate::protocol) struct Leaving {
     owed_rounds: u64,
     /// The last time at which this peer was leaving, and the living voters had a quorum.
     quorum_at: Option<Micros>,
+    /// The last time at which this peer was leaving, and heirs waited for its votes.
+    bequeathed_at: Option<Micros>,
 }
 
 impl Leaving {
@@ -71,9 +78,12 @@ impl Leaving {
         // One hand-over needs two records.
         let most = (config.membership.weight_window / 2).clamp(2, MAX_HURRIED);
         let may_hurry = ctx.model.is_some() && self.owed_rounds + ROUNDS_PER_HURRY <= most * ROUNDS_PER_HURRY;
-        let is_hurried = may_hurry && (is_signed || chain.needs_leavers(config, leavers, is_alive));
+        let heirs = heirs_of_votes(ctx, peers, leavers);
+        let is_ready = heirs.iter().any(|heir| holds_work_of(ctx, peers, heir, leavers));
+        let is_hurried = may_hurry && (is_signed || is_ready || chain.needs_leavers(config, leavers, is_alive));
         self.hurried_since = is_hurried.then(|| self.hurried_since.unwrap_or(ctx.now));
         if ctx.leaving {
+            self.bequeathed_at = (!heirs.is_empty()).then_some(ctx.now).or(self.bequeathed_at);
             let alive = peers.alive(ctx, ctx.now);
             let weight = alive.iter().map(|id| ctx.voters.weight_of(id)).sum();
             if ctx.voters.quorum(weight) {
@@ -96,6 +106,9 @@ impl Leaving {
     /// Whether this peer is leaving, and the others still need it.
     pub fn must_stay(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> bool {
         let (chain, config, me) = (&ctx.chain, &ctx.config, ctx.me());
+        if chain.has_left(&me) && self.bequeathed_at.is_some_and(|at| ctx.now < at + DELIVERY) {
+            return true;
+        }
         let can_decide = self.quorum_at.is_some_and(|at| ctx.now < at + QUORUM_GRACE) && !ctx.is_finished();
         if !can_decide || !chain.agreed.statements.is_signer(&me) && ctx.voters.weight_of(&me) == 0 {
             return false;
@@ -103,7 +116,7 @@ impl Leaving {
         let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
         let is_awaited =
             chain.has_left(&me) && chain.is_statement_urgent(config, is_alive) && chain.has_heirs(config, leavers);
-        is_awaited || chain.needs_leavers(config, leavers, is_alive)
+        is_awaited || chain.needs_leavers(config, leavers, is_alive) || !heirs_of_votes(ctx, peers, leavers).is_empty()
     }
 
     /// Adds the waiting signatures to the changes of a record. A record has one change of a member at most, so the
@@ -122,4 +135,37 @@ impl Leaving {
     pub fn load(&self) -> usize {
         self.signatures.len()
     }
+}
+
+/// Returns the members that could train on if a record took the votes of the `leavers`, and that get no hand-over. There
+/// are none if the others have a quorum anyway. A few strangers of an open run inherit nothing.
+fn heirs_of_votes(ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> Vec<PeerId> {
+    let (chain, config) = (&ctx.chain, &ctx.config);
+    if leavers.is_empty() || !ctx.rules().waits_for_absent() || chain.is_trained(config) {
+        return Vec::new();
+    }
+    let mut staying = peers.alive(ctx, ctx.now);
+    staying.retain(|id| !leavers.contains(id));
+    let is_enough = ctx
+        .voters
+        .quorum(staying.iter().map(|id| ctx.voters.weight_of(id)).sum());
+    let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
+    if is_enough || !peers.has_quorum(ctx) || chain.needs_leavers(config, leavers, is_alive) {
+        return Vec::new();
+    }
+    let are_many = chain.has_heirs(config, leavers);
+    staying.retain(|id| {
+        let has_worked = chain.is_established(id) || chain.trusted_tokens(id) > 0;
+        has_worked && !peers.is_server(id) && (are_many || !chain.is_stranger(id))
+    });
+    staying
+}
+
+/// Whether an heir is in this round, and holds those contributions of the `leavers` that this peer holds. Leavers with a
+/// quorum could otherwise count work that nobody else has.
+fn holds_work_of(ctx: &Context, peers: &Peers, heir: &PeerId, leavers: &[PeerId]) -> bool {
+    let current = |id: &PeerId| peers.heartbeat(id).filter(|one| one.slot == ctx.slot());
+    let mut indices = leavers.iter().filter_map(|id| ctx.topology.index_of(id));
+    let both = current(&ctx.me()).zip(current(heir));
+    both.is_some_and(|(own, theirs)| indices.all(|at| theirs.held.contains(at) || !own.held.contains(at)))
 }

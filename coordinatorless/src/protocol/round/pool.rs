@@ -152,6 +152,11 @@ impl Pool {
         self.requests.clear();
     }
 
+    /// Whether a request to join waits for a record.
+    pub fn has_joiners(&self) -> bool {
+        self.requests.values().any(|one| matches!(one, Change::Join(..)))
+    }
+
     /// The members whose requests to leave wait for a record.
     pub fn leavers(&self) -> Vec<PeerId> {
         let leaves = self.requests.values().filter(|one| matches!(one, Change::Leave(..)));

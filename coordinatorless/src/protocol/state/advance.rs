@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::chain::ChainState;
 use crate::chain::branches::{branch_base, branch_number};
 use crate::chain::forks::{Fork, Standing};
+use crate::chain::{ChainState, subject};
 use crate::notice::{Missed, Notice};
 use crate::protocol::branches::other_branches::Choice;
 use crate::protocol::branches::regroup::Regrouping;
@@ -55,7 +55,8 @@ impl State {
         self.test_requests.start_round(&self.ctx);
         self.out.push(Effect::SetTimer(Timer::Collect, self.ctx.deadline.at()));
         let takes_part = votes && !self.ctx.is_finished() && !self.ctx.is_waiting;
-        let outputs = self.proposals.start_round(&self.ctx, takes_part);
+        self.is_round_held = takes_part && self.is_unwanted();
+        let outputs = self.proposals.start_round(&self.ctx, takes_part && !self.is_round_held);
         self.run_engine(outputs);
         early_commits.for_each(|message| self.on_commit(&message));
         let early_claims = self.speed_tests.start_round(&self.ctx, &mut self.out);
@@ -97,6 +98,10 @@ impl State {
         };
         let round = record.slot.round;
         self.timing = self.measure(record);
+        // The last member keeps its votes, although the record has its request.
+        let leaves = record.changes.iter().filter(|one| matches!(one, Change::Leave(..)));
+        self.absence
+            .on_leavers(&self.ctx, leaves.map(subject).filter(|id| next.is_active(id)));
         self.out.push(Effect::Store {
             decided: decided.clone(),
             state: next.clone(),

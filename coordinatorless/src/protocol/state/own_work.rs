@@ -14,7 +14,7 @@ impl State {
         let trains = !self.ctx.leaving && !self.ctx.is_finished() && self.ctx.is_member(&self.ctx.me());
         if trains && !self.ctx.observing && !self.ctx.is_waiting && !self.regrouping.is_recovering() {
             self.publish_commit();
-            if self.logged_commit().is_none() && !self.ctx.is_server {
+            if self.logged_commit().is_none() && !self.ctx.is_server && self.awaited_voters(self.ctx.now).is_empty() {
                 self.training.train(&self.ctx, &mut self.out);
             }
         }

@@ -79,6 +79,11 @@ impl State {
         }
     }
 
+    /// The absent voters without which this peer neither trains nor begins a branch.
+    pub(crate) fn awaited_voters(&self, now: Micros) -> Vec<PeerId> {
+        self.absence.awaited(&self.ctx, &self.peers, now)
+    }
+
     /// Shards of all contributions that the round in progress may count.
     pub fn current_shards(&self) -> impl Iterator<Item = Hash> {
         let recovered = self.regrouping.recovered_update();
@@ -121,7 +126,7 @@ impl State {
     pub(crate) fn deserts_signers(&self) -> bool {
         let (ctx, leavers) = (&self.ctx, self.pool.leavers());
         let stays = |id: &PeerId| ctx.is_member(id) && !leavers.contains(id);
-        leavers.contains(&ctx.me())
+        (leavers.contains(&ctx.me()) || (ctx.leaving && ctx.chain.has_left(&ctx.me())))
             && !ctx.is_finished()
             && ctx.chain.active().any(|id| stays(&id))
             && ctx.chain.agreed.statements.is_signer(&ctx.me())
@@ -146,6 +151,7 @@ impl State {
             + self.speed_tests.load()
             + self.entry_test.load()
             + self.regrouping.load()
+            + self.absence.load()
             + self.sync.load()
             + self.sums.load()
             + self.summing.load()

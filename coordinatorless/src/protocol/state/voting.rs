@@ -51,6 +51,9 @@ impl State {
         let (Some(view), Some(model_root)) = (self.proposals.awaited_view(), self.ctx.model) else {
             return;
         };
+        if self.absence.listens(&self.ctx, &self.peers) {
+            return;
+        }
         let required = self.regrouping.required_polka_view(view);
         if required.is_some() {
             // The first record of a branch must count the contributions of an old record that had a polka in view

@@ -4,14 +4,14 @@ use super::super::{Conditions, FaultKind, Scenario, run_under};
 use super::bench::Bench;
 use super::fault;
 use crate::chain::ChainState;
-use crate::config::PROTOCOL;
+use crate::config::{PROTOCOL, RunConfig};
 use crate::protocol::event::Event;
 use crate::types::*;
 
 const ROUND_SECS: u64 = 600;
 
-/// A run whose founders have these weights, some seconds after it began.
-fn bench(seed: u64, weights: &[u32]) -> Bench {
+/// A run of the newest protocol whose founders have these weights.
+pub(super) fn weighted(seed: u64, weights: &[u32]) -> (Scenario, RunConfig) {
     let scenario = Scenario {
         seed,
         peers: weights.len(),
@@ -19,18 +19,24 @@ fn bench(seed: u64, weights: &[u32]) -> Bench {
     };
     let mut config = scenario.config();
     config.protocol = PROTOCOL;
-    (config.timing.train_secs, config.timing.collect_secs) = (ROUND_SECS as f64, 1.25 * ROUND_SECS as f64);
     for (peer, weight) in weights.iter().enumerate() {
         let id = scenario.keys(peer).id();
         config.genesis.iter_mut().find(|one| one.id == id).unwrap().weight = *weight;
     }
+    (scenario, config)
+}
+
+/// Such a run with long rounds, some seconds after it began.
+fn bench(seed: u64, weights: &[u32]) -> Bench {
+    let (scenario, mut config) = weighted(seed, weights);
+    (config.timing.train_secs, config.timing.collect_secs) = (ROUND_SECS as f64, 1.25 * ROUND_SECS as f64);
     let mut bench = Bench::of(scenario, config, ROUND_SECS * SECOND);
     bench.until(5, |_| false);
     bench
 }
 
 /// Lets peers leave at once, and stops each when it may, as the node does. Returns the seconds that the last one took.
-fn leave(bench: &mut Bench, peers: &[usize]) -> u64 {
+pub(super) fn leave(bench: &mut Bench, peers: &[usize]) -> u64 {
     peers.iter().for_each(|peer| bench.event(*peer, Event::Leave));
     for secs in 1..45 {
         bench.until(1, |_| false);
@@ -50,7 +56,7 @@ fn leave(bench: &mut Bench, peers: &[usize]) -> u64 {
     panic!("{peers:?} still wait: {}", bench.tell());
 }
 
-fn chain(bench: &Bench, peer: usize) -> &ChainState {
+pub(super) fn chain(bench: &Bench, peer: usize) -> &ChainState {
     bench.peers[peer].state.as_ref().unwrap().chain()
 }
 
@@ -141,7 +147,7 @@ fn a_leaver_without_heirs_knows_that_payouts_stop() {
         let mut bench = bench(0, &weights);
         bench.event(0, Event::Leave);
         let state = bench.peers[0].state.as_ref().unwrap();
-        assert_eq!((state.is_handing_over(), state.deserts_signers()), (false, deserts));
+        assert_eq!((state.is_handing_over(), state.deserts_signers()), (deserts, deserts));
     }
 }
 

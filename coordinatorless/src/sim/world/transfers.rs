@@ -164,7 +164,11 @@ impl World {
 
     pub(super) fn rollback(&mut self, at: usize, round: Round) {
         let disk = &mut self.peers[at].disk;
-        disk.records.split_off(&round.next());
+        let replaced = disk.records.split_off(&round.next());
+        let work = replaced.values().flat_map(|one| one.record.work());
+        let tokens = work.map(|one| one.commit.tokens).sum();
+        self.checker
+            .check_kept(at, &self.config, round, tokens, &self.scenario.faults);
         disk.states.split_off(&round.next());
         disk.models.split_off(&round.next());
         self.peers[at].applying.clear();

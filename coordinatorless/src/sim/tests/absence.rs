@@ -1,0 +1,244 @@
+//! Members that are away at different times: nobody trains on a branch that must yield (R20).
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha12Rng;
+
+use super::bench::Bench;
+use super::leaving::{chain, leave, weighted};
+use super::*;
+use crate::config::PROTOCOL;
+use crate::notice::Notice;
+use crate::protocol::State;
+use crate::protocol::event::{Event, Timer};
+use crate::types::*;
+use crate::wire::Body;
+
+/// A run with short rounds whose founders have these weights for good, after its second round.
+fn bench(weights: &[u32]) -> Bench {
+    let (scenario, mut config) = weighted(0, weights);
+    config.membership.weight_delay = 1000;
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    train(&mut bench, 0, 2);
+    bench
+}
+
+fn state(bench: &Bench, peer: usize) -> &State {
+    bench.peers[peer].state.as_ref().unwrap()
+}
+
+fn change(bench: &mut Bench, peer: usize, how: fn(State) -> State) {
+    bench.peers[peer].state = bench.peers[peer].state.take().map(how);
+}
+
+fn tokens(bench: &Bench, peer: usize) -> u64 {
+    let account = chain(bench, peer).ledger.get(&bench.peers[peer].keys.id());
+    account.map_or(0, |account| account.tokens)
+}
+
+/// Runs until so many more rounds have counted the peer's work.
+#[track_caller]
+fn train(bench: &mut Bench, peer: usize, rounds: u64) {
+    for _ in 0..rounds {
+        let before = tokens(bench, peer);
+        let counts = bench.until(300, |bench| tokens(bench, peer) > before);
+        assert!(counts, "{}", bench.tell());
+    }
+}
+
+/// Checks that these peers decide nothing, and name voters that are really absent.
+#[track_caller]
+fn assert_wait(bench: &mut Bench, peers: &[usize]) {
+    bench.until(5, |_| false);
+    let round = bench.round(peers[0]);
+    assert!(
+        !bench.until(200, |bench| bench.round(peers[0]) > round),
+        "{}",
+        bench.tell()
+    );
+    let is_down = |id: &PeerId| {
+        bench
+            .peers
+            .iter()
+            .any(|one| one.keys.id() == *id && one.state.is_none())
+    };
+    for peer in peers {
+        let awaited = state(bench, *peer).awaited_voters(bench.now);
+        assert!(!awaited.is_empty() && awaited.iter().all(is_down), "{}", bench.tell());
+    }
+}
+
+/// Starts the peers that are down, and checks that all train again, and that none has given up its records.
+#[track_caller]
+fn assert_reunited(bench: &mut Bench) {
+    for peer in 0..bench.peers.len() {
+        if bench.peers[peer].state.is_none() {
+            bench.start(peer, true);
+        }
+    }
+    (0..bench.peers.len()).for_each(|peer| train(bench, peer, 2));
+    let mut notices = bench.peers.iter().flat_map(|peer| &peer.notices);
+    assert!(
+        !notices.any(|one| matches!(one, Notice::Switched { .. })),
+        "{}",
+        bench.tell()
+    );
+}
+
+#[test]
+fn early_risers_wait_for_the_last_voter_after_a_rest_or_a_power_cut() {
+    for is_cut in [false, true] {
+        let mut bench = bench(&[1; 5]);
+        for peer in 0..5 {
+            match is_cut {
+                true => bench.crash(peer),
+                false => drop(leave(&mut bench, &[peer])),
+            }
+            if peer < 4 {
+                train(&mut bench, 4, 5);
+            }
+        }
+        (0..2).for_each(|peer| bench.start(peer, true));
+        assert_wait(&mut bench, &[0, 1]);
+        assert_reunited(&mut bench);
+    }
+}
+
+#[test]
+fn a_user_can_let_a_waiting_peer_go_on() {
+    let mut bench = bench(&[1; 4]);
+    (0..4).for_each(|peer| bench.crash(peer));
+    (0..2).for_each(|peer| bench.start(peer, true));
+    assert_wait(&mut bench, &[0, 1]);
+    change(&mut bench, 0, |state| state.going_on_alone(true));
+    (0..2).for_each(|peer| train(&mut bench, peer, 2));
+    assert_reunited(&mut bench);
+}
+
+#[test]
+fn a_laptop_that_was_evicted_in_its_sleep_waits() {
+    let mut bench = bench(&[1; 4]);
+    // The sleeper's time stands still, so it is put aside.
+    let mut sleeper = bench.peers[0].state.take().unwrap();
+    train(&mut bench, 3, 8);
+    (1..4).for_each(|peer| bench.crash(peer));
+    sleeper.wake(bench.now);
+    bench.peers[0].state = Some(sleeper);
+    bench.event(0, Event::Timer(Timer::Tick));
+    assert_wait(&mut bench, &[0]);
+    assert_reunited(&mut bench);
+}
+
+#[test]
+fn those_who_saw_the_crash_go_on_and_keep_their_work_when_the_others_return() {
+    for weights in [[50, 50], [90, 10]] {
+        let mut bench = bench(&weights);
+        bench.until(15, |_| false);
+        bench.crash(0);
+        train(&mut bench, 1, 5);
+        assert!(chain(&bench, 1).agreed.contested.is_some());
+        // The first connection takes some seconds.
+        bench.groups = vec![[0].into(), [1].into()];
+        bench.start(0, true);
+        bench.until(6, |_| false);
+        bench.groups = vec![[0, 1].into()];
+        assert_reunited(&mut bench);
+    }
+}
+
+#[test]
+fn a_small_member_inherits_the_votes_of_a_leaver_but_not_the_statements() {
+    let (scenario, mut config) = weighted(0, &[95, 5]);
+    config.membership.weight_delay = 1000;
+    // Without work, the weights alone decide who is needed.
+    let mut bench = Bench::of(scenario, config, 600 * SECOND);
+    bench.until(1, |_| false);
+    assert!(leave(&mut bench, &[0]) <= 10);
+    let agreed = &chain(&bench, 1).agreed;
+    assert_eq!((agreed.branch, agreed.weights.len()), (0, 1), "{}", bench.tell());
+    assert!(agreed.statements.is_signer(&bench.peers[0].keys.id()));
+}
+
+#[test]
+fn a_minority_waits_for_a_majority_whose_request_to_leave_no_record_has() {
+    let mut bench = bench(&[35, 25, 30, 10]);
+    bench.until(15, |_| false);
+    bench.lost = |_, _, message| matches!(message.body, Body::Proposal(_));
+    (0..2).for_each(|peer| bench.event(peer, Event::Leave));
+    bench.until(2, |_| false);
+    (0..2).for_each(|peer| bench.crash(peer));
+    bench.lost = |_, _, _| false;
+    assert_wait(&mut bench, &[2, 3]);
+    assert_reunited(&mut bench);
+}
+
+#[test]
+fn friends_whose_hours_never_overlap_take_turns() {
+    let (scenario, config) = weighted(0, &[1, 1]);
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    train(&mut bench, 1, 2);
+    leave(&mut bench, &[1]);
+    for (resting, waking) in [(0, 1), (1, 0), (0, 1)] {
+        // The chain forgets the other friend meanwhile.
+        train(&mut bench, resting, 30);
+        leave(&mut bench, &[resting]);
+        bench.start(resting, true);
+        change(&mut bench, resting, |state| state.standing_by(true));
+        // The round that it has begun still ends.
+        bench.until(30, |_| false);
+        let round = bench.round(resting);
+        assert!(
+            !bench.until(200, |bench| bench.round(resting) > round),
+            "no empty rounds"
+        );
+        bench.start(waking, true);
+        let is_relieved = bench.until(100, |bench| state(bench, resting).is_relieved());
+        assert!(is_relieved, "{}", bench.tell());
+        leave(&mut bench, &[resting]);
+        train(&mut bench, waking, 3);
+        assert_eq!(bench.branch(waking), 0);
+    }
+    assert_reunited(&mut bench);
+}
+
+/// Members take breaks at random. The checker tests that no counted work is discarded, and that all reach the last round.
+fn random_breaks(seeds: u64) {
+    let conditions = Conditions {
+        protocol: PROTOCOL,
+        ..Conditions::default()
+    };
+    for seed in 0..seeds {
+        let mut rng = ChaCha12Rng::seed_from_u64(seed);
+        let peers = rng.random_range(2..=5);
+        let mut faults = Vec::new();
+        for (peer, night) in (0..peers).flat_map(|peer| [(peer, 10.0), (peer, 400.0)]) {
+            let leaves = night + rng.random_range(0.0..30.0);
+            faults.push(fault(leaves, &[peer], FaultKind::Leave));
+            faults.push(fault(
+                leaves + rng.random_range(60.0..350.0),
+                &[peer],
+                FaultKind::Restart,
+            ));
+        }
+        let scenario = Scenario {
+            seed,
+            peers,
+            faults,
+            rounds: 60,
+            limit_secs: 2000.0,
+            ..Scenario::default()
+        };
+        let report = measure(&conditions, &scenario).report;
+        assert!(report.ok, "seed {seed}: {:#?}", report.violations);
+    }
+}
+
+#[test]
+fn breaks_at_random_times_discard_no_work() {
+    random_breaks(4);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn breaks_at_random_times_discard_no_work_with_100_seeds() {
+    random_breaks(100);
+}
