@@ -24,6 +24,7 @@ pub(crate) mod resources;
 pub mod round_start;
 pub(crate) mod ruin;
 pub mod settings;
+pub(crate) mod standby;
 pub(crate) mod steering;
 pub(crate) mod waiting;
 
@@ -114,11 +115,15 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         dir,
         store,
         keys,
-        local,
+        mut local,
         net,
         events,
         options,
     } = start;
+    // A peer that stands by computes as little as a server, but needs no copy of all the text.
+    let (keeps_text, stands_by) = (local.is_server(), local.stands_by);
+    // Without rests, a peer trains alone or in a cluster, whose shared folder shows the newest records.
+    let goes_on_alone = local.goes_on_alone || !can_rest;
     // Members hear of this peer while it loads, which may take minutes.
     let lobby = Lobby::new(waiting::wanted(&dir).filter(|_| !options.alone), can_rest);
     let leaving = Leaving::new(&dir, &net, can_rest.then(|| local.clone()));
@@ -139,6 +144,9 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let config = agreed.settings.clone();
     let context = Arc::new(RunContext::open(agreed, &dir, threads(local.threads)?)?);
     let text = capacity::text_on_disk(context.text.manifest(), &dir, &local);
+    if stands_by {
+        local.no_training = Some(true);
+    }
     let is_server = local.is_server();
     let in_memory = InMemory::restore(&dir, &keys)?;
     capacity::must_fit(&config, context.graph(), text, &dir, &local)?;
@@ -153,7 +161,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     };
     context.connect(&net, sources)?;
     context.sets().follow_mirrors(&config.data.mirrors, &context.text);
-    let copier = (!options.alone).then(|| tokio::spawn(copying::run(context.clone(), net.clone(), is_server)));
+    let copier = (!options.alone).then(|| tokio::spawn(copying::run(context.clone(), net.clone(), keeps_text)));
     let naming = Naming::open(
         dir.path().to_owned(),
         context.run(),
@@ -217,7 +225,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         losses: losses.clone(),
     };
     let reporter = Reporter::new(dir.clone(), keys.id(), context.clone(), net.clone(), log, &local, role);
-    let straggler = reporter.straggler();
+    let (straggler, awaited_voters) = (reporter.straggler(), reporter.awaited_voters());
     // The reporter waits for the disk and the terminal, so it must not take a thread from the network.
     let (runtime, last_status) = (tokio::runtime::Handle::current(), status.clone());
     let (amendments_sender, amendments) = mpsc::channel(4096);
@@ -293,6 +301,9 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         .summer(summer)
         .lottery(Arc::new(entrant))
         .serving_only(is_server)
+        .standing_by(stands_by)
+        .going_on_alone(goes_on_alone)
+        .awaited_voters(awaited_voters)
         .lobby(lobby)
         .dropped_audits(dropped_audits)
         .run()
@@ -357,7 +368,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         log.log(Entry::RunEnded(end.clone()))?;
     }
     listening.abort();
-    if outcome.is_ok() && leaving.is_for_rest() && (end.is_none() || is_server) {
+    if outcome.is_ok() && leaving.starts_again() && (end.is_none() || keeps_text) {
         return Err(RestIsDue.into());
     }
     let reason = match &outcome {

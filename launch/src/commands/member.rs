@@ -91,6 +91,9 @@ pub struct JoinArgs {
     /// Join a successor run with the key and the options of the peer in this directory, which was a member of its predecessor.
     #[arg(long = "continue", value_name = "DIR", conflicts_with_all = ["new_key", "meet"])]
     predecessor: Option<PathBuf>,
+    /// Train even if half of the votes or more are absent, because these members are gone for good. If they continue the run after all, this work is discarded.
+    #[arg(long)]
+    go_on_alone: bool,
     /// Find the other copies of this command through a folder that they share, as the tasks of a cluster do. They need no ticket if the folder has the run. Each takes a peer's directory in FOLDER/peers, unless --dir names one.
     #[arg(long, value_name = "FOLDER", conflicts_with = "new_key")]
     meet: Option<PathBuf>,
@@ -403,7 +406,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
                 quoted(dir.path())
             )));
         }
-        let local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+        let mut local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+        local.goes_on_alone = args.go_on_alone;
         if args.new_key {
             take_new_key(&dir)?;
         }
@@ -424,7 +428,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
     if let Some(from) = &args.predecessor {
         keep_member(&PeerDir::new(from), &dir)?;
     }
-    let local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+    let mut local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+    local.goes_on_alone = args.go_on_alone;
     in_runtime(join_first_time(dir, local, up_to(args.rounds), &ticket, Schedule::Own))
 }
 

@@ -15,6 +15,7 @@ use observer::signals::Signals;
 use tokio::sync::mpsc;
 
 use super::data::mirrors;
+use super::standby;
 
 /// The seconds of traffic that a crash may leave uncounted.
 pub(super) const STORE_SECS: u64 = 5;
@@ -62,6 +63,12 @@ impl Leaving {
         self.is_rest_due.load(Ordering::Relaxed) && !self.has_signal.load(Ordering::Relaxed)
     }
 
+    /// Whether the peer starts again after its node has stopped. One that stands by stops by itself when it is relieved.
+    pub fn starts_again(&self) -> bool {
+        let stands_by = self.local.as_ref().is_some_and(|local| local.stands_by);
+        self.is_for_rest() || (stands_by && !self.has_begun())
+    }
+
     /// Sends the command to leave when it is due. At the second signal, ends the process at once.
     pub async fn listen(self: Arc<Self>, commands: mpsc::Sender<Command>) {
         let by_signal = async {
@@ -88,7 +95,8 @@ impl Leaving {
         let ((), ()) = tokio::join!(by_signal, for_rest);
     }
 
-    /// Adds the traffic since the last call, and writes the totals if it `stores`. Returns whether a rest is due.
+    /// Adds the traffic since the last call, and writes the totals if it `stores`. Returns whether a rest is due, or
+    /// whether a peer that stands by must stop that.
     pub fn count_traffic(&self, stores: bool) -> bool {
         let traffic = &mut *self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
         add_traffic(traffic, &self.net);
@@ -98,9 +106,10 @@ impl Leaving {
         {
             tracing::debug!("{error:#}");
         }
-        self.local
-            .as_ref()
-            .is_some_and(|local| due(self.dir.path(), local, traffic, now()).is_some())
+        self.local.as_ref().is_some_and(|local| match local.stands_by {
+            true => standby::allowing_rest(self.dir.path(), local, traffic).is_none(),
+            false => due(self.dir.path(), local, traffic, now()).is_some(),
+        })
     }
 }
 

@@ -34,6 +34,7 @@ mod sizing;
 mod status;
 mod traffic;
 mod verdicts;
+mod votes;
 
 use self::checkup::{Checkup, Telling};
 pub(super) use self::ending::ASK_THE_OTHERS;
@@ -128,7 +129,7 @@ impl Reporter {
             averages: Averages::default(),
             outlook: None,
             described: None,
-            ticket_printed: false,
+            ticket_printed: local.stands_by,
             early_lines: Some(Vec::new()),
             gathering: Gathering::new(role.lobby.clone()),
             dir,
@@ -153,6 +154,11 @@ impl Reporter {
     /// Returns the sender with which the node names the member that rounds wait for.
     pub fn straggler(&self) -> watch::Sender<Option<Straggler>> {
         self.checkup.straggler.clone()
+    }
+
+    /// Returns the sender with which the node names the absent voters that this peer waits for.
+    pub fn awaited_voters(&self) -> watch::Sender<Vec<PeerId>> {
+        self.checkup.awaited_voters.clone()
     }
 
     /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its
@@ -398,8 +404,8 @@ impl Reporter {
         self.reported_traffic = self.traffic;
         let tokens_by: BTreeMap<PeerId, u64> = contributors.into_iter().collect();
         let (tokens, loss): (u64, f64) = (tokens_by.values().sum(), secs(loss_micros));
-        // Missed rounds do not matter while the peer is catching up.
-        if missed.is_none() || self.catch_up.is_none() {
+        // Missed rounds do not matter while the peer is catching up. The round from before its start has no length.
+        if span > 0 && (missed.is_none() || self.catch_up.is_none()) {
             self.checkup.count(missed);
         }
         if tokens > 0 {
@@ -422,7 +428,7 @@ impl Reporter {
             bytes_sent: sent.0,
             bytes_received: sent.1,
         });
-        if tokens == 0 {
+        if tokens == 0 && self.checkup.place != Place::Server {
             let why = self.checkup.why_missed();
             self.progress.note(&format!("no work counted in round {round}: {why}"));
         }
@@ -598,11 +604,15 @@ impl Reporter {
             place if place.waits() && self.checkup.gathering.is_some() => Place::Member,
             place => place,
         };
-        let outlook = Outlook {
+        let mut outlook = Outlook {
             text: copying::copies(&self.context).filter(|_| trains),
             can_rest: self.role.can_rest,
             ..Outlook::of(chain, &self.context.config, &self.me, self.checkup.place)
         };
+        if votes::may_yield(chain) || !self.checkup.awaited_voters.borrow().is_empty() {
+            // The words for a place may say that this peer's work counts.
+            (outlook.standing.entry_test, outlook.standing.place) = (None, None);
+        }
         let standing = &outlook.standing;
         let told = self.outlook.as_ref().and_then(|old| old.standing.place.as_ref());
         // A peer that catches up passes through tests that are long over. In an idle run, its health names its place.

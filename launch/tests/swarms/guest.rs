@@ -89,6 +89,29 @@ fn a_resting_peer_frees_the_computer_and_keeps_its_points() {
 }
 
 #[test]
+fn the_last_voter_stands_by_in_its_rest_until_a_friend_wakes() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(home, "turns", RUN);
+    let a = up(home, "a", &["new", "run.toml"]);
+    wait(home, "a", &["healthy"]);
+    let b = up(home, "b", &["join", &must(home, "ticket --dir a")]);
+    wait(home, "b", &["members>=2", "healthy"]);
+    leave(home, "b", b);
+    wait(home, "a", &["members==1"]);
+    must(home, "rest 2h --dir a");
+    until(home, "a stands by", 90, || status_says(home, "a", &["last votes"]));
+    let b = up(home, "b", &["join"]);
+    until(home, "a rests fully", 120, || {
+        status_says(home, "a", &["health   Resting for"])
+    });
+    rounds_pass(home, "b", 3);
+    assert_eq!(status(home, "b")["branch"], 0);
+    leave(home, "b", b);
+    leave(home, "a", a);
+}
+
+#[test]
 fn a_server_copies_the_text_and_serves_the_final_model_after_the_founder_has_gone() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();

@@ -147,7 +147,7 @@ fn one_of_four_is_frozen_or_loses_its_disk_and_the_others_go_on() {
     leave(home, "a", a);
 }
 
-/// All computers are switched off in the evening. In the morning, the first one trains alone on a new branch (a
+/// All computers are switched off in the evening. In the morning, the first one waits. At its user's request, it trains alone on a new branch (a
 /// separate continuation of the run), for more rounds than `finality_rounds`. The branch still does not become final,
 /// because the peer has too few votes. Then the others start, and all train together again.
 #[test]
@@ -175,7 +175,13 @@ fn the_first_one_back_in_the_morning_is_alone_and_then_joined_by_the_others() {
 
     let from = last_round(home, "c");
     let c = up(home, "c", &["join"]);
+    until(home, "it says for whom it waits", 60, || {
+        common::status_says(home, "c", &["waits for", &ids[0][..10], "--go-on-alone"])
+    });
+    leave(home, "c", c);
+    let c = up(home, "c", &["join", "--go-on-alone"]);
     until(home, "it goes on alone", 60, || last_round(home, "c") >= from + 6);
+    assert!(common::status_says(home, "c", &["may be discarded"]));
     // Nobody is punished for having been switched off.
     assert_eq!(common::events(home, "c", "slashed"), [] as [serde_json::Value; 0]);
     let [a, b] = ["a", "b"].map(|name| up(home, name, &["join"]));

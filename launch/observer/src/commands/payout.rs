@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 
 use self::collect::ContractCommand;
 use super::ledger::{balances_after, points, vesting_terms_of};
-use crate::end::after_round;
+use crate::end::{RunEnded, after_round};
+use crate::outlook::Outlook;
 use crate::output::{print_json, thousands, usage};
 use crate::peer_dir::DirArg;
 
@@ -83,6 +84,10 @@ fn table(args: &TableArgs) -> Result<()> {
         return Ok(());
     }
     let when = after_round(dir.path(), round);
+    let has_end = Outlook::read(dir.path()).is_some_and(|outlook| outlook.end_tokens.is_some());
+    if has_end && args.round.is_none() && RunEnded::read(dir.path()).is_none() {
+        println!("This peer has not seen the end of the run, so these are not the last shares.");
+    }
     if shares.is_empty() {
         let terms = vesting_terms_of(&dir)?;
         println!("Nobody has final points {when}. Points become final {terms}.");

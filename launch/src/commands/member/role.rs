@@ -78,11 +78,19 @@ pub fn check(start: &Prepared) -> Result<()> {
 /// Replaces this process by that of a resting peer. Returns only if that fails. `follow` is the option of a peer
 /// that has not joined yet.
 pub fn rest(dir: &PeerDir, last_round: Option<u64>, follow: Option<&Following>) -> Result<()> {
+    replace_process(&[RESTING, "join"], dir, last_round, follow)
+}
+
+/// Replaces this process by a new start of the peer, which rests, stands by or trains. That frees all memory, also on the GPU.
+/// Returns only if it fails.
+pub fn start_again(dir: &PeerDir, last_round: Option<u64>) -> Result<()> {
+    replace_process(&["join"], dir, last_round, None)
+}
+
+fn replace_process(words: &[&str], dir: &PeerDir, last_round: Option<u64>, follow: Option<&Following>) -> Result<()> {
     let program = std::env::current_exe()?.with_file_name("murmur");
     let mut command = Command::new(&program);
-    command
-        .args([RESTING, "join", "--dir"])
-        .arg(std::path::absolute(dir.path())?);
+    command.args(words).arg("--dir").arg(std::path::absolute(dir.path())?);
     command.args(last_round.map(|round| format!("--rounds={round}")));
     // Only the records complete these digits, so `peer.toml` lacks them.
     if let Some(Following::Digits(digits)) = follow {

@@ -30,7 +30,7 @@ use crate::peer::joining::start::Fetch;
 use crate::peer::joining::{admission, arrival, limits, network};
 use crate::peer::leaving::RestIsDue;
 use crate::peer::resources::{capacity, place};
-use crate::peer::{self, Prepared, RunOptions};
+use crate::peer::{self, Prepared, RunOptions, standby};
 use crate::peer_files::{delete_damaged, delete_unfinished};
 use crate::start_model::StartModel;
 use crate::trainer_config::trainer_of;
@@ -103,7 +103,7 @@ async fn run(start: Prepared, schedule: Schedule<'_>) -> Result<()> {
         None => peer::run_until_rest(start, matches!(schedule, Schedule::Own)).await,
     };
     if outcome.as_ref().is_err_and(|error| error.is::<RestIsDue>()) {
-        return role::rest(&PeerDir::new(&folder), last_round, None);
+        return role::start_again(&PeerDir::new(&folder), last_round);
     }
     outcome.map_err(|error| match is_disk_full(&error, &folder) {
         true => error.context(format!(
@@ -180,10 +180,15 @@ pub fn run_joined(dir: PeerDir, mut local: OwnSettings, options: RunOptions, sch
     // A new ticket must be followed first.
     let can_rest = matches!(schedule, Schedule::Own) && !options.has_new_ticket;
     if can_rest && due(dir.path(), &local, &Traffic::read(dir.path()), now()).is_some() {
-        drop(store);
-        return role::rest(&dir, options.last_round, None);
+        local.stands_by =
+            options.last_round.is_none() && standby::is_due(dir.path(), &local, &store, &agreed.settings, &keys.id())?;
+        if !local.stands_by {
+            drop(store);
+            return role::rest(&dir, options.last_round, None);
+        }
     }
-    in_runtime(async move {
+    let standing_by = local.stands_by.then(|| dir.clone());
+    let outcome = in_runtime(async move {
         let run_id = agreed.id();
         let ticket = local.ticket.as_deref().and_then(|ticket| ticket.parse().ok());
         let ticket = match meeting {
@@ -232,7 +237,14 @@ pub fn run_joined(dir: PeerDir, mut local: OwnSettings, options: RunOptions, sch
             options,
         };
         run(start, schedule).await
-    })
+    });
+    match (outcome, standing_by) {
+        (Err(error), Some(dir)) => {
+            tracing::warn!("this peer cannot stay reachable in its rest, so the other members wait for it: {error:#}");
+            role::rest(&dir, None, None)
+        }
+        (outcome, _) => outcome,
+    }
 }
 
 fn warn_of_shortfalls(config: &RunConfig, local: &OwnSettings) -> Result<()> {

@@ -13,18 +13,21 @@ use coordinatorless::types::PeerId;
 use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain_missed};
 use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::place::Place;
+use observer::rest::Traffic;
 use tokio::sync::watch;
 
-use super::ending;
 use super::pace::{Pace, Signs};
 use super::verdicts::Verdicts;
+use super::{ending, votes};
 use crate::peer::context::RunContext;
-use crate::peer::copying;
 use crate::peer::learning::{Learning, Trouble};
 use crate::peer::ruin::Losses;
+use crate::peer::{copying, standby};
 
 /// Time between two reminders that something is wrong.
 const REMIND: Duration = Duration::from_secs(300);
+/// The time that absent voters get to answer before the user hears that this peer waits for them.
+const ANSWER_TIME: Duration = Duration::from_secs(5);
 
 /// How to tell the user of a health.
 pub enum Telling {
@@ -43,6 +46,13 @@ pub struct Checkup {
     pub place: Place,
     /// The member that the recent rounds have waited for.
     pub straggler: watch::Sender<Option<Straggler>>,
+    /// The absent voters without which this peer does not train, and the last time at which there were none.
+    pub awaited_voters: watch::Sender<Vec<PeerId>>,
+    unhindered_at: Instant,
+    /// The settings of a peer that stands by in a rest.
+    standby: Option<OwnSettings>,
+    /// Whether this peer was on a branch that may yield at the last check.
+    may_yield: bool,
     /// Says for whom the run waits before its first round.
     pub gathering: Option<String>,
     /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
@@ -77,6 +87,10 @@ impl Checkup {
             heard_at: Instant::now(),
             place: Place::default(),
             straggler: watch::Sender::default(),
+            awaited_voters: watch::Sender::default(),
+            unhindered_at: Instant::now(),
+            standby: local.stands_by.then(|| local.clone()),
+            may_yield: false,
             gathering: None,
             has_decided: false,
             missed: 0,
@@ -148,6 +162,9 @@ impl Checkup {
             let health = disk_health(&self.dir).map_or_else(|| ending::healthy(text), Diagnosis::of);
             return self.keep_training(health, Vec::new());
         }
+        if let Some(health) = self.of_standby() {
+            return self.keep_standby(health);
+        }
         if let Some(health) = ending::of_removed(node, &self.me) {
             return self.keep_ending(health);
         }
@@ -155,7 +172,10 @@ impl Checkup {
         {
             return self.keep_ending(ending::of_ruin(node, &self.context, &self.dir, losses, health));
         }
-        if let Some(health) = ending::health(node, &self.context.config, self.pace.lacks_votes(moment)) {
+        let waiting = self.waiting(node);
+        // A peer that was away cannot know whether the pause still lasts.
+        let lacks_votes = self.pace.lacks_votes(moment) || waiting.is_some();
+        if let Some(health) = ending::health(node, &self.context.config, lacks_votes, self.dir.path()) {
             let health = ending::of_ruin(node, &self.context, &self.dir, losses, health);
             return self.keep_ending(disk_health(&self.dir).map_or(health, Diagnosis::of));
         }
@@ -175,6 +195,20 @@ impl Checkup {
         if self.place == Place::Server && health.cause == Cause::Healthy {
             "Healthy: this peer keeps the text, the model and the records, and does not train."
                 .clone_into(&mut health.text);
+        }
+        let doubt = votes::doubt(node, self.dir.path()).filter(|_| self.place != Place::Server);
+        match (waiting, doubt, health.cause) {
+            (_, _, Cause::DiskFull) => {}
+            (Some(text), _, cause) => {
+                let reasons = (cause == Cause::Alone).then(|| format!("{} ", health.text));
+                health = Diagnosis {
+                    cause: if heard.is_empty() { Cause::Alone } else { Cause::Stalled },
+                    text: reasons.unwrap_or_default() + &text,
+                };
+            }
+            (None, Some(text), Cause::Healthy) => health.text = text,
+            (None, Some(text), Cause::Alone) => health.text = format!("{} {text}", health.text),
+            _ => {}
         }
         if let Some(text) = self
             .place
@@ -204,7 +238,48 @@ impl Checkup {
             health.text = format!("{} {text}", health.text);
             troubles.push(Trouble::FewVerdicts);
         }
+        let may_yield = votes::may_yield(&node.chain);
+        if std::mem::replace(&mut self.may_yield, may_yield) != may_yield {
+            // The cause may stay the same, so the change must be told here.
+            let (health, _) = self.keep_training(health, troubles);
+            let (is_printed, is_logged) = (true, true);
+            return (health, Telling::Training { is_printed, is_logged });
+        }
         self.keep_training(health, troubles)
+    }
+
+    /// Says for which absent voters this peer waits, once they have had time to answer.
+    fn waiting(&mut self, node: &NodeStatus) -> Option<String> {
+        let awaited = self.awaited_voters.borrow().clone();
+        if awaited.is_empty() {
+            self.unhindered_at = Instant::now();
+        }
+        // Heartbeats may be late on a full line.
+        let has_waited = self.unhindered_at.max(self.pace.moved_at()).elapsed() >= ANSWER_TIME;
+        let config = &self.context.config;
+        (has_waited && self.place != Place::Server)
+            .then(|| votes::waiting(node, config, &self.me, &awaited, self.dir.path()))
+    }
+
+    /// Returns the health of a peer that stands by in a rest.
+    fn of_standby(&self) -> Option<Diagnosis> {
+        let dir = self.dir.path();
+        let (cause, text) = match standby::allowing_rest(dir, self.standby.as_ref()?, &Traffic::read(dir)) {
+            Some(rest) => (
+                Cause::Resting,
+                format!(
+                    "This peer holds the run's last votes, so it stays reachable without training until another member wakes and takes them. {rest}"
+                ),
+            ),
+            None => (Cause::Starting, "Starting: this peer no longer stands by.".to_owned()),
+        };
+        Some(Diagnosis { cause, text })
+    }
+
+    /// Tells only of another cause, because the text counts the time down.
+    fn keep_standby(&mut self, health: Diagnosis) -> (Diagnosis, Telling) {
+        let is_news = self.last.as_ref().is_none_or(|last| last.cause != health.cause);
+        (self.last.insert(health).clone(), Telling::Ending { is_news })
     }
 
     fn name_straggler(&self, straggler: Straggler) -> String {
@@ -219,10 +294,7 @@ impl Checkup {
                 "The others wait for this peer for {wait}. Close other busy programs, or give it more threads."
             );
         }
-        let who = match Names::read(self.dir.path()).get(&member) {
-            Some(name) => format!("{} ({name})", member.short()),
-            None => member.short(),
-        };
+        let who = votes::named(&Names::read(self.dir.path()), &member);
         format!("Everybody waits for {who} for {wait}: its computer or the line to it is slow.")
     }
 

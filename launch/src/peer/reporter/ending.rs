@@ -1,5 +1,7 @@
 //! The health of a peer that does not train: its run is paused or has finished training, or has removed it.
 
+use std::path::Path;
+
 use coordinatorless::chain::ending::Phase;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
@@ -9,6 +11,7 @@ use observer::output::quoted;
 use observer::peer_dir::PeerDir;
 use observer::place::Place;
 
+use super::votes;
 use crate::peer::context::RunContext;
 use crate::peer::remedy::pause_in_words;
 use crate::peer::ruin::Losses;
@@ -17,19 +20,24 @@ use crate::peer::ruin::Losses;
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";
 
 /// Returns the peer's health, or `None` while the run trains. `lacks_votes`: too few members answer to decide a record.
-pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool) -> Option<Diagnosis> {
+pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool, dir: &Path) -> Option<Diagnosis> {
+    let absent = || votes::absent_in_pause(node, config, dir).map_or(String::new(), |text| text + " ");
     let doing = match node.chain.phase(config) {
         Phase::Training => return None,
         Phase::Paused if lacks_votes => {
             return Some(Diagnosis {
                 cause: Cause::Alone,
-                text: "The run is paused, and too few members answer to vote. Ask the others to start their peers."
-                    .to_owned(),
+                text: format!(
+                    "The run is paused, and too few members answer to vote. {}Keep this peer running.",
+                    absent()
+                ),
             });
         }
         Phase::Paused => {
-            let text = "The members have paused the run. Keep this peer running, so that it can vote. To propose that the run goes on: murmur propose --set paused=false --reason resume";
-            return Some(healthy(text.to_owned()));
+            return Some(healthy(format!(
+                "The members have paused the run. {}Keep this peer running, so that it can vote. To propose that the run goes on: murmur propose --set paused=false --reason resume",
+                absent()
+            )));
         }
         Phase::Ended => {
             let text = "The run has ended. This peer stops as soon as nobody needs it.".to_owned();

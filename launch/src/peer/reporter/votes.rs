@@ -1,0 +1,109 @@
+//! Says which voters are missing, and what that means for this peer's work.
+
+use std::cmp::Reverse;
+use std::path::Path;
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::config::{QuorumLoss, RunConfig};
+use coordinatorless::names::Names;
+use coordinatorless::node::NodeStatus;
+use coordinatorless::types::PeerId;
+use observer::output::{count, quoted};
+
+/// A message names at most this many members.
+const NAMED: usize = 3;
+
+/// Returns a member's short id, with its name if it has one.
+pub fn named(names: &Names, member: &PeerId) -> String {
+    match names.get(member) {
+        Some(name) => format!("{} ({name})", member.short()),
+        None => member.short(),
+    }
+}
+
+/// Some of a run's voters, the heaviest first.
+struct Voters {
+    ids: Vec<PeerId>,
+    weight: u64,
+    /// The weight of all voters.
+    total: u64,
+}
+
+impl Voters {
+    fn of(weights: &[(PeerId, u64)], is_meant: impl Fn(&PeerId) -> bool) -> Self {
+        let mut meant: Vec<_> = weights.iter().filter(|(id, _)| is_meant(id)).collect();
+        meant.sort_by_key(|(_, weight)| Reverse(*weight));
+        Self {
+            ids: meant.iter().map(|(id, _)| *id).collect(),
+            weight: meant.iter().map(|(_, weight)| weight).sum(),
+            total: weights.iter().map(|(_, weight)| weight).sum(),
+        }
+    }
+
+    fn hold_half(&self) -> bool {
+        self.weight > 0 && 2 * self.weight >= self.total
+    }
+
+    fn in_words(&self, dir: &Path) -> String {
+        let names = Names::read(dir);
+        let mut words: Vec<String> = self.ids.iter().take(NAMED).map(|id| named(&names, id)).collect();
+        if self.ids.len() > NAMED {
+            words.push(count((self.ids.len() - NAMED) as u64, "further member"));
+        }
+        let percent = 100.0 * self.weight as f64 / self.total as f64;
+        format!("{}, with {percent:.0}% of the votes", words.join(" and "))
+    }
+}
+
+/// Says that the peer `me` waits for the `awaited` voters, and what its user can do.
+pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[PeerId], dir: &Path) -> String {
+    let who = Voters::of(&node.weights, |id| awaited.contains(id)).in_words(dir);
+    let text = format!(
+        "This peer waits for {who}, and does not train, because its work would not count. They may rest, or may have ended the run. Keep this peer running, and ask them to start theirs (murmur join)."
+    );
+    let is_known = node.chain.is_active(me) || node.chain.is_former_member(me);
+    match is_known && config.membership.on_quorum_loss != QuorumLoss::Halt {
+        true => format!(
+            "{text} If they are gone for good, start this peer with: murmur join --go-on-alone --dir {}",
+            quoted(dir)
+        ),
+        false => text,
+    }
+}
+
+/// Returns the voters from before a minority's branch that have not joined it, if theirs could still replace it.
+fn rivals(chain: &ChainState) -> Option<Voters> {
+    let contested = chain.agreed.contested.as_ref()?;
+    Some(Voters::of(&contested.weights, |id| !chain.is_active(id))).filter(Voters::hold_half)
+}
+
+/// Whether this peer is on a branch that may yield to another one.
+pub fn may_yield(chain: &ChainState) -> bool {
+    rivals(chain).is_some()
+}
+
+/// Says why this peer's work may not count, if half of the votes are missing.
+pub fn doubt(node: &NodeStatus, dir: &Path) -> Option<String> {
+    if let Some((rivals, contested)) = rivals(&node.chain).zip(node.chain.agreed.contested.as_ref()) {
+        return Some(format!(
+            "This peer goes on without {}. If they continue the run elsewhere, the work here since round {} may be discarded. Ask them to start their peers while this one runs.",
+            rivals.in_words(dir),
+            contested.from
+        ));
+    }
+    let silent = Some(Voters::of(&node.weights, |id| !node.alive.contains(id))).filter(Voters::hold_half)?;
+    Some(format!(
+        "This peer does not hear {}. Its work in this round may not count without them.",
+        silent.in_words(dir)
+    ))
+}
+
+/// Names the absent members whose ballots count in a pause, if there are any.
+pub fn absent_in_pause(node: &NodeStatus, config: &RunConfig, dir: &Path) -> Option<String> {
+    let absent = Voters::of(&node.chain.electorate(config), |id| !node.alive.contains(id));
+    let advice = match 3 * absent.weight >= absent.total {
+        true => " A proposal needs some of these votes, so ask them to start their peers.",
+        false => "",
+    };
+    (absent.weight > 0).then(|| format!("These voters are absent: {}.{advice}", absent.in_words(dir)))
+}
