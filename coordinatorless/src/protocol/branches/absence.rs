@@ -7,11 +7,12 @@
 //!   then, and the others may have trained on, or even ended the run, before they went to rest.
 //! - **The missing voters have signed off**, and no record could take their votes. They will return with these votes.
 //!
-//! A peer that was away also listens for some seconds before it proposes. If the others have gone on without it, it then
-//! continues their branch, instead of replacing it with a record of its own.
+//! A peer that was away also listens for some seconds before it proposes. If the others have gone on because they
+//! lacked its votes, it then continues their branch, instead of replacing it with a record of its own.
 
 use std::collections::BTreeMap;
 
+use crate::chain::ChainState;
 use crate::protocol::context::Context;
 use crate::protocol::round::peers::Peers;
 use crate::types::*;
@@ -80,6 +81,22 @@ impl Absence {
 
     fn stale_until(&self) -> Micros {
         self.returned.as_ref().map_or(0, |one| one.stale_until)
+    }
+
+    /// Whether this peer follows the branch that begins with `start`, even if it could decide the round itself. Its own
+    /// absence must have cost the quorum, and the branch must have at least half of the other votes. Nobody has audited
+    /// such a branch for this peer, so one of its members must have worked before, and be no stranger of an open run.
+    pub fn has_caused(&self, ctx: &Context, start: &ChainState) -> bool {
+        let (fork, voters) = (&ctx.chain, &ctx.voters);
+        let was_away = self.returned.as_ref().is_some_and(|one| one.round == fork.agreed.round);
+        let own = voters.weight_of(&ctx.me());
+        let theirs: u64 = start.active().map(|id| voters.weight_of(&id)).sum();
+        let is_known = |id: PeerId| fork.is_established(&id) || fork.trusted_tokens(&id) > 0;
+        was_away
+            && self.is_cautious(ctx)
+            && !voters.quorum(voters.total() - own)
+            && own + 2 * theirs >= voters.total()
+            && start.active().any(|id| is_known(id) && !fork.is_stranger(&id))
     }
 
     /// Returns the voters for which this peer waits. While there are any, it neither trains nor begins a branch.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::absence::Absence;
 use super::other_branches::{OtherBranches, Question};
 use crate::chain::ChainState;
 use crate::chain::branches::{CERTIFIED, branch_start, check_certificate};
@@ -204,6 +205,7 @@ fn state_after(ctx: &Context, round: Round) -> Option<Arc<ChainState>> {
 pub(in crate::protocol) fn check_next(
     ctx: &Context,
     peers: &Peers,
+    absence: &Absence,
     base: &ChainState,
     decided: &CertifiedRecord,
 ) -> Result<Option<ChainState>, String> {
@@ -217,7 +219,11 @@ pub(in crate::protocol) fn check_next(
     };
     // The first record of a branch always comes with the proof of its regroup, even if this peer is already on that
     // branch.
-    if share < CERTIFIED && state.agreed.branch != mine && !may_switch_to(ctx, peers, share) {
+    if share < CERTIFIED
+        && state.agreed.branch != mine
+        && !may_switch_to(ctx, peers, share)
+        && !absence.has_caused(ctx, &state)
+    {
         return Ok(None);
     }
     check_certificate(&state, decided, ctx.scheme)?;

@@ -295,7 +295,7 @@ impl State {
             if self.ctx.is_outdated() {
                 return; // the rules of these records are unknown here
             }
-            let state = match sync::check_next(&self.ctx, &self.peers, &base, &decided) {
+            let state = match sync::check_next(&self.ctx, &self.peers, &self.absence, &base, &decided) {
                 Ok(Some(state)) => state,
                 Ok(None) => return,
                 Err(reason) => return self.out.reject(from, "record", reason),
