@@ -17,6 +17,7 @@ FIXED_OPTIONS = {
     "The rehearsal needs its own value.": "--dir --log --bind --relay --device --threads",
     "The hosts have no internet, and no router.": "--dht --mirror --public-address",
     "It needs another run, a copied directory or a cluster.": "--continue --accept-contested --new-key --meet",
+    "It risks the work, and is only for members that are gone for good.": "--go-on-alone",
     "The peer would not stay until the run ends.": "--help --show --rounds",
 }
 # The values of options whose help has no example that suits. Clocks show noon when a story begins.
