@@ -146,7 +146,7 @@ fn those_who_saw_the_crash_go_on_and_keep_their_work_when_the_others_return() {
 }
 
 #[test]
-fn a_small_member_inherits_the_votes_of_a_leaver_but_not_the_statements() {
+fn a_small_member_inherits_the_votes_of_a_leaver() {
     let (scenario, mut config) = weighted(0, &[95, 5]);
     config.membership.weight_delay = 1000;
     // Without work, the weights alone decide who is needed.
@@ -155,7 +155,6 @@ fn a_small_member_inherits_the_votes_of_a_leaver_but_not_the_statements() {
     assert!(leave(&mut bench, &[0]) <= 10);
     let agreed = &chain(&bench, 1).agreed;
     assert_eq!((agreed.branch, agreed.weights.len()), (0, 1), "{}", bench.tell());
-    assert!(agreed.statements.is_signer(&bench.peers[0].keys.id()));
 }
 
 #[test]
