@@ -68,6 +68,13 @@ measure_without_udp() {
   "$root/launch/lab/python/without_udp.py" "$binary"
 }
 
+rehearse_fresh_seeds() {
+  local obstacles
+  obstacles=$(obstacle "needs netns" && obstacle "needs tun" && obstacle "needs mount")
+  [[ -z "$obstacles" ]] || cannot_run "${obstacles%%$'\n'*}"
+  "$lab" rehearse --seeds 30 --jobs 6
+}
+
 # for_aarch64 PROGRAM COMMAND...: runs a trial that needs PROGRAM and the programs for aarch64. Their first build takes half an hour.
 for_aarch64() {
   { has aarch64-linux-gnu-g++ && has "$1"; } || cannot_run "needs $1 and aarch64-linux-gnu-g++"
@@ -151,7 +158,7 @@ nightly() {
   once soak soak --max-upload 350k
   # Strangers do all their attacks at once on a run of three: its pace, memory, disk and connections must stay flat.
   tests_with strangers MURMUR_FLOOD_SECS=300 --test attacks a_run_goes_on -- --nocapture
-  tests_with frozen HARDSHIPS_FROZEN_SECS=35 --test program one_of_four_is_frozen
+  step rehearsal rehearse_fresh_seeds
   # Cheats in swarms of real peers. The tests have the quicker ones.
   for cheat in hide collude data copy garbage; do
     step "cheat-$cheat" in_root "$binary" demo --cheat "$cheat" --peers 7 --rounds 40 --kill none

@@ -12,6 +12,7 @@ mod large_model;
 mod meet;
 mod out_of_reach;
 mod private;
+mod rehearsal;
 mod repair;
 mod resume;
 mod scale;

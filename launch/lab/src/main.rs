@@ -15,6 +15,7 @@ mod peak;
 mod points;
 mod proofs;
 mod protocol;
+mod rehearse;
 mod rounds;
 mod sim;
 mod size;
@@ -67,6 +68,9 @@ enum Command {
     /// Four real peers for thousands of rounds, with audits and kills (exit code 1 if what they take of the machine grows).
     #[command(after_help = "Example:\n  murmur-lab soak --rounds 20000 --json")]
     Soak(soak::SoakArgs),
+    /// Plays whole runs with real peers and ordinary accidents (exit code 1 if honest work is lost).
+    #[command(disable_help_flag = true)]
+    Rehearse(rehearse::RehearseArgs),
     /// Peers average a vector over real connections.
     #[command(after_help = "Example:\n  murmur-lab exchange --peers 4 --mib 64")]
     Exchange(exchange::ExchangeArgs),
@@ -145,6 +149,7 @@ fn main() -> ExitCode {
         Command::Codec(args) => codec_speed::run(&args),
         Command::Size(args) => size::run(&args),
         Command::Soak(args) => soak::run(&args),
+        Command::Rehearse(args) => rehearse::run(&args),
         Command::Peer(args) => run_peer(&args),
         Command::Exchange(args) => exchange::run(&args),
         Command::Algorithms(args) => algorithms::run(&args),
