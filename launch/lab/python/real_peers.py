@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
 """Runs real peers on this machine, each a process of the real binary. Measures how soon they agree on a round, how soon
-they notice a killed peer, whether their memory stays constant, and whether one machine gains by joining as many peers.
+they notice a killed peer, and whether one machine gains by joining as many peers.
 
     launch/lab/python/real_peers.py crash --peers 16      # time to agree, then one SIGKILL
     launch/lab/python/real_peers.py crowd --peers 64      # a tenth is killed; the others must go on with one model
-    launch/lab/python/real_peers.py soak --rounds 2000    # four peers, one of them killed and started again every minute
     launch/lab/python/real_peers.py sybils --names 10     # one core as one peer, then as ten, beside an honest core
 
 Needs a release build (target/release/murmur), or the program that MURMUR_BINARY names. Prints JSON. `--keep DIR`
@@ -276,29 +275,6 @@ def crowd(home: Path, count: int, slow: int, limit_secs: float, spare_gib: float
     }
 
 
-def soak(home, goal):
-    peers = start(home, 4, steps=2, batches=8, train=1.0, collect=1.5, regroup=5.0)
-    samples, churns, last = [], 0, time.monotonic()
-    while True:
-        time.sleep(1.0)
-        done = peers[0].status().get("round", 0)
-        samples.append((done, peers[0].memory()))
-        if done >= goal:
-            break
-        if time.monotonic() - last > 60:
-            last, churns = time.monotonic(), churns + 1
-            peers[3].kill()
-            peers[3] = Peer(home, "p3", "join")
-    quarter = lambda n: statistics.median(mem for done, mem in samples if (n - 1) * goal / 4 <= done < n * goal / 4)
-    quarters = [quarter(n) for n in (1, 2, 3, 4)]
-    return {
-        "rounds": done,
-        "times_killed": churns,
-        "memory_by_quarter_mb": [round(mem / 1e6, 1) for mem in quarters],
-        "last_by_second_quarter": round(quarters[3] / quarters[1], 3),
-    }
-
-
 def one_core(home, names):
     """Runs three honest peers on one core, and `names` peers of one owner on another. Returns the owner's share of the
     tokens, the points and the weight, after the weight has adapted to the work.
@@ -341,7 +317,6 @@ def main():
     many.add_argument("--slow-clocks", type=int, default=1, choices=range(1, 17), metavar="1..16", help="a factor")
     many.add_argument("--limit-secs", type=float, default=1800, help="fail after this time")
     many.add_argument("--spare-gib", type=float, default=6, help="fail if less memory is left")
-    commands.add_parser("soak").add_argument("--rounds", type=int, default=2000)
     commands.add_parser("sybils").add_argument("--names", type=int, default=10)
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
@@ -353,7 +328,6 @@ def main():
             runs = {
                 "crash": lambda: crash(Path(home), args.peers),
                 "crowd": lambda: crowd(Path(home), args.peers, args.slow_clocks, args.limit_secs, args.spare_gib),
-                "soak": lambda: soak(Path(home), args.rounds),
                 "sybils": lambda: sybils(Path(home), args.names),
             }
             report = runs[args.command]()

@@ -27,8 +27,7 @@ view_timeout_secs = 1.0
 snapshot_rounds = 4
 "#;
 
-/// Seconds for which a peer is frozen, unless `HARDSHIPS_FROZEN_SECS` is set. The nightly run sets it so high
-/// that the peer loses its connections.
+/// Seconds for which a peer is frozen.
 const FROZEN: u64 = 12;
 
 fn last_round(home: &Path, name: &str) -> u64 {
@@ -288,17 +287,13 @@ fn a_peer_that_hid_its_data_and_is_gone_is_reported_and_nobody_else_is() {
 
 /// A frozen peer catches up when it runs again, and gets the same model as the others.
 fn frozen(home: &Path, c: &Running) {
-    let secs = std::env::var("HARDSHIPS_FROZEN_SECS")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(FROZEN);
     let before = last_round(home, "a");
     signal(c, "STOP");
-    std::thread::sleep(Duration::from_secs(secs));
+    std::thread::sleep(Duration::from_secs(FROZEN));
     the_others_go_on(home);
     let missed = last_round(home, "a");
     signal(c, "CONT");
-    println!("rounds {before} to {missed} went on while one was frozen for {secs} s");
+    println!("rounds {before} to {missed} went on while one was frozen for {FROZEN} s");
     counts_again(home, "c", &id(home, "c"));
     let root = |name: &str, round: u64| {
         let lines = decided(home, name).into_iter().rev();

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::common::{self, murmur, stderr, tiny_run};
 
 #[test]
-#[ignore = "needs netns, needs tun"]
+#[ignore = "nightly, needs netns, needs tun, needs mount"]
 fn two_far_friends_share_the_work_and_the_pay_and_accuse_nobody() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
