@@ -98,6 +98,8 @@ def rehearse(job: Job) -> tuple[int, str]:
                 shares = f", shares within {deviation:.1%}"
             except Failure as failure:
                 problems = [str(failure), *(f'{one.name} says "{one.health()}"' for one in play.present())]
+    except KeyboardInterrupt:
+        sys.exit(130)
     except (Exception, SystemExit):
         return BROKEN, f"seed {story.seed}: the rehearsal itself has failed; see {folder}\n{traceback.format_exc()}"
     problems = [*dict.fromkeys(play.problems), *problems]

@@ -17,7 +17,7 @@ from .story import CRASHES
 TOLERANCE = 0.02
 # A peer may finish an audit within so many seconds after its user has told it to leave.
 SIGN_OFF_SECS = 3
-PROMISE = "our work counts"
+PROMISE = re.compile(r"(our|peer's) work counts")
 STEP = re.compile(r"^(\S+)Z +DEBUG trained round=(\d+) step=(\d+)", re.MULTILINE)
 REPLAY = re.compile(r"^(\S+)Z +INFO peer (\w+) claimed (\d+) steps? in round (\d+)", re.MULTILINE)
 
@@ -43,7 +43,7 @@ class Account:
 
 def claims_to_train(health: str) -> bool:
     """Whether a peer's health names nothing that the peer waits for."""
-    return (PROMISE in health or "trains alone" in health) and "wait" not in health
+    return bool(PROMISE.search(health) or "trains alone" in health) and "wait" not in health
 
 
 def unix_time(stamp: str) -> float:
@@ -116,7 +116,7 @@ def account(computer: Computer, paid: int, crashes: list[float]) -> Account:
     rounds, (audited, in_progress) = finished_rounds(computer), audits(computer)
 
     def is_promised(at: float) -> bool:
-        return PROMISE in next((text for since, text in reversed(computer.said) if since <= at), "")
+        return bool(PROMISE.search(next((text for since, text in reversed(computer.said) if since <= at), "")))
 
     return Account(
         name=computer.name,

@@ -34,8 +34,11 @@ MODELS = {
     # Just above 0.5M parameters, where audits take samples of the accumulators.
     "sampled": "model.dim=128 model.layers=1 model.ffn=1120 training.optimizer.kind=adamw training.compression.k=16",
 }
-# These settings would turn the samples off, and multiply the traffic.
-NOT_SAMPLED = ("training.algorithm", "training.compression.")
+# The beginnings of the settings that would turn off the samples or the slices.
+UNSUITED = {
+    "sampled": ("training.algorithm", "training.compression."),
+    "slices": ("training.algorithm", "training.compression.algorithm"),
+}
 
 
 class Act(Enum):
@@ -124,7 +127,7 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
     trusted = [number for number in plot.punctual if kind != "open" or number == 0 or members[number].has_pass]
     table, amendable = tables.settings(tables.SETTINGS_PAGE.read_text())
     table = tables.drawable(table, tables.FIXED_SETTINGS)
-    table = {key: values for key, values in table.items() if model != "sampled" or not key.startswith(NOT_SAMPLED)}
+    table = {key: values for key, values in table.items() if not key.startswith(UNSUITED.get(model, ()))}
     settings = [
         f"verification.audit_permille={dice.choice([100, 100, 300])}",
         f"membership.regroup_minority_factor={dice.choice([2, 3])}",

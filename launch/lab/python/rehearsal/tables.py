@@ -92,7 +92,8 @@ def others(default: str, bounds: str, meaning: str) -> list[str]:
         return []
     number = float(found[1])
     limit = re.search(r"(?:–|below |at most )([\d.]+)(?:,|$)", bounds)
-    values = [value for value in (number / 2, number * 2) if not limit or value < float(limit[1])] if number else [0.5]
+    near = (number / 2, number * 2) if number else (0.5 if limit and float(limit[1]) <= 1 else 1,)
+    values = [value for value in near if not limit or value < float(limit[1])]
     return [str(int(value)) if found[1].isdigit() and value >= 1 else str(value) for value in values]
 
 
