@@ -30,13 +30,16 @@ VALUES = {
 # The reasons why settings are not drawn. A name that ends with a full stop stands for a whole table.
 FIXED_SETTINGS = {
     "The story decides it.": """training.lora training.lora. training.scale.slices_from verification.audit_permille
-        membership.regroup_minority_factor membership.finality_rounds training.optimizer.kind""",
+        membership.regroup_minority_factor membership.finality_rounds training.optimizer.kind
+        open stewards steward_wait_secs""",
+    "The rehearsal brings its own short text, and has no internet.": "name text tokenizer held_out_permille mirrors",
+    "The released rules have known faults; --program rehearses a release.": "protocol",
     "It decides the CPU time, and whether audits take samples.": "model. verification.verdict_rounds",
     "A step must be worth one point.": "training.seq_len training.batch_sequences training.micro_batch",
     "A round must take about three seconds, and survive a busy machine.": """timing. training.max_inner_steps
         training.scale.member_batches membership.round_batches membership.max_quota membership.regroup_secs""",
     "The length of the story decides it.": """training.schedule.total_tokens training.schedule.warmup_tokens
-        training.schedule.decay_tokens training.schedule.shape""",
+        training.schedule.decay_tokens training.schedule.shape training.end_tokens""",
     "It needs a second setting.": "training.compression.k_last training.compression.k_rounds",
     "Its other value turns audits off.": "training.optimizer.state",
     "Rounds of three seconds have no speed tests.": "verification.speed_test_secs",
@@ -70,8 +73,11 @@ def options_in(help_text: str) -> Table:
 
 def settings(page: str) -> tuple[Table, set[str]]:
     """Returns each setting with assignments of other values than its default, and the names of the amendable ones."""
-    rows = {}
-    for section in page.split("\n## `[")[1:]:
+    first, *sections = page.split("\n## `[")
+    # The first table has whole names and no bounds.
+    plain = re.findall(r"^\| `([\w.]+)`(\*?) \| (.*?) \| (.*) \|$", first, re.MULTILINE)
+    rows = {name: [star, default, "", meaning] for name, star, default, meaning in plain}
+    for section in sections:
         prefix = section.partition("]")[0]
         for name, *cells in re.findall(r"^\| `(\w+)`(\*?) \| (.*?) \| (.*?) \| (.*) \|$", section, re.MULTILINE):
             rows[f"{prefix}.{name}"] = cells
@@ -84,8 +90,8 @@ def settings(page: str) -> tuple[Table, set[str]]:
 
 def others(default: str, bounds: str, meaning: str) -> list[str]:
     """Returns the opposite of a switch, the other words of a choice, or half and twice a number."""
-    if default in ("true", "false"):
-        return ["false" if default == "true" else "true"]
+    if switch := re.match(r"`?(true|false)\b", default):
+        return ["false" if switch[1] == "true" else "true"]
     if word := re.match(r"`([\w-]+)`", default):
         return sorted(set(re.findall(r"`([\w-]+)`", meaning)) - {word[1]})
     if not (found := re.match(r"(?:usually )?(\d[\d.e-]*)", default.replace("⅓", "0.33"))):
