@@ -32,6 +32,7 @@ from rehearsal.play import Play
 from rehearsal.story import Story, draw
 
 PASSED, FAILED, BROKEN = range(3)
+BUILT = Path(__file__).resolve().parents[3] / "target/release/murmur"
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,7 @@ def arguments() -> argparse.Namespace:
         "--seeds", type=positive, default=1, metavar="COUNT", help="play so many seeds from each --seed on"
     )
     parser.add_argument("--jobs", type=positive, default=2, metavar="N", help="play so many side by side [default: 2]")
-    parser.add_argument("--program", type=Path, required=True, metavar="PATH", help="another build of `murmur`")
+    parser.add_argument("--program", type=Path, default=BUILT, metavar="PATH", help="another build of `murmur`")
     parser.add_argument(
         "--keep", action="store_true", help="also keep the folders and print the stories of passed seeds"
     )
