@@ -144,6 +144,7 @@ use state::gathering::Gathering;
 use steering::amendments::Amendments;
 use step::{Input, Outputs};
 
+pub(crate) use checks::extra_audits::ExtraAudits;
 pub use round::deadline::longest_round_secs;
 pub use round::peers::first_sequence;
 pub use steering::amendments::OpenAmendment;

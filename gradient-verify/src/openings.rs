@@ -10,8 +10,8 @@
 //! **Large models.** The member shows 32 or 100 *leaves*: pieces of [`ACCUMULATOR_LEAF`] values (16 KiB), each with the
 //! hashes that prove its place in the accumulator ([`open_leaves`]). BLAKE3 hashes its input as a Merkle tree: each
 //! node is the hash of the two nodes below it. Each leaf needs two hashes, 64 bytes, for each level of this tree. The
-//! format is that of `bao`, which peers also use to transfer blobs. The record after the audited round
-//! selects the leaves ([`leaf_seed`](coordinatorless::chain::audits::leaf_seed)), so the member does not know them
+//! format is that of `bao`, which peers also use to transfer blobs. A record that follows the member's commit
+//! selects the leaves, so the member does not know them
 //! when it commits. If a share `f` of the leaves is
 //! false, `n` leaves miss it with probability `(1-f)^n`: 100 leaves miss a false tenth less than once in 30,000 audits,
 //! and 32 leaves once in 30.

@@ -270,6 +270,8 @@ impl ChainState {
         let forgives = base.rules(config).trusts_members();
         let working = assignment.members.iter().filter_map(|(id, _)| base.member(id));
         let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
+        let is_unfinished = |one: &Contribution| one.commit.tokens / batch < assignment.quota(&one.member);
+        let has_spare_time = base.rules(config).restores_shares() && !record.contributions.iter().any(is_unfinished);
         for (id, _) in &assignment.members {
             let counted = contribution_of(&record.contributions, id);
             let tokens = counted.map_or(0, |contribution| contribution.commit.tokens);
@@ -279,6 +281,9 @@ impl ChainState {
             let is_first_work = member.work.iter().all(|(at, _)| *at < member.joined);
             if forgives && is_first_work && tokens / batch >= quota {
                 member.speed = assignment::speed_on_arrival(member.speed, member.missed_rounds, fastest);
+            }
+            if has_spare_time && tokens > 0 {
+                member.speed = assignment::speed_with_spare_time(member.speed, fastest);
             }
             member.speed = assignment::speed_after(member.speed, quota, tokens / batch);
             member.missed_rounds = if tokens > 0 {

@@ -8,7 +8,7 @@
 //! | a place, and batches | the work that it shows in the *entry test*, which all newcomers take in the same round | `places`, `schedule` |
 //! | both without a test | a recent matching audit, if few keys rely on that | `waivers` |
 //! | votes | its work since an audit first confirmed it | `trust` |
-//! | final points | three matching audits | `trust` |
+//! | final points | three matching audits, or one by a reliable voter | `budget` |
 //! | a lasting account | one matching audit, and more work if the ledger is large | `accounts` |
 //!
 //! Liars could also win by using up the honest voters' time. So audits have a `budget`, and `juries` hear disputes.
@@ -17,7 +17,7 @@
 //! are *strangers*. A stranger is a *newcomer* until its recent work entitles it to batches.
 
 mod accounts;
-pub(super) mod budget;
+pub(crate) mod budget;
 pub(super) mod juries;
 pub(crate) mod places;
 pub(super) mod schedule;

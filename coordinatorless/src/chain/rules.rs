@@ -419,7 +419,7 @@ impl ChainState {
                 let key = self.member(auditor).map(|member| member.vrf_key).unwrap_or_default();
                 let value = beacon::verify_selection(selection, &key, &auditable.seed, round, &verdict.member, scheme);
                 let drawn = self.selection(config, auditable);
-                if !value.is_some_and(|value| drawn.selects(auditor, &verdict.member, value)) {
+                if !value.is_some_and(|value| drawn.allows(auditor, &verdict.member, value)) {
                     return refuse("its proof does not show that it was selected");
                 }
             }

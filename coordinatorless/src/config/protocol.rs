@@ -69,6 +69,14 @@ switches! {
     tests_by_lottery since 17;
     /// A run can be open to strangers (R38 to R41).
     can_open since 17;
+    /// A round's own record selects the sample of the accumulators, so its audits begin at once (R26).
+    audits_at_once since 18;
+    /// Excuses cover crashes too, and matching audits earn them (R29).
+    excuses_by_matches since 18;
+    /// A reliable voter proves an account with one match, and may audit an open run's newcomers without a draw (R29, R40).
+    has_reliable_voters since 18;
+    /// A member's share of the batches recovers while all members finish in time (R7).
+    restores_shares since 18;
     /// Audits check only a sample of a small model's accumulators too. This follows the protocol of `run.toml`, so that a
     /// member and its auditors agree on the sample during an update.
     samples_small_models since 17;

@@ -92,7 +92,7 @@ pub(super) struct Context {
     pub is_waiting: bool,
     /// If set, this peer is in no hurry to end the run with a model that has another root.
     pub judged_model: Option<Hash>,
-    /// Whether an audit can begin only after the next record, which selects its sample of the accumulators.
+    /// Whether an audit can begin only after the record that selects its sample of the accumulators.
     pub samples_audits: bool,
     /// The last round in which this peer takes part.
     pub last_round: Option<Round>,

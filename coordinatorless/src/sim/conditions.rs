@@ -37,6 +37,9 @@ pub struct Conditions {
     /// Whether the run is open, so that peers that join must take its entry test.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub open: bool,
+    /// Whether audits check a sample of the accumulators, as they do above 0.5M parameters. Auditors then wait for the record that selects it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sampled: bool,
     /// The only founder waits for so many seconds, and then starts with the peers that have lately asked to join (R42).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait_secs: Option<u32>,
@@ -82,6 +85,7 @@ impl Default for Conditions {
             slices: None,
             machines: None,
             open: false,
+            sampled: false,
             wait_secs: None,
         }
     }
@@ -116,6 +120,7 @@ impl Conditions {
             "slices",
             "machines",
             "open",
+            "sampled",
             "wait_secs",
         ]
         .into_iter()

@@ -5,7 +5,7 @@
 //! The chain's own code assigns the batches, draws auditors and juries, weighs the votes, and keeps the ledger. Everything else is a model:
 //!
 //! - A card trains [`CARD`] batches in a round, and a replay takes as long as training. Disputes come first, then audits, then training.
-//! - An audit begins one round after its record, as with a large model. A jury finds invented work at its first step.
+//! - An audit begins right after its record. A jury finds invented work at its first step.
 //! - Honest cards show their speed in a test, with the lottery's error. Those of liars show more ([`Attack::overstatement`]).
 //! - Lying voters vouch for each other without a replay, and do no other audit. Their proposals leave out the honest
 //!   applications and verdicts.

@@ -14,6 +14,7 @@ mod limits;
 mod lines;
 mod machines;
 mod open;
+mod pay;
 mod records;
 mod regroup;
 mod reunion;

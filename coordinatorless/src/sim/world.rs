@@ -279,6 +279,8 @@ pub(super) struct World {
     traffic: Option<Traffic>,
     /// Only if the conditions have machines.
     hardware: Option<Hardware>,
+    /// Whether audits check a sample of the accumulators.
+    samples_audits: bool,
     stopwatch: Stopwatch,
     checker: Checker,
     digest: blake3::Hasher,
@@ -382,6 +384,7 @@ impl World {
             hardware: conditions.machines.as_ref().map(Hardware::new),
             index,
             peers,
+            samples_audits: conditions.sampled,
             stopwatch: Stopwatch::default(),
             checker: Checker::default(),
             liars: AllLiars::new(scenario, &trouble.liars),
@@ -658,7 +661,9 @@ impl World {
             Item::Steer => self.steer(),
             Item::MeasureLiveness => self.measure_liveness(),
             Item::Exit { peer, life } if self.peers[peer].life == life => {
-                match self.peers[peer].state.as_ref().is_some_and(State::is_handing_over) {
+                let now = self.local(peer);
+                let stays = |state: &State| state.is_handing_over() || state.awaits_auditors(now);
+                match self.peers[peer].state.as_ref().is_some_and(stays) {
                     true => self.push(self.now + SECOND, Item::Exit { peer, life }),
                     false => self.crash(peer),
                 }

@@ -14,15 +14,11 @@
 //! **A selected auditor may stay silent, and nobody can tell.** Therefore:
 //! - The work of all members in a round can be audited equally long, for `verdict_rounds` records. Only an open dispute
 //!   lasts longer.
-//! - A member that signs off is excused from a few audits (`money/standing.rs`). Up to protocol 16, it is instead not paid
-//!   for the rounds that could still be audited.
-//! - If a selected member does not open its accumulators, it loses the pay of `4/p` rounds
-//!   ([`VerificationConfig::unopened_costs`]), whatever the reason. Nobody can distinguish a cheat that hides from a
-//!   member that lost power, so hiding must not pay better. An honest member that goes offline for long may pay, too:
-//!   its last one or two rounds could not be audited before it went offline. Each of them costs it `p * 4/p = 4`
-//!   rounds' pay on average. Liars with a third of the weight can more than double the sum, if they delay all their
-//!   audits until a member is offline.
-//! - After a failed opening, an account's later points vest only once three audits have proven its work
+//! - If a selected member does not open its accumulators, it loses the pay of up to `4/p` rounds
+//!   ([`VerificationConfig::unopened_costs`]). Nobody can distinguish a cheat that hides from a member that lost power, so
+//!   hiding must not pay better. Each member is excused from a few such audits (`money/standing.rs`). Up to protocol 16, a
+//!   member that leaves is instead not paid for the rounds that could still be audited.
+//! - After a failed opening, an account's later points vest only once audits have proven its work
 //!   ([`crate::chain::ledger::REQUIRED_PROOFS`]). Up to protocol 16, a new account needs them too.
 //! - A silent auditor loses only its own pay. A match earns `rewards.audit_bounty_permille` of what the auditor would
 //!   earn for the same work, and counts only with proof that the auditor replayed the round ([`crate::chain::trace_proof`]).
@@ -33,7 +29,7 @@
 //! is by weight: ten ids of one machine are selected as often as one.
 //!
 //! **A bad verdict starts a dispute.** All other voters then audit that round, and check the same parts of the
-//! accumulators ([`leaf_seed`]). If the member is only accused of withholding its trace (loss and gradient norm of each
+//! accumulators (`leaves.rs`). If the member is only accused of withholding its trace (loss and gradient norm of each
 //! training step, [`crate::chain::trace_proof`]), they ask it for the trace instead. More than a third of the weight decides,
 //! so at least one honest voter agrees: liars with less can neither convict an honest member, nor clear a cheat, nor
 //! refute an honest accuser. It takes at least two voters, so that neither of two members can convict the other. A
@@ -46,8 +42,8 @@
 //!   An accuser that only got no answer does not.
 //! - **Trace withheld**: the round is not paid. The member gets a strike if it was online. An accuser that showed a
 //!   trace that differs from the member's is paid.
-//! - **Accumulators not opened**: the member loses the pay of `4/p` rounds and all its proofs, and gets a strike if it
-//!   was online.
+//! - **Accumulators not opened**: the member loses the pay of up to `4/p` rounds and all its proofs, unless it has an excuse.
+//!   It gets a strike if it was online.
 //! - **No such finding within `verdict_rounds`**: the round is not paid.
 //!
 //! A member with three strikes is punished like a proven cheat. Strikes expire if `rewards.vesting_rounds` pass without
@@ -61,7 +57,7 @@
 //! dispute first. A silent member gets ten seconds to return, so with rounds below two seconds the time for a verdict
 //! is over first.
 
-pub use super::leaves::{OPENED_LEAVES, is_sampled, opened_leaves};
+pub use super::leaves::{OPENED_LEAVES, is_sampled, leaf_seed, opened_leaves};
 pub use super::open_audits::*;
 use std::collections::BTreeSet;
 
@@ -98,8 +94,8 @@ pub struct AuditTask {
     pub selection: Option<SortitionProof>,
     /// The accusation to be confirmed or cleared, in a dispute.
     pub accusation: Option<Accusation>,
-    /// The random bytes that determine which leaves (parts) of the member's accumulators are checked
-    /// ([`leaf_seed`]). They follow from a later record, so the node sets them before the audit begins.
+    /// The random bytes that determine which leaves (parts) of the member's accumulators are checked.
+    /// They follow from a record, and the node sets them before the audit begins.
     pub leaf_seed: [u8; 32],
 }
 
@@ -109,16 +105,6 @@ impl AuditTask {
     pub fn leaves(&self, count: u64) -> Option<Vec<u64>> {
         opened_leaves(&self.leaf_seed, count)
     }
-}
-
-/// Returns the random bytes that select the leaves (parts of 16 KiB) which a member must open of its accumulators.
-/// `next` is the record *after* the audited round. The round's own record will not do, since its proposer knows its
-/// random value before it trains.
-///
-/// All auditors check the same leaves, so the member can delete the rest. A member foresees its leaves only if it, or
-/// its accomplices, propose both records. Even then it must train the whole round to get these leaves right.
-pub fn leaf_seed(next: &Record, member: &PeerId) -> [u8; 32] {
-    blake3::derive_key("murmur/v1/leaf-seed", &[next.beacon.output, member.0].concat())
 }
 
 /// The key in a run's `[training]` table for the number of sketches that members store behind each accumulator. A sketch
@@ -342,10 +328,13 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
     let matches = is_audit && verdict.finding == Finding::Match && state.dispute(verdict).is_none();
     if let Some(claim) = claim.filter(|_| matches && !is_published) {
         state.ledger.bounty_by(state.pay(config), auditor, now, claim.tokens);
-        state.ledger.prove(member);
+        let drawn = state.auditable(round).map(|one| state.selection(config, one));
+        let is_reliable = drawn.as_ref().is_some_and(|drawn| drawn.is_reliable(&auditor));
+        let is_extra = drawn.is_some_and(|drawn| drawn.is_extra(signed));
+        state.count_match(config, member, is_reliable);
         state.credit_audit(auditor, claim.tokens);
         // Members on probation could otherwise confirm each other's invented work. In an open run they audit only if no other voter is left.
-        if !state.is_on_probation(&auditor) || state.has_open_rules() {
+        if !is_extra && (!state.is_on_probation(&auditor) || state.has_open_rules()) {
             state.confirm(&member, claim.tokens, round);
             state.renew_claim(config, member, round);
         }
@@ -380,6 +369,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
             state.doubt(&member, now);
         }
         if is_excused {
+            state.void_excused(config, &open, notices);
             continue;
         }
         let Some(outcome) = outcome else {
@@ -421,26 +411,21 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
             }
             Finding::Match => state.charge_accuser(&open),
             Finding::NotOpened | Finding::TraceWithheld => {
-                let points = match outcome {
-                    Finding::NotOpened => {
-                        let (tokens, times) = (open.claim.tokens, config.verification.unopened_costs());
-                        if state
-                            .ledger
-                            .get(&member)
-                            .is_some_and(|account| state.trusts(config, account))
-                        {
-                            state.ledger.open(member).proven_until = round;
-                        }
-                        state.ledger.fail_by(state.pay(config), member, round, tokens, times)
-                    }
-                    _ => state.ledger.void(member, round),
-                };
-                notices.push(Notice::Unpaid {
-                    member,
-                    points,
-                    round,
-                    finding: outcome,
-                });
+                let is_unopened = outcome == Finding::NotOpened;
+                if is_unopened && state.rules(config).excuses_by_matches() && state.use_excuse(config, &open) {
+                    state.void_excused(config, &open, notices);
+                } else {
+                    let points = match is_unopened {
+                        true => state.penalize_silence(config, &open),
+                        false => state.ledger.void(member, round),
+                    };
+                    notices.push(Notice::Unpaid {
+                        member,
+                        points,
+                        round,
+                        finding: outcome,
+                    });
+                }
                 // Only a member that was online when the dispute began, and still is, gets a strike. It was online if
                 // its work was counted. For a dispute that begins with this record, only the last round is checked,
                 // because this record's contributions are counted later.

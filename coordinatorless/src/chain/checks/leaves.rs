@@ -2,17 +2,54 @@
 //!
 //! Work that a member has left out shows in every leaf, so a sample finds it as surely as the whole accumulator does. Only
 //! false values in a part of the leaves can escape: a small sample misses a false tenth in about one audit of thirty.
+//!
+//! The hash of the round's own record selects the leaves. It covers the member's commit, so nobody knows them before the
+//! accumulator is fixed. Auditors can then ask at once, while a member that is about to switch off is still there. All of them
+//! check the same leaves, so the member can delete the rest.
+//!
+//! **Limit.** The proposer can try many records. With 2^40 tries, it hides false values in a quarter of an accomplice's leaves, or in
+//! three fifths with a small sample. The accomplice must still train the whole round to get the other leaves right.
 
 use std::collections::BTreeSet;
 
-use crate::config::Rules;
+use crate::chain::state::ChainState;
+use crate::config::{Rules, RunConfig};
+use crate::types::{PeerId, Record, Round};
 
 /// The number of leaves that an audit checks of a large accumulator (what a member has learned but not sent yet).
 pub const OPENED_LEAVES: usize = 100;
 /// The number for a model of 0.5 to 1.6 million parameters. Whole accumulators would be most of its run's traffic.
 const SMALL_SAMPLE: usize = 32;
-/// An audit of a sample begins a round later. Auditors have half of `verdict_rounds`, so two more than usual make up for that.
+/// The least `verdict_rounds` with which small models are sampled. Up to protocol 17, an audit of a sample begins a round later.
 pub const SAMPLED_VERDICT_ROUNDS: u64 = 10;
+
+impl ChainState {
+    /// Returns the round whose record selects the leaves for audits of `audited`.
+    #[doc(hidden)]
+    pub fn leaves_drawn_in(&self, config: &RunConfig, audited: Round) -> Round {
+        match self.charter().rules(config, audited).audits_at_once() {
+            true => audited,
+            false => audited.next(),
+        }
+    }
+}
+
+impl Record {
+    /// Returns the random bytes that select the leaves of a member's round `audited`. This must be the record of
+    /// [`ChainState::leaves_drawn_in`].
+    #[doc(hidden)]
+    pub fn leaf_seed(&self, audited: Round, member: &PeerId) -> [u8; 32] {
+        match self.slot.round == audited {
+            true => blake3::derive_key("murmur/v2/leaf-seed", &[self.hash().0, member.0].concat()),
+            false => leaf_seed(self, member),
+        }
+    }
+}
+
+/// Returns the random bytes that select a member's leaves up to protocol 17. `next` is the record *after* the audited round.
+pub fn leaf_seed(next: &Record, member: &PeerId) -> [u8; 32] {
+    blake3::derive_key("murmur/v1/leaf-seed", &[next.beacon.output, member.0].concat())
+}
 
 /// Returns how many of an accumulator's `count` leaves audits check; `None` for all. `rules` are those of `run.toml`.
 pub fn sample_size(rules: Rules, verdict_rounds: u64, count: u64) -> Option<usize> {

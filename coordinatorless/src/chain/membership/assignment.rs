@@ -196,11 +196,17 @@ pub fn speed_after(speed: u64, quota: u64, done: u64) -> u64 {
 }
 
 /// Returns the speed of a member that has `missed` its first rounds after joining, and then does all its batches. It was
-/// catching up, not slow, so the halvings are undone, up to the speed of the `fastest` member. Nothing else restores its
-/// share while all members finish in time. A member with recent work keeps its halvings, because it may have a slow line.
+/// catching up, not slow, so the halvings are undone, up to the speed of the `fastest` member. A member with recent work
+/// keeps its halvings, because it may have a slow line.
 pub(in crate::chain) fn speed_on_arrival(speed: u64, missed: u32, fastest: u64) -> u64 {
     let restored = speed.saturating_mul(2_u64.saturating_pow(missed));
     restored.min(fastest).max(speed)
+}
+
+/// Returns a member's speed after a round in which all members that delivered have finished. They all gain alike then, so a
+/// member that an outage has set back gains an eighth more, up to the speed of the `fastest`.
+pub(in crate::chain) fn speed_with_spare_time(speed: u64, fastest: u64) -> u64 {
+    (speed + speed / 8).min(fastest).max(speed)
 }
 
 /// Scales the speeds of active members so that their mean is [`MEAN_SPEED`].

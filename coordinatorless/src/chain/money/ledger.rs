@@ -58,8 +58,8 @@ pub struct Account {
     /// Points earned up to this round vest without further audits: this peer was trusted or proven when it
     /// failed to open its accumulators of this round. 0 if that never happened.
     pub proven_until: Round,
-    /// Audits that have proven this peer's work since it last failed to open its accumulators, at most
-    /// [`REQUIRED_PROOFS`].
+    /// Audits that have proven this peer's work since it was last penalized for not opening its accumulators. Up to
+    /// protocol 17, at most [`REQUIRED_PROOFS`] are counted. Since then, a reliable voter's match raises the number to at least as many.
     pub proofs: u32,
     /// Grants that have not vested, oldest first.
     pub provisional: Vec<Grant>,

@@ -1,17 +1,23 @@
-//! Trust and breaks (R29).
+//! Trust, proofs and breaks (R29).
 //!
 //! **A member is trusted** until it fails to open its accumulators to an auditor. Its points vest without proofs, because a
 //! short run has too few audits to prove everybody. An open run does not trust its strangers in this way.
 //!
-//! **Breaks are free.** A member that signs off cannot answer the auditors of its last rounds. It cannot wait for them either:
-//! a round may take ten minutes, and Docker gives ten seconds. So the chain *excuses* such an audit. A mismatch still convicts.
+//! **Other members need proofs.** One or two matches may come from accomplices, so an account needs three, or one by a reliable
+//! voter (`open/budget.rs`). A member that is present at the run's end needs only one: it has had no time for more, and has
+//! answered every auditor that came. A cheat can use that only once.
 //!
-//! A cheat could sign off whenever an auditor asks, so excuses are rationed: an account has [`FIRST_EXCUSES`], and earns one
-//! with as many rounds as an unexcused audit costs. An excuse covers one break. An honest member misses the audits of up to
-//! two rounds in a break, so it earns what it uses if it works for eight rounds between breaks.
+//! **Breaks are free.** Auditors ask as soon as a round is decided, so a member misses them only if it goes away between its commit
+//! and that record. It cannot always wait: an exchange may take minutes, and Docker gives ten seconds. Nor can it answer on the next
+//! day, when no auditor has that round's model. So the chain *excuses* such an audit. A mismatch still convicts.
 //!
-//! **Limit.** A cheat that takes a new key after its first excuses is paid for false work. So is one that invents
-//! the last rounds before each of its excused breaks.
+//! A cheat could go away whenever an auditor asks, so excuses are rationed: an account begins with a few, and earns one with
+//! [`MATCHES_PER_EXCUSE`] matching audits. An excuse covers one break. A stranger is not paid for the excused round, or it would pay to
+//! take new keys for their first excuses. Protocol 17 excuses only members that have signed off, and gives one excuse for as many
+//! rounds as an unexcused audit costs.
+//!
+//! **Limit.** A cheat that is away for each of its audited lies can invent about a ninth of its work. A trusted one that takes a new key
+//! after its first excuses is paid for false work.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +28,15 @@ use crate::chain::checks::open_audits::Dispute;
 use crate::chain::membership::members::Member;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
+use crate::notice::Notice;
 use crate::types::*;
 
 const FIRST_EXCUSES: u64 = 4;
+const FIRST_EXCUSES_OF_STRANGERS: u64 = 2;
+/// An honest member needs far fewer excuses. But liars can delay their audits until it is away, and so use one for each break.
+const MATCHES_PER_EXCUSE: u32 = 8;
+/// A missed audit costs this many times the rounds that one audit stands for, as in [`crate::config::unopened_costs`].
+const PENALTY_TIMES: u64 = 4;
 
 /// The part of an account that concerns breaks.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -32,7 +44,7 @@ pub(crate) struct Standing {
     id: PeerId,
     /// The number of breaks in which audits were excused.
     excused: u64,
-    /// The round in which the member had joined before the last of these breaks.
+    /// Identifies the stay before the last of these breaks: its last round with work, or in protocol 17 its first round.
     excused_stay: Option<Round>,
     /// The member's `confirmed_tokens` when the chain last forgot the member.
     pub confirmed_tokens: u64,
@@ -44,13 +56,26 @@ impl ChainState {
     pub fn needed_proofs(&self, config: &RunConfig, account: &Account) -> u32 {
         // If audits are off, or no other member votes, nobody can prove a member's work.
         let has_auditor = self.agreed.weights.iter().any(|(other, _)| *other != account.id);
+        let sees_end =
+            || self.rules(config).has_reliable_voters() && self.is_trained(config) && self.is_active(&account.id);
         match config.verification.audit_permille > 0 && has_auditor && !self.trusts(config, account) {
+            true if sees_end() => 1,
             true => REQUIRED_PROOFS,
             false => 0,
         }
     }
 
-    pub(in crate::chain) fn trusts(&self, config: &RunConfig, account: &Account) -> bool {
+    /// Counts an audit that has matched a member's work.
+    pub(in crate::chain) fn count_match(&mut self, config: &RunConfig, id: PeerId, is_reliable: bool) {
+        if !self.rules(config).excuses_by_matches() {
+            return self.ledger.prove(id);
+        }
+        let account = self.ledger.open(id);
+        let least = if is_reliable { REQUIRED_PROOFS } else { 0 };
+        account.proofs = account.proofs.saturating_add(1).max(least);
+    }
+
+    fn trusts(&self, config: &RunConfig, account: &Account) -> bool {
         account.proven_until == Round(0) && self.rules(config).trusts_members() && !self.is_stranger(&account.id)
     }
 
@@ -62,20 +87,66 @@ impl ChainState {
             None => !open.required_replay() && open.votes.iter().all(|(_, found)| *found != Finding::Mismatch),
             Some(found) => found == Finding::NotOpened || (found == Finding::TraceWithheld && !open.has_replay_proof),
         };
-        let id = open.member;
-        let is_away = self.has_left(&id) || self.barred().contains(&id);
-        if !self.rules(config).trusts_members() || !is_about_silence || !is_away {
-            return false;
-        }
-        let (mut standing, joined) = (self.standing(id), self.member(&id).map(|member| member.joined));
-        let rounds = self.ledger.get(&id).map_or(0, |account| account.rounds);
-        if standing.excused_stay != joined
-            && standing.excused < FIRST_EXCUSES + rounds / config.verification.unopened_costs()
-        {
-            (standing.excused, standing.excused_stay) = (standing.excused + 1, joined);
+        let is_away = self.has_left(&open.member) || self.barred().contains(&open.member);
+        self.rules(config).trusts_members() && is_about_silence && is_away && self.use_excuse(config, open)
+    }
+
+    /// Whether an excuse covers the break in which the member has missed this audit. Uses one up if the break is new.
+    pub(in crate::chain) fn use_excuse(&mut self, config: &RunConfig, open: &Dispute) -> bool {
+        let (mut standing, member) = (self.standing(open.member), self.member(&open.member));
+        let (rounds, matches) = (self.ledger.get(&open.member)).map_or((0, 0), |one| (one.rounds, one.proofs));
+        let (stay, excuses) = match self.rules(config).excuses_by_matches() {
+            true => (
+                Some(member.map_or(open.round, |member| end_of_stay(member, open.round))),
+                self.first_excuses(&open.member) + u64::from(matches / MATCHES_PER_EXCUSE),
+            ),
+            false => (
+                member.map(|member| member.joined),
+                FIRST_EXCUSES + rounds / config.verification.unopened_costs(),
+            ),
+        };
+        if standing.excused_stay != stay && standing.excused < excuses {
+            (standing.excused, standing.excused_stay) = (standing.excused + 1, stay);
             self.replace_standings(&[standing], &[]);
         }
-        standing.excused_stay == joined
+        standing.excused_stay == stay
+    }
+
+    fn first_excuses(&self, id: &PeerId) -> u64 {
+        match self.is_stranger(id) {
+            true => FIRST_EXCUSES_OF_STRANGERS,
+            false => FIRST_EXCUSES,
+        }
+    }
+
+    /// Takes the points of an excused round, if its member is a stranger.
+    pub(in crate::chain) fn void_excused(&mut self, config: &RunConfig, open: &Dispute, notices: &mut Vec<Notice>) {
+        if self.rules(config).excuses_by_matches() && self.is_stranger(&open.member) {
+            notices.push(Notice::Unpaid {
+                member: open.member,
+                points: self.ledger.void(open.member, open.round),
+                round: open.round,
+                finding: Finding::NotOpened,
+            });
+        }
+    }
+
+    /// Penalizes a member that has not opened its accumulators and has no excuse. Returns the points that it loses.
+    pub(in crate::chain) fn penalize_silence(&mut self, config: &RunConfig, open: &Dispute) -> u128 {
+        let (id, account) = (open.member, self.ledger.open(open.member).clone());
+        if self.trusts(config, &account) {
+            self.ledger.open(id).proven_until = open.round;
+        }
+        let mut times = config.verification.unopened_costs();
+        if self.rules(config).excuses_by_matches() {
+            // Each audit of a member that is audited more often stands for fewer rounds.
+            times = times.min(PENALTY_TIMES * account.rounds.div_ceil(account.proofs.max(1).into()));
+            // The account loses its matches, and with them its debt of the excuses that they have earned.
+            let mut standing = self.standing(id);
+            standing.excused = standing.excused.min(self.first_excuses(&id));
+            self.replace_standings(&[standing], &[]);
+        }
+        (self.ledger).fail_by(self.pay(config), id, open.round, open.claim.tokens, times)
     }
 
     pub(in crate::chain) fn standing(&self, id: PeerId) -> Standing {
@@ -109,4 +180,10 @@ impl ChainState {
         }
         self.ledger.set_standings(&all.into_values().collect());
     }
+}
+
+/// Returns the last round of the member's unbroken work from `round` on.
+fn end_of_stay(member: &Member, round: Round) -> Round {
+    let worked = member.work.iter().map(|(at, _)| *at);
+    worked.fold(round, |last, at| if at == last.next() { at } else { last })
 }

@@ -7,12 +7,17 @@
 //! Confirmed members come first, with up to half of that budget. Liars can vouch for an accomplice, and its invented work must
 //! not hide in the crowd while it gives votes.
 //!
+//! A member that stays for a few rounds would often get no audit from this draw, and so no pay. Therefore a *reliable* voter
+//! may audit any newcomer without being drawn: one that the run trusts, or one with a third of the weight. Such an *extra* audit
+//! gives the member no votes, so a stolen pass cannot confirm a crowd of keys.
+//!
 //! An auditor can claim for free that a member opened nothing, and so make a jury replay the round. Nobody can tell which of the
 //! two lied, so nobody gets a strike. The replays come out of the accuser's budget, unless the run trusts the accuser.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::trust::{add_to, number_of};
+use crate::chain::checks::beacon;
 use crate::chain::checks::open_audits::{AuditableRound, Claim, Dispute};
 use crate::chain::membership::members::Member;
 use crate::chain::state::ChainState;
@@ -53,6 +58,8 @@ pub(crate) struct Selection<'a> {
     verification: &'a VerificationConfig,
     auditable: &'a AuditableRound,
     draw: Option<Draw>,
+    /// The keys that the run trusts more than other voters; `None` if its rules know no reliable voters.
+    trusted: Option<Vec<PeerId>>,
 }
 
 impl Selection<'_> {
@@ -62,12 +69,45 @@ impl Selection<'_> {
             .is_some_and(|value| self.auditable.selects(self.verification, auditor, member, value))
     }
 
+    /// Whether this voter is no accomplice of a cheat, as long as the run's assumptions hold.
+    pub fn is_reliable(&self, auditor: &PeerId) -> bool {
+        let weights = &self.auditable.weights;
+        let (own, total) = (
+            number_of(weights, auditor),
+            weights.iter().map(|(_, weight)| weight).sum::<u64>(),
+        );
+        let is_trusted = |trusted: &Vec<PeerId>| trusted.binary_search(auditor).is_ok();
+        own > 0 && (self.trusted.as_ref()).is_some_and(|trusted| 3 * own >= total || is_trusted(trusted))
+    }
+
+    /// Whether the auditor may audit `member` without being drawn.
+    pub fn allows_extra(&self, auditor: &PeerId, member: &PeerId) -> bool {
+        auditor != member && self.audited(member).is_some_and(|one| one.is_newcomer) && self.is_reliable(auditor)
+    }
+
+    /// Whether the auditor with the VRF value `value` may audit `member`.
+    pub fn allows(&self, auditor: &PeerId, member: &PeerId, value: u64) -> bool {
+        self.selects(auditor, member, value) || self.allows_extra(auditor, member)
+    }
+
+    /// Whether a valid verdict on this round is that of an auditor which was not drawn.
+    pub fn is_extra(&self, SignedVerdict { auditor, verdict, .. }: &SignedVerdict) -> bool {
+        let (round, member) = (self.auditable, &verdict.member);
+        let value = |proof| beacon::proven_value(proof, &round.seed, round.round, member);
+        self.allows_extra(auditor, member)
+            && (verdict.selection.as_ref()).is_some_and(|proof| !self.selects(auditor, member, value(proof)))
+    }
+
+    fn audited(&self, member: &PeerId) -> Option<&Audited> {
+        let claim = self.auditable.work.binary_search_by_key(member, |claim| claim.member);
+        self.draw.as_ref()?.claims.get(claim.ok()?)
+    }
+
     /// Small values select, so dividing a value by a factor multiplies the chance by it.
     fn adjusted(&self, auditor: &PeerId, member: &PeerId, value: u64) -> Option<u64> {
         let Some(draw) = &self.draw else { return Some(value) };
-        let claim = self.auditable.work.binary_search_by_key(member, |claim| claim.member);
         let voter = self.auditable.weights.binary_search_by_key(auditor, |(id, _)| *id);
-        let audited = draw.claims.get(claim.ok()?)?;
+        let audited = self.audited(member)?;
         let share = draw.shares.get(voter.ok()?)?[usize::from(audited.is_confirmed)];
         let usual = u128::from(self.verification.audit_permille) * WHOLE;
         let adjusted = (u128::from(value) * usual).checked_div(audited.permille(self.verification) * u128::from(share));
@@ -82,6 +122,7 @@ impl ChainState {
             verification: &config.verification,
             auditable,
             draw: draws.find(|draw| draw.round == auditable.round),
+            trusted: (self.rules(config).has_reliable_voters()).then(|| self.ledger.trusted().unwrap_or_default()),
         }
     }
 
@@ -152,7 +193,7 @@ impl ChainState {
 
 /// The tokens that a member can replay in a whole round. At least half of an honest member's rounds are training, so one large
 /// round does not count for long.
-fn capacity(member: &Member) -> u64 {
+pub(crate) fn capacity(member: &Member) -> u64 {
     let trained = member
         .work
         .iter()

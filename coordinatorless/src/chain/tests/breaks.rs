@@ -38,6 +38,11 @@ impl Run {
 
     /// The first member works until an auditor asks, and signs off. The auditor reports `accused`, and the voters `finding`.
     fn flee(&mut self, accused: Finding, finding: Finding) {
+        self.vanish(true, accused, finding);
+    }
+
+    /// The same for a member that may not sign off. It misses the next round in any case.
+    fn vanish(&mut self, signs_off: bool, accused: Finding, finding: Finding) {
         let id = self.keys[0].id();
         let (by, _, selection) = loop {
             self.next_round(vec![], vec![]);
@@ -46,7 +51,8 @@ impl Run {
             }
         };
         let round = self.chain.agreed.round;
-        self.next_round(vec![self.goodbye()], vec![]);
+        let others = (1..4).map(|at| self.sign(at, self.commit(at, 1))).collect();
+        self.advance(&self.record_of(others, Vec::from_iter(signs_off.then(|| self.goodbye())), vec![]));
         self.next_round(vec![], vec![self.verdict(accused, round, id, Some(selection), by)]);
         let voters = self
             .chain
@@ -91,16 +97,37 @@ fn a_mismatch_convicts_a_member_that_has_signed_off() {
 
 #[test]
 fn a_member_that_flees_every_audit_runs_out_of_excuses_and_of_trust() {
-    let mut run = Run::new();
-    let is_punished = |_: &u64| {
-        assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 0);
-        run.flee(Finding::NotOpened, Finding::NotOpened);
-        run.next_round(vec![run.hello("")], vec![]);
-        run.first_account().unpaid > 0
-    };
-    let excused = (0..40).find(is_punished).unwrap();
-    assert_eq!(excused, 4 + run.first_account().rounds / 4);
-    assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 3);
+    for (protocol, matches) in [(17, 0), (PROTOCOL, 0), (PROTOCOL, 23)] {
+        let mut run = Run::new();
+        run.config.protocol = protocol;
+        run.chain.ledger.open(run.keys[0].id()).proofs = matches;
+        let is_punished = |_: &u64| {
+            assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 0);
+            run.flee(Finding::NotOpened, Finding::NotOpened);
+            run.next_round(vec![run.hello("")], vec![]);
+            run.first_account().unpaid > 0
+        };
+        let excused = (0..40).find(is_punished).unwrap();
+        let earned = match protocol {
+            17 => run.first_account().rounds / 4,
+            _ => u64::from(matches / 8),
+        };
+        assert_eq!(excused, 4 + earned);
+        assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 3);
+    }
+}
+
+#[test]
+fn each_crash_takes_an_excuse_as_a_break_does() {
+    for (protocol, excuses) in [(17, 0), (PROTOCOL, 4)] {
+        let mut run = Run::new();
+        run.config.protocol = protocol;
+        let is_punished = |_: &u64| {
+            run.vanish(false, Finding::NotOpened, Finding::NotOpened);
+            run.first_account().unpaid > 0
+        };
+        assert_eq!((0..40).find(is_punished), Some(excuses));
+    }
 }
 
 #[test]
@@ -151,13 +178,28 @@ fn frozen_weights_outlast_a_restart_and_thaw_when_the_work_is_back() {
 fn a_member_regains_only_the_speed_that_it_lost_before_its_first_work() {
     // In two missed rounds, the others gain an eighth twice.
     for (firsts, percent) in [([1, 1, 0, 0], 100 * 64 / 81), ([0, 1, 1, 0], 100 * 16 / 81)] {
-        let mut run = Run::new();
-        for first in firsts {
-            let assignment = run.chain.assignment(&run.config);
-            let all_of = |at: usize| run.sign(at, run.commit(at, assignment.quota(&run.keys[at].id())));
-            run.advance(&run.record_of((first..4).map(all_of).collect(), vec![], vec![]));
-        }
-        let speed = |at: usize| run.chain.member(&run.keys[at].id()).unwrap().speed;
-        assert_eq!(100 * speed(0) / speed(1), percent);
+        assert_eq!(first_speed(17, firsts), percent);
     }
+}
+
+#[test]
+fn a_share_recovers_after_an_outage_while_all_finish_in_time() {
+    let outage = || [0, 1, 1].into_iter().chain([0; 14]);
+    assert_eq!(
+        [17, PROTOCOL].map(|protocol| first_speed(protocol, outage())),
+        [19, 100]
+    );
+}
+
+/// Returns the first member's speed in percent of the second's. In each round, the members from `first` on do all their batches.
+fn first_speed(protocol: u16, firsts: impl IntoIterator<Item = usize>) -> u64 {
+    let mut run = Run::new();
+    run.config.protocol = protocol;
+    for first in firsts {
+        let assignment = run.chain.assignment(&run.config);
+        let all_of = |at: usize| run.sign(at, run.commit(at, assignment.quota(&run.keys[at].id())));
+        run.advance(&run.record_of((first..4).map(all_of).collect(), vec![], vec![]));
+    }
+    let speed = |at: usize| run.chain.member(&run.keys[at].id()).unwrap().speed;
+    100 * speed(0) / speed(1)
 }

@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 use super::opener::{Asked, Opened, Opener, Unopened, request_time};
 use super::retry::{FIRST_PAUSE, RetryDecision, RetryState};
 use crate::chain::ChainState;
-use crate::chain::audits::{AuditTask, leaf_seed};
+use crate::chain::audits::AuditTask;
 use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest, TraceResponse,
     Traces, request_deadline,
@@ -170,12 +170,13 @@ impl Audits {
         if !context.config.samples_accumulators() {
             return self.request_opening(context, chain, task);
         }
-        let (round, mut decided, store) = (task.work.round.next(), self.decided.clone(), context.store.clone());
+        let round = chain.leaves_drawn_in(&context.config.run, task.work.round);
+        let (mut decided, store) = (self.decided.clone(), context.store.clone());
         Next::spawn(async move {
             // Fails only when the node stops.
             let _ = decided.wait_for(|decided| *decided >= round).await;
-            AuditOutcome::Due(on_disk(move || store.record(round)).await.map(|next| {
-                task.leaf_seed = leaf_seed(&next?.record, &task.contribution.member);
+            AuditOutcome::Due(on_disk(move || store.record(round)).await.map(|decided| {
+                task.leaf_seed = decided?.record.leaf_seed(task.work.round, &task.contribution.member);
                 Some(Box::new(task))
             }))
         })
@@ -301,10 +302,10 @@ impl Audits {
             audit.asked.task.contribution.member,
             audit.asked.task.contribution.commit.slot,
         );
-        // A member learns only from the next record which leaves it must open.
+        // A member needs the record that selects its leaves.
         let needed = match context.config.samples_accumulators() {
             true => Slot {
-                round: slot.round.next(),
+                round: chain.leaves_drawn_in(&context.config.run, slot.round),
                 ..slot
             },
             false => slot,
@@ -332,6 +333,11 @@ impl Audits {
                     AuditOutcome::Opening(audit)
                 })
             }
+            RetryDecision::Accuse if !able && came_late(context, chain, &audit) => Next::warn(format!(
+                "{} has gone before this peer could audit its round {}. This peer drops the audit, and accuses nobody",
+                member.short(),
+                slot.round
+            )),
             // Reports the accusation at once, without waiting for other audits, since rounds may be short.
             RetryDecision::Accuse => report(trace_proof::not_opened(&audit.asked.task)),
             RetryDecision::Drop => Next::warn(format!(
@@ -415,6 +421,12 @@ fn send_query(context: &Context, query: TraceQuery, pause: Duration) -> Next<Aud
         };
         AuditOutcome::Trace(Box::new(query), answer)
     })
+}
+
+/// Whether this peer first asked after a later record, as it does when it catches up. An honest member may be gone by then.
+fn came_late(context: &Context, chain: &ChainState, audit: &OpenAudit) -> bool {
+    let (task, round) = (&audit.asked.task, audit.asked.task.work.round);
+    task.draw == 0 && chain.leaves_drawn_in(&context.config.run, round) == round && audit.retry.record() > round
 }
 
 /// Returns whether this member was able to answer the last request about the round of this slot.

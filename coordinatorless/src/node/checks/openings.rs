@@ -1,8 +1,8 @@
 //! Keeps the parts of this peer's large accumulators that auditors may ask for, and deletes the rest.
 //!
 //! An accumulator (what a member has learned but not sent yet) is as large as the model, and a round can be audited for
-//! many rounds. But auditors check at most a hundred leaves (parts of 16 KiB), which the next record selects
-//! ([`leaf_seed`]). So when this record is decided, the peer copies these leaves into a *sample*: up to 3.4 MB for each round
+//! many rounds. But auditors check at most a hundred leaves (parts of 16 KiB), which a record selects
+//! (`chain/checks/leaves.rs`). So when this record is decided, the peer copies these leaves into a *sample*: up to 3.4 MB for each round
 //! and 1 kB for each step, whatever the model. It needs only three whole files: those from before and after its last counted round, and the one
 //! that it writes next. Auditors fetch samples from the blob store. Each is a file too, since the store may be lost.
 //!
@@ -15,8 +15,8 @@ use std::sync::{Arc, mpsc};
 
 use tokio::runtime::Handle;
 
-use crate::chain::audits::leaf_seed;
 use crate::chain::{Agreed, ChainState};
+use crate::config::RunConfig;
 use crate::net::{HashedFile, Net};
 use crate::node::trainer::{AccumulatorShape, leaf_ranges};
 use crate::store::{Store, StoreError};
@@ -94,6 +94,7 @@ pub fn read_sample(peer_dir: &Path, root: Hash, seed: [u8; 32]) -> Option<Vec<u8
 pub(in crate::node) fn start(
     net: Net,
     store: Arc<Store>,
+    config: RunConfig,
     shape: AccumulatorShape,
     kept_rounds: u64,
 ) -> mpsc::Sender<News> {
@@ -102,6 +103,7 @@ pub(in crate::node) fn start(
         runtime: Handle::current(),
         net,
         store,
+        config,
         shape,
         kept_rounds,
         files: BTreeMap::new(),
@@ -129,6 +131,7 @@ struct Openings {
     runtime: Handle,
     net: Net,
     store: Arc<Store>,
+    config: RunConfig,
     shape: AccumulatorShape,
     kept_rounds: u64,
     /// The accumulators that this peer still has whole, with their hashes unless reading has failed.
@@ -150,11 +153,15 @@ impl Openings {
                 continue;
             };
             let roots = [commit.accumulator_before, commit.accumulator_after];
-            let Some(next) = self.store.record(round.next())? else {
+            // A regroup may still replace the last record, and the peer then trains on from the earlier accumulator.
+            if round == agreed.round {
+                needed.extend(roots);
+            }
+            let Some(drawing) = self.store.record(chain.leaves_drawn_in(&self.config, round))? else {
                 needed.extend(roots);
                 continue;
             };
-            let (branch, seed) = (agreed.branch, Hash(leaf_seed(&next.record, &me)));
+            let (branch, seed) = (agreed.branch, Hash(drawing.record.leaf_seed(round, &me)));
             for root in roots {
                 if let Err(error) = self.serve(Sample {
                     branch,

@@ -77,6 +77,7 @@ impl Storage {
             openings::start(
                 net.clone(),
                 store.clone(),
+                RunConfig::clone(&config.run),
                 config.accumulator_shape(),
                 kept_rounds(config),
             )

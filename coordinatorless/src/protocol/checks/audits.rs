@@ -2,11 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::extra_audits::ExtraAudits;
 use crate::chain::audits::{self, AuditTask, Dispute, Key};
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
 use crate::types::*;
 use crate::wire::{Body, Signed};
+
+/// A peer that leaves stays for so long after a record with its work, so that auditors can fetch its accumulators.
+const ANSWER_TIME: Micros = 3 * SECOND;
+/// It stays for them at most so long in all, because Docker gives ten seconds.
+const MAX_STAY: Micros = 6 * SECOND;
 
 #[derive(Default)]
 pub(in crate::protocol) struct Audits {
@@ -18,28 +24,53 @@ pub(in crate::protocol) struct Audits {
     started: BTreeSet<Key>,
     /// The started audits that have ended, with or without a verdict.
     done: BTreeSet<Key>,
-    /// The members that sortition (a private random draw) selected this peer to audit, by branch and round. No other
-    /// peer can compute this selection.
+    /// The members that sortition (a private random draw) selected this peer to audit, and those of its extra audits, by branch
+    /// and round. No other peer can compute this selection.
     selected: BTreeMap<(Branch, Round), Vec<(PeerId, SortitionProof)>>,
+    extra: ExtraAudits,
+    /// The time at which the user asked to leave.
+    left_at: Option<Micros>,
 }
 
 impl Audits {
     /// Keeps the verdict of a finished audit until it may be sent.
     pub fn on_verdict(&mut self, verdict: Verdict) {
-        self.end((verdict.slot.round, verdict.member, verdict.draw));
+        self.mark_done((verdict.slot.round, verdict.member, verdict.draw));
         self.withheld.push(verdict);
     }
 
-    /// Stops waiting for the audit with this round, member and draw.
+    /// Stops waiting for the audit with this round, member and draw, which has ended without a verdict.
     pub fn end(&mut self, about: (Round, PeerId, u8)) {
+        self.extra.forget(&about.1, about.0);
+        self.mark_done(about);
+    }
+
+    fn mark_done(&mut self, about: (Round, PeerId, u8)) {
         let started = self.started.iter();
         self.done.extend(started.filter(|key| (key.0, key.1, key.2) == about));
     }
 
     /// Whether an audit of this peer is in progress, and can end before the next record.
     pub fn is_busy(&self, ctx: &Context) -> bool {
-        let needs_record = |key: &Key| ctx.samples_audits && key.0 == ctx.chain.agreed.round;
+        let drawn_in = |key: &Key| ctx.chain.leaves_drawn_in(&ctx.config, key.0);
+        let needs_record = |key: &Key| ctx.samples_audits && drawn_in(key) > ctx.chain.agreed.round;
         self.started.difference(&self.done).any(|key| !needs_record(key))
+    }
+
+    pub fn on_leave(&mut self, ctx: &Context) {
+        self.left_at.get_or_insert(ctx.now);
+    }
+
+    /// Whether this peer is leaving, but should stay a moment because auditors may be about to ask for its last round.
+    /// `has_committed`: the round in progress may count its work.
+    pub fn awaits_auditors(&self, ctx: &Context, now: Micros, has_committed: bool) -> bool {
+        let (agreed, me) = (&ctx.chain.agreed, ctx.me());
+        let has_auditors = ctx.config.verification.audit_permille > 0 && agreed.weights.iter().any(|(id, _)| *id != me);
+        let was_counted = ctx.chain.member(&me).is_some_and(|me| me.worked_in(agreed.round));
+        self.left_at.is_some_and(|at| now < at + MAX_STAY)
+            && ctx.rules().audits_at_once()
+            && has_auditors
+            && (has_committed || (was_counted && now < ctx.round_began + ANSWER_TIME))
     }
 
     /// Signs and returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
@@ -93,6 +124,12 @@ impl Audits {
                     let is_selected = |lot| drawn.selects(&me, &member, lot);
                     let lot = ctx.vrf.prove_selection(&auditable.seed, round, &member, is_selected);
                     selected.extend(lot.map(|lot| (member, lot)));
+                }
+                let prove = |member: &PeerId| ctx.vrf.prove_selection(&auditable.seed, round, member, |_| true);
+                let lots: Vec<PeerId> = selected.iter().map(|(member, _)| *member).collect();
+                let rank = |member: &PeerId| prove(member).map(|lot| Hash::of(&lot.output));
+                for member in self.extra.choose(chain, &ctx.config, &me, auditable, &lots, rank) {
+                    selected.extend(prove(&member).map(|lot| (member, lot)));
                 }
             }
             self.selected.insert((branch, round), selected);

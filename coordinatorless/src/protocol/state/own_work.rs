@@ -85,6 +85,7 @@ impl State {
 
     pub(in crate::protocol) fn leave(&mut self) {
         self.ctx.leaving = true;
+        self.audits.on_leave(&self.ctx);
         self.ask_to_leave();
         if self.ctx.rules().hands_over() {
             let leavers = self.pool.leavers();

@@ -122,6 +122,12 @@ impl State {
         self.ctx.leaving && self.leaving.must_stay(&self.ctx, &self.peers, &self.pool.leavers())
     }
 
+    /// Whether this peer is leaving, but should stay a moment for the auditors of its last round (R26).
+    pub(crate) fn awaits_auditors(&self, now: Micros) -> bool {
+        let own = self.contributions.commit_of(&self.ctx.me());
+        (self.audits).awaits_auditors(&self.ctx, now, own.is_some_and(|one| one.commit.tokens > 0))
+    }
+
     /// Whether this peer is leaving without a hand-over, although the members that stay need its signature (R30).
     pub(crate) fn deserts_signers(&self) -> bool {
         let (ctx, leavers) = (&self.ctx, self.pool.leavers());

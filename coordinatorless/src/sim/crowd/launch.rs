@@ -18,6 +18,7 @@ use crate::chain::open::places::{Application, MAX_APPLICATIONS, SignedApplicatio
 use crate::chain::{ChainState, Draft, limits, subject};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::pass::{Invitation, Terms};
+use crate::protocol::ExtraAudits;
 use crate::sim::scenario::Scenario;
 use crate::types::*;
 use crate::wire::{Body, Keys, Scheme};
@@ -29,6 +30,7 @@ const UNSIGNED: Signature = Signature([0; 64]);
 struct Card {
     /// Its audits that are not done yet, each with the batches that remain.
     audits: VecDeque<(SignedVerdict, u64)>,
+    extra: ExtraAudits,
     has_counted: bool,
     is_helper: bool,
 }
@@ -228,10 +230,10 @@ impl Launch {
         all
     }
 
-    /// Gives voters the audits for which they were drawn two records ago, and the disputes that ask them.
+    /// Gives voters the audits of the last round, and the disputes that ask them.
     fn begin_audits(&mut self) {
-        let (chain, mut due) = (&self.chain, Vec::new());
-        if let Some(auditable) = chain.auditable(chain.agreed.round.previous()) {
+        let (chain, mut due, mut extra) = (&self.chain, Vec::new(), BTreeSet::new());
+        if let Some(auditable) = chain.auditable(chain.agreed.round) {
             let drawn = chain.selection(&self.config, auditable);
             let weights = || auditable.weights.iter().map(|(_, weight)| *weight);
             let others = weights().sum::<u64>() - weights().max().unwrap_or(0);
@@ -242,13 +244,17 @@ impl Launch {
                     let value = self.rng.random();
                     may_select(value) && drawn.selects(auditor, &claim.member, value)
                 };
-                due.extend(
-                    auditable
-                        .work
-                        .iter()
-                        .filter(selected)
-                        .map(|claim| (auditable.round, *claim, 0, *auditor)),
-                );
+                let mut members: Vec<PeerId> = auditable.work.iter().filter(selected).map(|one| one.member).collect();
+                if let Some(card) = self.honest.get_mut(auditor).filter(|_| drawn.is_reliable(auditor)) {
+                    let rank = |_: &PeerId| self.rng.random::<u64>();
+                    let chosen = card
+                        .extra
+                        .choose(chain, &self.config, auditor, auditable, &members, rank);
+                    extra.extend(chosen.iter().map(|member| (*auditor, *member)));
+                    members.extend(chosen);
+                }
+                let claims = members.iter().filter_map(|member| auditable.claim(member));
+                due.extend(claims.map(|claim| (auditable.round, *claim, 0, *auditor)));
             }
         }
         let juries = chain.juries();
@@ -280,7 +286,11 @@ impl Launch {
                 },
                 member: claim.member,
                 draw,
-                selection: None,
+                // Only an extra audit shows a lot, which the chain then nearly always finds to be a blank.
+                selection: (draw == 0 && extra.contains(&(auditor, claim.member))).then_some(SortitionProof {
+                    output: [0; 32],
+                    proof: UNSIGNED,
+                }),
                 finding,
                 distance_nanos: 0,
                 replay_proof: None,

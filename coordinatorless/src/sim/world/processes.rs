@@ -58,7 +58,9 @@ impl World {
             last_round: None,
             cache: Some(self.cache.clone()),
         };
-        let mut state = State::new(setup).waiting(self.lobby.is_some());
+        let mut state = State::new(setup)
+            .waiting(self.lobby.is_some())
+            .sampling_audits(self.samples_audits);
         state.know_protocol(self.users.protocol_of(at));
         let outputs = state.step(self.now, Input::Start);
         peer.state = Some(state);

@@ -120,13 +120,15 @@ impl World {
     }
 
     /// Asks the audited member for its accumulators, which are what it has learned but not sent yet (openings, R26).
-    /// While the member is offline, the auditor asks again every second, until the time for the answer is over.
+    /// A sample waits for the record that selects it. While the member is offline, the auditor asks again every second, until the
+    /// time for the answer is over.
     pub(super) fn request_opening(&mut self, at: usize, life: u32, task: AuditTask, window: OpeningWindow) {
-        let Some(round) = self.chain(at).map(|chain| chain.agreed.round) else {
+        let Some(chain) = self.chain(at).filter(|_| self.peers[at].life == life) else {
             return;
         };
-        if self.peers[at].life != life {
-            return;
+        let round = chain.agreed.round;
+        if self.samples_audits && round < chain.leaves_drawn_in(&self.config, task.work.round) {
+            return self.request_opening_in(SECOND / 20, at, task, window);
         }
         let member = task.contribution.member;
         let processes: Vec<usize> = self.processes(&member).collect();
@@ -144,9 +146,13 @@ impl World {
             let verdict = trace_proof::not_opened(&task);
             return self.event(at, life, Event::Audited(verdict));
         }
-        let task = Box::new(task);
+        self.request_opening_in(SECOND, at, task, window);
+    }
+
+    fn request_opening_in(&mut self, pause: Micros, at: usize, task: AuditTask, window: OpeningWindow) {
+        let (life, task) = (self.peers[at].life, Box::new(task));
         self.push(
-            self.now + SECOND,
+            self.now + pause,
             Item::RequestOpening {
                 peer: at,
                 life,

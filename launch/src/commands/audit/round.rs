@@ -16,7 +16,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::audits::{AuditTask, leaf_seed};
+use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::chain::branches::branch_base;
 use coordinatorless::chain::trace_proof;
 use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
@@ -130,7 +130,7 @@ struct Found {
     order: AuditTask,
     /// The auditors' verdicts on this work, each with the round of the record that contains it.
     verdicts: Vec<(Round, SignedVerdict)>,
-    /// The seed that selects the audited parts of large accumulators; `None` until the next record is decided.
+    /// The seed that selects the audited parts of large accumulators; `None` until the record that gives it is decided.
     leaf_seed: Option<[u8; 32]>,
     /// The run's current members.
     members: Vec<PeerId>,
@@ -180,8 +180,8 @@ fn find(config: &RunConfig, start: ChainState, store: &Store, round: Round, memb
                     |one: &&SignedVerdict| (one.verdict.slot.round, one.verdict.member) == (round, contribution.member);
                 let said = decided.record.verdicts.iter().filter(about);
                 verdicts.extend(said.map(|one| (next, one.clone())));
-                if next == round.next() {
-                    seed = Some(leaf_seed(&decided.record, &contribution.member));
+                if next == state.leaves_drawn_in(config, round) {
+                    seed = Some(decided.record.leaf_seed(round, &contribution.member));
                 }
             }
             state = after;

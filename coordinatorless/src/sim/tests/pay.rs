@@ -1,0 +1,136 @@
+//! The pay of strangers that come and go, and of cheats that hide from auditors.
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha12Rng;
+
+use super::*;
+use crate::chain::ledger::Account;
+use crate::config::PROTOCOL;
+use crate::sim::adversary::{LiarKind, Liars};
+
+fn read(text: &str) -> (Conditions, Scenario) {
+    let mut file: toml::Table = text.parse().unwrap();
+    let conditions = Conditions::take(&mut file).unwrap();
+    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
+}
+
+/// Plays a scenario, and returns the last account of a peer.
+fn account_of(peer: usize, conditions: &Conditions, scenario: &Scenario) -> Option<Account> {
+    let mut world = world::World::under(conditions, scenario);
+    world.run();
+    world.chain(0).unwrap().ledger.get(&scenario.keys(peer).id()).cloned()
+}
+
+fn kept(account: &Account) -> u128 {
+    account.vested + account.provisional_points()
+}
+
+/// Returns the share of its points that a stranger keeps if it helps for twelve rounds each evening. It switches off right after it
+/// has signed off, and once a week it loses power instead.
+fn kept_by_evenings(protocol: u16, sampled: bool, days: u32, seed: u64) -> f64 {
+    // A round of two seconds stands for one of ten minutes. The days are short, since nothing happens in them.
+    const ROUND_SECS: f64 = 2.0;
+    const DAY_SECS: f64 = 40.0 * ROUND_SECS;
+    let (conditions, scenario) = read(&format!(
+        "protocol = {protocol}\nopen = true\nsampled = {sampled}\nseed = {seed}\nlimit_secs = 1e5\nvesting_rounds = 1500\n\
+         timing.train_secs = 1.6\nverification.audit_permille = 100\nverification.verdict_rounds = 10\n\
+         scale.member_batches = 16\n[machines]"
+    ));
+    let mut rng = ChaCha12Rng::seed_from_u64(seed);
+    let evening = |day: u32| {
+        let begins = 20.0 + DAY_SECS * f64::from(day);
+        let ends = begins + ROUND_SECS * (11.5 + rng.random::<f64>());
+        let signs_off = (day % 7 != 3).then(|| fault(ends - 0.02, &[3], FaultKind::Leave));
+        let joins = [fault(begins, &[3], FaultKind::Join)].into_iter();
+        joins.chain(signs_off).chain([fault(ends, &[3], FaultKind::Crash)])
+    };
+    let mut faults: Vec<Fault> = (0..days).flat_map(evening).collect();
+    faults.push(fault(20.0 + DAY_SECS * f64::from(days), &[], FaultKind::Heal));
+    let account = account_of(3, &conditions, &Scenario { faults, ..scenario }).unwrap();
+    let share = kept(&account) as f64 / (kept(&account) + account.unpaid) as f64;
+    println!(
+        "protocol {protocol}, sampled {sampled}, seed {seed}: {} rounds, {} matches, {:.1}% kept",
+        account.rounds,
+        account.proofs,
+        100.0 * share
+    );
+    share
+}
+
+#[test]
+fn a_stranger_keeps_the_points_of_its_evenings_unless_auditors_wait_for_the_next_record() {
+    assert!(kept_by_evenings(PROTOCOL, true, 28, 1) >= 0.98);
+    assert!(kept_by_evenings(17, true, 28, 1) < 0.8);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn a_stranger_keeps_the_points_of_its_evenings_with_10_seeds() {
+    let mean = |protocol, sampled| {
+        (1..=10)
+            .map(|seed| kept_by_evenings(protocol, sampled, 28, seed))
+            .sum::<f64>()
+            / 10.0
+    };
+    let [now, asked_at_once, asked_later] = [mean(PROTOCOL, true), mean(17, false), mean(17, true)];
+    println!("{now:.3} {asked_at_once:.3} {asked_later:.3}");
+    assert!(now >= 0.98 && asked_later < asked_at_once.min(0.8));
+}
+
+#[test]
+fn strangers_that_come_late_to_a_slow_founder_are_paid() {
+    let (conditions, scenario) = read(include_str!("../../../scenarios/open/late_strangers.toml"));
+    let failure = |protocol| {
+        let conditions = Conditions {
+            protocol,
+            ..conditions.clone()
+        };
+        let failed = run_seeds_under(&conditions, &scenario, 6).failed;
+        failed.map(|report| format!("seed {}: {:?}", report.seed, report.violations))
+    };
+    assert_eq!(failure(PROTOCOL), None);
+    assert!(failure(17).unwrap().contains("of its points"));
+    assert!(account_of(4, &conditions, &scenario).unwrap().final_points() > 0);
+}
+
+/// Returns the pay of a dodger's claims as a share of their worth, in a run with five honest founders.
+fn paid_to_dodger(kind: LiarKind, protocol: u16, open: bool, seeds: u64) -> f64 {
+    let (mut paid, mut claimed) = (0, 0);
+    for seed in 1..=seeds {
+        let (conditions, scenario) = read(&format!(
+            "protocol = {protocol}\nopen = {open}\nsampled = true\nseed = {seed}\npeers = 6\nrounds = 600\nlimit_secs = 1e5\n\
+             vesting_rounds = 100\nverification.audit_permille = 200\nfaults = [{{ at_secs = 1.0, peers = [5], kind = \"join\" }}]"
+        ));
+        let liars = vec![Liars { kind, peers: vec![5] }];
+        if let Some(account) = account_of(5, &conditions, &Scenario { liars, ..scenario }) {
+            paid += account.vested;
+            claimed += account.vested + account.unpaid + account.slashed;
+        }
+    }
+    let share = paid as f64 / claimed.max(1) as f64;
+    println!(
+        "{kind:?}, protocol {protocol}, open {open}: {:.1}% of {claimed} points paid",
+        100.0 * share
+    );
+    share
+}
+
+fn dodging_does_not_pay(protocol: u16, seeds: u64) {
+    for open in [false, true] {
+        // Work costs four fifths of its pay. One dodger does none of it, and the other three quarters.
+        assert!(paid_to_dodger(LiarKind::Dodger, protocol, open, seeds) < 0.2);
+        assert!(paid_to_dodger(LiarKind::DodgerNowAndThen, protocol, open, seeds) < 0.8);
+    }
+}
+
+#[test]
+fn excuses_for_crashes_do_not_let_dodging_pay() {
+    dodging_does_not_pay(PROTOCOL, 1);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn dodging_does_not_pay_with_6_seeds() {
+    dodging_does_not_pay(17, 6);
+    dodging_does_not_pay(PROTOCOL, 6);
+}
