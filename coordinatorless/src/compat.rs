@@ -127,6 +127,12 @@ impl ChainState {
     pub fn select_verdicts<'a>(&self, verdicts: impl IntoIterator<Item = &'a SignedVerdict>) -> Vec<&'a SignedVerdict> {
         self.verdicts_within(Limits::LEAST, verdicts)
     }
+
+    /// Whether the next record may contain this verdict, by the rules up to protocol 17. Checks neither the auditor's selection
+    /// nor its signature.
+    pub fn awaits(&self, signed: &SignedVerdict) -> bool {
+        self.awaits_verdict(Rules::of(OLDEST_PROTOCOL), signed)
+    }
 }
 
 impl Trace {

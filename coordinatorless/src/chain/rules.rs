@@ -399,6 +399,24 @@ impl ChainState {
         signed: &SignedVerdict,
         scheme: Scheme,
     ) -> Result<(), RuleViolation> {
+        self.check_audit(config, signed, scheme)?;
+        match self.must_be_withheld(&config.verification, &signed.verdict) {
+            true => Err(RuleViolation::Refused {
+                what: "verdict",
+                member: signed.auditor,
+                why: "shows the member's trace while other auditors may still ask for it",
+            }),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks everything about a verdict except whether it comes too early.
+    pub(crate) fn check_audit(
+        &self,
+        config: &RunConfig,
+        signed: &SignedVerdict,
+        scheme: Scheme,
+    ) -> Result<(), RuleViolation> {
         let refuse = |why| {
             Err(RuleViolation::Refused {
                 what: "verdict",
@@ -410,7 +428,7 @@ impl ChainState {
         if verdict.slot.view != 0 || verdict.draw > 1 {
             return refuse("for a view, or of an unknown kind");
         }
-        if let Err(why) = self.check_awaited(signed) {
+        if let Err(why) = self.check_awaited(self.rules(config), signed) {
             return refuse(why);
         }
         let round = verdict.slot.round;
@@ -425,9 +443,6 @@ impl ChainState {
             }
             (_, None) if verdict.draw == 1 => {}
             _ => return refuse("only a selected auditor's verdict has a proof of selection, and it must"),
-        }
-        if self.must_be_withheld(&config.verification, verdict) {
-            return refuse("shows the member's trace while other auditors may still ask for it");
         }
         let claim = self.auditable(round).and_then(|open| open.claim(&verdict.member));
         let bound = self.trace_bound(config, round);

@@ -71,6 +71,8 @@ switches! {
     can_open since 17;
     /// A round's own record selects the sample of the accumulators, so its audits begin at once (R26).
     audits_at_once since 18;
+    /// An auditor that signs off leaves its verdicts with the voters, and they count even if it has returned meanwhile (R25).
+    keeps_verdicts since 18;
     /// Excuses cover crashes too, and matching audits earn them (R29).
     excuses_by_matches since 18;
     /// A reliable voter proves an account with one match, and may audit an open run's newcomers without a draw (R29, R40).

@@ -64,8 +64,9 @@ use std::collections::BTreeSet;
 use crate::chain::limits::{self, Limits};
 pub use crate::chain::limits::{MAX_REPLAYED, MAX_VERDICTS};
 use crate::chain::membership::members::{Member, MemberStatus};
+use crate::chain::open::budget::Scope;
 use crate::chain::state::{ChainState, TrainingTask};
-use crate::config::{RunConfig, VerificationConfig};
+use crate::config::{Rules, RunConfig, VerificationConfig};
 use crate::notice::Notice;
 use crate::types::*;
 use crate::voters::Voters;
@@ -214,8 +215,8 @@ impl ChainState {
 
     /// Whether the next record may contain this verdict. Checks neither the auditor's selection nor its signature. A
     /// verdict that arrives late or twice is no longer awaited, which is no fault of its sender.
-    pub fn awaits(&self, signed: &SignedVerdict) -> bool {
-        self.check_awaited(signed).is_ok()
+    pub(crate) fn awaits_verdict(&self, rules: Rules, signed: &SignedVerdict) -> bool {
+        self.check_awaited(rules, signed).is_ok()
     }
 
     /// Whether this verdict must wait, because it would publish a trace that other auditors may still ask for. A
@@ -233,7 +234,7 @@ impl ChainState {
 
     /// Checks everything about a verdict that may change from record to record. A proposer drops a verdict that no
     /// longer passes; otherwise nobody would vote for its records.
-    pub(in crate::chain) fn check_awaited(&self, signed: &SignedVerdict) -> Result<(), &'static str> {
+    pub(in crate::chain) fn check_awaited(&self, rules: Rules, signed: &SignedVerdict) -> Result<(), &'static str> {
         const UNEXPECTED: &str = "not expected: for another branch, of another auditor, too late, or repeated";
         let (verdict, auditor) = (&signed.verdict, signed.auditor);
         let (slot, round) = (self.next_slot(), verdict.slot.round);
@@ -260,8 +261,12 @@ impl ChainState {
         if !member.is_some_and(|member| member.worked_in(round)) {
             return Err("on work that was not counted");
         }
-        // An auditor that joined again after this round may have another VRF key now, so its verdict does not count.
-        let known = self.member(&auditor).filter(|member| member.joined <= round);
+        // An auditor that joined again after this round may have another VRF key now, unless the chain has remembered it all along.
+        let is_remembered =
+            |one: &Member| rules.keeps_verdicts() && one.work.first().is_some_and(|(at, _)| *at <= round);
+        let known = self
+            .member(&auditor)
+            .filter(|one| one.joined <= round || is_remembered(one));
         match known.is_some_and(|member| member.status != MemberStatus::Banned) {
             true => Ok(()),
             false => Err("the auditor was no member when its seed was made, or is banned"),
@@ -294,9 +299,11 @@ pub fn open_round(state: &mut ChainState, record: &Record) {
 /// Carries out the verdicts of `record`, and closes rounds and disputes that are over.
 pub fn apply_verdicts(state: &mut ChainState, config: &RunConfig, record: &Record, notices: &mut Vec<Notice>) {
     let now = record.slot.round;
-    for signed in &record.verdicts {
+    // Several voters may have audited the same newcomer, and none could know of the others.
+    let scopes: Vec<Scope> = record.verdicts.iter().map(|one| state.scope(config, one)).collect();
+    for (signed, scope) in record.verdicts.iter().zip(scopes) {
         notices.push(Notice::Audit(signed.clone()));
-        apply_verdict(state, config, signed, now);
+        apply_verdict(state, config, signed, scope, now);
     }
     resolve_disputes(state, config, now, notices);
     close_old_rounds(state, config, now);
@@ -308,7 +315,7 @@ pub fn apply_verdicts(state: &mut ChainState, config: &RunConfig, record: &Recor
     state.agreed.disputes = open;
 }
 
-fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerdict, now: Round) {
+fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerdict, scope: Scope, now: Round) {
     let (verdict, auditor) = (&signed.verdict, signed.auditor);
     let (round, member) = (verdict.slot.round, verdict.member);
     let is_audit = verdict.draw == 0;
@@ -320,6 +327,9 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
             auditable.trace_published.push(member);
         }
     }
+    if scope == Scope::Nothing {
+        return;
+    }
     let auditable = state.auditable(round);
     let claim = auditable.and_then(|one| one.claim(&member)).copied();
     let is_settled = auditable.is_some_and(|one| one.settled.contains(&member));
@@ -328,13 +338,10 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
     let matches = is_audit && verdict.finding == Finding::Match && state.dispute(verdict).is_none();
     if let Some(claim) = claim.filter(|_| matches && !is_published) {
         state.ledger.bounty_by(state.pay(config), auditor, now, claim.tokens);
-        let drawn = state.auditable(round).map(|one| state.selection(config, one));
-        let is_reliable = drawn.as_ref().is_some_and(|drawn| drawn.is_reliable(&auditor));
-        let is_extra = drawn.is_some_and(|drawn| drawn.is_extra(signed));
-        state.count_match(config, member, is_reliable);
+        state.count_match(config, signed, scope);
         state.credit_audit(auditor, claim.tokens);
         // Members on probation could otherwise confirm each other's invented work. In an open run they audit only if no other voter is left.
-        if !is_extra && (!state.is_on_probation(&auditor) || state.has_open_rules()) {
+        if scope == Scope::Whole && (!state.is_on_probation(&auditor) || state.has_open_rules()) {
             state.confirm(&member, claim.tokens, round);
             state.renew_claim(config, member, round);
         }
@@ -369,7 +376,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
             state.doubt(&member, now);
         }
         if is_excused {
-            state.void_excused(config, &open, notices);
+            state.void_break(config, &open, notices);
             continue;
         }
         let Some(outcome) = outcome else {
@@ -413,7 +420,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
             Finding::NotOpened | Finding::TraceWithheld => {
                 let is_unopened = outcome == Finding::NotOpened;
                 if is_unopened && state.rules(config).excuses_by_matches() && state.use_excuse(config, &open) {
-                    state.void_excused(config, &open, notices);
+                    state.void_break(config, &open, notices);
                 } else {
                     let points = match is_unopened {
                         true => state.penalize_silence(config, &open),

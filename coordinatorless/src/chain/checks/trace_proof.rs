@@ -22,7 +22,8 @@
 //! A matching verdict publishes the trace. So auditors send matching verdicts only after the deadline
 //! ([`trace_request_deadline`]), and members answer requests only until then. An auditor that replays too slowly is not
 //! paid, and harms nobody. A member that is one record behind passes the deadline later, and so answers one record
-//! longer.
+//! longer. An auditor that signs off sends its verdicts at once, and voters keep them until the deadline. Another auditor of the
+//! same work can then copy the trace, but that work has been checked.
 //!
 //! **A member that withholds its trace** is accused ([`Finding::TraceWithheld`], [`crate::chain::audits`]). Either it was
 //! online and did not respond in time, or its trace is far from the auditor's although its work matches the replay. In

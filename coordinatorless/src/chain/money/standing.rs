@@ -4,20 +4,20 @@
 //! short run has too few audits to prove everybody. An open run does not trust its strangers in this way.
 //!
 //! **Other members need proofs.** One or two matches may come from accomplices, so an account needs three, or one by a reliable
-//! voter (`open/budget.rs`). A member that is present at the run's end needs only one: it has had no time for more, and has
-//! answered every auditor that came. A cheat can use that only once.
+//! voter (`open/budget.rs`). A member that has come shortly before the run's end, and is still there, needs only one: it has had no
+//! time for more.
 //!
 //! **Breaks are free.** Auditors ask as soon as a round is decided, so a member misses them only if it goes away between its commit
 //! and that record. It cannot always wait: an exchange may take minutes, and Docker gives ten seconds. Nor can it answer on the next
 //! day, when no auditor has that round's model. So the chain *excuses* such an audit. A mismatch still convicts.
 //!
 //! A cheat could go away whenever an auditor asks, so excuses are rationed: an account begins with a few, and earns one with
-//! [`MATCHES_PER_EXCUSE`] matching audits. An excuse covers one break. A stranger is not paid for the excused round, or it would pay to
-//! take new keys for their first excuses. Protocol 17 excuses only members that have signed off, and gives one excuse for as many
+//! [`MATCHES_PER_EXCUSE`] matching audits. An excuse covers one break. A stranger is not paid for the round before such a break, because
+//! keys and their first excuses are cheap. Protocol 17 excuses only members that have signed off, and gives one excuse for as many
 //! rounds as an unexcused audit costs.
 //!
-//! **Limit.** A cheat that is away for each of its audited lies can invent about a ninth of its work. A trusted one that takes a new key
-//! after its first excuses is paid for false work.
+//! **Limit.** A cheat that is away for each of its audited lies can invent about a ninth of its work. One that takes a new key after
+//! its first excuses is paid for the false rounds until an auditor asks. Those are many for a trusted key, and while a crowd arrives.
 
 use std::collections::BTreeMap;
 
@@ -25,14 +25,15 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::ledger::{Account, REQUIRED_PROOFS};
 use crate::chain::checks::open_audits::Dispute;
-use crate::chain::membership::members::Member;
+use crate::chain::membership::members::{Member, MemberStatus};
+use crate::chain::open::budget::Scope;
 use crate::chain::state::ChainState;
-use crate::config::RunConfig;
+use crate::config::{Rules, RunConfig};
 use crate::notice::Notice;
 use crate::types::*;
 
 const FIRST_EXCUSES: u64 = 4;
-const FIRST_EXCUSES_OF_STRANGERS: u64 = 2;
+const FIRST_EXCUSES_OF_STRANGERS: u64 = 1;
 /// An honest member needs far fewer excuses. But liars can delay their audits until it is away, and so use one for each break.
 const MATCHES_PER_EXCUSE: u32 = 8;
 /// A missed audit costs this many times the rounds that one audit stands for, as in [`crate::config::unopened_costs`].
@@ -56,8 +57,13 @@ impl ChainState {
     pub fn needed_proofs(&self, config: &RunConfig, account: &Account) -> u32 {
         // If audits are off, or no other member votes, nobody can prove a member's work.
         let has_auditor = self.agreed.weights.iter().any(|(other, _)| *other != account.id);
-        let sees_end =
-            || self.rules(config).has_reliable_voters() && self.is_trained(config) && self.is_active(&account.id);
+        // Old keys, each with an accomplice's match, must not return for the end. The chain remembers only recent work.
+        let is_late = |one: &Member| one.status == MemberStatus::Active && one.work.len() as u64 >= account.rounds;
+        let sees_end = || {
+            self.rules(config).has_reliable_voters()
+                && self.is_trained(config)
+                && self.member(&account.id).is_some_and(is_late)
+        };
         match config.verification.audit_permille > 0 && has_auditor && !self.trusts(config, account) {
             true if sees_end() => 1,
             true => REQUIRED_PROOFS,
@@ -66,13 +72,25 @@ impl ChainState {
     }
 
     /// Counts an audit that has matched a member's work.
-    pub(in crate::chain) fn count_match(&mut self, config: &RunConfig, id: PeerId, is_reliable: bool) {
+    pub(in crate::chain) fn count_match(&mut self, config: &RunConfig, signed: &SignedVerdict, scope: Scope) {
+        let id = signed.verdict.member;
         if !self.rules(config).excuses_by_matches() {
             return self.ledger.prove(id);
         }
-        let account = self.ledger.open(id);
+        let round = self.auditable(signed.verdict.slot.round);
+        let is_reliable = round.is_some_and(|round| self.selection(config, round).is_reliable(&signed.auditor));
         let least = if is_reliable { REQUIRED_PROOFS } else { 0 };
-        account.proofs = account.proofs.saturating_add(1).max(least);
+        let account = self.ledger.open(id);
+        account.proofs = least.max(account.proofs.saturating_add(u32::from(scope == Scope::Whole)));
+    }
+
+    /// Gives all accounts their first excuses again, if an amendment has just made matches earn them. `before` are the rules until then.
+    pub(in crate::chain) fn renew_excuses(&mut self, config: &RunConfig, before: Rules) {
+        if self.rules(config).excuses_by_matches() && !before.excuses_by_matches() {
+            let renewed = |one: &Standing| Standing { excused: 0, ..*one };
+            let all: Vec<Standing> = self.ledger.shared_standings().iter().map(renewed).collect();
+            self.replace_standings(&all, &[]);
+        }
     }
 
     fn trusts(&self, config: &RunConfig, account: &Account) -> bool {
@@ -119,16 +137,20 @@ impl ChainState {
         }
     }
 
-    /// Takes the points of an excused round, if its member is a stranger.
-    pub(in crate::chain) fn void_excused(&mut self, config: &RunConfig, open: &Dispute, notices: &mut Vec<Notice>) {
-        if self.rules(config).excuses_by_matches() && self.is_stranger(&open.member) {
-            notices.push(Notice::Unpaid {
-                member: open.member,
-                points: self.ledger.void(open.member, open.round),
-                round: open.round,
-                finding: Finding::NotOpened,
-            });
-        }
+    /// Takes the points of the last round before an excused break, if its member is a stranger. Further accusations take no more.
+    pub(in crate::chain) fn void_break(&mut self, config: &RunConfig, open: &Dispute, notices: &mut Vec<Notice>) {
+        let member = open.member;
+        let is_due = self.rules(config).excuses_by_matches() && self.is_stranger(&member);
+        let Some(round) = self.standing(member).excused_stay.filter(|_| is_due) else {
+            return;
+        };
+        let points = self.ledger.void(member, round);
+        notices.extend((points > 0).then_some(Notice::Unpaid {
+            member,
+            points,
+            round,
+            finding: Finding::NotOpened,
+        }));
     }
 
     /// Penalizes a member that has not opened its accumulators and has no excuse. Returns the points that it loses.

@@ -9,7 +9,8 @@
 //!
 //! A member that stays for a few rounds would often get no audit from this draw, and so no pay. Therefore a *reliable* voter
 //! may audit any newcomer without being drawn: one that the run trusts, or one with a third of the weight. Such an *extra* audit
-//! gives the member no votes, so a stolen pass cannot confirm a crowd of keys.
+//! can prove an unproven account, or find a mismatch, and nothing else. So a stolen pass cannot give votes to a crowd of keys, collect
+//! pay for an accomplice's every round, or accuse all that have gone home.
 //!
 //! An auditor can claim for free that a member opened nothing, and so make a jury replay the round. Nobody can tell which of the
 //! two lied, so nobody gets a strike. The replays come out of the accuser's budget, unless the run trusts the accuser.
@@ -20,6 +21,7 @@ use super::trust::{add_to, number_of};
 use crate::chain::checks::beacon;
 use crate::chain::checks::open_audits::{AuditableRound, Claim, Dispute};
 use crate::chain::membership::members::Member;
+use crate::chain::money::ledger::REQUIRED_PROOFS;
 use crate::chain::state::ChainState;
 use crate::config::{RunConfig, VerificationConfig};
 use crate::types::*;
@@ -51,6 +53,15 @@ impl Audited {
         let least = if self.is_newcomer { NEWCOMER_PERMILLE } else { 0 };
         verification.audit_permille.max(least).into()
     }
+}
+
+/// The effect that a verdict may have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::chain) enum Scope {
+    Whole,
+    /// The match of an extra audit proves the account, and is paid.
+    Proof,
+    Nothing,
 }
 
 /// The selection of one round's auditors (R24), in any kind of run.
@@ -91,7 +102,7 @@ impl Selection<'_> {
     }
 
     /// Whether a valid verdict on this round is that of an auditor which was not drawn.
-    pub fn is_extra(&self, SignedVerdict { auditor, verdict, .. }: &SignedVerdict) -> bool {
+    fn is_extra(&self, SignedVerdict { auditor, verdict, .. }: &SignedVerdict) -> bool {
         let (round, member) = (self.auditable, &verdict.member);
         let value = |proof| beacon::proven_value(proof, &round.seed, round.round, member);
         self.allows_extra(auditor, member)
@@ -123,6 +134,21 @@ impl ChainState {
             auditable,
             draw: draws.find(|draw| draw.round == auditable.round),
             trusted: (self.rules(config).has_reliable_voters()).then(|| self.ledger.trusted().unwrap_or_default()),
+        }
+    }
+
+    /// Returns the effect that a valid verdict of the next record may have.
+    pub(in crate::chain) fn scope(&self, config: &RunConfig, signed: &SignedVerdict) -> Scope {
+        let verdict = &signed.verdict;
+        let auditable = self.auditable(verdict.slot.round).filter(|_| verdict.draw == 0);
+        if !auditable.is_some_and(|one| self.selection(config, one).is_extra(signed)) {
+            return Scope::Whole;
+        }
+        let is_proven = (self.ledger.get(&verdict.member)).is_some_and(|one| one.proofs >= REQUIRED_PROOFS);
+        match verdict.finding {
+            Finding::Mismatch => Scope::Whole,
+            Finding::Match if !is_proven => Scope::Proof,
+            _ => Scope::Nothing,
         }
     }
 

@@ -74,10 +74,11 @@ impl Audits {
     }
 
     /// Signs and returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
-    /// audited.
+    /// audited. A peer that is leaving sends them all, or its audits would be neither counted nor paid.
     pub fn take_due(&mut self, ctx: &Context) -> Vec<Signed> {
-        let chain = &ctx.chain;
-        let must_be_withheld = |verdict: &Verdict| chain.must_be_withheld(&ctx.config.verification, verdict);
+        let (chain, hands_over) = (&ctx.chain, ctx.leaving && ctx.rules().keeps_verdicts());
+        let must_be_withheld =
+            |verdict: &Verdict| !hands_over && chain.must_be_withheld(&ctx.config.verification, verdict);
         let (mut early, due): (Vec<_>, Vec<_>) = std::mem::take(&mut self.withheld)
             .into_iter()
             .partition(must_be_withheld);
@@ -93,6 +94,9 @@ impl Audits {
     /// Starts the audits that this peer has not started yet: those for which sortition selected it, and disputes,
     /// which all voters audit.
     pub fn start_new(&mut self, ctx: &Context, out: &mut Outbox) {
+        if ctx.rules().keeps_verdicts() && (ctx.leaving || !ctx.is_member(&ctx.me())) {
+            return;
+        }
         self.draw(ctx);
         let wanted: Vec<(Key, AuditTask)> = self.selected_audits(ctx).chain(disputes(ctx)).collect();
         let keys: BTreeSet<Key> = wanted.iter().map(|(key, _)| *key).collect();

@@ -40,7 +40,7 @@ impl ExtraAudits {
         mut rank: impl FnMut(&PeerId) -> R,
     ) -> Vec<PeerId> {
         let selection = chain.selection(config, auditable);
-        // The member of an older round may be gone, and would be accused.
+        // The member of an older round may be gone.
         if auditable.round != chain.agreed.round || !chain.has_open_rules() || !selection.is_reliable(me) {
             return Vec::new();
         }

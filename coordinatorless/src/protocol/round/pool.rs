@@ -52,6 +52,10 @@ fn is_settled(ctx: &Context, culprit: &PeerId, evidence: &Evidence) -> bool {
     member.is_none_or(|member| evidence.first.0.slot.round <= member.weightless_until)
 }
 
+fn is_early(ctx: &Context, signed: &SignedVerdict) -> bool {
+    ctx.chain.must_be_withheld(&ctx.config.verification, &signed.verdict)
+}
+
 impl Pool {
     pub fn new(join: Option<String>) -> Self {
         Self {
@@ -68,7 +72,8 @@ impl Pool {
         let (chain, scheme) = (&ctx.chain, ctx.scheme);
         self.requests
             .retain(|_, change| chain.check_change(&ctx.config, change, scheme).is_ok());
-        self.verdicts.retain(|_, verdict| chain.awaits(verdict));
+        let rules = ctx.rules();
+        self.verdicts.retain(|_, verdict| chain.awaits_verdict(rules, verdict));
         self.evidence
             .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
     }
@@ -174,16 +179,15 @@ impl Pool {
             signature: message.signature,
         };
         let key = audits::key(&signed);
-        // If a verdict comes too early, this peer is probably a record behind the auditor. It ignores the verdict, and
-        // the auditor repeats it.
-        if ctx.chain.must_be_withheld(&ctx.config.verification, &signed.verdict) {
+        // If a verdict comes too early, its auditor is leaving, or is a record ahead and will repeat it.
+        if !ctx.rules().keeps_verdicts() && is_early(ctx, &signed) {
             return;
         }
         let is_full = || self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts);
-        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits(&signed) {
+        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits_verdict(ctx.rules(), &signed) {
             return;
         }
-        match ctx.chain.check_verdict(&ctx.config, &signed, ctx.scheme) {
+        match ctx.chain.check_audit(&ctx.config, &signed, ctx.scheme) {
             Ok(()) => {
                 self.verdicts.insert(key, signed);
                 ctx.relay(message, out);
@@ -274,7 +278,7 @@ impl Pool {
     /// Selects verdicts for the next record. Accusations and votes in disputes come first, because matches from
     /// ordinary audits can wait.
     pub fn verdicts(&self, ctx: &Context) -> Vec<SignedVerdict> {
-        let mut verdicts: Vec<&SignedVerdict> = self.verdicts.values().collect();
+        let mut verdicts: Vec<&SignedVerdict> = self.verdicts.values().filter(|one| !is_early(ctx, one)).collect();
         // The sort is stable: within each kind, verdicts stay sorted by key.
         ctx.chain.sort_by_urgency(&mut verdicts);
         let mut verdicts = ctx.chain.verdicts_within(ctx.chain.limits(&ctx.config), verdicts);

@@ -86,6 +86,9 @@ impl State {
     pub(in crate::protocol) fn leave(&mut self) {
         self.ctx.leaving = true;
         self.audits.on_leave(&self.ctx);
+        if self.ctx.rules().keeps_verdicts() {
+            self.send_due_verdicts();
+        }
         self.ask_to_leave();
         if self.ctx.rules().hands_over() {
             let leavers = self.pool.leavers();

@@ -16,7 +16,7 @@ use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
 use crate::chain::members::MemberStatus;
 use crate::chain::open::places::{Application, MAX_APPLICATIONS, SignedApplication};
 use crate::chain::{ChainState, Draft, limits, subject};
-use crate::config::{PROTOCOL, RunConfig};
+use crate::config::{PROTOCOL, Rules, RunConfig};
 use crate::pass::{Invitation, Terms};
 use crate::protocol::ExtraAudits;
 use crate::sim::scenario::Scenario;
@@ -311,7 +311,8 @@ impl Launch {
     fn audit(&mut self, id: PeerId, most: u64) -> u64 {
         let (chain, mut time) = (&self.chain, most);
         let Some(card) = self.honest.get_mut(&id) else { return 0 };
-        card.audits.retain(|(signed, _)| chain.awaits(signed));
+        card.audits
+            .retain(|(signed, _)| chain.awaits_verdict(Rules::of(PROTOCOL), signed));
         let is_routine = |(signed, _): &(SignedVerdict, u64)| signed.verdict.draw == 0;
         card.audits.make_contiguous().sort_by_key(is_routine);
         while let Some((_, left)) = card.audits.front_mut() {
@@ -468,7 +469,8 @@ impl Launch {
             ..Entries::default()
         };
         self.chain = chain.advance(config, &chain.draft(config, draft), entries).0;
-        self.verdicts.retain(|_, one| self.chain.awaits(one));
+        self.verdicts
+            .retain(|_, one| self.chain.awaits_verdict(Rules::of(PROTOCOL), one));
         for (id, batches) in work {
             let tokens = batches * self.batch();
             let sum = match self.honest.get_mut(id) {

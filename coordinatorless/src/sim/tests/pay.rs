@@ -134,3 +134,22 @@ fn dodging_does_not_pay_with_6_seeds() {
     dodging_does_not_pay(17, 6);
     dodging_does_not_pay(PROTOCOL, 6);
 }
+
+#[test]
+fn an_auditor_that_takes_a_break_is_paid_for_the_audits_that_it_has_done() {
+    let audits = |protocol, comes_back: bool| {
+        let (conditions, mut scenario) = read(&format!(
+            "protocol = {protocol}\nrounds = 24\nverification.audit_permille = 1000\nverification.verdict_rounds = 20\n\
+             faults = [{{ at_secs = 15.0, peers = [3], kind = \"leave\" }}]"
+        ));
+        (scenario.faults).extend(comes_back.then(|| fault(23.0, &[3], FaultKind::Restart)));
+        let mut world = world::World::under(&conditions, &scenario);
+        world.run();
+        let verdicts = world.records(0).flat_map(|one| &one.record.verdicts);
+        let early = verdicts.filter(|one| one.auditor == scenario.keys(3).id() && one.verdict.slot.round.0 <= 5);
+        early.count()
+    };
+    for comes_back in [false, true] {
+        assert!(audits(17, comes_back) == 0 && audits(PROTOCOL, comes_back) > 0);
+    }
+}
