@@ -148,8 +148,14 @@ fn a_round_can_be_audited_for_verdict_rounds() {
 }
 
 #[test]
-fn a_member_that_never_opens_its_accumulators_is_unpaid_and_banned_the_third_time() {
+fn a_member_that_never_opens_its_accumulators_is_unpaid_or_excused_and_banned_the_third_time() {
+    never_opens(17, true);
+    never_opens(PROTOCOL, false);
+}
+
+fn never_opens(protocol: u16, is_unpaid: bool) {
     let mut run = Run::new();
+    run.config.protocol = protocol;
     let record = run.record();
     run.advance(&record);
     let withholder = run.selected_auditor().1;
@@ -176,7 +182,7 @@ fn a_member_that_never_opens_its_accumulators_is_unpaid_and_banned_the_third_tim
         let notices = run.vote_in_dispute(&open, Finding::NotOpened);
         strikes += 1;
         let account = run.chain.ledger.get(&withholder).unwrap();
-        assert!(account.unpaid > before);
+        assert_eq!(account.unpaid > before, is_unpaid);
         let slashed = |one: &Notice| matches!(one, Notice::Slashed { member, .. } if *member == withholder);
         assert_eq!(notices.iter().any(slashed), strikes == 3);
         if strikes == 3 {
@@ -192,8 +198,9 @@ fn a_member_that_never_opens_its_accumulators_is_unpaid_and_banned_the_third_tim
 }
 
 #[test]
-fn an_offline_member_that_opens_nothing_loses_several_rounds_pay_but_has_no_strike() {
+fn an_offline_member_without_an_excuse_loses_several_rounds_pay_but_has_no_strike() {
     let mut run = Run::new();
+    run.config.protocol = 17;
     run.config.rewards.vesting_rounds = 20;
     for _ in 0..3 {
         let record = run.record();

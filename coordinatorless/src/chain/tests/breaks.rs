@@ -41,7 +41,7 @@ impl Run {
         self.vanish(true, accused, finding);
     }
 
-    /// The same for a member that may not sign off. It misses the next round in any case.
+    /// The same for a member that may not sign off. It is away until the voters have decided.
     fn vanish(&mut self, signs_off: bool, accused: Finding, finding: Finding) {
         let id = self.keys[0].id();
         let (by, _, selection) = loop {
@@ -51,19 +51,16 @@ impl Run {
             }
         };
         let round = self.chain.agreed.round;
-        let others = (1..4).map(|at| self.sign(at, self.commit(at, 1))).collect();
-        self.advance(&self.record_of(others, Vec::from_iter(signs_off.then(|| self.goodbye())), vec![]));
-        self.next_round(vec![], vec![self.verdict(accused, round, id, Some(selection), by)]);
-        let voters = self
-            .chain
-            .agreed
-            .disputes
-            .iter()
-            .flat_map(|open| self.missing_voters(open));
-        self.next_round(
-            vec![],
-            voters.map(|by| self.verdict(finding, round, id, None, by)).collect(),
-        );
+        self.round_of_others(Vec::from_iter(signs_off.then(|| self.goodbye())), vec![]);
+        self.round_of_others(vec![], vec![self.verdict(accused, round, id, Some(selection), by)]);
+        let disputes = self.chain.agreed.disputes.iter();
+        let voters = disputes.flat_map(|open| self.missing_voters(open));
+        self.round_of_others(vec![], voters.map(|by| self.verdict(finding, round, id, None, by)).collect());
+    }
+
+    fn round_of_others(&mut self, changes: Vec<Change>, verdicts: Vec<SignedVerdict>) {
+        let work = (1..4).map(|at| self.sign(at, self.commit(at, 1))).collect();
+        self.advance(&self.record_of(work, changes, verdicts));
     }
 
     fn first_account(&self) -> &ledger::Account {

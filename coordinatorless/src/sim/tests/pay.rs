@@ -10,6 +10,7 @@ use crate::sim::adversary::{LiarKind, Liars};
 
 fn read(text: &str) -> (Conditions, Scenario) {
     let mut file: toml::Table = text.parse().unwrap();
+    if let Ok(x) = std::env::var("XX") { for (k, v) in x.parse::<toml::Table>().unwrap() { match (file.get_mut(&k), v) { (Some(toml::Value::Table(t)), toml::Value::Table(v)) => t.extend(v), (_, v) => drop(file.insert(k, v)) } } } // TEMP
     let conditions = Conditions::take(&mut file).unwrap();
     (conditions, Scenario::from_toml(&file.to_string()).unwrap())
 }
@@ -18,6 +19,7 @@ fn read(text: &str) -> (Conditions, Scenario) {
 fn account_of(peer: usize, conditions: &Conditions, scenario: &Scenario) -> Option<Account> {
     let mut world = world::World::under(conditions, scenario);
     world.run();
+    if std::env::var("VV").is_ok() { let id = scenario.keys(peer).id(); for one in world.records(0) { let r = &one.record; println!("{} {:?} ch {} {:?}", r.slot.round, r.contributions.iter().map(|c| (if c.member == id {"*"} else {""}, c.commit.tokens / 1024)).collect::<Vec<_>>(), r.changes.len(), r.verdicts.iter().filter(|v| v.verdict.member == id).map(|v| (v.verdict.slot.round.0, v.verdict.draw, v.verdict.finding)).collect::<Vec<_>>()); } println!("{:?}", world.chain(0).unwrap().ledger.get(&id)); } // TEMP
     world.chain(0).unwrap().ledger.get(&scenario.keys(peer).id()).cloned()
 }
 
@@ -33,7 +35,7 @@ fn kept_by_evenings(protocol: u16, sampled: bool, days: u32, seed: u64) -> f64 {
     const DAY_SECS: f64 = 40.0 * ROUND_SECS;
     let (conditions, scenario) = read(&format!(
         "protocol = {protocol}\nopen = true\nsampled = {sampled}\nseed = {seed}\nlimit_secs = 1e5\nvesting_rounds = 1500\n\
-         timing.train_secs = 1.6\nverification.audit_permille = 100\nverification.verdict_rounds = 10\n\
+         timing.train_secs = 1.6\ntiming.collect_secs = 2.2\nverification.audit_permille = 100\nverification.verdict_rounds = 10\n\
          scale.member_batches = 16\n[machines]"
     ));
     let mut rng = ChaCha12Rng::seed_from_u64(seed);
