@@ -82,7 +82,7 @@ pub enum Text {
     Paths(Vec<PathBuf>),
 }
 
-const AMONG_STRANGERS: &str = "This is an open run, so anybody may have its ticket: a stranger is paid only after three audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
+const AMONG_STRANGERS: &str = "This is an open run, so anybody may have its ticket: a stranger is paid only after audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
 const AMONG_FRIENDS: &str = "This is a run among friends, so only they should get a ticket: all work is paid unless an audit fails. Audits catch cheats, but cheating under new keys can pay.";
 
 /// From this many parameters on, a model needs a real tokenizer, a long context and much text.

@@ -77,7 +77,7 @@ switches! {
     excuses_by_matches since 18;
     /// A reliable voter proves an account with one match, and may audit an open run's newcomers without a draw (R29, R40).
     has_reliable_voters since 18;
-    /// A member's share of the batches recovers while all members finish in time (R7).
+    /// A member's share of the batches recovers while all members finish in time (R7), and a stranger's falls while it misses rounds (R38).
     restores_shares since 18;
     /// Audits check only a sample of a small model's accumulators too. This follows the protocol of `run.toml`, so that a
     /// member and its auditors agree on the sample during an update.

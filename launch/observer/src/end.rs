@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::ledger::{Account, REQUIRED_PROOFS};
+use coordinatorless::chain::ledger::Account;
 use coordinatorless::config::RunConfig;
 use coordinatorless::types::{Hash, PeerId, Round};
 use serde::{Deserialize, Serialize};
@@ -106,7 +106,7 @@ impl RunEnded {
         }
         if self.unproven_points > 0 {
             text += &format!(
-                " Fewer than {REQUIRED_PROOFS} audits have proven its work, so {} did not become final.",
+                " Too few audits have confirmed its work, so {} did not become final.",
                 count(self.unproven_points, "point")
             );
         }

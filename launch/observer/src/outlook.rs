@@ -95,7 +95,7 @@ fn why_waiting(chain: &ChainState, config: &RunConfig, account: &Account) -> Str
             .to_owned()
     } else if missing > 0 {
         format!(
-            "they need {} of this peer's work",
+            "they need up to {} of this peer's work",
             count(missing, "more matching audit")
         )
     } else if batches > 0 {

@@ -6,8 +6,6 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::pass::Pass;
 use coordinatorless::types::PeerId;
 
-use crate::output::count;
-
 /// Nearly every newcomer has its three matching audits after this many rounds of work, once the run has enough voters.
 const ROUNDS_TO_PROVE: u64 = 20;
 
@@ -44,9 +42,9 @@ pub enum Place {
     },
 }
 
-/// The matching audits that a stranger lacks, if the run may end before it has them; otherwise 0.
+/// Whether the run may end before a stranger has the matching audits that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Risk(u32);
+pub struct Risk(bool);
 
 impl Place {
     pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId, intent: &Intent) -> Self {
@@ -76,7 +74,7 @@ impl Place {
         let next_test = chain.next_test(config).filter(|_| chain.needs_test(config, me));
         let test = next_test.map(|round| round.0);
         let missing = REQUIRED_PROOFS.saturating_sub(account.map_or(0, |account| account.proofs));
-        let risk = Risk(if ends_soon(chain, config) { missing } else { 0 });
+        let risk = Risk(missing > 0 && ends_soon(chain, config));
         if must_apply || next_test == Some(chain.agreed.round.next()) {
             Self::Applicant { test, risk }
         } else if is_active && (missing > 0 || test.is_some()) {
@@ -137,14 +135,10 @@ impl Place {
 
 impl std::fmt::Display for Risk {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.0 == 0 {
-            return Ok(());
+        match self.0 {
+            true => out.write_str(" The run ends soon. Keep this peer running until then, because it is paid only once audits have matched its work."),
+            false => Ok(()),
         }
-        let audits = count(self.0, "more matching audit");
-        write!(
-            out,
-            " The run ends soon, and pays nothing to this peer without {audits}."
-        )
     }
 }
 

@@ -22,7 +22,7 @@ from ._command import AnyPath, Failed, _call, _path, _warn, _words
 from ._tokenizer import unused_rows
 from .events import Event
 
-# Seconds after which a peer that somebody else started counts as gone, as in `murmur wait`.
+# Seconds after which a peer that somebody else started counts as gone.
 _PATIENCE = 25.0
 
 
@@ -149,9 +149,6 @@ class Run:
         dir = self._own_dir(timeout)
         left = min(timeout, max(round(deadline - time.monotonic(), 1), 0.1))
         args = [binary(), "wait", "--dir", str(dir), "--timeout", str(left), *conditions]
-        if self._process is not None:
-            # This call watches its own process.
-            args += ["--patience", str(left)]
         with subprocess.Popen(args, stderr=subprocess.PIPE, text=True) as waiting:
             try:
                 while True:

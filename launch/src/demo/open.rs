@@ -126,7 +126,7 @@ fn play(story: &mut Story<'_>) -> Result<()> {
     })?;
     story
         .progress
-        .head("The cheats are banned, and every honest stranger has three matching audits. The founder ends the run.");
+        .head("The cheats are banned, and audits have confirmed every honest stranger. The founder ends the run.");
     let set = format!("end_tokens={}", state.model_tokens());
     let id = story.murmur(0, &["propose", "--yes", "--reason", "enough", "--set", &set])?;
     story.passed(&id)?;

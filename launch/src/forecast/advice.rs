@@ -22,6 +22,8 @@ use crate::run_file::{Choices, RunPlan, Variants};
 const FEW_ROUNDS: u64 = 100;
 /// An open run needs so many rounds for nearly all of a crowd to be paid (`launch/lab/results/simulator.md`).
 const OPEN_ROUNDS: u64 = 100;
+/// A founder can audit so many members by itself when the run ends.
+const FEW_STRANGERS: usize = 5;
 /// An open run gets a warning if a planned machine has time for the steps of so many members.
 const SPARE_QUOTAS: f64 = 4.0;
 /// The founder gets a warning if serving the text takes more than this share of its upload.
@@ -92,12 +94,11 @@ impl<'a> Adviser<'a> {
                 thousands(base.round_tokens)
             ));
         }
-        if let Some(rounds) = base
-            .rounds
-            .filter(|rounds| *rounds < OPEN_ROUNDS && self.config.to_typed().steering.open)
-        {
+        if let Some(rounds) = base.rounds.filter(|rounds| {
+            *rounds < OPEN_ROUNDS && base.members > FEW_STRANGERS && self.config.to_typed().steering.open
+        }) {
             all.push(format!(
-                "This open run has only {}. Strangers first take an entry test, and are paid only after three audits, so many would get nothing. Plan {OPEN_ROUNDS} rounds or more, or give people passes with `murmur invite`.",
+                "This open run has only {}. Strangers first take an entry test, and are paid only after audits, so in a crowd many would get nothing. Plan {OPEN_ROUNDS} rounds or more, or give people passes with `murmur invite`.",
                 count(rounds, "round")
             ));
         }

@@ -308,6 +308,7 @@ impl ChainState {
     ) -> Vec<(PeerId, u64)> {
         let (tested, batch, season) = (self.efforts().tested, self.batch_tokens(config), self.season(config));
         let (is_test, auditable) = (self.is_test(config), self.auditable_tokens());
+        let restores_shares = self.rules(config).restores_shares();
         let quota = |member: &Member| {
             let waived = self.waived_tokens(&member.id);
             let allowed = match self.seasoned_tokens(member, season) {
@@ -316,7 +317,10 @@ impl ChainState {
                 None => number_of(&tested, &member.id).min(auditable),
             };
             let grown = member.largest_round().map_or(most, |tokens| next_quota(tokens / batch));
-            Some((allowed / batch).min(grown).max(waived / batch).clamp(1, most))
+            // A round waits only briefly for a member that keeps missing, so a slow one would otherwise never count.
+            let halvings = member.missed_rounds.saturating_sub(1) * u32::from(restores_shares);
+            let batches = (allowed / batch).min(grown).max(waived / batch).min(most);
+            Some(batches.checked_shr(halvings).unwrap_or(0).max(1))
         };
         strangers.sort_by_key(|member| (member.missed_rounds, member.id));
         let mut quotas: Vec<(PeerId, u64)> = (strangers.into_iter())

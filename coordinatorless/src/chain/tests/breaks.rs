@@ -55,7 +55,10 @@ impl Run {
         self.round_of_others(vec![], vec![self.verdict(accused, round, id, Some(selection), by)]);
         let disputes = self.chain.agreed.disputes.iter();
         let voters = disputes.flat_map(|open| self.missing_voters(open));
-        self.round_of_others(vec![], voters.map(|by| self.verdict(finding, round, id, None, by)).collect());
+        self.round_of_others(
+            vec![],
+            voters.map(|by| self.verdict(finding, round, id, None, by)).collect(),
+        );
     }
 
     fn round_of_others(&mut self, changes: Vec<Change>, verdicts: Vec<SignedVerdict>) {

@@ -271,7 +271,10 @@ fn only_work_since_the_first_match_votes_and_hiding_costs_it() {
         .map(|(_, tokens)| tokens)
         .sum();
     assert!(since > 0 && run.chain.voters().weight_of(&id) == since);
-    assert!(run.chain.ledger.get(&id).unwrap().vested > 0, "the founder's match proves it");
+    assert!(
+        run.chain.ledger.get(&id).unwrap().vested > 0,
+        "the founder's match proves it"
+    );
 
     run.accuse(FOUNDER, 1, Finding::NotOpened);
     assert_eq!(run.chain.voters().weight_of(&id), 0);

@@ -10,7 +10,6 @@ use crate::sim::adversary::{LiarKind, Liars};
 
 fn read(text: &str) -> (Conditions, Scenario) {
     let mut file: toml::Table = text.parse().unwrap();
-    if let Ok(x) = std::env::var("XX") { for (k, v) in x.parse::<toml::Table>().unwrap() { match (file.get_mut(&k), v) { (Some(toml::Value::Table(t)), toml::Value::Table(v)) => t.extend(v), (_, v) => drop(file.insert(k, v)) } } } // TEMP
     let conditions = Conditions::take(&mut file).unwrap();
     (conditions, Scenario::from_toml(&file.to_string()).unwrap())
 }
@@ -19,7 +18,6 @@ fn read(text: &str) -> (Conditions, Scenario) {
 fn account_of(peer: usize, conditions: &Conditions, scenario: &Scenario) -> Option<Account> {
     let mut world = world::World::under(conditions, scenario);
     world.run();
-    if std::env::var("VV").is_ok() { let id = scenario.keys(peer).id(); for one in world.records(0) { let r = &one.record; println!("{} {:?} ch {} {:?}", r.slot.round, r.contributions.iter().map(|c| (if c.member == id {"*"} else {""}, c.commit.tokens / 1024)).collect::<Vec<_>>(), r.changes.len(), r.verdicts.iter().filter(|v| v.verdict.member == id).map(|v| (v.verdict.slot.round.0, v.verdict.draw, v.verdict.finding)).collect::<Vec<_>>()); } println!("{:?}", world.chain(0).unwrap().ledger.get(&id)); } // TEMP
     world.chain(0).unwrap().ledger.get(&scenario.keys(peer).id()).cloned()
 }
 
@@ -154,4 +152,17 @@ fn an_auditor_that_takes_a_break_is_paid_for_the_audits_that_it_has_done() {
     for comes_back in [false, true] {
         assert!(audits(17, comes_back) == 0 && audits(PROTOCOL, comes_back) > 0);
     }
+}
+
+#[test]
+fn a_stranger_counts_although_it_is_much_slower_than_members_that_finish_early() {
+    let rounds = |protocol| {
+        let (conditions, scenario) = read(&format!(
+            "protocol = {protocol}\nopen = true\nrounds = 40\nbatch_secs = 0.02\nspeeds = [1.0, 1.0, 1.0, 0.1]\n\
+             scale.member_batches = 16\nfaults = [{{ at_secs = 1.0, peers = [3], kind = \"join\" }}]"
+        ));
+        account_of(3, &conditions, &scenario).map_or(0, |account| account.rounds)
+    };
+    let (before, now) = (rounds(17), rounds(PROTOCOL));
+    assert!(before < 10 && now > 20, "{before} {now}");
 }

@@ -437,7 +437,7 @@ pub fn vesting_terms(config: &RunConfig) -> String {
     let rounds = config.rewards.vesting_rounds;
     match coordinatorless::internal::Rules::of(config.protocol).trusts_members() {
         true => format!(
-            "after {} or at the run's end; after a failed audit, only once {REQUIRED_PROOFS} more have matched",
+            "after {} or at the run's end; after a failed audit, only once up to {REQUIRED_PROOFS} more have matched",
             count(rounds, "round")
         ),
         false => terms(rounds, config.verification.audit_permille),

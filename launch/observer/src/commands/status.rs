@@ -247,12 +247,12 @@ pub struct WaitArgs {
     /// Seconds after which to give up, with exit code 1.
     #[arg(long, default_value_t = 3600.0, value_name = "SECS")]
     pub timeout: f64,
-    /// Seconds in which a peer that has stopped must start again. After them, the exit code is 1.
-    #[arg(long, default_value_t = Absence::PATIENCE_SECS, value_name = "SECS")]
-    patience: f64,
+    /// Also give up if the peer has stopped, and does not start again within so many seconds.
+    #[arg(long, value_name = "SECS")]
+    patience: Option<f64>,
 }
 
-/// Waits until all conditions hold, or the peer is gone. The peer's directory need not exist yet.
+/// Waits until all conditions hold. The peer's directory need not exist yet.
 pub fn wait(args: &WaitArgs) -> Result<()> {
     if !(args.timeout > 0.0 && args.timeout <= 1e7) {
         return Err(usage(format!(
@@ -305,10 +305,12 @@ pub fn wait(args: &WaitArgs) -> Result<()> {
         }
         // A cluster may take long to start its next task.
         if let Some(dir) = dir.as_ref().filter(|_| !given.as_ref().is_some_and(PeerDir::has_slots))
-            && absence.secs(dir.path()) > args.patience.max(0.0)
+            && args
+                .patience
+                .is_some_and(|secs| absence.secs(dir.path()) > secs.max(0.0))
         {
             bail!(
-                "the peer in {} has stopped at round {round} without reaching {}. Start it again, or wait longer for its start with --patience",
+                "the peer in {} has stopped at round {round} without reaching {}. Start it again, or raise --patience",
                 dir.path().display(),
                 open.text
             );

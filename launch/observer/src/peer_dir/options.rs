@@ -154,7 +154,7 @@ options! {
         /// Keep the best model in DIR/kept/best, measured on held-out text every five rounds.
         #[arg(long, env = "MURMUR_KEEP_BEST", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
         keep_best: Option<bool>,
-        /// Keep unsent work in memory instead of writing it in every round, which takes about four times the size of a large model. After a power cut, an audit of the last two rounds then fails, and costs the pay of about 40 rounds.
+        /// Keep unsent work in memory instead of writing it in every round, which takes about four times the size of a large model. After a power cut, the peer then misses an audit of its last round, even if it is back at once.
         #[arg(long, env = "MURMUR_SPARE_DISK", value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[serde(deserialize_with = "switch")]
         spare_disk: Option<bool>,

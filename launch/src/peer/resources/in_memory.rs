@@ -76,9 +76,8 @@ impl InMemory {
         self.move_to_memory()
             .with_context(|| format!("--spare-disk: cannot use {MEMORY}"))?;
         Progress::new(false).line(&format!(
-            "This peer keeps up to {} of unsent work in memory (--spare-disk). A power cut loses it. If one of the last two rounds is audited then, that costs the pay of {} rounds.",
-            Bytes(needed),
-            context.config.verification.unopened_costs()
+            "This peer keeps up to {} of unsent work in memory (--spare-disk). A power cut loses it. If the last round is audited then, this peer misses that audit, which can cost points.",
+            Bytes(needed)
         ));
         Ok(self.memory.clone())
     }
