@@ -138,6 +138,8 @@ impl ChainState {
             next.enact(config, enactment.amendment);
             next.follow_opening(config);
             next.renew_excuses(config, self.rules(config));
+            // The amendment may have ended a pause.
+            next.grant_waivers(config);
         }
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
         // valid only on their own branch (R1), so this work cannot be audited here.

@@ -63,9 +63,9 @@ impl Place {
         if !is_active && pass.as_ref().is_some_and(admits) {
             return Self::Invited;
         }
-        let must_apply = chain.must_apply(config, me);
+        let awaits_test = chain.awaits_test(config, me);
         if chain.is_idle(config) {
-            return if must_apply && !is_active {
+            return if awaits_test && !is_active {
                 Self::AwaitsResumption
             } else {
                 Self::Member
@@ -75,7 +75,7 @@ impl Place {
         let test = next_test.map(|round| round.0);
         let missing = REQUIRED_PROOFS.saturating_sub(account.map_or(0, |account| account.proofs));
         let risk = Risk(missing > 0 && ends_soon(chain, config));
-        if must_apply || next_test == Some(chain.agreed.round.next()) {
+        if awaits_test || next_test == Some(chain.agreed.round.next()) {
             Self::Applicant { test, risk }
         } else if is_active && (missing > 0 || test.is_some()) {
             let votes = !chain.is_on_probation(me);

@@ -371,12 +371,11 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
         let (member, round) = (open.member, open.round);
         let of_voters = open.outcome(&voters);
         let outcome = of_voters.or_else(|| state.hear_jury(&mut juries, &open));
-        let is_excused = state.excuse(config, &open, outcome);
+        let is_excused = state.excuse(config, &open, outcome, notices);
         if is_excused || outcome.is_some_and(|found| found != Finding::Match) {
             state.doubt(&member, now);
         }
         if is_excused {
-            state.void_break(config, &open, notices);
             continue;
         }
         let Some(outcome) = outcome else {
@@ -419,9 +418,8 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
             Finding::Match => state.charge_accuser(&open),
             Finding::NotOpened | Finding::TraceWithheld => {
                 let is_unopened = outcome == Finding::NotOpened;
-                if is_unopened && state.rules(config).excuses_by_matches() && state.use_excuse(config, &open) {
-                    state.void_break(config, &open, notices);
-                } else {
+                let may_be_excused = is_unopened && state.rules(config).excuses_by_matches();
+                if !(may_be_excused && state.use_excuse(config, &open, notices)) {
                     let points = match is_unopened {
                         true => state.penalize_silence(config, &open),
                         false => state.ledger.void(member, round),

@@ -12,7 +12,7 @@
 //! day, when no auditor has that round's model. So the chain *excuses* such an audit. A mismatch still convicts.
 //!
 //! A cheat could go away whenever an auditor asks, so excuses are rationed: an account begins with a few, and earns one with
-//! [`MATCHES_PER_EXCUSE`] matching audits. An excuse covers one break. A stranger is not paid for the round before such a break, because
+//! [`MATCHES_PER_EXCUSE`] matching audits. An excuse covers one break. A stranger is not paid for one round of such a break, because
 //! keys and their first excuses are cheap. Protocol 17 excuses only members that have signed off, and gives one excuse for as many
 //! rounds as an unexcused audit costs.
 //!
@@ -99,18 +99,30 @@ impl ChainState {
 
     /// Ends a dispute without a penalty, if it is only about the silence of a member that has signed off or was barred.
     /// `outcome` is the voters' finding so far. Returns whether the dispute is over.
-    pub(in crate::chain) fn excuse(&mut self, config: &RunConfig, open: &Dispute, outcome: Option<Finding>) -> bool {
+    pub(in crate::chain) fn excuse(
+        &mut self,
+        config: &RunConfig,
+        open: &Dispute,
+        outcome: Option<Finding>,
+        notices: &mut Vec<Notice>,
+    ) -> bool {
         // Anybody can report a mismatch. It stands in the way only until the voters have found that they get nothing to replay.
         let is_about_silence = match outcome {
             None => !open.required_replay() && open.votes.iter().all(|(_, found)| *found != Finding::Mismatch),
             Some(found) => found == Finding::NotOpened || (found == Finding::TraceWithheld && !open.has_replay_proof),
         };
         let is_away = self.has_left(&open.member) || self.barred().contains(&open.member);
-        self.rules(config).trusts_members() && is_about_silence && is_away && self.use_excuse(config, open)
+        self.rules(config).trusts_members() && is_about_silence && is_away && self.use_excuse(config, open, notices)
     }
 
-    /// Whether an excuse covers the break in which the member has missed this audit. Uses one up if the break is new.
-    pub(in crate::chain) fn use_excuse(&mut self, config: &RunConfig, open: &Dispute) -> bool {
+    /// Whether an excuse covers the break in which the member has missed this audit. Uses one up if the break is new, and a
+    /// stranger then loses the points of this round. Further accusations take no more.
+    pub(in crate::chain) fn use_excuse(
+        &mut self,
+        config: &RunConfig,
+        open: &Dispute,
+        notices: &mut Vec<Notice>,
+    ) -> bool {
         let (mut standing, member) = (self.standing(open.member), self.member(&open.member));
         let (rounds, matches) = (self.ledger.get(&open.member)).map_or((0, 0), |one| (one.rounds, one.proofs));
         let (stay, excuses) = match self.rules(config).excuses_by_matches() {
@@ -126,6 +138,14 @@ impl ChainState {
         if standing.excused_stay != stay && standing.excused < excuses {
             (standing.excused, standing.excused_stay) = (standing.excused + 1, stay);
             self.replace_standings(&[standing], &[]);
+            if self.rules(config).excuses_by_matches() && self.is_stranger(&open.member) {
+                notices.push(Notice::Unpaid {
+                    member: open.member,
+                    points: self.ledger.void(open.member, open.round),
+                    round: open.round,
+                    finding: Finding::NotOpened,
+                });
+            }
         }
         standing.excused_stay == stay
     }
@@ -135,22 +155,6 @@ impl ChainState {
             true => FIRST_EXCUSES_OF_STRANGERS,
             false => FIRST_EXCUSES,
         }
-    }
-
-    /// Takes the points of the last round before an excused break, if its member is a stranger. Further accusations take no more.
-    pub(in crate::chain) fn void_break(&mut self, config: &RunConfig, open: &Dispute, notices: &mut Vec<Notice>) {
-        let member = open.member;
-        let is_due = self.rules(config).excuses_by_matches() && self.is_stranger(&member);
-        let Some(round) = self.standing(member).excused_stay.filter(|_| is_due) else {
-            return;
-        };
-        let points = self.ledger.void(member, round);
-        notices.extend((points > 0).then_some(Notice::Unpaid {
-            member,
-            points,
-            round,
-            finding: Finding::NotOpened,
-        }));
     }
 
     /// Penalizes a member that has not opened its accumulators and has no excuse. Returns the points that it loses.

@@ -4,7 +4,7 @@
 //! while the other members train. Its numbers follow from the last record, and only the next record takes results, so nobody has to time the
 //! test. All keys take it at once, so 200 keys on one machine show that machine's speed together.
 //!
-//! A newcomer gets at most the batches that its last test is worth. A stranger needs no test once three audits have matched,
+//! A newcomer gets at most the batches that its last test is worth, for one weight window. A stranger needs no test once it is proven,
 //! and a quarter of the weight window has its work. Its recent work then takes the place of the test. Older work does not,
 //! or liars could save up batches under ever more keys. Until then, a few keys get `waivers`.
 //!
@@ -119,9 +119,18 @@ impl ChainState {
     }
 
     /// Whether a key can join only by the entry test, or with a pass. A stranger with a result of the last test may return without one.
-    #[doc(hidden)]
-    pub fn must_apply(&self, config: &RunConfig, id: &PeerId) -> bool {
+    pub(crate) fn must_apply(&self, config: &RunConfig, id: &PeerId) -> bool {
         self.needs_test(config, id) && number_of(&self.efforts().tested, id) == 0
+    }
+
+    /// Whether a key can get a place only by a further entry test. In a full run, its last result has won it none.
+    #[doc(hidden)]
+    pub fn awaits_test(&self, config: &RunConfig, id: &PeerId) -> bool {
+        self.must_apply(config, id) || (!self.is_active(id) && self.is_full(config) && self.needs_test(config, id))
+    }
+
+    pub(super) fn is_full(&self, config: &RunConfig) -> bool {
+        self.active().count() >= self.max_members(config)
     }
 
     /// The tokens that a member with this proof could train on in a round.
@@ -148,7 +157,7 @@ impl ChainState {
         self.can_call_test(config)
             && is_fresh
             && join.slot.round > self.efforts().tested_in
-            && self.must_apply(config, id)
+            && self.awaits_test(config, id)
             && self.check_applicant(config, join, id).is_ok()
     }
 
@@ -226,6 +235,12 @@ impl ChainState {
                 .chain(results.iter().map(worth))
                 .collect();
             (efforts.tested_in, efforts.tested) = (round, tested.into_iter().collect());
+            self.ledger.set_efforts(&efforts);
+        }
+        // A key must not keep the batches of a machine that it has rented once.
+        let is_old = efforts.tested_in.0 + self.weight_window(config) < round.0 && !efforts.tested.is_empty();
+        if is_old && self.rules(config).tests_on_request() && !self.is_idle(config) {
+            efforts.tested.clear();
             self.ledger.set_efforts(&efforts);
         }
         self.grant_waivers(config);
@@ -319,7 +334,10 @@ impl ChainState {
             let grown = member.largest_round().map_or(most, |tokens| next_quota(tokens / batch));
             // A round waits only briefly for a member that keeps missing, so a slow one would otherwise never count.
             let halvings = member.missed_rounds.saturating_sub(1) * u32::from(restores_shares);
-            let batches = (allowed / batch).min(grown).max(waived / batch).min(most);
+            let batches = (allowed / batch)
+                .min(grown)
+                .max(waived.min(auditable) / batch)
+                .min(most);
             Some(batches.checked_shr(halvings).unwrap_or(0).max(1))
         };
         strangers.sort_by_key(|member| (member.missed_rounds, member.id));

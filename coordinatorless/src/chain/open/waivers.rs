@@ -1,4 +1,4 @@
-//! Waivers: a stranger with a recent matching audit needs no entry test (R38).
+//! Waivers: a stranger with a recent match of a drawn audit needs no entry test (R38).
 //!
 //! A match shows that the key's machine has trained a round of that size. So the key returns from a break with a plain request to
 //! join, and gets a quarter more than its largest matched round at once.
@@ -8,7 +8,7 @@
 //! that are no newcomers deliver, though [`FEW`] keys always have room. Holders that use their waiver keep it, and the next in line are the keys
 //! with the most work, which is not spread over many keys. All others take the test.
 //!
-//! A key loses its claim until its next match if it misses an audit without an excuse, or while it is online.
+//! A key loses its claim until its next match if it fails an audit while it is online, or misses one without an excuse.
 
 use std::cmp::Reverse;
 
@@ -41,17 +41,21 @@ impl ChainState {
         number_of(&self.ledger.shared_waivers().granted, id)
     }
 
-    /// Whether a member has a waiver, or another key would get one by joining.
+    /// Whether a member has a waiver, or another key would get one by joining. Only the test wins a place in a full run.
     pub(super) fn is_waived(&self, config: &RunConfig, id: &PeerId) -> bool {
         match self.is_active(id) {
             true => self.waived_tokens(id) > 0,
+            false if self.is_full(config) => false,
             false => self.has_recent_match(id) && number_of(&self.ration(config, self.active().chain([*id])), id) > 0,
         }
     }
 
     fn has_recent_match(&self, id: &PeerId) -> bool {
-        number_of(&self.ledger.shared_waivers().recent_until, id) > self.agreed.round.0
-            && self.ledger.get(id).is_some_and(|account| account.proofs > 0)
+        self.is_recent(id, number_of(&self.ledger.shared_waivers().recent_until, id))
+    }
+
+    fn is_recent(&self, id: &PeerId, until: u64) -> bool {
+        until > self.agreed.round.0 && self.ledger.get(id).is_some_and(|account| account.proofs > 0)
     }
 
     /// Returns those of the `keys` that get a waiver, each with its tokens, sorted by id.
@@ -85,12 +89,12 @@ impl ChainState {
     }
 
     /// Grants the waivers of the next round, and drops the claims that have expired. Nothing changes while nobody trains.
-    pub(super) fn grant_waivers(&mut self, config: &RunConfig) {
+    pub(in crate::chain) fn grant_waivers(&mut self, config: &RunConfig) {
         let Some(mut waivers) = self.ledger.waivers().filter(|_| !self.is_idle(config)) else {
             return;
         };
         waivers.granted = self.ration(config, self.active());
-        waivers.recent_until.retain(|(id, _)| self.has_recent_match(id));
+        waivers.recent_until.retain(|(id, until)| self.is_recent(id, *until));
         self.ledger.set_waivers(&waivers);
     }
 

@@ -24,7 +24,7 @@ impl TestRequests {
     pub fn ask(&mut self, ctx: &Context, join: Option<Join>, has_pass: bool, out: &mut Outbox) {
         let (chain, slot) = (&ctx.chain, ctx.slot());
         let can_train = !ctx.is_server && ctx.model.is_some();
-        let is_due = || chain.can_call_test(&ctx.config) && chain.must_apply(&ctx.config, &ctx.me());
+        let is_due = || chain.can_call_test(&ctx.config) && chain.awaits_test(&ctx.config, &ctx.me());
         let Some(join) = join.filter(|_| can_train && is_due()) else {
             return;
         };
