@@ -433,8 +433,12 @@ impl State {
 
     /// Notes that this peer's computer has slept, or that its process was suspended.
     pub(crate) fn wake(&mut self, now: Micros) {
+        // A peer that has seen the others crash must not wait for them because its machine stalls.
+        let had_quorum = self.peers.has_quorum(&self.ctx);
         self.ctx.now = now;
-        self.absence.on_return(&self.ctx, true);
+        if had_quorum {
+            self.absence.on_return(&self.ctx, true);
+        }
     }
 
     /// Sets whether audits check only a sample of the accumulators.

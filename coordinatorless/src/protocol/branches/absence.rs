@@ -84,7 +84,7 @@ impl Absence {
     }
 
     /// Whether this peer follows the branch that begins with `start`, even if it could decide the round itself. Its own
-    /// absence must have cost the quorum, and the branch must have at least half of the other votes. Nobody has audited
+    /// absence must have cost the quorum, and the branch must not be a liar's alone ([`is_credible`]). Nobody has audited
     /// such a branch for this peer, so one of its members must have worked before, and be no stranger of an open run.
     pub fn has_caused(&self, ctx: &Context, start: &ChainState) -> bool {
         let (fork, voters) = (&ctx.chain, &ctx.voters);
@@ -95,7 +95,7 @@ impl Absence {
         was_away
             && self.is_cautious(ctx)
             && !voters.quorum(voters.total() - own)
-            && own + 2 * theirs >= voters.total()
+            && is_credible(own, theirs, voters.total())
             && start.active().any(|id| is_known(id) && !fork.is_stranger(&id))
     }
 
@@ -117,8 +117,8 @@ impl Absence {
         missing
     }
 
-    /// Whether this peer may sign a statement for a regroup. `is_invited`: another member has signed one, and so has seen
-    /// the crash, or was asked to go on.
+    /// Whether this peer may sign a statement for a regroup. `is_invited`: another member has signed one, and so says that
+    /// it has seen the crash, or was asked to go on.
     pub fn may_regroup(&self, ctx: &Context, peers: &Peers, is_invited: bool) -> bool {
         if !ctx.is_member(&ctx.me()) {
             return !self.is_cautious(ctx);
@@ -129,5 +129,23 @@ impl Absence {
     /// The size of the collection that grows with messages from other peers. The simulator checks that it stays bounded.
     pub fn load(&self) -> usize {
         self.signed_off.len()
+    }
+}
+
+/// Whether a branch with the weight `theirs` has an honest member, if any other voter is honest. A liar can prepare a branch in
+/// secret, and show it when a heavy voter restarts.
+fn is_credible(own: u64, theirs: u64, total: u64) -> bool {
+    3 * theirs > total || own + theirs >= total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_branch_needs_more_than_a_third_of_the_votes_or_all_the_others() {
+        let cases = [(60, 20), (40, 30), (40, 34), (70, 30), (100, 0)];
+        let found = cases.map(|(own, theirs)| is_credible(own, theirs, 100));
+        assert_eq!(found, [false, false, true, true, true]);
     }
 }
