@@ -23,9 +23,9 @@ spec:
             status: "True"
       - action: Ignore
         onExitCodes: { operator: In, values: [143] }
-      # Another start is of no use after wrong input (2) or a ban (3).
+      # Another start is of no use after wrong input (2), a ban (3) or a ruined model (4).
       - action: FailIndex
-        onExitCodes: { operator: In, values: [2, 3] }
+        onExitCodes: { operator: In, values: [2, 3, 4] }
   template:
     spec:
       restartPolicy: Never

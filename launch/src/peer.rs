@@ -333,10 +333,11 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let mut end = last
         .as_ref()
         .and_then(|last| RunEnded::of(&last.chain, &config, &keys.id(), last.model));
-    let mut ruin = last
-        .as_ref()
-        .filter(|_| !is_server)
-        .and_then(|last| losses.lineage(&context, &last.chain).ruin());
+    let mut ruin = last.as_ref().filter(|_| !is_server).and_then(|last| {
+        let lineage = losses.lineage(&context, &last.chain);
+        let is_measured = last.model.is_some_and(|(_, root)| losses.ends_with(root));
+        lineage.ruin().filter(|_| is_measured || lineage.has_diverged)
+    });
     if let Some(end) = &mut end {
         end.ruin = ruin.take();
     }

@@ -43,7 +43,7 @@ pub struct Subject {
     /// The round that ended with the model.
     pub round: u64,
     pub root: Hash,
-    /// The median training loss that the members have reported for that round. It can only excuse a model.
+    /// This peer's training loss in that round, or else the members' median. It can only excuse a model.
     pub training: Option<f64>,
 }
 
@@ -74,12 +74,16 @@ impl Measurement {
         self.held_out.values().all(|loss| *loss < NOT_FINITE / 2.0)
     }
 
-    /// Returns the least difference to `other` on any text, or `None` if `other` lacks one of the texts.
+    /// Returns the least difference to `other` on the texts that both have, if there are any.
     fn above(&self, other: &Self) -> Option<f64> {
-        let mut each = self.held_out.iter();
-        each.try_fold(f64::INFINITY, |least, (name, loss)| {
-            Some(least.min(loss - other.held_out.get(name)?))
-        })
+        let each = self.held_out.iter();
+        each.filter_map(|(name, loss)| Some(loss - other.held_out.get(name)?))
+            .reduce(f64::min)
+    }
+
+    /// Returns whether this measurement has all texts of `other`.
+    fn covers(&self, other: &Self) -> bool {
+        other.held_out.keys().all(|name| self.held_out.contains_key(name))
     }
 }
 
@@ -101,7 +105,7 @@ pub struct Lineage {
     /// The rise that counts as clearly worse at present.
     margin: f64,
     /// Whether this peer's training has diverged, and no other member has delivered work since. The model may look sound.
-    has_diverged: bool,
+    pub has_diverged: bool,
 }
 
 impl Lineage {
@@ -123,13 +127,25 @@ impl Lineage {
     pub fn get(&self, round: u64, root: Hash) -> Option<&Measurement> {
         let is_it = |one: &&Measurement| one.of.round == round && (round == 0 || one.of.root == root);
         let found = self.models.iter().find(is_it)?;
-        self.latest()?.above(found).map(|_| found)
+        found.covers(self.latest()?).then_some(found)
     }
 
-    /// Returns the earlier model that is furthest ahead of `model`, and by how much.
+    /// Returns the earlier model that is furthest ahead of `model`, and by how much. A measurement does not count if it lacks
+    /// a text on which `model` has got better: the run may have turned to that text.
     fn best_before(&self, model: &Measurement) -> Option<(&Measurement, f64)> {
         let earlier = self.models.iter().filter(|one| one.of.round < model.of.round);
-        let each = earlier.filter_map(|one| Some((one, model.above(one)?)));
+        let has_learned = |name: &str, loss: f64| {
+            let mut before = earlier.clone().filter_map(|one| one.held_out.get(name));
+            before.any(|then| loss + GOOD < *then)
+        };
+        let counts = |one: &&Measurement| {
+            let mut texts = model.held_out.iter();
+            texts.all(|(name, loss)| one.held_out.contains_key(name) || !has_learned(name, *loss))
+        };
+        let each = earlier
+            .clone()
+            .filter(counts)
+            .filter_map(|one| Some((one, model.above(one)?)));
         each.max_by(|a, b| a.1.total_cmp(&b.1))
     }
 
@@ -161,8 +177,14 @@ impl Lineage {
         let Some((best, rise)) = self.best_before(latest).filter(|_| !self.has_exploded(latest)) else {
             return Verdict::Ruined;
         };
-        // The model overfits: it does well on its training text, and no lower rate would help.
-        if latest.of.training.is_none_or(|training| training < best.mean()) {
+        // The model overfits: it does well on its training text, and no lower rate would help. The training loss dates from
+        // before the last update, so it does not excuse a jump.
+        let previous = self.models.iter().nth_back(1);
+        let has_jumped = previous
+            .and_then(|one| latest.above(one))
+            .is_some_and(|jump| jump > FAR_WORSE);
+        let trains_well = latest.of.training.is_none_or(|training| training < best.mean());
+        if trains_well && !has_jumped && latest.mean() <= self.guess {
             return Verdict::Sound;
         }
         let stays = match is_last {
@@ -170,6 +192,12 @@ impl Lineage {
             false => self.count_from(since) >= LASTING && latest.of.round - since >= LASTING_ROUNDS,
         };
         if stays { Verdict::Ruined } else { Verdict::Doubtful }
+    }
+
+    /// Returns whether a single measurement of the last model is bad enough to vote for another member's repair.
+    pub fn is_nearly_ruined(&self) -> bool {
+        let best = self.latest().and_then(|latest| self.best_before(latest));
+        best.is_some_and(|(_, rise)| rise > SECONDING * FAR_WORSE)
     }
 
     /// Says how the last model is ruined, if it is.
@@ -376,6 +404,28 @@ mod tests {
         assert_eq!(overfit.verdict(true), Sound);
         let forgets = |second| lineage(&[(0, &[5.5]), (5, &[2.0]), (10, &[3.5, 4.0]), (20, &[4.8, second])]);
         assert_eq!([1.0, 5.5].map(|second| forgets(second).verdict(true)), [Sound, Ruined]);
+    }
+
+    #[test]
+    fn a_low_training_loss_excuses_neither_a_jump_nor_a_loss_above_guessing() {
+        for losses in [&[5.5, 2.0, 10.0][..], &[5.5, 2.0, 3.5], &[5.5, 2.0, 5.2, 5.8]] {
+            let mut own = every_fifth(losses);
+            own.models.last_mut().unwrap().of.training = Some(1.9);
+            assert_eq!(own.verdict(true), Ruined, "{losses:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_text_hides_no_ruin_and_has_the_snapshots_measured_again() {
+        let own = lineage(&[(0, &[5.5]), (5, &[2.0]), (10, &[5.0, 5.0]), (15, &[5.0, 5.0])]);
+        assert_eq!(own.verdict(true), Ruined);
+        assert!(own.get(5, Hash::default()).is_none() && own.get(10, Hash::default()).is_some());
+    }
+
+    #[test]
+    fn a_single_last_measurement_seconds_a_repair_only_near_the_margin() {
+        let seconds = [2.6, 2.8].map(|last| every_fifth(&[2.0, last]).is_nearly_ruined());
+        assert_eq!(seconds, [false, true]);
     }
 
     #[test]

@@ -95,6 +95,15 @@ impl Inherited {
                 default(file, table, key, value.clone());
             }
         }
+        // A run stores only `self_repair = true`. One of an older protocol had no choice.
+        let repair = "training.steering.self_repair";
+        let old = self.stored.get("protocol").and_then(Value::as_integer);
+        let had_choice = old
+            .and_then(|old| u16::try_from(old).ok())
+            .is_some_and(|old| !is_too_new(repair, old));
+        if had_choice && get(&self.stored, repair).and_then(Value::as_bool) != Some(true) {
+            file.entry("self_repair").or_insert(Value::Boolean(false));
+        }
         let protocol = file.get("protocol").and_then(Value::as_integer);
         let protocol = protocol.and_then(|named| named.try_into().ok()).unwrap_or(u16::MAX);
         let training = file.entry("training").or_insert_with(|| Table::new().into());

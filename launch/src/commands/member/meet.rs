@@ -28,7 +28,7 @@ use coordinatorless::net::Net;
 use coordinatorless::ticket::Ticket;
 use coordinatorless::types::{Hash, Round, RunId};
 use observer::end::{RunEnded, shown_round};
-use observer::output::{Progress, exit, usage};
+use observer::output::{Progress, RUINED, describe, exit, exit_code, usage};
 use observer::peer_dir::{PeerDir, UNFINISHED, write_whole};
 
 use self::folder::{Folder, link_files};
@@ -289,15 +289,17 @@ impl Meeting {
     }
 
     async fn exit_if_done(&self, net: &Net, newest: &Left) {
-        if self.is_last(Some(newest.round())) || RunEnded::read(self.folder.run().path()).is_some() {
+        let end = RunEnded::read(self.folder.run().path());
+        let ruin = fs::read_to_string(self.folder.ruin_path()).ok();
+        if self.is_last(Some(newest.round())) || end.is_some() || ruin.is_some() {
             say(&format!(
                 "The other tasks have finished, in round {}. The peer {} has the model.",
                 shown_round(self.folder.run().path(), newest.round().0),
                 newest.owner.short()
             ));
             net.shutdown().await;
-            let ruin = RunEnded::read(self.folder.run().path()).and_then(|end| end.ruin);
-            exit(ruin.inspect(|ruin| say(ruin)).map_or(0, |_| observer::output::RUINED));
+            let ruin = ruin.or(end.and_then(|end| end.ruin));
+            exit(ruin.inspect(|ruin| say(ruin)).map_or(0, |_| RUINED));
         }
     }
 
@@ -319,6 +321,7 @@ impl Meeting {
     /// the task was stopped before its work was done: engines take 0 for "done".
     pub async fn run(&self, mut start: Prepared) -> Result<()> {
         self.folder.share(&start.dir, &start.keys)?;
+        let _ = fs::remove_file(self.folder.ruin_path());
         let (folder, keeper) = (self.folder.clone(), Arc::new(OnceLock::new()));
         let started = keeper.clone();
         start.options.change = Some(Box::new(move |mut node| {
@@ -330,6 +333,10 @@ impl Meeting {
             Some(keeper) => keeper.await?,
             None => None,
         };
+        if let Some(ruin) = outcome.as_ref().err().filter(|error| exit_code(error) == RUINED) {
+            // Several peers write at once, and the file of any of them will do.
+            drop(write_whole(&self.folder.ruin_path(), describe(ruin).as_bytes()));
+        }
         outcome?;
         match RunEnded::read(self.dir.path()) {
             // Several peers write at once, and the file of any of them will do.

@@ -76,8 +76,12 @@ pub struct Evaluation {
     pub losses: HeldOutLosses,
 }
 
-/// The held-out sequences of each set.
-type Texts = Vec<(String, Vec<Vec<u32>>)>;
+struct Texts {
+    /// The held-out sequences of each set that has some.
+    sets: Vec<(String, Vec<Vec<u32>>)>,
+    /// Whether the text of every set has arrived.
+    is_complete: bool,
+}
 
 /// Evaluates models, and keeps `held-out.json`.
 pub struct Evaluator {
@@ -139,16 +143,15 @@ impl Evaluator {
 
     fn measure(&self, model: &mut Model, of: Subject, params: &[f32], texts: &Texts) -> Result<Vec<(String, HeldOut)>> {
         let (began, mut sets) = (Instant::now(), Vec::new());
-        for (name, sequences) in texts {
+        for (name, sequences) in &texts.sets {
             sets.push((
                 name.clone(),
                 held_out_loss(model, params, sequences, &self.context.vocabulary)?,
             ));
         }
-        let is_complete = sets.len() > self.context.sets().mix().further_sets().count();
         let losses = sets.iter().map(|(name, found)| (name.clone(), found.loss));
         self.measured
-            .add(Measurement::new(of, losses, is_complete), began.elapsed());
+            .add(Measurement::new(of, losses, texts.is_complete), began.elapsed());
         Ok(sets)
     }
 
@@ -161,12 +164,12 @@ impl Evaluator {
         let (context, texts, round) = (&self.context, self.texts()?, of.round);
         let start = params.map_or_else(|| context.genesis(), |_| Ok(Vec::new()))?;
         let params = params.unwrap_or_else(|| context.parameters(&start));
-        let is_end = |token| ends_sample(token, &context.vocabulary, &self.earlier_ends, &texts[0].1);
+        let is_end = |token| ends_sample(token, &context.vocabulary, &self.earlier_ends, &texts.sets[0].1);
         let (mut sets, sample) = model.take().run(|replicas| {
             let began = Instant::now();
             let sets = self.measure(replicas.lend(), of, params, &texts)?;
             let sample =
-                (round > 0).then(|| catch(|| write_sample(context, replicas.lend(), params, &texts[0].1, is_end)));
+                (round > 0).then(|| catch(|| write_sample(context, replicas.lend(), params, &texts.sets[0].1, is_end)));
             self.budget.spend(began.elapsed());
             // A full GPU costs only the sample.
             match sample.transpose() {
@@ -202,15 +205,22 @@ impl Evaluator {
             context.text.held_out(count, Instant::now() + PATIENCE[0])?,
         )];
         let deadline = Instant::now() + PATIENCE[1];
+        let mut is_complete = true;
         for (name, set) in context.sets().mix().further_sets() {
             let set = context.sets().get(set.manifest, deadline);
             match set.and_then(|set| set.text.held_out(count.div_ceil(FEWER), deadline)) {
                 Ok(sequences) if sequences.is_empty() => {}
                 Ok(sequences) => texts.push((name.to_owned(), sequences)),
-                Err(error) => tracing::info!("the set {name} is not evaluated: {error:#}"),
+                Err(error) => {
+                    tracing::info!("the set {name} is not evaluated: {error:#}");
+                    is_complete = false;
+                }
             }
         }
-        Ok(texts)
+        Ok(Texts {
+            sets: texts,
+            is_complete,
+        })
     }
 }
 

@@ -206,7 +206,7 @@ impl AgreedModel {
         let mut records = source.records.iter().rev().map(|step| &step.decided.record);
         let worked = records.find(|record| record.work().next().is_some());
         self.changed = worked.map_or((source.round.0, None), |record| {
-            (record.slot.round.0, training_loss(record))
+            (record.slot.round.0, training_loss(record, self.setup.me))
         });
         let read = |step: &_| self.setup.contributions.read(step);
         let rebuilt = self.setup.context.round_start(source, &read)?;
@@ -237,7 +237,7 @@ impl AgreedModel {
             self.optimizer = Arc::new(self.setup.context.advance(agreed, step)?);
             at.model_root = self.setup.context.root(agreed);
             at.round = slot.round.0;
-            self.changed = (at.round, training_loss(record));
+            self.changed = (at.round, training_loss(record, self.setup.me));
         }
         let is_last = is_idle || self.setup.last_round == Some(slot.round.0);
         let is_first = !self.setup.knows_progress && record.work().any(|one| one.member == self.setup.me);
@@ -383,11 +383,14 @@ impl AgreedModel {
     }
 }
 
-/// Returns the median of the training losses that the members of a round have reported.
-fn training_loss(record: &Record) -> Option<f64> {
-    let mut losses: Vec<u64> = record.work().map(|one| one.commit.loss_micros).collect();
-    losses.sort_unstable();
-    losses.get(losses.len() / 2).map(|micros| *micros as f64 / 1e6)
+/// Returns this peer's training loss in a round, because the others may lie. If its work has not counted, returns the lower
+/// median of theirs, so that one of two members cannot make a model look ruined.
+fn training_loss(record: &Record, me: PeerId) -> Option<f64> {
+    let mut work: Vec<_> = record.work().collect();
+    work.sort_unstable_by_key(|one| one.commit.loss_micros);
+    let median = work.get(work.len().saturating_sub(1) / 2);
+    let chosen = work.iter().find(|one| one.member == me).or(median)?;
+    Some(chosen.commit.loss_micros as f64 / 1e6)
 }
 
 /// Returns the positions of the contributors that evaluate after `round`.

@@ -34,6 +34,9 @@ const REST: u32 = 33;
 const RETRY: Duration = Duration::from_secs(30);
 /// The rounds for which this peer waits for others' snapshots and amendments, before it acts on what it has.
 const PATIENCE: u64 = 4;
+/// A snapshot's download may take [`RETRY`], and a second for this many bytes. A member that trickles it would otherwise
+/// block all measurements.
+const SLOWEST: u64 = 250_000;
 /// A peer with this many measurements since shortly before a snapshot does not download it to check a sound model.
 const ENOUGH: usize = 8;
 
@@ -142,7 +145,7 @@ impl Repair {
         let is_fresh = has_present || (!is_last && lineage.latest().is_some_and(is_recent));
         let verdict = match lineage.verdict(is_last && has_present) {
             // Peers have different numbers of measurements, and no further one can come.
-            Verdict::Doubtful if is_last && !named.is_empty() => Verdict::Ruined,
+            Verdict::Doubtful if is_last && !named.is_empty() && lineage.is_nearly_ruined() => Verdict::Ruined,
             verdict => verdict,
         };
         let is_rested = self
@@ -275,7 +278,9 @@ impl Repair {
                     if round == 0 {
                         return Ok(None);
                     }
-                    ready::fetch_model(&net, &model).await?;
+                    let limit = RETRY + Duration::from_secs(model.model_len / SLOWEST);
+                    let fetched = tokio::time::timeout(limit, ready::fetch_model(&net, &model)).await;
+                    fetched.context("its snapshot arrives too slowly")??;
                     anyhow::Ok(Some(net.get(root).await?.context("its snapshot is gone")?))
                 };
                 match read.await {

@@ -5,6 +5,7 @@
 //! | `founder` | a symbolic link that names the slot that creates the run, or the id of a run from elsewhere |
 //! | `run/` | `run.toml`, hard links to the text and the start model, the pass of a private run, and the run's end |
 //! | `peers/N/`, `peers/N.lock` | a slot and its lock |
+//! | `ruin` | why a task has ended with exit code 4, unless a peer has started since |
 //! | `tickets/ID` | the ticket of a peer |
 
 use std::fs::{self, DirBuilder};
@@ -89,6 +90,10 @@ impl Folder {
     pub fn agreed(&self) -> Result<Option<AgreedConfig>> {
         let run = self.run();
         run.run_file().is_file().then(|| run.agreed_config()).transpose()
+    }
+
+    pub fn ruin_path(&self) -> PathBuf {
+        self.0.join("ruin")
     }
 
     pub fn founder_path(&self) -> PathBuf {
