@@ -115,8 +115,9 @@ def rehearse(job: Job) -> tuple[int, str]:
     return FAILED if problems else PASSED, "\n  ".join(lines)
 
 
-def leave_ctrl_c_to_the_parent() -> None:
-    signal.signal(signal.SIGINT, lambda *_: None)
+def leave_signals_to_the_parent() -> None:
+    """A pool hangs if anybody else ends an idle worker, as a signal to the whole group would."""
+    os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
@@ -137,7 +138,7 @@ def main(args: argparse.Namespace) -> int:
             [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True
         )
         jobs = [Job(story, program, "--wait-for" in new, home, args.keep) for story in stories]
-        with multiprocessing.Pool(min(args.jobs, len(jobs)), leave_ctrl_c_to_the_parent, maxtasksperchild=1) as pool:
+        with multiprocessing.Pool(min(args.jobs, len(jobs)), leave_signals_to_the_parent, maxtasksperchild=1) as pool:
             for outcome, report in pool.imap_unordered(rehearse, jobs):
                 outcomes.append(outcome)
                 print(report, flush=True)

@@ -222,10 +222,12 @@ class Play:
         tokens = [computer.status.get("outlook", {}).get("model_tokens", 0) for computer in self.computers]
         return float(max(tokens) / self.story.tokens)
 
+    def is_paused(self) -> bool:
+        return any(computer.status.get("amendments", {}).get("paused") for computer in self.present())
+
     def must_train(self) -> bool:
         """Whether a user can expect the next round, because the members with the votes are there."""
-        is_paused = any(computer.status.get("amendments", {}).get("paused") for computer in self.present())
-        return self.has_quorum() and not is_paused and self.progress() < 1
+        return self.has_quorum() and not self.is_paused() and self.progress() < 1
 
     def beat(self) -> None:
         records, end = len(self.records), time.monotonic() + BEAT_SECS
@@ -274,7 +276,8 @@ class Play:
             return [computer.status.get("round") for computer in self.present()]
 
         def has_moved() -> object:
-            return holds() or rounds() != before
+            # Rounds go on in a pause, but its end needs votes.
+            return holds() or rounds() != before and not self.is_paused()
 
         while not holds():
             before = rounds()
@@ -283,7 +286,7 @@ class Play:
                 raise Failure(f"the run has not ended {ENDING_SECS} s after the last event")
             if self.wait(LONG_MORNING * BEAT_SECS, has_moved):
                 continue
-            if absent and not self.has_quorum():
+            if absent and (self.is_paused() or not self.has_quorum()):
                 self.bring_back(absent[0])
             else:
                 self.until("the run goes on, or its peers end", has_moved)
