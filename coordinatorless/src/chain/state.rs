@@ -16,7 +16,7 @@ use crate::wire::Canonical;
 
 /// A member is steady if at most one of this many last rounds did not count its work. A round waits longer for the
 /// contributions of steady members than for those of others.
-const STEADY_ROUNDS: u64 = 4;
+pub(super) const STEADY_ROUNDS: u64 = 4;
 /// Maximum number of views (attempts to agree) of a round for which a state stores the proposers.
 const REMEMBERED_VIEWS: View = 16;
 

@@ -66,6 +66,8 @@ fn founder(chain: &ChainState, config: &RunConfig) -> Option<String> {
     // A hand-over needs heirs with more than a fifth of the votes.
     let advice = if 5 * heaviest >= 4 * total {
         "It should stay until the others have more than a fifth"
+    } else if 3 * heaviest >= total && chain.is_paused() {
+        "It should stay until the pause ends, because that needs its votes"
     } else if 3 * heaviest >= total {
         "It may leave with Ctrl-C. Until it has less than a third, a crash of it interrupts the run"
     } else {

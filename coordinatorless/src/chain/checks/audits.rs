@@ -262,8 +262,9 @@ impl ChainState {
             return Err("on work that was not counted");
         }
         // An auditor that joined again after this round may have another VRF key now, unless the chain has remembered it all along.
-        let is_remembered =
-            |one: &Member| rules.keeps_verdicts() && one.work.first().is_some_and(|(at, _)| *at <= round);
+        // Its accusations do not count in any case, because it may have asked while it was catching up.
+        let is_kept = rules.keeps_verdicts() && verdict.finding == Finding::Match;
+        let is_remembered = |one: &Member| is_kept && one.work.first().is_some_and(|(at, _)| *at <= round);
         let known = self
             .member(&auditor)
             .filter(|one| one.joined <= round || is_remembered(one));

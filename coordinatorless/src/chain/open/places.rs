@@ -27,7 +27,7 @@ use crate::chain::checks::lottery::{self, Proof, WINNERS};
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::membership::scale::next_quota;
 use crate::chain::money::ledger::REQUIRED_PROOFS;
-use crate::chain::state::ChainState;
+use crate::chain::state::{ChainState, STEADY_ROUNDS};
 use crate::chain::violation::RuleViolation;
 use crate::config::RunConfig;
 use crate::notice::Notice;
@@ -338,7 +338,12 @@ impl ChainState {
                 .min(grown)
                 .max(waived.min(auditable) / batch)
                 .min(most);
-            Some(batches.checked_shr(halvings).unwrap_or(0).max(1))
+            // It gets no more than it has managed until rounds wait for it.
+            let has_had_time = restores_shares && member.joined.0 + STEADY_ROUNDS <= self.agreed.round.0;
+            let managed = (member.work.last())
+                .filter(|(at, _)| has_had_time && *at >= member.joined && !self.is_steady(&member.id))
+                .map_or(most, |(_, tokens)| tokens / batch);
+            Some(batches.min(managed).checked_shr(halvings).unwrap_or(0).max(1))
         };
         strangers.sort_by_key(|member| (member.missed_rounds, member.id));
         let mut quotas: Vec<(PeerId, u64)> = (strangers.into_iter())

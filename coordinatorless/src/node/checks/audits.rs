@@ -36,6 +36,8 @@ const TRACE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit of each request for a trace after a mismatch, which the auditor can report without the trace. It is
 /// short, so that a member cannot delay the accusation much beyond the deadline for these requests.
 const MISMATCH_TRACE_TIMEOUT: Duration = Duration::from_secs(1);
+/// An auditor that finds itself more rounds than this beyond the time for trace requests has been behind the others.
+const CAUGHT_UP_ROUNDS: u64 = 2;
 /// Maximum number of peers that are asked for an accumulator.
 const MAX_PROVIDERS: usize = 16;
 
@@ -464,7 +466,10 @@ fn on_trace(
             return vec![send_query(context, query, pause)];
         }
     }
-    let refused = query.in_time && query.retry.has_refused();
+    // An auditor that has just caught up may have asked a member for which the time for requests was long over.
+    let was_behind =
+        chain.rules(&context.config.run).audits_at_once() && chain.agreed.round.0 > query.until.0 + CAUGHT_UP_ROUNDS;
+    let refused = query.in_time && query.retry.has_refused() && !was_behind;
     let TraceQuery {
         mut verdict,
         commitment: question,

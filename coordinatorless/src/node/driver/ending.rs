@@ -17,7 +17,9 @@ impl Driver {
     pub(super) async fn close_net(&mut self) {
         let net = self.context.net.clone();
         match self.linger.has_begun() && net.flush_blobs().await.is_ok() {
-            true => drop(tokio::time::timeout(LAST_GOODBYE, net.shutdown()).await),
+            // iroh logs an error if its endpoint is dropped half closed, which also happens when the runtime ends.
+            true if tokio::time::timeout(LAST_GOODBYE, net.shutdown()).await.is_err() => std::mem::forget(net),
+            true => {}
             false => net.shutdown().await,
         }
     }

@@ -25,7 +25,7 @@ const FADING: Micros = 5 * SECOND;
 /// This peer's return to the run.
 struct Return {
     at: Micros,
-    /// The last decided round at that time.
+    /// The last decided round at that time, or the last one that this peer has missed.
     round: Round,
     /// Until this time, members may seem alive because of messages from before this peer's sleep.
     stale_until: Micros,
@@ -49,6 +49,14 @@ impl Absence {
             round: ctx.chain.agreed.round,
             stale_until: ctx.now + FADING * u64::from(has_slept),
         });
+    }
+
+    /// Notes that this peer has got a record from another one. It is still returning if it has decided none itself.
+    pub fn on_caught_up(&mut self, ctx: &Context) {
+        let round = ctx.chain.agreed.round;
+        if let Some(one) = self.returned.as_mut().filter(|one| one.round.next() == round) {
+            one.round = round;
+        }
     }
 
     pub fn on_leavers(&mut self, ctx: &Context, leavers: impl IntoIterator<Item = PeerId>) {

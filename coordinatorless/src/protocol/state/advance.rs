@@ -312,6 +312,7 @@ impl State {
                 self.ctx.chain = Arc::new(state);
             }
             self.decided(decided);
+            self.absence.on_caught_up(&self.ctx);
             base = self.ctx.chain.clone();
         }
         self.sync.on_synced(&from);

@@ -273,6 +273,8 @@ impl Launch {
                 None if draw == 0 && self.crowd.attack.stonewalls && self.is_liar(&claim.member) => {
                     (Finding::NotOpened, 0)
                 }
+                // A helper that leaves in this round opens its accumulators, but is gone when the auditor asks for the trace.
+                None if self.presence(&claim.member) == Presence::Leaves => continue,
                 None if self.presence(&claim.member) != Presence::Whole => (Finding::NotOpened, 0),
                 None => (Finding::Match, steps),
                 Some(Lie::Hide) => (Finding::NotOpened, 0),

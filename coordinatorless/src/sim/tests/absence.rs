@@ -130,10 +130,15 @@ fn a_laptop_that_was_evicted_in_its_sleep_waits() {
 
 #[test]
 fn those_who_saw_the_crash_go_on_and_keep_their_work_when_the_others_return() {
-    for weights in [[50, 50], [90, 10]] {
+    for (weights, is_behind) in [([50, 50], false), ([90, 10], false), ([90, 10], true)] {
         let mut bench = bench(&weights);
         bench.until(15, |_| false);
         bench.crash(0);
+        if is_behind {
+            let peer = &mut bench.peers[0];
+            peer.records.truncate(peer.records.len() - 2);
+            peer.wal.clear();
+        }
         train(&mut bench, 1, 5);
         assert!(chain(&bench, 1).agreed.contested.is_some());
         // The first connection takes some seconds.

@@ -116,6 +116,14 @@ impl World {
         }
         let Some(chain) = self.chain(at) else { return };
         let window = trace_proof::opening_window(&self.config, chain, &task);
+        // Like a real auditor, one that comes late accuses no member that is away.
+        let round = task.work.round;
+        let is_late =
+            task.draw == 0 && chain.leaves_drawn_in(&self.config, round) == round && chain.agreed.round > round;
+        let is_running = |of: usize| self.peers[of].state.is_some();
+        if is_late && !self.processes(&task.contribution.member).any(is_running) {
+            return;
+        }
         self.request_opening(at, self.peers[at].life, task, window);
     }
 

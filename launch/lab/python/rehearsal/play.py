@@ -70,14 +70,19 @@ class Play:
         drawn = [f"--set={setting}" for setting in story.drawn]
         self.start_first(founder, words + [f"--set={setting}" for setting in story.settings], drawn)
         if any(member.has_pass for member in story.members):
-            self.invitation = ticket_in(founder.ask("invite", "--seats", len(story.members), "--dir", founder.name))
+            self.invitation = self.fresh_ticket(True)
 
-    def start_first(self, computer: Computer, words: list[str], settings: list[str]) -> None:
-        """Starts a new peer. If the program refuses, leaves out the drawn option that it names, or a drawn setting."""
+    def start_first(self, computer: Computer, words: list[str], settings: list[str]) -> bool:
+        """Starts a new peer. If the program refuses, leaves out the drawn option that it names, or a drawn setting.
+
+        Returns false if the peer asks for a fresh ticket, because a minority has gone on alone since this one was made.
+        """
         drawn = settings + computer.member.options
         while True:
             computer.start(*words, *computer.first_options(), *drawn)
             self.until(f"{computer.name} starts", lambda: computer.events or computer.exit_code() is not None, computer)
+            if computer.exit_code() == 1 and "ask for a fresh ticket" in computer.last_words():
+                return False
             refusal = computer.terminal().rpartition("murmur: ")[2] if computer.exit_code() == 2 else ""
             named = [word for word in drawn if word.removeprefix("--set=").split("=")[0].split(".")[-1] in refusal]
             named += [word for word in reversed(settings) if word in drawn and refusal]
@@ -87,6 +92,7 @@ class Play:
             drawn.remove(named[0])
         self.look()
         self.note(f"{computer.name} runs with {computer.member.steps} steps a round {' '.join(drawn)}")
+        return True
 
     def act(self, event: Event) -> None:
         computer = self.computers[event.member]
@@ -113,11 +119,18 @@ class Play:
         member = computer.member
         if self.progress() >= 1:
             return self.note(f"{computer.name} does not join, because training is complete")
-        ticket = self.invitation
-        if not member.has_pass:
-            ticket = ticket_in(self.founder.ask("ticket", "--dir", self.founder.name))
+        ticket = self.invitation if member.has_pass else self.fresh_ticket(False)
         self.note(f"{computer.name} joins" + " with a pass" * member.has_pass + " to serve" * member.is_server)
-        self.start_first(computer, ["join", ticket], [])
+        if not self.start_first(computer, ["join", ticket], []):
+            self.note(f"{computer.name} asks for a fresh ticket, as its peer has told it to")
+            began = self.round
+            self.wait(PATIENCE, lambda: self.round > began + 1, computer)
+            if not self.start_first(computer, ["join", self.fresh_ticket(member.has_pass)], []):
+                raise Failure(f"{computer.name} cannot join with a fresh ticket: {computer.last_words()}")
+
+    def fresh_ticket(self, has_pass: bool) -> str:
+        words = ["invite", "--seats", str(len(self.story.members))] if has_pass else ["ticket"]
+        return ticket_in(self.founder.ask(*words, "--dir", self.founder.name))
 
     def send_away(self, computer: Computer, act: Act) -> None:
         if not computer.is_on():
