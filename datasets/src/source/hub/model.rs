@@ -144,12 +144,6 @@ impl Model {
     fn fetch_one(&self, file: &Entry) -> Result<(), SourceError> {
         let (path, folder) = (self.root.join(&file.path), self.root.join(parent(&file.path)));
         fs::create_dir_all(&folder).map_err(|error| SourceError::io(&folder, error))?;
-        if let Some(own) = self.repository.downloaded(&file.path) {
-            return link_or_copy(&own, &path).map_err(|error| SourceError::io(&path, error));
-        }
-        if file.size >= LARGE {
-            tracing::info!("downloading {:?} ({})", file.path, megabytes(file.size));
-        }
         let part = self.root.join(format!("{}.part", file.path));
         // Two processes must not write one file. The second finds it complete.
         let io = |error| SourceError::io(&part, error);
@@ -158,6 +152,14 @@ impl Model {
         if locked.lock().is_ok() && fs::metadata(&path).is_ok_and(|own| own.len() == file.size) {
             let _ = fs::remove_file(&part);
             return Ok(());
+        }
+        if let Some(own) = self.repository.downloaded(&file.path) {
+            let linked = link_or_copy(&own, &path);
+            let _ = fs::remove_file(&part);
+            return linked.map_err(|error| SourceError::io(&path, error));
+        }
+        if file.size >= LARGE {
+            tracing::info!("downloading {:?} ({})", file.path, megabytes(file.size));
         }
         // Only the files of a commit never change, so only their downloads can continue in another process.
         let held = fs::metadata(&part).map_or(0, |part| part.len());
@@ -177,9 +179,10 @@ pub fn cached_file(address: &str, cache: &Path) -> Result<PathBuf, SourceError> 
 }
 
 /// Gives the file `from` the second name `to`, so that it takes no more room. Copies the file if linking fails, as
-/// across file systems. `to` appears whole, and replaces an earlier file.
+/// across file systems. `to` appears whole, and replaces an earlier file. Only one process at a time may write `to`.
 pub fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
-    let aside = to.with_added_extension(format!("{}.new", std::process::id()));
+    let aside = to.with_added_extension("new");
+    // A killed process may have left a part of its copy.
     let _ = fs::remove_file(&aside);
     // The cache of Hugging Face's tools consists of symbolic links.
     let from = from.canonicalize()?;
