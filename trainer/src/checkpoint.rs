@@ -28,6 +28,8 @@ use crate::cpu::host_vec;
 use crate::hashing::hash_parts;
 use crate::model::{Entry, Layout};
 
+#[doc(hidden)]
+pub mod adapters;
 mod encoding;
 pub mod gguf;
 mod gguf_vocabulary;
@@ -41,6 +43,8 @@ pub mod sample;
 mod tensors;
 
 pub use gguf_vocabulary::gguf_vocabulary;
+#[doc(hidden)]
+pub use graph::is_companion;
 pub use graph::{CapturedError, Written, export_graph, import_graph, import_parameters, is_captured, write_tensors};
 pub use hf_config::{HfConfigError, hf_config, read_hf_config};
 #[doc(hidden)]

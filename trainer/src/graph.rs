@@ -27,8 +27,11 @@ mod worker;
 pub(crate) use backward::Backward;
 pub use batch::Batch;
 pub use checked::Graph;
+pub(crate) use format::Adapters;
 pub use format::{Constant, GraphError, Group, MAX_JSON, Parameter};
 pub(crate) use interpreter::Interpreter;
+#[doc(hidden)]
+pub use operations::is_operation;
 pub use outline::Outline;
 pub(crate) use worker::{ARGUMENT, Worker};
 pub use worker::{FAILURE, FAILURE_ON_GPU, Sandbox};

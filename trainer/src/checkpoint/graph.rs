@@ -4,8 +4,10 @@
 //! |---|---|
 //! | `graph.json` | the [graph](crate::graph) |
 //! | `model.safetensors` | the module's `state_dict`, with each tied tensor once |
-//! | `constants.safetensors` | the other tensors that the graph uses |
+//! | `constants.safetensors` | the other tensors that the graph uses, and marked adapters |
 //! | `config.json` | in exports, if the module is a model of transformers |
+//!
+//! An export has its adapters merged into the weights. It also has the published model's [other files](is_companion).
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,12 +23,14 @@ use super::safetensors::ExportError;
 use super::tensors::{ImportError, open_weights, read_error, unexpected};
 use super::{Dtype, check_finite, file_error, for_each_piece, write_beside};
 use crate::cpu::host_vec;
-use crate::graph::{Graph, GraphError, MAX_JSON};
-use crate::model::Layout;
+use crate::graph::{Adapters, Graph, GraphError, MAX_JSON};
+use crate::model::{Entry, Layout};
 
 const GRAPH: &str = "graph.json";
 const SAVED: &str = "model.safetensors";
 const CONSTANTS: &str = "constants.safetensors";
+/// The beginning of the names of constants that hold files.
+const FILES: &str = "files/";
 
 /// Why the folder of a captured model cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +45,21 @@ pub enum CapturedError {
 /// Returns whether `path` is the folder of a captured model.
 pub fn is_captured(path: &Path) -> bool {
     path.join(GRAPH).is_file()
+}
+
+/// Returns whether a file in a published model's folder travels with its graph into exports. A stranger may have made the
+/// graph, so no such file can hold code, or lead to other weights.
+pub fn is_companion(name: &str) -> bool {
+    let is_legal =
+        ["LICENSE", "LICENCE", "NOTICE", "USE_POLICY"].contains(&name.trim_end_matches(".md").trim_end_matches(".txt"));
+    let is_settings = [
+        "processor_config.json",
+        "preprocessor_config.json",
+        "video_preprocessor_config.json",
+    ]
+    .contains(&name);
+    let is_for_text = ["chat_template.json", "vocab.json", "merges.txt", "tokenizer.model"].contains(&name);
+    is_legal || is_settings || is_for_text
 }
 
 /// A safetensors file of a folder.
@@ -94,7 +113,8 @@ pub fn import_graph(folder: &Path) -> Result<Graph, CapturedError> {
 
 /// Reads the parameters of a graph from its folder.
 pub fn import_parameters(folder: &Path, graph: &Graph) -> Result<Vec<f32>, CapturedError> {
-    let params = Tensors::with(&folder.join(SAVED), |saved| {
+    let file = graph.adapters().map_or(SAVED, |_| CONSTANTS);
+    let params = Tensors::with(&folder.join(file), |saved| {
         let (dtypes, mut params) = ([Dtype::F32, Dtype::Bf16, Dtype::F16], Vec::new());
         for one in graph.parameters() {
             let (at, bytes) = saved.get(&one.name, &one.shape, &dtypes.map(|dtype| dtype.names().0))?;
@@ -120,46 +140,131 @@ pub fn export_graph(
         return Err(ExportError::Length { expected, found });
     }
     std::fs::create_dir_all(folder).map_err(file_error(folder))?;
-    let config = graph.config().and_then(harmless_config);
+    write_companions(folder, graph)?;
+    // A graph widens only bf16.
+    let dtype = if graph.adapters().is_some() && dtype == Dtype::F16 {
+        Dtype::F32
+    } else {
+        dtype
+    };
+    let merged = graph
+        .adapters()
+        .map(|adapters| merged(graph, adapters, params))
+        .unwrap_or_default();
+    let (config, json) = (
+        graph.config().and_then(harmless_config),
+        with_types(graph, &merged, dtype),
+    );
     let texts = files.iter().map(|(name, text)| (name.as_str(), text.as_bytes()));
     let config = config.iter().map(|text| ("config.json", text.as_bytes()));
-    for (name, bytes) in texts.chain(config).chain([(GRAPH, graph.json())]) {
+    for (name, bytes) in texts.chain(config).chain([(GRAPH, &json[..])]) {
         write_beside(folder, name, bytes)?;
     }
-    let constants = |saved: bool| {
-        let own = graph.constants().filter(move |(one, _)| one.saved == saved);
-        own.map(|(one, bytes)| Written::new(&one.name, &one.shape, &one.dtype, bytes))
+    let (mut saved, mut others) = (Vec::new(), Vec::new());
+    let mut unapplied = Vec::new();
+    match graph.adapters() {
+        None => saved = trained(graph, params, dtype),
+        Some(_) => {
+            // The weights have the adapters in them, so each `B` becomes zero.
+            unapplied.extend_from_slice(params);
+            for entry in layout.entries.iter().skip(1).step_by(2) {
+                unapplied[entry.offset..][..entry.len].fill(0.0);
+            }
+            others = trained(graph, &unapplied, Dtype::F32);
+        }
+    }
+    for (at, (one, bytes)) in graph.constants().enumerate() {
+        let mut written = Written::new(&one.name, &one.shape, &one.dtype, bytes);
+        if let Some(values) = merged.get(&at) {
+            written.contents = Contents::Floats(values, dtype);
+        }
+        if one.saved { &mut saved } else { &mut others }.push(written);
+    }
+    write_tensors(&folder.join(CONSTANTS), &others)?;
+    Ok(write_tensors(&folder.join(SAVED), &saved)?)
+}
+
+/// Returns the graph's parameters under their names. `params` must have the graph's length.
+pub(super) fn trained<'a>(graph: &'a Graph, params: &'a [f32], dtype: Dtype) -> Vec<Written<'a>> {
+    let all = graph.parameters().iter().zip(Layout::of_graph(graph).entries);
+    let written = all.map(|(one, entry)| Written {
+        name: &one.name,
+        shape: &one.shape,
+        contents: Contents::Floats(&params[entry.offset..][..entry.len], dtype),
+    });
+    written.collect()
+}
+
+fn write_companions(folder: &Path, graph: &Graph) -> Result<(), super::CheckpointError> {
+    for (one, bytes) in graph.constants().filter(|_| graph.is_published()) {
+        match one.name.strip_prefix(FILES).filter(|name| is_companion(name)) {
+            Some(name) if name.ends_with("config.json") => {
+                let text = harmless_config(&String::from_utf8_lossy(bytes));
+                text.map_or(Ok(()), |text| write_beside(folder, name, text.as_bytes()))?;
+            }
+            Some(name) => write_beside(folder, name, bytes)?,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns each adapted weight with its adapter added, by the index of its constant.
+fn merged(graph: &Graph, adapters: &Adapters, params: &[f32]) -> BTreeMap<usize, Vec<f32>> {
+    let (layout, constants) = (Layout::of_graph(graph), Vec::from_iter(graph.constants()));
+    let merge = |(pair, at): (&[Entry; 2], &usize)| {
+        let factor =
+            |entry: &Entry| Tensor::from_slice(&params[entry.offset..][..entry.len]).view([entry.shape[0] as i64, -1]);
+        let change = factor(&pair[1]).matmul(&factor(&pair[0])) * adapters.lora.scale();
+        let (one, bytes) = constants[*at];
+        let stored = if one.widened { Dtype::Bf16 } else { Dtype::F32 };
+        let weight = Tensor::from_data_size(bytes, &one.shape, stored.kind());
+        let sum = weight + if adapters.transposed { change.tr() } else { change };
+        (*at, host_vec(&sum.contiguous()))
     };
-    let trained = graph
-        .parameters()
+    layout
+        .entries
+        .as_chunks()
+        .0
         .iter()
-        .zip(&layout.entries)
-        .map(|(one, entry)| Written {
-            name: &one.name,
-            shape: &one.shape,
-            contents: Contents::Floats(&params[entry.offset..][..entry.len], dtype),
-        });
-    write_tensors(&folder.join(CONSTANTS), &constants(false).collect::<Vec<_>>())?;
-    Ok(write_tensors(
-        &folder.join(SAVED),
-        &trained.chain(constants(true)).collect::<Vec<_>>(),
-    )?)
+        .zip(&adapters.weights)
+        .map(merge)
+        .collect()
+}
+
+/// Returns the graph's JSON, in which the `merged` constants have this type.
+fn with_types(graph: &Graph, merged: &BTreeMap<usize, Vec<f32>>, dtype: Dtype) -> Vec<u8> {
+    let parsed = (!merged.is_empty()).then(|| serde_json::from_slice::<Value>(graph.json()).ok());
+    let Some(mut json) = parsed.flatten() else {
+        return graph.json().to_vec();
+    };
+    for at in merged.keys() {
+        if let Some(Value::Object(keys)) = json.pointer_mut(&format!("/constants/{at}")) {
+            keys.insert("dtype".to_owned(), json!(dtype.names().0));
+            keys.insert("widened".to_owned(), json!(dtype == Dtype::Bf16));
+        }
+    }
+    json.to_string().into_bytes()
 }
 
 /// Removes from a stranger's `config.json` the keys with which transformers would load code.
 pub(super) fn harmless_config(text: &str) -> Option<String> {
     fn clean(value: &mut Value) {
         let loads_code = [
+            "audio_tokenizer",
             "auto_map",
             "custom_",
             "implementation",
             "kernel",
+            "name_or_path",
             "quantization_config",
             "transformers_weights",
         ];
         // Sizes such as `conv_kernel` are numbers.
         let is_harmless = |key: &str, value: &Value| {
-            !key.starts_with('_') && (value.is_number() || !loads_code.iter().any(|word| key.contains(word)))
+            // transformers writes an infinite number as `{"__float__": "Infinity"}`.
+            (!key.starts_with('_') || key == "__float__")
+                && (value.is_number() || !loads_code.iter().any(|word| key.contains(word)))
         };
         match value {
             Value::Object(keys) => {

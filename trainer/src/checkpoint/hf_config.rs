@@ -111,13 +111,7 @@ fn architecture(keys: Keys<'_>) -> Result<(&'static str, Family), HfConfigError>
     };
     let (_, model_type, family) = architectures()
         .find(|(name, model_type, _)| is_found(name, model_type))
-        .ok_or_else(|| {
-            refuse(
-                key,
-                format!("one of {}. Python's murmur.capture takes other models", known()),
-                found,
-            )
-        })?;
+        .ok_or_else(|| refuse(key, format!("one of {}", known()), found))?;
     keys.must_be("model_type", &[json!(model_type)])?;
     Ok((model_type, family))
 }

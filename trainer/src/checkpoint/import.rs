@@ -110,7 +110,7 @@ fn hf_parameters(config: &ModelConfig, archive: &Archive) -> Result<(Vec<f32>, D
 /// Murmur does not support, also returns the method's name; see [`Imported::limit`].
 fn folder_config(folder: &Path) -> Result<(ModelConfig, Option<&'static str>), ImportError> {
     let path = folder.join("config.json");
-    if !path.exists() && folder.join("adapter_config.json").exists() {
+    if super::adapters::has_only_adapters(folder) {
         return Err(only_adapters(folder));
     }
     let len = std::fs::metadata(&path).map_err(read_error(&path))?.len();
@@ -142,7 +142,8 @@ fn only_adapters(folder: &Path) -> ImportError {
         Some(base) => format!("an adapter for the model {base:?}"),
         None => "an adapter".to_owned(),
     };
-    let expected = "a whole model. Merge the adapter into its model with peft's merge_and_unload(), save the result with save_pretrained(), and name that folder";
+    let expected =
+        "a whole model. Merge the adapter into its model with `murmur export --model ADAPTER OUT`, and name OUT";
     unexpected(folder, "the folder", found, expected)
 }
 

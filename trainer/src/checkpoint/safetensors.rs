@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::adapters::{WEIGHTS, write_config};
 use super::encoding::Encoding;
 use super::tensors::{
     Archive, Change, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
@@ -321,21 +322,13 @@ pub fn export_peft(folder: &Path, config: &ModelConfig, lora: LoraConfig, adapte
     }
     std::fs::create_dir_all(folder).map_err(file_error(folder))?;
     let targets: Vec<&str> = adapted_matrices(config).into_iter().map(|(name, _)| name).collect();
-    let about = json!({
-        "peft_type": "LORA",
-        "task_type": "CAUSAL_LM",
-        "r": lora.rank,
-        "lora_alpha": lora.alpha,
-        "target_modules": targets,
-        "fan_in_fan_out": config.family.facts().has_gpt2_files,
-    });
-    write_json(folder, "adapter_config.json", &about)?;
+    write_config(folder, lora, &targets, config.family.facts().has_gpt2_files)?;
     let head = header(&layout.entries, r#"{"format":"pt"}"#, Dtype::F32);
-    write_atomically(&folder.join("adapter_model.safetensors"), &head, adapters, Dtype::F32)?;
+    write_atomically(&folder.join(WEIGHTS), &head, adapters, Dtype::F32)?;
     Ok(())
 }
 
-fn write_json(folder: &Path, name: &str, value: &Value) -> Result<(), CheckpointError> {
+pub(super) fn write_json(folder: &Path, name: &str, value: &Value) -> Result<(), CheckpointError> {
     write_atomically(&folder.join(name), format!("{value:#}\n").as_bytes(), &[], Dtype::F32)
 }
 

@@ -34,7 +34,11 @@ impl WeightSample {
             false => Gguf::open(path)?.archive,
         };
         let is_matrix = |one: &Stored| matches!(one.shape[..], [(8..), 8..=131_072]) && one.encoding.is_some();
-        let mut matrices: Vec<_> = archive.tensors.iter().filter(|(_, one)| is_matrix(one)).collect();
+        let mut matrices: Vec<_> = archive
+            .tensors
+            .iter()
+            .filter(|(name, one)| is_matrix(one) && !name.contains(".lora_"))
+            .collect();
         // Evenly spaced picks could hit the same matrix of each block.
         matrices.sort_by_cached_key(|(name, _)| *blake3::hash(name.as_bytes()).as_bytes());
         let mut found = Vec::new();

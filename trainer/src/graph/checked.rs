@@ -1,11 +1,11 @@
 //! A graph that has passed every check, and the file in which peers exchange it.
 
 use super::cost::Cost;
-use super::format::{Constant, File, GraphError, Group, Parameter, elements};
+use super::format::{Adapters, Constant, File, GraphError, Group, Parameter, elements};
 use super::outline::Outline;
 use super::program::Program;
 use super::segments::{Footprint, Segments};
-use crate::config::Precision;
+use crate::config::{LoraConfig, Precision};
 use crate::placement::Placement;
 
 /// A checked graph with its constants.
@@ -16,6 +16,8 @@ pub struct Graph {
     parameters: Vec<Parameter>,
     constants: Vec<Constant>,
     config: Option<String>,
+    format: u32,
+    adapters: Option<Adapters>,
     /// Takes `inputs`, `targets` and `noise` of a [`Batch`], and returns the mean loss.
     pub(super) loss: Program,
     /// Takes tokens `[1, seq_len]`, and returns `[1, seq_len, vocab]`.
@@ -84,6 +86,13 @@ impl Graph {
             let own = file.parameters.iter().filter(|one| one.group == group);
             own.map(|one| elements(&one.shape)).fold(0, usize::saturating_add)
         };
+        // A CPU holds widened constants in fp32, which doubles their bytes.
+        let widened: usize = file
+            .constants
+            .iter()
+            .filter(|one| one.widened)
+            .map(Constant::bytes)
+            .sum();
         let outline = Outline {
             hash: blake3::hash(&bytes).to_hex().to_string(),
             bytes: bytes.len() as u64,
@@ -94,7 +103,10 @@ impl Graph {
             vectors: size(Group::Vector),
             matrices: size(Group::Matrix),
             flops_per_token: (training.flops / (micro_batch * seq_len) as f64).ceil() as u64,
-            working_bytes: training.working_bytes(&file.parameters).max(writing.peak_bytes()),
+            working_bytes: training
+                .working_bytes(&file.parameters)
+                .max(writing.peak_bytes())
+                .saturating_add(widened as u64),
             has_choices: training.has_choices,
         };
         outline.validate()?;
@@ -105,6 +117,8 @@ impl Graph {
             parameters: file.parameters,
             constants: file.constants,
             config: file.config,
+            format: file.format,
+            adapters: file.adapters,
             loss,
             logits,
         })
@@ -160,6 +174,33 @@ impl Graph {
                 (own, *rest) = rest.split_at(one.bytes());
                 Some((one, own))
             })
+    }
+
+    /// Returns whether Murmur has captured this graph by itself, from the folder of a published model.
+    #[doc(hidden)]
+    pub fn is_published(&self) -> bool {
+        self.format >= 2
+    }
+
+    /// Returns the size of the adapters, if the graph marks its parameters as such.
+    #[doc(hidden)]
+    pub fn lora(&self) -> Option<LoraConfig> {
+        self.adapters.as_ref().map(|adapters| adapters.lora)
+    }
+
+    pub(crate) fn adapters(&self) -> Option<&Adapters> {
+        self.adapters.as_ref()
+    }
+
+    /// Returns the number of the model's weights, trained or frozen, without marked adapters.
+    #[doc(hidden)]
+    pub fn weight_count(&self) -> usize {
+        let frozen = self
+            .constants
+            .iter()
+            .filter(|one| one.saved)
+            .map(|one| elements(&one.shape));
+        frozen.sum::<usize>() + self.adapters.as_ref().map_or(self.outline.param_count(), |_| 0)
     }
 
     /// Returns the text of the module's `config.json`, if it is a model of transformers. The text is not checked.

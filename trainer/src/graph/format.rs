@@ -1,4 +1,4 @@
-//! The JSON of a graph, format 1. A node looks like this:
+//! The JSON of a graph. A node looks like this:
 //!
 //! ```json
 //! {"op": "linear", "args": {"input": {"v": 7}, "weight": {"p": 3}}, "out": [[2, 64, 192]]}
@@ -6,15 +6,20 @@
 //!
 //! `p` is the index of a parameter, `c` that of a constant, and `v` counts a program's inputs and then the results of its
 //! nodes. `out` declares the shapes of the results. `{"float": "-inf"}` is a number that JSON lacks.
+//!
+//! Format 2 is that of a published model which Murmur has captured by itself. It adds [`Adapters`] and widened constants, and
+//! keeps the model's other files as constants named `files/NAME`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use tch::Kind;
 
+use crate::config::LoraConfig;
+
 /// Most bytes of JSON. A dense model of 80 blocks takes about 2 MB.
 pub const MAX_JSON: usize = 32 << 20;
-const FORMAT: u32 = 1;
+const FORMATS: std::ops::RangeInclusive<u32> = 1..=2;
 pub(super) const MAX_AXES: usize = 16;
 const MAX_ELEMENTS: i64 = 1 << 40;
 const MAX_NAME: usize = 256;
@@ -42,8 +47,7 @@ pub(super) const DTYPES: [(&str, &str, i64, Kind); 10] = [
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct File {
-    #[serde(rename = "format")]
-    _format: u32,
+    pub format: u32,
     pub micro_batch: u16,
     pub seq_len: u32,
     pub parameters: Vec<Parameter>,
@@ -51,6 +55,19 @@ pub(super) struct File {
     pub loss: Listing,
     pub logits: Listing,
     pub config: Option<String>,
+    pub adapters: Option<Adapters>,
+}
+
+/// Says that all parameters are adapters ([LoRA](crate::model)). They come in pairs of `A` and `B`, with the names that
+/// PEFT gives them. The programs apply them, so only learning rates and exports need this.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Adapters {
+    pub lora: LoraConfig,
+    /// For each pair, the index of the constant that it adapts.
+    pub weights: Vec<usize>,
+    /// Whether those constants are stored as inputs by outputs.
+    pub transposed: bool,
 }
 
 /// Decides how the inner optimizer treats a parameter; see [`crate::optimizer`].
@@ -87,6 +104,9 @@ pub struct Constant {
     pub dtype: String,
     /// Whether the module's `state_dict` has the tensor.
     pub saved: bool,
+    /// Whether programs get the tensor in fp32, although it is stored in bf16.
+    #[serde(default)]
+    pub(crate) widened: bool,
 }
 
 impl Constant {
@@ -163,13 +183,47 @@ impl File {
         let malformed =
             |error: serde_json::Error| GraphError(format!("this is no graph: {}", shown(&error.to_string())));
         let Version { format } = serde_json::from_slice(json).map_err(malformed)?;
-        if format != FORMAT {
-            let why = format!("the graph has format {format}, and this program reads format {FORMAT}; update Murmur");
+        if !FORMATS.contains(&format) {
+            let why = format!("the graph has format {format}, and this program reads formats 1 and 2; update Murmur");
             return Err(GraphError(why));
         }
         let file: Self = serde_json::from_slice(json).map_err(malformed)?;
-        file.check_tensors().map_err(GraphError)?;
+        file.check_tensors()
+            .and_then(|()| file.check_format_2())
+            .map_err(GraphError)?;
         Ok(file)
+    }
+
+    fn check_format_2(&self) -> Result<(), String> {
+        let mut widened = self.constants.iter().filter(|one| one.widened).peekable();
+        if self.format == 1 && (self.adapters.is_some() || widened.peek().is_some()) {
+            return Err("a graph of format 1 has neither adapters nor widened constants".to_owned());
+        }
+        if let Some(one) = widened.find(|one| one.dtype != "BF16") {
+            return Err(format!("{} is widened, but not stored in bf16", one.name));
+        }
+        let Some(adapters) = &self.adapters else { return Ok(()) };
+        adapters.lora.check_bounds().map_err(|error| error.to_string())?;
+        let fits = |([a, b], at): (&[Parameter; 2], &usize)| {
+            let Some(weight) = self
+                .constants
+                .get(*at)
+                .filter(|one| one.saved && (one.widened || one.dtype == "F32"))
+            else {
+                return false;
+            };
+            let (rank, mut shape) = (adapters.lora.rank as i64, weight.shape.clone());
+            if adapters.transposed {
+                shape.reverse();
+            }
+            matches!(shape[..], [rows, columns] if a.shape == [rank, columns] && b.shape == [rows, rank])
+        };
+        let is_paired = self.parameters.len() == 2 * BTreeSet::from_iter(&adapters.weights).len();
+        let mut pairs = self.parameters.as_chunks().0.iter().zip(&adapters.weights);
+        match is_paired && self.parameters.len() == 2 * adapters.weights.len() && pairs.all(fits) {
+            true => Ok(()),
+            false => Err("the adapters do not fit the weights that they name".to_owned()),
+        }
     }
 
     fn check_tensors(&self) -> Result<(), String> {

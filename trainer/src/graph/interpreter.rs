@@ -63,7 +63,12 @@ impl Interpreter {
         let mut constants = Vec::new();
         for (one, bytes) in graph.constants() {
             let kind = one.kind().unwrap_or(Kind::Uint8);
-            constants.push(Tensor::f_from_data_size(bytes, &one.shape, kind)?.f_to_device(home)?);
+            let stored = Tensor::f_from_data_size(bytes, &one.shape, kind)?.f_to_device(home)?;
+            // A card has less memory than time, so there each node widens its own operands.
+            constants.push(match one.widened && device == Device::Cpu {
+                true => stored.f_to_kind(Kind::Float)?,
+                false => stored,
+            });
         }
         Ok(Self {
             graph,
@@ -160,7 +165,7 @@ impl Interpreter {
                 return Err(failed(WRITES.to_owned()));
             }
             let _guard = node.no_grad.then(tch::no_grad_guard);
-            let results = self.compute(node, values, kind == Kind::BFloat16 && !node.fp32);
+            let results = self.compute(program, node, values, kind == Kind::BFloat16 && !node.fp32);
             let results = results.map_err(|error| failed(format!("{} fails: {}", node.op.name, text_of(error))))?;
             for (value, mut result) in node.results.clone().zip(results) {
                 let (found, declared) = (result.defined().then(|| result.size()), &program.shapes[value]);
@@ -184,10 +189,32 @@ impl Interpreter {
         Ok(embedded)
     }
 
-    fn compute(&self, node: &Node, values: &[Option<Tensor>], is_bf16: bool) -> Result<Vec<Tensor>, TchError> {
-        let operands = node.operands().filter_map(|value| values[value].as_ref());
-        let on_device = operands.map(|one| one.f_to_device(self.device));
-        let on_device = on_device.collect::<Result<Vec<_>, _>>()?;
+    /// Computes a node with its operands on the device, and in their types.
+    fn compute(
+        &self,
+        program: &Program,
+        node: &Node,
+        values: &[Option<Tensor>],
+        is_bf16: bool,
+    ) -> Result<Vec<Tensor>, TchError> {
+        // Autocast would narrow a factor again, and of a table only the chosen rows need to be widened.
+        let is_table = node.op.name == "embedding" && node.operands().any(|value| program.is_widened(value));
+        let stays_narrow = is_table || (is_bf16 && node.op.class == Class::Product);
+        let operands = node
+            .operands()
+            .filter_map(|value| Some((value, values[value].as_ref()?)));
+        let on_device = operands.map(|(value, one)| match program.is_widened(value) && !stays_narrow {
+            true => one.f_to_device(self.device)?.f_to_kind(Kind::Float),
+            false => one.f_to_device(self.device),
+        });
+        let results = self.apply(node, &on_device.collect::<Result<Vec<_>, _>>()?, is_bf16)?;
+        match is_table {
+            true => results.iter().map(|rows| rows.f_to_kind(Kind::Float)).collect(),
+            false => Ok(results),
+        }
+    }
+
+    fn apply(&self, node: &Node, on_device: &[Tensor], is_bf16: bool) -> Result<Vec<Tensor>, TchError> {
         let operands = on_device.iter();
         if node.op.name == ATTENTION && self.device.is_cuda() {
             return attention_on_gpu(

@@ -62,6 +62,11 @@ pub(super) static OPERATIONS: LazyLock<BTreeMap<&str, Operation>> = LazyLock::ne
     lines.filter_map(operation).map(|one| (one.name, one)).collect()
 });
 
+/// Returns whether a graph may use an operation.
+pub fn is_operation(name: &str) -> bool {
+    OPERATIONS.contains_key(name)
+}
+
 fn operation(line: &'static str) -> Option<Operation> {
     let mut words = line.split(' ');
     let name = words.next().filter(|name| *name != "#")?;

@@ -77,7 +77,8 @@ impl Outline {
             "false for a captured model",
             fix,
         )?;
-        let fix = "add the adapters with peft before you capture the model";
+        let fix =
+            "name the model's original folder, or add adapters to your own module with peft before you capture it";
         require(
             training.lora.is_none(),
             "training.lora",

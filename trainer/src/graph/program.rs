@@ -69,6 +69,8 @@ pub(super) struct Program {
     /// The numbers of parameters, and of parameters and constants together.
     pub trained: usize,
     pub stored: usize,
+    /// Whether each constant is stored in bf16, and computed with in fp32.
+    widened: Vec<bool>,
     /// The shape of each value.
     pub shapes: Vec<Vec<i64>>,
     /// For each value, the first value that has its memory.
@@ -79,6 +81,10 @@ pub(super) struct Program {
 }
 
 impl Program {
+    pub(super) fn is_widened(&self, value: usize) -> bool {
+        value.checked_sub(self.trained).and_then(|at| self.widened.get(at)) == Some(&true)
+    }
+
     pub(super) fn check(
         name: &'static str,
         listing: &Listing,
@@ -92,6 +98,7 @@ impl Program {
             name,
             trained: file.parameters.len(),
             stored: shapes.len() - inputs.len(),
+            widened: file.constants.iter().map(|one| one.widened).collect(),
             roots: (0..shapes.len()).collect(),
             shapes,
             nodes: Vec::new(),

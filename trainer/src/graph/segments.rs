@@ -204,7 +204,8 @@ impl<'a> Footprint<'a> {
                 elements: self.values[value].elements,
                 width: source.map_or(width, |source| source.width),
                 has_gradient: has_gradient || self.program.embedded == Some(value),
-                is_stored: source.is_some_and(|source| source.is_stored),
+                // A view of a widened constant is one of its copy in fp32.
+                is_stored: source.is_some_and(|source| source.is_stored && !self.program.is_widened(source.root)),
             };
             if shared.is_none() {
                 self.lives[value] = (at + 1..at + 1, self.values[value].bytes());
@@ -247,7 +248,8 @@ impl<'a> Footprint<'a> {
         let multiplies =
             node.op.class == Class::Product || ["mul", "div", "embedding"].iter().any(|one| name.starts_with(one));
         for one in operands {
-            let is_converted = self.is_narrowed(node) && one.width > 2.0;
+            let is_widened = self.program.is_widened(one.root);
+            let is_converted = self.is_narrowed(node) && one.width > 2.0 && !is_widened;
             let (narrow, gets_gradient) = (
                 f64::from(is_converted) * 2.0 * one.elements,
                 has_backward && one.has_gradient,
@@ -256,6 +258,8 @@ impl<'a> Footprint<'a> {
                 && gradients > usize::from(multiplies && one.has_gradient);
             if is_saved && is_converted {
                 needs.copies += narrow;
+            } else if is_saved && is_widened && !self.is_narrowed(node) {
+                needs.copies += one.bytes();
             } else if is_saved && (self.is_streamed || !one.is_stored) {
                 // A view keeps all memory of its root. `reshape` copies an expanded view, which is larger than its root.
                 needs

@@ -389,7 +389,7 @@ fn an_adapter_without_its_model_is_called_so() {
     let folder = tempfile::tempdir().unwrap();
     let config = json!({"base_model_name_or_path": "acme/base"});
     fs::write(folder.path().join("adapter_config.json"), config.to_string()).unwrap();
-    refused(folder.path(), &["an adapter", "acme/base", "merge_and_unload"]);
+    refused(folder.path(), &["an adapter", "acme/base", "murmur export --model"]);
 }
 
 #[test]
