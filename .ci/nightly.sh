@@ -173,6 +173,7 @@ nightly() {
   step aarch64-peers for_aarch64 qemu-aarch64-static "$root/launch/lab/python/aarch64.py"
   step aarch64-sandbox for_aarch64 qemu-system-aarch64 "$root/launch/tests/aarch64/sandbox.sh"
   step "exports in transformers and llama.cpp" compare_with_peers test_exports.py llama-simple convert_hf_to_gguf.py
+  step "popular models, from init to export" compare_with_peers test_families.py
   step "scores of lm-evaluation-harness" compare_with_peers test_harness.py
   # Last, for it is the longest; it goes on where an earlier night was stopped.
   once algorithms algorithms --preset short --dir "$logs/algorithms"

@@ -43,7 +43,6 @@ pub mod chat;
 mod compat;
 pub mod dataset;
 pub mod demo;
-mod estimate;
 #[cfg(test)]
 mod fuzz;
 mod json;
@@ -57,6 +56,7 @@ pub mod provenance;
 mod rules;
 mod shuffle;
 pub mod source;
+mod survey;
 mod tokenize;
 pub mod vocabulary;
 mod warnings;
@@ -64,7 +64,6 @@ mod warnings;
 pub use dataset::{
     BlockError, Dataset, InstallError, OpenError, Verified, install_list, install_manifest, list_path, manifest_path,
 };
-pub use estimate::{Survey, estimate};
 pub use manifest::{Manifest, ManifestError, NO_LOSS, Part};
 pub use order::Order;
 pub use prepare::{
@@ -75,4 +74,5 @@ pub use provenance::{Provenance, provenance_path};
 pub use rules::Rules;
 pub use shuffle::FileError;
 pub use source::{Reading, SourceError};
+pub use survey::{Survey, estimate};
 pub use vocabulary::{Vocabulary, VocabularyError};

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
 
-use self::documents::{Batch, read_documents};
+pub(crate) use self::documents::{Batch, read_documents};
 pub use self::error::PrepareError;
 use self::error::SHOWN;
 pub use self::options::PrepareOptions;
@@ -128,7 +128,10 @@ impl Drop for Lock {
 /// Returns a hash of everything on which the tokens depend: the program, the settings, and the names, sizes and times
 /// of the files. Returns `None` for files without a known size, such as pipes, since nobody can tell later whether they
 /// have changed.
-fn key(files: &[SourceFile], options: &PrepareOptions) -> Option<String> {
+///
+/// This function is internal: only Murmur's own crates may use it, and any release may change it.
+#[doc(hidden)]
+pub fn key(files: &[SourceFile], options: &PrepareOptions) -> Option<String> {
     let mut hasher = blake3::Hasher::new();
     // Another build of the program may divide the text in another way.
     let program = std::env::current_exe()

@@ -43,8 +43,8 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 
-pub(crate) use documents::items;
 pub use documents::{documents, read_records};
+pub(crate) use documents::{items, unused_fields};
 use file::MAX_DEPTH;
 pub use file::{
     Document, Documents, EXTENSIONS, Found, MAX_DOCUMENT_BYTES, Place, Reading, SourceError, SourceFile, Tally,

@@ -99,13 +99,15 @@ impl<'a> Preprocessor<'a> {
         if messages.is_empty() {
             return Ok(EMPTY);
         }
-        let template = self.template.get_or_init(|| match self.vocabulary.chat_template() {
-            Ok(Some(template)) => Ok(template),
-            Ok(None) => Err(format!(
-                "this is a conversation, and the vocabulary {} has no chat template: choose the tokenizer of a model that was made for chat",
-                self.vocabulary.name()
-            )),
-            Err(error) => Err(error.to_string()),
+        let template = self.template.get_or_init(|| {
+            let vocabulary = self.vocabulary;
+            let own = vocabulary.chat_template().transpose();
+            let plain = || Some(ChatTemplate::new(&vocabulary.plain_template()?, Vec::new()));
+            let missing = || format!(
+                "this is a conversation, and the vocabulary {} has no chat template, and no token with which an answer could end: choose another tokenizer, such as gpt2",
+                vocabulary.name()
+            );
+            own.or_else(plain).ok_or_else(missing)?.map_err(|error| error.to_string())
         });
         let template = template.as_ref().map_err(Clone::clone)?;
         if messages.iter().any(is_void) {

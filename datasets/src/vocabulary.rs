@@ -25,6 +25,7 @@ pub use self::files::{ADDED_TOKENS, FILES, MAX_VOCABULARY, MAX_VOCABULARY_BYTES,
 use self::files::{
     CONFIG, GENERATION, Ids, TEMPLATE, TEMPLATES, TOKENIZER, adds_tokens, beside, named_templates, read,
 };
+use self::patterns::Patterns;
 use self::special::{pin_added_tokens, text_of_token};
 use self::words::Words;
 use crate::chat::{ChatError, ChatTemplate, FirstTemplate};
@@ -32,6 +33,7 @@ use crate::rules::Rules;
 
 mod files;
 pub mod json;
+mod patterns;
 mod special;
 mod words;
 
@@ -55,6 +57,8 @@ struct Inner {
     is_byte_level: bool,
     /// Cuts documents into words if the library does not.
     words: Option<Words>,
+    /// Splits text if the library cannot.
+    patterns: Option<Result<Patterns, String>>,
     end_of_document: Option<u32>,
     ends: Vec<u32>,
     begin: Vec<u32>,
@@ -149,8 +153,14 @@ impl Inner {
         let read = std::panic::catch_unwind(|| tokenizers::from_json(&value.to_string()));
         let read = read.map_err(|_| malformed("it contradicts itself".to_owned()))?;
         let tokenizer = read.map_err(|error| malformed(error.to_string()))?;
+        let compile =
+            std::panic::AssertUnwindSafe(|| Patterns::of(&tokenizer, value).map_err(|error| error.to_string()));
+        // A vocabulary with an invalid pattern can still decode.
+        let patterns = std::panic::catch_unwind(compile).unwrap_or(Ok(None)).transpose();
+        let of_words = patterns.iter().flatten().map(|own| &own.of_words).next();
         Ok(Self {
-            begin: tokens_before_text(&tokenizer, most),
+            begin: tokens_before_text(of_words.unwrap_or(&tokenizer), most),
+            patterns,
             rules,
             by_first_rules: OnceLock::new(),
             name,
@@ -402,6 +412,19 @@ impl Vocabulary {
         usual.map(read).transpose()
     }
 
+    /// Returns the template with which a model learns conversations if its vocabulary has none. Answers end with the token
+    /// for the end of a document, so that must be a special token.
+    #[doc(hidden)]
+    pub fn plain_template(&self) -> Option<String> {
+        let end = self.0.end_of_document.filter(|end| self.text_len([*end]) == 0)?;
+        let [begin, end] = [self.begin(), &[end]].map(|ids| Value::from(self.decode(ids)));
+        Some(format!(
+            "{{{{ {begin} }}}}{{% for message in messages %}}{{{{ message.role | capitalize }}}}{{{{ ':\\n' }}}}{{{{ message.content }}}}\
+             {{% if message.role == 'assistant' %}}{{{{ {end} }}}}{{% endif %}}{{{{ '\\n' }}}}{{% endfor %}}\
+             {{% if add_generation_prompt %}}{{{{ 'Assistant:\\n' }}}}{{% endif %}}"
+        ))
+    }
+
     /// Returns the chat template as [`Rules::First`] read it, unless they refused it.
     pub(crate) fn first_chat_template(&self) -> Option<FirstTemplate> {
         let config = read(self.files(), CONFIG).ok()?;
@@ -465,7 +488,8 @@ impl Vocabulary {
         // Each piece of text, with the index of its document in `texts`.
         let mut all: Vec<(usize, &str)> = Vec::new();
         for (index, text) in texts.iter().enumerate() {
-            match self.0.is_byte_level {
+            // A pattern of its own may join the two sides of a line break.
+            match self.0.is_byte_level && self.0.patterns.is_none() {
                 true => all.extend(pieces(text).into_iter().map(|piece| (index, piece))),
                 false => all.push((index, text)),
             }
@@ -512,7 +536,11 @@ impl Vocabulary {
 
     fn encode_with(&self, text: &str, options: &EncodeOptions) -> Result<Vec<u32>, VocabularyError> {
         let mut ids = Vec::new();
-        let mut encode = |text: &str| self.0.tokenizer.encode_into(text, options, &mut ids);
+        let mut encode = |text: &str| match &self.0.patterns {
+            Some(Err(reason)) => Err(reason.as_str().into()),
+            Some(Ok(patterns)) => patterns.encode(&self.0.tokenizer, text, options, &mut ids),
+            None => self.0.tokenizer.encode_into(text, options, &mut ids),
+        };
         // Only documents, which have `encode_special_tokens` set, are cut into words. In other texts, the library looks
         // for the names of special tokens, which may contain spaces.
         let encoded = match self.0.words.filter(|_| options.encode_special_tokens) {

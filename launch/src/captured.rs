@@ -37,6 +37,12 @@ pub fn read_graph(dir: &PeerDir, outline: &Outline) -> Result<Arc<Graph>> {
     read().map(Arc::new).with_context(problem)
 }
 
+/// Returns the size of a model. The outline of a published model with adapters counts only those.
+pub fn param_count(model: &Architecture, graph: Option<&Arc<Graph>>) -> usize {
+    let published = graph.filter(|graph| graph.is_published());
+    published.map_or(model.param_count(), |graph| graph.weight_count())
+}
+
 /// Estimates the bytes that training holds on a GPU. A captured model's estimate is closer with its `graph`.
 pub fn on_gpu(
     model: &Architecture,

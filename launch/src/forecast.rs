@@ -12,7 +12,7 @@
 
 pub mod advice;
 pub mod card;
-mod ends;
+pub mod ends;
 pub mod expected;
 mod line;
 pub mod rounds;
@@ -365,8 +365,18 @@ pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
         Some((_, alone)) => format!(" One such computer alone would take {}.", time(alone * 86_400.0)),
         None => String::new(),
     };
+    let fetching = match ends::download(plan, line) {
+        (bytes, secs @ 60.0..) if plan.from.is_some() && expected.members > 1 => {
+            format!(
+                " Each member first fetches the model's {}, for about {}.",
+                observer::output::Bytes(bytes),
+                time(secs)
+            )
+        }
+        _ => String::new(),
+    };
     Ok(format!(
-        "The run {end}. For {members} with {computer} and {line}, {length}.{alone}"
+        "The run {end}. For {members} with {computer} and {line}, {length}.{fetching}{alone}"
     ))
 }
 

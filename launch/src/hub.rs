@@ -11,9 +11,11 @@ use observer::folders::cache_home;
 use observer::output::{describe, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Map, Value, json};
-use trainer::checkpoint::model_config;
+use trainer::checkpoint::{adapters, is_companion, model_config};
 
-/// The file in a peer's directory that names the model on the Hub from which its run starts.
+use crate::capturing;
+
+/// The file in a peer's directory that names the model from which its run starts.
 pub(crate) const ORIGIN: &str = "start.json";
 pub(crate) const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
@@ -24,10 +26,15 @@ const INDEX: &str = "model.safetensors.index.json";
 /// # Errors
 /// The download fails, or Murmur does not support the model (exit code 2).
 pub fn on_disk(path: &Path, wanted: fn(&str) -> bool, option: &str) -> Result<PathBuf> {
+    fetched(path, wanted, option, false)
+}
+
+/// Does the same as [`on_disk`]. With `trusts_code`, a model may consist of Python files in its repository.
+pub(crate) fn fetched(path: &Path, wanted: fn(&str) -> bool, option: &str, trusts_code: bool) -> Result<PathBuf> {
     let Some(address) = hub::url(path) else {
         return Ok(path.to_owned());
     };
-    download(address, wanted).map_err(|error| usage(format!("{option}: {}", describe(&error))))
+    download(address, wanted, trusts_code).map_err(|error| usage(format!("{option}: {}", describe(&error))))
 }
 
 /// Does the same as [`on_disk`] for an address, but only with files that were downloaded earlier.
@@ -47,8 +54,8 @@ pub(crate) fn cache() -> PathBuf {
     cache_home().join("hub")
 }
 
-/// Downloads the small files first, and the weights only of a model that Murmur supports.
-fn download(address: &str, wanted: fn(&str) -> bool) -> Result<PathBuf> {
+/// Downloads the small files first, and the weights only of a model that is built in or can be captured.
+fn download(address: &str, wanted: fn(&str) -> bool, trusts_code: bool) -> Result<PathBuf> {
     let model = Model::open(address, &cache())?;
     let has = |wanted: &str| model.names().any(|name| name == wanted);
     let ggufs: Vec<&str> = model.names().filter(|name| name.ends_with(".gguf")).collect();
@@ -68,9 +75,14 @@ fn download(address: &str, wanted: fn(&str) -> bool) -> Result<PathBuf> {
             some.join(", ")
         );
     }
-    let folder =
-        model.fetch(|name| name == "adapter_config.json" || (wanted(name) && !name.ends_with(".safetensors")))?;
-    model_config(&folder)?;
+    let folder = model.fetch(|name| name == adapters::CONFIG || (wanted(name) && !name.ends_with(".safetensors")))?;
+    if adapters::has_only_adapters(&folder) && has(adapters::WEIGHTS) {
+        return Ok(model.fetch(|name| name == adapters::WEIGHTS)?);
+    }
+    let is_foreign = capturing::why_foreign(&folder).is_some();
+    if !is_foreign {
+        model_config(&folder)?;
+    }
     let weights = match (has(WEIGHTS), has(INDEX)) {
         (true, _) => BTreeSet::from([WEIGHTS.to_owned()]),
         (false, true) => shards(&folder.join(INDEX))?,
@@ -81,6 +93,12 @@ fn download(address: &str, wanted: fn(&str) -> bool) -> Result<PathBuf> {
             "{address} has no {WEIGHTS}; open the model with transformers, write it again with save_pretrained, and name that folder"
         ),
     };
+    if is_foreign {
+        model.fetch(|name| name == "config.json" || is_companion(name) || (trusts_code && name.ends_with(".py")))?;
+        if !weights.iter().all(|name| folder.join(name).exists()) {
+            capturing::foresee(&folder, trusts_code)?;
+        }
+    }
     Ok(model.fetch(|name| weights.contains(name))?)
 }
 
@@ -111,10 +129,16 @@ pub(crate) fn note_origin(model: &Pinned, dir: &PeerDir) -> Result<()> {
     write_whole(&dir.path().join(ORIGIN), origin.to_string().as_bytes())
 }
 
+/// Does the same as [`note_origin`] for a folder on this machine.
+pub(crate) fn note_folder(model: &Path, dir: &PeerDir) -> Result<()> {
+    let origin = json!({"base_model_name_or_path": model.canonicalize()?.to_string_lossy()});
+    write_whole(&dir.path().join(ORIGIN), origin.to_string().as_bytes())
+}
+
 /// Adds the noted model to the `adapter_config.json` in `folder`, so that `peft` loads it by itself.
 pub(crate) fn name_base_model(dir: &PeerDir, folder: &Path) -> Result<()> {
     let read = |path: &Path| serde_json::from_slice::<Map<String, Value>>(&fs::read(path).ok()?).ok();
-    let path = folder.join("adapter_config.json");
+    let path = folder.join(adapters::CONFIG);
     let Some((mut config, origin)) = read(&path).zip(read(&dir.path().join(ORIGIN))) else {
         return Ok(());
     };

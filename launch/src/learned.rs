@@ -64,19 +64,23 @@ pub fn store_origin(plan: &RunPlan, predecessor: Option<&PeerDir>, config: &mut 
     Ok(())
 }
 
-/// Returns the tokens that end the documents and the answers in a peer's text.
-fn end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Vec<u32> {
+/// Returns whether a peer's text has conversations.
+pub fn has_answers(dir: &PeerDir) -> bool {
     let sets = std::fs::read_dir(dir.data().join(SETS)).into_iter().flatten().flatten();
     let folders = sets.map(|set| set.path()).chain([dir.data()]);
     let mut manifests =
         folders.filter_map(|folder| Manifest::from_bytes(&std::fs::read(manifest_path(&folder)).ok()?).ok());
-    let has_answers = manifests.any(|manifest| manifest.masked);
+    manifests.any(|manifest| manifest.masked)
+}
+
+/// Returns the tokens that end the documents and the answers in a peer's text.
+fn end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Vec<u32> {
     // With bytes, a line break ends a document, but no generated text.
     let of_document = vocabulary
         .end_of_document()
         .ok()
         .filter(|_| *vocabulary != Vocabulary::bytes());
-    let of_answer = end_of_answer(vocabulary).filter(|end| has_answers && Some(*end) != of_document);
+    let of_answer = end_of_answer(vocabulary).filter(|end| has_answers(dir) && Some(*end) != of_document);
     of_document.into_iter().chain(of_answer).collect()
 }
 
@@ -94,17 +98,21 @@ fn end_of_answer(vocabulary: &Vocabulary) -> Option<u32> {
         .find(|id| vocabulary.text_len([*id]) == 0 || is_mark(vocabulary.decode(&[*id])))
 }
 
-/// Returns a run's vocabulary, in which all that ends its documents and answers also ends a generated text.
+/// Returns a run's vocabulary, in which all that ends its documents and answers also ends a generated text. A base
+/// model that learns conversations gets the template with which they were written.
 pub fn with_end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Result<Vocabulary> {
     let mut new = [origin(dir)?.ends, end_tokens(dir, vocabulary)].concat();
     new.truncate(MAX_ENDS);
     new.sort_unstable();
     new.dedup();
     new.retain(|token| !vocabulary.ends().contains(token));
-    if new.is_empty() {
+    let lacks_template = matches!(vocabulary.chat_template(), Ok(None)) && has_answers(dir);
+    let template = vocabulary.plain_template().filter(|_| lacks_template);
+    if new.is_empty() && template.is_none() {
         return Ok(vocabulary.clone());
     }
     let mut files = vocabulary.files().clone();
+    files.extend(template.map(|text| ("chat_template.jinja".to_owned(), text)));
     files.insert(
         GENERATION.to_owned(),
         format!("{:#}\n", generation(vocabulary, &[vocabulary.ends(), &new].concat())),

@@ -5,6 +5,7 @@
 //!
 //! - [`device`]: `--device` and `--threads`.
 //! - [`captured`]: the graph of a captured model, and its sandbox.
+//! - [`shelf`]: results in the cache. [`capturing`] puts graphs of published models there, and [`prepared_ahead`] texts.
 //! - [`hub`]: downloads models and vocabularies from the Hugging Face Hub.
 //! - [`run_file`]: RUN.toml becomes the configuration that all peers share; `trainer_config` reads the trainer's part of it.
 //! - [`peer_files`]: a peer's text, model and blobs.
@@ -22,6 +23,7 @@
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod captured;
+mod capturing;
 pub mod commands;
 mod compat;
 pub mod demo;
@@ -34,8 +36,10 @@ mod model_folder;
 pub mod model_source;
 pub mod peer;
 pub mod peer_files;
+mod prepared_ahead;
 mod recipe;
 pub mod run_file;
+mod shelf;
 mod start_model;
 mod trainer_config;
 mod vocabulary;

@@ -8,7 +8,7 @@ use datasets::Vocabulary;
 use datasets::vocabulary::{ADDED_TOKENS, FILES, is_named_template};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Value, json};
-use trainer::checkpoint::{Dtype, Origin, export_graph, export_hf_as, export_peft};
+use trainer::checkpoint::{Dtype, Origin, adapters, export_graph, export_hf_as, export_peft};
 use trainer::config::{LoraConfig, ModelConfig};
 use trainer::graph::Graph;
 use trainer::model::Layout;
@@ -39,6 +39,17 @@ impl ModelFolder<'_> {
 
     pub fn write_adapters(&self, dir: &PeerDir, model: &ModelConfig, lora: LoraConfig, params: &[f32]) -> Result<()> {
         export_peft(self.path, model, lora, params)?;
+        self.finish_adapters(dir)
+    }
+
+    /// Writes the parameters of a graph that marks them as adapters.
+    pub fn write_adapters_of_graph(&self, dir: &PeerDir, graph: &Graph, params: &[f32]) -> Result<()> {
+        adapters::export_of_graph(self.path, graph, params)?;
+        self.finish_adapters(dir)
+    }
+
+    /// Adds the vocabulary, and the name of the model.
+    fn finish_adapters(&self, dir: &PeerDir) -> Result<()> {
         for (name, text) in self.files() {
             let path = self.path.join(name);
             path.parent().map(std::fs::create_dir_all).transpose()?;

@@ -13,7 +13,6 @@ use coordinatorless::types::Hash;
 use gradient_verify::proof::{Identity, shape_of};
 use observer::output::usage;
 use observer::peer_dir::{DirArg, PeerDir};
-use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::checkpoint::gguf::Gguf;
@@ -23,19 +22,19 @@ use trainer::model::{Layout, Model, merge_adapters};
 use trainer::outer_step::agreed_layout;
 
 use crate::device::model_for_inference;
-use crate::hub::{is_model_file, on_disk};
 use crate::learned::with_end_tokens;
 use crate::peer_files::{ModelVersion, load_model, vocabulary, with_stored_outer_state};
 use crate::start_model::{StartModel, load_snapshot};
 use crate::trainer_config::{model_of, trainer_of};
 use crate::vocabulary::Vocabulary;
 
+mod adapters;
 mod any;
 mod install;
 
 pub(crate) use any::AnyModel;
 pub use install::install_start_model;
-pub(crate) use install::{Installed, Originals};
+pub(crate) use install::{Installed, Originals, must_read_alike};
 
 /// The public functions of [`LoadedModel`] and proofs know only the built-in families.
 const IS_CAPTURED: &str = "this is a captured model, and proofs work only with the built-in families";
@@ -45,7 +44,7 @@ const IS_CAPTURED: &str = "this is a captured model, and proofs work only with t
 pub struct ModelArgs {
     #[command(flatten)]
     pub dir: DirArg,
-    /// Use a model from elsewhere: a Hugging Face folder (config.json, *.safetensors, tokenizer.json), a GGUF file, or
+    /// Use a model from elsewhere: a Hugging Face folder (config.json, *.safetensors, tokenizer.json), a folder with adapters, a GGUF file, or
     /// hf://ORG/NAME.
     #[arg(long, value_name = "PATH")]
     pub model: Option<PathBuf>,
@@ -69,10 +68,7 @@ impl LoadedModel {
     /// # Errors
     /// There is no such model, or it cannot be read (exit code 2).
     pub fn open(args: &ModelArgs) -> Result<Self> {
-        match &args.model {
-            Some(path) => Self::of_path(&on_disk(path, is_model_file, "--model")?, "--model"),
-            None => Self::of_dir(&slots::find(&args.dir)?),
-        }
+        Ok(AnyModel::open_for(args, true)?.loaded)
     }
 
     /// Reduces the model's maximum sequence length to `tokens`, which saves memory: `config.json` may allow 100,000 tokens, and the tables for rotary

@@ -4,6 +4,7 @@
 mod obstacles;
 mod speed;
 mod subject;
+mod text;
 mod wish;
 
 use anyhow::Result;
@@ -11,11 +12,14 @@ use observer::output::{count, thousands, usage};
 use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
 use self::subject::Subject;
+use self::text::PREPARED;
+pub use self::text::TextFacts;
 pub use self::wish::{Length, Wish};
+use crate::capturing;
 use crate::device::threads;
 use crate::forecast::card::Card;
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
-use crate::forecast::text::MOST_EPOCHS;
+use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
 use crate::run_file::{LARGE_MODEL, RunPlan, Variants, choose, memory_of, two_digits};
 
 /// Fine-tuning reads its text this many times.
@@ -29,8 +33,6 @@ const HOME_MEMORY: u64 = 6 << 30;
 const LESS_DECAY: f64 = 22.5;
 /// With the outer step, this is the usual decay of 0.1.
 const MOST_DECAY: f64 = 0.04;
-/// The run holds out this many sequences if it can.
-const HELD_OUT: u64 = 200;
 
 /// The settings for a wish.
 pub struct Recipe {
@@ -43,26 +45,20 @@ pub struct Recipe {
 }
 
 impl Recipe {
-    /// `has_gpu` says whether the founder has one, which decides if the wish names no card.
-    ///
     /// # Errors
     /// The model or the text cannot be read, or the run could not work (exit code 2).
-    pub fn new(wish: &Wish, has_gpu: bool) -> Result<Self> {
-        let subject = Subject::open(wish)?;
-        let on = |card| {
-            let mut wish = wish.clone();
-            wish.expected.card = Some(card);
-            Self::choose(&wish, &subject)
+    pub fn new(wish: &Wish) -> Result<Self> {
+        // The settings for preparing the text follow from a first recipe, and the second has the text's true size.
+        let prepared = |most: u64| {
+            let mut subject = Subject::open(wish, most)?;
+            let misses_many = subject.prepare(&Self::for_likely_card(wish, &subject)?.plan)?;
+            anyhow::Ok((subject, misses_many))
         };
-        let recipe = match wish.expected.card {
-            Some(card) => on(card)?,
-            None => match on(Card::CPU) {
-                Ok(recipe) if !has_gpu && recipe.rounds.run_secs() < WEEK && recipe.memory_on_cpu() <= HOME_MEMORY => {
-                    recipe
-                }
-                _ => on(Card::USUAL)?,
-            },
+        let subject = match prepared(SURVEYED)? {
+            (_, true) => prepared(PREPARED)?.0,
+            (subject, false) => subject,
         };
+        let recipe = Self::for_likely_card(wish, &subject)?;
         recipe.must_work()?;
         let is_guessed = wish.expected.card.is_none() && wish.expected.tokens_per_sec.is_none();
         let is_slow = recipe.plan.graph().is_none() && recipe.plan.model.param_count() >= LARGE_MODEL;
@@ -70,6 +66,26 @@ impl Recipe {
             true => Ok(recipe.for_this_computer()),
             false => Ok(recipe),
         }
+    }
+
+    fn for_likely_card(wish: &Wish, subject: &Subject) -> Result<Self> {
+        let on = |card| {
+            let mut wish = wish.clone();
+            wish.expected.card = Some(card);
+            Self::choose(&wish, subject)
+        };
+        let suits_cpus = |recipe: &Self| recipe.rounds.run_secs() < WEEK && recipe.memory_on_cpu() <= HOME_MEMORY;
+        match wish.expected.card {
+            Some(card) => on(card),
+            None => on(Card::CPU)
+                .ok()
+                .filter(|recipe| !wish.has_gpu && suits_cpus(recipe))
+                .map_or_else(|| on(Card::USUAL), Ok),
+        }
+    }
+
+    pub fn text(&self) -> &TextFacts {
+        &self.subject.text
     }
 
     /// Chooses the settings again, for members whose processor is as fast as this one. Keeps the guess if that fails.
@@ -103,15 +119,16 @@ impl Recipe {
     }
 
     fn choose(wish: &Wish, subject: &Subject) -> Result<Self> {
-        let most = subject.text_tokens.map(|text| text.saturating_mul(MOST_EPOCHS));
-        let usual = TOKENS_PER_PARAMETER * subject.plan.architecture().param_count() as u64;
-        let tokens = match (wish.length, subject.plan.fine_tuning, subject.text_tokens) {
+        let most = subject.text.tokens.map(|text| text.saturating_mul(MOST_EPOCHS));
+        let usual = TOKENS_PER_PARAMETER * subject.plan.param_count() as u64;
+        let tokens = match (wish.length, subject.plan.fine_tuning, subject.text.tokens) {
             (Length::Tokens(tokens), ..) => tokens,
             (Length::Usual, Some(_), Some(text)) => usual.min(text.saturating_mul(TUNING_EPOCHS)),
             (Length::Usual, Some(_), None) => {
-                return Err(usage(
-                    "the size of the text is unknown, so the run's length is, too; give --tokens or --days",
-                ));
+                return Err(usage(format!(
+                    "the size of the text is unknown ({}), so the run's length is, too; give --tokens or --days",
+                    subject.text.unread.as_deref().unwrap_or_default()
+                )));
             }
             _ => usual.min(most.unwrap_or(usual)),
         };
@@ -128,12 +145,12 @@ impl Recipe {
 
     fn with_tokens(wish: &Wish, subject: &Subject, tokens: u64) -> Result<Self> {
         let (card, mut plan) = (wish.expected.card.unwrap_or(Card::USUAL), subject.plan.clone());
-        let is_large = plan.architecture().param_count() >= LARGE_MODEL;
+        let is_large = plan.param_count() >= LARGE_MODEL;
         let is_large_run = is_large && !card.is_cpu();
         let (context, why) = subject.context(is_large_run, tokens / wish.expected.members as u64);
         choose! { plan: training.seq_len = context, why; }
         // Not every captured model can train in bf16, and a small one gains little.
-        if is_large_run && plan.graph().is_none() {
+        if is_large_run && (plan.graph().is_none() || plan.from.as_deref().is_some_and(capturing::trains_in_bf16)) {
             let price = card.price_of_fp32(&plan);
             choose! { plan: training.precision = Precision::Bf16, price; }
         } else {
@@ -208,7 +225,7 @@ impl Recipe {
             Length::Tokens(_) => "As you asked",
             Length::Days(_) => "As many as the days and the text allow",
         });
-        if let Some(text) = self.subject.text_tokens {
+        if let Some(text) = self.subject.text.tokens {
             why += &format!("; {} epochs", two_digits(tokens as f64 / text as f64));
         }
         if plan.fine_tuning.is_none() {
@@ -225,17 +242,30 @@ impl Recipe {
         if self.rounds.run_secs() < SHORT_RUN && !self.wish.is_open {
             choose! { plan: verification.speed_test_secs = 0.0, "Speed tests would cost a short run more than they gain."; }
         }
-        let (file, context) = (&mut plan.choices, plan.training.seq_len as u64);
-        if let Some(text) = self.subject.text_tokens {
-            let permille = (1000 * HELD_OUT * context).div_ceil(text).clamp(1, 50);
+        let adapters = plan.adapters().filter(|_| self.wish.lora);
+        let captured = plan
+            .original
+            .as_ref()
+            .and(plan.graph())
+            .map(|graph| graph.outline().micro_batch);
+        let (file, context) = (&mut plan.choices, plan.training.seq_len);
+        if let Some(permille) = self.subject.text.held_out_permille(context) {
             let why = "Kept from training, to tell whether the model gets better.";
             file.add("held_out_permille", &permille, why);
+            plan.held_out_permille = permille;
+        }
+        if let Some(sequences) = captured {
+            file.add(
+                "training.micro_batch",
+                &sequences,
+                "The model is captured for so many sequences at once.",
+            );
         }
         if plan.from.is_none() {
             let why = "The model claims only the context that it learns.";
             file.add("model.max_seq_len", &context, why);
         }
-        if let Some(lora) = plan.training.lora {
+        if let Some(lora) = adapters {
             let why = "Enough for a style or a task; much new knowledge needs more.";
             file.add("training.lora.rank", &lora.rank, why);
             file.add("training.lora.alpha", &lora.alpha, "The learning rate suits it.");
@@ -260,12 +290,12 @@ impl Recipe {
                 thousands(self.tokens())
             )
         });
+        let unread = self.subject.text.unread.as_ref().map(|why| {
+            format!("The size of the text is unknown ({why}). Check its name, and that it has at least a quarter of the run's tokens.")
+        });
         let sliced = self.rounds.way.slices_from.map(|_| {
             "This many members must sum by slice, which lets a lying member steer a part of the model. Invite only people that you trust, or plan for fewer members or faster lines.".to_owned()
         });
-        [self.subject.warning.clone(), short, sliced]
-            .into_iter()
-            .flatten()
-            .collect()
+        [unread, short, sliced].into_iter().flatten().collect()
     }
 }

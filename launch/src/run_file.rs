@@ -46,7 +46,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 use trainer::architecture::Architecture;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, accumulator_zero_root};
-use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::config::{LoraConfig, ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
 use trainer::sketch::SKETCH_VALUES;
 
@@ -66,6 +66,7 @@ use self::table::{DEMO, lay_over, path_in, take_end, take_scale};
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_separator;
 pub(crate) use self::written::typed_value;
+use crate::capturing;
 #[allow(deprecated)]
 pub use crate::compat::codec;
 #[allow(deprecated)]
@@ -107,6 +108,8 @@ pub struct RunPlan {
     graph: Option<Arc<Graph>>,
     /// Model to start from; without one, the first parameters are random.
     pub from: Option<PathBuf>,
+    /// The folder that the run file names, if `from` is the graph that Murmur has captured from it.
+    pub(crate) original: Option<PathBuf>,
     /// `None` if the run starts from random parameters, or from a predecessor, whose settings it keeps.
     pub(crate) fine_tuning: Option<FineTuning>,
     protocol: u16,
@@ -217,6 +220,21 @@ pub fn run_text(run: &Path) -> Result<String> {
     }
 }
 
+/// Refuses an empty run file, unless `sets` name a text or a model. The shell leaves such a file if `murmur init` fails.
+///
+/// # Errors
+/// The run would be the demo's, which nobody has asked for (exit code 2).
+pub(crate) fn must_describe_a_run(run: &Path, sets: &[String]) -> Result<()> {
+    let names_subject = |set: &String| ["text", "model"].iter().any(|key| set.trim_start().starts_with(key));
+    match run.is_file() && run_text(run)?.trim().is_empty() && !sets.iter().any(names_subject) {
+        true => Err(usage(format!(
+            "the run file {} is empty. If `murmur init` was to write it, that command has failed; do what its message says, and run it again",
+            run.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
 impl RunPlan {
     /// Reads RUN.toml, then applies the `--set key=value` options in `sets`. Paths in the file are relative to the
     /// file.
@@ -294,7 +312,20 @@ impl RunPlan {
         folder: &Path,
         inherited: Option<&Inherited>,
     ) -> Result<Self> {
-        let from = start_of(&file.model, folder)?;
+        let protocol = file.protocol.unwrap_or(PROTOCOL);
+        if !(OLDEST_CREATED..=PROTOCOL).contains(&protocol) {
+            return Err(usage(format!(
+                "protocol = {protocol}: {OLDEST_CREATED} to {PROTOCOL}; leave it out, unless members with an earlier release must join"
+            )));
+        }
+        let named = start_of(&file.model, folder)?;
+        let original = named
+            .clone()
+            .filter(|path| capturing::is_needed(path, file.training.lora.is_some()));
+        let from = match &original {
+            Some(path) => Some(captured::capture(path, &mut file.training, protocol)?),
+            None => named,
+        };
         let graph = match inherited {
             Some(inherited) => inherited.graph.clone(),
             None => captured::graph_in(from.as_deref(), &file.model)?,
@@ -316,13 +347,11 @@ impl RunPlan {
             None => model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?,
         };
         model::warn_of_forced_tokenizer(&model, &tokenizer);
-        let fine_tuning = from.as_deref().and_then(|from| FineTuning::of(from, &file.training));
-        let protocol = file.protocol.unwrap_or(PROTOCOL);
-        if !(OLDEST_CREATED..=PROTOCOL).contains(&protocol) {
-            return Err(usage(format!(
-                "protocol = {protocol}: {OLDEST_CREATED} to {PROTOCOL}; leave it out, unless members with an earlier release must join"
-            )));
+        if graph.as_ref().is_some_and(|graph| graph.is_published()) {
+            captured::must_take_published(protocol)?;
         }
+        let adapters = captured::adapters(&file.training, graph.as_deref());
+        let fine_tuning = from.as_deref().and_then(|from| FineTuning::of(from, adapters));
         if !(1..=500).contains(&file.held_out_permille) {
             let found = file.held_out_permille;
             return Err(usage(format!(
@@ -357,6 +386,7 @@ impl RunPlan {
             model,
             graph,
             from,
+            original,
             fine_tuning,
             training: file.training,
             is_private: false,
@@ -386,6 +416,16 @@ impl RunPlan {
     /// Returns the graph of a captured model.
     pub fn graph(&self) -> Option<&Arc<Graph>> {
         self.graph.as_ref()
+    }
+
+    /// Returns the size of the adapters, if the run trains only those.
+    pub(crate) fn adapters(&self) -> Option<LoraConfig> {
+        captured::adapters(&self.training, self.graph.as_deref())
+    }
+
+    /// Returns the size of the model, whether the run trains all of it or only adapters.
+    pub(crate) fn param_count(&self) -> usize {
+        crate::captured::param_count(&self.architecture(), self.graph())
     }
 
     /// Returns the data sets besides the first one, and the stages.
@@ -513,7 +553,7 @@ impl RunPlan {
         let groups = model
             .outline()
             .map(|outline| format!(" {}", crate::captured::describe(outline)));
-        let params = model.param_count() as u64;
+        let params = self.param_count() as u64;
         let flops = model.flops_per_token_at(self.training.seq_len) as f64;
         format!(
             "The model has {} parameters. Training needs about {} of memory on a CPU, and {:.1} million operations per token.{}",
@@ -577,7 +617,11 @@ impl RunPlan {
         let founder = config.genesis.first().map(|founder| founder.id);
         // Another version may estimate the costs of the same graph differently.
         let is_same_model = match (&self.graph, model.outline()) {
-            (Some(own), Some(stored)) => captured::is_same(own.outline(), stored, config.protocol),
+            (Some(own), Some(stored)) => {
+                // The release of protocol 16 gave some modules another graph, and so may another version of transformers.
+                let may_differ = own.is_published() || !Rules::of(config.protocol).has_present_capture();
+                captured::is_same(own.outline(), stored, may_differ)
+            }
             _ => self.architecture() == model,
         };
         let of_training = differing("training.", &self.training, &training)?;

@@ -65,7 +65,7 @@ impl Vocabulary {
         read.and_then(|vocabulary| vocabulary.by_rules(Rules::First)).into()
     }
 
-    fn required(&self) -> Result<&datasets::Vocabulary> {
+    pub(crate) fn required(&self) -> Result<&datasets::Vocabulary> {
         match self {
             Self::Known(vocabulary) => Ok(vocabulary),
             Self::None(why) => Err(usage(format!(
@@ -90,7 +90,7 @@ impl Vocabulary {
         for document in documents(file, path, &Reading::default()) {
             let Document::Text(text) = document.map_err(usage)? else {
                 return Err(usage(format!(
-                    "{} has conversations or tokens; name a file with text",
+                    "{} has conversations or tokens, and a proof needs plain text; leave out --prove",
                     file.display()
                 )));
             };

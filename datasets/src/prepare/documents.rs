@@ -19,7 +19,7 @@ use crate::warnings::SpecialNames;
 pub(super) const BATCH: usize = 8 << 20;
 
 /// Documents that are tokenized at once.
-pub(super) struct Batch {
+pub(crate) struct Batch {
     pub documents: Vec<Preprocessed>,
     /// The state after these documents, if it is time to save it.
     pub progress: Option<Progress>,
@@ -27,7 +27,7 @@ pub(super) struct Batch {
 
 /// Reads the documents of `files` that the state `read` does not count yet, and sends them in batches to the thread
 /// that tokenizes them. Returns early if that thread has failed, since it reports its own error.
-pub(super) fn read_documents(
+pub(crate) fn read_documents(
     files: &[SourceFile],
     dir: &Path,
     options: &PrepareOptions,

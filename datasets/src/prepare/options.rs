@@ -45,7 +45,7 @@ impl Default for PrepareOptions {
 }
 
 impl PrepareOptions {
-    pub(super) fn check(&self) -> Result<(), PrepareError> {
+    pub(crate) fn check(&self) -> Result<(), PrepareError> {
         let bounds = [
             ("seq_len", self.seq_len as u64, 1, MAX_SEQ_LEN as u64),
             (

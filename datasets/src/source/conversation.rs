@@ -133,19 +133,27 @@ fn paired(record: &Json, unused: &mut Vec<&'static str>) -> Option<Result<Vec<Js
     let (question, answer) = PAIRS.iter().find(has_text).or_else(|| PAIRS.iter().find(exists))?;
     let others = ["instruction", "prompt", "question", "query"].into_iter();
     unused.extend(others.filter(|name| name != question && value(record, name).is_some()));
-    let read = || {
-        let mut asked = side(record, question, "user")?;
-        for name in ["input", "context"].iter().filter(|name| *name != question) {
-            let (Some(more), [only]) = (value(record, name), &mut asked[..]) else {
-                continue;
-            };
-            if let Some(Json::Text(text)) = only.field_mut("content") {
-                text.extend(["\n\n", &text_of(more, name)?]);
-            }
+    Some(exchange(record, question, answer))
+}
+
+/// Returns the conversation in a record whose question and answer are in the fields that the user named.
+pub(super) fn of_pair(record: &Json, question: &str, answer: &str) -> Result<Conversation, String> {
+    Ok(complete(record, exchange(record, question, answer)?, Vec::new()))
+}
+
+/// Returns the earlier turns, the question with its input or context, and the answer.
+fn exchange(record: &Json, question: &str, answer: &str) -> Result<Vec<Json>, String> {
+    let mut asked = side(record, question, "user")?;
+    let is_other = |name: &&str| !is_named(question, name) && !is_named(answer, name);
+    for name in ["input", "context"].into_iter().filter(is_other) {
+        let (Some(more), [only]) = (value(record, name), &mut asked[..]) else {
+            continue;
+        };
+        if let Some(Json::Text(text)) = only.field_mut("content") {
+            text.extend(["\n\n", &text_of(more, name)?]);
         }
-        Ok([history(record)?, asked, side(record, answer, "assistant")?].concat())
-    };
-    Some(read())
+    }
+    Ok([history(record)?, asked, side(record, answer, "assistant")?].concat())
 }
 
 /// Returns the messages of a question or an answer. The model does not learn the answers within a question.

@@ -71,18 +71,36 @@ pub fn read_records(
         Ok(()) => Ok((0..names.len()).filter(|at| is_needed(names[*at])).collect()),
         Err(expected) => Err(format!("{expected}; found the columns {}", records::listed(names))),
     };
-    let rows = seekable(path, path, &pick).unwrap_or_else(|| {
-        let (start, reader) = stream::peek(path, stream::unpacked(path, stream::open(path, path)?)?)?;
-        if is_arrow(path, &start) {
-            return arrow::stream(Rules::CURRENT, path, reader, &pick);
+    let rows = all_rows(path, path, &pick, is_header)?;
+    Ok(rows.map(|row| row.map(|row| (row.at.to_string(), json!(row.value)))))
+}
+
+fn all_rows(
+    name: &Path,
+    path: &Path,
+    pick: Pick<'_>,
+    is_header: fn(&[&str]) -> Result<(), String>,
+) -> Result<Rows, SourceError> {
+    seekable(name, path, pick).unwrap_or_else(|| {
+        let (start, reader) = stream::peek(name, stream::unpacked(name, stream::open(name, path)?)?)?;
+        if is_arrow(name, &start) {
+            return arrow::stream(Rules::CURRENT, name, reader, pick);
         }
-        let (start, reader) = stream::peek(path, stream::in_utf8(path, reader)?)?;
-        match is_named_json(path) || matches!(start.trim_ascii_start(), [b'{' | b'[', ..]) {
-            true => Ok(objects::rows(path, reader, move |names| is_header(names).is_ok())),
-            false => Ok(table::rows(path, reader, &pick)?.1),
+        let (start, reader) = stream::peek(name, stream::in_utf8(name, reader)?)?;
+        match is_named_json(name) || matches!(start.trim_ascii_start(), [b'{' | b'[', ..]) {
+            true => Ok(objects::rows(name, reader, move |names| is_header(names).is_ok())),
+            false => Ok(table::rows(name, reader, pick)?.1),
         }
-    });
-    Ok(rows?.map(|row| row.map(|row| (row.at.to_string(), json!(row.value)))))
+    })
+}
+
+/// Returns the names of the fields that have values in the first records of a file, but change none of their documents.
+pub(crate) fn unused_fields(name: &Path, path: &Path, how: &Reading) -> Vec<String> {
+    let has_records = is_named_json(name) || ["csv", "tsv", "parquet", "arrow"].contains(&extension(name).as_str());
+    let pick = |names: &[&str]| Ok(Vec::from_iter(0..names.len()));
+    let rows = has_records.then(|| all_rows(name, path, &pick, |_| Ok(())).ok());
+    let first = rows.flatten().into_iter().flatten().take(100).flatten();
+    records::unused(first.map(|row| row.value), how.column.as_deref())
 }
 
 fn failed(error: SourceError) -> Items {

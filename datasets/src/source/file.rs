@@ -71,7 +71,8 @@ pub struct Found {
 #[serde(deny_unknown_fields)]
 pub struct Reading {
     /// The field of an object, or the column of a table, that has the text or the conversation. Default: the first that
-    /// exists of `text`, `content`, `messages` and `conversations`.
+    /// exists of `text`, `content`, `messages` and `conversations`. Two names with a comma between them are those of a
+    /// question and its answer.
     pub column: Option<String>,
     /// The text between two documents of one file. If it is empty, each text file is one document.
     pub separator: Cow<'static, str>,

@@ -34,6 +34,7 @@ use self::repository::Repository;
 pub use self::transfer::limit_downloads;
 use self::transfer::remote;
 pub use self::transfer::{download, fetch};
+pub(crate) use self::transfer::{part_of, size_of};
 use super::file::{Found, Place, SourceError, SourceFile};
 use super::s3;
 

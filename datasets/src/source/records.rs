@@ -1,5 +1,6 @@
 //! Finds the document in a record: a text, a conversation or tokens.
 
+use std::collections::BTreeMap;
 use std::mem;
 
 use super::conversation;
@@ -20,6 +21,12 @@ const SHOWN_CHARACTERS: usize = 40;
 
 /// Returns the positions of the columns that [`item`] needs. `column` is the column that the user named.
 pub(super) fn pick(names: &[&str], column: Option<&str>) -> Result<Vec<usize>, String> {
+    if let Some((question, answer)) = pair(names, column) {
+        let mut picked = [pick(names, Some(question))?, pick(names, Some(answer))?].concat();
+        picked.sort_unstable();
+        picked.dedup();
+        return Ok(picked);
+    }
     let mut picked = texts(names, column);
     let is_needed = |name: &str| conversation::needs(name.trim(), column) && texts(&[name], None).is_empty();
     let all = 0..names.len();
@@ -38,6 +45,33 @@ pub(super) fn pick(names: &[&str], column: Option<&str>) -> Result<Vec<usize>, S
     // Of two columns with one name, the first counts.
     picked.retain(|at| !names[..*at].contains(&names[*at]));
     Ok(picked)
+}
+
+/// Returns the columns of a question and of its answer, if the user has named two.
+fn pair<'a>(names: &[&str], column: Option<&'a str>) -> Option<(&'a str, &'a str)> {
+    let (question, answer) = column.filter(|_| texts(names, column).is_empty())?.split_once(',')?;
+    Some((question.trim(), answer.trim()))
+}
+
+/// Returns the fields that have values in some of these records, but change none of their documents.
+pub(super) fn unused(records: impl Iterator<Item = Json>, column: Option<&str>) -> Vec<String> {
+    let mut is_used: BTreeMap<String, bool> = BTreeMap::new();
+    for record in records {
+        let (Json::Object(fields), Ok(whole)) = (&record, item(record.clone(), column)) else {
+            continue;
+        };
+        for (name, _) in fields.iter().take(2 * SHOWN).filter(|(_, value)| !is_blank(value)) {
+            let mut without = record.clone();
+            without.take(name);
+            *is_used.entry(listed(&[name])).or_default() |= item(without, column).ok().as_ref() != Some(&whole);
+        }
+    }
+    is_used.retain(|_, is_used| !*is_used);
+    is_used.into_keys().take(SHOWN).collect()
+}
+
+fn is_blank(value: &Json) -> bool {
+    *value == Json::Null || value.as_str().is_some_and(|text| text.trim().is_empty())
 }
 
 /// Returns the positions of the columns that may have the text, best first.
@@ -59,7 +93,7 @@ fn texts(names: &[&str], column: Option<&str>) -> Vec<usize> {
 fn missing(names: &[&str], column: Option<&str>) -> String {
     let wanted = column.unwrap_or("text, content or messages");
     format!(
-        "no column {wanted}; there are: {}. Name the one with the text: --column NAME, or `column` in the run file",
+        "no column {wanted}; there are: {}. Name the one with the text: --column NAME, or `column` in the run file. QUESTION,ANSWER names the two of a conversation",
         listed(names)
     )
 }
@@ -88,6 +122,10 @@ pub(super) fn item(mut record: Json, column: Option<&str>) -> Result<Item, Strin
     };
     // Of two fields with one name, the last counts in JSON.
     let names: Vec<&str> = fields.iter().rev().map(|(name, _)| name.as_str()).collect();
+    if let Some((question, answer)) = pair(&names, column) {
+        pick(&names, column)?;
+        return conversation::of_pair(&record, question, answer).map(Item::Conversation);
+    }
     let found = texts(&names, column).into_iter().map(|at| names.len() - 1 - at);
     let at = found.min_by_key(|at| fields[*at].1 == Json::Null);
     if let Some(at) = at
@@ -154,7 +192,6 @@ fn without_text(record: &Json, column: Option<&str>) -> Result<Item, String> {
         }
     }
     let names: Vec<&str> = fields.iter().map(|(name, _)| name.as_str()).collect();
-    let is_blank = |value: &Json| *value == Json::Null || value.as_str().is_some_and(|text| text.trim().is_empty());
     let mut picked = pick(&names, column)?.into_iter().map(|at| &fields[at]);
     match picked.find(|(_, value)| !is_blank(value)) {
         None => Ok(text(String::new())),

@@ -39,9 +39,26 @@ impl fmt::Display for Measured {
 pub struct Course {
     pub first: Measured,
     pub latest: Measured,
+    /// The lowest loss since the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    best: Option<Measured>,
 }
 
 impl Course {
+    /// Returns the lowest loss, if the latest one is clearly higher.
+    pub fn better(&self) -> Option<Measured> {
+        let losses = self
+            .best
+            .into_iter()
+            .chain([self.first])
+            .filter_map(|one| Some((one.loss?, one)));
+        let (lowest, best) = losses.min_by(|a, b| a.0.total_cmp(&b.0))?;
+        self.latest
+            .loss
+            .is_none_or(|latest| latest > lowest + WORSE)
+            .then_some(best)
+    }
+
     pub fn is_worse(&self) -> bool {
         let is_above = |first: f64| self.latest.loss.is_none_or(|latest| latest > first + WORSE);
         self.first.loss.is_some_and(is_above)
@@ -75,7 +92,11 @@ impl HeldOutLosses {
         let course = self.sets.entry(set.to_owned()).or_insert(Course {
             first: new,
             latest: new,
+            best: None,
         });
+        if round > 0 && loss.is_finite() && course.best.and_then(|best| best.loss).is_none_or(|best| loss < best) {
+            course.best = Some(new);
+        }
         match round {
             0 => course.first = new,
             _ => course.latest = new,
@@ -106,6 +127,12 @@ mod tests {
         losses.add(MAIN, 40, 3.5);
         losses.add(MAIN, 0, 3.84);
         assert!(losses.lines().eq(["3.5000 after round 40, from 3.8400 at the start"]));
+        assert_eq!(losses.main().unwrap().better(), None);
+        losses.add(MAIN, 42, 3.6);
+        assert_eq!(
+            losses.main().unwrap().better().unwrap().to_string(),
+            "3.5000 after round 40"
+        );
         losses.add(MAIN, 45, f64::NAN);
         losses.write(dir.path()).unwrap();
         let read = HeldOutLosses::read(dir.path()).unwrap();

@@ -41,9 +41,7 @@ def capture(
 ) -> dict[str, Any]:
     """See `murmur.capture`. `shape` is `(micro_batch, seq_len)`."""
     folder = Path(folder)
-    if tuple(map(int, torch.__version__.split(".")[:2])) < OLDEST_TORCH:
-        oldest = ".".join(map(str, OLDEST_TORCH))
-        raise Refused(None, f"this Python has PyTorch {torch.__version__}. Capture the model with PyTorch {oldest} or newer")
+    must_have_recent_torch()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise Refused(None, f"{folder} is not empty. Delete it, or name another folder")
     if not isinstance(model, torch.nn.Module):
@@ -68,6 +66,12 @@ def capture(
     return report | {"tokens": calls.tokens}
 
 
+def must_have_recent_torch() -> None:
+    if tuple(map(int, torch.__version__.split(".")[:2])) < OLDEST_TORCH:
+        oldest = ".".join(map(str, OLDEST_TORCH))
+        raise Refused(None, f"this Python has PyTorch {torch.__version__}. Capture the model with PyTorch {oldest} or newer")
+
+
 def _write(module: _Module, folder: Path, groups: Mapping[str, str], tokenizer: Any) -> dict[str, Any]:
     assigned = _groups.assign(module.parameters, module.programs["loss"], module.programs["logits"], groups)
     graph = module.graph(assigned)
@@ -77,12 +81,13 @@ def _write(module: _Module, folder: Path, groups: Mapping[str, str], tokenizer: 
         made = Path(aside, "model")
         made.mkdir()
         (made / "graph.json").write_text(json.dumps(graph, separators=(",", ":"), allow_nan=False))
-        _tensors.write(made / "constants.safetensors", module.tensors(saved=False))
+        files = {made / "constants.safetensors": False, made / "model.safetensors": True}
         with _without_zeros(module.parameters) as has_changed:
-            _tensors.write(made / "model.safetensors", module.tensors(saved=True))
+            for file, saved in files.items():
+                _tensors.write(file, module.tensors(saved))
             report = module.compare(made, Path(aside, "results.safetensors"))
-        if has_changed:
-            _tensors.write(made / "model.safetensors", module.tensors(saved=True))
+        for file, saved in files.items() if has_changed else ():
+            _tensors.write(file, module.tensors(saved))
         if tokenizer is not None:
             tokenizer.save_pretrained(made)
         _transformers.save_generation_config(module.model, tokenizer, made)
@@ -102,7 +107,7 @@ class _Module:
         # Three tensors, because PyTorch takes a tensor that is given twice for one input.
         batch = tuple(torch.zeros(shape, dtype=dtype) for dtype in (torch.long, torch.long, torch.float))
         text = (torch.zeros(1, shape[1], dtype=torch.long),)
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), _transformers.fixed_frequencies(model):
             # llama2.c stores its loss in an attribute, which does no harm.
             warnings.filterwarnings("ignore", "The tensor attributes? .* assigned during export")
             self.programs = {
@@ -114,6 +119,8 @@ class _Module:
         frozen = {name: one for name, one in self.model.named_parameters() if not one.requires_grad}
         buffers = {name: one for name, one in self.model.named_buffers() if name in self.saved}
         self.constants = frozen | buffers | self.programs["loss"].constants | self.programs["logits"].constants
+        # Maps further names of a constant to the one under which it is stored.
+        self.aliases: dict[str, str] = {}
 
     def graph(self, groups: Mapping[str, str]) -> dict[str, Any]:
         training, writing = self.programs["loss"], self.programs["logits"]
@@ -127,6 +134,7 @@ class _Module:
         order = sorted(self.parameters, key=lambda name: GROUPS.index(groups[name]))
         indices = {("p", name): at for at, name in enumerate(order)}
         indices |= {("c", name): at for at, name in enumerate(self.constants)}
+        indices |= {("c", name): indices["c", first] for name, first in self.aliases.items()}
         constants = [
             {"name": self._stored(name), "shape": list(one.shape), "dtype": _tensors.TYPES[one.dtype], "saved": name in self.saved}
             for name, one in self.constants.items()

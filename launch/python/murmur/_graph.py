@@ -298,4 +298,4 @@ def _is_causal(mask: Value | None) -> bool:
         values = evaluate(mask.fixed)
     except TypeError:  # A part of the mask comes from outside a region such as `no_grad`.
         return False
-    return bool(values.dtype == torch.bool and torch.equal(values, torch.ones_like(values).tril()))
+    return bool(values.dtype == torch.bool and not values.is_meta and torch.equal(values, torch.ones_like(values).tril()))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,31 @@ def arguments(model: torch.nn.Module) -> dict[str, Any]:
     """Returns the arguments that turn off the model's cache."""
     has_cache = hasattr(getattr(model, "config", None), "use_cache") and hasattr(model, "save_pretrained")
     return {"use_cache": False} if has_cache else {}
+
+
+@contextlib.contextmanager
+def fixed_frequencies(model: torch.nn.Module) -> Iterator[None]:
+    """Keeps the rotary frequencies that the model has chosen for its last input.
+
+    LongRoPE and dynamic scaling choose them by the length of the text, which is fixed in a graph."""
+
+    def fixed(kind: Any) -> Any:
+        if isinstance(kind, dict):
+            return {layer: fixed(one) for layer, one in kind.items()}
+        return "default" if kind in ("longrope", "dynamic") else kind
+
+    kinds = {one: one.rope_type for one in model.modules() if hasattr(one, "rope_type") and _is_of_transformers(one)}
+    try:
+        for one, kind in kinds.items():
+            one.rope_type = fixed(kind)
+        yield
+    finally:
+        for one, kind in kinds.items():
+            one.rope_type = kind
+
+
+def _is_of_transformers(module: torch.nn.Module) -> bool:
+    return type(module).__module__.startswith("transformers.")
 
 
 def router_loss(model: torch.nn.Module, out: Any) -> torch.Tensor | None:
@@ -31,7 +58,7 @@ def router_loss(model: torch.nn.Module, out: Any) -> torch.Tensor | None:
 def config(model: torch.nn.Module) -> str | None:
     """Returns the `config.json` of a model of transformers, without the name of the folder that it comes from."""
     config = getattr(model, "config", None)
-    if config is None or not hasattr(config, "to_json_string") or not type(model).__module__.startswith("transformers."):
+    if config is None or not hasattr(config, "to_json_string") or not _is_of_transformers(model):
         return None
     keys = json.loads(config.to_json_string()) | {"architectures": [type(model).__name__]}
     return json.dumps({key: value for key, value in keys.items() if not key.startswith("_")})

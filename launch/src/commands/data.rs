@@ -3,7 +3,7 @@
 mod check;
 mod format_1;
 mod sets;
-mod show;
+pub(super) mod show;
 
 use std::fs;
 use std::ops::Range;
@@ -23,6 +23,7 @@ use serde_json::json;
 
 use self::format_1::Batch;
 use crate::peer::context::RunContext;
+use crate::prepared_ahead::Prepared;
 use crate::run_file::{RunPlan, vocabulary};
 
 #[derive(Debug, Subcommand)]
@@ -48,7 +49,7 @@ pub enum DataCommand {
         /// Keep this many thousandths of the text for evaluation.
         #[arg(long, default_value_t = 20, value_name = "N")]
         held_out_permille: u32,
-        /// Field or column that has the text, in JSON and tables. Default: text, content, or a conversation.
+        /// Field or column that has the text, in JSON and tables. QUESTION,ANSWER names the two of a conversation. Default: text, content, or a conversation.
         #[arg(long, value_name = "NAME")]
         column: Option<String>,
         /// Text between two documents in one file; \n is a line break. Empty: each file is one document.
@@ -248,8 +249,11 @@ pub fn prepare(plan: &RunPlan, sources: &[PathBuf], out: &Path) -> Result<(Manif
 }
 
 fn prepare_with(options: &PrepareOptions, sources: &[PathBuf], out: &Path) -> Result<(Manifest, Report)> {
-    match prepared(sources) {
-        Some(folder) => Ok((take(options, folder, out)?, Report::default())),
+    if let Some(folder) = prepared(sources) {
+        return Ok((take(options, folder, out)?, Report::default()));
+    }
+    match Prepared::find(sources, options) {
+        Some(ahead) => Ok((take(options, &ahead.folder, out)?, ahead.report)),
         None => datasets::prepare(sources, out, options).map_err(usage),
     }
 }

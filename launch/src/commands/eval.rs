@@ -1,6 +1,7 @@
 //! `murmur eval`: how well a model predicts a text, what it expects next, and how many questions it answers right.
 
 mod answers;
+mod training_text;
 
 use std::path::{Path, PathBuf};
 
@@ -37,8 +38,8 @@ pub struct EvalArgs {
     /// The text to read [default: the text that the run keeps for evaluation]. A text longer than the model's context is read in consecutive
     /// windows of that length.
     pub text: Option<String>,
-    /// Read the text in this file, or standard input for `-`. The file may be plain text, JSON lines or a table (such
-    /// as CSV), and may be compressed with gzip or zstd.
+    /// Read the text in this file, or standard input for `-`. It may be all that a run can train on, also a folder or
+    /// a URL. Of conversations, only the answers count.
     #[arg(long, value_name = "FILE", conflicts_with = "text")]
     pub file: Option<PathBuf>,
     #[command(flatten)]
@@ -78,12 +79,12 @@ impl EvalArgs {
         self.text.is_some() || self.file.is_some() || !self.ids.is_empty()
     }
 
-    /// Returns the tokens of the text that the arguments name.
+    /// Returns the tokens of `file`, or else of the text that the arguments give.
     ///
     /// # Errors
     /// The file or the model's vocabulary cannot be read (exit code 2).
-    fn tokens(&self, vocabulary: &Vocabulary) -> Result<Vec<u32>> {
-        match &self.file {
+    fn tokens(&self, file: Option<&Path>, vocabulary: &Vocabulary) -> Result<Vec<u32>> {
+        match file {
             Some(file) => vocabulary.encode_file(file),
             None => tokens_of(vocabulary, self.text.as_deref(), &self.ids),
         }
@@ -106,9 +107,18 @@ pub fn run(args: &EvalArgs) -> Result<()> {
     if let Some(file) = &args.prove {
         return prove_loss(args, device, file);
     }
-    match args.name_a_text() {
-        true => on_text(args, device),
-        false => held_out(args, device),
+    let Some(file) = &args.file else {
+        return if args.name_a_text() {
+            on_text(args, None, device)
+        } else {
+            held_out(args, device)
+        };
+    };
+    let copy = training_text::copy_of_pipe(file)?;
+    let file = copy.as_deref().unwrap_or(file);
+    match training_text::reading_of(args, file) {
+        Some(reading) => training_text::measure(args, file, reading, device),
+        None => on_text(args, Some(file), device),
     }
 }
 
@@ -121,7 +131,7 @@ fn prove_loss(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
     );
     let (source, texts) = match args.name_a_text() {
         true => {
-            let tokens = args.tokens(&loaded.vocabulary)?;
+            let tokens = args.tokens(args.file.as_deref(), &loaded.vocabulary)?;
             let texts = windows(&tokens, context).map(<[u32]>::to_vec);
             (Hash::default(), texts.collect())
         }
@@ -218,9 +228,9 @@ fn held_out_dir(args: &EvalArgs) -> Result<PeerDir> {
 }
 
 /// Measures the loss on the text that the arguments name, and shows what the model expects next.
-fn on_text(args: &EvalArgs, device: Device) -> Result<()> {
+fn on_text(args: &EvalArgs, file: Option<&Path>, device: Device) -> Result<()> {
     let any = AnyModel::open(&args.source)?;
-    let tokens = args.tokens(&any.loaded.vocabulary)?;
+    let tokens = args.tokens(file, &any.loaded.vocabulary)?;
     if tokens.is_empty() {
         return Err(usage("eval: the text is empty; give at least one token"));
     }

@@ -13,7 +13,7 @@ use observer::carried::Carried;
 use observer::commands::{ledger, payout};
 use observer::end::{after_round, shown_round};
 use observer::held_out::HeldOutLosses;
-use observer::output::{describe, must_be_new, print_json, thousands, usage};
+use observer::output::{describe, must_be_new, print_json, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use observer::plain;
 use observer::slots;
@@ -25,6 +25,7 @@ use trainer::generate::GenerateOptions;
 use trainer::model::Model;
 
 use super::audit::proof;
+use crate::captured::read_graph;
 use crate::device::{ComputeArgs, device_for_generating};
 use crate::learned::with_end_tokens;
 use crate::model_folder::ModelFolder;
@@ -178,25 +179,59 @@ pub fn export(args: &ExportArgs) -> Result<()> {
     };
     println!(
         "{which} ({} parameters) is in {}.",
-        thousands(loaded.params.len() as u64),
+        thousands(
+            any.graph()
+                .filter(|graph| graph.is_published())
+                .map_or(loaded.params.len(), |graph| graph.weight_count()) as u64
+        ),
         args.out.display()
     );
     if let Vocabulary::None(why) = &loaded.vocabulary {
         println!("It has no tokenizer.json: {why}");
     }
-    match loaded.version {
-        Some(version) => write_contributors(&slots::find(&args.source.dir)?, Round(version.round), &args.out),
-        None => Ok(()),
-    }
+    let Some(version) = loaded.version else { return Ok(()) };
+    let dir = slots::find(&args.source.dir)?;
+    tell_of_better_model(&dir);
+    write_contributors(&dir, Round(version.round), &args.out)
+}
+
+/// Says so if the peer has measured a clearly lower loss in an earlier round.
+fn tell_of_better_model(dir: &PeerDir) {
+    let losses = HeldOutLosses::read(dir.path());
+    let Some((course, best)) = losses
+        .as_ref()
+        .and_then(HeldOutLosses::main)
+        .and_then(|course| Some((course, course.better()?)))
+    else {
+        return;
+    };
+    let kept = dir.path().join("kept/best");
+    let remedy = match kept.is_dir() {
+        true => format!(
+            "The best one that this peer has kept is in {}; give that as --model.",
+            quoted(&kept)
+        ),
+        false => {
+            "Another run could have fewer tokens or a lower rate, and --keep-best keeps its best model.".to_owned()
+        }
+    };
+    println!(
+        "An earlier model was better: the held-out loss was {best}, and is {}. {remedy}",
+        course.latest
+    );
 }
 
 fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
     let run = dir.run_config()?;
     let (config, training) = trainer_of(&run)?;
-    let Some(lora) = training.lora else {
-        return Err(usage(
-            "--adapters: this run trains the whole model, so it has none; leave the option out",
-        ));
+    let graph = config.outline().map(|outline| read_graph(dir, outline)).transpose()?;
+    let Some(lora) = training.lora.or(graph.as_ref().and_then(|graph| graph.lora())) else {
+        return Err(usage(match graph {
+            Some(_) => {
+                "--adapters: Murmur has added none to this run's model; leave the option out to get all its tensors"
+            }
+            None => "--adapters: this run trains the whole model, so it has none; leave the option out",
+        }));
     };
     let (agreed, ModelVersion { round, .. }) = load_model(dir, &config.agreed_layout(&training))?;
     let params = config.trained_layout(&training).total;
@@ -205,13 +240,17 @@ fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
         path: out,
         vocabulary: Some(&vocabulary),
     };
-    folder.write_adapters(dir, &config.shape(), lora, &agreed[..params])?;
+    match &graph {
+        Some(graph) => folder.write_adapters_of_graph(dir, graph, &agreed[..params])?,
+        None => folder.write_adapters(dir, &config.shape(), lora, &agreed[..params])?,
+    }
     println!(
         "The adapters of round {} ({} parameters) are in {}.",
         shown_round(dir.path(), round),
         thousands(params as u64),
         out.display()
     );
+    tell_of_better_model(dir);
     write_contributors(dir, Round(round), out)
 }
 

@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::members::MAX_MEMBERS;
-use observer::output::{Progress, usage};
+use observer::output::{Progress, count, usage};
 
+use super::data::show::in_one_line;
 use super::plan::MachineArgs;
 use crate::forecast::advice::Adviser;
 use crate::forecast::{Expected, Forecast, length_in_words};
-use crate::recipe::{Length, Recipe, Wish};
+use crate::model_source::must_read_alike;
+use crate::recipe::{Length, Recipe, TextFacts, Wish};
+use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
@@ -40,9 +43,12 @@ pub struct InitArgs {
     /// bytes, gpt2, hf://ORG/NAME or a path [default: the model's own, or one that suits the preset].
     #[arg(long, value_name = "NAME")]
     tokenizer: Option<PathBuf>,
-    /// Field of each row or JSON object that has the text, if it has no usual name.
+    /// Field of each row or JSON object that has the text, if it has no usual name. QUESTION,ANSWER names the two fields of a conversation.
     #[arg(long, value_name = "NAME")]
     column: Option<String>,
+    /// Let this computer run the Python code in the model's repository, if transformers lacks the model. Members never run it.
+    #[arg(long)]
+    trust_remote_code: bool,
 }
 
 impl InitArgs {
@@ -54,29 +60,33 @@ impl InitArgs {
             (_, Some(days)) => return Err(usage(format!("--days {days}: expected 0.001 to 700"))),
             (None, None) => Length::Usual,
         };
+        let expected = Expected {
+            members: self.members.map_or(Expected::USUAL.members, |members| members as usize),
+            ..self.machine.over(Expected::USUAL)
+        };
         Ok(Wish {
             model: name(&self.model),
             text: self.text.iter().map(name).collect(),
             tokenizer: self.tokenizer.as_ref().map(name),
             column: self.column.clone(),
             lora: self.lora,
+            trusts_code: self.trust_remote_code,
+            has_gpu: expected.card.is_none() && crate::device::device(None)?.is_cuda(),
             is_open: self.open,
             length,
             names_members: self.members.is_some(),
-            expected: Expected {
-                members: self.members.map_or(Expected::USUAL.members, |members| members as usize),
-                ..self.machine.over(Expected::USUAL)
-            },
+            expected,
         })
     }
 }
 
 pub fn run(args: &InitArgs) -> Result<()> {
-    let wish = args.wish()?;
-    let has_gpu = wish.expected.card.is_none() && crate::device::device(None)?.is_cuda();
-    let recipe = Recipe::new(&wish, has_gpu)?;
+    let recipe = Recipe::new(&args.wish()?)?;
     // The figures are those of the written file, which has to pass the checks of `murmur new`.
     let (variants, plan) = recipe.read_back()?;
+    if let Some(from) = &plan.from {
+        must_read_alike(&plan, from, &Vocabulary::of_path(from))?;
+    }
     let expected = Expected::of(&plan)?;
     let (machine, length) = (expected.machine(&plan), length_in_words(&plan, &expected)?);
     let forecast = Forecast::of(&plan, expected.members, &machine)?;
@@ -89,6 +99,9 @@ pub fn run(args: &InitArgs) -> Result<()> {
     println!("# Written by `murmur init`. `murmur plan FILE` tells what the run costs.\n# {length}\n");
     print!("{}", recipe.to_run_file());
     let stderr = Progress::new(true);
+    describe(recipe.text(), &plan.tokenizer)
+        .iter()
+        .for_each(|line| stderr.line(line));
     stderr.line(&format!(
         "{length}\nMembers train for {:.0}% of a round. Create the run with `murmur new FILE`.",
         100.0 * forecast.training_share
@@ -97,4 +110,32 @@ pub fn run(args: &InitArgs) -> Result<()> {
         .iter()
         .for_each(|warning| stderr.line(&format!("Warning: {warning}")));
     Ok(())
+}
+
+/// Shows an example as the model will see it, and names what the run does not use.
+fn describe(text: &TextFacts, tokenizer: &datasets::Vocabulary) -> Vec<String> {
+    let (survey, mut lines) = (&text.survey, Vec::new());
+    if let Some(tokens) = text.tokens.filter(|_| !survey.example.is_empty()) {
+        lines.push(format!(
+            "The text has {}{}. The model learns what stands in ⟦ ⟧:\n  {}",
+            if text.is_exact { "" } else { "about " },
+            count(tokens, "token"),
+            in_one_line(&survey.example, tokenizer)
+        ));
+    }
+    if !survey.unused_fields.is_empty() {
+        lines.push(format!(
+            "The run ignores these fields, and learns every row whatever they say: {}. --column NAME or --column QUESTION,ANSWER chooses others.",
+            survey.unused_fields.join(", ")
+        ));
+    }
+    if !text.skipped.is_empty() {
+        let of = if text.is_exact || survey.is_whole {
+            ""
+        } else {
+            " of the files and of a sample"
+        };
+        lines.push(format!("Left out{of}: {}.", text.skipped));
+    }
+    lines
 }

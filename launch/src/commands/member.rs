@@ -41,7 +41,7 @@ use crate::forecast::{Expected, length_in_words};
 use crate::peer::resources::in_memory::InMemory;
 use crate::peer::resources::{capacity, place};
 use crate::peer::{RunOptions, waiting};
-use crate::run_file::{RunPlan, run_text};
+use crate::run_file::{RunPlan, must_describe_a_run, run_text};
 
 #[derive(Debug, Args)]
 pub struct NewArgs {
@@ -173,7 +173,12 @@ impl PlanArgs {
     fn load(&self, dir: Option<&Path>) -> Result<(RunPlan, Option<Source>)> {
         match &self.predecessor {
             Some(from) => successor::plan((&self.run, &self.sets), from, dir, self.accept_contested),
-            None => Ok((RunPlan::load(&self.run, &self.sets)?, None)),
+            None => {
+                if !dir.is_some_and(|dir| PeerDir::new(dir).run_file().exists()) {
+                    must_describe_a_run(&self.run, &self.sets)?;
+                }
+                Ok((RunPlan::load(&self.run, &self.sets)?, None))
+            }
         }
     }
 }

@@ -13,9 +13,9 @@ use crate::forecast::advice::{Advice, Adviser};
 use crate::forecast::card::{Card, CardMemory};
 use crate::forecast::expected::{ping, speed, within};
 use crate::forecast::rounds::Sizing;
-use crate::forecast::text::{MOST_EPOCHS, is_remote, survey};
+use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, is_remote};
 use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
-use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants};
+use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
 
 #[derive(Debug, Args)]
 pub struct PlanArgs {
@@ -121,6 +121,7 @@ pub fn run(args: &PlanArgs) -> Result<()> {
 }
 
 fn report(args: &PlanArgs) -> Result<Report> {
+    must_describe_a_run(&args.run, &args.sets)?;
     let (variants, plan) = Variants::load(&args.run, &args.sets)?;
     let mut expected = args.machine.over(Expected::of(&plan)?);
     let machine = expected.machine(&plan);
@@ -156,7 +157,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
     }));
     Ok(Report {
         summary,
-        parameters: plan.architecture().param_count(),
+        parameters: plan.param_count(),
         tokens,
         ends: plan.end_tokens().is_some(),
         epochs,
@@ -177,7 +178,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
 fn text_tokens(plan: &RunPlan) -> Option<u64> {
     match &plan.text {
         Text::Paths(paths) if !is_remote(paths) && *plan.further() == PlannedSets::default() => {
-            Some(survey(paths, &plan.prepare_options()).ok()??.tokens).filter(|tokens| *tokens > 0)
+            estimated_tokens(paths, &plan.prepare_options()).filter(|tokens| *tokens > 0)
         }
         _ => None,
     }

@@ -86,7 +86,7 @@ impl<'a> Adviser<'a> {
         }
         let training = &self.plan.training;
         let has_shortest_rounds =
-            training.lora.is_some() && base.steps * training.batch_sequences as u64 <= FEWEST_LORA_STEPS;
+            self.plan.adapters().is_some() && base.steps * training.batch_sequences as u64 <= FEWEST_LORA_STEPS;
         if let Some(rounds) = base.rounds.filter(|rounds| *rounds < few && !has_shortest_rounds) {
             all.push(format!(
                 "With {members}, the run has only {} of {} tokens. With fewer than {few} rounds, a model learns less from the same text. Plan more tokens, or fewer steps in a round.",
@@ -197,7 +197,7 @@ impl<'a> Adviser<'a> {
     /// Returns the rounds that suit the line, with at most so many steps.
     fn rounds_of(&self, most_steps: u64) -> Option<Advice> {
         let (training, names) = (&self.plan.training, |key: &str| self.plan.choices.names(key));
-        let usual_tokens = TOKENS_PER_PARAMETER * self.plan.architecture().param_count() as u64;
+        let usual_tokens = TOKENS_PER_PARAMETER * self.plan.param_count() as u64;
         let tokens = self.plan.planned_tokens().unwrap_or(usual_tokens);
         // Advice may change the settings that the run file names, too.
         let mut open = self.plan.clone();

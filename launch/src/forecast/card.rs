@@ -58,6 +58,30 @@ const CARDS: [Card; 10] = [
     card("h100", 80, [67.0, 495.0, 989.0], 3.35),
 ];
 
+/// Further cards that users may name. Advice names only those above.
+const VARIANTS: [Card; 20] = [
+    card("rtx3060ti", 8, [16.0, 16.0, 32.0], 0.45),
+    card("rtx3070", 8, [20.0, 20.0, 41.0], 0.45),
+    card("rtx3070ti", 8, [22.0, 22.0, 43.0], 0.61),
+    card("rtx3080", 10, [30.0, 30.0, 60.0], 0.76),
+    card("rtx3080ti", 12, [34.0, 34.0, 68.0], 0.91),
+    card("rtx3090ti", 24, [40.0, 40.0, 80.0], 1.01),
+    card("rtx4060ti", 8, [22.0, 22.0, 44.0], 0.29),
+    card("rtx4070super", 12, [35.0, 35.0, 71.0], 0.5),
+    card("rtx4070ti", 12, [40.0, 40.0, 80.0], 0.5),
+    card("rtx4070tisuper", 16, [44.0, 44.0, 88.0], 0.67),
+    card("rtx4080super", 16, [52.0, 52.0, 104.0], 0.74),
+    card("rtx5060", 8, [19.0, 19.0, 38.0], 0.45),
+    card("rtx5060ti", 8, [24.0, 24.0, 47.0], 0.45),
+    card("rtx5070", 12, [31.0, 31.0, 62.0], 0.67),
+    card("rtx5070ti", 16, [44.0, 44.0, 88.0], 0.9),
+    card("rtx5080", 16, [56.0, 56.0, 113.0], 0.96),
+    card("a6000", 48, [39.0, 77.0, 155.0], 0.77),
+    card("l4", 24, [30.0, 60.0, 121.0], 0.3),
+    card("l40s", 48, [92.0, 183.0, 362.0], 0.86),
+    card("h200", 141, [67.0, 495.0, 989.0], 4.8),
+];
+
 impl Card {
     /// About two cores with AVX2.
     pub const CPU: Self = card("cpu", 0, [0.14; 3], 0.1);
@@ -81,10 +105,25 @@ impl Card {
             .min_by_key(|card| card.gib)
     }
 
+    /// Returns the name that reads back as this card.
+    pub fn spelled(self) -> String {
+        match self.name.parse() == Ok(self) {
+            true => self.name.to_owned(),
+            false => format!("{} {}GB", self.name, self.gib),
+        }
+    }
+
     pub fn in_words(self) -> String {
         match self.is_cpu() {
             true => "a home computer without a GPU".to_owned(),
-            false => format!("an {}", self.name.to_uppercase().replace("RTX", "RTX ")),
+            false => format!(
+                "an {}",
+                self.spelled()
+                    .to_uppercase()
+                    .replace("RTX", "RTX ")
+                    .replace("TI", " Ti")
+                    .replace("SUPER", " Super")
+            ),
         }
     }
 
@@ -125,20 +164,41 @@ impl Card {
 impl FromStr for Card {
     type Err = String;
 
-    /// Reads names such as `rtx4090`, `4090` and `NVIDIA GeForce RTX 4090`.
+    /// Reads names as shops and `nvidia-smi` spell them, such as `4090`, `MSI GeForce RTX 4060 Ti Ventus 16G` and
+    /// `NVIDIA A100-SXM4-80GB`. A size among the words replaces the card's usual memory.
     fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.to_lowercase();
+        let words = Vec::from_iter(
+            text.split(|letter: char| !letter.is_ascii_alphanumeric())
+                .filter(|word| !word.is_empty()),
+        );
+        let phrases = Vec::from_iter((1..=4).flat_map(|len| words.windows(len)).map(<[&str]>::concat));
         let plain = |name: &str| {
-            let needless = ["nvidia", "geforce", "rtx", " ", "-", "_"];
-            needless
+            ["nvidia", "geforce", "rtx"]
                 .iter()
-                .fold(name.to_lowercase(), |name, part| name.replace(part, ""))
+                .fold(name.to_owned(), |name, part| name.replace(part, ""))
         };
-        CARDS.into_iter().find(|card| plain(card.name) == plain(text)).ok_or_else(|| {
+        // A laptop's card has the name of a faster one.
+        let is_mobile = words.iter().any(|word| ["laptop", "mobile", "notebook"].contains(word));
+        let all = CARDS.into_iter().chain(VARIANTS);
+        let named = all
+            .clone()
+            .filter(|card| !is_mobile && phrases.iter().any(|phrase| plain(phrase) == plain(card.name)));
+        let mut card = named.max_by_key(|card| card.name.len()).ok_or_else(|| {
             format!(
                 "Murmur knows these cards: {}. Name the nearest one, and give your card's speed with --tokens-per-sec",
-                CARDS.map(|card| card.name).join(", ")
+                Vec::from_iter(all.map(|card| card.name)).join(", ")
             )
-        })
+        })?;
+        let size = |phrase: &String| phrase.trim_end_matches(['i', 'b']).strip_suffix('g')?.parse().ok();
+        if let Some(gib) = phrases
+            .iter()
+            .filter_map(size)
+            .find(|gib| (4..=200).contains(gib) && !card.is_cpu())
+        {
+            card.gib = gib;
+        }
+        Ok(card)
     }
 }
 
@@ -233,6 +293,25 @@ fn on_card(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cards_are_read_as_shops_and_drivers_spell_them() {
+        for (typed, expected) in [
+            ("4090", "rtx4090"),
+            ("NVIDIA GeForce RTX 4070 Ti SUPER", "rtx4070tisuper"),
+            ("MSI GeForce RTX™ 4060 Ti VENTUS 2X 16G OC", "rtx4060ti 16GB"),
+            ("RTX 3060 12 GB", "rtx3060"),
+            ("NVIDIA A100-SXM4-80GB", "a100 80GB"),
+            ("NVIDIA H100 80GB HBM3", "h100"),
+            ("NVIDIA RTX A6000", "a6000"),
+        ] {
+            let card: Card = typed.parse().unwrap();
+            assert_eq!((card.spelled(), expected.parse()), (expected.to_owned(), Ok(card)));
+        }
+        for unknown in ["NVIDIA GeForce RTX 4090 Laptop GPU", "NVIDIA L40", "RTX 40900", ""] {
+            assert!(unknown.parse::<Card>().is_err(), "{unknown}");
+        }
+    }
 
     #[test]
     fn the_formula_gives_the_measured_speeds_of_an_h100_within_a_quarter() {

@@ -3,6 +3,7 @@
 use coordinatorless::config::RunConfig;
 
 use super::expected::Machine;
+use super::line::Line;
 use crate::model_source::Originals;
 use crate::run_file::RunPlan;
 
@@ -27,16 +28,24 @@ pub(super) fn start_secs(plan: &RunPlan, members: usize, machine: &Machine) -> f
     if plan.from.is_none() {
         return START_SECS * members.min(2) as f64 + evaluation;
     }
-    let (params, originals) = (plan.architecture().param_count() as u64, Originals::of(plan));
-    let bytes = originals.as_ref().map_or(4 * params, |files| files.bytes);
-    let own = START_SECS + LOAD_SECS * params as f64;
+    let own = START_SECS + LOAD_SECS * plan.param_count() as f64;
+    let join = JOIN_TRIPS * machine.ping_ms / 1000.0 + download(plan, machine.line).1 + own;
+    own + evaluation + if members > 1 { join } else { 0.0 }
+}
+
+/// Returns the bytes of the model that a new member fetches, and the seconds for that.
+pub fn download(plan: &RunPlan, line: Line) -> (u64, f64) {
+    let originals = Originals::of(plan);
+    let trained = originals
+        .as_ref()
+        .map_or(4 * plan.architecture().param_count() as u64, |files| files.bytes);
+    let bytes = trained + plan.graph().map_or(0, |graph| graph.outline().bytes);
     // Joiners pass on what they get from the founder, so its upload carries the model about once.
     let mbit = match originals.is_some_and(|files| files.hub.is_some()) {
-        true => machine.line.down_mbit,
-        false => machine.line.slower_mbit(),
+        true => line.down_mbit,
+        false => line.slower_mbit(),
     };
-    let join = JOIN_TRIPS * machine.ping_ms / 1000.0 + bytes as f64 / (PAYLOAD * mbit * 125_000.0) + own;
-    own + evaluation + if members > 1 { join } else { 0.0 }
+    (bytes, bytes as f64 / (PAYLOAD * mbit * 125_000.0))
 }
 
 /// Returns the seconds of the one entry test that strangers need if they come together.

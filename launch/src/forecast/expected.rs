@@ -89,7 +89,7 @@ impl Expected {
     /// Adds the members' computer and line to the table `[plan]` of a run file.
     pub fn write(&self, file: &mut Choices) {
         let line = format!("{}/{}", self.line.down_mbit, self.line.up_mbit);
-        file.add("plan.card", &self.card.map(|card| card.name), "Each member's card.");
+        file.add("plan.card", &self.card.map(Card::spelled), "Each member's card.");
         file.add("plan.line", &line, "Each member's Mbit/s, down and up.");
         file.add("plan.ping_ms", &self.ping_ms, "The round trip between two members.");
         file.add(
@@ -101,7 +101,7 @@ impl Expected {
     }
 
     pub fn machine(&self, plan: &RunPlan) -> Machine {
-        let is_large = plan.architecture().param_count() >= GPU_PARAMS;
+        let is_large = plan.param_count() >= GPU_PARAMS;
         let card = self.card.unwrap_or(if is_large { Card::USUAL } else { Card::CPU });
         let pace = self.tokens_per_sec.map_or_else(|| card.pace(plan), Pace::measured);
         let step = plan.training.tokens_per_step();

@@ -35,9 +35,12 @@ pub const SHORT_RUN: f64 = 3600.0;
 /// Rounds may take at least this many seconds, so that a short delay costs no member its work.
 const LEAST_TRAIN_SECS: f64 = 20.0;
 
+/// The fewest rounds of a run that starts from a trained model.
+pub const TUNING_ROUNDS: u64 = 30;
+
 /// Returns the fewest rounds that a run should have. A trained model has less far to go.
 pub fn fewest_rounds(plan: &RunPlan) -> u64 {
-    if plan.fine_tuning.is_some() { 30 } else { 200 }
+    if plan.fine_tuning.is_some() { TUNING_ROUNDS } else { 200 }
 }
 
 /// A member's work in a round.
@@ -134,7 +137,7 @@ impl<'a> Sizing<'a> {
     /// Returns the work with about so many sequences in a step.
     pub fn work_of(&self, sequences: u64) -> Work {
         let ([usual, _, fewest], sequences) = (STEPS, self.whole_batch(sequences));
-        let fewest = self.plan.training.lora.map_or(fewest, |_| FEWEST_LORA_STEPS);
+        let fewest = self.plan.adapters().map_or(fewest, |_| FEWEST_LORA_STEPS);
         Work {
             sequences,
             steps: (self.room() / sequences).clamp(fewest, usual),

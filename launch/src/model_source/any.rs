@@ -9,12 +9,15 @@ use observer::peer_dir::PeerDir;
 use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
+use trainer::checkpoint::adapters::has_only_adapters;
 use trainer::checkpoint::{Dtype, Origin, import_graph, import_parameters, is_captured};
+use trainer::config::LoraConfig;
 use trainer::graph::Graph;
 use trainer::model::{Layout, Model};
 
 use super::{IS_CAPTURED, LoadedModel, ModelArgs};
 use crate::captured::{for_inference, read_graph};
+use crate::capturing::{self, Shape};
 use crate::device::model_for_inference;
 use crate::hub::{is_model_file, on_disk};
 use crate::learned::{self, with_end_tokens};
@@ -37,7 +40,7 @@ impl From<LoadedModel> for AnyModel {
 }
 
 impl AnyModel {
-    fn decoder(loaded: LoadedModel, origin: Origin) -> Self {
+    pub(super) fn decoder(loaded: LoadedModel, origin: Origin) -> Self {
         Self {
             loaded,
             graph: None,
@@ -48,9 +51,19 @@ impl AnyModel {
     /// See [`LoadedModel::open`].
     pub fn open(args: &ModelArgs) -> Result<Self> {
         match &args.model {
-            Some(path) => Self::of_path(&on_disk(path, is_model_file, "--model")?, "--model"),
+            Some(path) => match on_disk(path, is_model_file, "--model")? {
+                path if has_only_adapters(&path) => super::adapters::open(&path, &args.dir),
+                path if !is_captured(&path) && capturing::is_needed(&path, false) => Self::captured(&path, None),
+                path => Self::of_path(&path, "--model"),
+            },
             None => Self::of_dir(&slots::find(&args.dir)?),
         }
+    }
+
+    /// Captures a published model, with room for adapters of this size.
+    pub(super) fn captured(source: &Path, lora: Option<LoraConfig>) -> Result<Self> {
+        let folder = capturing::captured(source, Shape::for_reading(source, lora), false);
+        Self::of_path(&folder.map_err(|error| usage(format!("--model: {error}")))?, "--model")
     }
 
     /// Does the same as [`Self::open`], but refuses a graph if the result is to be proven.
@@ -97,7 +110,7 @@ impl AnyModel {
         Ok(Self::of_graph(Arc::new(graph), params, Vocabulary::of_path(path)))
     }
 
-    fn of_graph(graph: Arc<Graph>, params: Vec<f32>, vocabulary: Vocabulary) -> Self {
+    pub(super) fn of_graph(graph: Arc<Graph>, params: Vec<f32>, vocabulary: Vocabulary) -> Self {
         let loaded = LoadedModel {
             config: graph.outline().stand_in(),
             params,

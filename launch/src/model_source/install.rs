@@ -42,6 +42,10 @@ impl Originals {
     /// the files are neither on the Hub nor shorter.
     pub fn of(plan: &RunPlan) -> Option<Self> {
         let from = plan.from.as_ref().filter(|_| plan.rules().has_published_start())?;
+        // The weights of such a graph are its constants.
+        if plan.graph().is_some_and(|graph| graph.lora().is_some()) {
+            return None;
+        }
         let paths = hub::weights_in(from).ok()?;
         let names: Option<Vec<&str>> = paths.iter().map(|path| path.file_name()?.to_str()).collect();
         let names = names.filter(|names| names.iter().all(|name| Pinned::is_file_name(name)));
@@ -105,8 +109,11 @@ impl Installed {
                 "the model has rows for {rows} tokens, but the run's tokenizer has only {tokens}, so it was probably made for another one; name that with `tokenizer`"
             );
         }
-        if let Some(pinned) = Pinned::of_folder(path, &hub::cache()) {
-            hub::note_origin(&pinned, dir)?;
+        let named = plan.original.as_ref().unwrap_or(path);
+        match Pinned::of_folder(named, &hub::cache()) {
+            Some(pinned) => hub::note_origin(&pinned, dir)?,
+            None if plan.adapters().is_some() && named.join("config.json").exists() => hub::note_folder(named, dir)?,
+            None => {}
         }
         Self::new(plan, loaded.params, originals, dir).map(Some)
     }
@@ -149,7 +156,7 @@ pub fn install_start_model(plan: &RunPlan, dir: &PeerDir) -> Result<Option<Hash>
 }
 
 /// Checks that the model was trained with the run's tokenizer. A model without a tokenizer passes.
-fn must_read_alike(plan: &RunPlan, path: &Path, theirs: &Vocabulary) -> Result<()> {
+pub(crate) fn must_read_alike(plan: &RunPlan, path: &Path, theirs: &Vocabulary) -> Result<()> {
     let Some(theirs) = theirs.known() else {
         return Ok(());
     };

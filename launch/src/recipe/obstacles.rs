@@ -7,8 +7,8 @@ use trainer::config::ModelConfig;
 use super::subject::Subject;
 use super::{Length, Recipe, Wish};
 use crate::forecast::card::{Card, CardMemory};
-use crate::forecast::text::MOST_EPOCHS;
-use crate::forecast::{Expected, Forecast, Line, time};
+use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
+use crate::forecast::{Expected, Forecast, Line, ends, time};
 use crate::run_file::two_digits;
 
 const DAY: f64 = 86_400.0;
@@ -47,12 +47,12 @@ impl Recipe {
 
     fn obstacle(&self) -> Option<String> {
         let (Expected { members, line, .. }, rounds) = (self.wish.expected, &self.rounds);
-        let model_bytes = 4 * self.plan.architecture().param_count() as u64;
-        let join_secs = model_bytes as f64 / (line.slower_mbit() * 125_000.0);
+        let (model_bytes, join_secs) = ends::download(&self.plan, line);
         let memory = CardMemory::of(&self.plan).least_bytes;
         let short_text = self
             .subject
-            .text_tokens
+            .text
+            .tokens
             .filter(|text| self.tokens() > text.saturating_mul(MOST_EPOCHS));
         Some(if let Some(text) = short_text {
             format!(
@@ -107,7 +107,8 @@ impl Recipe {
         };
         let most = self
             .subject
-            .text_tokens
+            .text
+            .tokens
             .map_or(u64::MAX, |text| text.saturating_mul(MOST_EPOCHS))
             .min(self.tokens());
         let halved = (1..7).map(|times| two_digits((most >> times) as f64) as u64);
@@ -160,7 +161,7 @@ impl Recipe {
         changes.into_iter().find_map(|(option, wish)| {
             let subject = match wish.model == self.wish.model && wish.lora == self.wish.lora {
                 true => self.subject.clone(),
-                false => Subject::open(&wish).ok()?,
+                false => Subject::open(&wish, SURVEYED).ok()?,
             };
             let recipe = Self::choose(&wish, &subject)
                 .ok()

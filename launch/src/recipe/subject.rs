@@ -3,158 +3,212 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use datasets::{Manifest, Vocabulary};
+use datasets::{Manifest, PrepareOptions, Vocabulary};
 use observer::folders::cache_home;
-use observer::output::{count, describe, usage};
+use observer::output::{count, usage};
 use toml::Table;
+use trainer::checkpoint::is_captured;
 use trainer::checkpoint::sample::WeightSample;
-use trainer::config::{Family, ModelConfig};
+use trainer::config::{Family, LoraConfig, ModelConfig};
 
-use super::wish::Wish;
-use crate::forecast::rounds::fewest_rounds;
-use crate::forecast::text::{is_remote, manifest_in, survey};
-use crate::run_file::{Choices, LARGE_MODEL, RunPlan, Text, vocabulary};
+use super::text::{SHORTEST_CONTEXT, TextFacts};
+use super::wish::{Length, Wish};
+use super::{HOME_MEMORY, TUNING_EPOCHS};
+use crate::capturing::{self, Shape};
+use crate::forecast::rounds::{TUNING_ROUNDS, fewest_rounds};
+use crate::forecast::text::manifest_in;
+use crate::hub;
+use crate::run_file::{Choices, LARGE_MODEL, RunPlan, vocabulary};
 
-/// The context of a large model on GPUs, that of other runs, and the shortest.
-const CONTEXTS: [usize; 3] = [2048, 256, 128];
+/// The context of a large model on GPUs, and that of other runs.
+const CONTEXTS: [usize; 2] = [2048, 256];
 /// Conversations get at most this context.
 const LONGEST_CONTEXT: usize = 8192;
-/// A text must fill this many sequences, so that one of them is held out.
-const FEWEST_SEQUENCES: u64 = 16;
+/// The most tokens that a captured model computes at once, on a GPU and on a CPU. It holds all their logits.
+const CAPTURED_TOKENS: [usize; 2] = [1024, 256];
 /// Tensor cores multiply fastest if the sides of a matrix are multiples of this.
 const PADDING: usize = 128;
 const AS_ASKED: &str = "As you asked.";
+const FREE_CONTEXT: &str = "The context, as long as the cards and the run's length allow.";
 
 #[derive(Clone)]
 pub struct Subject {
     /// The run of a file that names only text, tokenizer and model. Its choices are that file.
     pub plan: RunPlan,
-    pub text_tokens: Option<u64>,
-    /// The context, if the model or the text decides it, with the reason.
-    pub fixed_context: Option<(usize, &'static str)>,
-    pub warning: Option<String>,
+    pub text: TextFacts,
 }
 
 impl Subject {
+    /// Opens the model, and reads about `most` bytes of the text. The text is listed first, and a model that is not built in
+    /// is captured last, so that most mistakes show before the slow steps.
+    ///
     /// # Errors
     /// The model or the text cannot be read, or the text is too short (exit code 2).
-    pub fn open(wish: &Wish) -> Result<Self> {
+    pub fn open(wish: &Wish, most: u64) -> Result<Self> {
         let is_demo = wish.text == ["demo"];
-        let text = wish
+        let named = wish
             .text
             .iter()
             .map(|path| if is_demo { Ok(path.clone()) } else { place(path) });
-        let text = text.collect::<Result<Vec<_>>>()?;
-        let prepared = manifest_in(&Vec::from_iter(text.iter().map(PathBuf::from)));
+        let named = named.collect::<Result<Vec<_>>>()?;
+        let sources = match is_demo {
+            true => datasets::demo::iambic(&cache_home())?,
+            false => named.iter().map(PathBuf::from).collect(),
+        };
         let mut file = Choices::default();
+        file.add("name", &name_of(wish), "After the model and the text; members see it.");
         let why = "The ticket may be posted: strangers are tested and audited before they vote.";
         file.add("open", &wish.is_open.then_some(true), why);
-        file.add("text", &text, AS_ASKED);
+        file.add("text", &named, AS_ASKED);
         file.add("column", &wish.column, AS_ASKED);
-        choose_model(wish, prepared.as_ref(), &mut file)?;
+        let is_preset = choose_model(wish, manifest_in(&sources).as_ref(), &mut file)?;
+        let mut text = TextFacts::list(sources)?;
+        if let (Some(why), Length::Usual, false) = (&text.unread, wish.length, is_preset) {
+            return Err(usage(format!("--text: {why}")));
+        }
+        let folder =
+            (!is_preset).then(|| hub::fetched(wish.model.as_ref(), hub::is_model_file, "--model", wish.trusts_code));
         let mut sets = Vec::from_iter(wish.lora.then(|| "training.lora={}".to_owned()));
-        if !trainer::checkpoint::is_captured(Path::new(&wish.model)) {
-            // The default may exceed the model's context.
-            sets.push("training.seq_len=2".to_owned());
-        }
-        let mut plan = RunPlan::parse(&file.to_string(), &sets, Path::new("."))?;
-        plan.choices = file;
-        if let Some(from) = &plan.from {
-            // Without the weights, the learning rate would be a guess.
-            WeightSample::read(from).map_err(|error| usage(format!("--model: {error}")))?;
-        }
-        let captured = plan
-            .graph()
-            .map(|graph| (graph.outline().seq_len, "The model was captured with this context."));
-        let fixed_context = prepared
-            .map(|text| (text.seq_len, "The text was prepared with this context."))
-            .or(captured);
-        let mut subject = Self {
-            plan,
-            text_tokens: None,
-            fixed_context,
-            warning: None,
-        };
-        subject.read_text()?;
-        if let Some(tokens) = subject.text_tokens {
-            let size = format!("About {}.", count(tokens, "token"));
-            subject.plan.choices.add("text", &text, size);
-        }
-        Ok(subject)
-    }
-
-    /// Finds the size of the text, and the context that its conversations need.
-    fn read_text(&mut self) -> Result<()> {
-        let sources = match &self.plan.text {
-            Text::Demo => datasets::demo::iambic(&cache_home())?,
-            Text::Paths(paths) => paths.clone(),
-        };
-        let (mut options, longest) = (self.plan.prepare_options(), self.longest_context());
-        if is_remote(&sources) && matches!(self.plan.tokenizer.chat_template(), Ok(Some(_))) {
-            let why = "The text is not downloaded yet. If it has longer conversations, they are left out.";
-            self.fixed_context.get_or_insert((CONTEXTS[0].min(longest), why));
-        }
-        options.seq_len = self
-            .fixed_context
-            .map_or(CONTEXTS[2].min(longest), |(context, _)| context);
-        let mut found = match survey(&sources, &options) {
-            Ok(Some(found)) => found,
-            Err(error) if !is_remote(&sources) => return Err(error),
-            unknown => {
-                let why = unknown
-                    .err()
-                    .map(|error| format!(" ({})", describe(&error)))
-                    .unwrap_or_default();
-                self.warning = Some(format!(
-                    "The size of the text is unknown{why}. Check its name, and that it has at least a quarter of the run's tokens."
-                ));
-                return Ok(());
+        let mut plan = match folder.transpose()? {
+            Some(source) if capturing::is_needed(&source, wish.lora) => {
+                let shape = capture(wish, &source, &mut text, most)?;
+                sets.push(format!("training.seq_len={}", shape.seq_len));
+                sets.push(format!("training.micro_batch={}", shape.micro_batch));
+                sets.push(format!("training.batch_sequences={}", shape.micro_batch));
+                RunPlan::parse(&file.to_string(), &sets, Path::new("."))?
+            }
+            folder => {
+                // The default may exceed the model's context.
+                sets.extend((!folder.as_deref().is_some_and(is_captured)).then(|| "training.seq_len=2".to_owned()));
+                let plan = RunPlan::parse(&file.to_string(), &sets, Path::new("."))?;
+                // Without the weights, the learning rate would be a guess.
+                let sample = folder.as_deref().map(WeightSample::read).transpose();
+                sample.map_err(|error| usage(format!("--model: {error}")))?;
+                let captured = plan.graph().map(|graph| graph.outline().seq_len);
+                text.context = text
+                    .context
+                    .or(captured.map(|context| (context, "The model was captured with this context.")));
+                let seq_len = captured.unwrap_or(longest_context(&plan));
+                text.survey(
+                    &PrepareOptions {
+                        seq_len,
+                        ..plan.prepare_options()
+                    },
+                    most,
+                )?;
+                plan
             }
         };
-        found.conversations.sort_unstable();
-        let most = found.conversations.get(found.conversations.len() * 99 / 100);
-        if let Some(&tokens) = most.filter(|_| self.fixed_context.is_none()) {
-            let for_text = usize::from(found.has_plain_text) * CONTEXTS[0] / 2;
-            options.seq_len = tokens.next_multiple_of(CONTEXTS[2]).max(for_text).min(longest);
-            let why = match tokens <= longest {
-                true => "99% of the first conversations fit; longer ones are left out.",
-                false => "The longest context for this model; longer conversations are left out.",
-            };
-            self.fixed_context = Some((options.seq_len, why));
-            found = survey(&sources, &options)?.unwrap_or(found);
-        }
-        let least = FEWEST_SEQUENCES * options.seq_len as u64;
-        if found.tokens < least {
-            return Err(usage(format!(
-                "--text: it gives {} in sequences of {}, and a run needs at least {least}; add more text",
-                count(found.tokens, "token"),
-                options.seq_len
-            )));
-        }
-        self.text_tokens = Some(found.tokens);
-        Ok(())
+        plan.choices = file;
+        Ok(Self { plan, text })
     }
 
-    fn longest_context(&self) -> usize {
-        self.plan
-            .from
-            .as_ref()
-            .map_or(LONGEST_CONTEXT, |_| self.plan.model.max_seq_len.min(LONGEST_CONTEXT))
+    /// Prepares the text for a plan; see [`TextFacts::prepare`].
+    pub fn prepare(&mut self, plan: &RunPlan) -> Result<bool> {
+        let why = self.text.context.map_or(FREE_CONTEXT, |(_, why)| why);
+        let misses_many = self
+            .text
+            .prepare(&plan.prepare_options(), (plan.training.seq_len, why))?;
+        let chosen = self.plan.choices.chosen().find(|(key, ..)| *key == "text");
+        if let Some((named, tokens)) = chosen.map(|(_, named, _)| named.clone()).zip(self.text.tokens) {
+            let about = if self.text.is_exact { "It has" } else { "About" };
+            self.plan
+                .choices
+                .add("text", &named, format!("{about} {}.", count(tokens, "token")));
+        }
+        Ok(misses_many)
     }
 
-    /// Returns the context and its reason. A member with few tokens gets a shorter one, so that its rounds still have
-    /// fifteen steps.
+    /// Returns the context and its reason.
     pub fn context(&self, is_large_run: bool, member_tokens: u64) -> (usize, &'static str) {
-        let [long, usual, shortest] = CONTEXTS;
-        let step = (member_tokens / fewest_rounds(&self.plan) / 15).max(shortest as u64);
-        let free = (1 << step.ilog2()).min(if is_large_run { long } else { usual });
-        let why = "The context, as long as the cards and the run's length allow.";
-        self.fixed_context.unwrap_or((self.longest_context().min(free), why))
+        let free = free_context(is_large_run, member_tokens / fewest_rounds(&self.plan));
+        self.text
+            .context
+            .unwrap_or((longest_context(&self.plan).min(free), FREE_CONTEXT))
     }
 }
 
-/// Adds the model and the tokenizer to a run file.
-fn choose_model(wish: &Wish, prepared: Option<&Manifest>, file: &mut Choices) -> Result<()> {
+fn longest_context(plan: &RunPlan) -> usize {
+    let of_model = plan.from.as_ref().map(|_| plan.model.max_seq_len);
+    of_model.map_or(LONGEST_CONTEXT, |most| most.min(LONGEST_CONTEXT))
+}
+
+/// Returns the context for plain text. A member with few tokens in a round gets a shorter one, so that the round still has
+/// fifteen steps.
+fn free_context(is_large_run: bool, round_tokens: u64) -> usize {
+    let step = (round_tokens / 15).max(SHORTEST_CONTEXT as u64);
+    (1 << step.ilog2()).min(CONTEXTS[usize::from(!is_large_run)])
+}
+
+/// Surveys the text, and captures the model in `source` with the shape that suits it.
+fn capture(wish: &Wish, source: &Path, text: &mut TextFacts, most: u64) -> Result<Shape> {
+    let longest = capturing::longest_context(source).map_or(LONGEST_CONTEXT, |most| most.min(LONGEST_CONTEXT));
+    let mut options = PrepareOptions {
+        tokenizer: match &wish.tokenizer {
+            Some(name) => vocabulary(name, Path::new("."), "--tokenizer")?,
+            None => vocabulary(&source.to_string_lossy(), Path::new("."), "--model")?,
+        },
+        seq_len: longest,
+        ..PrepareOptions::default()
+    };
+    options.reading.column.clone_from(&wish.column);
+    text.survey(&options, most)?;
+    let tokens = match wish.length {
+        Length::Tokens(tokens) => tokens,
+        _ => text.tokens.map_or(u64::MAX, |text| text.saturating_mul(TUNING_EPOCHS)),
+    };
+    let round_tokens = tokens / wish.expected.members as u64 / TUNING_ROUNDS;
+    let files = hub::weights_in(source).unwrap_or_default();
+    let bytes: u64 = files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+    // A CPU holds about four times the bytes of a model in bf16.
+    let is_for_gpus = wish
+        .expected
+        .card
+        .map_or(wish.has_gpu || 4 * bytes > HOME_MEMORY, |card| !card.is_cpu());
+    let most_tokens = CAPTURED_TOKENS[usize::from(!is_for_gpus)];
+    let (seq_len, _) = *text.context.get_or_insert((
+        free_context(is_for_gpus, round_tokens).min(longest).min(most_tokens),
+        FREE_CONTEXT,
+    ));
+    let at_once = (round_tokens / 15).min(most_tokens as u64) as usize;
+    let shape = Shape {
+        seq_len,
+        micro_batch: (at_once / seq_len).max(1),
+        lora: wish.lora.then(LoraConfig::default),
+    };
+    capturing::captured(source, shape, wish.trusts_code).map_err(|error| usage(format!("--model: {error}")))?;
+    Ok(shape)
+}
+
+/// Returns a name such as `SmolLM2-135M on chats`.
+fn name_of(wish: &Wish) -> String {
+    let short = |place: &str, is_text: bool| {
+        let on_hub = place
+            .strip_prefix("hf://")
+            .map(|rest| rest.trim_start_matches("datasets/"));
+        let absolute = std::path::absolute(place.split('?').next().unwrap_or(place)).unwrap_or_default();
+        let last = absolute.file_name().unwrap_or_default().to_string_lossy();
+        let name = on_hub.and_then(|rest| rest.split('/').nth(1)).unwrap_or(&last);
+        let name = name
+            .split(|letter| letter == '@' || (is_text && letter == '.'))
+            .find(|part| !part.is_empty());
+        String::from_iter(
+            name.unwrap_or_default()
+                .trim_end_matches(".gguf")
+                .chars()
+                .filter(|letter| !letter.is_control())
+                .take(30),
+        )
+    };
+    let text = match &wish.text[..] {
+        [demo] if demo == "demo" => "Shakespeare".to_owned(),
+        all => all.first().map(|first| short(first, true)).unwrap_or_default(),
+    };
+    format!("{} on {text}", short(&wish.model, false))
+}
+
+/// Adds the model and the tokenizer to a run file. Returns whether the model is a preset.
+fn choose_model(wish: &Wish, prepared: Option<&Manifest>, file: &mut Choices) -> Result<bool> {
     let is_built_in = |name: &str| Vocabulary::named(name).is_some();
     let tokenizer = wish.tokenizer.as_ref().map(|name| {
         if is_built_in(name) {
@@ -164,7 +218,15 @@ fn choose_model(wish: &Wish, prepared: Option<&Manifest>, file: &mut Choices) ->
         }
     });
     let mut tokenizer = tokenizer.transpose()?;
-    match ModelConfig::preset(&wish.model.to_lowercase()) {
+    let (named, folder) = (ModelConfig::preset(&wish.model.to_lowercase()), Path::new(&wish.model));
+    let is_preset = named.is_some();
+    match named {
+        Some(_) if folder.join("config.json").exists() || is_captured(folder) => {
+            return Err(usage(format!(
+                "--model {0}: this is both a preset with random weights, and a folder with a model. Write ./{0} for the folder, or run this command in another folder for the preset",
+                wish.model
+            )));
+        }
         Some(_) if wish.lora => {
             return Err(usage(
                 "--lora: adapters need a trained model, and a preset has random weights; give --model hf://ORG/NAME, or leave --lora out",
@@ -210,7 +272,7 @@ fn choose_model(wish: &Wish, prepared: Option<&Manifest>, file: &mut Choices) ->
         _ => "It suits English; --tokenizer names another.",
     };
     file.add("tokenizer", &tokenizer, why);
-    Ok(())
+    Ok(is_preset)
 }
 
 /// Returns the table `[model]` with a preset's sizes, QK-norm and a padded vocabulary. It leaves out the preset's

@@ -10,6 +10,10 @@ pub struct Wish {
     pub tokenizer: Option<String>,
     pub column: Option<String>,
     pub lora: bool,
+    /// Whether Python may run the code in the model's own repository.
+    pub trusts_code: bool,
+    /// Whether the founder has a GPU, which decides if the wish names no card.
+    pub has_gpu: bool,
     pub is_open: bool,
     pub length: Length,
     pub expected: Expected,

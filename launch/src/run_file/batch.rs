@@ -18,9 +18,8 @@ const ADVISED: f64 = 0.15;
 impl RunPlan {
     /// Returns the model's width. A captured model is taken to be as wide as a usual decoder of its size.
     pub(crate) fn width(&self) -> f64 {
-        self.graph().map_or(self.model.dim as f64, |graph| {
-            1.5 * (graph.outline().param_count() as f64).cbrt()
-        })
+        self.graph()
+            .map_or(self.model.dim as f64, |_| 1.5 * (self.param_count() as f64).cbrt())
     }
 
     /// Returns the operations that Muon adds to each step; 0 with another optimizer.

@@ -1,6 +1,6 @@
-//! A run file whose `model.from` is the folder of a captured model.
+//! A run file whose `model.from` is the folder of a captured model, or a model that must be captured.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -9,23 +9,57 @@ use datasets::Vocabulary;
 use observer::output::usage;
 use toml::{Table, Value};
 use trainer::checkpoint::{import_graph, is_captured};
-use trainer::config::ModelConfig;
+use trainer::config::{LoraConfig, ModelConfig, TrainingConfig};
 use trainer::graph::{Graph, Outline};
+
+use crate::capturing::{self, Shape};
 
 /// A model with more tokens than this was not meant for bytes.
 const MOST_TOKENS_FOR_BYTES: usize = 512;
 
-/// Returns whether a run's stored graph is that of a module which was captured again. The release of protocol 16 gave
-/// some modules another graph, so for its runs equal sizes are enough.
-pub(super) fn is_same(own: &Outline, stored: &Outline, protocol: u16) -> bool {
+/// Returns whether a run's stored graph is that of a module which was captured again. If the graphs `may_differ`, equal
+/// sizes are enough.
+pub(super) fn is_same(own: &Outline, stored: &Outline, may_differ: bool) -> bool {
     let sizes = |one: &Outline| (one.param_count(), one.vocab_size, one.seq_len);
-    if own.hash == stored.hash || Rules::of(protocol).has_present_capture() || sizes(own) != sizes(stored) {
+    if own.hash == stored.hash || !may_differ || sizes(own) != sizes(stored) {
         return own.hash == stored.hash;
     }
     tracing::warn!(
         "the module now gives another graph than when this run was created; the run goes on with its stored graph"
     );
     true
+}
+
+/// Captures the published model in `source` with the run's shapes, and returns the graph's folder. The adapters move from
+/// the settings into the graph.
+///
+/// # Errors
+/// The model cannot be captured (exit code 2).
+pub(super) fn capture(source: &Path, training: &mut TrainingConfig, protocol: u16) -> Result<PathBuf> {
+    must_take_published(protocol)?;
+    training.validate().map_err(usage)?;
+    let shape = Shape {
+        seq_len: training.seq_len,
+        micro_batch: training.micro_batch.unwrap_or(1),
+        lora: training.lora.take(),
+    };
+    capturing::captured(source, shape, false).map_err(|error| usage(format!("model.from: {error}")))
+}
+
+pub(super) fn must_take_published(protocol: u16) -> Result<()> {
+    match Rules::of(protocol).has_published_start() {
+        true => Ok(()),
+        false => Err(usage(format!(
+            "protocol = {protocol}: its releases cannot read the graph that this model needs. Leave the setting out, or capture the model with Python's murmur.capture"
+        ))),
+    }
+}
+
+/// Returns the size of a run's adapters. A module that peft has wrapped before it was captured counts as having the usual ones.
+pub(super) fn adapters(training: &TrainingConfig, graph: Option<&Graph>) -> Option<LoraConfig> {
+    let Some(graph) = graph else { return training.lora };
+    let is_wrapped = graph.parameters().iter().all(|one| one.name.contains(".lora_"));
+    graph.lora().or(is_wrapped.then(LoraConfig::default))
 }
 
 /// Reads the graph in `from`, if that is a captured model. `model` is the run file's value.
@@ -78,13 +112,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_graph_of_equal_sizes_is_the_same_only_for_protocol_16() {
+    fn another_graph_of_equal_sizes_is_the_same_only_if_it_may_differ() {
         let keys = serde_json::json!({
             "hash": "a", "bytes": 1, "vocab_size": 256, "micro_batch": 1, "seq_len": 8, "embeddings": 4, "vectors": 2,
             "matrices": 6, "flops_per_token": 1, "working_bytes": 1, "has_choices": false,
         });
         let stored: Outline = serde_json::from_value(keys.clone()).unwrap();
-        assert!(is_same(&stored, &stored, 16) && is_same(&stored, &stored, 17));
+        assert!(is_same(&stored, &stored, true) && is_same(&stored, &stored, false));
         for (key, expected) in [
             ("bytes", true),
             ("matrices", false),
@@ -94,8 +128,8 @@ mod tests {
             let mut keys = keys.clone();
             (keys["hash"], keys[key]) = ("b".into(), 99.into());
             let own = serde_json::from_value(keys).unwrap();
-            assert_eq!(is_same(&own, &stored, 16), expected, "{key}");
-            assert!(!is_same(&own, &stored, 17), "{key}");
+            assert_eq!(is_same(&own, &stored, true), expected, "{key}");
+            assert!(!is_same(&own, &stored, false), "{key}");
         }
     }
 }

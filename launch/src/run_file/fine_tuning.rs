@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use trainer::checkpoint::sample::WeightSample;
-use trainer::config::TrainingConfig;
+use trainer::config::{LoraConfig, TrainingConfig};
 
 /// The rate as a share of the matrices' root mean square, for rounds of 15 steps with the larger of [`BATCHES`].
 const RATE: f64 = 0.0024;
@@ -23,26 +23,33 @@ const USUAL_RMS: f64 = 0.02;
 pub(crate) struct FineTuning {
     /// The root mean square of the model's matrices.
     pub rms: f64,
+    adapters: Option<LoraConfig>,
 }
 
 impl FineTuning {
     /// Returns `None` if the run trains the model in `from` in full, and its weights are still random.
-    pub(super) fn of(from: &Path, training: &TrainingConfig) -> Option<Self> {
+    pub(super) fn of(from: &Path, adapters: Option<LoraConfig>) -> Option<Self> {
         // The import of the whole model reports files that cannot be read.
         let Ok(sample) = WeightSample::read(from) else {
-            return Some(Self { rms: USUAL_RMS });
+            return Some(Self {
+                rms: USUAL_RMS,
+                adapters,
+            });
         };
-        let sample = sample.filter(|sample| sample.is_trained || training.lora.is_some())?;
-        Some(Self { rms: sample.rms })
+        let sample = sample.filter(|sample| sample.is_trained || adapters.is_some())?;
+        Some(Self {
+            rms: sample.rms,
+            adapters,
+        })
     }
 
-    /// Returns the peak learning rate that suits the batch, the steps and the adapters of `training`.
+    /// Returns the peak learning rate that suits the adapters, and the batch and the steps of `training`.
     pub fn rate(self, training: &TrainingConfig) -> f64 {
         let batch =
             (training.seq_len as f64 * training.batch_sequences as f64).clamp(BATCHES[0], BATCHES[1]) / BATCHES[1];
         let steps = f64::from(training.max_inner_steps.max(5)) / 15.0;
-        let adapters = training
-            .lora
+        let adapters = self
+            .adapters
             .map_or(1.0, |lora| LORA_FACTOR * (16.0 / f64::from(lora.alpha)).sqrt());
         // Outer momentum applies each update many times.
         let rate = RATE * self.rms * (batch / steps).sqrt() * adapters * (1.0 - training.outer_momentum);

@@ -10,7 +10,7 @@ impl RunPlan {
     /// Says in one line what the run trains.
     pub(crate) fn subject_in_words(&self) -> String {
         let what = match (self.fine_tuning, &self.from) {
-            _ if self.training.lora.is_some() => "trains adapters for it",
+            _ if self.adapters().is_some() => "trains adapters for it",
             _ if self.predecessor.is_some() => "trains it further",
             (Some(_), _) => "fine-tunes it",
             (None, Some(_)) => "trains it as a new one, because its weights look random",
@@ -19,7 +19,7 @@ impl RunPlan {
         let model = self.architecture();
         format!(
             "The model has {} parameters, and the run {what}. That needs about {} of memory on a CPU.",
-            thousands(model.param_count() as u64),
+            thousands(self.param_count() as u64),
             Bytes(memory_of(&model, &self.training))
         )
     }

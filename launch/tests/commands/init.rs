@@ -204,6 +204,19 @@ fn fine_tuning_improves_a_model_and_the_run_says_so_or_says_that_it_does_harm() 
             assert!(shown.contains(&words), "{words}: {shown}");
         }
     }
+    // Adapters open with the model that they name, and with that of their peer.
+    printed(home, "export --dir lora --adapters adapters");
+    let loss = |source: &str| report(home, &format!("eval {source} Words"))["loss"].clone();
+    assert!(loss("--model adapters") == loss("--dir lora") && loss("--dir lora") != loss("--model base"));
+    fs::rename(home.join("base"), home.join("moved")).unwrap();
+    refused(
+        home,
+        &["eval", "--model", "adapters", "Words"],
+        2,
+        &["only adapters", "--dir"],
+    );
+    assert_eq!(loss("--model adapters --dir lora"), loss("--dir lora"));
+    fs::rename(home.join("moved"), home.join("base")).unwrap();
     let harm = format!(
         "train init.toml --dir harm --rounds 2 {patient} --set training.optimizer.lr=1 --set self_repair=false"
     );
@@ -214,6 +227,8 @@ fn fine_tuning_improves_a_model_and_the_run_says_so_or_says_that_it_does_harm() 
         "{said}"
     );
     assert_eq!(output.status.code(), Some(4), "{said}{}", stderr(&output));
+    let exported = printed(home, "export --dir harm harmed");
+    assert!(exported.contains("An earlier model was better"), "{exported}");
     let status: serde_json::Value = serde_json::from_slice(&fs::read(home.join("harm/status.json")).unwrap()).unwrap();
     for health in [&status["health"], events(home, "harm", "health").last().unwrap()] {
         let is_named = health["cause"] == "worse_than_start" || health["cause"] == "loss_exploded";
@@ -313,4 +328,101 @@ fn a_run_on_conversations_has_the_planned_rounds_and_a_short_introduction() {
         .lines()
         .position(|line| line.starts_with("Others can join") || line.starts_with("round"));
     assert!(start.unwrap() <= 6, "{said}");
+}
+
+/// Writes conversations whose answers have these numbers of words.
+fn chats(home: &Path, name: &str, words: impl Iterator<Item = usize>) {
+    let row = |(n, words)| json!({"problem": format!("Say {n}."), "solution": " word".repeat(words), "label": false});
+    fs::write(
+        home.join(name),
+        String::from_iter(words.enumerate().map(|one| format!("{}\n", row(one)))),
+    )
+    .unwrap();
+}
+
+#[test]
+fn init_shows_the_text_as_the_run_reads_it_and_new_takes_its_tokens() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    // A context for the long ones would leave too few sequences.
+    chats(home, "a.jsonl", [5; 300].into_iter().chain([3000; 5]));
+    fs::copy(home.join("a.jsonl"), home.join("copy.jsonl")).unwrap();
+    let line = "init --model 1m --tokenizer gpt2 --text a.jsonl copy.jsonl --column problem,solution --card cpu";
+    let output = murmur(home, &Vec::from_iter(line.split(' ')));
+    let said = stderr(&output);
+    for words in [
+        r"User:\nSay 0.\nAssistant:\n⟦ word word word word word<|endoftext|>",
+        "whatever they say: label.",
+        "300 with the same text as another, 10 conversations longer than seq_len",
+    ] {
+        assert!(said.contains(words), "{words}: {said}");
+    }
+    fs::write(home.join("init.toml"), &output.stdout).unwrap();
+    let file: Value = toml::from_slice(&output.stdout).unwrap();
+    assert!(
+        file["name"] == "1m on a" && file["training"]["seq_len"] == 128,
+        "{file}"
+    );
+    let trained = printed(
+        home,
+        "train init.toml --dir run --rounds 1 --threads 1 --set timing.train_secs=600",
+    );
+    assert!(
+        trained.contains("--chat") && trained.contains("300 with the same text"),
+        "{trained}"
+    );
+    let tokens = report(home, "data inspect run")["train_tokens"].as_u64().unwrap();
+    assert_eq!(file["training"]["schedule"]["total_tokens"], 4 * tokens);
+    let links =
+        std::os::unix::fs::MetadataExt::nlink(&datasets::manifest_path(&home.join("run/data")).metadata().unwrap());
+    assert_eq!(links, 2, "the run shares its tokens with the cache");
+
+    // The base model has got a template, and the reader of training reads its test.
+    printed(home, "generate --dir run --chat Hello --max-tokens 1");
+    fs::write(
+        home.join("test.jsonl"),
+        json!({"question": "Say it.", "answer": " word word"}).to_string(),
+    )
+    .unwrap();
+    chats(home, "own.jsonl", 1..4);
+    assert_eq!(report(home, "eval --dir run --file own.jsonl")["documents"], 3);
+    let measured = report(home, "eval --dir run --file test.jsonl");
+    assert!(
+        measured["documents"] == 1 && (3..=4).contains(&measured["tokens"].as_u64().unwrap()),
+        "{measured}"
+    );
+}
+
+#[test]
+fn mistakes_before_a_run_get_their_cause() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    text(home);
+    fs::write(home.join("empty.toml"), "").unwrap();
+    for command in ["new", "train", "plan"] {
+        refused(home, &[command, "empty.toml"], 2, &["is empty", "murmur init"]);
+    }
+    fs::create_dir(home.join("135m")).unwrap();
+    fs::write(
+        home.join("135m/config.json"),
+        r#"{"model_type": "gemma3_text", "limit": Infinity}"#,
+    )
+    .unwrap();
+    refused(home, &["init", "--model", "135m", "--text", "text.txt"], 2, &["./135m"]);
+    let script = home.join("bare-python");
+    fs::write(&script, "#!/bin/sh\necho transformers\n").unwrap();
+    fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let mut init = crate::common::command(
+        home,
+        &["init", "--model", "./135m", "--text", "text.txt", "--tokenizer", "gpt2"],
+    );
+    let output = init.env("MURMUR_PYTHON", &script).output().unwrap();
+    let said = stderr(&output);
+    assert!(
+        output.status.code() == Some(2)
+            && said
+                .trim_end()
+                .ends_with("bare-python -m pip install 'transformers>=5'"),
+        "{said}"
+    );
 }

@@ -61,6 +61,29 @@ pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<()
     Ok(())
 }
 
+/// Returns the size of the file at `url`, if the server tells it.
+pub(crate) fn size_of(name: &Path, url: &str) -> Result<Option<u64>, SourceError> {
+    Ok(answer_from(name, url, 0)?.content_length())
+}
+
+/// Returns up to `len` bytes from the byte `from` on. Returns none if the server sends only whole files.
+pub(crate) fn part_of(name: &Path, url: &str, from: u64, len: u64) -> Result<Vec<u8>, SourceError> {
+    let (answer, mut bytes) = (answer_from(name, url, from)?, Vec::new());
+    if from == 0 || answer.status() == StatusCode::PARTIAL_CONTENT {
+        let read = answer.take(len).read_to_end(&mut bytes);
+        read.map_err(|error| remote(&name.display().to_string(), error.to_string()))?;
+    }
+    Ok(bytes)
+}
+
+fn answer_from(name: &Path, url: &str, from: u64) -> Result<reqwest::blocking::Response, SourceError> {
+    let (shown, answer) = (
+        name.display().to_string(),
+        Http::new().and_then(|http| http.get(url, from)),
+    );
+    answer.map_err(|refusal| remote(&shown, refusal.explain(&shown)))
+}
+
 /// Downloads a file whose size must be `allowed`, from the byte `held` on. Returns whether the server calls it HTML.
 fn transfer(name: &Path, url: &str, held: u64, allowed: RangeInclusive<u64>, to: &Path) -> Result<bool, SourceError> {
     let shown = name.display().to_string();

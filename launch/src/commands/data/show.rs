@@ -104,6 +104,24 @@ fn stretches(sequence: &[u32], vocabulary: &Vocabulary) -> (Vec<Stretch>, usize)
     (stretches, padding)
 }
 
+/// Returns the beginning of a document as one short line, with the learned parts in ⟦ ⟧.
+pub(crate) fn in_one_line(tokens: &[u32], vocabulary: &Vocabulary) -> String {
+    const PARTS: usize = 4;
+    const HALF: usize = 70;
+    let (stretches, _) = stretches(tokens, vocabulary);
+    let shown = stretches.iter().take(PARTS).map(|stretch| {
+        let mut letters = Vec::from_iter(stretch.text.chars());
+        if letters.len() > 2 * HALF + 3 {
+            letters.splice(HALF..letters.len() - HALF, " … ".chars());
+        }
+        let text = printable(&String::from_iter(letters)).replace('\n', "\\n");
+        if stretch.learned { format!("⟦{text}⟧") } else { text }
+    });
+    shown
+        .chain((stretches.len() > PARTS).then(|| " …".to_owned()))
+        .collect()
+}
+
 fn print(sequence: u64, stretches: &[Stretch], padding: usize, seq_len: usize) {
     let learned: usize = stretches.iter().filter(|one| one.learned).map(|one| one.tokens).sum();
     let padding = match padding {

@@ -16,10 +16,11 @@ use observer::peer_dir::{OwnSettings, PeerDir, UNFINISHED, is_in_use};
 use super::inputs::compare_text;
 use super::successor::Source;
 use crate::commands::data;
+use crate::forecast::text::MOST_EPOCHS;
 use crate::learned;
 use crate::model_source::{Installed, Originals};
 use crate::peer::resources::{capacity, place};
-use crate::run_file::{RunPlan, Text};
+use crate::run_file::{PlannedSets, RunPlan, Text};
 
 /// Files and folders of a new peer, besides `run.toml`.
 const PARTS: [&str; 8] = [
@@ -237,6 +238,17 @@ fn fill(
     dir.write_own_settings(local)?;
     if let Some(earlier) = &report.earlier {
         progress.line(earlier);
+    }
+    let (planned, text) = (
+        plan.planned_tokens().unwrap_or(0),
+        manifest.tokens(datasets::Part::Train),
+    );
+    let is_sized = plan.choices.names("training.schedule.total_tokens") && *plan.further() == PlannedSets::default();
+    if is_sized && plan.fine_tuning.is_some() && planned > text.saturating_mul(MOST_EPOCHS) {
+        progress.line(&format!(
+            "Warning: the run would read its text {:.0} times, and learns it by heart after {MOST_EPOCHS}. Stop now, and add text or lower training.schedule.total_tokens.",
+            planned as f64 / text as f64
+        ));
     }
     if !report.skipped.is_empty() {
         progress.line(&format!("Not used as text: {}.", report.skipped));

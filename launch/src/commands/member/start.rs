@@ -120,9 +120,11 @@ async fn run(start: Prepared, schedule: Schedule<'_>) -> Result<()> {
         Some(end) => progress.line(&end.in_words()),
         None => progress.line(&format!("Stopped. To continue: {again}")),
     }
-    progress.line(&format!(
-        "To try the model: murmur generate --dir {dir} \"Once upon a time\""
-    ));
+    let prompt = match crate::learned::has_answers(&PeerDir::new(&folder)) {
+        true => "--chat \"What can you do?\"",
+        false => "\"Once upon a time\"",
+    };
+    progress.line(&format!("To try the model: murmur generate --dir {dir} {prompt}"));
     Ok(())
 }
 

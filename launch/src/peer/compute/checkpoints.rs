@@ -137,6 +137,9 @@ impl CheckpointStore {
                 vocabulary: Some(&vocabulary),
             };
             match (context.graph(), context.training.lora) {
+                (Some(graph), _) if graph.lora().is_some() => {
+                    folder.write_adapters_of_graph(&self.dir, graph, params)?
+                }
                 (Some(graph), _) => folder.write_graph(Dtype::F32, graph, params)?,
                 (None, Some(lora)) => folder.write_adapters(&self.dir, &context.model, lora, params)?,
                 (None, None) => folder.write_decoder(Dtype::F32, &context.model, &origin(&self.dir)?, params)?,

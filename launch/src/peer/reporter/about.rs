@@ -12,7 +12,7 @@ use tch::Device;
 use trainer::graph::Graph;
 use trainer::placement::Placement;
 
-use crate::captured::on_gpu;
+use crate::captured::{on_gpu, param_count};
 use crate::device::GPU_RESERVE;
 use crate::peer::resources::capacity::disk_for;
 use crate::run_file::memory_of;
@@ -31,8 +31,11 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
     let files = || sources.iter().flat_map(Pieces::all).flat_map(|piece| &piece.list.files);
     let whole_on_gpu = Placement::from(Device::Cuda(0)).with_limits(1, true);
     let about = About {
-        parameters: model.param_count() as u64,
-        adapters: training.lora.map(|_| model.trained_layout(&training).total as u64),
+        parameters: param_count(&model, graph) as u64,
+        adapters: training
+            .lora
+            .or(graph.and_then(|graph| graph.lora()))
+            .map(|_| model.trained_layout(&training).total as u64),
         decoder: model.outline().is_none().then(|| Decoder {
             family: format!("{:?}", shape.family),
             layers: shape.layers,

@@ -1,0 +1,107 @@
+//! Opens a folder of adapters together with the model that they adapt.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use observer::output::usage;
+use observer::peer_dir::{DirArg, PeerDir};
+use trainer::architecture::Architecture;
+use trainer::checkpoint::adapters::Peft;
+use trainer::checkpoint::{Dtype, ImportError};
+use trainer::model::Layout;
+
+use super::{AnyModel, LoadedModel};
+use crate::captured::read_graph;
+use crate::hub::{is_model_file, on_disk};
+use crate::start_model::StartModel;
+use crate::trainer_config::trainer_of;
+use crate::vocabulary::Vocabulary;
+use crate::{capturing, learned};
+
+/// The model is the first of these: that of the peer which has kept the adapters, the one that they name, and that of the
+/// peer in `dir`.
+///
+/// # Errors
+/// The model is not found, or the adapters do not fit it (exit code 2).
+pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
+    let refused = |error: ImportError| usage(format!("--model: {error}"));
+    let (peft, absolute) = (Peft::open(folder).map_err(refused)?, folder.canonicalize()?);
+    let kept = absolute.parent().filter(|parent| parent.ends_with("kept"));
+    let keeper = kept.and_then(Path::parent).map(PeerDir::new);
+    let mut any = match (
+        keeper.filter(|keeper| keeper.run_file().exists()),
+        named_model(&peft),
+        &dir.dir,
+    ) {
+        (Some(keeper), ..) => start_of(&keeper)?,
+        (None, Some(named), _) => match on_disk(&named, is_model_file, "the model of these adapters")? {
+            path if capturing::is_needed(&path, true) => AnyModel::captured(&path, Some(peft.lora))?,
+            path => AnyModel::of_path(&path, "the model of these adapters")?,
+        },
+        (None, None, Some(dir)) => start_of(&PeerDir::find(Some(dir))?)?,
+        (None, None, None) => {
+            let named = peft.base.as_ref().map(|base| format!(" ({base:?})"));
+            return Err(usage(format!(
+                "--model: {} has only adapters, and their model{} is not on this machine. Add --dir with a peer of their run, or name the model as base_model_name_or_path in adapter_config.json",
+                folder.display(),
+                named.unwrap_or_default()
+            )));
+        }
+    };
+    match any.graph().map(|graph| (graph.lora(), Layout::of_graph(graph))) {
+        None => peft
+            .merge_into(&any.loaded.config, &mut any.loaded.params)
+            .map_err(refused)?,
+        Some((lora, layout)) if lora == Some(peft.lora) => any.loaded.params = peft.values(&layout).map_err(refused)?,
+        Some(_) => {
+            return Err(usage(
+                "--model: these adapters have another rank or alpha than their captured model",
+            ));
+        }
+    }
+    any.loaded.dtype = Dtype::F32;
+    if folder.join("tokenizer.json").exists() {
+        any.loaded.vocabulary = Vocabulary::of_path(folder);
+    }
+    Ok(any)
+}
+
+/// Returns the folder or the address of the model that adapters name.
+fn named_model(peft: &Peft) -> Option<PathBuf> {
+    let base = peft.base.as_ref()?;
+    if Path::new(base).is_dir() {
+        return Some(base.into());
+    }
+    let (owner, name) = base.split_once('/')?;
+    let is_on_hub = !owner.is_empty() && !owner.starts_with(['.', '~']) && !name.contains('/');
+    let revision = peft.revision.as_ref().map(|revision| format!("@{revision}"));
+    is_on_hub.then(|| format!("hf://{base}{}", revision.unwrap_or_default()).into())
+}
+
+/// Opens the model from which a peer's run has started.
+fn start_of(dir: &PeerDir) -> Result<AnyModel> {
+    let run = dir.run_config()?;
+    let no_start = || {
+        usage(format!(
+            "--model: the run in {} began with random weights, so it has no model for adapters",
+            dir.path().display()
+        ))
+    };
+    let params = StartModel::of(&run)?.ok_or_else(no_start)?.load(dir)?;
+    let vocabulary = Vocabulary::Known(learned::with_end_tokens(
+        dir,
+        &crate::peer_files::vocabulary(dir, &run)?,
+    )?);
+    let (model, _) = trainer_of(&run)?;
+    if let Architecture::Graph(outline) = &model {
+        return Ok(AnyModel::of_graph(read_graph(dir, outline)?, params, vocabulary));
+    }
+    let loaded = LoadedModel {
+        config: model.shape(),
+        params,
+        dtype: Dtype::F32,
+        vocabulary,
+        version: None,
+    };
+    Ok(AnyModel::decoder(loaded, learned::origin(dir)?))
+}
