@@ -64,10 +64,10 @@ pub fn why_foreign(folder: &Path) -> Option<String> {
 /// Returns whether a run must capture the model in a folder. That includes the export of such a run, and a model of
 /// transformers that was captured by hand and is to get adapters.
 pub fn is_needed(folder: &Path, wants_adapters: bool) -> bool {
+    let is_of_transformers = || config_of(folder).is_some_and(|config| config["model_type"].is_string());
     match graph_of(folder) {
         Some(graph) => {
-            (graph["format"] == 2 && folder.join("config.json").exists())
-                || (wants_adapters && graph["config"].is_string())
+            (graph["format"] == 2 && folder.join("config.json").exists()) || (wants_adapters && is_of_transformers())
         }
         None => !is_captured(folder) && why_foreign(folder).is_some(),
     }
@@ -185,10 +185,6 @@ fn capture(source: &Path, request: &Value, folder: &Path) -> Result<()> {
     }
     let vocabulary = source.join("tokenizer.json").exists().then(|| Vocabulary::open(source));
     let vocabulary = vocabulary.transpose().context("its tokenizer cannot be read")?;
-    tracing::info!(
-        "capturing the model with transformers, for {} tokens at a time. A large one takes minutes",
-        request["seq_len"]
-    );
     if python::ask(request)?["bf16_failure"].is_null() {
         fs::write(folder.join(BF16), "")?;
     }

@@ -780,7 +780,7 @@ mod tests {
                 &["training.optimizer.lr=7"][..],
                 &["training.optimizer.lr", "7", "at most 1"][..],
             ),
-            ("", &["training.optimizer.lr=abc"], &["lr", "abc", "f64"]),
+            ("", &["training.optimizer.lr=abc"], &["lr", "abc", "expected a number"]),
             ("", &["trainign.lr=1"], &["trainign", "expected one of", "training"]),
             ("", &["training"], &["--set training", "key=value"]),
             ("", &["name.x=1", "name.y=2", "name=[3]"], &["name", "string"]),

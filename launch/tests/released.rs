@@ -46,11 +46,15 @@ fn expected(home: &Path, name: &str) -> Value {
     serde_json::from_slice(&fs::read(home.join(format!("expected/{name}.json"))).unwrap()).unwrap()
 }
 
-/// Checks that a report has every field of the release's report, with the same value. Times may differ.
+/// Checks that a report has every field of the release's report, with the same value. Times may differ, and so may the
+/// traffic of the present month.
 fn assert_says(found: &Value, released: &Value, path: &str) {
     match released {
         Value::Object(fields) => {
-            for (name, value) in fields.iter().filter(|(name, _)| *name != "secs") {
+            for (name, value) in fields
+                .iter()
+                .filter(|(name, _)| !["secs", "in_period"].contains(&name.as_str()))
+            {
                 let path = format!("{path}.{name}");
                 assert_says(found.get(name).unwrap_or_else(|| panic!("no {path}")), value, &path);
             }

@@ -3,7 +3,7 @@
 
 usage: trainer_vs_torch.py LAB [--pairs 5] [--threads N] [--steps 10] [--shapes small vocabulary smollm2]
                            [--peers eager bf16 compile] [--optimizer muon] [--device cpu] [--json]
-       trainer_vs_torch.py LAB --lora MODEL TEXT [--seq 512] [--batch 1] [--pairs 5] [--threads N] [--steps 10]
+       trainer_vs_torch.py LAB --lora MODEL TEXT [--captured DIR] [--seq 512] [--batch 1] [--pairs 5] [--threads N] [--steps 10]
 
 LAB is the binary target/release/murmur-lab. Needs Python with torch 2.13.0. `--peers` selects modes of PyTorch. For
 each shape and mode, `murmur-lab trainer` and the same decoder in PyTorch run in turn, each in its own process. The
@@ -209,7 +209,7 @@ def compare_adapters(args: argparse.Namespace, scratch: str) -> None:
     (model, text), data, report = args.lora, f"{scratch}/data", f"{scratch}/report.json"
     murmur, threads = os.path.join(os.path.dirname(args.murmur), "murmur"), f"--threads={args.threads}"
     run([murmur, "data", "prepare", text, "--out", data, "--tokenizer", model, f"--seq-len={args.seq}", "--json"], "cpu")
-    lab = [args.murmur, "trainer", "--lora", model, "--data", data, f"--batch={args.batch}", f"--steps={args.steps}", threads, "--json"]
+    lab = [args.murmur, "trainer", "--lora", args.captured or model, "--data", data, f"--batch={args.batch}", f"--steps={args.steps}", threads, "--json"]
     pairs = []
     for _ in range(args.pairs):
         ours = run(lab, "cpu")
@@ -290,6 +290,7 @@ def main():
     p.add_argument("--optimizer", choices=["muon", "adamw"], default="muon")
     p.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     p.add_argument("--lora", nargs=2, metavar=("MODEL", "TEXT"), help="compare adapters with peft's")
+    p.add_argument("--captured", metavar="DIR", help="with --lora: Murmur trains this graph of the model, from its cache")
     p.add_argument("--seq", type=int, default=512, help="tokens in a sequence, with --lora")
     p.add_argument("--batch", type=int, default=1, help="sequences in a step, with --lora")
     p.add_argument("--peft", nargs=2, help=argparse.SUPPRESS)

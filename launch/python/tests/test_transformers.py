@@ -1,8 +1,11 @@
 """Captures models of transformers. Needs torch and transformers; MURMUR_BINARY names the program."""
 
 import json
+import os
 import subprocess
+import sys
 import unittest
+from unittest import mock
 
 import tokenizers
 import torch
@@ -61,6 +64,22 @@ class Transformers(InFolder):
             subprocess.check_output([PROGRAM, "export", "--model", folder, export])
             loaded = transformers.AutoModelForCausalLM.from_pretrained(export)
             torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+    def test_init_captures_a_published_model_whose_export_has_the_trained_adapters(self):
+        source, text, export = (self.home / name for name in ("gemma", "text.txt", "export"))
+        build("gemma3_text", head_dim=8).bfloat16().save_pretrained(source)
+        tokenizer().save_pretrained(source)
+        text.write_text("to be or not to be " * 500)
+        self.stack.enter_context(mock.patch.dict(os.environ, MURMUR_PYTHON=sys.executable, XDG_CACHE_HOME=str(self.home / "cache")))
+        murmur.init(source, text, self.home / "run.toml", lora=True, members=1, card="cpu")
+        os.environ["MURMUR_PYTHON"] = "/absent"
+        with murmur.train(self.home / "run.toml", self.home / "run", rounds=1, set={"training.optimizer.lr": 0.001}) as run:
+            run.finish()
+        ids = torch.arange(40, 60)[None]
+        models = (transformers.AutoModelForCausalLM.from_pretrained(one, dtype="float32") for one in (source, run.export(export)))
+        before, after = (model(ids, labels=ids).loss.item() for model in models)
+        self.assertAlmostEqual(run.eval(ids=ids[0].tolist())["loss"], after, places=4)
+        self.assertNotAlmostEqual(before, after, places=4)
 
     def test_the_default_end_token_of_a_family_gives_way_to_that_of_the_tokenizer(self):
         murmur.capture(build("llama"), self.home / "model", seq_len=8, tokenizer=tokenizer())

@@ -62,6 +62,11 @@ pub(super) fn ask(request: &Value) -> Result<Value> {
         std::fs::write(folder.path().join(format!("murmur/{name}.py")), text)?;
     }
     must_have_packages(&python, folder.path())?;
+    if let Some(tokens) = request["seq_len"].as_u64() {
+        tracing::info!(
+            "capturing the model with transformers, for {tokens} tokens at a time. A large one takes minutes"
+        );
+    }
     let done = Command::new(&python)
         .args(["-m", "murmur._published", &request.to_string()])
         .current_dir(folder.path())
@@ -117,7 +122,7 @@ fn must_have_packages(python: &Path, folder: &Path) -> Result<()> {
     match missing.is_empty() {
         true => Ok(()),
         false => bail!(
-            "that needs Python with PyTorch and transformers on this computer, but not on those of the members. Install them with: {installer} {}",
+            "Python lacks what that needs. Only this computer needs it, not those of the members. Install it with: {installer} {}",
             missing.join(" ")
         ),
     }

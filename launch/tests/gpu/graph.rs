@@ -16,6 +16,7 @@ use crate::common::gpu::{Gpu, counters};
 use crate::common::{ends_within, fails, murmur, said, stderr, up, wait};
 
 mod llama;
+mod published;
 
 use llama::Llama;
 

@@ -103,7 +103,7 @@ fn the_last_voter_stands_by_in_its_rest_until_a_friend_wakes() {
     until(home, "a stands by", 90, || status_says(home, "a", &["last votes"]));
     let b = up(home, "b", &["join"]);
     until(home, "a rests fully", 120, || {
-        status_says(home, "a", &["health   Resting for"])
+        status_says(home, "a", &["health Resting for"])
     });
     rounds_pass(home, "b", 3);
     assert_eq!(status(home, "b")["branch"], 0);

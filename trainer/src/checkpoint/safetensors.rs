@@ -21,14 +21,13 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::adapters::{WEIGHTS, write_config};
 use super::encoding::Encoding;
 use super::tensors::{
     Archive, Change, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
 };
 use super::{CheckpointError, Dtype, file_error, header, hf_config, write_atomically, write_beside};
-use crate::config::{LoraConfig, ModelConfig};
-use crate::model::{Entry, Layout, adapted_matrices};
+use crate::config::ModelConfig;
+use crate::model::{Entry, Layout};
 
 /// Longest header that is read, in bytes, as in the reference implementation.
 const MAX_HEADER: u64 = 100_000_000;
@@ -309,22 +308,6 @@ pub fn export_hf_as(
     let (entries, values) = file_order(config, layout, params);
     let head = header(&entries, r#"{"format":"pt"}"#, dtype);
     write_atomically(&folder.join("model.safetensors"), &head, &values, dtype)?;
-    Ok(())
-}
-
-/// Writes adapters into `folder`, for PEFT's `PeftModel.from_pretrained(base, folder)`: `adapter_config.json` and
-/// `adapter_model.safetensors`.
-pub fn export_peft(folder: &Path, config: &ModelConfig, lora: LoraConfig, adapters: &[f32]) -> Result<(), ExportError> {
-    let layout = Layout::of_adapters(config, lora);
-    let (expected, found) = (layout.total, adapters.len());
-    if expected != found {
-        return Err(ExportError::Length { expected, found });
-    }
-    std::fs::create_dir_all(folder).map_err(file_error(folder))?;
-    let targets: Vec<&str> = adapted_matrices(config).into_iter().map(|(name, _)| name).collect();
-    write_config(folder, lora, &targets, config.family.facts().has_gpt2_files)?;
-    let head = header(&layout.entries, r#"{"format":"pt"}"#, Dtype::F32);
-    write_atomically(&folder.join(WEIGHTS), &head, adapters, Dtype::F32)?;
     Ok(())
 }
 

@@ -238,7 +238,7 @@ fn the_checker_refuses_files_unwritten_memory_strides_writes_and_endless_work() 
 #[test]
 fn the_checker_refuses_wrong_tensors_and_results() {
     let cases = [
-        ("/format", json!(2), "update Murmur"),
+        ("/format", json!(3), "update Murmur"),
         ("/parameters/1/name", json!("table"), "repeated"),
         ("/parameters/1/name", json!("a\nb"), "not printable"),
         ("/parameters/1/shape", json!([0]), "is empty"),

@@ -1,6 +1,8 @@
 //! `murmur-lab trainer --lora`: times the steps of a round that trains adapters for a published model on prepared text.
+//! The model may be the folder in the cache to which Murmur has captured it.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
@@ -8,7 +10,8 @@ use datasets::{Dataset, Manifest, NO_LOSS, Order};
 use observer::output::{print_json, usage};
 use serde::Serialize;
 use tch::Device;
-use trainer::checkpoint::import;
+use trainer::architecture::Architecture;
+use trainer::checkpoint::{import, import_graph, import_parameters, is_captured};
 use trainer::config::{LoraConfig, OptimizerKind, TrainingConfig};
 use trainer::local_round::{RoundInputs, set_threads, sketched_round};
 use trainer::model::{Model, init_adapters};
@@ -41,7 +44,7 @@ pub fn run(
     let manifest = std::fs::read(datasets::manifest_path(data))
         .map_err(|error| usage(format!("--data {}: {error}; run `murmur data prepare`", data.display())))?;
     let manifest = Manifest::from_bytes(&manifest).map_err(usage)?;
-    let (start, lora) = (import(model).map_err(usage)?, LoraConfig::default());
+    let lora = LoraConfig::default();
     let mut training = TrainingConfig {
         lora: Some(lora),
         seq_len: manifest.seq_len,
@@ -50,15 +53,27 @@ pub fn run(
         ..TrainingConfig::default()
     };
     (training.optimizer.kind, training.optimizer.lr) = (OptimizerKind::AdamW, 3e-4);
-    training.validate_with(&start.config).map_err(usage)?;
+    let (mut model, adapters) = if is_captured(model) {
+        let graph = Arc::new(import_graph(model).map_err(usage)?);
+        training.lora = None;
+        Architecture::Graph(graph.outline().clone())
+            .validate(&training)
+            .map_err(usage)?;
+        let adapters = import_parameters(model, &graph).map_err(usage)?;
+        (Model::of_trusted_graph(graph, device)?, adapters)
+    } else {
+        let start = import(model).map_err(usage)?;
+        training.validate_with(&start.config).map_err(usage)?;
+        let model = Model::with_adapters(&start.config, lora, &start.params, training.precision, device)?;
+        (model, init_adapters(&start.config, lora, 0))
+    };
     let (data, order) = (Dataset::open(data, &manifest.root())?, Order::new([0; 32], &manifest));
     let batches = (0..=steps).map(|step| data.batch(&order, (step * batch) as u64, batch));
     let batches = batches.collect::<Result<Vec<_>, _>>()?;
 
-    let mut model = Model::with_adapters(&start.config, lora, &start.params, training.precision, device)?;
     let mut ends = Vec::new();
     let inputs = RoundInputs {
-        params: Some(&init_adapters(&start.config, lora, 0)),
+        params: Some(&adapters),
         state: &[],
         tokens_seen: training.schedule.warmup_tokens,
         batches: &mut |step| batches.get(step as usize).cloned(),

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use coordinatorless::config::TimingConfig;
 use coordinatorless::names::Names;
-use coordinatorless::net::{Net, stored_addresses};
+use coordinatorless::net::{DialError, Net, stored_addresses};
 use coordinatorless::node::{NodeStatus, Straggler};
 use coordinatorless::notice::Missed;
 use coordinatorless::types::PeerId;
-use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain_missed};
+use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain, explain_missed};
 use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::place::Place;
 use observer::rest::Traffic;
@@ -51,8 +51,8 @@ pub struct Checkup {
     unhindered_at: Instant,
     /// The settings of a peer that stands by in a rest.
     standby: Option<OwnSettings>,
-    /// Whether this peer was on a branch that may yield at the last check.
-    may_yield: bool,
+    /// At the last check: whether this peer was on a branch that may yield, and whether it waited for another release.
+    notices: [bool; 2],
     /// Says for whom the run waits before its first round.
     pub gathering: Option<String>,
     /// The other members of the run at the time when this peer last heard one of them. At the start, all peers whose
@@ -90,7 +90,7 @@ impl Checkup {
             awaited_voters: watch::Sender::default(),
             unhindered_at: Instant::now(),
             standby: local.stands_by.then(|| local.clone()),
-            may_yield: false,
+            notices: [false; 2],
             gathering: None,
             has_decided: false,
             missed: 0,
@@ -197,10 +197,15 @@ impl Checkup {
                 .clone_into(&mut health.text);
         }
         let doubt = votes::doubt(node, self.dir.path()).filter(|_| self.place != Place::Server);
+        let is_other_release = |failure: &DialError| matches!(failure, DialError::OtherVersion { .. });
+        let awaits_other_release = waiting.is_some() && facts.failures.iter().any(is_other_release);
         match (waiting, doubt, health.cause) {
             (_, _, Cause::DiskFull) => {}
             (Some(text), _, cause) => {
-                let reasons = (cause == Cause::Alone).then(|| format!("{} ", health.text));
+                let reasons = match cause {
+                    Cause::Alone => Some(format!("{} ", health.text)),
+                    _ => awaits_other_release.then(|| format!("{} ", explain(&facts.failures, self.has_relay))),
+                };
                 health = Diagnosis {
                     cause: if heard.is_empty() { Cause::Alone } else { Cause::Stalled },
                     text: reasons.unwrap_or_default() + &text,
@@ -238,8 +243,8 @@ impl Checkup {
             health.text = format!("{} {text}", health.text);
             troubles.push(Trouble::FewVerdicts);
         }
-        let may_yield = votes::may_yield(&node.chain);
-        if std::mem::replace(&mut self.may_yield, may_yield) != may_yield {
+        let notices = [votes::may_yield(&node.chain), awaits_other_release];
+        if std::mem::replace(&mut self.notices, notices) != notices {
             // The cause may stay the same, so the change must be told here.
             let (health, _) = self.keep_training(health, troubles);
             let (is_printed, is_logged) = (true, true);
