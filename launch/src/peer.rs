@@ -37,7 +37,7 @@ use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::net::{Net, NetEvent};
 use coordinatorless::node::{Lobby, Naming, Node, NodeBuilder, NodeConfig, NodeStatus, Steering, Stop, TrainerHandle};
 use coordinatorless::store::Store;
-use coordinatorless::types::Round;
+use coordinatorless::types::{Hash, Round};
 use coordinatorless::wire::Keys;
 use datasets::vocabulary::vocabulary_path;
 use observer::end::RunEnded;
@@ -269,6 +269,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
         false => devices(local.device.as_deref())?,
     };
     let entrant = lottery::Entrant::new(keys.id(), own_devices, threads(local.threads)?);
+    let records = store.clone();
     let mut node = Node {
         config: node_config(&context, (&dir, &accumulators), &keys, local, options.last_round),
         store,
@@ -332,7 +333,7 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     let last = last_status.borrow().clone();
     let mut end = last
         .as_ref()
-        .and_then(|last| RunEnded::of(&last.chain, &config, &keys.id(), last.model));
+        .and_then(|last| RunEnded::of(&last.chain, &config, &keys.id(), newest_model(last, &records)));
     let mut ruin = last.as_ref().filter(|_| !is_server).and_then(|last| {
         let lineage = losses.lineage(&context, &last.chain);
         let is_measured = last.model.is_some_and(|(_, root)| losses.ends_with(root));
@@ -379,6 +380,18 @@ async fn take_part(start: Prepared, can_rest: bool) -> Result<()> {
     };
     log.log(Entry::Event(Event::Stopped { reason }))?;
     outcome
+}
+
+/// Returns the peer's model, with the last round after which it still holds. A peer that leaves may stop before it has applied
+/// the closing records, which change no parameter.
+fn newest_model(last: &NodeStatus, records: &Store) -> Option<(Round, Hash)> {
+    let ((round, root), tip) = (last.model?, last.chain.agreed.round);
+    let is_unchanged = records
+        .record(tip)
+        .ok()
+        .flatten()
+        .is_some_and(|decided| decided.record.model_root == root);
+    Some((if is_unchanged { tip } else { round }, root))
 }
 
 /// # Errors
