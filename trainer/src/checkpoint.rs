@@ -42,8 +42,6 @@ mod safetensors;
 pub mod sample;
 mod tensors;
 
-#[doc(inline)]
-pub use adapters::export_peft;
 pub use gguf_vocabulary::gguf_vocabulary;
 #[doc(hidden)]
 pub use graph::is_companion;
@@ -54,7 +52,7 @@ pub use import::import_weights;
 pub use import::{Imported, import, import_folder, import_gguf, model_config};
 #[doc(hidden)]
 pub use origin::Origin;
-pub use safetensors::{ExportError, export_hf, export_hf_as};
+pub use safetensors::{ExportError, export_hf, export_hf_as, export_peft};
 pub use tensors::ImportError;
 
 /// Why a snapshot could not be read or written.

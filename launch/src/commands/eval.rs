@@ -116,8 +116,9 @@ pub fn run(args: &EvalArgs) -> Result<()> {
     };
     let copy = training_text::copy_of_pipe(file)?;
     let file = copy.as_deref().unwrap_or(file);
-    match training_text::reading_of(args, file) {
-        Some(reading) => training_text::measure(args, file, reading, device),
+    match training_text::reading_of(&args.source, file) {
+        Some(_) if args.logits => Err(usage("--logits needs one file of plain text; leave it out")),
+        Some(reading) => training_text::measure(&args.source, file, reading, device, args.json),
         None => on_text(args, Some(file), device),
     }
 }

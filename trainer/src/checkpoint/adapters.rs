@@ -1,6 +1,6 @@
 //! Reads and writes adapters as the library PEFT does: `adapter_config.json` and `adapter_model.safetensors`.
 //!
-//! This module is internal, except for what its parent exports: only Murmur's own crates may use it, and any release may change it.
+//! This module is internal: only Murmur's own crates may use it, and any release may change it.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -9,15 +9,15 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::graph::{trained, write_tensors};
-use super::safetensors::{ExportError, open_files, write_json};
+use super::safetensors::{ExportError, PEFT_CONFIG, PEFT_WEIGHTS, open_files, write_peft_config};
 use super::tensors::{Archive, Change, ImportError, Part, read_error, unexpected};
-use super::{CheckpointError, Dtype, check_finite, file_error, header, write_atomically};
+use super::{Dtype, check_finite, file_error};
 use crate::config::{LoraConfig, ModelConfig};
 use crate::graph::Graph;
-use crate::model::{Layout, adapted_matrices, merge_adapters};
+use crate::model::{Layout, merge_adapters};
 
-pub const CONFIG: &str = "adapter_config.json";
-pub const WEIGHTS: &str = "adapter_model.safetensors";
+pub const CONFIG: &str = PEFT_CONFIG;
+pub const WEIGHTS: &str = PEFT_WEIGHTS;
 /// Options of PEFT that change what plain pairs of matrices mean.
 const UNSUPPORTED: [&str; 7] = [
     "use_dora",
@@ -121,22 +121,6 @@ impl Peft {
     }
 }
 
-/// Writes adapters into `folder`, for PEFT's `PeftModel.from_pretrained(base, folder)`: `adapter_config.json` and
-/// `adapter_model.safetensors`.
-pub fn export_peft(folder: &Path, config: &ModelConfig, lora: LoraConfig, adapters: &[f32]) -> Result<(), ExportError> {
-    let layout = Layout::of_adapters(config, lora);
-    let (expected, found) = (layout.total, adapters.len());
-    if expected != found {
-        return Err(ExportError::Length { expected, found });
-    }
-    std::fs::create_dir_all(folder).map_err(file_error(folder))?;
-    let targets: Vec<&str> = adapted_matrices(config).into_iter().map(|(name, _)| name).collect();
-    write_config(folder, lora, &targets, config.family.facts().has_gpt2_files)?;
-    let head = header(&layout.entries, r#"{"format":"pt"}"#, Dtype::F32);
-    write_atomically(&folder.join(WEIGHTS), &head, adapters, Dtype::F32)?;
-    Ok(())
-}
-
 /// Writes the parameters of a graph that marks them as adapters. Writes nothing for another graph.
 pub fn export_of_graph(folder: &Path, graph: &Graph, params: &[f32]) -> Result<(), ExportError> {
     let (expected, found) = (graph.outline().param_count(), params.len());
@@ -152,21 +136,9 @@ pub fn export_of_graph(folder: &Path, graph: &Graph, params: &[f32]) -> Result<(
             .strip_prefix("base_model.model.")?
             .strip_suffix(".lora_A.weight")
     });
-    write_config(folder, adapters.lora, &Vec::from_iter(modules), adapters.transposed)?;
+    write_peft_config(folder, adapters.lora, &Vec::from_iter(modules), adapters.transposed)?;
     Ok(write_tensors(
         &folder.join(WEIGHTS),
         &trained(graph, params, Dtype::F32),
     )?)
-}
-
-fn write_config(folder: &Path, lora: LoraConfig, modules: &[&str], transposed: bool) -> Result<(), CheckpointError> {
-    let about = json!({
-        "peft_type": "LORA",
-        "task_type": "CAUSAL_LM",
-        "r": lora.rank,
-        "lora_alpha": lora.alpha,
-        "target_modules": modules,
-        "fan_in_fan_out": transposed,
-    });
-    write_json(folder, CONFIG, &about)
 }

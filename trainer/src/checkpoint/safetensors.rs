@@ -26,9 +26,11 @@ use super::tensors::{
     Archive, Change, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
 };
 use super::{CheckpointError, Dtype, file_error, header, hf_config, write_atomically, write_beside};
-use crate::config::ModelConfig;
-use crate::model::{Entry, Layout};
+use crate::config::{LoraConfig, ModelConfig};
+use crate::model::{Entry, Layout, adapted_matrices};
 
+pub(super) const PEFT_CONFIG: &str = "adapter_config.json";
+pub(super) const PEFT_WEIGHTS: &str = "adapter_model.safetensors";
 /// Longest header that is read, in bytes, as in the reference implementation.
 const MAX_HEADER: u64 = 100_000_000;
 
@@ -311,7 +313,40 @@ pub fn export_hf_as(
     Ok(())
 }
 
-pub(super) fn write_json(folder: &Path, name: &str, value: &Value) -> Result<(), CheckpointError> {
+/// Writes adapters into `folder`, for PEFT's `PeftModel.from_pretrained(base, folder)`: `adapter_config.json` and
+/// `adapter_model.safetensors`.
+pub fn export_peft(folder: &Path, config: &ModelConfig, lora: LoraConfig, adapters: &[f32]) -> Result<(), ExportError> {
+    let layout = Layout::of_adapters(config, lora);
+    let (expected, found) = (layout.total, adapters.len());
+    if expected != found {
+        return Err(ExportError::Length { expected, found });
+    }
+    std::fs::create_dir_all(folder).map_err(file_error(folder))?;
+    let targets: Vec<&str> = adapted_matrices(config).into_iter().map(|(name, _)| name).collect();
+    write_peft_config(folder, lora, &targets, config.family.facts().has_gpt2_files)?;
+    let head = header(&layout.entries, r#"{"format":"pt"}"#, Dtype::F32);
+    write_atomically(&folder.join(PEFT_WEIGHTS), &head, adapters, Dtype::F32)?;
+    Ok(())
+}
+
+pub(super) fn write_peft_config(
+    folder: &Path,
+    lora: LoraConfig,
+    modules: &[&str],
+    transposed: bool,
+) -> Result<(), CheckpointError> {
+    let about = json!({
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "r": lora.rank,
+        "lora_alpha": lora.alpha,
+        "target_modules": modules,
+        "fan_in_fan_out": transposed,
+    });
+    write_json(folder, PEFT_CONFIG, &about)
+}
+
+fn write_json(folder: &Path, name: &str, value: &Value) -> Result<(), CheckpointError> {
     write_atomically(&folder.join(name), format!("{value:#}\n").as_bytes(), &[], Dtype::F32)
 }
 

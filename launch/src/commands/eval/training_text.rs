@@ -15,10 +15,9 @@ use tch::Device;
 use tempfile::TempPath;
 use trainer::eval::{bits_per_byte, validation_loss};
 
-use super::EvalArgs;
 use crate::commands::data::{manifest_of, prepared};
 use crate::forecast::text::SURVEYED;
-use crate::model_source::AnyModel;
+use crate::model_source::{AnyModel, ModelArgs};
 
 /// The longest sequences that are read, and the number of them that are in memory at once.
 const LONGEST: usize = 8192;
@@ -45,13 +44,13 @@ pub(super) fn copy_of_pipe(file: &Path) -> Result<Option<TempPath>> {
 
 /// Returns how a source must be prepared, or `None` if it is one file with nothing but plain text. A file that the usual
 /// rules cannot read gets the `column` of the peer's run.
-pub(super) fn reading_of(args: &EvalArgs, file: &Path) -> Option<Reading> {
+pub(super) fn reading_of(model: &ModelArgs, file: &Path) -> Option<Reading> {
     let usual = Reading::default();
     if hub::url(file).is_some() || file.is_dir() {
         return Some(usual);
     }
     let of_run = || {
-        let data = slots::find(&args.source.dir).ok()?.data();
+        let data = slots::find(&model.dir).ok()?.data();
         let pieces = Pieces::open(&data, &manifest_of(&data).ok()?).ok()?;
         Some(pieces.all().first()?.list.reading.clone()).filter(|reading| reading.column.is_some())
     };
@@ -62,11 +61,8 @@ pub(super) fn reading_of(args: &EvalArgs, file: &Path) -> Option<Reading> {
 }
 
 /// Prints the loss on the tokens of `source` that a run would learn.
-pub(super) fn measure(args: &EvalArgs, source: &Path, reading: Reading, device: Device) -> Result<()> {
-    if args.logits {
-        return Err(usage("--logits needs one file of plain text; leave it out"));
-    }
-    let any = AnyModel::open(&args.source)?.within_learned_context();
+pub(super) fn measure(model: &ModelArgs, source: &Path, reading: Reading, device: Device, json: bool) -> Result<()> {
+    let any = AnyModel::open(model)?.within_learned_context();
     let vocabulary = any.loaded.vocabulary.required()?.clone();
     let (sources, aside) = ([source.to_owned()], tempfile::tempdir()?);
     let folder = match prepared(&sources) {
@@ -98,7 +94,7 @@ pub(super) fn measure(args: &EvalArgs, source: &Path, reading: Reading, device: 
     }
     let loss = sum / tokens.max(1) as f64;
     let bits = bits_per_byte(loss, tokens, bytes);
-    if args.json {
+    if json {
         return print_json(
             &json!({"loss": loss, "perplexity": loss.exp(), "bits_per_byte": bits, "tokens": tokens, "documents": manifest.documents}),
         );
