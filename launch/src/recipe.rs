@@ -11,7 +11,7 @@ use anyhow::Result;
 use observer::output::{count, thousands, usage};
 use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
-use self::subject::Subject;
+use self::subject::{HOME_MEMORY, Subject, TUNING_EPOCHS};
 use self::text::PREPARED;
 pub use self::text::TextFacts;
 pub use self::wish::{Length, Wish};
@@ -22,12 +22,8 @@ use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
 use crate::run_file::{LARGE_MODEL, RunPlan, Variants, choose, memory_of, two_digits};
 
-/// Fine-tuning reads its text this many times.
-const TUNING_EPOCHS: u64 = 2;
 /// Without `--card`, a founder who has no GPU gets a run for CPUs if that ends within this many seconds.
 const WEEK: f64 = 7.0 * 86_400.0;
-/// A CPU runs the blocks twice if that keeps it from needing more memory than this.
-const HOME_MEMORY: u64 = 6 << 30;
 /// The published weight decay is divided by this. The outer step applies it about 2.5 times, and the ladder needs a
 /// ninth of the rest.
 const LESS_DECAY: f64 = 22.5;

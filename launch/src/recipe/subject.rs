@@ -13,13 +13,16 @@ use trainer::config::{Family, LoraConfig, ModelConfig};
 
 use super::text::{SHORTEST_CONTEXT, TextFacts};
 use super::wish::{Length, Wish};
-use super::{HOME_MEMORY, TUNING_EPOCHS};
 use crate::capturing::{self, Shape};
 use crate::forecast::rounds::{TUNING_ROUNDS, fewest_rounds};
 use crate::forecast::text::manifest_in;
 use crate::hub;
 use crate::run_file::{Choices, LARGE_MODEL, RunPlan, vocabulary};
 
+/// Fine-tuning reads its text this many times.
+pub const TUNING_EPOCHS: u64 = 2;
+/// The main memory that training may take on a home computer.
+pub const HOME_MEMORY: u64 = 6 << 30;
 /// The context of a large model on GPUs, and that of other runs.
 const CONTEXTS: [usize; 2] = [2048, 256];
 /// Conversations get at most this context.

@@ -163,7 +163,10 @@ fn must_be_the_embedding(archive: &Archive, parts: &[Part], params: &[f32]) -> R
     if archive.read(&head.name)? == params[embedding.range.clone()] {
         return Ok(());
     }
-    let expected = format!("the same as {}, since tie_word_embeddings is true", embedding.name);
+    let expected = format!(
+        "the same as {}, since tie_word_embeddings is true. If the head was trained by itself, set tie_word_embeddings to false in config.json",
+        embedding.name
+    );
     Err(unexpected(&archive.path, "tensor lm_head.weight", "another", expected))
 }
 
