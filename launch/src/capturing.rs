@@ -26,7 +26,7 @@ const BF16: &str = "trains-in-bf16";
 /// The context of a model that is captured only to read and write text. Each token costs a pass over all of it.
 const READING_CONTEXT: usize = 512;
 
-/// What is fixed in a graph.
+/// The settings that are fixed in a graph.
 #[derive(Clone, Copy, Serialize)]
 pub struct Shape {
     pub seq_len: usize,

@@ -39,7 +39,7 @@ pub struct EvalArgs {
     /// windows of that length.
     pub text: Option<String>,
     /// Read the text in this file, or standard input for `-`. It may be all that a run can train on, also a folder or
-    /// a URL. Of conversations, only the answers count.
+    /// a URL. Only the answers in conversations count.
     #[arg(long, value_name = "FILE", conflicts_with = "text")]
     pub file: Option<PathBuf>,
     #[command(flatten)]

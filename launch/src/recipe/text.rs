@@ -1,4 +1,4 @@
-//! What `murmur init` learns about a text: first from a survey, and then by preparing it as the run will.
+//! Measures the text for `murmur init`: first by a survey, and then by preparing it as the run will.
 
 use std::path::PathBuf;
 

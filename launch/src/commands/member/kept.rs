@@ -1,4 +1,4 @@
-//! What a member of a run keeps in its successor: its key and its options.
+//! Carries a member's key and options over to the successor of its run.
 
 use std::fs;
 

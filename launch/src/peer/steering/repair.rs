@@ -1,7 +1,7 @@
 //! Self-repair: this peer proposes to go back if its own measurements show a ruined model, and votes for each such
 //! amendment that they support. The chain knows nothing of this; a repair needs the ballots of any other amendment.
 //!
-//! What others say is only a reason to look. A high training loss, rounds without work or an open repair make this peer
+//! Another member's claim is only a reason to measure. A high training loss, rounds without work or an open repair make this peer
 //! measure the present model, within a small share of its time. If that model is clearly worse, the peer measures the
 //! snapshots too. So a member needs no earlier measurements, and a liar can order nothing.
 
