@@ -159,10 +159,14 @@ class _Module:
         """Returns the name that a tensor has in the folder."""
         return self._published.get(name, name)
 
+    def try_out(self, folder: Path, results: Path) -> str:
+        """Lets Murmur compute one batch from the folder, and returns its report."""
+        return _call("graph", "try", "--out", str(results), "--", str(folder))
+
     def compare(self, folder: Path, results: Path) -> dict[str, Any]:
-        """Lets Murmur compute one batch from the folder, and compares the results with those of PyTorch."""
+        """Compares Murmur's results for one batch with those of PyTorch."""
         try:
-            report: dict[str, Any] = json.loads(_call("graph", "try", "--out", str(results), "--", str(folder)))
+            report: dict[str, Any] = json.loads(self.try_out(folder, results))
         except Failed as error:
             raise Refused(None, self._with_line(str(error))) from None
         if report["bf16_failure"]:

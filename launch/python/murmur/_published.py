@@ -152,6 +152,17 @@ def _narrow(tensor: torch.Tensor) -> torch.Tensor:
     return narrow if torch.equal(narrow.float(), tensor) else tensor
 
 
+def _read_back(freed: Mapping[str, list[torch.Tensor]], folder: Path) -> None:
+    """Gives tensors their memory again, with the values that the folder's files have under their name."""
+    for one in (one for tensors in freed.values() for one in tensors):
+        one.untyped_storage().resize_(one.nbytes)
+    for path in folder.glob("*.safetensors"):
+        with safe_open(path, "pt") as file:
+            for name in freed.keys() & file.keys():
+                for one in freed[name]:
+                    one.copy_(file.get_tensor(name))
+
+
 class _Published(_capture._Module):
     """A graph of format 2; see `trainer/src/graph/format.rs`. `more` has the keys that this format adds or replaces."""
 
@@ -190,6 +201,19 @@ class _Published(_capture._Module):
         trained = {self._stored(name): _narrow(one) for name, one in self.parameters.items()}
         frozen = {name: one for name, one in super().tensors(saved).items() if name not in trained}
         return frozen | trained if saved != bool(self.more["adapters"]) else frozen
+
+    def try_out(self, folder: Path, results: Path) -> str:
+        """Frees the weights while Murmur holds its own copies, and then reads them back from the folder."""
+        freed: dict[str, list[torch.Tensor]] = {}
+        for name, one in [*self.parameters.items(), *self.wide.items(), *self.constants.items()]:
+            storage = one.untyped_storage()
+            if storage.resizable() and one.is_contiguous() and storage.nbytes() == one.nbytes > 0:
+                freed.setdefault(self._stored(name), []).append(one.data)
+                storage.resize_(0)
+        try:
+            return super().try_out(folder, results)
+        finally:
+            _read_back(freed, folder)
 
 
 def capture(request: Mapping[str, Any], source: Path, config: Any, keys: dict[str, Any]) -> dict[str, Any]:

@@ -71,6 +71,8 @@ pub(super) fn ask(request: &Value) -> Result<Value> {
         .args(["-m", "murmur._published", &request.to_string()])
         .current_dir(folder.path())
         .env_remove("PYTHONSAFEPATH")
+        // glibc would otherwise keep the memory of freed tensors of up to 32 MB.
+        .env("MALLOC_MMAP_THRESHOLD_", (1 << 20).to_string())
         .env("MURMUR_BINARY", beside("murmur").as_ref().unwrap_or(&program))
         .stdin(Stdio::null())
         .output()?;

@@ -207,14 +207,20 @@ impl Interpreter {
             true => one.f_to_device(self.device)?.f_to_kind(Kind::Float),
             false => one.f_to_device(self.device),
         });
-        let results = self.apply(node, &on_device.collect::<Result<Vec<_>, _>>()?, is_bf16)?;
+        let results = self.apply(program, node, &on_device.collect::<Result<Vec<_>, _>>()?, is_bf16)?;
         match is_table {
             true => results.iter().map(|rows| rows.f_to_kind(Kind::Float)).collect(),
             false => Ok(results),
         }
     }
 
-    fn apply(&self, node: &Node, on_device: &[Tensor], is_bf16: bool) -> Result<Vec<Tensor>, TchError> {
+    fn apply(
+        &self,
+        program: &Program,
+        node: &Node,
+        on_device: &[Tensor],
+        is_bf16: bool,
+    ) -> Result<Vec<Tensor>, TchError> {
         let operands = on_device.iter();
         if node.op.name == ATTENTION && self.device.is_cuda() {
             return attention_on_gpu(
@@ -244,11 +250,17 @@ impl Interpreter {
             true => tensor.f_to_kind(Kind::BFloat16),
             false => Ok(tensor.shallow_clone()),
         };
-        let factor = |tensor: &Tensor| match is_widened && tensor.is_floating_point() {
+        let factor = |(value, tensor): (usize, &Tensor)| match is_widened && tensor.is_floating_point() {
+            // Rounding would not change this constant, and the backward pass would keep the copy.
+            true if program.is_widened(value) => tensor.f_to_kind(Kind::Float),
             true => round(tensor)?.f_to_kind(Kind::Float),
             false => round(tensor),
         };
-        let factors = operands.map(factor).collect::<Result<Vec<_>, _>>()?;
+        let factors = node
+            .operands()
+            .zip(operands)
+            .map(factor)
+            .collect::<Result<Vec<_>, _>>()?;
         let results = match is_own {
             true => vec![experts(&factors).and_then(|result| only_result(node, result))?],
             false => call(node, &factors.iter().collect::<Vec<_>>(), self.device, false)?,
