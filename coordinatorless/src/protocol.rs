@@ -14,8 +14,9 @@
 //! | `contributions` | this peer's own training; commits and blobs of the round |
 //! | `sums`, `summing` | if the run sums by slice: all sums of the round; this peer's own |
 //! | `sum_checks`, `sum_reports` | the sums that this peer audits; reports for the next records |
+//! | `opinions` | in an open run: the summers' checks of each other's sums |
 //! | `step` | no state; all inputs and outputs |
-//! | `jobs` | no state; the work that these four order from the driver |
+//! | `jobs` | no state; the work that these five order from the driver |
 //! | `deadline` | how long the round waits for contributions |
 //! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
@@ -79,6 +80,7 @@
 //! | R38 | strangers enter an open run by a test | `chain::open`, `entry_test`, `test_requests` |
 //! | R39 to R41 | only confirmed work votes there; audits have a budget, and disputes a jury | `chain::open` |
 //! | R42 | a founder gathers members before round 1 | `chain::roster`, `gathering` |
+//! | R43 | a stranger's sum needs a second signature | `chain::countersignatures`, `opinions` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!

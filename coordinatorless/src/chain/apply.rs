@@ -109,7 +109,14 @@ impl ChainState {
         let seed = beacon::next_seed(&self.agreed.seed, &record.beacon.output);
         next.disarm_double_voters(record, &mut notices);
         audits::apply_verdicts(&mut next, config, record, &mut notices);
-        next.audit_sums(config, record.slot, &entries.sums, entries.reports, &mut notices);
+        next.audit_sums(
+            config,
+            record.slot,
+            &entries.sums,
+            &entries.countersignatures,
+            entries.reports,
+            &mut notices,
+        );
         let base = self.assignment_base(record.recovered.as_ref());
         let was_idle = self.is_idle(config);
         match was_idle {

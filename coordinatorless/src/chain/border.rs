@@ -10,7 +10,9 @@ mod messages;
 mod parts;
 pub mod signatures;
 
-pub(crate) use entries::{Entries, Entry, applications_entry, reports_entry, roster_entry, sums_entry};
+pub(crate) use entries::{
+    Entries, Entry, applications_entry, countersignatures_entry, reports_entry, roster_entry, sums_entry,
+};
 pub(crate) use messages::{Message, name_message, request_message, roster_message};
 
 #[cfg(test)]

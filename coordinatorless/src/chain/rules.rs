@@ -112,7 +112,9 @@ impl ChainState {
             Entry::Signature(member, signature) => self.check_signature(config, &(member, signature), scheme),
             Entry::Enactment(enactment) => self.check_enactment(config, &enactment, scheme),
             Entry::Applications(all) => self.check_applications(config, &all, scheme),
-            Entry::Sums(_) | Entry::Reports(_) => Err(RuleViolation::Shape("sums are checked with their record")),
+            Entry::Sums(_) | Entry::Countersignatures(_) | Entry::Reports(_) => {
+                Err(RuleViolation::Shape("sums are checked with their record"))
+            }
             Entry::Roster(roster) => self.check_roster(Some(&roster)),
         }
     }
@@ -323,6 +325,7 @@ impl ChainState {
             self.check_applications(config, applications, scheme)?;
         }
         self.check_sums(config, record, &entries.sums, scheme)?;
+        self.check_countersignatures(config, &entries.sums, &entries.countersignatures, scheme)?;
         self.check_reports(config, &entries.reports, scheme)?;
         self.check_evicted_weight(&record.changes)?;
         self.check_seats(config, &entries.membership)?;

@@ -92,6 +92,8 @@ switches! {
     thaws_soon since 18;
     /// The end of a run takes no longer than its audits, if all voters are present (R31).
     ends_promptly since 18;
+    /// In an open run, a stranger's sum needs the signature of a second summer (R43).
+    countersigns_sums since 18;
 }
 
 impl Rules {

@@ -3,6 +3,7 @@ use super::*;
 
 mod absence;
 mod bench;
+mod countersignatures;
 mod digests;
 mod ending;
 mod forwarding;

@@ -42,6 +42,10 @@ pub enum Kind {
     Applications = 12,
     /// A message, and an entry of the first record: the members that the founder has gathered.
     Roster = 13,
+    /// A message with a summer's opinion on another one's sum.
+    Opinion = 14,
+    /// An entry of a record: the signatures of the opinions that confirm its sums.
+    Countersignatures = 15,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -76,6 +80,8 @@ pub enum Part {
     Schedule = 13,
     /// The strangers that need no entry test, because an audit has matched their work.
     Waivers = 14,
+    /// The countersigners of the sums that can still be convicted.
+    Countersigners = 15,
 }
 
 /// The first 31 bytes of a reserved account's id.
@@ -125,6 +131,8 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Application,
         Kind::Applications,
         Kind::Roster,
+        Kind::Opinion,
+        Kind::Countersignatures,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }

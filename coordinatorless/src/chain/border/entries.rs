@@ -5,6 +5,7 @@ use super::signatures;
 use crate::chain::membership::roster::Roster;
 use crate::chain::open::places::SignedApplication;
 use crate::chain::steering::amendments::{Amendment, Enactment};
+use crate::chain::sums::countersignatures::Countersignature;
 use crate::chain::sums::slices::SignedSum;
 use crate::chain::sums::sum_audits::SignedReport;
 use crate::chain::violation::RuleViolation;
@@ -20,6 +21,7 @@ pub(crate) enum Entry<'a> {
     Signature(PeerId, EvmSignature),
     Enactment(Enactment),
     Sums(Vec<SignedSum>),
+    Countersignatures(Vec<Countersignature>),
     Reports(Vec<SignedReport>),
     /// The results of an entry test.
     Applications(Vec<SignedApplication>),
@@ -45,6 +47,10 @@ impl<'a> Entry<'a> {
                 .filter(|sums| is_exact(sums_entry(slot.run, sums)))
                 .map(Self::Sums)
                 .ok_or("its sums cannot be read"),
+            Some(kind @ Kind::Countersignatures) if rules.countersigns_sums() => content(change, kind)
+                .filter(|all| is_exact(countersignatures_entry(slot.run, all)))
+                .map(Self::Countersignatures)
+                .ok_or("its countersignatures cannot be read"),
             Some(kind @ Kind::Reports) if rules.has_sums() => content(change, kind)
                 .filter(|reports| is_exact(reports_entry(slot.run, reports)))
                 .map(Self::Reports)
@@ -63,7 +69,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The entries of a record, by kind. Each of the last five kinds has an id of its own, and no id comes twice in a valid record.
+/// The entries of a record, by kind. Each of the last six kinds has an id of its own, and no id comes twice in a valid record.
 #[derive(Default)]
 pub(crate) struct Entries<'a> {
     pub membership: Vec<&'a Change>,
@@ -71,6 +77,7 @@ pub(crate) struct Entries<'a> {
     pub enactment: Option<Enactment>,
     /// Without the sums of a record that this one recovers.
     pub sums: Vec<SignedSum>,
+    pub countersignatures: Vec<Countersignature>,
     pub reports: Vec<SignedReport>,
     /// `None` unless the record ends an entry test, or calls one.
     pub applications: Option<Vec<SignedApplication>>,
@@ -86,6 +93,7 @@ impl<'a> Entries<'a> {
                 Entry::Signature(member, signature) => all.signatures.push((member, signature)),
                 Entry::Enactment(enactment) => all.enactment = Some(enactment),
                 Entry::Sums(sums) => all.sums = sums,
+                Entry::Countersignatures(found) => all.countersignatures = found,
                 Entry::Reports(reports) => all.reports = reports,
                 Entry::Applications(results) => all.applications = Some(results),
                 Entry::Roster(roster) => all.roster = Some(roster),
@@ -118,6 +126,11 @@ pub(crate) fn sums_entry(run: RunId, sums: &Vec<SignedSum>) -> Option<Change> {
     (!sums.is_empty()).then(|| entry(run, Kind::Sums, Part::Summers, sums))
 }
 
+/// Returns the entry with these countersignatures, if there are any.
+pub(crate) fn countersignatures_entry(run: RunId, all: &Vec<Countersignature>) -> Option<Change> {
+    (!all.is_empty()).then(|| entry(run, Kind::Countersignatures, Part::Countersigners, all))
+}
+
 /// Returns the entry with these reports, if there are any.
 pub(crate) fn reports_entry(run: RunId, reports: &Vec<SignedReport>) -> Option<Change> {
     (!reports.is_empty()).then(|| entry(run, Kind::Reports, Part::SumDisputes, reports))
@@ -140,7 +153,7 @@ impl Enactment {
 
 impl Change {
     pub(crate) fn counts_sums(&self) -> bool {
-        kind(self) == Some(Kind::Sums)
+        matches!(kind(self), Some(Kind::Sums | Kind::Countersignatures))
     }
 }
 
@@ -160,6 +173,10 @@ impl Record {
             None => self.find(Kind::Sums),
         };
         sums.unwrap_or_default()
+    }
+
+    pub(crate) fn countersignatures(&self) -> Vec<Countersignature> {
+        self.find(Kind::Countersignatures).unwrap_or_default()
     }
 
     /// The results of the entry test that this record ends.

@@ -7,6 +7,7 @@ use super::signatures;
 use crate::chain::membership::roster::Roster;
 use crate::chain::open::places::{Application, SignedApplication};
 use crate::chain::steering::amendments::{Amendment, Ballot};
+use crate::chain::sums::countersignatures::Opinion;
 use crate::chain::sums::slices::{SignedSum, Sum};
 use crate::chain::sums::sum_audits::{Report, SignedReport};
 use crate::config::Rules;
@@ -38,6 +39,7 @@ pub(crate) enum Message<'a> {
     /// Asks a voter for the proposal of this slot and record.
     Request(Slot, Hash),
     Sum(SignedSum),
+    Opinion(Opinion),
     Report(SignedReport),
     Application(Box<SignedApplication>),
     Roster(Roster),
@@ -98,7 +100,11 @@ impl<'a> Message<'a> {
                 })))
             }
             Some(kind @ Kind::Roster) => annex::open(join, kind).map(Self::Roster),
-            Some(Kind::Enactment | Kind::Sums | Kind::Reports | Kind::Applications) => None,
+            Some(kind @ Kind::Opinion) => {
+                let opinion = annex::open(join, kind).filter(|one: &Opinion| one.slot.run == run);
+                opinion.map(Self::Opinion)
+            }
+            Some(Kind::Enactment | Kind::Sums | Kind::Countersignatures | Kind::Reports | Kind::Applications) => None,
             None => Some(Self::Unknown),
         }
     }
@@ -154,6 +160,12 @@ impl Ballot {
 impl Sum {
     pub(crate) fn body(&self) -> Body {
         Body::Join(annex::wrap(self.slot.run, Kind::Sum, self))
+    }
+}
+
+impl Opinion {
+    pub(crate) fn body(&self) -> Body {
+        Body::Join(annex::wrap(self.slot.run, Kind::Opinion, self))
     }
 }
 

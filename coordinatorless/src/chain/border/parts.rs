@@ -14,6 +14,7 @@ use crate::chain::open::trust::Efforts;
 use crate::chain::open::waivers::Waivers;
 use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
+use crate::chain::sums::countersignatures::Countersigners;
 use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
 use crate::types::{PeerId, Round};
 use crate::wire::{Canonical, WireError};
@@ -58,6 +59,7 @@ parts! {
     Settled: Round, settled, set_settled;
     Schedule: Schedule, schedule, set_schedule;
     Waivers: Waivers, waivers, set_waivers;
+    Countersigners: Vec<Countersigners>, countersigners, set_countersigners;
 }
 
 impl Ledger {

@@ -48,6 +48,11 @@ impl Seats {
         self.0.get(slice).map_or(&[], Vec::as_slice)
     }
 
+    /// The summers of a slice other than this one.
+    pub fn fellows(&self, slice: usize, summer: PeerId) -> impl Iterator<Item = PeerId> {
+        self.of(slice).iter().copied().filter(move |id| *id != summer)
+    }
+
     pub fn rank(&self, slice: usize, id: &PeerId) -> Option<usize> {
         self.of(slice).iter().position(|summer| summer == id)
     }

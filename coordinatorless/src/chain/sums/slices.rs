@@ -6,7 +6,7 @@
 //!
 //! A record counts exactly the members that its sums list. So all that is in the model can be audited, and one honest sum
 //! is enough for a member's pay. Voters hold the sums and know that they decode, but not that they are right: `sum_audits`
-//! checks that afterwards.
+//! checks that afterwards. In an open run, a second summer checks a stranger's sum beforehand (`countersignatures`).
 //!
 //! **Limits.**
 //! - A lying summer moves its slices by up to four times the usual step. Liars that have summed half of a record's

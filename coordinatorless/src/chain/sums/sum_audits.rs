@@ -3,7 +3,8 @@
 //! The slice's summers check each counted sum, and any voter may. Nobody is paid for that, as nobody is for a vote, so a match
 //! needs no proof and no report. An accusation starts a dispute, in which all voters check the sum:
 //!
-//! - **Mismatch**, by more than a third of the weight: the summer is banned, and loses its unvested points.
+//! - **Mismatch**, by more than a third of the weight: the summer is banned, and loses its unvested points. So does
+//!   the countersigner of the sum (R43).
 //! - **Match**, by as much: each voter that reported a mismatch gets a strike.
 //! - **Neither** within `verdict_rounds`, and as much weight has got no inputs or wrong ones: the summer loses its weight, and
 //!   so its seats. It gets a strike if it worked in most rounds of the dispute. It keeps its points, because a lying member
@@ -24,6 +25,7 @@ use std::collections::BTreeMap;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::countersignatures::Countersignature;
 use super::slices::SignedSum;
 use crate::chain::checks::audits::strike;
 use crate::chain::membership::members::MemberStatus;
@@ -301,6 +303,7 @@ impl ChainState {
         config: &RunConfig,
         slot: Slot,
         sums: &[SignedSum],
+        countersignatures: &[Countersignature],
         reports: Vec<SignedReport>,
         notices: &mut Vec<Notice>,
     ) {
@@ -326,6 +329,9 @@ impl ChainState {
         }));
         self.ledger.set_summed_rounds(&audits.rounds);
         self.ledger.set_sum_disputes(&audits.disputes);
+        self.note_countersigners(slot, countersignatures, |slot| {
+            audits.rounds.iter().any(|one| one.slot == slot) || audits.disputes.iter().any(|one| one.slot == slot)
+        });
     }
 
     fn punish_double(&mut self, config: &RunConfig, one: &Contribution, now: Round, notices: &mut Vec<Notice>) {
@@ -343,10 +349,21 @@ impl ChainState {
         let (summer, round) = (open.summer, open.slot.round);
         if open.has_found(&voters, &[Finding::Mismatch]) {
             let why = "more than a third of the weight found that its sum of a slice was wrong";
-            self.slash_and_ban(summer, round, why, notices);
-            let account = self.ledger.open(summer);
-            if account.convicted == Round(0) {
-                account.convicted = round;
+            let fellow = self
+                .countersigner(open.slot, open.slice)
+                .filter(|id| !self.is_banned(id));
+            let fellow = fellow.map(|id| {
+                (
+                    id,
+                    "more than a third of the weight found that it countersigned a wrong sum",
+                )
+            });
+            for (signer, why) in std::iter::once((summer, why)).chain(fellow) {
+                self.slash_and_ban(signer, round, why, notices);
+                let account = self.ledger.open(signer);
+                if account.convicted == Round(0) {
+                    account.convicted = round;
+                }
             }
         } else if open.has_found(&voters, &[Finding::Match]) {
             let why = "more than a third of the weight refuted three of its accusations";

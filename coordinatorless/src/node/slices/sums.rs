@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, watch};
 use super::pieces::{Lack, MAX_PARALLEL, Pieces};
 use super::summer::{SumError, Summer};
 use crate::chain::slices::Sum;
+use crate::chain::sums::countersignatures::Opinion;
 use crate::config::RunConfig;
 use crate::config::scale::Slicing;
 use crate::net::Net;
@@ -49,6 +50,10 @@ impl Jobs {
         let (slot, until, places) = match &job {
             Job::Fetch(one, _) => (one.commit.slot, one.commit.slot.round, &self.sums),
             Job::Sum(sum, _) => (sum.slot, sum.slot.round, &self.sums),
+            // The round waits for a check that ends with it (R43).
+            Job::Check(check) if check.until == check.signed.sum.slot.round => {
+                (check.signed.sum.slot, check.until, &self.sums)
+            }
             Job::Check(check) => (check.signed.sum.slot, check.until, &self.checks),
         };
         let (key, config) = (job.key(), context.config.run.clone());
@@ -160,9 +165,7 @@ impl Worker {
     async fn check(&self, check: Arc<Check>) -> Option<Done> {
         let (sum, providers) = (&check.signed.sum, &check.providers);
         let done = |matches, inputs| Done::Checked {
-            slot: sum.slot,
-            slice: sum.slice,
-            matches,
+            opinion: Opinion::on(&check.signed, matches),
             inputs,
         };
         let list = match check.known_inputs() {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::chain::ChainState;
 use crate::chain::slices::{SignedSum, Sum};
+use crate::chain::sums::countersignatures::Opinion;
 use crate::types::*;
 use crate::wire::Canonical;
 
@@ -14,7 +15,7 @@ pub(crate) enum Job {
     Fetch(Box<Contribution>, Vec<(usize, Vec<PeerId>)>),
     /// Sum a slice of these contributions, whose pieces have arrived. Store the shards and the list. The sum has no shards yet.
     Sum(Sum, Vec<Contribution>),
-    /// Fetch the inputs of a counted sum, and compute it again. The job is repeated until it has a result.
+    /// Fetch the inputs of a sum, and compute it again. The job is repeated until it has a result.
     Check(Arc<Check>),
 }
 
@@ -22,7 +23,8 @@ pub(crate) enum Job {
 pub(crate) struct Check {
     /// The state before the sum's record.
     pub before: Arc<ChainState>,
-    pub decided: Arc<CertifiedRecord>,
+    /// The commits of the listed members that this peer knows, sorted. For a counted sum, they are those of its record.
+    pub commits: Vec<Contribution>,
     pub signed: SignedSum,
     /// Peers that may hold the inputs, besides their authors.
     pub providers: Vec<PeerId>,
@@ -31,11 +33,9 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// Returns the bytes of the sum's list of inputs, if it has only commits of the record. That is the usual case.
+    /// Returns the bytes of the sum's list of inputs, if it has only the known commits. That is the usual case.
     pub fn known_inputs(&self) -> Option<Vec<u8>> {
-        let listed = self.before.listed(&self.signed.sum);
-        let counted = listed.filter_map(|id| self.decided.record.commit_of(&id).cloned());
-        Some(counted.collect::<Vec<_>>().to_canonical()).filter(|bytes| Hash::of(bytes) == self.signed.sum.inputs)
+        Some(self.commits.to_canonical()).filter(|bytes| Hash::of(bytes) == self.signed.sum.inputs)
     }
 }
 
@@ -44,7 +44,7 @@ impl Check {
 pub(crate) enum JobKey {
     Fetch(Slot, PeerId),
     Sum(Slot, u32),
-    Check(Slot, u32),
+    Check(Slot, u32, PeerId),
 }
 
 impl Job {
@@ -52,7 +52,7 @@ impl Job {
         match self {
             Self::Fetch(one, _) => JobKey::Fetch(one.commit.slot, one.member),
             Self::Sum(sum, _) => JobKey::Sum(sum.slot, sum.slice),
-            Self::Check(check) => JobKey::Check(check.signed.sum.slot, check.signed.sum.slice),
+            Self::Check(check) => JobKey::Check(check.signed.sum.slot, check.signed.sum.slice, check.signed.summer),
         }
     }
 }
@@ -65,9 +65,7 @@ pub(crate) enum Done {
     /// The sum, with its shards.
     Summed(Sum),
     Checked {
-        slot: Slot,
-        slice: u32,
-        matches: bool,
+        opinion: Opinion,
         /// The commits in the sum's list, if it is valid.
         inputs: Vec<Contribution>,
     },

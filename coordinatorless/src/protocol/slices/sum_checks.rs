@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::jobs::{Check, Job};
+use crate::chain::sums::countersignatures::Opinion;
 use crate::chain::sums::sum_audits::{Report, SumAudits};
 use crate::protocol::context::{Context, Outbox};
 use crate::types::*;
@@ -64,9 +65,13 @@ impl SumChecks {
         let holders = holders.map(|(id, _)| *id).take(MAX_PROVIDERS);
         let summers = before.summers(&ctx.config).of(signed.slice()).to_vec();
         let rounds = ctx.config.verification.verdict_rounds;
+        let commits = before
+            .listed(&signed.sum)
+            .filter_map(|id| decided.record.commit_of(&id).cloned())
+            .collect();
         let job = Arc::new(Check {
             before: before.clone(),
-            decided: decided.clone(),
+            commits,
             signed,
             providers: summers.into_iter().chain(holders).collect(),
             until: Round(slot.round.0.saturating_add(2 * rounds)),
@@ -87,11 +92,19 @@ impl SumChecks {
         open.for_each(|own| out.order(Job::Check(own.job.clone())));
     }
 
-    pub fn on_checked(&mut self, key: (Slot, u32), matches: bool, inputs: Vec<Contribution>) {
-        let Some(own) = self.checks.get_mut(&key) else { return };
-        own.finding = Some(if matches { Finding::Match } else { Finding::Mismatch });
+    pub fn on_checked(&mut self, opinion: Opinion, inputs: Vec<Contribution>) {
+        // A check from before the record may be about a sum that was not counted.
+        let own = self.checks.get_mut(&(opinion.slot, opinion.slice));
+        let Some(own) = own.filter(|own| Opinion::on(&own.job.signed, opinion.confirms) == opinion) else {
+            return;
+        };
+        own.finding = Some(if opinion.confirms {
+            Finding::Match
+        } else {
+            Finding::Mismatch
+        });
         let double = |input: Contribution| {
-            let counted = own.job.decided.record.commit_of(&input.member)?;
+            let counted = own.job.commits.iter().find(|one| one.member == input.member)?;
             (counted.commit != input.commit).then(|| Report::double(counted.clone(), input))
         };
         own.doubles = inputs.into_iter().filter_map(double).collect();

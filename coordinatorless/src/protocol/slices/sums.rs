@@ -4,14 +4,16 @@
 //! Only a slice's first summer publishes at once. The *turn* of the next one comes when the one before it is dead, or has had
 //! its time: that ends a *grace* after most first sums have become available, and after it had to announce its own. The grace
 //! follows the time that these sums took to spread, so slow lines start no second sums. The turn after the last summer's gives
-//! the slice up.
+//! the slice up. A sum that its fellows refuse to countersign (R43) ends its turn at once.
 //!
 //! Every peer computes the turns from what it hears. A voter waits for the turn of each sum that a record counts, so a lying
 //! proposer cannot prefer the early sums of its accomplices.
 
 use std::collections::BTreeMap;
 
+use super::opinions::Opinions;
 use crate::chain::slices::{SignedSum, Tokens, are_enough};
+use crate::chain::sums::countersignatures::Countersignature;
 use crate::chain::sums::seats::SUMMERS;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
@@ -32,7 +34,8 @@ struct Announced {
     /// The form in which the sum is fetched.
     blob: Contribution,
     arrived: Micros,
-    /// The time since which the sum and the commits that it lists are available.
+    needs_countersignature: bool,
+    /// The time since which the sum, the commits that it lists, and any countersignature that it needs are available.
     usable_since: Option<Micros>,
 }
 
@@ -40,6 +43,7 @@ struct Announced {
 pub(in crate::protocol) struct Sums {
     /// The first valid sum of each seat. A summer that restarts may sign another.
     announced: BTreeMap<Seat, Announced>,
+    pub opinions: Opinions,
     /// For each slice, the rank of the sum that this peer would propose.
     chosen: BTreeMap<usize, usize>,
     /// For each slice, the turn of each rank, and then the time to give up.
@@ -67,6 +71,7 @@ impl Sums {
         ctx.tell_clients(&signed.to_message(), out);
         let announced = Announced {
             blob: signed.to_contribution(),
+            needs_countersignature: ctx.chain.needs_countersignature(&ctx.config, &ctx.seats, &signed),
             signed,
             arrived: ctx.now,
             usable_since: None,
@@ -89,6 +94,7 @@ impl Sums {
         let is_hopeless = |(slice, rank): Seat| match self.announced.get(&(slice, rank)) {
             Some(one) if one.usable_since.is_some() => false,
             Some(one) if contributions.is_bad(&one.blob.commit.blob) => true,
+            Some(one) if self.is_refused(ctx, peers, one, rank) => true,
             _ => {
                 let summer = ctx.seats.of(slice).get(rank);
                 summer.is_none_or(|id| *id != ctx.me() && !peers.is_here(ctx, id))
@@ -120,6 +126,34 @@ impl Sums {
         self.turns = turns.collect();
     }
 
+    /// Whether the next summer should replace a sum that lacks its countersignature. The last summer keeps its turn, because a
+    /// fellow that doubts may still confirm.
+    fn is_refused(&self, ctx: &Context, peers: &Peers, one: &Announced, rank: usize) -> bool {
+        let is_last = rank + 1 == ctx.seats.of(one.signed.slice()).len();
+        one.needs_countersignature && !is_last && self.opinions.is_refused(ctx, peers, &one.signed)
+    }
+
+    /// Orders this peer's checks of the sums that wait for a countersignature, and are not checked yet.
+    pub fn check_as_fellow(&mut self, ctx: &Context, contributions: &Contributions, out: &mut Outbox) {
+        for one in self
+            .announced
+            .values()
+            .filter(|one| one.needs_countersignature && !ctx.observing)
+        {
+            self.opinions.check(ctx, contributions, &one.signed, out);
+        }
+    }
+
+    /// Returns the countersignatures that the sums of this peer's proposal need.
+    pub fn countersignatures(&self, ctx: &Context, sums: &[SignedSum]) -> Vec<Countersignature> {
+        let needing = sums
+            .iter()
+            .filter(|one| ctx.chain.needs_countersignature(&ctx.config, &ctx.seats, one));
+        needing
+            .filter_map(|one| self.opinions.countersignature(ctx, one))
+            .collect()
+    }
+
     /// Returns whether a further sum can be counted.
     fn find_usable(&mut self, ctx: &Context, contributions: &Contributions) -> bool {
         let mut has_found = false;
@@ -127,6 +161,7 @@ impl Sums {
             let mut needed = std::iter::once(bit(ctx, *seat)).chain(one.signed.sum.members.iter());
             if ctx.model == Some(one.signed.sum.model_root)
                 && needed.all(|at| contributions.available_since(at).is_some())
+                && (!one.needs_countersignature || self.opinions.countersignature(ctx, &one.signed).is_some())
             {
                 (one.usable_since, has_found) = (Some(ctx.now), true);
             }
@@ -231,8 +266,9 @@ impl Sums {
         move |index| own.iter().any(|members| members.contains(index))
     }
 
-    /// Sends announcements again to the members that lack their sums.
+    /// Sends this peer's opinions again, and announcements to the members that lack their sums.
     pub fn repeat(&self, ctx: &Context, peers: &Peers, contributions: &Contributions, out: &mut Outbox) {
+        self.opinions.repeat(ctx, out);
         let me = ctx.me();
         for (seat, one) in &self.announced {
             let repeats = one.signed.summer == me || ctx.relays_for(&one.signed.summer, REPEATERS);
@@ -247,7 +283,7 @@ impl Sums {
 
     /// The size of the collections that grow with messages from other peers.
     pub fn load(&self) -> usize {
-        self.announced.len()
+        self.announced.len() + self.opinions.load()
     }
 }
 

@@ -68,6 +68,11 @@ impl State {
                 self.on_sum(sum);
                 self.on_news_of_sums();
             }
+            Message::Opinion(opinion) => {
+                if self.sums.opinions.on_opinion(&self.ctx, signed, opinion, &mut self.out) {
+                    self.on_news_of_sums();
+                }
+            }
             Message::Roster(roster) if from == signer => self.on_roster(signer, roster),
             Message::Request(..) | Message::Sum(_) | Message::Roster(_) | Message::Unknown => {}
             _ if !self.hear_signer(from, signed) => {}

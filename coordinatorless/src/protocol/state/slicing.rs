@@ -26,15 +26,14 @@ impl State {
                     self.on_sum_held(blob);
                 }
             }
-            Done::Checked {
-                slot,
-                slice,
-                matches,
-                inputs,
-            } => {
-                self.sum_checks.on_checked((slot, slice), matches, inputs);
+            Done::Checked { opinion, inputs } => {
+                self.sums.opinions.on_checked(&self.ctx, opinion, &mut self.out);
+                self.sum_checks.on_checked(opinion, inputs);
                 self.send_reports();
                 self.continue_training();
+                if opinion.slot == self.ctx.slot() {
+                    self.on_news_of_sums();
+                }
             }
             Done::Fetched(..) | Done::Summed(_) => {}
         }
@@ -51,6 +50,7 @@ impl State {
         let blob = signed.sum.blob(&signed.summer);
         if self.sums.on_sum(&self.ctx, signed, &mut self.out) {
             self.fetch_sums(|other| *other == blob);
+            self.sums.check_as_fellow(&self.ctx, &self.contributions, &mut self.out);
         }
     }
 
@@ -114,6 +114,7 @@ impl State {
     pub(in crate::protocol) fn tick_slices(&mut self) {
         self.fetch_sums(|_| true);
         self.fetch_pieces(None);
+        self.sums.check_as_fellow(&self.ctx, &self.contributions, &mut self.out);
         if !self.ctx.observing {
             self.sums
                 .repeat(&self.ctx, &self.peers, &self.contributions, &mut self.out);

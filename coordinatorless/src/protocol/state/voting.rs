@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::agreement::Output;
-use crate::chain::border::{applications_entry, roster_entry, sums_entry};
+use crate::chain::border::{applications_entry, countersignatures_entry, roster_entry, sums_entry};
 use crate::chain::{Draft, subject};
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Timer};
@@ -107,6 +107,10 @@ impl State {
         let mut changes = self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted));
         changes.extend(self.amendments.enactment(ctx));
         changes.extend(sums_entry(ctx.slot().run, &sums));
+        changes.extend(countersignatures_entry(
+            ctx.slot().run,
+            &self.sums.countersignatures(ctx, &sums),
+        ));
         changes.extend(self.sum_reports.entry(ctx));
         let call = self.test_requests.is_asked().then(Vec::new);
         let tested = self.entry_test.results(ctx).or(call);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Adversary, LiarContext, ProposalSwap, own_message};
-use crate::chain::border::{Message, sums_entry};
+use crate::chain::border::{Message, countersignatures_entry, sums_entry};
 use crate::chain::slices::{SignedSum, are_enough};
 use crate::chain::subject;
 use crate::chain::sums::sum_audits::Report;
@@ -57,9 +57,13 @@ fn choose(ctx: &LiarContext<'_>, record: &Record) -> Record {
     {
         sums.remove(at);
     }
-    let mut record = record.clone();
+    let (mut countersignatures, mut record) = (record.countersignatures(), record.clone());
+    countersignatures.retain(|one| sums.iter().any(|signed| signed.sum.slice == one.slice));
     record.changes.retain(|change| !change.counts_sums());
     record.changes.extend(sums_entry(record.slot.run, &sums));
+    record
+        .changes
+        .extend(countersignatures_entry(record.slot.run, &countersignatures));
     record.changes.sort_by_key(subject);
     let listed: BTreeSet<PeerId> = sums.iter().flat_map(|one| ctx.chain().listed(&one.sum)).collect();
     let counted = record.contributions.iter().filter(|one| listed.contains(&one.member));
@@ -98,7 +102,7 @@ impl Adversary for SliceLiar {
                     .extend((self.lie == SliceLie::WithheldInputs).then_some(sum.inputs));
             }
             (SliceLie::WithheldSum, Done::Summed(sum)) => drop(self.withheld.insert(sum.blob(&ctx.me()))),
-            (SliceLie::WrongSum | SliceLie::WithheldInputs, Done::Checked { matches, .. }) => *matches = true,
+            (SliceLie::WrongSum | SliceLie::WithheldInputs, Done::Checked { opinion, .. }) => opinion.confirms = true,
             _ => {}
         }
     }

@@ -10,7 +10,7 @@ use crate::chain::sums::sum_audits::{MAX_ACCUSATIONS, Report as SumReport, Signe
 use crate::types::*;
 use crate::wire::Scheme;
 
-fn read(name: &str) -> (Conditions, Scenario) {
+pub(super) fn read(name: &str) -> (Conditions, Scenario) {
     let path = format!("{}/scenarios/{name}.toml", env!("CARGO_MANIFEST_DIR"));
     let mut file: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
     let conditions = Conditions::take(&mut file).unwrap();
@@ -18,15 +18,15 @@ fn read(name: &str) -> (Conditions, Scenario) {
 }
 
 /// A finished run, with the state before each of its records, and after the last.
-struct Played {
-    scenario: Scenario,
-    run: Measured,
-    states: Vec<ChainState>,
+pub(super) struct Played {
+    pub scenario: Scenario,
+    pub run: Measured,
+    pub states: Vec<ChainState>,
 }
 
 impl Played {
     #[track_caller]
-    fn new(conditions: &Conditions, scenario: &Scenario) -> Self {
+    pub fn new(conditions: &Conditions, scenario: &Scenario) -> Self {
         let run = measure(conditions, scenario);
         assert!(run.report.ok, "{:#?}", run.report.violations);
         let (mut states, mut state) = (Vec::new(), ChainState::genesis(&run.config));
@@ -41,20 +41,20 @@ impl Played {
     }
 
     #[track_caller]
-    fn of(name: &str) -> Self {
+    pub fn of(name: &str) -> Self {
         let (conditions, scenario) = read(name);
         Self::new(&conditions, &scenario)
     }
 
-    fn id(&self, peer: usize) -> PeerId {
+    pub fn id(&self, peer: usize) -> PeerId {
         self.scenario.keys(peer).id()
     }
 
-    fn sums(&self) -> Vec<usize> {
+    pub fn sums(&self) -> Vec<usize> {
         self.run.records.iter().map(|one| one.record.sums().len()).collect()
     }
 
-    fn is_banned(&self, peer: usize) -> bool {
+    pub fn is_banned(&self, peer: usize) -> bool {
         let member = self.states.last().unwrap().member(&self.id(peer));
         member.unwrap().status == MemberStatus::Banned
     }
@@ -235,7 +235,7 @@ fn storms_amendments_and_the_end_break_no_promise() {
 }
 
 /// Returns the reason for which a state refuses a record, if it has these entries in place of its changes.
-fn refusal(played: &Played, at: usize, changes: impl IntoIterator<Item = Change>) -> Option<String> {
+pub(super) fn refusal(played: &Played, at: usize, changes: impl IntoIterator<Item = Change>) -> Option<String> {
     let mut record = played.run.records[at].record.clone();
     record.changes = changes.into_iter().collect();
     let applied = played.states[at].apply(&played.run.config, &record, Scheme::KeyedHash);

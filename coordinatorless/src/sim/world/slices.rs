@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::lines::{Cargo, Flow};
 use super::{Item, World};
 use crate::chain::slices::Sum;
+use crate::chain::sums::countersignatures::Opinion;
 use crate::protocol::slices::jobs::{Check, Done, Job, JobKey};
 use crate::protocol::step::Input;
 use crate::sim::adversary::slices::spoilt;
@@ -186,11 +187,10 @@ impl World {
                 let sum = &check.signed.sum;
                 let decode =
                     |inputs: &Vec<Contribution>| !inputs.iter().any(|one| self.liars.garbage(&one.commit.blob));
+                let matches =
+                    inputs.as_ref().is_some_and(decode) && sum.shards == self.right_shards(&check.signed.summer, sum);
                 Done::Checked {
-                    slot: sum.slot,
-                    slice: sum.slice,
-                    matches: inputs.as_ref().is_some_and(decode)
-                        && sum.shards == self.right_shards(&check.signed.summer, sum),
+                    opinion: Opinion::on(&check.signed, matches),
                     inputs: inputs.unwrap_or_default(),
                 }
             }),
