@@ -443,6 +443,12 @@ impl State {
         }
     }
 
+    /// Takes the [`Self::own_matches`] from before a restart.
+    pub(crate) fn recalling(mut self, matches: Vec<Verdict>) -> Self {
+        matches.into_iter().for_each(|verdict| self.audits.on_verdict(verdict));
+        self
+    }
+
     /// Sets whether audits check only a sample of the accumulators.
     pub(crate) fn sampling_audits(mut self, samples: bool) -> Self {
         self.ctx.samples_audits = samples;
@@ -468,7 +474,11 @@ impl State {
         self.amendments.repeat(&self.ctx, &mut self.out);
         self.repeat_roster();
         self.absence.on_leavers(&self.ctx, self.pool.leavers());
+        let was_returning = self.absence.is_returning(&self.ctx);
         self.absence.tick(&self.ctx, &self.peers);
+        if was_returning && !self.absence.is_returning(&self.ctx) && !self.ctx.observing {
+            self.order_audits();
+        }
         self.release_round();
         // An empty commit may have waited for a verdict to arrive, and training for absent voters.
         if self.ctx.rules().waits_for_absent() {

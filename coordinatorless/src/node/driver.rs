@@ -55,7 +55,7 @@ use crate::protocol::{Setup, State, first_sequence};
 use crate::spread::Spread;
 use crate::store::Store;
 use crate::types::*;
-use crate::wire::{Keys, Scheme};
+use crate::wire::{Canonical, Keys, Scheme};
 
 /// Everything that a node needs. [`NodeBuilder`] runs it.
 pub struct Node {
@@ -101,6 +101,8 @@ pub struct NodeStatus {
 /// Name of a value in the store: the number of the first heartbeat (a signed message each second) that this peer sent
 /// after its last start.
 const SEQUENCE: &str = "sequence";
+/// Name of a value in the store: the verdicts of this peer's recent audits that have matched.
+const MATCHES: &str = "matches";
 /// Time between two reports of the status.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 /// Maximum number of strangers (peers that are not members) that this peer asks for records at once. The number is
@@ -312,6 +314,13 @@ fn next_sequence(store: &Store) -> Result<u64, NodeError> {
     Ok(sequence)
 }
 
+fn stored_matches(store: &Store) -> Result<Vec<Verdict>, NodeError> {
+    let bytes = store.meta_get(MATCHES)?;
+    Ok(bytes
+        .and_then(|bytes| Vec::from_canonical(&bytes).ok())
+        .unwrap_or_default())
+}
+
 impl Driver {
     async fn new(builder: NodeBuilder) -> Result<Self, NodeError> {
         let Node {
@@ -350,6 +359,7 @@ impl Driver {
         .serving_only(builder.is_server)
         .standing_by(builder.stands_by)
         .going_on_alone(builder.goes_on_alone)
+        .recalling(stored_matches(&store)?)
         .sampling_audits(config.samples_accumulators())
         .waiting(builder.lobby.is_waiting());
         let has_ended = state.chain().has_ended(&config.run);
@@ -500,7 +510,14 @@ impl Driver {
     }
 
     fn handle(&mut self, event: Event) -> Result<(), NodeError> {
-        self.step(Input::Event(event))
+        let is_verdict = matches!(event, Event::Audited(_));
+        self.step(Input::Event(event))?;
+        if is_verdict {
+            self.context
+                .store
+                .meta_put(MATCHES, &self.state.own_matches().to_canonical())?;
+        }
+        Ok(())
     }
 
     /// Hands an input to the protocol, and carries out what it returns.

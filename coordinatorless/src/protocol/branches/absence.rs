@@ -1,11 +1,12 @@
 //! Keeps a peer from training on a branch that it must expect to yield (R20, R21).
 //!
-//! Members with at most half of the weight go on by themselves only if they have seen the others crash. They wait in two
+//! Members with at most half of the weight go on by themselves only if they have seen the others crash. They wait in three
 //! other cases, unless their user asks them to go on:
 //!
 //! - **This peer was away**: it has just started, its computer has slept, or it is no member. Its last record may be old
 //!   then, and the others may have trained on, or even ended the run, before they went to rest.
 //! - **The missing voters have signed off**, and no record could take their votes. They will return with these votes.
+//! - **Only newcomers are left**, or a few strangers of an open run. A voter that returns would not take over their work.
 //!
 //! A peer that was away also listens for some seconds before it proposes. If the others have gone on because they
 //! lacked its votes, it then continues their branch, instead of replacing it with a record of its own.
@@ -19,6 +20,8 @@ use crate::types::*;
 
 /// The longest time for which a peer that was away listens for other members.
 const LISTENING: Micros = 10 * SECOND;
+/// If it hears of another branch, it looks for the other voters for this time, and listens for [`LISTENING`] afterwards.
+const SEARCHING: Micros = 20 * SECOND;
 /// Within this time, a member that has stopped no longer counts as alive.
 const FADING: Micros = 5 * SECOND;
 
@@ -83,8 +86,19 @@ impl Absence {
             let is_current = peers.heartbeat(&id).is_some_and(|one| one.slot == ctx.slot());
             id == ctx.me() || (is_current && ctx.now >= self.stale_until() && peers.is_alive(ctx, ctx.now, &id))
         };
-        let is_fresh = |one: &Return| ctx.now < one.at + LISTENING && one.round == ctx.chain.agreed.round;
+        let is_elsewhere = |id: PeerId| {
+            peers
+                .heartbeat(&id)
+                .is_some_and(|one| one.slot.branch != ctx.slot().branch)
+        };
+        let time = || LISTENING + SEARCHING * u64::from(ctx.chain.active().any(is_elsewhere));
+        let is_fresh = |one: &Return| one.round == ctx.chain.agreed.round && ctx.now < one.at + time();
         self.returned.as_ref().is_some_and(is_fresh) && self.is_cautious(ctx) && !ctx.chain.active().all(is_level)
+    }
+
+    /// Whether this peer was away, and is not yet a member among a quorum again. Its last record may be old.
+    pub fn is_returning(&self, ctx: &Context) -> bool {
+        self.returned.is_some() && ctx.rules().waits_for_absent()
     }
 
     fn stale_until(&self) -> Micros {
@@ -92,25 +106,36 @@ impl Absence {
     }
 
     /// Whether this peer follows the branch that begins with `start`, even if it could decide the round itself. Its own
-    /// absence must have cost the quorum, and the branch must not be a liar's alone ([`is_credible`]). Nobody has audited
-    /// such a branch for this peer, so one of its members must have worked before, and be no stranger of an open run.
-    pub fn has_caused(&self, ctx: &Context, start: &ChainState) -> bool {
+    /// absence must have cost the quorum, and the branch must not be a liar's alone. A liar can prepare a branch in secret, and
+    /// show it when a heavy voter restarts. So the branch needs more than a third of the weight, or all other voters that can be
+    /// found, and its first members must be [known](are_known).
+    pub fn has_caused(&self, ctx: &Context, peers: &Peers, start: &ChainState) -> bool {
         let (fork, voters) = (&ctx.chain, &ctx.voters);
         let was_away = self.returned.as_ref().is_some_and(|one| one.round == fork.agreed.round);
         let own = voters.weight_of(&ctx.me());
-        let theirs: u64 = start.active().map(|id| voters.weight_of(&id)).sum();
-        let is_known = |id: PeerId| fork.is_established(&id) || fork.trusted_tokens(&id) > 0;
+        let has_searched = self.returned.as_ref().is_some_and(|one| ctx.now >= one.at + SEARCHING);
+        let (mut theirs, mut undecided) = (0, 0);
+        for (id, weight) in voters.iter().filter(|(id, _)| *id != ctx.me()) {
+            let has_followed = peers
+                .heartbeat(&id)
+                .is_some_and(|one| one.slot.branch == start.agreed.branch);
+            if start.is_active(&id) || has_followed {
+                theirs += weight;
+            } else if !has_searched || peers.is_alive(ctx, ctx.now, &id) {
+                undecided += weight;
+            }
+        }
         was_away
             && self.is_cautious(ctx)
             && !voters.quorum(voters.total() - own)
-            && is_credible(own, theirs, voters.total())
-            && start.active().any(|id| is_known(id) && !fork.is_stranger(&id))
+            && (voters.honest(theirs) || undecided == 0)
+            && are_known(ctx, &Vec::from_iter(start.active()))
     }
 
     /// Returns the voters for which this peer waits. While there are any, it neither trains nor begins a branch.
     pub fn awaited(&self, ctx: &Context, peers: &Peers, now: Micros) -> Vec<PeerId> {
         let was_away = self.returned.is_some() || !ctx.is_member(&ctx.me());
-        if !self.is_cautious(ctx) || ctx.is_finished() || (!was_away && self.signed_off.is_empty()) {
+        if !self.is_cautious(ctx) || ctx.is_finished() {
             return Vec::new();
         }
         let voters = ctx.voters.iter().map(|(id, _)| id);
@@ -119,7 +144,7 @@ impl Absence {
         let absent: u64 = missing.iter().map(weight).sum();
         let left = missing.iter().filter(|id| self.signed_off.contains_key(id));
         let have_crashed = !was_away && 2 * left.map(weight).sum::<u64>() < absent;
-        if 2 * absent < ctx.voters.total() || have_crashed {
+        if 2 * absent < ctx.voters.total() || (have_crashed && are_known(ctx, &peers.alive(ctx, now))) {
             missing.clear();
         }
         missing
@@ -140,20 +165,12 @@ impl Absence {
     }
 }
 
-/// Whether a branch with the weight `theirs` has an honest member, if any other voter is honest. A liar can prepare a branch in
-/// secret, and show it when a heavy voter restarts.
-fn is_credible(own: u64, theirs: u64, total: u64) -> bool {
-    3 * theirs > total || own + theirs >= total
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_branch_needs_more_than_a_third_of_the_votes_or_all_the_others() {
-        let cases = [(60, 20), (40, 30), (40, 34), (70, 30), (100, 0)];
-        let found = cases.map(|(own, theirs)| is_credible(own, theirs, 100));
-        assert_eq!(found, [false, false, true, true, true]);
-    }
+/// Whether a voter may take over the work of these members, which nobody has audited for it. They need more than a third of the
+/// weight, or one of them must have worked before, and be no stranger of an open run.
+fn are_known(ctx: &Context, members: &[PeerId]) -> bool {
+    let chain = &ctx.chain;
+    let is_known = |id: &PeerId| (chain.is_established(id) || chain.trusted_tokens(id) > 0) && !chain.is_stranger(id);
+    ctx.voters
+        .honest(members.iter().map(|id| ctx.voters.weight_of(id)).sum())
+        || members.iter().any(is_known)
 }

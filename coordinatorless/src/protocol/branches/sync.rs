@@ -222,7 +222,7 @@ pub(in crate::protocol) fn check_next(
     if share < CERTIFIED
         && state.agreed.branch != mine
         && !may_switch_to(ctx, peers, share)
-        && !absence.has_caused(ctx, &state)
+        && !absence.has_caused(ctx, peers, &state)
     {
         return Ok(None);
     }

@@ -20,6 +20,9 @@ pub(in crate::protocol) struct Audits {
     /// (loss and gradient norm of each training step), and other auditors must replay the round before they see it
     /// (R25).
     withheld: Vec<Verdict>,
+    /// The matches that this peer has found in rounds that can still be audited. They wait for several rounds, so the node stores
+    /// them: a restart then neither loses their pay nor repeats their replays.
+    matches: Vec<Verdict>,
     /// Audits that this peer has already started.
     started: BTreeSet<Key>,
     /// The started audits that have ended, with or without a verdict.
@@ -36,7 +39,14 @@ impl Audits {
     /// Keeps the verdict of a finished audit until it may be sent.
     pub fn on_verdict(&mut self, verdict: Verdict) {
         self.mark_done((verdict.slot.round, verdict.member, verdict.draw));
+        if verdict.draw == 0 && verdict.finding == Finding::Match {
+            self.matches.push(verdict.clone());
+        }
         self.withheld.push(verdict);
+    }
+
+    pub fn matches(&self) -> &Vec<Verdict> {
+        &self.matches
     }
 
     /// Stops waiting for the audit with this round, member and draw, which has ended without a verdict.
@@ -86,6 +96,8 @@ impl Audits {
             verdict.slot.branch == chain.agreed.branch && chain.auditable(verdict.slot.round).is_some()
         });
         self.withheld = early;
+        self.matches
+            .retain(|verdict| chain.auditable(verdict.slot.round).is_some());
         due.into_iter()
             .map(|verdict| ctx.keys.sign(&Body::Verdict(verdict)))
             .collect()
@@ -103,7 +115,9 @@ impl Audits {
         self.started.retain(|key| keys.contains(key));
         self.done.retain(|key| keys.contains(key));
         for (key, task) in wanted {
-            if self.started.insert(key) {
+            let is_known =
+                |one: &Verdict| (one.slot, one.member, one.draw) == (task.contribution.commit.slot, key.1, key.2);
+            if !self.matches.iter().any(is_known) && self.started.insert(key) {
                 out.push(Effect::Audit(task));
             }
         }
@@ -122,7 +136,11 @@ impl Audits {
             };
             let was_member = chain.member(&me).is_some_and(|member| member.joined <= round);
             let mut selected = Vec::new();
-            if was_member && auditable.can_select(&me) {
+            // The time to ask for the traces of such a round would end before the replay, so a match would not count.
+            let is_stale = ctx.rules().keeps_verdicts()
+                && round < chain.agreed.round
+                && chain.agreed.round.next() >= audits::trace_request_deadline(&ctx.config.verification, round);
+            if was_member && !is_stale && auditable.can_select(&me) {
                 let drawn = chain.selection(&ctx.config, auditable);
                 for member in decided.record.contributions.iter().map(|one| one.member) {
                     let is_selected = |lot| drawn.selects(&me, &member, lot);

@@ -77,7 +77,7 @@ impl State {
 
     pub(in crate::protocol) fn order_audits(&mut self) {
         self.send_due_verdicts();
-        if !self.ctx.is_server {
+        if !self.ctx.is_server && !self.absence.is_returning(&self.ctx) {
             self.audits.start_new(&self.ctx, &mut self.out);
         }
         self.check_sums();

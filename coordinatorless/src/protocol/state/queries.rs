@@ -84,6 +84,11 @@ impl State {
         self.absence.awaited(&self.ctx, &self.peers, now)
     }
 
+    /// The verdicts of this peer's recent audits that have matched.
+    pub(crate) fn own_matches(&self) -> &Vec<Verdict> {
+        self.audits.matches()
+    }
+
     /// Shards of all contributions that the round in progress may count.
     pub fn current_shards(&self) -> impl Iterator<Item = Hash> {
         let recovered = self.regrouping.recovered_update();

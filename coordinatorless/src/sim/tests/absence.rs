@@ -151,6 +151,54 @@ fn those_who_saw_the_crash_go_on_and_keep_their_work_when_the_others_return() {
 }
 
 #[test]
+fn a_heavy_voter_follows_a_small_branch_unless_another_voter_has_stayed_behind() {
+    for has_witness in [false, true] {
+        let mut bench = bench(&[76, 15, 9]);
+        bench.until(15, |_| false);
+        [0, 2].into_iter().for_each(|peer| bench.crash(peer));
+        train(&mut bench, 1, 5);
+        let branch = bench.branch(1);
+        bench.start(0, true);
+        if has_witness {
+            bench.groups = vec![[0, 1].into(), [0, 2].into()];
+            bench.start(2, true);
+        }
+        train(&mut bench, 0, 2);
+        assert_eq!(bench.branch(0) == branch, !has_witness, "{}", bench.tell());
+    }
+}
+
+#[test]
+fn a_match_survives_a_crash_and_is_not_replayed() {
+    let (scenario, mut config) = weighted(0, &[1, 1]);
+    config.verification.audit_permille = 1000;
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    assert!(bench.until(30, |bench| !state(bench, 0).own_matches().is_empty()));
+    // A second replay would give the distance 0.
+    let mut kept = state(&bench, 0).own_matches()[0].clone();
+    kept.distance_nanos = 7;
+    bench.crash(0);
+    bench.start(0, true);
+    bench.peers[0].state = bench.peers[0]
+        .state
+        .take()
+        .map(|state| state.recalling(vec![kept.clone()]));
+    let is_counted = |bench: &Bench| {
+        let mut verdicts = bench.peers[1].records.iter().flat_map(|one| &one.record.verdicts);
+        verdicts.any(|one| one.verdict == kept)
+    };
+    assert!(bench.until(100, is_counted), "{}", bench.tell());
+    assert_eq!(
+        state(&bench, 0)
+            .own_matches()
+            .iter()
+            .filter(|one| one.slot == kept.slot)
+            .count(),
+        1
+    );
+}
+
+#[test]
 fn a_small_member_inherits_the_votes_of_a_leaver() {
     let (scenario, mut config) = weighted(0, &[95, 5]);
     config.membership.weight_delay = 1000;

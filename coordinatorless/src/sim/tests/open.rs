@@ -49,6 +49,20 @@ fn an_open_run_goes_on_without_its_founder() {
 }
 
 #[test]
+fn strangers_without_votes_wait_for_a_founder_that_has_crashed() {
+    let regroups = |protocol: u16| {
+        let run = play(&format!(
+            "protocol = {protocol}\nopen = true\npeers = 3\nrounds = 40\nlimit_secs = 2000\nverification.verdict_rounds = 60\n\
+             faults = [{{ at_secs = 0.5, peers = [1, 2], kind = \"join\" }}, \
+             {{ at_secs = 30.0, peers = [0], kind = \"crash\" }}, {{ at_secs = 400.0, peers = [0], kind = \"restart\" }}]",
+        ));
+        assert!(run.report.ok, "{:?}", run.report.violations);
+        run.report.kinds_per_peer_round.contains_key("regroup")
+    };
+    assert_eq!([17, 18].map(regroups), [true, false]);
+}
+
+#[test]
 fn keys_that_only_ask_to_join_get_no_place() {
     let run = play("protocol = 17\nopen = true\nrounds = 12\nliars = [{ kind = \"join_flooder\", peers = [3] }]");
     assert!(states(&run).iter().all(|state| state.agreed.members.len() == 4));
