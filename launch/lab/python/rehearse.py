@@ -27,7 +27,7 @@ from pathlib import Path
 from far_hosts import build_wire, far_hosts
 from rehearsal import tables
 from rehearsal.computer import Computer, Failure
-from rehearsal.judge import Account, judge
+from rehearsal.judge import Account, judge, unpaid
 from rehearsal.play import Play
 from rehearsal.story import Story, draw
 
@@ -109,6 +109,8 @@ def rehearse(job: Job) -> tuple[int, str]:
     if problems or job.keeps:
         lines += [f"! {problem}" for problem in problems] + play.diary
         lines += [f"{one.name}: {one.paid} points for {one.work:g} steps ({one.excused:g} excused)" for one in accounts]
+        joined = [one for one in computers if one.events]
+        lines += [f"{one.name}, not counted: {', '.join(lost)}" for one in joined if (lost := unpaid(one))]
         lines.append(f"The peers' folders and logs are in {folder}.")
     else:
         shutil.rmtree(folder)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
-from .computer import Computer, Failure
+from .computer import Computer, Failure, Json
 from .story import CRASHES
 
 TOLERANCE = 0.02
@@ -74,17 +74,25 @@ def last_round(computer: Computer, before: float) -> int:
     return next((one["round"] for one in reversed(computer.logged("round_decided")) if one["t"] < before), 0)
 
 
-def lost_in_crashes(computer: Computer, rounds: list[Trained], crashes: list[float]) -> int:
-    """Returns the steps of the rounds that were in progress when any member crashed, and then did not count."""
+def missed_rounds(computer: Computer, rounds: list[Trained]) -> list[Trained]:
     counted = {event["round"]: computer.id() in event["contributors"] for event in computer.logged("round_decided")}
     latest = {one.round: one for one in rounds}
-    missed = [one for one in rounds if one != latest[one.round] or not counted.get(one.round)]
-    steps = 0
+    return [one for one in rounds if one != latest[one.round] or not counted.get(one.round)]
+
+
+def lost_in_crashes(computer: Computer, rounds: list[Trained], crashes: list[float]) -> int:
+    """Returns the steps of the rounds that were in progress when any member crashed, and then did not count."""
+    missed, latest, steps = missed_rounds(computer, rounds), {one.round: one for one in rounds}, 0
     for crash in crashes:
         # The crashed member may have voted already, so that the round after is the one that suffers.
         if lost := next((one for one in missed if 1 <= one.round - last_round(computer, crash) <= 2), None):
             missed.remove(lost)
             steps += lost.steps
+        elif any(at == crash for at, _ in computer.departures):
+            # A round is in progress until its member has answered the auditors.
+            last = max((one.round for one in rounds if one.at < crash), default=0)
+            own = [one for one in computer.logged("unpaid") if (one["member"], one["round"]) == (computer.id(), last)]
+            steps += latest[last].steps if own else 0
     return steps
 
 
@@ -92,10 +100,15 @@ def setting(computer: Computer, name: str) -> int:
     return int(re.findall(rf"^{name} = (\d+)$", (computer.dir / "run.toml").read_text(), re.MULTILINE)[0])
 
 
-def audits(computer: Computer) -> tuple[float, float]:
-    """Returns the worth of all audits of a computer, and of those in progress when it went away or the run regrouped.
+def is_about(verdict: Json, member: str, number: str) -> bool:
+    return bool(verdict["round"] == int(number) and verdict["member"].startswith(member))
+
+
+def audits(computer: Computer, others: list[Computer]) -> tuple[float, float]:
+    """Returns the worth of all audits of a computer, and of those that a break or a regroup has interrupted.
 
     An auditor must hold its verdict back for half of `verdict_rounds`, so an audit is in progress for that long.
+    It also needs the audited member until the replay has ended, because that member signs the proof of the replay.
     """
     bounty = setting(computer, "audit_bounty_permille") / 1000
     held_rounds = setting(computer, "verdict_rounds") // 2 + 1
@@ -105,15 +118,30 @@ def audits(computer: Computer) -> tuple[float, float]:
     for stamp, member, steps, number in REPLAY.findall(computer.terminal()):
         worth += bounty * int(steps)
         broken_at = next((at for at in breaks if at > unix_time(stamp) - SIGN_OFF_SECS), None)
-        if broken_at and last_round(computer, broken_at) <= int(number) + held_rounds:
-            own = [one for one in verdicts if one["round"] == int(number) and one["member"].startswith(member)]
+        exits = [at for other in others if other.id().startswith(member) for at, _ in other.departures]
+        if any(at < unix_time(stamp) + 1 and last_round(computer, at) + 1 >= int(number) for at in exits):
+            in_progress += bounty * int(steps)
+        elif broken_at and last_round(computer, broken_at) <= int(number) + held_rounds:
+            own = [one for one in verdicts if is_about(one, member, number)]
             in_progress += bounty * int(steps) * all(one["t"] > broken_at for one in own)
     return worth, in_progress
 
 
-def account(computer: Computer, paid: int, crashes: list[float]) -> Account:
-    """`crashes` has the times of all members' crashes."""
-    rounds, (audited, in_progress) = finished_rounds(computer), audits(computer)
+def unpaid(computer: Computer) -> list[str]:
+    """Names the rounds and the audits of a computer that no record has counted."""
+    missed = [f"round {one.round}" for one in missed_rounds(computer, finished_rounds(computer))]
+    verdicts = [event for event in computer.logged("audit") if event["auditor"] == computer.id()]
+    for _, member, _, number in REPLAY.findall(computer.terminal()):
+        if own := next((one for one in verdicts if is_about(one, member, number)), None):
+            verdicts.remove(own)
+        else:
+            missed.append(f"audit of {member} in round {number}")
+    return missed
+
+
+def account(computer: Computer, paid: int, members: list[Computer]) -> Account:
+    crashes = [at for member in members for at, act in member.departures if act in CRASHES]
+    rounds, (audited, in_progress) = finished_rounds(computer), audits(computer, members)
 
     def is_promised(at: float) -> bool:
         return bool(PROMISE.search(next((text for since, text in reversed(computer.said) if since <= at), "")))
@@ -162,9 +190,8 @@ def judge(computers: list[Computer]) -> tuple[list[str], list[Account], float]:
         raise Failure("no peer has seen the end of the run")
     payouts = {one.name: {row["id"]: row["points"] for row in one.report("payout")["members"]} for one in finished}
     points = payouts[finished[0].name]
-    crashes = [at for computer in computers for at, act in computer.departures if act in CRASHES]
     joined = [computer for computer in computers if computer.events]
-    accounts = [account(one, points.get(one.id(), 0), crashes) for one in joined]
+    accounts = [account(one, points.get(one.id(), 0), joined) for one in joined]
     problems, deviation = judge_pay(accounts)
     problems += differences("payouts", {name: sorted(payout.values()) for name, payout in payouts.items()})
     problems += differences("models", {computer.name: model_of(computer) for computer in joined})
