@@ -33,7 +33,7 @@ use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
-use crate::peer::resources::capacity::{disk_with, writes_with};
+use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
 use crate::run_file::RunPlan;
 
@@ -177,9 +177,7 @@ impl Forecast {
         let all_steps = to_come.map(|tokens| tokens.div_ceil(plan.training.tokens_per_step()));
         let own_ends = ends::start_secs(plan, 1, machine) + ends::end_secs(1, machine);
         let alone = |steps: u64| own_ends + steps as f64 * step_secs;
-        // A member keeps its own pieces and those that it sums for about as long as the sums.
-        let kept = |(_, bytes)| bytes + (1 + SUMMERS as u64) * contribution_bytes;
-        let all_bytes = sums.map_or(contribution_bytes.saturating_mul(members as u64), kept);
+        let all_bytes = kept_of_round(members as u64, contribution_bytes, sums.map(|(_, bytes)| bytes));
         let daily = |bytes: u64| (bytes as f64 * 86_400.0 / round_secs) as u64;
         let [daily_writes, spared_daily_writes] = writes_with(&config, all_bytes)?.map(daily);
         Ok(Self {

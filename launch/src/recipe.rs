@@ -166,10 +166,16 @@ impl Recipe {
         // The gain of larger steps was measured only with small models.
         let usual = sizing.usual_work();
         let least = if is_large { usual } else { sizing.quick_work() };
+        let sequences = sizing.sound_batch(least.sequences);
         if plan.graph().is_none() {
-            sizing.micro_batch = least.sequences.min(at_once as u64);
+            sizing.micro_batch = sequences.min(at_once as u64);
         }
-        let least = sizing.work_of(least.sequences);
+        let least = sizing.work_of(sequences);
+        let enlarged = if is_large {
+            1.0
+        } else {
+            least.sequences as f64 / usual.sequences as f64
+        };
         let rounds = sizing.fit(least)?;
         let mut recipe = Self {
             wish: wish.clone(),
@@ -178,7 +184,7 @@ impl Recipe {
             card,
             rounds,
         };
-        recipe.choose_rates(tokens, (least.sequences as f64 / usual.sequences as f64).max(1.0));
+        recipe.choose_rates(tokens, enlarged.max(1.0));
         recipe.choose_length(tokens);
         recipe.choose_rest();
         Ok(recipe)

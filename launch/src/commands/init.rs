@@ -5,14 +5,19 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::members::MAX_MEMBERS;
+use observer::folders::data_home;
 use observer::output::{Progress, count, usage};
+use observer::peer_dir::{OwnSettings, PeerDir};
 
 use super::data::show::in_one_line;
 use super::plan::MachineArgs;
+use crate::captured::must_have_sandbox;
 use crate::forecast::advice::Adviser;
 use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::model_source::must_read_alike;
+use crate::peer::resources::capacity;
 use crate::recipe::{Length, Recipe, TextFacts, Wish};
+use crate::run_file::RunPlan;
 use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
@@ -96,6 +101,7 @@ pub fn run(args: &InitArgs) -> Result<()> {
         plan.batch_advice()
             .filter(|_| 2.0 * forecast.muon_secs > forecast.train_secs),
     );
+    warnings.extend(warnings_of_new(&plan, expected.members)?);
     println!("# Written by `murmur init`. `murmur plan FILE` tells what the run costs.\n# {length}\n");
     print!("{}", recipe.to_run_file());
     let stderr = Progress::new(true);
@@ -110,6 +116,26 @@ pub fn run(args: &InitArgs) -> Result<()> {
         .iter()
         .for_each(|warning| stderr.line(&format!("Warning: {warning}")));
     Ok(())
+}
+
+/// Makes the checks of `murmur new`. Those of this computer give only warnings, because another one may create the run.
+fn warnings_of_new(plan: &RunPlan, members: usize) -> Result<Vec<String>> {
+    let (verdict, config) = (plan.check_economics(false)?, plan.draft()?);
+    let loopholes = verdict.lines().filter_map(|line| line.strip_prefix("Warning: "));
+    let local = OwnSettings {
+        device: std::env::var("MURMUR_DEVICE").ok(),
+        ..OwnSettings::default()
+    };
+    let dir =
+        std::env::var_os("MURMUR_DIR").map_or_else(|| data_home().map(|home| home.join("peers")), |dir| Ok(dir.into()));
+    let checks = [
+        must_have_sandbox(&plan.architecture(), &local),
+        capacity::must_fit_in_memory(&config, None, &local),
+        dir.and_then(|dir| capacity::must_hold_members(&config, members, &PeerDir::new(dir), None)),
+    ];
+    let failures = checks.into_iter().filter_map(Result::err);
+    let failures = failures.map(|error| format!("This computer could not be the run's founder: {error}."));
+    Ok(loopholes.map(str::to_owned).chain(failures).collect())
 }
 
 /// Shows an example as the model will see it, and names what the run does not use.

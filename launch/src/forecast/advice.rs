@@ -12,18 +12,12 @@ use toml::Value;
 
 use super::card::CardMemory;
 use super::rounds::{
-    FEWEST_LORA_STEPS, GOOD_SHARE, LEAST_K, MOST_STEPS, Sizing, TOKENS_PER_PARAMETER, Work, fewest_rounds,
+    FEW_ROUNDS, FEW_STRANGERS, FEWEST_LORA_STEPS, GOOD_SHARE, LEAST_K, MOST_STEPS, OPEN_ROUNDS, Sizing,
+    TOKENS_PER_PARAMETER, Work, fewest_rounds,
 };
 use super::{Forecast, Machine};
 use crate::run_file::{Choices, RunPlan, Variants};
 
-/// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
-/// of 1.64 where 60 reach 1.56.
-const FEW_ROUNDS: u64 = 100;
-/// An open run needs so many rounds for nearly all of a crowd to be paid (`launch/lab/results/simulator.md`).
-const OPEN_ROUNDS: u64 = 100;
-/// A founder can audit so many members by itself when the run ends.
-const FEW_STRANGERS: usize = 5;
 /// An open run gets a warning if a planned machine has time for the steps of so many members.
 const SPARE_QUOTAS: f64 = 4.0;
 /// The founder gets a warning if serving the text takes more than this share of its upload.

@@ -35,6 +35,13 @@ pub const SHORT_RUN: f64 = 3600.0;
 /// Rounds may take at least this many seconds, so that a short delay costs no member its work.
 const LEAST_TRAIN_SECS: f64 = 20.0;
 
+/// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
+/// of 1.64 where 60 reach 1.56.
+pub const FEW_ROUNDS: u64 = 100;
+/// An open run needs so many rounds for nearly all of a crowd to be paid (`launch/lab/results/simulator.md`).
+pub const OPEN_ROUNDS: u64 = 100;
+/// A founder can audit so many members by itself when the run ends.
+pub const FEW_STRANGERS: usize = 5;
 /// The fewest rounds of a run that starts from a trained model.
 pub const TUNING_ROUNDS: u64 = 30;
 
@@ -150,6 +157,24 @@ impl<'a> Sizing<'a> {
         let usual = self.usual_work().sequences;
         let wanted = (2.0 * self.muon_tokens()) as u64 / self.plan.training.seq_len as u64;
         self.work_of(wanted.min(self.exact_room().round() as u64).clamp(usual, 4 * usual))
+    }
+
+    /// Returns the batch nearest to `sequences` with which Muon takes at most half of a step, and the run still has
+    /// [`FEW_ROUNDS`]. Returns `sequences` if no batch does both.
+    pub fn sound_batch(&self, sequences: u64) -> u64 {
+        let [.., fewest] = STEPS;
+        let least = (self.muon_tokens() / self.plan.training.seq_len as f64).ceil() as u64;
+        let most = (self.exact_room() * self.wanted_rounds() as f64) as u64 / (FEW_ROUNDS * fewest);
+        if (1..=most).contains(&least) {
+            sequences.clamp(least, most)
+        } else {
+            sequences
+        }
+    }
+
+    fn wanted_rounds(&self) -> u64 {
+        let is_crowd = self.plan.is_open && self.members > FEW_STRANGERS;
+        fewest_rounds(self.plan).max(OPEN_ROUNDS * u64::from(is_crowd))
     }
 
     /// Returns the tokens whose passes take as many operations as one step of Muon.
@@ -272,7 +297,7 @@ impl<'a> Sizing<'a> {
 
     fn exact_room(&self) -> f64 {
         let sequences = self.tokens as f64 / self.plan.training.seq_len as f64;
-        sequences / (fewest_rounds(self.plan) as f64 * self.members as f64)
+        sequences / (self.wanted_rounds() as f64 * self.members as f64)
     }
 
     fn whole_batch(&self, sequences: u64) -> u64 {

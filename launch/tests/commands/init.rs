@@ -426,3 +426,26 @@ fn mistakes_before_a_run_get_their_cause() {
         "{said}"
     );
 }
+
+#[test]
+fn init_avoids_the_warnings_that_it_can_and_gives_those_of_new() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    huge_text(home);
+    let said = |options: &str| {
+        let output = murmur(home, &Vec::from_iter(format!("init {options}").split(' ')));
+        assert!(output.status.success(), "{}", stderr(&output));
+        stderr(&output)
+    };
+    let short = said("--model demo --text text.txt --tokens 450k --members 2 --card cpu");
+    assert!(
+        !short.contains("fewer than 100 rounds") && !short.contains("Muon takes"),
+        "{short}"
+    );
+    let mut large = crate::common::command(home, &["init", "--model=135m", "--text=huge", "--card=4090"]);
+    let large = stderr(&large.env("MURMUR_DEVICE", "cuda:99").output().unwrap());
+    assert!(
+        large.contains("some cheating pays") && large.contains("could not be the run's founder"),
+        "{large}"
+    );
+}

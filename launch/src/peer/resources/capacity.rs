@@ -280,22 +280,39 @@ pub fn must_fit_on_disk(config: &RunConfig, data: u64, dir: &PeerDir, limit: Opt
 /// Warns if the disk or `limit` has no room for the updates of so many members. Their number may still change.
 pub fn warn_of_disk(config: &RunConfig, members: usize, dir: &PeerDir, limit: Option<Bytes>) {
     if members > config.genesis.len()
-        && let Ok(needed) = disk_for_members(config, bytes_in(&dir.data()), members as u64)
-        && let Err(error) = must_hold(needed, dir, limit)
+        && let Err(error) = must_hold_members(config, members, dir, limit)
     {
         tracing::warn!("with {members} members, this peer's files will outgrow their room: {error}");
     }
 }
 
+/// # Errors
+/// The disk or `limit` has no room for the updates of so many members (exit code 2).
+pub(crate) fn must_hold_members(config: &RunConfig, members: usize, dir: &PeerDir, limit: Option<Bytes>) -> Result<()> {
+    must_hold(
+        disk_for_members(config, bytes_in(&dir.data()), members as u64)?,
+        dir,
+        limit,
+    )
+}
+
 fn disk_for_members(config: &RunConfig, data: u64, members: u64) -> Result<u64> {
     let settings = Settings::with_members(config, members)?;
-    // With slices, a member keeps its own pieces, those that it sums, and the sums.
-    let updates = if settings.slices.is_some() {
-        2 + SUMMERS as u64
-    } else {
-        members
-    };
-    disk_with(config, data, settings.codec.max_total_bytes().saturating_mul(updates))
+    let sums = settings
+        .slices
+        .map(|slices| slices.sums().iter().map(Codec::max_total_bytes).sum());
+    disk_with(
+        config,
+        data,
+        kept_of_round(members, settings.codec.max_total_bytes(), sums),
+    )
+}
+
+/// Returns the bytes that a member keeps of one round. With slices, these are its own pieces, those that it sums, and all `sums`.
+pub(crate) fn kept_of_round(members: u64, contribution: u64, sums: Option<u64>) -> u64 {
+    sums.map_or(contribution.saturating_mul(members), |sums| {
+        sums + (1 + SUMMERS as u64) * contribution
+    })
 }
 
 fn must_hold(needed: u64, dir: &PeerDir, limit: Option<Bytes>) -> Result<()> {
@@ -405,6 +422,9 @@ mod tests {
         assert!(needed(&dense) > sparse + 190 * model, "contributions of 200 rounds");
         let with_members = |members| disk_for_members(&run(&dense), text, members).unwrap();
         assert!(with_members(4) > with_members(1) + 3 * 190 * model);
+        let sliced = run(&["training.scale.slices_from=13"]);
+        let sums = sliced.to_typed().scale.sum_bytes * 30;
+        assert!(disk_for_members(&sliced, 0, 32).unwrap() > disk_with(&sliced, 0, sums).unwrap());
 
         let home = tempfile::tempdir().unwrap();
         let dir = PeerDir::new(home.path().join("not/there/yet"));
