@@ -24,8 +24,12 @@ settings! {
         pub member_batches: u64 = 0, within 0..=MAX_STEPS, chosen "`max_quota`; 0 with `round_batches`",
             since 16, amended Followed, acts always;
         /// The run expects members to upload this many Mbit/s. With five or more members, k falls until the exchange
-        /// takes a fifth of `timing.train_secs`, but not below 16. With 0, k stays fixed.
+        /// takes `exchange_secs`, but not below 16. With 0, k stays fixed.
         pub line_mbit: f64 = 0.0, within 0.0..=1e6, chosen "20; 0 with `k` or `outer_lr`", since 16, amended Followed;
+        /// A member may upload for this many seconds in a round before k falls. With 0, the time is a fifth of
+        /// `timing.train_secs`.
+        #[serde(skip_serializing_if = "is_default")]
+        pub exchange_secs: f64 = 0.0, within 0.0..=86_400.0, since 18, amended Followed;
         /// The mean of many contributions is less noisy, so the outer rate rises if a round has more than four. A
         /// higher value lets it rise further, and 0 turns that off.
         // The value stands for the noise of a contribution.

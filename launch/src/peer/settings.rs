@@ -136,6 +136,15 @@ mod tests {
     }
 
     #[test]
+    fn k_follows_the_time_for_the_exchange_whatever_the_deadline() {
+        let k = |more: &str| settings(&format!("model = '135m'\n{more}"), 16).training.compression.k;
+        let budget = "training.scale.exchange_secs = 24";
+        assert!(k(budget) > k("") && k(budget) == k("timing.train_secs = 120"));
+        assert_eq!(k(&format!("{budget}\ntiming.train_secs = 900")), k(budget));
+        assert!(RunPlan::parse(&format!("protocol = 17\n{budget}"), &[], Path::new(".")).is_err());
+    }
+
+    #[test]
     fn slices_begin_only_where_the_run_file_asks_for_them() {
         let sliced_k = |file: &str, members| {
             let settings = settings(file, members);

@@ -129,7 +129,7 @@ impl Change<'_> {
         let mut keys = self.amendment.set.iter().map(|(key, _)| key);
         match before == after {
             true => keys
-                .any(|key| key.starts_with(K) || key.ends_with("line_mbit"))
+                .any(|key| key.starts_with(K) || key.ends_with("line_mbit") || key.ends_with("exchange_secs"))
                 .then(|| format!("but updates still hold {after} values of each chunk{limit}")),
             false => Some(format!(
                 "so updates go from {before} to {after} values of each chunk now{limit}"
@@ -150,6 +150,8 @@ impl Change<'_> {
         Some(match key.trim_start_matches("training.") {
             "compression.beta" if is_dense => dense,
             "compression.k" | "compression.k_last" | "compression.k_rounds" | "scale.line_mbit" => dense,
+            "scale.exchange_secs" if is_dense => dense,
+            "scale.exchange_secs" => (scale.line_mbit == 0.0, "training.scale.line_mbit is 0, so k is fixed"),
             "compression.beta" | "outer_lr" => (is_late, "training.late has replaced it; change that instead"),
             "optimizer.momentum" => (
                 ![OptimizerKind::Muon, OptimizerKind::Sgd].contains(&kind),
