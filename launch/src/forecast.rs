@@ -1,9 +1,9 @@
-//! Computes what a run costs each member, before the run exists: bytes, time and disk. All members are equal here, and
-//! none fails.
+//! Computes what a run costs each member, before the run exists: bytes, time and disk. Members differ only in their
+//! cards, and none fails.
 //!
 //! ```text
 //! a run   = start + rounds + audits + end
-//! a round = training + encoding + exchange + agreement + outer step
+//! a round = training + waiting + encoding + exchange + agreement + outer step
 //! ```
 //!
 //! Each member receives the contributions of all others, and sends as much on average. So the slower direction of its
@@ -15,7 +15,9 @@ pub mod card;
 pub mod ends;
 pub mod expected;
 mod line;
+pub mod needs;
 pub mod rounds;
+mod steps;
 #[cfg(test)]
 mod tests;
 pub mod text;
@@ -33,6 +35,8 @@ use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
+pub use self::steps::Limit;
+use self::steps::Steps;
 use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
 use crate::run_file::RunPlan;
@@ -49,22 +53,14 @@ const HEARTBEAT_BYTES: f64 = 162.0;
 /// Bytes that a voter receives about each other member in a round: its commit, its votes, and its part of the record.
 const MESSAGE_BYTES: f64 = 1200.0;
 
-/// The setting that ends a member's training in a round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Limit {
-    TrainSecs,
-    MaxInnerSteps,
-    RoundBatches,
-    MemberBatches,
-}
-
 /// The figures for one member. Steps, bytes and seconds are those of one round.
 #[derive(Clone, Debug, Serialize)]
 pub struct Forecast {
     pub members: usize,
+    /// The steps of the fastest card.
     pub steps: u64,
     pub steps_limited_by: Limit,
+    pub cards: Steps,
     /// Values that the sparse codec sends of each chunk.
     pub k: Option<usize>,
     pub contribution_bytes: u64,
@@ -76,6 +72,8 @@ pub struct Forecast {
     /// The text that a member trains on, and has to fetch once. Conversations take up to twice as much.
     pub text_bytes: u64,
     pub train_secs: f64,
+    /// The mean wait for slower cards, and for auditors that deliver nothing before the deadline.
+    pub wait_secs: f64,
     /// The part of `train_secs` that Muon takes; 0 if the user has measured the speed.
     pub muon_secs: f64,
     /// The mean time that a round loses to repeating the work of others. It comes on top of `round_secs`.
@@ -91,7 +89,7 @@ pub struct Forecast {
     pub training_share: f64,
     /// Whether the round's deadline waits until the contributions have arrived. If not, the run makes no progress.
     pub meets_deadline: bool,
-    /// Tokens of all members in a round.
+    /// Tokens of all members in a round without audits.
     pub round_tokens: u64,
     /// Rounds until the run or its schedule ends; `None` if neither does.
     pub rounds: Option<u64>,
@@ -102,6 +100,13 @@ pub struct Forecast {
     pub days: Option<f64>,
     /// The time that one of the members' computers would take alone.
     pub days_alone: Option<f64>,
+    /// The time that each further entry test adds; `None` unless the run is open.
+    pub entry_test_secs: Option<f64>,
+    /// The mean download of a member that joins during the run, and its time.
+    pub join_bytes: u64,
+    pub join_secs: f64,
+    /// The time until points become final, unless the run ends sooner.
+    pub vesting_secs: f64,
     /// Text is not included.
     pub disk_bytes: u64,
     /// The bytes written to the disk in a day: by default, and with `--spare-disk`.
@@ -151,29 +156,41 @@ impl Forecast {
                 ..
             },
         ) = (scaled.sums()?, scaled);
-        let step_secs = machine.pace.step_secs(plan.training.tokens_per_step());
-        let (steps, steps_limited_by) = steps(&config, batches, members, step_secs);
-        let train_secs = steps as f64 * step_secs;
+        let cards = Steps::of(&config, batches, members, machine);
+        let (steps, step_secs, train_secs) = (cards.fastest().steps, cards.fastest().step_secs, cards.mean_secs());
 
         let contribution_bytes = contribution_bytes(&codec)?;
         let exchange = Exchange::of(members, contribution_bytes, sums);
         let exchange_secs = exchange.secs(machine);
         let compute_secs = compute_secs(&codec, members, contribution_bytes, sums) / f64::from(machine.cores);
-        let round_secs = train_secs + exchange_secs + compute_secs;
+        let prompt_secs = cards.longest_secs() + exchange_secs + compute_secs;
 
         let audits = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
+        let absent = audits * members as f64 * cards.rounds_missed_by_audit(prompt_secs);
+        let until_deadline = config.timing.collect_secs - cards.longest_secs() - exchange.delivery_secs(machine);
+        let overtime = -(-absent).exp_m1() * until_deadline.max(0.0);
+        let round_secs = prompt_secs + overtime;
+        let entry_test_secs = plan.is_open.then(|| (config.timing.collect_secs - round_secs).max(0.0));
         let audit_secs = audit_secs(&config, members, machine, train_secs);
         // With slices, an auditor also fetches the contribution, and voters audit a sample of the sums.
         let audited = audit_bytes(plan, &codec)? + sums.map_or(0.0, |_| 2.0 * contribution_bytes as f64);
         let bytes = exchange.pieces + exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audited;
-        let round_tokens = steps * members as u64 * plan.training.tokens_per_step();
+        let round_tokens = (cards.mean() * members as f64).round() as u64 * plan.training.tokens_per_step();
         let to_come = plan.tokens_to_come().filter(|tokens| *tokens > 0);
         let rounds = to_come.map(|tokens| tokens.div_ceil(round_tokens));
         let (start_secs, end_secs) = (
             ends::start_secs(plan, members, machine) + ends::entry_secs(&config, members),
             ends::end_secs(members, machine),
         );
-        let whole = |rounds: u64| start_secs + rounds as f64 * (round_secs + audit_secs) + end_secs;
+        let tests = |rounds: u64| entry_test_secs.map_or(0.0, |secs| secs * ends::unasked_tests(plan, rounds) as f64);
+        let replays =
+            |rounds: u64| ends::newcomer_rounds(plan, members, rounds) * train_secs + rounds as f64 * audit_secs;
+        let whole = |rounds: u64| start_secs + rounds as f64 * round_secs + replays(rounds) + tests(rounds) + end_secs;
+        // In rounds without spare time, replays take the place of steps, so the run needs more rounds instead of longer ones.
+        let is_full = !machine.card.is_cpu() && config.timing.train_secs < cards.longest_secs() + audit_secs;
+        let added = |rounds: u64| u64::from(is_full) * (replays(rounds) / round_secs) as u64;
+        let applied = sums.map_or(contribution_bytes.saturating_mul(members as u64), |(_, bytes)| bytes);
+        let (join_bytes, join_secs) = ends::late_join(plan, members, machine.line, rounds, applied);
         let all_steps = to_come.map(|tokens| tokens.div_ceil(plan.training.tokens_per_step()));
         let own_ends = ends::start_secs(plan, 1, machine) + ends::end_secs(1, machine);
         let alone = |steps: u64| own_ends + steps as f64 * step_secs;
@@ -183,7 +200,9 @@ impl Forecast {
         Ok(Self {
             members,
             steps,
-            steps_limited_by,
+            steps_limited_by: cards.fastest().limited_by,
+            wait_secs: (cards.longest_secs() - train_secs).max(0.0) + overtime,
+            cards,
             k: sparse_k(&codec),
             contribution_bytes,
             slices: sums.map(|(slices, _)| slices),
@@ -200,33 +219,20 @@ impl Forecast {
             training_share: train_secs / round_secs,
             meets_deadline: members == 1 || round_secs <= longest_round_secs(&config.timing, all_bytes),
             round_tokens,
-            rounds,
+            rounds: rounds.map(|rounds| rounds + added(rounds)),
             start_secs,
             end_secs,
             days: rounds.map(|rounds| whole(rounds) / 86_400.0),
             days_alone: all_steps.map(|steps| alone(steps) / 86_400.0),
+            entry_test_secs,
+            join_bytes,
+            join_secs,
+            vesting_secs: config.rewards.vesting_rounds as f64 * round_secs,
             disk_bytes: disk_with(&config, 0, all_bytes)?,
             daily_writes,
             spared_daily_writes,
         })
     }
-}
-
-/// Returns a member's steps in a round of `batches`. A member finishes the step that it has begun.
-fn steps(config: &RunConfig, batches: u64, members: usize, step_secs: f64) -> (u64, Limit) {
-    let share = (batches + members as u64 / 2) / members as u64;
-    let in_time = (config.timing.train_secs / step_secs).ceil() as u64;
-    let source = match batches > config.membership.round_batches {
-        true => Limit::MemberBatches,
-        false => Limit::RoundBatches,
-    };
-    let limits = [
-        (in_time, Limit::TrainSecs),
-        (config.membership.max_quota, Limit::MaxInnerSteps),
-        (share, source),
-    ];
-    let (steps, limit) = limits.into_iter().min_by_key(|(steps, _)| *steps).unwrap_or(limits[0]);
-    (steps.max(1), limit)
 }
 
 /// Returns the mean time that a round loses to audits. A replay on a CPU halves its member's speed, and the round waits for
@@ -317,10 +323,22 @@ impl Exchange {
         }
     }
 
+    fn summing_secs(&self, line: Line) -> f64 {
+        (self.pieces / line.up_mbit).max(self.summed / line.down_mbit) / 125_000.0
+    }
+
+    /// The time until a contribution has reached the members that add it up.
+    fn delivery_secs(&self, machine: &Machine) -> f64 {
+        if self.pieces > 0.0 {
+            self.summing_secs(machine.line)
+        } else {
+            self.secs(machine)
+        }
+    }
+
     /// The time until the round is decided. It is finite even if heartbeats fill the line.
     fn secs(&self, machine: &Machine) -> f64 {
-        let (line, rate) = (machine.line, machine.line.slower_mbit() * 125_000.0);
-        let summing = (self.pieces / line.up_mbit).max(self.summed / line.down_mbit) / 125_000.0;
+        let (summing, rate) = (self.summing_secs(machine.line), machine.line.slower_mbit() * 125_000.0);
         match self.bytes > 0.0 {
             true => summing + self.bytes / (rate - self.bytes_per_sec).max(rate / 100.0) + machine.agree_secs(),
             false => 0.0,
@@ -350,17 +368,22 @@ pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
         None => format!("a round takes about {}", time(forecast.round_secs)),
     };
     let computer = match expected.tokens_per_sec {
-        Some(speed) => format!("{speed} tokens a second"),
-        None => machine.card.in_words(),
+        Some(speed) if machine.others.is_empty() => format!("{speed} tokens a second"),
+        _ => machine.in_words(),
     };
     let (members, line) = (count(expected.members as u64, "member"), machine.line);
     let compared = forecast.days.zip(forecast.days_alone);
+    let one = if machine.others.is_empty() {
+        "One such computer"
+    } else {
+        "The fastest computer"
+    };
     let alone = match compared.filter(|_| expected.members > 1 && forecast.meets_deadline) {
         Some((days, alone)) if alone <= days => format!(
-            " One such computer alone would finish sooner, in about {}: use `murmur train`, or plan a longer run.",
+            " {one} alone would finish sooner, in about {}: use `murmur train`, or plan a longer run.",
             time(alone * 86_400.0)
         ),
-        Some((_, alone)) => format!(" One such computer alone would take {}.", time(alone * 86_400.0)),
+        Some((_, alone)) => format!(" {one} alone would take {}.", time(alone * 86_400.0)),
         None => String::new(),
     };
     let fetching = match ends::download(plan, line) {

@@ -17,13 +17,19 @@ pub use self::text::TextFacts;
 pub use self::wish::{Length, Wish};
 use crate::capturing;
 use crate::device::threads;
-use crate::forecast::card::Card;
+use crate::forecast::card::{Card, Cards};
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
-use crate::run_file::{LARGE_MODEL, RunPlan, Variants, choose, memory_of, two_digits};
+use crate::forecast::time;
+use crate::run_file::{
+    AMPLE_VESTING, LARGE_MODEL, LONG_VERDICT_ROUNDS, RunPlan, Variants, choose, memory_of, two_digits,
+};
 
 /// Without `--card`, a founder who has no GPU gets a run for CPUs if that ends within this many seconds.
 const WEEK: f64 = 7.0 * 86_400.0;
+/// The wanted time until points become final, and between two snapshots.
+const VESTING_SECS: f64 = 86_400.0;
+const SNAPSHOT_SECS: f64 = 7200.0;
 /// The published weight decay is divided by this. The outer step applies it about 2.5 times, and the ladder needs a
 /// ninth of the rest.
 const LESS_DECAY: f64 = 22.5;
@@ -56,7 +62,7 @@ impl Recipe {
         };
         let recipe = Self::for_likely_card(wish, &subject)?;
         recipe.must_work()?;
-        let is_guessed = wish.expected.card.is_none() && wish.expected.tokens_per_sec.is_none();
+        let is_guessed = wish.expected.cards.is_none() && wish.expected.tokens_per_sec.is_none();
         let is_slow = recipe.plan.graph().is_none() && recipe.plan.model.param_count() >= LARGE_MODEL;
         match is_guessed && is_slow && recipe.card.is_cpu() {
             true => Ok(recipe.for_this_computer()),
@@ -65,14 +71,14 @@ impl Recipe {
     }
 
     fn for_likely_card(wish: &Wish, subject: &Subject) -> Result<Self> {
-        let on = |card| {
+        let on = |card: Card| {
             let mut wish = wish.clone();
-            wish.expected.card = Some(card);
+            wish.expected.cards = Some(card.into());
             Self::choose(&wish, subject)
         };
         let suits_cpus = |recipe: &Self| recipe.rounds.run_secs() < WEEK && recipe.memory_on_cpu() <= HOME_MEMORY;
-        match wish.expected.card {
-            Some(card) => on(card),
+        match wish.expected.cards {
+            Some(_) => Self::choose(wish, subject),
             None => on(Card::CPU)
                 .ok()
                 .filter(|recipe| !wish.has_gpu && suits_cpus(recipe))
@@ -140,7 +146,8 @@ impl Recipe {
     }
 
     fn with_tokens(wish: &Wish, subject: &Subject, tokens: u64) -> Result<Self> {
-        let (card, mut plan) = (wish.expected.card.unwrap_or(Card::USUAL), subject.plan.clone());
+        let card = wish.expected.cards.as_ref().map_or(Card::USUAL, Cards::strongest);
+        let mut plan = subject.plan.clone();
         let is_large = plan.param_count() >= LARGE_MODEL;
         let is_large_run = is_large && !card.is_cpu();
         let (context, why) = subject.context(is_large_run, tokens / wish.expected.members as u64);
@@ -186,6 +193,7 @@ impl Recipe {
         };
         recipe.choose_rates(tokens, enlarged.max(1.0));
         recipe.choose_length(tokens);
+        recipe.choose_waits();
         recipe.choose_rest();
         Ok(recipe)
     }
@@ -202,7 +210,7 @@ impl Recipe {
             }
             return;
         }
-        let lr = two_digits(0.1 * enlarged.sqrt() / plan.width().sqrt());
+        let lr = two_digits(0.1 * enlarged.sqrt() / plan.workload().width().sqrt());
         // Weight decay lets the model forget after a share of the run, which falls with its length (arXiv 2505.13738).
         let share = 1.084 * (tokens as f64 / plan.architecture().param_count() as f64).powf(-0.527);
         let steps = (rounds.count * rounds.work.steps) as f64;
@@ -235,6 +243,24 @@ impl Recipe {
             why += &format!("; {each:.1} for each parameter");
         }
         choose! { plan: training.schedule.total_tokens = tokens, why + "."; }
+    }
+
+    /// Shortens the waits that are counted in rounds. Their defaults suit rounds of a minute.
+    fn choose_waits(&mut self) {
+        let (plan, round_secs) = (&mut self.plan, self.rounds.round_secs());
+        let in_rounds = |secs: f64| (secs / round_secs).ceil() as u64;
+        let against_sleepers = (self.rounds.work.steps as f64 / plan.economics().caught()).ceil() as u64;
+        let vesting = in_rounds(VESTING_SECS).max(against_sleepers).max(AMPLE_VESTING);
+        if vesting < plan.shared.rewards.vesting_rounds.min(self.rounds.count) {
+            choose! { plan:
+                rewards.vesting_rounds = vesting,
+                    format!("Points become final after {}: a day, or longer if cheating would pay.", time(vesting as f64 * round_secs));
+            }
+        }
+        let interval = in_rounds(SNAPSHOT_SECS).max(LONG_VERDICT_ROUNDS);
+        if interval < plan.shared.storage.snapshot_rounds {
+            choose! { plan: storage.snapshot_rounds = interval, "Long rounds allow frequent snapshots, which shorten joins and save disk."; }
+        }
     }
 
     /// Adds the settings on which no other choice depends.

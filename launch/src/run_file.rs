@@ -50,10 +50,12 @@ use trainer::config::{LoraConfig, ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
 use trainer::sketch::SKETCH_VALUES;
 
+pub(crate) use self::batch::Workload;
 pub use self::bounds::StepBounds;
 pub(crate) use self::bounds::audit_bounds;
 pub(crate) use self::choices::{Choices, choose};
 use self::choices::{Source, differing};
+pub(crate) use self::chooser::{AMPLE_VESTING, LONG_VERDICT_ROUNDS};
 pub(crate) use self::fine_tuning::{FineTuning, two_digits};
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;

@@ -1,6 +1,7 @@
 //! Single commands, and peers that train alone.
 
 mod cli;
+mod crowds;
 mod doctor;
 mod first_momentum;
 pub(crate) mod graph;

@@ -13,6 +13,7 @@ use super::data::show::in_one_line;
 use super::plan::MachineArgs;
 use crate::captured::must_have_sandbox;
 use crate::forecast::advice::Adviser;
+use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::model_source::must_read_alike;
 use crate::peer::resources::capacity;
@@ -76,7 +77,7 @@ impl InitArgs {
             column: self.column.clone(),
             lora: self.lora,
             trusts_code: self.trust_remote_code,
-            has_gpu: expected.card.is_none() && crate::device::device(None)?.is_cuda(),
+            has_gpu: expected.cards.is_none() && crate::device::device(None)?.is_cuda(),
             is_open: self.open,
             length,
             names_members: self.members.is_some(),
@@ -112,6 +113,10 @@ pub fn run(args: &InitArgs) -> Result<()> {
         "{length}\nMembers train for {:.0}% of a round. Create the run with `murmur new FILE`.",
         100.0 * forecast.training_share
     ));
+    let memory = (!machine.card.is_cpu()).then(|| MainMemory::of(&plan).in_words());
+    for need in memory.into_iter().chain(relay_advice(&plan, &forecast)) {
+        stderr.line(&need);
+    }
     warnings
         .iter()
         .for_each(|warning| stderr.line(&format!("Warning: {warning}")));

@@ -10,8 +10,9 @@ use observer::output::{Bytes, Progress, count, print_json, thousands, usage};
 use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
-use crate::forecast::card::{Card, CardMemory};
+use crate::forecast::card::{Card, CardMemory, Cards};
 use crate::forecast::expected::{ping, speed, within};
+use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::rounds::Sizing;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, is_remote};
 use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
@@ -37,16 +38,16 @@ pub struct PlanArgs {
 // The computer and the line of each member. A doc comment here would replace the command's.
 #[derive(Debug, Args)]
 pub(super) struct MachineArgs {
-    /// Each member's card, such as rtx3060, rtx4090 or h100, or cpu [default: cpu for a small run, else rtx3090].
+    /// Each member's card, such as rtx3060, rtx4090 or h100, or cpu. A list, such as 4090,3060,3060, gives each entry an equal share of the members [default: cpu for a small run, else rtx3090].
     #[arg(long, value_name = "NAME")]
-    card: Option<Card>,
+    card: Option<Cards>,
     /// Each member's line in Mbit/s, down and up. One number holds for both. Units are possible: 1G/100M (bits), 12MB/s [default: 100/20].
     #[arg(long, value_name = "DOWN/UP")]
     line: Option<Line>,
     /// The round trip between two members in milliseconds [default: 40].
     #[arg(long, value_name = "MS", value_parser = ping)]
     ping: Option<f64>,
-    /// Tokens that one member trains in a second; `murmur train` prints the tokens and seconds of each round [default: an estimate for the card].
+    /// Tokens that the first card trains in a second, as `murmur doctor RUN` measures them [default: an estimate for the card].
     #[arg(long, value_name = "TOKENS", value_parser = speed)]
     tokens_per_sec: Option<f64>,
     /// Each member's CPU cores, which encode and add up the updates [default: 8].
@@ -58,10 +59,11 @@ impl MachineArgs {
     /// Lays these options over a run file's `[plan]`.
     pub fn over(&self, file: Expected) -> Expected {
         // A measured speed does not hold for another card.
-        let is_same_card = self.card.is_none() || self.card == file.card;
+        let first = |cards: &Option<Cards>| cards.as_ref().map(|cards| cards.all()[0]);
+        let is_same_card = self.card.is_none() || first(&self.card) == first(&file.cards);
         Expected {
             members: file.members,
-            card: self.card.or(file.card),
+            cards: self.card.clone().or(file.cards),
             line: self.line.unwrap_or(file.line),
             ping_ms: self.ping.unwrap_or(file.ping_ms),
             tokens_per_sec: self.tokens_per_sec.or(file.tokens_per_sec.filter(|_| is_same_card)),
@@ -98,6 +100,9 @@ struct Report {
     /// The batch, the precision and the rates, in words.
     training: String,
     card_memory: CardMemory,
+    main_memory: MainMemory,
+    /// The advice to start a relay, if the run needs its own.
+    relay_advice: Option<String>,
     /// The card with the least memory that holds the whole model.
     smallest_card: Option<&'static str>,
     /// The most members that a run of this length can keep busy; `None` without a length.
@@ -161,10 +166,12 @@ fn report(args: &PlanArgs) -> Result<Report> {
         tokens,
         ends: plan.end_tokens().is_some(),
         epochs,
-        machine,
-        assumed: expected.tokens_per_sec.is_none().then(|| machine.card.in_words()),
+        assumed: expected.tokens_per_sec.is_none().then(|| machine.in_words()),
         training: training_in_words(&plan, machine.card),
+        machine,
         card_memory,
+        main_memory: MainMemory::of(&plan),
+        relay_advice: relay_advice(&plan, largest),
         smallest_card: card_memory.smallest_card(),
         useful_members: useful_members.transpose()?,
         warnings,
@@ -211,14 +218,23 @@ impl Report {
             thousands(speed as u64)
         };
         let (mut lines, cores) = (self.summary.clone(), count(self.machine.cores, "core"));
-        lines.push(format!("Each member has {cores}, and trains {speed} tokens a second."));
+        let who = if self.machine.others.is_empty() {
+            ""
+        } else {
+            "the fastest "
+        };
+        lines.push(format!(
+            "Each member has {cores}, and {who}trains {speed} tokens a second."
+        ));
         lines.extend(self.assumed.iter().map(|computer| {
             format!(
-                "This speed is a guess: {computer}.\nName another with --card, or measure the speed with `murmur train` and give it with --tokens-per-sec."
+                "This speed is a guess: {computer}.\nName another with --card, or measure the speed with `murmur doctor RUN` and give it with --tokens-per-sec."
             )
         }));
         lines.push(self.training.clone());
         lines.push(format!("A card needs {}.", self.card_memory.in_words()));
+        lines.push(self.main_memory.in_words());
+        lines.extend(self.relay_advice.clone());
         lines.push("\nThe run file leaves these settings to Murmur:".to_owned());
         lines.push(self.settings.to_string().replace("\n\n", "\n"));
         lines.extend(table(&self.forecasts));
@@ -241,7 +257,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 26] {
+fn rows(of: &Forecast) -> [(&'static str, String, bool); 32] {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -253,10 +269,15 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 26] {
         true => time(days * 86_400.0),
         false => "never".to_owned(),
     });
+    let vesting = match of.days.is_some_and(|days| days * 86_400.0 < of.vesting_secs) {
+        true => "the run".to_owned(),
+        false => time(of.vesting_secs),
+    };
     [
         ("members", thousands(of.members as u64), false),
         ("steps in a round", thousands(of.steps), false),
         ("  limited by", limit.to_owned(), false),
+        ("  of the slowest card", thousands(of.cards.slowest().steps), false),
         ("size of an update", Bytes(of.contribution_bytes).to_string(), false),
         ("  k", or_none(of.k.map(|k| k.to_string())), true),
         (
@@ -275,6 +296,7 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 26] {
             or_none((of.muon_secs > 0.0).then(|| time(of.muon_secs))),
             false,
         ),
+        ("  waiting for others", time(of.wait_secs), false),
         ("  exchange", time(of.exchange_secs), false),
         ("  encoding, outer step", time(of.compute_secs), false),
         ("audits, on top", time(of.audit_secs), false),
@@ -297,6 +319,10 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 26] {
             or_none(of.days_alone.map(|days| time(days * 86_400.0))),
             false,
         ),
+        ("an entry test adds", or_none(of.entry_test_secs.map(time)), false),
+        ("a later join fetches", Bytes(of.join_bytes).to_string(), true),
+        ("  which takes", time(of.join_secs), false),
+        ("points are final after", vesting, false),
         ("disk, without the text", Bytes(of.disk_bytes).to_string(), true),
         ("written to disk a day", Bytes(of.daily_writes).to_string(), true),
         ("  with --spare-disk", Bytes(of.spared_daily_writes).to_string(), true),

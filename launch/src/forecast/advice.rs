@@ -114,7 +114,7 @@ impl<'a> Adviser<'a> {
         let planned_k = self.plan.training.compression.k;
         if let Some(k) = base.k.filter(|k| *k < LEAST_K.min(planned_k) && base.slices.is_none()) {
             all.push(format!(
-                "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise timing.train_secs, or training.scale.line_mbit if their lines are faster, or sum by slice (training.scale.slices_from)."
+                "With {members}, k falls from {planned_k} to {k}, so they may learn no more in a round than a few members. Raise training.scale.exchange_secs, or line_mbit if their lines are faster, or sum by slice (training.scale.slices_from)."
             ));
         }
         let is_fixed = self.plan.choices.names("training.outer_lr") && self.config.to_typed().scale.line_mbit == 0.0;
@@ -130,7 +130,7 @@ impl<'a> Adviser<'a> {
         if self.plan.training.compression.k_last.is_some() {
             all.push("k changes during this run. The figures take the k of its first round.".to_owned());
         }
-        all.extend(CardMemory::of(self.plan).warning(self.machine.card));
+        all.extend(CardMemory::of(self.plan).warning(&self.machine.kinds()));
         all
     }
 
@@ -145,7 +145,7 @@ impl<'a> Adviser<'a> {
     }
 
     fn step_secs(&self) -> f64 {
-        self.machine.pace.step_secs(self.plan.training.tokens_per_step())
+        self.base.cards.slowest().step_secs
     }
 
     fn few_rounds(&self) -> u64 {
@@ -209,18 +209,23 @@ impl<'a> Adviser<'a> {
         let (advised, warmup) = (sizing.plan_with(&rounds), training.schedule.warmup_tokens);
         let whole = |value: Value| value.try_into().map_or(0, |number: f64| number as u64);
         let chosen = advised.choices.chosen();
-        let all = chosen.map(|(key, value, _)| (key, whole(value.clone()))).chain([
-            ("membership.max_quota", rounds.work.steps),
-            ("timing.collect_secs", rounds.train_secs() * 5 / 4),
-            (
-                "training.schedule.warmup_tokens",
-                rounds.warmup_tokens(tokens).max(warmup),
-            ),
-        ]);
+        let has_deadline = advised.choices.chosen().any(|(key, ..)| key == "timing.collect_secs");
+        let usual_deadline = (!has_deadline).then_some(("timing.collect_secs", (1.25 * rounds.train_secs) as u64));
+        let all = chosen
+            .map(|(key, value, _)| (key, whole(value.clone())))
+            .chain(usual_deadline)
+            .chain([
+                ("membership.max_quota", rounds.work.steps),
+                (
+                    "training.schedule.warmup_tokens",
+                    rounds.warmup_tokens(tokens).max(warmup),
+                ),
+            ]);
         let is_needed = |(key, value): &(&str, u64)| match *key {
             // A run file that names k has no default line.
             "training.scale.line_mbit" => true,
             _ if self.config.value(key).map_or(0, whole) == *value => false,
+            "timing.collect_secs" if has_deadline => true,
             // These three follow the others by themselves, unless the run file fixes them.
             "membership.max_quota" | "timing.collect_secs" => names(key),
             "training.scale.member_batches" => names(key) || names("membership.round_batches"),

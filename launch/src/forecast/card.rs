@@ -17,7 +17,7 @@ use trainer::placement::Placement;
 
 use crate::captured::on_gpu;
 use crate::device::GPU_RESERVE;
-use crate::run_file::RunPlan;
+use crate::run_file::{RunPlan, Workload};
 
 /// The share of the peak that matrix products reach.
 const PEAK_SHARE: f64 = 0.73;
@@ -130,9 +130,9 @@ impl Card {
     /// Says what a founder gains and loses by bf16.
     pub fn price_of_fp32(self, plan: &RunPlan) -> String {
         let [slow, fast] = [Precision::Fp32, Precision::Bf16].map(|precision| {
-            let mut plan = plan.clone();
-            plan.training.precision = precision;
-            self.pace(&plan).token_secs
+            let mut work = plan.workload();
+            work.training.precision = precision;
+            self.pace(&work).token_secs
         });
         format!(
             "On {}, bf16 is about {:.1} times as fast as fp32, but audits can miss a member that saves part of its work.",
@@ -142,21 +142,21 @@ impl Card {
     }
 
     /// Estimates the time of a step. It leaves out the time for streaming a model that the card cannot hold.
-    pub fn pace(self, plan: &RunPlan) -> Pace {
-        let (model, training) = (plan.architecture(), &plan.training);
+    pub fn pace(self, work: &Workload) -> Pace {
+        let (model, training) = (&work.model, &work.training);
         let (peak, bytes) = match training.precision {
             Precision::Fp32 => (self.peaks[0], 4.0),
             Precision::Tf32 => (self.peaks[1], 4.0),
             Precision::Bf16 => (self.peaks[2], 2.0),
         };
-        let secs = (1.0 / (PEAK_SHARE * peak) + TRAFFIC * bytes / (plan.width() * self.bandwidth)) / 1e12;
-        let is_held = || self.holds(on_card(&model, plan.graph(), training, GPU.into(), false));
+        let secs = (1.0 / (PEAK_SHARE * peak) + TRAFFIC * bytes / (work.width() * self.bandwidth)) / 1e12;
+        let is_held = || self.holds(on_card(model, work.graph.as_ref(), training, GPU.into(), false));
         // The forward pass is a third of the operations, and so are the gradients of the weights, which LoRA leaves out.
         let thirds = 3 - u8::from(training.lora.is_some()) + u8::from(training.recompute || !is_held());
         let passes = f64::from(thirds) / 3.0;
         Pace {
             token_secs: passes * secs * model.flops_per_token_at(training.seq_len) as f64,
-            muon_secs: secs * plan.muon_operations(),
+            muon_secs: secs * work.muon_operations(),
         }
     }
 }
@@ -199,6 +199,45 @@ impl FromStr for Card {
             card.gib = gib;
         }
         Ok(card)
+    }
+}
+
+/// The cards of a run's members, in equal shares. There is at least one.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Cards(Vec<Card>);
+
+impl Cards {
+    pub fn all(&self) -> &[Card] {
+        &self.0
+    }
+
+    /// Returns the card with the highest peak.
+    pub fn strongest(&self) -> Card {
+        let stronger = |best: Card, card: &Card| if card.peaks[2] > best.peaks[2] { *card } else { best };
+        self.0.iter().fold(Card::CPU, stronger)
+    }
+
+    /// Returns the text that reads back as these cards.
+    pub fn spelled(&self) -> String {
+        Vec::from_iter(self.0.iter().map(|card| card.spelled())).join(",")
+    }
+}
+
+impl From<Card> for Cards {
+    fn from(card: Card) -> Self {
+        Self(vec![card])
+    }
+}
+
+impl FromStr for Cards {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let one = |name: &str| {
+            name.parse()
+                .map_err(|why| format!("\"{}\" is unknown. {why}", name.trim()))
+        };
+        text.split(',').map(one).collect::<Result<_, _>>().map(Self)
     }
 }
 
@@ -261,8 +300,9 @@ impl CardMemory {
         )
     }
 
-    /// Returns a warning if the card cannot hold the whole model.
-    pub fn warning(self, card: Card) -> Option<String> {
+    /// Returns a warning if the smallest of these cards cannot hold the whole model.
+    pub fn warning(self, cards: &[Card]) -> Option<String> {
+        let card = cards.iter().filter(|card| !card.is_cpu()).min_by_key(|card| card.gib)?;
         let effect = match card.holds(self.least_bytes) {
             true => "Members would stream it from main memory, which is slower than planned here",
             false => "Members could not train on it",
@@ -323,7 +363,7 @@ mod tests {
         ] {
             for (precision, speed) in ["bf16", "tf32", "fp32"].into_iter().zip(speeds) {
                 let plan = RunPlan::parse(file, &[format!("training.precision={precision}")], ".".as_ref()).unwrap();
-                let ratio = speed * "NVIDIA H100".parse::<Card>().unwrap().pace(&plan).token_secs;
+                let ratio = speed * "NVIDIA H100".parse::<Card>().unwrap().pace(&plan.workload()).token_secs;
                 assert!((0.8..1.25).contains(&ratio), "{precision}, {speed}: {ratio}");
             }
         }

@@ -6,7 +6,7 @@ use observer::output::usage;
 use observer::typed;
 use serde::Serialize;
 
-use super::card::{Card, Pace};
+use super::card::{Card, Cards, Pace};
 use super::line::Line;
 use crate::run_file::{Choices, RunPlan, two_digits};
 
@@ -15,33 +15,66 @@ const GPU_PARAMS: usize = 100_000_000;
 /// The seconds and the round trips in which members agree on a round.
 const AGREEMENT: (f64, f64) = (0.16, 4.5);
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Expected {
     pub members: usize,
-    pub card: Option<Card>,
+    pub cards: Option<Cards>,
     pub line: Line,
     /// The round trip between two members.
     pub ping_ms: f64,
-    /// The speed of a member, if the user has measured it.
+    /// The speed of the first card, if the user has measured it. The other cards keep their ratio to it.
     pub tokens_per_sec: Option<f64>,
     pub cores: u32,
 }
 
 /// The computer and the line of each member, in one run.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Machine {
     pub line: Line,
     pub ping_ms: f64,
     /// CPU cores, which encode and add contributions.
     pub cores: u32,
+    /// The speed of the fastest card, to which `card` and `pace` belong too.
     pub tokens_per_sec: f64,
     #[serde(skip)]
     pub card: Card,
     #[serde(skip)]
     pub pace: Pace,
+    /// The other cards, from fast to slow.
+    #[serde(skip)]
+    pub others: Vec<(Card, Pace)>,
 }
 
 impl Machine {
+    /// Lists all cards from fast to slow. Each belongs to an equal share of the members.
+    pub fn cards(&self) -> impl Iterator<Item = (Card, Pace)> {
+        std::iter::once((self.card, self.pace)).chain(self.others.iter().copied())
+    }
+
+    /// Lists each kind of card once.
+    pub fn kinds(&self) -> Vec<Card> {
+        let mut kinds = Vec::from_iter(self.cards().map(|(card, _)| card));
+        kinds.dedup();
+        kinds
+    }
+
+    pub fn in_words(&self) -> String {
+        match &Vec::from_iter(self.kinds().into_iter().map(Card::in_words))[..] {
+            [faster @ .., last] if !faster.is_empty() => format!("{} or {last}", faster.join(", ")),
+            one => one.concat(),
+        }
+    }
+
+    pub fn slowest(&self) -> Pace {
+        self.others.last().map_or(self.pace, |(_, pace)| *pace)
+    }
+
+    /// Returns the members' mean speed, as a share of the fastest card's.
+    pub fn mean_speed(&self) -> f64 {
+        let speeds = self.cards().map(|(_, pace)| self.pace.token_secs / pace.token_secs);
+        speeds.sum::<f64>() / (1 + self.others.len()) as f64
+    }
+
     /// Returns the seconds of a round without training and with tiny contributions.
     pub(super) fn agree_secs(&self) -> f64 {
         AGREEMENT.0 + AGREEMENT.1 * self.ping_ms / 1000.0
@@ -51,7 +84,7 @@ impl Machine {
 impl Expected {
     pub const USUAL: Self = Self {
         members: 4,
-        card: None,
+        cards: None,
         line: Line::HOME,
         ping_ms: 40.0,
         tokens_per_sec: None,
@@ -76,7 +109,7 @@ impl Expected {
     fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         match key {
             "members" => self.members = within(text, 1, MAX_MEMBERS)?,
-            "card" => self.card = Some(text.parse()?),
+            "card" => self.cards = Some(text.parse()?),
             "line" => self.line = text.parse()?,
             "ping_ms" => self.ping_ms = ping(text)?,
             "tokens_per_sec" => self.tokens_per_sec = Some(speed(text)?),
@@ -89,37 +122,48 @@ impl Expected {
     /// Adds the members' computer and line to the table `[plan]` of a run file.
     pub fn write(&self, file: &mut Choices) {
         let line = format!("{}/{}", self.line.down_mbit, self.line.up_mbit);
-        file.add("plan.card", &self.card.map(Card::spelled), "Each member's card.");
+        file.add(
+            "plan.card",
+            &self.cards.as_ref().map(Cards::spelled),
+            "The members' cards, in equal shares.",
+        );
         file.add("plan.line", &line, "Each member's Mbit/s, down and up.");
         file.add("plan.ping_ms", &self.ping_ms, "The round trip between two members.");
         file.add(
             "plan.tokens_per_sec",
             &self.tokens_per_sec,
-            "Each member's measured speed.",
+            "The measured speed of the first card.",
         );
         file.add("plan.cores", &self.cores, "They encode and add up the updates.");
     }
 
     pub fn machine(&self, plan: &RunPlan) -> Machine {
         let is_large = plan.param_count() >= GPU_PARAMS;
-        let card = self.card.unwrap_or(if is_large { Card::USUAL } else { Card::CPU });
-        let pace = self.tokens_per_sec.map_or_else(|| card.pace(plan), Pace::measured);
+        let usual = [if is_large { Card::USUAL } else { Card::CPU }];
+        let (cards, work) = (self.cards.as_ref().map_or(&usual[..], Cards::all), plan.workload());
+        let measured =
+            |card: Card| Some(self.tokens_per_sec? * (cards[0].pace(&work).token_secs / card.pace(&work).token_secs));
+        let paced = |card: &Card| (*card, measured(*card).map_or_else(|| card.pace(&work), Pace::measured));
+        let mut others = Vec::from_iter(cards.iter().map(paced));
+        others.sort_by(|(_, one), (_, other)| one.token_secs.total_cmp(&other.token_secs));
+        let (card, pace) = others.remove(0);
         let step = plan.training.tokens_per_step();
         let estimate = two_digits(step as f64 / pace.step_secs(step));
         Machine {
             line: self.line,
             ping_ms: self.ping_ms,
             cores: self.cores,
-            tokens_per_sec: self.tokens_per_sec.unwrap_or(estimate),
+            tokens_per_sec: measured(card).unwrap_or(estimate),
             card,
             pace,
+            others,
         }
     }
 }
 
 /// Reads the tokens that a member trains in a second.
 pub fn speed(text: &str) -> Result<f64, String> {
-    within(text, 0.01, 1e9).map_err(|why| format!("{why}; `murmur train RUN --rounds 3` measures it"))
+    within(text, 0.01, 1e9).map_err(|why| format!("{why}; `murmur doctor RUN` measures it"))
 }
 
 /// Reads a round trip in milliseconds.

@@ -2,6 +2,8 @@
 //!
 //! Members should train four fifths of the time. Longer rounds and smaller updates get them there, but each costs loss.
 //! So both have limits, and members rather wait than pass one: see the constants.
+//!
+//! A round has the time of the fastest card's steps. Slower cards fill that time with fewer steps.
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::max_members;
@@ -20,6 +22,10 @@ use crate::run_file::{RunPlan, choose, codec_of};
 pub const TOKENS_PER_PARAMETER: u64 = 20;
 /// Members should train for this share of a round.
 pub const GOOD_SHARE: f64 = 0.8;
+/// The share for strangers and for mixed cards. Audits, entry tests and deadlines then leave them [`GOOD_SHARE`].
+const CROWD_SHARE: f64 = 0.95;
+/// The slowest card should take so many steps, since it loses half a step at the deadline.
+const SLOW_STEPS: u64 = 8;
 /// With k = 32, SparseLoCo's loss was 3% above that with 128 (arXiv 2508.15706).
 pub const LEAST_K: usize = 64;
 /// Audits of longer rounds see too little.
@@ -34,6 +40,10 @@ const SLICES_FROM: usize = 13;
 pub const SHORT_RUN: f64 = 3600.0;
 /// Rounds may take at least this many seconds, so that a short delay costs no member its work.
 const LEAST_TRAIN_SECS: f64 = 20.0;
+/// The same for an open run with quick steps, where spare time would let one computer work under several keys.
+const LEAST_OPEN_SECS: f64 = 5.0;
+/// After `train_secs`, a round waits for late work for at least these seconds, and this share of `train_secs`.
+const LEAST_GRACE: (f64, f64) = (15.0, 0.03);
 
 /// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
 /// of 1.64 where 60 reach 1.56.
@@ -50,7 +60,7 @@ pub fn fewest_rounds(plan: &RunPlan) -> u64 {
     if plan.fine_tuning.is_some() { TUNING_ROUNDS } else { 200 }
 }
 
-/// A member's work in a round.
+/// The fastest card's work in a round.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
     /// Sequences in a step.
@@ -67,8 +77,10 @@ pub struct Way {
     pub slices_from: Option<usize>,
     /// The time of a round in which members do not train.
     idle_secs: f64,
-    /// With a lower `timing.train_secs`, the run would lower k.
-    least_train_secs: f64,
+    /// The part of that time until an update has reached the members that add it up.
+    delivery_secs: f64,
+    /// With a lower `training.scale.exchange_secs`, the run would lower k.
+    exchange_secs: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,11 +91,17 @@ pub struct Rounds {
     pub count: u64,
     /// The time of a member's steps.
     pub busy_secs: f64,
+    /// `timing.train_secs`. A round ends sooner if all steps are done.
+    pub train_secs: f64,
 }
 
 impl Rounds {
     pub fn training_share(&self) -> f64 {
-        self.busy_secs / (self.busy_secs + self.way.idle_secs)
+        self.busy_secs / self.round_secs()
+    }
+
+    pub fn round_secs(&self) -> f64 {
+        self.busy_secs + self.way.idle_secs
     }
 
     /// Returns a cautious time of the whole run, for comparing candidates. Auditors repeat a tenth of the work.
@@ -96,14 +114,15 @@ impl Rounds {
         (tokens / self.count).saturating_mul(5).clamp(tokens / 50, tokens / 10)
     }
 
-    /// Returns `timing.train_secs`. It is only a limit: a round ends when the steps are done.
-    pub fn train_secs(&self) -> u64 {
-        let round = (self.busy_secs / GOOD_SHARE).max(self.busy_secs + self.way.idle_secs);
-        let secs = round
-            .max(self.way.least_train_secs)
-            .clamp(LEAST_TRAIN_SECS, 1e15)
-            .ceil() as u64;
-        secs.next_multiple_of(10_u64.pow(secs.ilog10() - 1))
+    /// Returns `timing.collect_secs`, if the default is too long. An entry test lasts for this time, and so does a round
+    /// in which an auditor delivers nothing.
+    fn collect_secs(&self) -> Option<f64> {
+        let grace = self
+            .way
+            .delivery_secs
+            .max(LEAST_GRACE.1 * self.train_secs)
+            .max(LEAST_GRACE.0);
+        (grace < self.train_secs / 5.0).then(|| (self.train_secs + grace).ceil())
     }
 }
 
@@ -173,13 +192,22 @@ impl<'a> Sizing<'a> {
     }
 
     fn wanted_rounds(&self) -> u64 {
-        let is_crowd = self.plan.is_open && self.members > FEW_STRANGERS;
-        fewest_rounds(self.plan).max(OPEN_ROUNDS * u64::from(is_crowd))
+        fewest_rounds(self.plan).max(OPEN_ROUNDS * u64::from(self.plan.is_open && self.is_crowd()))
+    }
+
+    fn wanted_share(&self) -> f64 {
+        if self.is_crowd() { CROWD_SHARE } else { GOOD_SHARE }
+    }
+
+    /// Returns whether the run has many members, who are strangers or have mixed cards.
+    fn is_crowd(&self) -> bool {
+        self.members > FEW_STRANGERS && (self.plan.is_open || self.machine.kinds().len() > 1)
     }
 
     /// Returns the tokens whose passes take as many operations as one step of Muon.
     fn muon_tokens(&self) -> f64 {
-        self.plan.muon_operations() / self.plan.architecture().flops_per_token_at(self.plan.training.seq_len) as f64
+        self.plan.workload().muon_operations()
+            / self.plan.architecture().flops_per_token_at(self.plan.training.seq_len) as f64
     }
 
     /// Returns the rounds with at least this work that keep members busy at the least cost in loss. If no rounds within
@@ -189,7 +217,7 @@ impl<'a> Sizing<'a> {
     /// The codec refuses the model (exit code 2).
     pub fn fit(&self, least: Work) -> Result<Rounds> {
         let all = self.candidates(least)?;
-        let good = all.iter().find(|one| one.training_share() >= GOOD_SHARE);
+        let good = all.iter().find(|one| one.training_share() >= self.wanted_share());
         let short = all.first().filter(|one| one.run_secs() < SHORT_RUN);
         let fastest = all.iter().min_by(|a, b| a.run_secs().total_cmp(&b.run_secs()));
         short
@@ -211,8 +239,19 @@ impl<'a> Sizing<'a> {
             training.max_inner_steps = steps as u32,
                 format!("More steps give fewer rounds; a run learns best with {} or more.", fewest_rounds(self.plan));
             training.scale.member_batches = steps, "Each member adds its steps to a round.";
-            timing.train_secs = rounds.train_secs() as f64,
+            timing.train_secs = rounds.train_secs,
                 format!("The steps take about {}; slower members stop here.", time(rounds.busy_secs));
+        }
+        if let Some(secs) = rounds
+            .collect_secs()
+            .filter(|_| self.is_crowd() && !self.machine.card.is_cpu())
+        {
+            choose! { plan: timing.collect_secs = secs, "Adds the time to deliver an update; no round waits longer for an auditor."; }
+        }
+        if rounds.way.exchange_secs > EXCHANGE_SHARE * rounds.train_secs {
+            choose! { plan:
+                training.scale.exchange_secs = rounds.way.exchange_secs.ceil(), "The upload that the planned members need for their k.";
+            }
         }
         let Some(k) = rounds.way.k else { return plan };
         let (of_k, of_slices) = match rounds.way.slices_from {
@@ -265,7 +304,8 @@ impl<'a> Sizing<'a> {
     /// Lengthens a round until members wait little: first by steps, which cost less loss, then by the batch.
     fn stretched(&self, least: Work, way: Way, most_sequences: u64) -> Rounds {
         let (pace, seq_len) = (self.machine.pace, self.plan.training.seq_len as u64);
-        let wanted = way.idle_secs * GOOD_SHARE / (1.0 - GOOD_SHARE);
+        let least = self.for_slowest(least);
+        let wanted = way.idle_secs * self.wanted_share() / (1.0 - self.wanted_share());
         let needed = (wanted / self.most_steps as f64 - pace.muon_secs) / pace.token_secs / seq_len as f64;
         let needed = (needed.ceil() as u64)
             .min(self.room().div_ceil(self.most_steps))
@@ -274,12 +314,56 @@ impl<'a> Sizing<'a> {
         let step_secs = pace.step_secs(sequences * seq_len);
         let most = self.most_steps.min(self.room() / sequences);
         let steps = ((wanted / step_secs).ceil() as u64).min(most).max(least.steps);
+        let work = Work { sequences, steps };
+        let batches = ((self.members as u64 * steps) as f64 * self.machine.mean_speed()).ceil() as u64;
         Rounds {
-            work: Work { sequences, steps },
+            work,
             way,
-            count: self.tokens.div_ceil(self.members as u64 * steps * sequences * seq_len),
+            count: self.tokens.div_ceil(batches * sequences * seq_len),
             busy_secs: steps as f64 * step_secs,
+            train_secs: self.train_secs(work, way),
         }
+    }
+
+    /// Divides the work into more and smaller steps, until the slowest card takes [`SLOW_STEPS`] in the same time.
+    fn for_slowest(&self, work: Work) -> Work {
+        let slowness = self.machine.slowest().token_secs / self.machine.pace.token_secs;
+        let steps = (work.steps.min(SLOW_STEPS) as f64 * slowness).ceil() as u64;
+        let steps = steps.min(self.most_steps).min(self.room() / self.micro_batch);
+        match steps > work.steps {
+            true => Work {
+                sequences: self.whole_batch(work.sequences * work.steps / steps),
+                steps,
+            },
+            false => work,
+        }
+    }
+
+    fn train_secs(&self, work: Work, way: Way) -> f64 {
+        let tokens = work.sequences * self.plan.training.seq_len as u64;
+        let busy = work.steps as f64 * self.machine.pace.step_secs(tokens);
+        let has_budget = self.plan.may_choose("training.scale.exchange_secs");
+        let bounds = [
+            // A CPU's speed varies with its other work, and a round of few steps cannot spare one.
+            if self.machine.card.is_cpu() || work.steps < SLOW_STEPS {
+                busy / GOOD_SHARE
+            } else {
+                busy
+            },
+            if self.plan.is_open {
+                (3.0 * busy).clamp(LEAST_OPEN_SECS, LEAST_TRAIN_SECS)
+            } else {
+                LEAST_TRAIN_SECS
+            },
+            // A slow exchange moves the deadline only to a multiple of this time.
+            way.idle_secs / 4.0,
+            if has_budget {
+                0.0
+            } else {
+                way.exchange_secs / EXCHANGE_SHARE
+            },
+        ];
+        bounds.into_iter().fold(0.0, f64::max).ceil()
     }
 
     /// Returns a member's share of the batch up to which larger steps cost little loss. That batch grows with the tokens
@@ -290,14 +374,14 @@ impl<'a> Sizing<'a> {
         ((of_all / members).max(4.0 * self.muon_tokens()) / seq_len as f64).min(32_768.0) as u64
     }
 
-    /// Returns the most sequences that a member can train in a round, if the run is to have enough rounds.
+    /// Returns the most sequences that the fastest card can train in a round, if the run is to have enough rounds.
     fn room(&self) -> u64 {
         self.exact_room() as u64
     }
 
     fn exact_room(&self) -> f64 {
         let sequences = self.tokens as f64 / self.plan.training.seq_len as f64;
-        sequences / (self.wanted_rounds() as f64 * self.members as f64)
+        sequences / (self.wanted_rounds() as f64 * self.members as f64 * self.machine.mean_speed())
     }
 
     fn whole_batch(&self, sequences: u64) -> u64 {
@@ -328,10 +412,8 @@ impl<'a> Sizing<'a> {
                 0
             };
             ways.extend((self.members <= max_members(codec.max_total_bytes())).then(|| Way {
-                k: sparse_k(&codec),
-                slices_from: None,
-                idle_secs: self.idle_secs(&codec, None),
-                least_train_secs: fitted as f64 / (self.machine.line.setting() as f64 * 125_000.0 * EXCHANGE_SHARE),
+                exchange_secs: fitted as f64 / (self.machine.line.setting() as f64 * 125_000.0),
+                ..self.way(&codec, None)
             }));
         }
         Ok(ways)
@@ -350,17 +432,22 @@ impl<'a> Sizing<'a> {
                 let sums = (SLICES, slices.sums().iter().map(Codec::max_total_bytes).sum());
                 Way {
                     k: sparse_k(&planned),
-                    slices_from: Some(SLICES_FROM),
-                    idle_secs: self.idle_secs(&AnyCodec::Sparse(slices.whole().clone()), Some(sums)),
-                    least_train_secs: 0.0,
+                    ..self.way(&AnyCodec::Sparse(slices.whole().clone()), Some(sums))
                 }
             }))
     }
 
     /// Takes the longest contribution, so that a run is no slower than planned.
-    fn idle_secs(&self, codec: &AnyCodec, sums: Option<(usize, u64)>) -> f64 {
+    fn way(&self, codec: &AnyCodec, sums: Option<(usize, u64)>) -> Way {
         let bytes = codec.max_total_bytes();
-        Exchange::of(self.members, bytes, sums).secs(self.machine)
-            + compute_secs(codec, self.members, bytes, sums) / f64::from(self.machine.cores)
+        let exchange = Exchange::of(self.members, bytes, sums);
+        let compute_secs = compute_secs(codec, self.members, bytes, sums) / f64::from(self.machine.cores);
+        Way {
+            k: sparse_k(codec),
+            slices_from: sums.map(|_| SLICES_FROM),
+            idle_secs: exchange.secs(self.machine) + compute_secs,
+            delivery_secs: exchange.delivery_secs(self.machine) + compute_secs,
+            exchange_secs: 0.0,
+        }
     }
 }

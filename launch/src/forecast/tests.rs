@@ -24,6 +24,7 @@ fn machine(line: &str, tokens_per_sec: f64) -> Machine {
         cores: 8,
         tokens_per_sec,
         card: Card::CPU,
+        others: Vec::new(),
     }
 }
 
@@ -292,6 +293,8 @@ fn the_length_is_told_for_the_members_of_the_run_file() {
         (&["plan.cores=1.5"], "1 to 4096"),
         (&["plan.tokens_per_sec=nan"], "measures it"),
         (&["plan.card=voodoo"], "rtx4090"),
+        (&["plan.card=4060,4090,4060"], "an RTX 4090 or an RTX 4060 and"),
+        (&["plan.card=4090,"], "is unknown"),
         (&["plan.peers=2"], "has only members"),
     ] {
         assert!(told(sets).contains(words), "{}", told(sets));

@@ -2,7 +2,7 @@
 
 pub(crate) mod capacity;
 pub(crate) mod in_memory;
-pub(super) mod ladder;
+pub(crate) mod ladder;
 pub(crate) mod place;
 pub(super) mod placed;
 

@@ -46,9 +46,11 @@ impl Recipe {
     }
 
     fn obstacle(&self) -> Option<String> {
-        let (Expected { members, line, .. }, rounds) = (self.wish.expected, &self.rounds);
+        let (&Expected { members, line, .. }, rounds) = (&self.wish.expected, &self.rounds);
         let (model_bytes, join_secs) = ends::download(&self.plan, line);
         let memory = CardMemory::of(&self.plan).least_bytes;
+        let machine = self.wish.expected.machine(&self.plan);
+        let slowest_step = machine.slowest().step_secs(self.plan.training.tokens_per_step());
         let short_text = self
             .subject
             .text
@@ -67,25 +69,31 @@ impl Recipe {
                 time(join_secs),
                 line
             )
-        } else if !self.card.holds(memory) {
+        } else if let Some(card) = machine.kinds().into_iter().find(|card| !card.holds(memory)) {
             format!(
                 "it needs {} on the card, more than {} has",
                 Bytes(memory),
-                self.card.in_words()
+                card.in_words()
             )
         } else if self.card.is_cpu() && self.memory_on_cpu() > MOST_MEMORY {
             format!(
                 "it needs {} of main memory on each computer",
                 Bytes(self.memory_on_cpu())
             )
+        } else if slowest_step > rounds.train_secs {
+            format!(
+                "the slowest card needs {} for one step, and the fastest ends a round in {}, so leave one of them out of --card",
+                time(slowest_step),
+                time(rounds.busy_secs)
+            )
         } else if rounds.run_secs() > LONGEST_RUN {
             format!(
                 "it takes {} if each member has {}",
                 time(rounds.run_secs()),
-                self.card.in_words()
+                machine.in_words()
             )
-        } else if rounds.train_secs() as f64 > LONGEST_ROUND {
-            format!("a round takes {}", time(rounds.train_secs() as f64))
+        } else if rounds.round_secs().max(rounds.train_secs) > LONGEST_ROUND {
+            format!("a round takes {}", time(rounds.round_secs().max(rounds.train_secs)))
         } else if rounds.run_secs() > DAY && rounds.training_share() < LEAST_SHARE {
             format!(
                 "members would train only {:.0}% of its {}, and wait for updates otherwise",
@@ -136,7 +144,11 @@ impl Recipe {
         ]
         .into_iter()
         .flatten();
-        let cards = cards.map(|card| with(format!("--card {}", card.name), &|wish| wish.expected.card = Some(card)));
+        let cards = cards.map(|card| {
+            with(format!("--card {}", card.name), &|wish| {
+                wish.expected.cards = Some(card.into())
+            })
+        });
         let is_preset = self.plan.from.is_none();
         let smaller =
             ModelConfig::presets().take_while(|(name, _)| is_preset && !name.eq_ignore_ascii_case(&wish.model));

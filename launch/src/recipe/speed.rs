@@ -48,7 +48,7 @@ pub(super) fn measure(plan: &RunPlan, threads: usize) -> Result<f64> {
         anyhow::bail!("expected two steps, found {}", ends.len());
     };
     // The optimizer takes a smaller share of the run's longer steps.
-    let (guess, tokens) = (Card::CPU.pace(plan), plan.training.tokens_per_step());
+    let (guess, tokens) = (Card::CPU.pace(&plan.workload()), plan.training.tokens_per_step());
     let slowness = (second - first).as_secs_f64() / guess.step_secs(training.tokens_per_step());
     Ok(two_digits(tokens as f64 / (slowness * guess.step_secs(tokens))))
 }

@@ -166,8 +166,11 @@ fn capture(wish: &Wish, source: &Path, text: &mut TextFacts, most: u64) -> Resul
     // A CPU holds about four times the bytes of a model in bf16.
     let is_for_gpus = wish
         .expected
-        .card
-        .map_or(wish.has_gpu || 4 * bytes > HOME_MEMORY, |card| !card.is_cpu());
+        .cards
+        .as_ref()
+        .map_or(wish.has_gpu || 4 * bytes > HOME_MEMORY, |cards| {
+            !cards.strongest().is_cpu()
+        });
     let most_tokens = CAPTURED_TOKENS[usize::from(!is_for_gpus)];
     let (seq_len, _) = *text.context.get_or_insert((
         free_context(is_for_gpus, round_tokens).min(longest).min(most_tokens),

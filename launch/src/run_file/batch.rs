@@ -3,8 +3,12 @@
 //! Muon's cost does not depend on the batch, so a larger batch wastes less. But fewer and larger steps learn less from the
 //! same tokens (`launch/lab/results/learning.md`), so the founder decides.
 
+use std::sync::Arc;
+
 use observer::output::thousands;
-use trainer::config::OptimizerKind;
+use trainer::architecture::Architecture;
+use trainer::config::{OptimizerKind, TrainingConfig};
+use trainer::graph::Graph;
 use trainer::model::Layout;
 use trainer::optimizer::muon_operations;
 
@@ -15,29 +19,51 @@ const WASTEFUL: f64 = 0.3;
 /// Muon's share with the batch that the advice names.
 const ADVISED: f64 = 0.15;
 
-impl RunPlan {
+/// All that decides the time and the memory of a step.
+#[derive(Clone)]
+pub(crate) struct Workload {
+    pub model: Architecture,
+    pub graph: Option<Arc<Graph>>,
+    pub training: TrainingConfig,
+}
+
+impl Workload {
+    pub fn param_count(&self) -> usize {
+        crate::captured::param_count(&self.model, self.graph.as_ref())
+    }
+
     /// Returns the model's width. A captured model is taken to be as wide as a usual decoder of its size.
-    pub(crate) fn width(&self) -> f64 {
-        self.graph()
-            .map_or(self.model.dim as f64, |_| 1.5 * (self.param_count() as f64).cbrt())
+    pub fn width(&self) -> f64 {
+        match self.graph {
+            Some(_) => 1.5 * (self.param_count() as f64).cbrt(),
+            None => self.model.shape().dim as f64,
+        }
     }
 
     /// Returns the operations that Muon adds to each step; 0 with another optimizer.
-    pub(crate) fn muon_operations(&self) -> f64 {
-        let (model, training) = (self.architecture(), &self.training);
-        if training.optimizer.kind != OptimizerKind::Muon {
+    pub fn muon_operations(&self) -> f64 {
+        if self.training.optimizer.kind != OptimizerKind::Muon {
             return 0.0;
         }
-        let layout = self
-            .graph()
-            .map_or_else(|| model.trained_layout(training), |graph| Layout::of_graph(graph));
-        muon_operations(&layout, training.precision)
+        let layout =
+            (self.graph.as_deref()).map_or_else(|| self.model.trained_layout(&self.training), Layout::of_graph);
+        muon_operations(&layout, self.training.precision)
+    }
+}
+
+impl RunPlan {
+    pub(crate) fn workload(&self) -> Workload {
+        Workload {
+            model: self.architecture(),
+            graph: self.graph.clone(),
+            training: self.training.clone(),
+        }
     }
 
     /// Returns the advice to take a larger batch, if Muon needs a large share of each step.
     pub(crate) fn batch_advice(&self) -> Option<String> {
         let (model, training) = (self.architecture(), &self.training);
-        let muon = self.muon_operations();
+        let muon = self.workload().muon_operations();
         let sequence = model.flops_per_token_at(training.seq_len) as f64 * training.seq_len as f64;
         let share = muon / (muon + sequence * training.batch_sequences as f64);
         // A batch must stay a multiple of the micro-batch and of the number of devices.

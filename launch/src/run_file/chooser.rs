@@ -21,6 +21,9 @@ use crate::trainer_config::{has_fresh_muon, must_be_auditable, must_have_base, m
 
 /// The longest wait for final points that Murmur chooses by itself, in rounds: two weeks, if a round takes a minute.
 const MAX_CHOSEN_VESTING: u64 = 20_000;
+/// The time for the audit of a noisy round, and the `vesting_rounds` that leave ample room for it.
+pub(crate) const LONG_VERDICT_ROUNDS: u64 = 16;
+pub(crate) const AMPLE_VESTING: u64 = 200;
 /// A model with so many blocks (8.4M parameters) gets the settings of slices, so that an amendment can turn them on.
 const FEWEST_BLOCKS: usize = 32;
 
@@ -254,8 +257,8 @@ impl RunPlan {
             verification.max_distance = max_distance, "Honest updates differ less than this in the run's precision.";
             verification.trace_bound = trace_bound, "Honest traces differ less than this in rounds of this length.";
         }
-        if trace_bound > 0.1 && steps > 15 && vesting >= 1000 {
-            choose! { self: verification.verdict_rounds = 16, "An audit of a noisy round may take several replays."; }
+        if trace_bound > 0.1 && steps > 15 && vesting >= AMPLE_VESTING {
+            choose! { self: verification.verdict_rounds = LONG_VERDICT_ROUNDS, "An audit of a noisy round may take several replays."; }
         } else if (samples || could_sample) && vesting >= SAMPLED_VERDICT_ROUNDS {
             choose! { self: verification.verdict_rounds = SAMPLED_VERDICT_ROUNDS, "Audits of a sample take longer."; }
         }

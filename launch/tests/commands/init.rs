@@ -13,12 +13,12 @@ fn printed(home: &Path, line: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn report(home: &Path, line: &str) -> Value {
+pub(super) fn report(home: &Path, line: &str) -> Value {
     serde_json::from_str(&printed(home, &format!("{line} --json"))).unwrap()
 }
 
 /// Writes `init.toml`, and returns its values.
-fn init(home: &Path, options: &str) -> Value {
+pub(super) fn init(home: &Path, options: &str) -> Value {
     let file = printed(home, &format!("init {options}"));
     assert!(
         file.lines().all(|line| !line.contains(" = ") || line.contains(" # ")),
@@ -29,7 +29,7 @@ fn init(home: &Path, options: &str) -> Value {
 }
 
 /// Creates the folder `huge`, whose manifest describes two trillion tokens of GPT-2.
-fn huge_text(home: &Path) {
+pub(super) fn huge_text(home: &Path) {
     text(home);
     printed(home, "data prepare text.txt --out huge --tokenizer gpt2 --seq-len 2048");
     let path = datasets::manifest_path(&home.join("huge"));
@@ -107,6 +107,7 @@ fn a_run_that_cannot_work_is_refused_with_the_nearest_that_can() {
     huge_text(home);
     for (options, wrong, cause) in [
         ("--model 8b --text huge --card h100", "--line 2", "to one newcomer"),
+        ("--model 135m --text huge", "--card h100,cpu", "the slowest card"),
         ("--model 1m --text text.txt", "--tokens 1B", "more than 4 epochs"),
     ] {
         let output = murmur(home, &Vec::from_iter(format!("init {options} {wrong}").split(' ')));

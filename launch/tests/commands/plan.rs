@@ -107,7 +107,7 @@ fn options_are_read_as_people_type_them_or_refused() {
         ("--members", "0", "1 to 1024"),
         ("--members", "2,000", "1 to 1024"),
         ("--line", "fast", "100/20"),
-        ("--tokens-per-sec", "0", "murmur train"),
+        ("--tokens-per-sec", "0", "murmur doctor"),
         ("--set", "trainin.lr=1", "training"),
     ] {
         refused(home, &["plan", "small", option, value], 2, &[words]);

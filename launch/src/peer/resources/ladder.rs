@@ -111,10 +111,7 @@ impl Ladder {
         stream_blocks: Option<bool>,
     ) -> Result<Self> {
         let smallest = devices.iter().filter_map(|device| gpu_memory(*device)).min();
-        let rungs = match model.outline() {
-            Some(outline) => rungs_of_graph(outline, graph, training, devices[0], stream_blocks),
-            None => rungs(&model.shape(), training, devices, stream_blocks),
-        };
+        let rungs = all_rungs(model, graph, training, devices, stream_blocks);
         Self::within(rungs, smallest.unwrap_or(u64::MAX))
     }
 
@@ -193,6 +190,20 @@ impl Ladder {
         let mut held = (start..self.rungs.len()).filter(|at| is_held(&self.rungs[*at]));
         let fitting = held.clone().find(|at| self.rungs[*at].with_reserve() <= room.gpu);
         fitting.or(held.next_back())
+    }
+}
+
+/// Lists the rungs for devices of any size. It does not touch the devices.
+pub fn all_rungs(
+    model: &Architecture,
+    graph: Option<&Arc<Graph>>,
+    training: &TrainingConfig,
+    devices: &[Device],
+    stream_blocks: Option<bool>,
+) -> Vec<Rung> {
+    match model.outline() {
+        Some(outline) => rungs_of_graph(outline, graph, training, devices[0], stream_blocks),
+        None => rungs(&model.shape(), training, devices, stream_blocks),
     }
 }
 
