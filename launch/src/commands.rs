@@ -59,7 +59,7 @@ pub enum Command {
     )]
     Audit(audit::AuditArgs),
     #[command(
-        after_help = "Exit code: 0 it can take part, 1 a problem prevents it, 2 wrong usage.\nExample:\n  murmur doctor\n  murmur doctor --full\n  murmur doctor --dir /mnt/disk/murmur --relay http://203.0.113.7:3340"
+        after_help = "Exit code: 0 it can take part, 1 a problem prevents it, 2 wrong usage.\nExample:\n  murmur doctor\n  murmur doctor --full\n  murmur doctor run.toml\n  murmur doctor --dir /mnt/disk/murmur --relay http://203.0.113.7:3340"
     )]
     Doctor(doctor::DoctorArgs),
     #[command(

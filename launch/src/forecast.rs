@@ -21,6 +21,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 pub mod text;
+pub mod trial;
 
 use anyhow::Result;
 use coordinatorless::chain::slices::SUMMERS;

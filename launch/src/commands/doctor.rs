@@ -2,7 +2,11 @@
 
 mod check;
 mod device;
+mod entry;
 mod rounds;
+mod run;
+mod steps;
+mod subject;
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,7 +28,7 @@ use iroh_relay::tls::default_provider;
 use observer::folders::data_home;
 use observer::libtorch::version_in;
 use observer::output::{Bytes, describe, print_json, usage};
-use observer::peer_dir::{PeerDir, free_disk};
+use observer::peer_dir::{OwnSettings, PeerDir, free_disk};
 use serde_json::json;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
@@ -33,6 +37,8 @@ use trainer::config::{ModelConfig, TrainingConfig};
 use self::check::{Check, State};
 use self::device::{check_device, check_gpu, check_sandbox, is_wsl};
 use self::rounds::{Rounds, precisions};
+use self::run::check_run;
+use self::subject::Subject;
 use crate::device::{ComputeArgs, threads};
 use crate::peer::joining::network;
 use crate::peer::resources::{memory, place};
@@ -43,6 +49,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
+    /// A run file or a ticket. Times and replays a few steps of that run's model, and prints a report that you can share.
+    #[arg(value_name = "RUN")]
+    run: Option<PathBuf>,
     #[command(flatten)]
     compute: ComputeArgs,
     /// Relay to try: default (iroh's public relays), none, or the URL of your own.
@@ -79,6 +88,13 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
     };
     let threads = threads(args.compute.threads)?;
     let device = args.compute.prepare()?;
+    let local = OwnSettings {
+        device: Some(args.compute.device.clone()),
+        relay: Some(args.relay.clone()),
+        ..OwnSettings::default()
+    };
+    let subject = args.run.as_deref().map(|run| Subject::open(run, &local)).transpose()?;
+    let is_shared = args.full || subject.is_some();
 
     let mut checks = Vec::new();
     let mut add = |check: Check| {
@@ -88,17 +104,17 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         checks.push(check);
     };
     add(check_program());
-    let speed = check_device(device, threads, args.compute.device == "auto", !args.full);
+    let speed = check_device(device, threads, args.compute.device == "auto", !is_shared);
     let can_compute = speed.state != State::Problem;
     add(speed);
     if let Some(check) = check_gpu(device) {
         add(check);
     }
     if can_compute {
-        add(check_sandbox(device, !args.full));
+        add(check_sandbox(device, !is_shared));
     }
     add(check_memory(is_wsl()));
-    add(check_disk(&dir, !args.full));
+    add(check_disk(&dir, !is_shared));
     if let Some(check) = check_clock() {
         add(check);
     }
@@ -111,14 +127,17 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         add(rounds.check());
         trained.push(rounds);
     }
+    let subject = subject.filter(|_| can_compute);
+    let figures = subject.and_then(|subject| check_run(&subject, &local, &dir, (device, threads), &mut add));
 
     let can_take_part = checks.iter().all(|check| check.state != State::Problem);
     if args.json {
         let mut report = json!({"ok": can_take_part, "checks": checks});
-        if args.full {
+        if is_shared {
             report["versions"] = json!({"murmur": env!("CARGO_PKG_VERSION"), "libtorch": libtorch_version()});
             report["machine"] = self::device::describe(device, threads);
             report["training"] = json!(trained);
+            report["run"] = json!(figures);
         }
         print_json(&report)?;
     }
@@ -192,7 +211,7 @@ fn check_disk(dir: &Path, names_folder: bool) -> Check {
         Ok(free) => free,
         Err(error) if names_folder => return Check::new("disk", State::Problem, describe(&error)),
         Err(_) => {
-            let text = "the folder for a peer's files cannot be used. To see why, leave out --full.";
+            let text = "the folder for a peer's files cannot be used. To see why, leave out --full and the run.";
             return Check::new("disk", State::Problem, text);
         }
     };

@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
-use crate::common::{Running, command, fails, json, murmur, refused, stderr};
+use super::graph::{graph, run_with};
+use crate::common::{Running, command, fails, json, murmur, refused, stderr, tiny_run, up, wait_for_rounds};
 use serde_json::Value;
 
 /// Arguments of a check that needs no network.
@@ -80,6 +81,38 @@ fn a_relay_is_asked_whether_it_answers() {
 fn named(report: &Value, name: &str) -> Value {
     let mut checks = report["checks"].as_array().unwrap().iter();
     checks.find(|check| check["name"] == name).unwrap().clone()
+}
+
+#[test]
+fn a_run_is_tried_from_its_file_and_from_an_invitation_and_plan_takes_the_speed() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_with(home, &graph(serde_json::json!([])));
+    let _founder = up(home, "founder", &["new", "run.toml", "--private"]);
+    wait_for_rounds(home, "founder", 1);
+    let invitation = stdout(&murmur(home, &["invite", "--dir", "founder"]));
+    // The ticket brings a captured model, and the file now names a built-in one.
+    tiny_run(home);
+    for run in ["run.toml", invitation.trim()] {
+        let output = murmur(home, &[&OFFLINE[..], &[run, "--threads=1", "--json"]].concat());
+        assert!(output.status.success(), "{output:?}");
+        let report = json(&output);
+        assert_eq!(named(&report, "replay")["state"], "ok", "{report}");
+        assert!(!report.to_string().contains(" /"), "{report}");
+        let speed = named(&report, "speed");
+        let (_, options) = speed["text"].as_str().unwrap().rsplit_once(": ").unwrap();
+        let plan = murmur(
+            home,
+            &Vec::from_iter(format!("plan run.toml --json {options}").split(' ')),
+        );
+        assert_eq!(
+            json(&plan)["machine"]["tokens_per_sec"],
+            report["run"]["tokens_per_sec"]
+        );
+    }
+    for (run, word) in [("absent.toml", "run file"), (&invitation[..40], "ticket")] {
+        refused(home, &[&OFFLINE[..], &[run]].concat(), 2, &[word]);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::common::gpu::Gpu;
+use crate::common::gpu::{Gpu, gpu_run};
 use crate::common::{json, murmur, stderr};
 
 const OFFLINE: [&str; 4] = ["doctor", "--relay", "none", "--json"];
@@ -51,6 +51,24 @@ fn a_full_report_has_distances_speed_and_memory_and_names_no_folder() {
     for start_of_path in [" /", "(/", "\"/"] {
         assert!(!report.to_string().contains(start_of_path), "{report}");
     }
+}
+
+#[test]
+fn an_open_run_is_timed_on_the_card_and_replayed_from_main_memory() {
+    let home = tempfile::tempdir().unwrap();
+    let run = gpu_run(home.path());
+    let file = std::fs::read_to_string(&run).unwrap();
+    std::fs::write(&run, format!("open = true\ntiming.train_secs = 10\n{file}")).unwrap();
+    let output = doctor(&Gpu::any(1), &[run.to_str().unwrap()]);
+    assert!(output.status.success(), "{output:?}");
+    says(&output, "steps", "ok", &["the whole model, 2 sequences at a time"]);
+    says(&output, "peak", "ok", &["on the GPU (forecast", "of main memory"]);
+    says(&output, "replay", "ok", &["streamed"]);
+    assert!(json(&output).to_string().contains("a newcomer gets"), "{output:?}");
+
+    std::fs::write(&run, "model = '8b'").unwrap();
+    let output = doctor(&Gpu::simulated().with("MEMORY", 1e9), &[run.to_str().unwrap()]);
+    says(&output, "steps", "problem", &["too little for this run"]);
 }
 
 #[test]

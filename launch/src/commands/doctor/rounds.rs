@@ -17,6 +17,7 @@ use trainer::model::{Model, init_flat};
 use super::check::{Check, State};
 use super::device::explain;
 use crate::device::fault::{Fault, catch};
+use crate::forecast::trial::sequence;
 use crate::run_file::{DEMO_RUN, RunPlan};
 
 const ROUNDS: usize = 3;
@@ -161,15 +162,4 @@ fn round(
         observe: &mut |_, _| (),
     };
     sketched_round(model, training, inputs, None).map(|(round, _)| round)
-}
-
-/// Returns `len` bytes of English as tokens. The round, the step and the row decide where they begin.
-fn sequence(place: (usize, u32, usize), len: usize) -> Vec<u32> {
-    // This text never changes. Rounding would move rounds of random words further.
-    const TEXT: &str = include_str!("../../../../LICENSE-APACHE");
-    let lot = blake3::hash(format!("{place:?}").as_bytes());
-    let first = u16::from_le_bytes([lot.as_bytes()[0], lot.as_bytes()[1]]) % 2048;
-    let words = TEXT.split_whitespace().cycle().skip(first.into());
-    let text = words.flat_map(|word| word.bytes().chain([b' ']));
-    text.take(len).map(u32::from).collect()
 }

@@ -1,0 +1,45 @@
+//! The checks of `murmur doctor RUN`, in their order.
+
+use std::path::Path;
+
+use anyhow::Result;
+use observer::output::describe;
+use observer::peer_dir::{OwnSettings, PeerDir};
+use tch::Device;
+
+use super::check::{Check, State};
+use super::device::explain;
+use super::entry::check_entry;
+use super::steps::{Figures, Steps};
+use super::subject::Subject;
+use crate::device::fault::catch;
+use crate::peer::resources::capacity;
+
+/// Passes each check to `add` as soon as it is done. Returns the figures, unless training has failed.
+pub fn check_run(
+    subject: &Subject,
+    local: &OwnSettings,
+    dir: &Path,
+    (device, threads): (Device, usize),
+    add: &mut dyn FnMut(Check),
+) -> Option<Figures> {
+    let config = &subject.config;
+    let failed = |name, error: anyhow::Error| Check::new(name, State::Problem, explain(&describe(&error)));
+    if let Err(error) = capacity::must_hold_members(config, subject.members.unwrap_or(1), &PeerDir::new(dir), None) {
+        let text = describe(&error).replace(&format!(" {},", dir.display()), " a peer's files,");
+        add(Check::new("room", State::Problem, text));
+    }
+    let measured = || -> Result<_> {
+        capacity::must_fit_in_memory(config, subject.work.graph.as_ref(), local)?;
+        let mut steps = Steps::new(subject, device, threads)?;
+        Ok((steps.measure()?, steps))
+    };
+    let (figures, steps) = measured().map_err(|error| add(failed("steps", error))).ok()?;
+    figures.checks(subject).into_iter().for_each(&mut *add);
+    add(catch(|| steps.replay()).unwrap_or_else(|error| failed("replay", error)));
+    if config.to_typed().steering.open {
+        add(catch(|| check_entry(config, device, figures.tokens_per_sec))
+            .unwrap_or_else(|error| failed("entry", error)));
+    }
+    Some(figures)
+}
