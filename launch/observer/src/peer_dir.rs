@@ -14,6 +14,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::types::RunId;
 
+pub(crate) use self::disk::write_with_mode;
 pub(crate) use self::disk::{Absence, last_holder};
 pub use self::disk::{free_disk, is_in_use, write_in_parts, write_whole};
 #[doc(hidden)]

@@ -179,6 +179,14 @@ fn a_service_continues_a_peer_until_it_is_removed() {
         unit.contains("/murmur\" join --dir \"") && unit.contains("/my 100%% peer\"\n"),
         "{unit}"
     );
+    let shell = [
+        ("CUDA_VISIBLE_DEVICES", ""),
+        ("HF_TOKEN", "secret"),
+        ("WSL_DISTRO_NAME", "Debian"),
+    ];
+    let in_wsl = service(home, &["install", "--print"]).envs(shell).output().unwrap();
+    assert!(stdout(&in_wsl).contains("\nEnvironment=\"CUDA_VISIBLE_DEVICES=\"\n"));
+    assert!(!stdout(&in_wsl).contains("secret") && stderr(&in_wsl).contains("Keep a terminal"));
     fails(service(home, &["install"]), 1, &["needs systemd", "--print"]);
     assert!(!units.exists() && !home.join("calls").exists());
 

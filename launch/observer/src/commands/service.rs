@@ -8,8 +8,15 @@ use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use coordinatorless::types::Hash;
 
-use crate::output::{BANNED, RUINED, quoted, usage};
-use crate::peer_dir::{DirArg, is_in_use, write_whole};
+use crate::output::{BANNED, RUINED, complain, quoted, usage};
+use crate::peer_dir::{DirArg, is_in_use, write_with_mode};
+
+/// The variables that a unit takes from the shell, since systemd has none of them. They choose the time zone, the cards,
+/// the way to the internet, and the places of PyTorch and of caches. Tokens and keys stay out of the unit.
+const VARIABLES: &str = "TZ CUDA_VISIBLE_DEVICES CUDA_DEVICE_ORDER PYTORCH_CUDA_ALLOC_CONF \
+    HTTPS_PROXY https_proxy HTTP_PROXY http_proxy ALL_PROXY all_proxy NO_PROXY no_proxy SSL_CERT_FILE SSL_CERT_DIR \
+    XDG_DATA_HOME XDG_CACHE_HOME LD_LIBRARY_PATH PYTHONPATH PYTHONHOME PYTHONUSERBASE \
+    HF_HOME HF_HUB_CACHE HF_HUB_OFFLINE HF_ENDPOINT HF_TOKEN_PATH";
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
@@ -51,7 +58,17 @@ fn install(dir: &DirArg, print: bool) -> Result<()> {
     let program = std::env::current_exe().context("cannot find out where this program is")?;
     // This process may be `murmur-compute`, but the service starts `murmur`.
     let program = program.with_file_name("murmur");
-    let text = unit(&program, &service.dir, std::env::var("TZ").ok().as_deref())?;
+    let variables = Vec::from_iter(
+        VARIABLES
+            .split(' ')
+            .filter_map(|name| Some((name, std::env::var(name).ok()?))),
+    );
+    let text = unit(&program, &service.dir, &variables)?;
+    if std::env::var_os("WSL_DISTRO_NAME").is_some() {
+        complain(
+            "Windows stops WSL2 soon after its last terminal closes, and this service stops with it. Keep a terminal of WSL2 open while the peer is to run",
+        );
+    }
     if print {
         print!("{text}");
         return Ok(());
@@ -63,7 +80,8 @@ fn install(dir: &DirArg, print: bool) -> Result<()> {
     let is_running = is_in_use(&service.dir);
     let folder = service.file.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    write_whole(&service.file, text.as_bytes())?;
+    // The address of a proxy may have a password.
+    write_with_mode(&service.file, &[text.as_bytes()], 0o600)?;
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--now", &service.name])?;
 
@@ -156,21 +174,23 @@ fn systemctl(args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the text of the unit that runs the peer in `dir`. `zone` is the user's `TZ`, which `--hours` follows.
+/// Returns the text of the unit that runs the peer in `dir`.
 ///
 /// The colon before the program's path turns off variables, so a dollar sign stands for itself. `TimeoutStopSec` gives
 /// a peer time to say goodbye to the others and to finish what it is writing.
-fn unit(program: &Path, dir: &Path, zone: Option<&str>) -> Result<String> {
+fn unit(program: &Path, dir: &Path, variables: &[(&str, String)]) -> Result<String> {
     let (program, dir) = (word(program)?, word(dir)?);
-    let zone = zone.map(|zone| word(Path::new(&format!("TZ={zone}")))).transpose()?;
-    let zone = zone.map_or(String::new(), |variable| format!("Environment={variable}\n"));
+    let mut environment = String::new();
+    for (name, value) in variables {
+        environment += &format!("Environment={}\n", word(Path::new(&format!("{name}={value}")))?);
+    }
     Ok(format!(
         "[Unit]
 Description=Murmur peer
 
 [Service]
 ExecStart=:{program} join --dir {dir}
-{zone}Restart=on-failure
+{environment}Restart=on-failure
 RestartSec=30
 RestartPreventExitStatus={BANNED} {RUINED}
 TimeoutStopSec=90
@@ -200,11 +220,11 @@ mod tests {
     #[test]
     fn the_unit_starts_programs_and_peers_in_unusual_folders() {
         let (program, dir) = (Path::new("/opt/my apps/100%/murmur"), Path::new(r#"/srv/"$1" \ 5%"#));
-        let text = unit(program, dir, Some("Asia/Tokyo")).unwrap();
+        let text = unit(program, dir, &[("TZ", "Asia/Tokyo".to_owned())]).unwrap();
         assert!(text.contains("\nEnvironment=\"TZ=Asia/Tokyo\"\nRestart="), "{text}");
         let line = r#"ExecStart=:"/opt/my apps/100%%/murmur" join --dir "/srv/\"$1\" \\ 5%%""#;
         assert!(text.lines().any(|found| found == line), "{text}");
-        assert!(unit(Path::new("/a\nb"), Path::new("/"), None).is_err());
+        assert!(unit(Path::new("/a\nb"), Path::new("/"), &[]).is_err());
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub fn write_in_parts(path: &Path, parts: &[&[u8]]) -> Result<()> {
 }
 
 /// Does the same as [`write_in_parts`], and creates the file with the permissions `mode`, less the umask.
-pub(super) fn write_with_mode(path: &Path, parts: &[&[u8]], mode: u32) -> Result<()> {
+pub(crate) fn write_with_mode(path: &Path, parts: &[&[u8]], mode: u32) -> Result<()> {
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(mode);
     let aside = path.with_extension("new");
