@@ -129,8 +129,14 @@ impl Algorithm for Rounds {
 
 impl Rounds {
     fn outer_step(&self, round: u64, workers: usize) -> Result<OuterStep> {
-        let (planned, equal) = (self.codec.in_round(&self.training, round), vec![1; workers]);
-        let factor = outer_factor(&planned, &self.codec_of(round), &equal, self.many.outer_noise);
+        let planned = self.codec.in_round(&self.training, round);
+        let steps = (0..workers).map(|worker| u64::from(self.many.steps_of(worker, self.training.max_inner_steps)));
+        let factor = outer_factor(
+            &planned,
+            &self.codec_of(round),
+            &Vec::from_iter(steps),
+            self.many.outer_noise,
+        );
         Ok(OuterStep::new(&self.training, round)?.times(factor))
     }
 }

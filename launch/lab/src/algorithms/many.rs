@@ -1,5 +1,7 @@
 //! The table `scale` of an arm's `training`: what a real run does with many members.
 
+use std::num::NonZeroU32;
+
 use anyhow::{Context, Result};
 use serde::Deserialize;
 use trainer::aggregate::{Filter, Weighted};
@@ -9,7 +11,7 @@ use trainer::scale::SLICES;
 use trainer::sums::sum;
 
 /// Settings for many workers. The default changes nothing.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Many {
     /// As `training.scale.outer_noise` of a run.
@@ -20,9 +22,20 @@ pub struct Many {
     k: Option<usize>,
     /// Workers sum by slice, and compress the sums with this k.
     pub sum_k: Option<usize>,
+    /// Workers stop after these numbers of steps, in turn, as cards of different speeds do at a deadline.
+    steps: Vec<NonZeroU32>,
 }
 
 impl Many {
+    /// Returns a worker's steps in a round that allows `most`.
+    pub fn steps_of(&self, worker: usize, most: u32) -> u32 {
+        self.steps
+            .iter()
+            .cycle()
+            .nth(worker)
+            .map_or(most, |steps| most.min(steps.get()))
+    }
+
     /// Returns the codec with which workers send.
     pub fn codec(&self, planned: &AnyCodec) -> AnyCodec {
         match (planned, self.k) {

@@ -279,13 +279,16 @@ impl<'a> Run<'a> {
                 });
             }
         }
-        let tokens = honest.len() as u64 * u64::from(steps) * self.training.tokens_per_step();
+        let many = self.task.many()?;
+        let of_worker = |worker: &usize| u64::from(many.steps_of(*worker, steps)) * self.training.tokens_per_step();
+        let weights = Vec::from_iter(present.iter().map(of_worker));
+        let tokens = weights[..honest.len()].iter().sum();
         let contributions = self.encode(&present, found)?;
         // As in a real run, the round after a snapshot has no first momentum.
-        let (share, layout) = (self.task.many()?.first_momentum, self.model.layout().clone());
+        let (share, layout) = (many.first_momentum, self.model.layout().clone());
         let has_snapshot = (self.exchanges + 1).is_multiple_of(StorageConfig::default().snapshot_rounds);
         let momentum = (share > 0.0 && !has_snapshot).then(|| FirstMomentum::before(&layout, &self.agreed));
-        let update = self.advance(&contributions, tokens)?;
+        let update = self.advance(&contributions, &weights, tokens)?;
         self.first_state = momentum.map_or_else(Vec::new, |momentum| momentum.after(&self.agreed, share));
         self.kept.count(update.shares(), honest.len());
         if let Some(variant) = self.task.kind.variant() {
@@ -363,14 +366,17 @@ impl<'a> Run<'a> {
     }
 
     /// Sums the contributions, and changes the agreed state. `counted` are the tokens of the honest workers.
-    fn advance(&mut self, contributions: &[Vec<Vec<u8>>], counted: u64) -> Result<Update> {
+    fn advance(&mut self, contributions: &[Vec<Vec<u8>>], weights: &[u64], counted: u64) -> Result<Update> {
         let round = self.exchanges + 1;
         let codec = match self.task.kind.variant() {
             Some(_) => AnyCodec::Dense(DenseCodec::fp32(self.params())?),
             None => self.algorithm.codec_of(round).into_owned(),
         };
-        let tokens = u64::from(self.training.max_inner_steps) * self.training.tokens_per_step();
-        let weighted: Vec<_> = contributions.iter().map(|shards| Weighted { tokens, shards }).collect();
+        let weighted: Vec<_> = contributions
+            .iter()
+            .zip(weights)
+            .map(|(shards, &tokens)| Weighted { tokens, shards })
+            .collect();
         let filter = self.task.trouble.filter(self.training.rule);
         let update = aggregate_with(&codec, &weighted, filter, 1)?;
         match (self.algorithm.by_slice(round, weighted.len())?, &codec) {
@@ -405,7 +411,7 @@ impl<'a> Run<'a> {
     /// worker still gets these batches.
     fn work(&mut self, worker: usize, attack: Option<Attack>) -> Result<Found> {
         let sequences = self.training.batch_sequences;
-        let steps = u64::from(self.training.max_inner_steps);
+        let steps = u64::from(self.task.many()?.steps_of(worker, self.training.max_inner_steps));
         let params = self.params();
         let batch = |number: u64| {
             let position = number * sequences as u64;
