@@ -25,7 +25,7 @@ jobs:
           python3 -m venv /tmp/env
           /tmp/env/bin/pip install dist/murmur_train-*manylinux_2_28_${{ matrix.machine }}.whl
           /tmp/env/bin/murmur doctor --full --relay none
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: wheel-${{ matrix.machine }}
           path: dist
@@ -35,7 +35,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           # Both bring the same cpu.toml.
           pattern: wheel-*
