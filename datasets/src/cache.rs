@@ -135,10 +135,7 @@ impl Cache {
             return Ok(());
         }
         self.remove(block);
-        while self.held().bytes > limit - len {
-            let Some(farthest) = self.farthest(&hash_of) else { break };
-            self.remove(farthest);
-        }
+        self.trim(limit - len, hash_of);
         let path = self.path(block);
         let written = fs::create_dir_all(&self.folder).and_then(|()| fs::write(&path, bytes));
         if let Err(error) = written {
@@ -151,6 +148,14 @@ impl Cache {
         let used = held.clock;
         held.files.insert(block, Entry { bytes: len, used });
         Ok(())
+    }
+
+    /// Removes blocks until at most `bytes` are left.
+    pub fn trim(&self, bytes: u64, hash_of: impl Fn(u32) -> [u8; 32]) {
+        while self.held().bytes > bytes {
+            let Some(farthest) = self.farthest(&hash_of) else { break };
+            self.remove(farthest);
+        }
     }
 
     /// Returns the block to remove next: among the less recently used half, the one with the largest [`distance`] to

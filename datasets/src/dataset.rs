@@ -17,7 +17,7 @@ use crate::manifest::{Manifest, ManifestError, Part, hex};
 use crate::order::Order;
 
 /// Number of blocks that stay in memory: those read last. There are several, because training and audits read different
-/// blocks.
+/// blocks. A streamed data set also keeps those that take turns.
 const RECENT: usize = 4;
 
 /// Why a data folder cannot be used.
@@ -86,6 +86,10 @@ pub fn list_path(dir: &Path) -> PathBuf {
     dir.join("blocks")
 }
 
+pub(crate) fn cache_path(dir: &Path) -> PathBuf {
+    dir.join("cache")
+}
+
 /// An open data folder.
 #[derive(Debug)]
 pub struct Dataset {
@@ -127,7 +131,7 @@ impl Dataset {
             manifest,
             hashes,
             recent: Mutex::default(),
-            cache: Cache::open(dir.join("cache")),
+            cache: Cache::open(cache_path(dir)),
         })
     }
 
@@ -135,6 +139,13 @@ impl Dataset {
     /// deleted first. See [`cache`](mod@crate::cache).
     pub fn limit_cache(&self, bytes: u64, peer: [u8; 32]) {
         self.cache.set_limit(bytes, peer);
+    }
+
+    /// Removes fetched blocks until the rest fits into the limit.
+    #[doc(hidden)]
+    pub fn trim_cache(&self) {
+        self.cache
+            .trim(self.cache.limit(), |block| self.hash(block).unwrap_or_default());
     }
 
     /// Returns the number of fetched blocks that fit into the limit set by [`limit_cache`](Self::limit_cache).
@@ -268,6 +279,10 @@ impl Dataset {
         check_hash(&expected, &bytes)?;
         let bytes = Arc::new(bytes);
         self.remember(block, bytes.clone());
+        if self.manifest.is_streamed() && u64::from(block) == self.manifest.blocks_of(Part::Train) {
+            // Nobody can rebuild the held-out block, so the cache must not drop it.
+            return place(&self.dir.join(self.manifest.place(block).file), &bytes);
+        }
         let hash_of = |block| self.hash(block).unwrap_or_default();
         let stored = self.cache.insert(block, &bytes, hash_of);
         stored.map_err(|(path, source)| InstallError::Io { path, source })
@@ -292,7 +307,7 @@ impl Dataset {
     fn remember(&self, block: u32, bytes: Arc<Vec<u8>>) {
         let mut recent = self.recent();
         recent.retain(|(held, _)| *held != block);
-        if recent.len() == RECENT {
+        if recent.len() == RECENT - 1 + Order::mixed_blocks(&self.manifest) as usize {
             recent.pop_front();
         }
         recent.push_back((block, bytes));

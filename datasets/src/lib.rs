@@ -14,7 +14,8 @@
 //! 5. [`dataset`]: reads a data folder, which need not hold all blocks. Finding a sequence takes O(1).
 //! 6. [`cache`](mod@cache): decides which fetched blocks a peer keeps.
 //! 7. [`order`]: computes which sequence a run trains on at each position, in O(1). Every peer gets the same order.
-//! 8. [`demo`]: the text of the demo, plays by Shakespeare.
+//! 8. `intake` and `stream` (internal): choose the files that a run needs, and rebuild blocks from their source.
+//! 9. [`demo`]: the text of the demo, plays by Shakespeare.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -45,6 +46,8 @@ pub mod dataset;
 pub mod demo;
 #[cfg(test)]
 mod fuzz;
+#[doc(hidden)]
+pub mod intake;
 mod json;
 mod layout;
 pub mod manifest;
@@ -56,6 +59,8 @@ pub mod provenance;
 mod rules;
 mod shuffle;
 pub mod source;
+#[doc(hidden)]
+pub mod stream;
 mod survey;
 mod tokenize;
 pub mod vocabulary;

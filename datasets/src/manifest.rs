@@ -26,8 +26,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::vocabulary::{MAX_VOCABULARY, Vocabulary};
 
-/// The version of the manifest's format. This program reads and writes no other.
+/// The version of the manifest's format.
 pub const VERSION: u32 = 3;
+/// The version of a streamed data set. It has the same fields, but its sequences keep the order of the text.
+pub(crate) const STREAMED: u32 = 4;
 /// The largest size of a manifest in bytes.
 pub const MAX_MANIFEST_BYTES: usize = 64 << 10;
 /// The largest size of a block in bytes. A peer holds several blocks in memory, and sends each in one piece.
@@ -43,7 +45,7 @@ pub const NO_LOSS: u32 = 1 << 31;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// The version of the format: [`VERSION`].
+    /// The version of the format: [`VERSION`], or 4 for a streamed data set.
     pub version: u32,
     /// The name of the vocabulary; see [`Vocabulary::name`].
     pub tokenizer: String,
@@ -145,6 +147,12 @@ impl Manifest {
         *blake3::hash(&self.to_bytes()).as_bytes()
     }
 
+    /// Returns whether the training blocks can be rebuilt from the source files.
+    #[doc(hidden)]
+    pub fn is_streamed(&self) -> bool {
+        self.version == STREAMED
+    }
+
     /// Returns the number of tokens in a part, without the last target of each sequence.
     pub fn tokens(&self, part: Part) -> u64 {
         self.sequences(part).saturating_mul(self.seq_len as u64)
@@ -214,7 +222,7 @@ impl Manifest {
                 found: self.tokenizer.escape_debug().take(80).collect(),
             });
         }
-        if self.version != VERSION {
+        if self.version != VERSION && !self.is_streamed() {
             return Err(ManifestError::Version {
                 found: self.version.into(),
             });
@@ -254,7 +262,7 @@ fn other_version(bytes: &[u8]) -> Option<ManifestError> {
     let found = value
         .get("version")?
         .as_u64()
-        .filter(|found| *found != u64::from(VERSION))?;
+        .filter(|found| ![VERSION, STREAMED].map(u64::from).contains(found))?;
     Some(ManifestError::Version { found })
 }
 

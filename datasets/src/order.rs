@@ -6,6 +6,8 @@
 //! trains on consecutive positions therefore needs few blocks. Preparation has shuffled all sequences, so a block is a
 //! random sample of the text. If the last block is shorter than the others, it always comes last.
 //!
+//! A streamed data set is not shuffled, so a block may have only one topic. Several blocks then give their sequences in turn.
+//!
 //! A [`Permutation`] is a balanced Feistel network (Luby and Rackoff 1988). It splits the bits of a number into two
 //! halves, and in each of several rounds mixes one half into the other. Each round can be undone, so different numbers
 //! give different results. The numbers have the smallest even number of bits that holds all numbers below `n`. A result
@@ -18,6 +20,9 @@ use crate::manifest::Manifest;
 /// Number of Feistel rounds. With ideal round functions, four give a pseudo-random permutation. The function used here
 /// (`mix`) is cheap and not ideal, so there are two more.
 const ROUNDS: usize = 6;
+
+/// Number of blocks of a streamed data set that take turns. A member fetches about so many more blocks in a round.
+const MIXED_BLOCKS: u64 = 16;
 
 /// A random permutation of the numbers below `n`, which is at least one.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +73,7 @@ pub struct Order {
     seed: [u8; 32],
     n: u64,
     block: u64,
+    mixed: u64,
 }
 
 impl Order {
@@ -76,12 +82,26 @@ impl Order {
     /// # Panics
     /// If the data set has no training sequences.
     pub fn new(seed: [u8; 32], data: &Manifest) -> Self {
-        Self::of(seed, data.train_sequences, data.block_sequences)
+        Self {
+            mixed: Self::mixed_blocks(data),
+            ..Self::of(seed, data.train_sequences, data.block_sequences)
+        }
+    }
+
+    /// Returns the number of blocks that give their sequences in turn.
+    #[doc(hidden)]
+    pub fn mixed_blocks(data: &Manifest) -> u64 {
+        if data.is_streamed() { MIXED_BLOCKS } else { 1 }
     }
 
     fn of(seed: [u8; 32], n: u64, block: u64) -> Self {
         assert!(n > 0 && block > 0, "an order needs at least one sequence");
-        Self { seed, n, block }
+        Self {
+            seed,
+            n,
+            block,
+            mixed: 1,
+        }
     }
 
     /// Returns the sequence at `index` of `epoch`. In each epoch, every sequence has exactly one index.
@@ -95,7 +115,12 @@ impl Order {
             self.n
         );
         let full = self.n / self.block;
-        let (place, row) = (index / self.block, index % self.block);
+        let (mut place, mut row) = (index / self.block, index % self.block);
+        if place < full {
+            let first = place - place % self.mixed;
+            let (blocks, turn) = (self.mixed.min(full - first), index - first * self.block);
+            (place, row) = (first + turn % blocks, turn / blocks);
+        }
         let (block, rows) = match place < full {
             true => (
                 Permutation::new(&self.seed, full, [epoch, u64::MAX]).at(place),
@@ -143,7 +168,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_epoch_visits_every_sequence_once(seed: [u8; 32], n in 1_u64..3000, block in 1_u64..400, epoch: u64) {
-            let order = Order::of(seed, n, block);
+            let order = Order { mixed: [1, MIXED_BLOCKS][usize::from(seed[0] % 2)], ..Order::of(seed, n, block) };
             let mut seen = vec![false; n as usize];
             for index in 0..n {
                 let sequence = order.sequence(epoch, index) as usize;
@@ -188,6 +213,9 @@ mod tests {
         let order = Order::of([42; 32], 1000, 100);
         let first: Vec<_> = (0..8).map(|i| order.at(i)).collect();
         assert_eq!(first, [819, 801, 880, 842, 836, 859, 829, 851]);
+        let (plain, mixed) = (Order::of([42; 32], 2000, 100), MIXED_BLOCKS);
+        let streamed = [0, 1, 16, 1601, 1604].map(|i| Order { mixed, ..plain }.at(i));
+        assert_eq!(streamed, [0, 100, 1, 1700, 1601].map(|i| plain.at(i)));
     }
 
     #[test]

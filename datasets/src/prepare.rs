@@ -14,6 +14,8 @@ mod documents;
 mod error;
 mod options;
 mod pieces;
+pub(crate) mod pins;
+mod streamed;
 mod streams;
 mod tokens;
 
@@ -28,6 +30,8 @@ pub use self::error::PrepareError;
 use self::error::SHOWN;
 pub use self::options::PrepareOptions;
 pub use self::pieces::{PIECE_BYTES, pieces_path, prepare_in_pieces};
+#[doc(hidden)]
+pub use self::streamed::Streaming;
 use self::streams::{Parts, Streams};
 pub use self::tokens::FromTokens;
 use crate::dataset::{Dataset, Verified, list_path, manifest_path, write_whole};
@@ -49,32 +53,42 @@ use crate::vocabulary::vocabulary_path;
 ///
 /// If the process is killed, the disk is full or a server cannot be reached, the temporary folder stays. The next call
 /// with the same arguments continues from there, unless the program, or the size or the time of a source file, has
-/// changed.
+/// changed. It keeps the commit at which it began to read a data set on the Hub.
 pub fn prepare(sources: &[PathBuf], out: &Path, options: &PrepareOptions) -> Result<(Manifest, Report), PrepareError> {
-    prepare_found(sources, found_in(sources, options)?, out, options)
+    prepare_found(sources, found_in(sources, out, options)?, out, options)
 }
 
 /// Checks the options, and lists the files.
-fn found_in(sources: &[PathBuf], options: &PrepareOptions) -> Result<Found, PrepareError> {
+pub(crate) fn found_in(sources: &[PathBuf], out: &Path, options: &PrepareOptions) -> Result<Found, PrepareError> {
     options.check()?;
     if sources.is_empty() {
         return Err(PrepareError::NoSources);
     }
-    let found = source::list(sources)?;
+    let found = pins::list(sources, &unfinished_path(out))?;
     options.tokenizer.end_of_document()?;
     Ok(found)
 }
 
-fn prepare_found(
+pub(crate) fn prepare_found(
     sources: &[PathBuf],
     found: Found,
     out: &Path,
     options: &PrepareOptions,
 ) -> Result<(Manifest, Report), PrepareError> {
+    make_aside(out, |aside| {
+        pins::save(sources, &found.files, aside)?;
+        write_dataset(sources, found, aside, options)
+    })
+}
+
+/// Lets `write` make a data set in the temporary folder of `out`, and renames that folder.
+pub(crate) fn make_aside(
+    out: &Path,
+    write: impl FnOnce(&Path) -> Result<(Manifest, Report), PrepareError>,
+) -> Result<(Manifest, Report), PrepareError> {
     let aside = unfinished_path(out);
     let lock = Lock::take(&aside, out)?;
-    let made = write_dataset(sources, found, &aside, options)
-        .and_then(|(manifest, report)| Ok((publish(manifest, &aside, out)?, report)));
+    let made = write(&aside).and_then(|(manifest, report)| Ok((publish(manifest, &aside, out)?, report)));
     if matches!(&made, Err(error) if error.may_pass()) && progress::is_saved(&aside) {
         tracing::info!(
             "{} keeps what is prepared: the same command continues there",

@@ -65,13 +65,8 @@ impl Progress {
             .as_ref()
             .and_then(|bytes| serde_json::from_slice::<Self>(bytes).ok())
             .filter(|state| key.is_some() && state.key == key && state.has_tokens(dir, vocab_size));
-        let failed = |e| FileError::new(dir, e);
-        for entry in fs::read_dir(dir).map_err(failed)? {
-            let path = entry.map_err(failed)?.path();
-            if usable.is_none() || !files(dir).contains(&path) {
-                fs::remove_file(&path).map_err(|e| FileError::new(&path, e))?;
-            }
-        }
+        let own = files(dir);
+        clear(dir, if usable.is_some() { &own } else { &[] })?;
         let earlier = match &usable {
             Some(state) => Some(format!(
                 "This continued a preparation that was killed after document {}.",
@@ -119,6 +114,23 @@ impl Progress {
     }
 }
 
+/// Removes everything in `dir` but the commits of the sources, and these paths.
+pub(crate) fn clear(dir: &Path, kept: &[PathBuf]) -> Result<(), FileError> {
+    let failed = |e| FileError::new(dir, e);
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        let path = entry.map_err(failed)?.path();
+        if !kept.contains(&path) && path != pins_path(dir) {
+            let removed = if path.is_dir() {
+                fs::remove_dir_all(&path)
+            } else {
+                fs::remove_file(&path)
+            };
+            removed.map_err(|e| FileError::new(&path, e))?;
+        }
+    }
+    Ok(())
+}
+
 /// Whether a preparation can continue in `dir`.
 pub(crate) fn is_saved(dir: &Path) -> bool {
     state_path(dir).exists()
@@ -141,12 +153,16 @@ fn remove_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-fn files(dir: &Path) -> [PathBuf; 3] {
+fn files(dir: &Path) -> [PathBuf; 4] {
     let [train, held_out] = [Part::Train, Part::HeldOut].map(|part| tokens_path(dir, part));
-    [state_path(dir), train, held_out]
+    [state_path(dir), pins_path(dir), train, held_out]
 }
 
-fn state_path(dir: &Path) -> PathBuf {
+pub(crate) fn pins_path(dir: &Path) -> PathBuf {
+    dir.join("commits.part")
+}
+
+pub(crate) fn state_path(dir: &Path) -> PathBuf {
     dir.join("state.part")
 }
 

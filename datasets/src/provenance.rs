@@ -11,6 +11,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 pub use self::pieces::{Piece, Pieces};
@@ -109,6 +110,9 @@ struct Stored<'a> {
     reading: Cow<'a, Reading>,
     held_out_permille: u32,
     files: Cow<'a, [SourceEntry]>,
+    /// The spans of a streamed data set, which `stream::Index` reads.
+    #[serde(default, skip_serializing, rename = "stream")]
+    _stream: IgnoredAny,
 }
 
 impl From<Stored<'_>> for Provenance {
@@ -128,6 +132,7 @@ impl Provenance {
             reading: Cow::Borrowed(&self.reading),
             held_out_permille: self.held_out_permille,
             files: Cow::Borrowed(&self.files),
+            _stream: IgnoredAny,
         }
     }
 
@@ -138,7 +143,7 @@ impl Provenance {
 
     /// Returns the rules by which the data set of `manifest` was made. The manifest's hash of this list covers them.
     pub fn rules(&self, manifest: &Manifest) -> Rules {
-        match *blake3::hash(&self.to_bytes(Rules::Second)).as_bytes() == manifest.sources {
+        match manifest.is_streamed() || *blake3::hash(&self.to_bytes(Rules::Second)).as_bytes() == manifest.sources {
             true => Rules::Second,
             false => Rules::First,
         }
@@ -150,7 +155,7 @@ impl Provenance {
         Self::read(&bytes, manifest).map_err(|reason| ProvenanceError::Malformed { path, reason })
     }
 
-    fn read(bytes: &[u8], manifest: &Manifest) -> Result<Self, String> {
+    pub(crate) fn read(bytes: &[u8], manifest: &Manifest) -> Result<Self, String> {
         if bytes.starts_with(PIECES) {
             return Err("it lists several pieces, which `Pieces::open` reads".to_owned());
         }
@@ -160,7 +165,7 @@ impl Provenance {
 }
 
 /// Reads `sources.json`, and checks its hash.
-fn read_checked(dir: &Path, manifest: &Manifest) -> Result<Vec<u8>, ProvenanceError> {
+pub(crate) fn read_checked(dir: &Path, manifest: &Manifest) -> Result<Vec<u8>, ProvenanceError> {
     let path = provenance_path(dir);
     match fs::read(&path) {
         Ok(bytes) if *blake3::hash(&bytes).as_bytes() == manifest.sources => Ok(bytes),
@@ -185,6 +190,8 @@ impl Stored<'_> {
         for (part, name) in [(Part::Train, "training"), (Part::HeldOut, "held-out")] {
             let each = list.files.iter().map(|file| file.tokens(part));
             let tokens = each.fold(0, u64::saturating_add);
+            // A streamed data set counts its held-out sequences without their last targets.
+            let last_target = last_target * u64::from(part == Part::Train || !manifest.is_streamed());
             let (found, expected) = (
                 manifest.sequences(part),
                 tokens.saturating_sub(last_target) / manifest.seq_len as u64,

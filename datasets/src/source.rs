@@ -18,6 +18,7 @@
 
 mod arrow;
 mod card;
+pub(crate) mod chunks;
 mod columns;
 pub(crate) mod conversation;
 mod documents;
@@ -32,6 +33,7 @@ mod s3;
 mod selection;
 mod shards;
 mod signatures;
+pub(crate) mod spans;
 mod stream;
 mod table;
 mod text;

@@ -3,6 +3,7 @@
 
 mod conversations;
 mod pieces;
+mod streams;
 
 use std::collections::HashMap;
 use std::fs;

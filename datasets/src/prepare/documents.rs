@@ -158,21 +158,28 @@ fn admit(outcome: Outcome, number: u64, entry: &mut SourceEntry, read: &mut Prog
 /// Returns the paths of all files, one after the other. Remote files are downloaded to `dir`: while one file is read,
 /// the next one is downloaded.
 fn arrivals(files: &[SourceFile], dir: &Path) -> mpsc::IntoIter<Result<PathBuf, SourceError>> {
+    let dir = dir.to_owned();
+    one_ahead(files.to_vec(), move |index, file| match file.place {
+        Place::Here(path) => Ok(path),
+        Place::There(url) => {
+            let path = dir.join(format!("{index}.download"));
+            source::hub::fetch(&file.name, &url, file.bytes, &path)?;
+            source::fetch_index(&file.name, &path);
+            Ok(path)
+        }
+    })
+}
+
+/// Calls `fetch` with each file and its index, one file ahead of the caller. Ends after an error.
+pub(super) fn one_ahead<F: Send + 'static>(
+    files: Vec<F>,
+    fetch: impl Fn(usize, F) -> Result<PathBuf, SourceError> + Send + 'static,
+) -> mpsc::IntoIter<Result<PathBuf, SourceError>> {
     let (sender, receiver) = mpsc::sync_channel(0);
-    let (files, dir) = (files.to_vec(), dir.to_owned());
     // Nobody joins this thread, so after an error the preparation ends without waiting for a download.
     thread::spawn(move || {
         for (index, file) in files.into_iter().enumerate() {
-            let arrived = match file.place {
-                Place::Here(path) => Ok(path),
-                Place::There(url) => {
-                    let path = dir.join(format!("{index}.download"));
-                    source::hub::fetch(&file.name, &url, file.bytes, &path).map(|()| {
-                        source::fetch_index(&file.name, &path);
-                        path
-                    })
-                }
-            };
+            let arrived = fetch(index, file);
             let failed = arrived.is_err();
             if sender.send(arrived).is_err() || failed {
                 return;

@@ -51,7 +51,7 @@ pub fn prepare_in_pieces(
     options: &PrepareOptions,
     piece_bytes: u64,
 ) -> Result<(Manifest, Report), PrepareError> {
-    let found = found_in(sources, options)?;
+    let found = found_in(sources, out, options)?;
     let count = count_pieces(&found.files, piece_bytes);
     if count == 1 {
         let made = prepare_found(sources, found, out, options)?;

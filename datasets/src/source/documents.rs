@@ -103,7 +103,7 @@ pub(crate) fn unused_fields(name: &Path, path: &Path, how: &Reading) -> Vec<Stri
     records::unused(first.map(|row| row.value), how.column.as_deref())
 }
 
-fn failed(error: SourceError) -> Items {
+pub(super) fn failed(error: SourceError) -> Items {
     Box::new(iter::once(Err(error)))
 }
 
@@ -111,7 +111,7 @@ fn skipped(reason: String) -> Items {
     Box::new(iter::once(Ok(Item::Skipped(reason))))
 }
 
-fn of_rows(name: &Path, rows: Rows, how: &Reading) -> Items {
+pub(super) fn of_rows(name: &Path, rows: Rows, how: &Reading) -> Items {
     let (name, column) = (name.to_owned(), how.column.clone());
     Box::new(rows.map(move |row| {
         let row = row?;
@@ -181,7 +181,7 @@ fn of_stream(name: &Path, reader: Reader, how: &Reading, is_member: bool) -> Res
     Ok(text::items(name, reader, &how.separator))
 }
 
-fn objects(name: &Path, reader: Reader, how: &Reading) -> Rows {
+pub(super) fn objects(name: &Path, reader: Reader, how: &Reading) -> Rows {
     let column = how.column.clone();
     objects::rows(name, reader, move |names| {
         records::pick(names, column.as_deref()).is_ok()

@@ -16,6 +16,7 @@ mod dataset;
 mod http;
 mod model;
 mod pinned;
+pub(crate) mod public;
 mod repository;
 mod settings;
 mod transfer;
@@ -29,7 +30,7 @@ pub use self::model::{Model, origin};
 pub use self::model::{cached_file, link_or_copy};
 #[doc(hidden)]
 pub use self::pinned::{Pinned, Undelivered};
-use self::repository::Repository;
+use self::repository::{Repository, is_commit};
 #[doc(hidden)]
 pub use self::transfer::limit_downloads;
 use self::transfer::remote;
@@ -41,6 +42,34 @@ use super::s3;
 /// Returns the source as a URL, if it is one.
 pub fn url(source: &Path) -> Option<&str> {
     source.to_str().filter(|source| source.contains("://"))
+}
+
+/// Returns the sources with the commits from which their listed `files` come. A source stays as it is unless its data set
+/// has exactly one commit among them.
+#[doc(hidden)]
+pub fn at_commits(sources: &[PathBuf], files: &[SourceFile]) -> Vec<PathBuf> {
+    let pinned = |source: &Path| {
+        let mut named = Repository::parse(url(source)?).or_else(|| Repository::of_page(url(source)?))?;
+        let listed = files.iter().filter_map(|file| Repository::parse(url(&file.name)?));
+        let mut own = listed.filter(|file| file.name == named.name).map(|file| file.revision);
+        let commit = own
+            .next()
+            .filter(|first| is_commit(first) && own.all(|other| other == *first))?;
+        // Only the name of this branch selects its default folder.
+        let needs_branch = named.revision == repository::PARQUET && named.path.is_empty();
+        named.revision = commit;
+        (!needs_branch).then(|| {
+            named
+                .name_of(&named.path)
+                .to_string_lossy()
+                .trim_end_matches('/')
+                .into()
+        })
+    };
+    sources
+        .iter()
+        .map(|source| pinned(source).unwrap_or_else(|| source.clone()))
+        .collect()
 }
 
 /// Adds to `found` the files that a URL names.

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use crate::source::{Place, SourceError, SourceFile, hub};
+use crate::source::{Place, SourceError, SourceFile, chunks, hub};
 
 /// A sample has at least so many steps, and at most so many. Servers get only the fewest requests.
 const STEPS: [u64; 2] = [8, 4096];
@@ -17,6 +17,8 @@ const LEAST_HEAD: u64 = 16 << 10;
 const INDEXED: [&[u8]; 2] = [b"PAR1", b"ARROW1"];
 /// Bytes that are copied of each end of such a file, at least. They must hold some whole pages, or the index.
 const INDEXED_END: u64 = 8 << 20;
+/// Row groups of Parquet are copied whole up to this size.
+const LARGEST_GROUP: u64 = 16 << 20;
 
 pub(super) struct Sample {
     /// Files on this machine.
@@ -83,13 +85,18 @@ fn copy_of(file: &SourceFile, size: u64, wanted: u64, to: &Path) -> Result<(Sour
     if is_indexed && size <= wanted.max(INDEXED_END) + INDEXED_END {
         return copy_of(file, size, size, to);
     } else if is_indexed {
-        head = part_of(file, 0, wanted.max(INDEXED_END))?;
+        let end = |len: u64| part_of(file, size.saturating_sub(len), len);
+        let (index, borders) = match head.starts_with(INDEXED[0]) {
+            true => chunks::footer(end).map(|footer| (footer.clone(), chunks::group_ends(&footer)))?,
+            false => (end(INDEXED_END)?, Vec::new()),
+        };
+        // A cut within a row group loses text whose bytes are counted.
+        let border = borders
+            .into_iter()
+            .find(|border| (wanted..wanted.saturating_add(LARGEST_GROUP)).contains(border));
+        head = part_of(file, 0, border.unwrap_or(wanted.max(INDEXED_END)))?;
         // Zeros end the page that the cut has damaged.
-        tail = [
-            vec![0; INDEXED_END as usize],
-            part_of(file, size - INDEXED_END, INDEXED_END)?,
-        ]
-        .concat();
+        tail = [vec![0; INDEXED_END as usize], index].concat();
     } else {
         // The cut lies between two characters, in UTF-8 and in UTF-16.
         let is_border = |at: &usize| at.is_multiple_of(2) && head[*at] & 0xc0 != 0x80;

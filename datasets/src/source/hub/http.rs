@@ -17,6 +17,8 @@ use crate::source::s3;
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Number of attempts in a row that may fail before a request is given up.
 pub(super) const ATTEMPTS: u32 = 5;
+/// The same for a server that has answered before. The pauses add up to about an hour.
+pub(super) const OUTAGE_ATTEMPTS: u32 = 60;
 /// The longest pause between two attempts. The Hub counts requests in windows of five minutes.
 const MAX_PAUSE: Duration = Duration::from_secs(301);
 /// The largest size of one page of a list of files, in bytes.
@@ -127,6 +129,7 @@ pub(super) struct Http {
     client: Client,
     /// Follows no redirects.
     direct: Client,
+    token: Option<String>,
     pub retries: u32,
 }
 
@@ -143,6 +146,22 @@ impl Http {
 
     /// Takes the timeout for a connection, and for each part of an answer.
     pub fn with_patience(patience: Duration) -> Result<Self, Refusal> {
+        Self::build(patience, Policy::limited(MAX_REDIRECTS), token())
+    }
+
+    /// Returns a client for addresses from strangers. It sends no token, and follows only redirects to `https`.
+    pub fn anonymous() -> Result<Self, Refusal> {
+        let redirects =
+            Policy::custom(
+                |next| match next.url().scheme() == "https" && next.previous().len() < MAX_REDIRECTS {
+                    true => next.follow(),
+                    false => next.stop(),
+                },
+            );
+        Self::build(PATIENCE, redirects, None)
+    }
+
+    fn build(patience: Duration, redirects: Policy, token: Option<String>) -> Result<Self, Refusal> {
         prepare_tls();
         let client = |redirects| {
             let builder = Client::builder().connect_timeout(patience).timeout(patience);
@@ -150,7 +169,8 @@ impl Http {
             client.map_err(|error| Refusal::Invalid(format!("cannot prepare downloads: {error}")))
         };
         Ok(Self {
-            client: client(Policy::limited(MAX_REDIRECTS))?,
+            client: client(redirects)?,
+            token,
             direct: client(Policy::none())?,
             retries: ATTEMPTS,
         })
@@ -177,7 +197,7 @@ impl Http {
     pub fn heads(&self, url: &str) -> Result<Vec<(StatusCode, HeaderMap)>, Refusal> {
         let (mut url, mut all) = (url.to_owned(), Vec::new());
         while all.len() < MAX_REDIRECTS {
-            let answer = self.patiently(&url, || send(self.direct.head(&url), &url, true))?;
+            let answer = self.patiently(&url, || send(self.direct.head(&url), &url, self.token.as_deref(), true))?;
             let target = header(answer.headers(), LOCATION.as_str()).and_then(|to| answer.url().join(to).ok());
             all.push((answer.status(), answer.headers().clone()));
             match target.filter(|target| answer.status().is_redirection() && is_below(target.as_str(), &endpoint())) {
@@ -195,8 +215,13 @@ impl Http {
                 None => self.client.get(url),
             };
             match from {
-                0 => send(request, url, false),
-                _ => send(request.header(RANGE, format!("bytes={from}-")), url, false),
+                0 => send(request, url, self.token.as_deref(), false),
+                _ => send(
+                    request.header(RANGE, format!("bytes={from}-")),
+                    url,
+                    self.token.as_deref(),
+                    false,
+                ),
             }
         };
         let region = || url.strip_prefix(s3::SCHEME).map(s3::region);
@@ -222,12 +247,17 @@ impl Http {
 }
 
 /// Sends a request for `url`. Only the Hub gets the user's access token, not even a server that the Hub redirects to.
-fn send(mut request: RequestBuilder, url: &str, takes_redirect: bool) -> Result<Response, Refusal> {
+fn send(
+    mut request: RequestBuilder,
+    url: &str,
+    token: Option<&str>,
+    takes_redirect: bool,
+) -> Result<Response, Refusal> {
     let server = Server::of(url);
     if server == Server::Hub && is_offline() {
         return Err(Refusal::Offline);
     }
-    if let Some(token) = token().filter(|_| server == Server::Hub) {
+    if let Some(token) = token.filter(|_| server == Server::Hub) {
         request = request.header(AUTHORIZATION, format!("Bearer {token}"));
     }
     let answer = request.send().map_err(|error| {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use reqwest::StatusCode;
 
-use super::http::{ATTEMPTS, Http, header};
+use super::http::{ATTEMPTS, Http, OUTAGE_ATTEMPTS, header};
 use crate::source::file::SourceError;
 
 const BUFFER: usize = 1 << 20;
@@ -36,18 +36,29 @@ fn wait_for_limit(bytes: usize) {
 /// Downloads `url` to the file `to`. Messages call the file `name`. More than `limit` bytes are an error. If a
 /// connection breaks off, the next connection continues at the first missing byte.
 pub fn download(name: &Path, url: &str, limit: u64, to: &Path) -> Result<(), SourceError> {
-    transfer(name, url, 0, 0..=limit, to).map(drop)
+    transfer(&mut client(name)?, name, url, 0, 0..=limit, to).map(drop)
 }
 
 /// Completes a file of exactly `bytes`, of which `to` has the first `held`.
 pub(super) fn fetch_rest(name: &Path, url: &str, held: u64, bytes: u64, to: &Path) -> Result<(), SourceError> {
-    transfer(name, url, held, bytes..=bytes, to).map(drop)
+    transfer(&mut client(name)?, name, url, held, bytes..=bytes, to).map(drop)
 }
 
 /// Does the same as [`download`] for a source. It must have exactly `bytes`, if a list has named its size. Otherwise it
 /// must not be a web page in place of the file, which an address from a browser often gives.
 pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<(), SourceError> {
-    let is_html = transfer(name, url, 0, bytes.map_or(0..=u64::MAX, |bytes| bytes..=bytes), to)?;
+    let mut http = client(name)?;
+    if bytes.is_some() {
+        http.retries = OUTAGE_ATTEMPTS;
+    }
+    let is_html = transfer(
+        &mut http,
+        name,
+        url,
+        0,
+        bytes.map_or(0..=u64::MAX, |bytes| bytes..=bytes),
+        to,
+    )?;
     let is_meant = bytes.is_some() || name.extension().is_some_and(|own| own == "html" || own == "htm");
     // Some servers call every file HTML.
     let mut start = Vec::new();
@@ -76,6 +87,11 @@ pub(crate) fn part_of(name: &Path, url: &str, from: u64, len: u64) -> Result<Vec
     Ok(bytes)
 }
 
+fn client(name: &Path) -> Result<Http, SourceError> {
+    let shown = name.to_string_lossy();
+    Http::new().map_err(|refusal| remote(&shown, refusal.explain(&shown)))
+}
+
 fn answer_from(name: &Path, url: &str, from: u64) -> Result<reqwest::blocking::Response, SourceError> {
     let (shown, answer) = (
         name.display().to_string(),
@@ -85,10 +101,16 @@ fn answer_from(name: &Path, url: &str, from: u64) -> Result<reqwest::blocking::R
 }
 
 /// Downloads a file whose size must be `allowed`, from the byte `held` on. Returns whether the server calls it HTML.
-fn transfer(name: &Path, url: &str, held: u64, allowed: RangeInclusive<u64>, to: &Path) -> Result<bool, SourceError> {
+pub(super) fn transfer(
+    http: &mut Http,
+    name: &Path,
+    url: &str,
+    held: u64,
+    allowed: RangeInclusive<u64>,
+    to: &Path,
+) -> Result<bool, SourceError> {
     let shown = name.display().to_string();
     let failed = |reason: String| remote(&shown, reason);
-    let http = Http::new().map_err(|refusal| failed(refusal.explain(&shown)))?;
     let (least, limit) = allowed.into_inner();
     let opened = File::options().write(true).create(true).truncate(held == 0).open(to);
     let opened = opened.and_then(|mut file| file.seek(SeekFrom::Start(held)).map(|_| file));
@@ -111,6 +133,7 @@ fn transfer(name: &Path, url: &str, held: u64, allowed: RangeInclusive<u64>, to:
             }
             Err(refusal) => return Err(failed(refusal.explain(&shown))),
         };
+        http.retries = OUTAGE_ATTEMPTS;
         if received > 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
             // The server does not continue, but sends the whole file again.
             file = File::create(to).map_err(|error| SourceError::io(to, error))?;

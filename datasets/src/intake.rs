@@ -1,0 +1,246 @@
+//! Chooses the files that a new run reads before its first round. Of a large remote text, it takes only as many as its
+//! tokens need. Their order follows from the hashes of their names, so they are a fair sample, and the same at each attempt.
+//!
+//! This module is internal: only Murmur's own crates may use it, and any release may change it.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+
+use crate::manifest::{Manifest, token_bytes};
+use crate::prepare::{PrepareError, PrepareOptions, Streaming, found_in, make_aside, pins, prepare_found};
+use crate::progress::Report;
+use crate::source::spans::{has_spans, probe};
+use crate::source::{Found, Place, SourceError, SourceFile, hub};
+use crate::stream::{Listed, Portion, count_for};
+use crate::survey::{Survey, estimate};
+
+/// A text whose downloads have up to so many bytes is taken whole.
+pub const SMALL_BYTES: u64 = 1 << 30;
+/// The least that is taken of a larger text, so that a short run still sees several small files.
+const LEAST_BYTES: u64 = 64 << 20;
+/// The files should have this many times the run's tokens, since their tokens are only estimated.
+pub const MARGIN: f64 = 1.1;
+/// A survey reads this many bytes, which takes a few seconds.
+pub const SURVEYED: u64 = 8 << 20;
+
+/// What a run asks of a text.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Demand {
+    /// The tokens to train on; `None` if the run has no end.
+    pub tokens: Option<u64>,
+    /// `None` if the text is prepared with a shuffle.
+    pub stream: Option<StreamOptions>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct StreamOptions {
+    /// The bytes of files to read before the first round.
+    pub first_bytes: u64,
+    /// See [`Streaming`].
+    pub kept_bytes: u64,
+    pub allows: fn(&str) -> bool,
+}
+
+/// The estimated bytes that a text takes before the first round.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cost {
+    pub download: u64,
+    /// Disk space during the preparation, and after it.
+    pub peak: u64,
+    pub kept: u64,
+}
+
+impl Cost {
+    /// `tokens` are the bytes of all blocks, and `scratch` those of the downloads that lie on the disk together.
+    pub fn new(download: u64, tokens: u64, scratch: u64, stream: Option<StreamOptions>) -> Self {
+        let kept = stream.map_or(tokens, |stream| tokens.min(stream.kept_bytes));
+        // The shuffle holds the tokens twice, when the downloads are gone.
+        let peak = kept.saturating_add(stream.map_or(scratch.max(tokens), |_| scratch));
+        Self { download, peak, kept }
+    }
+}
+
+/// The chosen files of a text.
+pub struct Intake {
+    found: Found,
+    stream: Option<(Portion, StreamOptions)>,
+    /// The estimated tokens of the chosen files; `None` for a text that is taken whole without a survey.
+    pub tokens: Option<u64>,
+    pub cost: Cost,
+}
+
+impl Intake {
+    /// Lists the sources, and chooses the files for the data set `out`.
+    pub fn of(sources: &[PathBuf], out: &Path, options: &PrepareOptions, demand: Demand) -> Result<Self, PrepareError> {
+        let mut found = found_in(sources, out, options)?;
+        for file in found.files.iter_mut().filter(|_| demand.stream.is_some()) {
+            if let (Place::There(url), None) = (&file.place, file.bytes) {
+                file.bytes = hub::size_of(&file.name, url)?;
+            }
+        }
+        let survey = needs_survey(&found, demand).then(|| Survey::of(&found.files, options, SURVEYED));
+        Ok(Self::choose(
+            found,
+            survey.transpose()?.flatten().as_ref(),
+            options,
+            demand,
+        )?)
+    }
+
+    /// Chooses among files that are listed and surveyed already.
+    ///
+    /// # Errors
+    /// The text should be streamed, but cannot be.
+    pub fn choose(
+        mut found: Found,
+        survey: Option<&Survey>,
+        options: &PrepareOptions,
+        demand: Demand,
+    ) -> Result<Self, SourceError> {
+        if let Some(stream) = demand.stream {
+            must_stream(&found.files, survey, options, stream.allows)?;
+        }
+        let Some(survey) = survey.filter(|_| needs_survey(&found, demand)) else {
+            let cost = Cost::new(
+                downloads(&found.files),
+                estimate(&found.files, options),
+                scratch(&found.files),
+                None,
+            );
+            return Ok(Self {
+                found,
+                stream: None,
+                tokens: None,
+                cost,
+            });
+        };
+        let all = sizes(&found.files).fold(0, u64::saturating_add) as f64;
+        let per_byte = survey.tokens(options.seq_len).max(1) as f64 / all;
+        let trained = per_byte * (1.0 - f64::from(options.held_out_permille) / 1000.0);
+        let needed = demand.tokens.map(|tokens| tokens as f64 / trained);
+        let wanted = needed.map_or(u64::MAX, |bytes| ((bytes * MARGIN) as u64).max(LEAST_BYTES));
+        // A user who also names own files wants all of those, in their share.
+        let is_remote = found
+            .files
+            .iter()
+            .all(|file| hub::url(&file.name).is_some() && file.bytes.is_some());
+        let mut stream = None;
+        if demand.stream.is_some() || (is_remote && wanted < all as u64) {
+            found
+                .files
+                .sort_by_cached_key(|file| *blake3::hash(file.name.as_os_str().as_encoded_bytes()).as_bytes());
+            stream = demand.stream.map(|stream| {
+                // Only the last portion could be repeated, so a run of several epochs has only one.
+                let first = if needed > Some(all * MARGIN) {
+                    wanted
+                } else {
+                    wanted.min(stream.first_bytes)
+                };
+                (
+                    Portion::first(&Vec::from_iter(found.files.iter().map(listed)), first),
+                    stream,
+                )
+            });
+            let count = count_for(sizes(&found.files), wanted);
+            found
+                .files
+                .truncate(stream.as_ref().map_or(count, |(portion, _)| portion.files.len()));
+        }
+        let tokens = (sizes(&found.files).fold(0, u64::saturating_add) as f64 * per_byte) as u64;
+        let width = token_bytes(options.tokenizer.size(), survey.conversations().next().is_some()) as u64;
+        let (download, scratch) = match &stream {
+            Some((portion, _)) => (portion.bytes(), portion.scratch_bytes()),
+            None => (downloads(&found.files), scratch(&found.files)),
+        };
+        let cost = Cost::new(download, tokens.saturating_mul(width), scratch, demand.stream);
+        Ok(Self {
+            found,
+            stream,
+            tokens: Some(tokens),
+            cost,
+        })
+    }
+
+    /// Makes the data set. Takes the same arguments as [`Self::of`].
+    pub fn prepare(
+        self,
+        sources: &[PathBuf],
+        out: &Path,
+        options: &PrepareOptions,
+    ) -> Result<(Manifest, Report), PrepareError> {
+        let Some((portion, stream)) = &self.stream else {
+            return prepare_found(sources, self.found, out, options);
+        };
+        let streaming = Streaming {
+            portion,
+            options,
+            allows: stream.allows,
+            kept_bytes: stream.kept_bytes,
+            stop: &AtomicBool::new(false),
+        };
+        let (manifest, mut report) = make_aside(out, |dir| {
+            pins::save(sources, &self.found.files, dir)?;
+            streaming.write(dir)
+        })?;
+        report.skipped = self.found.skipped;
+        Ok((manifest, report))
+    }
+}
+
+fn needs_survey(found: &Found, demand: Demand) -> bool {
+    demand.stream.is_some() || downloads(&found.files) > SMALL_BYTES
+}
+
+fn sizes(files: &[SourceFile]) -> impl Iterator<Item = u64> {
+    files.iter().map(|file| file.bytes.unwrap_or(0))
+}
+
+fn remote_sizes(files: &[SourceFile]) -> impl Iterator<Item = u64> {
+    files
+        .iter()
+        .filter(|file| matches!(file.place, Place::There(_)))
+        .filter_map(|file| file.bytes)
+}
+
+fn downloads(files: &[SourceFile]) -> u64 {
+    remote_sizes(files).fold(0, u64::saturating_add)
+}
+
+/// One file is read while the next one arrives.
+fn scratch(files: &[SourceFile]) -> u64 {
+    remote_sizes(files)
+        .max()
+        .unwrap_or(0)
+        .saturating_mul(2)
+        .min(downloads(files))
+}
+
+fn listed(file: &SourceFile) -> Listed {
+    Listed {
+        name: file.name.to_string_lossy().into_owned(),
+        bytes: file.bytes.unwrap_or(0),
+    }
+}
+
+/// Checks the names of all files, and tries the first and the last one as a member would.
+fn must_stream(
+    files: &[SourceFile],
+    survey: Option<&Survey>,
+    options: &PrepareOptions,
+    allows: fn(&str) -> bool,
+) -> Result<(), SourceError> {
+    let is_plain = survey.is_some_and(|survey| survey.conversations().next().is_none());
+    for (number, file) in files.iter().enumerate() {
+        let Listed { name, bytes } = listed(file);
+        let url = hub::public::url_of(&name, allows)?;
+        if !is_plain || !has_spans(&file.name) || file.bytes.is_none() {
+            let reason =
+                "only plain text in Parquet or uncompressed JSON lines of a known size can be streamed".to_owned();
+            return Err(SourceError::Remote { name, reason });
+        }
+        if number == 0 || number + 1 == files.len() {
+            probe(&file.name, &url, bytes, &options.reading)?;
+        }
+    }
+    Ok(())
+}

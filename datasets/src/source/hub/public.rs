@@ -1,0 +1,107 @@
+//! Fetches files that a run names to its members. A stranger may have written the names, so these requests carry no access
+//! token, and follow only redirects to `https`.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::Path;
+
+use reqwest::StatusCode;
+use ring::digest::{Context, SHA256};
+
+use super::http::{ATTEMPTS, Http, OUTAGE_ATTEMPTS, Refusal, header};
+use super::repository::{Repository, is_commit};
+use super::settings::is_offline;
+use super::transfer::{remote, transfer};
+use crate::source::file::SourceError;
+
+/// Returns the URL of a file on the user's own Hub, or on a web server that `allows` accepts.
+pub(crate) fn url_of(name: &str, allows: fn(&str) -> bool) -> Result<String, SourceError> {
+    match Repository::parse(name).filter(|file| file.kind == "datasets" && is_commit(&file.revision)) {
+        Some(_) if is_offline() => Err(remote(name, Refusal::Offline.explain(name))),
+        Some(file) => Ok(file.url_of(&file.path)),
+        None if name.starts_with("http") && allows(name) => Ok(name.to_owned()),
+        None => Err(remote(
+            name,
+            "members fetch only from a commit on the Hub, or from a public https server",
+        )),
+    }
+}
+
+/// Returns the last `len` bytes of a file that has `size` bytes.
+pub(crate) fn end_of(name: &Path, url: &str, size: u64, len: u64) -> Result<Vec<u8>, SourceError> {
+    let (from, mut bytes) = (size.saturating_sub(len), Vec::new());
+    let answer = Http::anonymous().and_then(|http| http.get(url, from));
+    let answer = answer.map_err(|refusal| refused(name, &refusal))?;
+    if from > 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
+        return Err(remote(
+            &name.to_string_lossy(),
+            "its server does not support range requests",
+        ));
+    }
+    let read = answer.take(len).read_to_end(&mut bytes);
+    read.map_err(|error| remote(&name.to_string_lossy(), error.to_string()))?;
+    Ok(bytes)
+}
+
+/// Downloads a file of exactly `size` bytes. Checks its SHA-256 if the Hub names one, as it does for all large files.
+pub(crate) fn download(name: &Path, url: &str, size: u64, to: &Path) -> Result<(), SourceError> {
+    let mut http = Http::anonymous().map_err(|refusal| refused(name, &refusal))?;
+    http.retries = OUTAGE_ATTEMPTS;
+    let heads = name.starts_with("hf://").then(|| http.heads(url)).transpose();
+    let heads = heads.map_err(|refusal| refused(name, &refusal))?.unwrap_or_default();
+    let tag = heads.iter().find_map(|(_, headers)| header(headers, "x-linked-etag"));
+    let expected = tag.map(|tag| tag.trim_matches('"')).filter(|tag| tag.len() == 64);
+    for _ in 0..ATTEMPTS {
+        transfer(&mut http, name, url, 0, size..=size, to)?;
+        let Some(expected) = expected else { return Ok(()) };
+        if sha256(to).map_err(|error| SourceError::io(to, error))? == expected {
+            return Ok(());
+        }
+    }
+    Err(remote(
+        &name.to_string_lossy(),
+        "it arrives with another hash than the Hub names: try again later",
+    ))
+}
+
+fn sha256(path: &Path) -> io::Result<String> {
+    let (mut file, mut hasher) = (BufReader::new(File::open(path)?), Context::new(&SHA256));
+    while !file.fill_buf()?.is_empty() {
+        hasher.update(file.buffer());
+        file.consume(file.buffer().len());
+    }
+    Ok(hasher
+        .finish()
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect())
+}
+
+fn refused(name: &Path, refusal: &Refusal) -> SourceError {
+    let name = name.to_string_lossy();
+    match refusal.has_status(StatusCode::UNAUTHORIZED) || refusal.has_status(StatusCode::FORBIDDEN) {
+        true => remote(&name, "it is not open to everybody"),
+        false => remote(&name, refusal.explain(&name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_strangers_name_needs_a_commit_of_a_data_set_or_an_allowed_server() {
+        let url = |name: &str| url_of(&name.replace('#', &"8".repeat(40)), |url| url.contains("allowed"));
+        assert!(url("https://allowed.example/a").is_ok());
+        for wrong in [
+            "hf://datasets/a/b/c",
+            "hf://datasets/a/b@#/../c",
+            "hf://a/b@#/c",
+            "s3://allowed/a",
+            "https://other.example/a",
+        ] {
+            assert!(url(wrong).is_err(), "{wrong}");
+        }
+    }
+}
