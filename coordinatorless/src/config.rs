@@ -307,7 +307,8 @@ pub fn is_payout_address(text: &str) -> bool {
 
 /// Returns whether a peer may fetch from a URL that a run's configuration names. Anybody may have written the
 /// configuration, so the URL must use https and name a public host.
-fn is_public_url(url: &str) -> bool {
+#[doc(hidden)]
+pub fn is_public_url(url: &str) -> bool {
     let Some(rest) = url.strip_prefix("https://").filter(|_| url.len() <= 500) else {
         return false;
     };

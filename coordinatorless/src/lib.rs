@@ -41,5 +41,6 @@ pub mod wire;
 pub mod internal {
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};
     pub use crate::chain::roster::MAX_GATHERED;
+    pub use crate::config::is_public_url;
     pub use crate::config::protocol::Rules;
 }

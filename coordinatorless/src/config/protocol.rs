@@ -51,6 +51,8 @@ switches! {
     has_origin since 17;
     /// `[model]` may list the files in which the start model was published, which then travel in place of a snapshot.
     has_published_start since 18;
+    /// A text may be streamed: members rebuild its blocks from their source, and add its portions by themselves.
+    streams_text since 18;
     /// A captured module has the groups, the names and the auxiliary losses that capturing gives it today.
     has_present_capture since 17;
     /// The cap on a voter at most doubles the others' shares, and weights freeze while most voters deliver nothing (R5).
