@@ -38,6 +38,9 @@ pub struct Outlook {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
     pub blocks: u64,
+    /// Blocks that members rebuild from the text's source. The counts below leave them out.
+    #[serde(default)]
+    pub streamed: u64,
     /// Blocks that fewer than three members have.
     pub scarce: u64,
     pub only_here: u64,
@@ -120,6 +123,7 @@ impl Copies {
                 );
             }
             Self { missing: 1.., .. } => format!("no member that is online reports {} of the text", part(self.missing)),
+            Self { streamed: 1.., .. } => "members fetch the text from its source".to_owned(),
             Self { scarce: 1.., .. } => format!(
                 "others have all of the text, {} on fewer than three computers",
                 part(self.scarce)

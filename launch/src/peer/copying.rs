@@ -45,6 +45,7 @@ pub fn copies(context: &RunContext) -> Option<Copies> {
         let one = set.text.copies()?;
         Some(Copies {
             blocks: sum.blocks + one.blocks,
+            streamed: sum.streamed + one.streamed,
             scarce: sum.scarce + one.scarce,
             only_here: sum.only_here + one.only_here,
             missing: sum.missing + one.missing,

@@ -14,7 +14,7 @@ use observer::rest::{Traffic, due};
 use observer::signals::Signals;
 use tokio::sync::mpsc;
 
-use super::data::mirrors;
+use super::data::ranges;
 use super::standby;
 
 /// The seconds of traffic that a crash may leave uncounted.
@@ -115,5 +115,5 @@ impl Leaving {
 
 /// Adds the bytes that this peer has sent and received since the last call.
 pub(super) fn add_traffic(traffic: &mut Traffic, net: &Net) {
-    traffic.add(now(), net.take_traffic() + mirrors::RECEIVED.swap(0, Ordering::Relaxed));
+    traffic.add(now(), net.take_traffic() + ranges::RECEIVED.swap(0, Ordering::Relaxed));
 }

@@ -1,9 +1,12 @@
 //! This peer's part in amendments. It sends what its user has put into the outbox, votes by hand or by following
-//! stewards or for a repair once it is ready, and writes `amendments.json`.
+//! stewards or for a repair or more text once it is ready, and writes `amendments.json`.
 
+mod portions;
+mod reader;
 pub(crate) mod ready;
 mod repair;
 mod setup;
+mod supply;
 mod text;
 pub(crate) mod withdrawal;
 
@@ -28,6 +31,7 @@ use tokio::task::JoinHandle;
 
 pub use self::repair::Repair;
 pub use self::setup::Setup;
+use self::supply::Supply;
 
 /// The pause before this peer checks an amendment again that it has refused.
 const CHECK_AGAIN: Duration = Duration::from_secs(30);
@@ -37,6 +41,8 @@ const CHECK_AGAIN: Duration = Duration::from_secs(30);
 struct Readiness {
     running: Option<JoinHandle<Result<()>>>,
     is_ready: bool,
+    /// Whether the check takes the amendment for the next portion of a streamed text.
+    is_portion: bool,
     refusal: Option<(String, Instant)>,
 }
 
@@ -52,6 +58,7 @@ pub struct Voter {
     consent: Consent,
     /// `None` in a peer that only serves, which measures no model.
     repair: Option<Repair>,
+    supply: Supply,
     /// The start of this task, and the same moment in Unix seconds.
     began: (Instant, f64),
     checks: BTreeMap<Hash, Readiness>,
@@ -71,6 +78,7 @@ impl Voter {
         Self {
             outbox,
             repair,
+            supply: Supply::default(),
             consent: Consent::default(),
             began: (Instant::now(), now()),
             checks: BTreeMap::new(),
@@ -103,6 +111,7 @@ impl Voter {
             .map(|repair| repair.update(&self.setup, node, &open));
         // A repair that fails must not keep this peer from other votes.
         let repairs = repairs.unwrap_or_else(|| Ok(Vec::new()));
+        let portions = self.supply.update(&self.setup, chain, &open);
         open.retain(|one| !withdrawal::is_withdrawal(&one.amendment, &settings));
         let steering = &chain.typed_settings(&context.config).steering;
         let mut shown = Amendments::default();
@@ -111,7 +120,7 @@ impl Voter {
         let mut plan = self
             .consent
             .plan(elapsed, &open, &shown.follows, micros(steering.wait_secs));
-        plan.extend(repairs.iter().flatten().map(|id| (*id, 0)));
+        plan.extend(repairs.iter().chain(&portions).flatten().map(|id| (*id, 0)));
         self.checks.retain(|id, _| open.iter().any(|one| one.id == *id));
         let wanted = open
             .iter()
@@ -142,7 +151,7 @@ impl Voter {
             }
             self.shown = shown;
         }
-        repairs.map(drop)
+        repairs.and(portions).map(drop)
     }
 
     /// Votes yes if that is due and this peer is ready. Returns this peer's ballot. `followed` is the time from which
@@ -177,6 +186,12 @@ impl Voter {
     /// Takes the result of this amendment's check, or starts one.
     fn is_ready(&mut self, chain: &Arc<ChainState>, open: &Open) -> bool {
         let check = self.checks.entry(open.id).or_default();
+        let portion = self.supply.expected_of(&open.amendment);
+        if portion.is_some() && !check.is_portion {
+            // An earlier check has not compared the text with its source.
+            *check = Readiness::default();
+        }
+        check.is_portion = portion.is_some();
         if let Some(done) = check.running.take_if(|task| task.is_finished()) {
             match done.now_or_never() {
                 Some(Ok(Ok(()))) => (check.is_ready, check.refusal) = (true, None),
@@ -198,7 +213,7 @@ impl Voter {
                     let (context, dir) = (context.clone(), dir.clone());
                     let (net, amendment) = (net.clone(), open.amendment.clone());
                     check.running = Some(tokio::spawn(async move {
-                        text::fetch(&context, &dir, &amendment, &amended).await?;
+                        text::fetch(&context, &dir, &amendment, &amended, portion.as_deref()).await?;
                         ready::fetch(&net, &amendment).await
                     }));
                 }

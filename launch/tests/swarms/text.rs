@@ -109,7 +109,7 @@ fn the_text_comes_from_a_mirror_and_one_with_other_bytes_is_named() {
     let log = said(home, "b");
     assert!(
         log.contains(&format!(
-            "the mirror {forged}/ is not used any more: it sent a wrong block"
+            "the mirror {forged}/ rests for five minutes at a time: it sent a wrong block"
         )),
         "{log}"
     );

@@ -200,7 +200,7 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals) {
     }
     if status.me.text.fetched > 0 {
         println!(
-            "text     {} fetched from other peers; training waited {:.1} s for it",
+            "text     {} fetched; training waited {:.1} s for it",
             Bytes(status.me.text.fetched),
             status.me.text.waited_secs
         );

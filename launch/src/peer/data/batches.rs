@@ -64,16 +64,16 @@ impl Batches<'_> {
         let given = |batch: BatchIndex| [batch, batch.saturating_add(1)].map(|batch| self.mix.given(batch));
         let spans: Vec<_> = batches.into_iter().map(given).collect();
         for (name, _) in self.mix.sets() {
-            // Sequences that follow each other in a set mostly lie in the same block. So a batch's first and last
-            // sequence of a set show which blocks it needs.
+            // Sequences that follow each other in a set mostly lie in the same blocks. So a batch's first and last
+            // sequences of a set show which blocks it needs.
             let spans = spans
                 .iter()
                 .map(|span| span.each_ref().map(|given| *given.get(name).unwrap_or(&0)));
-            let ends = spans
-                .filter(|[start, end]| start < end)
-                .flat_map(|[start, end]| [start, end - 1]);
             // A set whose description is missing is being fetched now. Training fetches its blocks.
             let _ = self.in_set(name, Instant::now(), |text, order| {
+                let mixed = Order::mixed_blocks(text.manifest()) as usize;
+                let ends =
+                    spans.flat_map(|[start, end]| (start..end).take(mixed).chain((start..end).rev().take(mixed)));
                 text.fetch_ahead(ends.map(|position| order.at(position)));
                 Ok(())
             });

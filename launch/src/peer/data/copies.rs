@@ -44,6 +44,8 @@ impl Holdings {
 /// The holdings of this peer, and of the other members that have answered.
 pub struct Census {
     pub blocks: u32,
+    /// The number of first blocks that come from the text's source, and need no copies.
+    pub streamed: u32,
     pub own: (PeerId, Holdings),
     pub others: Vec<(PeerId, Holdings)>,
     /// The number of members that report no holdings, as those of earlier releases.
@@ -61,9 +63,10 @@ impl Census {
     pub fn count(&self) -> Copies {
         let mut all = Copies {
             blocks: self.blocks.into(),
+            streamed: self.streamed.into(),
             ..Copies::default()
         };
-        for block in 0..self.blocks {
+        for block in self.streamed..self.blocks {
             let (is_here, others) = (self.own.1.has(block), self.holders(block).take(COPIES).count());
             all.scarce += u64::from(others + usize::from(is_here) < COPIES);
             all.only_here += u64::from(others == 0 && is_here);
@@ -90,7 +93,8 @@ impl Census {
                 block,
             ))
         };
-        let mut share: Vec<_> = (0..self.blocks)
+        let first = if takes_all { 0 } else { self.streamed };
+        let mut share: Vec<_> = (first..self.blocks)
             .filter(|block| self.own.1.can_take(*block))
             .filter_map(rank)
             .collect();
@@ -111,6 +115,7 @@ mod tests {
             let of = |at: usize| (PeerId([at as u8; 32]), Holdings::new(at != 1, held[at].clone()));
             Census {
                 blocks: 100,
+                streamed: 0,
                 own: of(me),
                 silent: 0,
                 others: (0..8).filter(|at| *at != me).map(of).collect(),

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use coordinatorless::config::mix::{DataSet, Mix};
 use coordinatorless::net::Net;
 use coordinatorless::types::{Hash, PeerId, RunId};
-use datasets::{Dataset, Manifest, Order};
+use datasets::{Dataset, Manifest, Order, Vocabulary};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use observer::events::TextStatus;
@@ -51,6 +51,7 @@ pub struct Sets {
     run: RunId,
     /// The first set's manifest. All sets have its tokenizer and sequence length.
     first: Manifest,
+    vocabulary: Vocabulary,
     link: OnceLock<Link>,
     /// The mix of the run's present settings.
     mix: Mutex<Arc<Mix>>,
@@ -78,11 +79,12 @@ impl Link {
 }
 
 impl Sets {
-    pub fn new(data: PathBuf, run: RunId, first: Manifest, mix: Mix) -> Arc<Self> {
+    pub fn new(data: PathBuf, run: RunId, first: Manifest, vocabulary: Vocabulary, mix: Mix) -> Arc<Self> {
         Arc::new(Self {
             data,
             run,
             first,
+            vocabulary,
             link: OnceLock::new(),
             mix: Mutex::new(Arc::new(mix)),
             mirrors: Mutex::default(),
@@ -118,6 +120,7 @@ impl Sets {
         self.must_fit(data.manifest())?;
         let seed = blake3::derive_key("murmur/v1/set-order", &[self.run.0, root.0].concat());
         let (order, text) = (Order::new(seed, data.manifest()), Text::new(data));
+        let text = text.with_source(&folder(&self.data, root), &self.vocabulary)?;
         if let Some(link) = self.link.get() {
             let _runtime = link.runtime.enter();
             text.fetch_from(&link.net, link.sources.clone(), Some(root))?;

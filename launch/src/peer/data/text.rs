@@ -1,5 +1,6 @@
 //! The run's text. A peer holds a part of it, and fetches the blocks that it needs: from mirrors on the web if there
-//! are any, since members need their upload for model updates, else from other members.
+//! are any, since members need their upload for model updates, else from the source of a streamed text, else from
+//! other members.
 //!
 //! **Peers to ask.** The smaller the [`distance`] between a peer's id and a block's hash, the longer the peer keeps the
 //! block. So the two nearest peers are asked first. Then come the peers that delivered last, since they may have the
@@ -8,6 +9,7 @@
 mod copying;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,7 +21,7 @@ use coordinatorless::node::transfer_timeout;
 use coordinatorless::types::{Hash, PeerId};
 use datasets::cache::distance;
 use datasets::manifest::MAX_BLOCK_BYTES;
-use datasets::{BlockError, Dataset, InstallError, Manifest, Part};
+use datasets::{BlockError, Dataset, InstallError, Manifest, Part, Vocabulary};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt, stream};
 use observer::events::TextStatus;
@@ -30,6 +32,7 @@ use tokio::time::timeout;
 pub(in crate::peer) use self::copying::CENSUS_TIME;
 use super::copies::{HOLDINGS, Holdings};
 use super::mirrors::Mirrors;
+use super::source::Source;
 use crate::peer_files::SETS;
 
 /// Number of peers that are asked first because they have the smallest [`distance`] to the block.
@@ -46,6 +49,7 @@ const AHEAD: usize = 2;
 /// One data set of a run, on this machine and on others.
 pub struct Text {
     data: Arc<Dataset>,
+    source: Option<Arc<Source>>,
     peers: OnceLock<Arc<Peers>>,
     /// Microseconds in which a computing thread waited for a block.
     waited: AtomicU64,
@@ -66,9 +70,20 @@ impl Text {
     pub fn new(data: Dataset) -> Self {
         Self {
             data: Arc::new(data),
+            source: None,
             peers: OnceLock::new(),
             waited: AtomicU64::new(0),
         }
+    }
+
+    /// Lets a streamed text in `folder` rebuild its blocks; see [`Source::of`].
+    pub(in crate::peer) fn with_source(self, folder: &Path, vocabulary: &Vocabulary) -> Result<Self> {
+        let source = Source::of(&self.data, folder, vocabulary)?;
+        Ok(Self { source, ..self })
+    }
+
+    pub(in crate::peer) fn source(&self) -> Option<Arc<Source>> {
+        self.source.clone()
     }
 
     pub fn manifest(&self) -> &Manifest {
@@ -102,6 +117,7 @@ impl Text {
             set,
             room: AtomicU64::new(sources.cache),
             data: self.data.clone(),
+            source: self.source(),
             net: net.clone(),
             runtime: Handle::current(),
             others: sources.peers,
@@ -152,14 +168,12 @@ impl Text {
     /// Changes the most bytes of fetched blocks to keep on the disk.
     pub(in crate::peer) fn limit_cache(&self, bytes: u64) {
         let Some(peers) = self.peers.get() else { return };
-        // The cache deletes blocks only when it stores one, and a set that has left the mix stores none. So a held-out
-        // block is stored again.
+        // The cache deletes blocks by itself only when it stores one, and a set that has left the mix stores none.
         let before = peers.room.swap(bytes, Ordering::Relaxed);
         self.data.limit_cache(bytes, peers.net.id().0);
         if bytes < before.min(self.manifest().total_bytes()) {
-            let (data, block) = (self.data.clone(), self.manifest().blocks_of(Part::Train) as u32);
-            let store = move || data.insert(block, held_block(&data, block)?.into()).ok();
-            peers.runtime.spawn_blocking(store);
+            let data = self.data.clone();
+            peers.runtime.spawn_blocking(move || data.trim_cache());
         }
     }
 
@@ -268,6 +282,7 @@ struct Peers {
     /// The most bytes of fetched blocks to keep on the disk.
     room: AtomicU64,
     data: Arc<Dataset>,
+    source: Option<Arc<Source>>,
     net: Net,
     runtime: Handle,
     mirrors: Mutex<Arc<Mirrors>>,
@@ -337,6 +352,7 @@ impl Peers {
 
     async fn try_all(&self, block: u32) -> Result<(), String> {
         let (mut asked, mut reason) = (0, "no other member is known".to_owned());
+        let mut of_source = String::new();
         for attempt in 0..ATTEMPTS {
             if attempt > 0 {
                 tokio::time::sleep(PAUSE).await;
@@ -347,6 +363,15 @@ impl Peers {
                 && self.store(None, block, bytes).await
             {
                 return Ok(());
+            }
+            if let Some(source) = self.source.as_ref().filter(|source| block < source.blocks()) {
+                match source.fetch(block).await {
+                    Ok(bytes) => {
+                        self.store(None, block, bytes).await;
+                        return Ok(());
+                    }
+                    Err(error) => of_source = format!("its source ({error:#}) or "),
+                }
             }
             let order = self.order(block);
             asked = order.len();
@@ -366,11 +391,11 @@ impl Peers {
             }
         }
         Err(format!(
-            "block {block} of the run's text cannot be had from any of {asked} peers: {reason}"
+            "block {block} of the run's text cannot be had from {of_source}any of {asked} peers: {reason}"
         ))
     }
 
-    /// Stores bytes from a peer, or from a mirror if `from` is `None`. Returns whether they are the requested block.
+    /// Stores bytes from a peer, or from a web server if `from` is `None`. Returns whether they are the requested block.
     async fn store(&self, from: Option<PeerId>, block: u32, bytes: Vec<u8>) -> bool {
         let (data, len) = (self.data.clone(), bytes.len() as u64);
         let stored = tokio::task::spawn_blocking(move || data.insert(block, bytes)).await;

@@ -354,7 +354,7 @@ fn compare_disk(missing: u64, free: u64, dir: &Path) -> Result<()> {
 }
 
 /// Returns the size of a file, or of all files in a folder, in bytes. A missing file has size 0.
-pub(super) fn bytes_in(path: &Path) -> u64 {
+pub(crate) fn bytes_in(path: &Path) -> u64 {
     new_bytes_in(path, &mut HashSet::new())
 }
 

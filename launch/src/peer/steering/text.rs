@@ -1,25 +1,44 @@
 //! The check of the texts that an amendment adds, before this peer votes for it.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::chain::sets::SET;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Rules;
 use observer::peer_dir::PeerDir;
 
+use super::supply::Expected;
 use crate::peer::context::RunContext;
 use crate::peer::resources::capacity::{must_fit_on_disk, text_on_disk};
 
 /// Fetches the description and this peer's share of each new set. `amended` are the settings that the amendment gives.
+/// `portion` says what the set must be if it continues a streamed text.
 ///
 /// # Errors
 /// Nobody has a set, or it does not fit the run or this peer's disk.
-pub async fn fetch(context: &RunContext, dir: &PeerDir, amendment: &Amendment, amended: &RunConfig) -> Result<()> {
+pub async fn fetch(
+    context: &RunContext,
+    dir: &PeerDir,
+    amendment: &Amendment,
+    amended: &RunConfig,
+    portion: Option<&Expected>,
+) -> Result<()> {
     let mix = amended.to_typed().mix;
     let is_new = |name: &str| amendment.sets(&format!("{SET}{name}"));
     let new: Vec<_> = mix.further_sets().filter(|(name, _)| is_new(name)).collect();
     for (name, proposed) in new {
         let set = context.sets().try_out(proposed).await;
         let (set, local) = (set.with_context(|| format!("the set {name}"))?, dir.own_settings()?);
+        ensure!(
+            Rules::of(amended.protocol).streams_text() || set.text.source().is_none(),
+            "the set {name} is streamed, which needs protocol 18"
+        );
+        if let Some(portion) = portion {
+            portion
+                .check(set.text.source())
+                .await
+                .with_context(|| format!("the set {name}"))?;
+        }
         must_fit_on_disk(
             amended,
             text_on_disk(set.text.manifest(), dir, &local),

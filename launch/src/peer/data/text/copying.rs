@@ -74,7 +74,12 @@ impl Peers {
             self.net.reached(),
             self.data.clone(),
         );
-        let mut members = self.net.members();
+        let streamed = self.source.as_ref().map_or(0, |source| source.blocks());
+        let mut members = if u64::from(streamed) < blocks {
+            self.net.members()
+        } else {
+            Vec::new()
+        };
         members.retain(|id| reached.contains(id) && !self.known().liars.contains(id));
         let ask = |id| {
             let peers = self.clone();
@@ -86,6 +91,7 @@ impl Peers {
         let answers: Vec<_> = stream::iter(members).map(ask).buffer_unordered(AT_ONCE).collect().await;
         Ok(Census {
             blocks: blocks as u32,
+            streamed,
             own: (self.net.id(), spawn_blocking(move || Holdings::of(&data)).await?),
             silent: answers.iter().filter(|answer| answer.is_none()).count(),
             others: answers.into_iter().flatten().collect(),

@@ -1,0 +1,115 @@
+//! Fetches parts of files from web servers that a stranger may have named: mirrors, and the source of a streamed text.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use coordinatorless::net::{Pace, authorities};
+use iroh_relay::tls::default_provider;
+use reqwest::header::RANGE;
+use reqwest::redirect::Policy;
+use reqwest::{Client, StatusCode};
+
+/// Timeout for a connection.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The bytes that this process has received from servers, and not counted yet.
+pub(in crate::peer) static RECEIVED: AtomicU64 = AtomicU64::new(0);
+
+/// Why a server did not deliver.
+pub(super) enum Failure {
+    /// The server may work later.
+    Passing(String),
+    /// The server does not have this text, or cannot serve parts of files.
+    Lasting(String),
+}
+
+#[derive(Clone)]
+pub(super) struct Ranges {
+    client: Client,
+}
+
+impl Ranges {
+    pub fn new() -> Result<Self> {
+        // The creator of the run may have chosen the server, and this peer does not trust the creator. Only redirects
+        // to `https` are followed, so that a server cannot make this peer send requests to plain `http` services in its
+        // own network.
+        let redirects =
+            Policy::custom(
+                |attempt| match attempt.url().scheme() == "https" && attempt.previous().len() < 5 {
+                    true => attempt.follow(),
+                    false => attempt.stop(),
+                },
+            );
+        // reqwest's own choice of certificates fails on a system that has none.
+        let tls = authorities().client_config(default_provider())?;
+        let client = Client::builder().redirect(redirects).tls_backend_preconfigured(tls);
+        let client = client
+            .user_agent(concat!("murmur/", env!("CARGO_PKG_VERSION")))
+            .connect_timeout(PATIENCE)
+            .build();
+        let client = client.context("cannot prepare downloads from servers")?;
+        Ok(Self { client })
+    }
+
+    pub async fn get(&self, url: &str, range: &Range<u64>) -> Result<Vec<u8>, Failure> {
+        let passing = |error: reqwest::Error| Failure::Passing(error.without_url().to_string());
+        let expected = range.end - range.start;
+        let request = self.client.get(url);
+        let request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
+        let (mut pace, stalled) = (Pace::default(), || {
+            Failure::Passing("its bytes stopped arriving".to_owned())
+        });
+        let mut answer = pace.wait(request.send()).await.ok_or_else(stalled)?.map_err(passing)?;
+        match answer.status() {
+            StatusCode::PARTIAL_CONTENT => {}
+            // A server may answer with the whole file if the block is the whole file.
+            StatusCode::OK if range.start == 0 && answer.content_length() == Some(expected) => {}
+            StatusCode::OK => return Err(Failure::Lasting("it does not support range requests".to_owned())),
+            status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
+                return Err(Failure::Passing(format!("it answers {status}")));
+            }
+            status => return Err(Failure::Lasting(format!("it answers {status}"))),
+        }
+        let mut bytes = Vec::new();
+        while let Some(chunk) = pace.wait(answer.chunk()).await.ok_or_else(stalled)?.map_err(passing)? {
+            pace.arrived(chunk.len() as u64);
+            RECEIVED.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            bytes.extend_from_slice(&chunk);
+            if bytes.len() as u64 > expected {
+                return Err(Failure::Lasting(format!(
+                    "it sent more than the {expected} bytes asked for"
+                )));
+            }
+        }
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_drips_is_given_up() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (ranges, url) = (
+            Ranges::new().unwrap(),
+            format!("http://{}/text", listener.local_addr().unwrap()),
+        );
+        tokio::spawn(async move {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let mut next = &b"HTTP/1.1 206 Partial Content\r\nContent-Length: 1000\r\n\r\n"[..];
+            loop {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                let _ = client.write_all(std::mem::replace(&mut next, b"x")).await;
+            }
+        });
+        let fetched = tokio::time::timeout(Duration::from_secs(60), ranges.get(&url, &(0..1000))).await;
+        assert!(matches!(fetched, Ok(Err(Failure::Passing(why))) if why.contains("stopped arriving")));
+    }
+}

@@ -1,0 +1,114 @@
+//! Rebuilds the training blocks of a streamed text from its source: the Hub or a web server.
+//!
+//! The source has no more trust than a mirror. It never gets the user's access token, so a run cannot make a member read a
+//! private data set. A block counts only with the hash that the run names.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+use coordinatorless::internal::is_public_url;
+use datasets::stream::Index;
+use datasets::{Dataset, Part, Vocabulary};
+use tokio::task::spawn_blocking;
+
+use super::ranges::{Failure, Ranges};
+
+/// The pauses between the attempts at one block. Members seldom have the block, so the source is worth a short wait.
+const PAUSES: [Duration; 3] = [
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(3),
+];
+/// How long a file is left alone after all attempts have failed.
+const REST: Duration = Duration::from_secs(15);
+
+pub(crate) struct Source {
+    pub index: Index,
+    pub data: Arc<Dataset>,
+    vocabulary: Vocabulary,
+    ranges: Ranges,
+    /// For each file that has failed, when and why.
+    failures: Mutex<HashMap<usize, (Instant, String)>>,
+}
+
+impl Source {
+    /// Returns the source of the data set in `folder`, or `None` if it is not streamed.
+    ///
+    /// # Errors
+    /// Its list of sources is missing or not valid.
+    pub fn of(data: &Arc<Dataset>, folder: &Path, vocabulary: &Vocabulary) -> Result<Option<Arc<Self>>> {
+        if !data.manifest().is_streamed() {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(Self {
+            index: Index::open(folder, data.manifest())?,
+            data: data.clone(),
+            vocabulary: vocabulary.clone(),
+            ranges: Ranges::new()?,
+            failures: Mutex::default(),
+        })))
+    }
+
+    /// Returns the number of blocks that can be rebuilt. They are the first ones.
+    pub fn blocks(&self) -> u32 {
+        self.data.manifest().blocks_of(Part::Train) as u32
+    }
+
+    /// Returns a training block with the right hash.
+    ///
+    /// # Errors
+    /// The source may not be asked, does not deliver, or gives other tokens.
+    pub async fn fetch(self: &Arc<Self>, block: u32) -> Result<Vec<u8>> {
+        let ranges = self
+            .index
+            .ranges(self.data.manifest(), block)
+            .context("the block needs too much of its source")?;
+        let urls = ranges.iter().map(|(file, _)| self.index.url(*file, is_public_url));
+        let (urls, file) = (urls.collect::<Result<Vec<_>, _>>()?, ranges[0].0);
+        if let Some((_, why)) = self.failures().get(&file).filter(|(at, _)| at.elapsed() < REST) {
+            bail!("{why}");
+        }
+        let (mut pauses, mut fetched) = (PAUSES.into_iter(), Vec::new());
+        let why = loop {
+            let (file, why) = match ranges.get(fetched.len()) {
+                Some((file, range)) => match self.ranges.get(&urls[fetched.len()], range).await {
+                    Ok(bytes) => {
+                        fetched.push(bytes);
+                        continue;
+                    }
+                    Err(Failure::Passing(why) | Failure::Lasting(why)) => (*file, why),
+                },
+                None => {
+                    let (source, all) = (self.clone(), std::mem::take(&mut fetched));
+                    match spawn_blocking(move || source.rebuild(block, &all)).await? {
+                        Some(bytes) => return Ok(bytes),
+                        None => (
+                            file,
+                            format!("it gives other tokens than the run names for block {block}"),
+                        ),
+                    }
+                }
+            };
+            match pauses.next() {
+                Some(pause) => tokio::time::sleep(pause).await,
+                None => break format!("{}: {why}", self.index.files[file].name),
+            }
+        };
+        self.failures().insert(file, (Instant::now(), why.clone()));
+        Err(anyhow!(why))
+    }
+
+    fn rebuild(&self, block: u32, fetched: &[Vec<u8>]) -> Option<Vec<u8>> {
+        let bytes = self
+            .index
+            .rebuild(self.data.manifest(), block, fetched, &self.vocabulary)?;
+        (*blake3::hash(&bytes).as_bytes() == self.data.hash(block)?).then_some(bytes)
+    }
+
+    fn failures(&self) -> MutexGuard<'_, HashMap<usize, (Instant, String)>> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
