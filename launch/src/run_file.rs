@@ -22,6 +22,7 @@ pub(crate) mod scale;
 mod sets;
 mod stewards;
 mod stored;
+mod stream;
 mod table;
 mod variants;
 mod words;
@@ -101,6 +102,9 @@ pub struct RunPlan {
     pub tokenizer: Vocabulary,
     /// URLs of web servers with a copy of the text, from which members can fetch it.
     pub mirrors: Vec<String>,
+    /// Whether members fetch the text from its source, and how much of it the founder reads before round 1.
+    pub(crate) streams: bool,
+    stream_first_bytes: u64,
     /// Thousandths of the text kept for evaluation.
     pub held_out_permille: u32,
     /// How documents are taken from the files.
@@ -166,6 +170,10 @@ struct RunFile {
     separator: Option<String>,
     #[serde(default)]
     mirrors: Vec<String>,
+    #[serde(default)]
+    stream: bool,
+    #[serde(default = "stream::default_first_bytes")]
+    stream_first_bytes: Bytes,
     #[serde(default = "model::default_model")]
     model: Value,
     #[serde(default)]
@@ -380,6 +388,8 @@ impl RunPlan {
             text: text_of(file.text, folder)?,
             tokenizer,
             mirrors: file.mirrors,
+            streams: file.stream,
+            stream_first_bytes: file.stream_first_bytes.0,
             held_out_permille: file.held_out_permille,
             reading: Reading {
                 column: file.column,
@@ -402,6 +412,9 @@ impl RunPlan {
             further: PlannedSets::default(),
             assumed: file.economics,
         };
+        if plan.streams {
+            plan.must_allow_streams()?;
+        }
         plan.choose_settings()?;
         // Checks that every setting is within its bounds.
         plan.draft()?;

@@ -16,12 +16,14 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{DataSet, Mix};
 use coordinatorless::released::protocol_8::text::Text;
 use coordinatorless::types::Hash;
+use datasets::intake::{Demand, Intake};
 use datasets::{Dataset, Manifest, NO_LOSS, Part, PrepareOptions, Reading, Report};
 use observer::output::{Bytes, complain, count, must_be_new, print_json, thousands, usage};
-use observer::peer_dir::PeerDir;
+use observer::peer_dir::{OwnSettings, PeerDir};
 use serde_json::json;
 
 use self::format_1::Batch;
+use crate::forecast::text::is_remote;
 use crate::peer::context::RunContext;
 use crate::prepared_ahead::Prepared;
 use crate::run_file::{RunPlan, vocabulary};
@@ -245,15 +247,32 @@ fn print_batches(
 /// # Errors
 /// The files contain no text or too little, or were prepared for other settings (exit code 2).
 pub fn prepare(plan: &RunPlan, sources: &[PathBuf], out: &Path) -> Result<(Manifest, Report)> {
-    prepare_with(&plan.prepare_options(), sources, out)
+    let (manifest, report) = prepare_with(
+        &plan.prepare_options(),
+        plan.demand(&OwnSettings::default()),
+        sources,
+        out,
+    )?;
+    if manifest.is_streamed() {
+        plan.must_allow_streams()?;
+    }
+    Ok((manifest, report))
 }
 
-fn prepare_with(options: &PrepareOptions, sources: &[PathBuf], out: &Path) -> Result<(Manifest, Report)> {
+fn prepare_with(
+    options: &PrepareOptions,
+    demand: Demand,
+    sources: &[PathBuf],
+    out: &Path,
+) -> Result<(Manifest, Report)> {
     if let Some(folder) = prepared(sources) {
         return Ok((take(options, folder, out)?, Report::default()));
     }
-    match Prepared::find(sources, options) {
+    match Prepared::find(sources, options).filter(|_| demand.stream.is_none()) {
         Some(ahead) => Ok((take(options, &ahead.folder, out)?, ahead.report)),
+        None if demand.stream.is_some() || is_remote(sources) => Intake::of(sources, out, options, demand)
+            .and_then(|intake| intake.prepare(sources, out, options))
+            .map_err(usage),
         None => datasets::prepare(sources, out, options).map_err(usage),
     }
 }
@@ -263,8 +282,13 @@ fn prepare_with(options: &PrepareOptions, sources: &[PathBuf], out: &Path) -> Re
 /// # Errors
 /// See [`prepare`].
 pub fn prepare_set(options: &PrepareOptions, sources: &[PathBuf], data: &Path) -> Result<DataSet> {
+    install_set(options, None, sources, data)
+}
+
+/// Writes a further set, of which the run needs at most so many `tokens`.
+fn install_set(options: &PrepareOptions, tokens: Option<u64>, sources: &[PathBuf], data: &Path) -> Result<DataSet> {
     sets::install(data, sources, |out| {
-        let (manifest, report) = prepare_with(options, sources, out)?;
+        let (manifest, report) = prepare_with(options, Demand { tokens, stream: None }, sources, out)?;
         if !report.skipped.is_empty() {
             complain(&format!("not used as text: {}", report.skipped));
         }
@@ -282,7 +306,8 @@ pub fn prepare_sets(plan: &RunPlan, data: &Path, config: RunConfig) -> Result<Ru
             reading: set.reading(),
             ..plan.prepare_options()
         };
-        prepare_set(&options, &set.text, data).with_context(|| format!("the set {}", set.name))
+        let tokens = plan.demand(&OwnSettings::default()).tokens;
+        install_set(&options, tokens, &set.text, data).with_context(|| format!("the set {}", set.name))
     })
 }
 

@@ -1,15 +1,27 @@
-//! The size of a run's text, before the text is prepared.
+//! The size and the cost of a run's text, before the text is prepared.
 
 use std::path::PathBuf;
 
+pub use datasets::intake::SURVEYED;
+use datasets::intake::{Cost, MARGIN, SMALL_BYTES};
+use datasets::manifest::token_bytes;
 use datasets::{Manifest, PrepareOptions, Survey};
+use observer::output::Bytes;
+use observer::peer_dir::OwnSettings;
 
+use super::line::Line;
+use super::time;
 use crate::prepared_ahead::Prepared;
+use crate::run_file::{RunPlan, Text};
 
 /// Up to this many passes, repeated text is almost as good as new text (arXiv 2305.16264).
 pub const MOST_EPOCHS: u64 = 4;
-/// A survey reads this many bytes, which takes a few seconds.
-pub const SURVEYED: u64 = 8 << 20;
+/// The bytes of a Parquet file for each token of English, and for each byte of it, as in fineweb-edu.
+const FILE_BYTES: (f64, f64) = (2.85, 0.6);
+/// The size of one of its files.
+const USUAL_FILE: u64 = 2_200_000_000;
+/// The bytes of a file that a line of one Mbit/s carries in a second, without headers.
+const BYTES_PER_MBIT: f64 = 116_000.0;
 
 /// Returns the manifest if `sources` is one folder that `murmur data prepare` has written.
 pub fn manifest_in(sources: &[PathBuf]) -> Option<Manifest> {
@@ -30,4 +42,40 @@ pub fn estimated_tokens(sources: &[PathBuf], options: &PrepareOptions) -> Option
     }
     let files = datasets::source::list(sources).ok()?.files;
     Some(Survey::of(&files, options, SURVEYED).ok()??.tokens(options.seq_len))
+}
+
+/// Says what a remote text costs the founder before round 1.
+pub fn cost_in_words(cost: Cost, streams: bool, line: Line) -> String {
+    let later = if streams {
+        " Members fetch their text from its source, and one of them reads on during the run."
+    } else {
+        ""
+    };
+    format!(
+        "Before round 1, the founder downloads {} of text, which takes about {} at {} Mbit/s, and needs {} of disk for it.{later}",
+        Bytes(cost.download),
+        time(cost.download as f64 / (line.down_mbit * BYTES_PER_MBIT)),
+        line.down_mbit,
+        Bytes(cost.peak)
+    )
+}
+
+/// Guesses that cost without the network. Returns `None` unless the run needs much of a remote text.
+pub fn guessed_cost(plan: &RunPlan, line: Line) -> Option<String> {
+    let (demand, ids) = (plan.demand(&OwnSettings::default()), plan.tokenizer.size());
+    let per_token = if ids > 256 { FILE_BYTES.0 } else { FILE_BYTES.1 };
+    let needed = demand.tokens.map(|tokens| (tokens as f64 * per_token * MARGIN) as u64);
+    let bytes = needed
+        .into_iter()
+        .chain(demand.stream.map(|stream| stream.first_bytes))
+        .min()?;
+    let download = bytes.checked_next_multiple_of(USUAL_FILE)?;
+    let tokens = (download as f64 / per_token * token_bytes(ids, false) as f64) as u64;
+    let cost = cost_in_words(
+        Cost::new(download, tokens, download.min(2 * USUAL_FILE), demand.stream),
+        plan.streams,
+        line,
+    );
+    let is_large = bytes > SMALL_BYTES && matches!(&plan.text, Text::Paths(paths) if is_remote(paths));
+    is_large.then(|| format!("{cost} These sizes assume enough English text in Parquet; `murmur new` measures them."))
 }

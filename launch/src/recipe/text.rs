@@ -3,15 +3,20 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use datasets::source::{Found, Tally};
+use datasets::intake::{Cost, Demand, Intake, SMALL_BYTES};
+use datasets::source::{Found, Tally, hub};
 use datasets::{Part, PrepareError, PrepareOptions, SourceError, Survey};
 use observer::output::{Bytes, count, usage};
+use observer::peer_dir::OwnSettings;
 
 use crate::forecast::text::{SURVEYED, is_remote, manifest_in};
 use crate::prepared_ahead::Prepared;
+use crate::run_file::{Choices, RunPlan};
 
 /// A text of up to so many bytes is prepared, and `murmur new` takes the result.
-pub const PREPARED: u64 = 1 << 30;
+pub const PREPARED: u64 = SMALL_BYTES;
+/// A run of at least so many tokens streams a large remote text.
+const STREAMED_TOKENS: u64 = 500_000_000;
 /// Contexts for conversations are multiples of this.
 pub const SHORTEST_CONTEXT: usize = 128;
 /// The least context for conversations that are mixed with other text.
@@ -29,6 +34,9 @@ pub struct TextFacts {
     /// The files, unless the text is a prepared folder or cannot be listed.
     found: Option<Found>,
     pub tokens: Option<u64>,
+    /// The tokens that are read of a large remote text before round 1, and what that costs.
+    first_tokens: Option<u64>,
+    pub cost: Option<Cost>,
     /// The context, if the model or the text decides it, with the reason.
     pub context: Option<(usize, &'static str)>,
     /// The share that is held out of the prepared text.
@@ -100,7 +108,46 @@ impl TextFacts {
 
     pub fn held_out_permille(&self, context: usize) -> Option<u32> {
         let wanted = |tokens: u64| (1000 * HELD_OUT * context as u64).div_ceil(tokens.max(1)).clamp(1, 50) as u32;
-        self.held_out_permille.or(self.tokens.map(wanted))
+        self.held_out_permille.or(self.first_tokens.or(self.tokens).map(wanted))
+    }
+
+    /// Writes the commits of a large remote text into the run `file`, and streams the text if the plan needs much of it.
+    pub fn choose_files(&mut self, plan: &RunPlan, file: &mut Choices) -> Result<()> {
+        let is_open = is_remote(&self.sources) && self.tokens.is_some() && !self.is_exact;
+        let Some(found) = self.found.as_ref().filter(|_| is_open) else {
+            return Ok(());
+        };
+        let choose = |streams| {
+            let mut plan = plan.clone();
+            plan.streams = streams;
+            let demand = Demand {
+                tokens: plan.planned_tokens(),
+                ..plan.demand(&OwnSettings::default())
+            };
+            Intake::choose(found.clone(), Some(&self.survey), &plan.prepare_options(), demand)
+        };
+        let mut intake = choose(false)?;
+        // A short run would see too few blocks of a text without a shuffle.
+        if intake.cost.download > SMALL_BYTES && plan.planned_tokens() >= Some(STREAMED_TOKENS) {
+            match choose(true) {
+                Ok(streamed) => {
+                    intake = streamed;
+                    file.add(
+                        "stream",
+                        &true,
+                        "Members fetch the text from its source, and training begins early.",
+                    );
+                }
+                Err(error) => tracing::warn!("the text is not streamed, so the founder has to serve it: {error}"),
+            }
+        }
+        file.add(
+            "text",
+            &hub::at_commits(&self.sources, &found.files),
+            "At its present commit.",
+        );
+        (self.first_tokens, self.cost) = (intake.tokens, intake.tokens.map(|_| intake.cost));
+        Ok(())
     }
 
     /// Prepares a text that is not too large, which fixes its size and its `context`. Returns whether the survey has missed

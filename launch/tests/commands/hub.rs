@@ -5,6 +5,7 @@ mod datasets;
 mod models;
 mod server;
 mod start;
+mod stream;
 
 use std::collections::HashSet;
 use std::fs;

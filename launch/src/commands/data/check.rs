@@ -1,6 +1,7 @@
 //! `murmur data check`: whether a data set was made from the files that it names.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
@@ -11,6 +12,7 @@ use observer::output::{Bytes, count, print_json, thousands, usage};
 use rand::seq::SliceRandom;
 use serde_json::json;
 
+use crate::peer::data::source::Source;
 use crate::peer::mirrors::Mirrors;
 
 #[derive(Debug, Args)]
@@ -46,7 +48,8 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
     // A data set has at least one piece, and all follow the same rules.
     let first = &pieces.all()[0];
     let vocabulary = Vocabulary::of_dataset(dir, &manifest.tokenizer)?.by_rules(first.list.rules(&first.manifest))?;
-    let data = Dataset::open(dir, &manifest.root())?;
+    let data = Arc::new(Dataset::open(dir, &manifest.root())?);
+    let source = Source::of(&data, dir, &vocabulary)?;
     let each = pieces.all().iter().enumerate();
     let each = each.flat_map(|(number, piece)| (0..piece.list.files.len()).map(move |index| (number, index)));
     let mut drawn: Vec<(usize, usize)> = each.collect();
@@ -65,10 +68,13 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
             missing.read(&data, part, place).map_err(|error| error.to_string())
         };
         let entry = &list.files[index];
-        let original = Original::find(entry, &args.sources, dir)?;
-        let path = &original.path;
-        let compared = provenance::check_by_rules(manifest, list, index, path, &vocabulary, args.sequences, &mut read);
-        let compared = compared.map_err(anyhow::Error::from)?;
+        let compared = if let Some(source) = &source {
+            missing.runtime.block_on(rebuild(source, index, args.sequences))?
+        } else {
+            let original = Original::find(entry, &args.sources, dir)?;
+            let path = &original.path;
+            provenance::check_by_rules(manifest, list, index, path, &vocabulary, args.sequences, &mut read)?
+        };
         if !args.json {
             println!(
                 "{}: {}, {} documents; {} compared, all as in the data set",
@@ -89,6 +95,25 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
         count(files as u64, "file")
     );
     Ok(())
+}
+
+/// Rebuilds random blocks with tokens of a streamed file, until they have `wanted` sequences. Returns how many they have.
+async fn rebuild(source: &Arc<Source>, file: usize, wanted: u64) -> Result<u64> {
+    let (manifest, mut compared) = (source.data.manifest(), 0);
+    let is_own = |block: &u32| {
+        source
+            .index
+            .ranges(manifest, *block)
+            .is_none_or(|all| all.iter().any(|(of, _)| *of == file))
+    };
+    let mut blocks = Vec::from_iter((0..source.blocks()).filter(is_own));
+    blocks.shuffle(&mut rand::rng());
+    while compared < wanted.max(1)
+        && let Some(block) = blocks.pop()
+    {
+        compared += source.fetch(block).await?.len() as u64 / manifest.sequence_bytes();
+    }
+    Ok(compared)
 }
 
 /// A file from which the data set was made. If it was downloaded for the check, it is deleted afterwards.

@@ -48,6 +48,11 @@ pub(super) fn install(
     // The folder exists only after a kill. If it cannot be removed, `prepare` says so.
     let _ = fs::remove_dir_all(&aside);
     let installed = prepare(&aside).and_then(|manifest| {
+        if manifest.is_streamed() {
+            return Err(usage(
+                "only a run's first text can be streamed; name the original files",
+            ));
+        }
         let root = Hash(manifest.root());
         let missing = Dataset::open(&aside, &root.0)?.verify()?.missing;
         if missing > 0 {

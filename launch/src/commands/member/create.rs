@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use coordinatorless::chain::members::founder;
 use coordinatorless::config::{GenesisMember, RunConfig};
 use coordinatorless::types::Hash;
+use datasets::intake::Intake;
 use observer::carried;
 use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, must_be_new, quoted, thousands, usage};
@@ -16,7 +17,8 @@ use observer::peer_dir::{OwnSettings, PeerDir, UNFINISHED, is_in_use};
 use super::inputs::compare_text;
 use super::successor::Source;
 use crate::commands::data;
-use crate::forecast::text::MOST_EPOCHS;
+use crate::forecast::Expected;
+use crate::forecast::text::{MOST_EPOCHS, cost_in_words};
 use crate::learned;
 use crate::model_source::{Installed, Originals};
 use crate::peer::resources::{capacity, place};
@@ -64,12 +66,14 @@ pub(crate) fn create_from(
         Text::Demo => datasets::demo::iambic(&cache_home())?,
         Text::Paths(paths) => paths.clone(),
     };
-    let (draft, text) = (plan.draft()?, text_size(&sources, plan, place.path())?);
-    capacity::must_fit(&draft, None, text, &place, local)?;
-    let was_there = place.path().exists();
     let aside = PeerDir::new(place.path().join(UNFINISHED));
+    let intake = choose_text(plan, &sources, (&place, &aside), local)?;
+    if let Some(intake) = &intake {
+        progress.line(&cost_in_words(intake.cost, plan.streams, Expected::of(plan)?.line));
+    }
+    let was_there = place.path().exists();
     let lock = clear(&aside)?;
-    let made = fill(plan, source, &aside, &sources, local, progress).and_then(|config| {
+    let made = fill(plan, source, &aside, (&sources, intake), local, progress).and_then(|config| {
         let dir = match dir {
             Some(_) => place.clone(),
             None => PeerDir::default_for(config.id())?,
@@ -110,13 +114,32 @@ pub(super) fn must_be_free(dir: &PeerDir) -> Result<()> {
     must_be_new(path, "--dir")
 }
 
-/// Returns how many bytes the tokens of a text add to the disk of `dir`. Estimates it if the text is not prepared yet.
-fn text_size(sources: &[PathBuf], plan: &RunPlan, dir: &Path) -> Result<u64> {
+/// Checks that the run and its text fit into `place`. Returns the chosen files of a streamed or large remote text.
+fn choose_text(
+    plan: &RunPlan,
+    sources: &[PathBuf],
+    (place, aside): (&PeerDir, &PeerDir),
+    local: &OwnSettings,
+) -> Result<Option<Intake>> {
+    let must_fit = |text| capacity::must_fit(&plan.draft()?, None, text, place, local);
     if let Some(folder) = data::prepared(sources) {
-        return data::size_in_run(folder, can_link(&datasets::manifest_path(folder), dir));
+        must_fit(data::size_in_run(
+            folder,
+            can_link(&datasets::manifest_path(folder), place.path()),
+        )?)?;
+        return Ok(None);
     }
-    let found = datasets::source::list(sources).map_err(usage)?;
-    Ok(datasets::estimate(&found.files, &plan.prepare_options()))
+    let advice = if plan.streams {
+        ". Without `stream`, this peer prepares the text and serves it"
+    } else {
+        ""
+    };
+    let intake = Intake::of(sources, &aside.data(), &plan.prepare_options(), plan.demand(local));
+    let intake = intake.map_err(|error| usage(format!("{error}{advice}")))?;
+    must_fit(intake.cost.kept)?;
+    let begun = capacity::bytes_in(&datasets::unfinished_path(&aside.data()));
+    capacity::must_have_room(intake.cost.peak.saturating_sub(begun), place).context("the text cannot be prepared")?;
+    Ok(intake.tokens.map(|_| intake))
 }
 
 /// Returns whether `dir`, which need not exist yet, can have a hard link to `file`. Such a link takes no room.
@@ -202,7 +225,7 @@ fn fill(
     plan: &RunPlan,
     source: Option<&Source>,
     dir: &PeerDir,
-    sources: &[PathBuf],
+    (sources, intake): (&[PathBuf], Option<Intake>),
     local: &OwnSettings,
     progress: Progress,
 ) -> Result<RunConfig> {
@@ -212,7 +235,12 @@ fn fill(
         None => Installed::of_plan(plan, Originals::of(plan).as_ref(), dir)?,
     };
     let keys = dir.key()?;
-    let (manifest, report) = data::prepare(plan, sources, &dir.data())?;
+    let (manifest, report) = match intake {
+        Some(intake) => intake
+            .prepare(sources, &dir.data(), &plan.prepare_options())
+            .map_err(usage)?,
+        None => data::prepare(plan, sources, &dir.data())?,
+    };
     // Deletes half-prepared text of a killed process. `data::prepare` leaves it here if it only copies text that was
     // prepared before.
     remove(&datasets::unfinished_path(&dir.data()))?;
@@ -243,8 +271,11 @@ fn fill(
         plan.planned_tokens().unwrap_or(0),
         manifest.tokens(datasets::Part::Train),
     );
+    if manifest.is_streamed() {
+        progress.line("The text is streamed, so the following size is that of its first portion.");
+    }
     let is_sized = plan.choices.names("training.schedule.total_tokens") && *plan.further() == PlannedSets::default();
-    if is_sized && plan.fine_tuning.is_some() && planned > text.saturating_mul(MOST_EPOCHS) {
+    if is_sized && !plan.streams && plan.fine_tuning.is_some() && planned > text.saturating_mul(MOST_EPOCHS) {
         progress.line(&format!(
             "Warning: the run would read its text {:.0} times, and learns it by heart after {MOST_EPOCHS}. Stop now, and add text or lower training.schedule.total_tokens.",
             planned as f64 / text as f64

@@ -219,8 +219,10 @@ impl Source {
         else {
             return Ok(());
         };
-        match dataset(&self.dir, settings)?.verify().map_err(usage)?.missing {
+        let data = dataset(&self.dir, settings)?;
+        match data.verify().map_err(usage)?.missing {
             0 => Ok(()),
+            _ if data.manifest().is_streamed() && data.held_out_sample(1).is_ok() => Ok(()),
             missing => Err(usage(format!(
                 "{} lacks {} of the predecessor's text; name the text or `mirrors` in the run file, or take the founder's directory",
                 self.dir.data().display(),

@@ -93,8 +93,9 @@ fn answer(mut stream: TcpStream, state: &Mutex<State>) {
     };
     let from = head
         .iter()
-        .find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-'));
-    let (status, body) = match from.and_then(|from| body.get(from.parse::<usize>().ok()?..)) {
+        .find_map(|line| line.strip_prefix("range: bytes=")?.split_once('-'));
+    let end = |last: &str| last.parse().map_or(body.len(), |last: usize| last + 1);
+    let (status, body) = match from.and_then(|(from, last)| body.get(from.parse().ok()?..end(last))) {
         Some(rest) if status == "200 OK" => ("206 Partial Content", rest),
         _ => (status, &body[..]),
     };

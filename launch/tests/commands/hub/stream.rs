@@ -1,0 +1,157 @@
+//! A run takes only the text that it needs, and the members of a streamed text fetch it from the Hub and read on.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::server::{COMMIT, Server};
+use crate::common::{self, Running, fails, leave, murmur, said, stderr, tiny_run, until, wait};
+
+const NEW: [&str; 8] = [
+    "new",
+    "run.toml",
+    "--set",
+    "text=hf://datasets/a/b",
+    "--set",
+    "stream=true",
+    "--set",
+    "stream_first_bytes=1",
+];
+
+fn files(word: &str, count: usize) -> Vec<(String, Vec<u8>)> {
+    let row = |file, row| {
+        format!(
+            "{}\n",
+            json!({"text": format!("{word} {row:03} of flock {file} wheels over the field")})
+        )
+    };
+    let file = |file| {
+        (
+            format!("train-{file}.jsonl"),
+            String::from_iter((0..100).map(|at| row(file, at))).into(),
+        )
+    };
+    (0..count).map(file).collect()
+}
+
+fn peer(hub: &Server, home: &Path, name: &str, args: &[&str]) -> Running {
+    let mut command = hub.murmur(
+        home,
+        &[args, &["--dir", name, "--threads", "1", "--device", "cpu"]].concat(),
+    );
+    command.env("HF_TOKEN", format!("of-{name}"));
+    common::spawn_peer(command, home, name, "127.0.0.1:0", args[0])
+}
+
+fn join(hub: &Server, home: &Path, more: &[&str]) -> Running {
+    let ticket = || murmur(home, &["ticket", "--dir", "a"]);
+    until(home, "a ticket", 150, || ticket().status.success());
+    peer(
+        hub,
+        home,
+        "b",
+        &[&["join", String::from_utf8(ticket().stdout).unwrap().trim()], more].concat(),
+    )
+}
+
+fn amendments(home: &Path, kind: &str) -> Vec<Value> {
+    let all: Value =
+        serde_json::from_slice(&fs::read(home.join("b/amendments.json")).unwrap_or_default()).unwrap_or_default();
+    all[kind].as_array().cloned().unwrap_or_default()
+}
+
+#[test]
+fn a_member_rebuilds_the_text_and_reads_on_after_the_founder_has_left() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, hub) = (home.path(), Server::start(files("starling", 4)));
+    tiny_run(home);
+    // This founder keeps no blocks, and does not read on.
+    let founder = peer(
+        &hub,
+        home,
+        "a",
+        &[
+            &NEW[..],
+            &["--max-traffic", "100G/day", "--data-cache", "1K", "--wait-for", "2"],
+        ]
+        .concat(),
+    );
+    let own = Server::start(files("starling", 4));
+    own.state().faults = vec![("HEAD", "429 Too Many Requests", "Retry-After: 0\r\n", ""); 8];
+    own.state().faults.push(("GET", "429 Too Many Requests", "", ""));
+    let member = join(&own, home, &[]);
+    wait(home, "b", &["round>=1", "val_loss<9"]);
+    leave(home, "a", founder);
+    until(home, "two more portions", 150, || amendments(home, "passed").len() == 2);
+    let is_rebuilt = |file| {
+        own.state()
+            .requests
+            .iter()
+            .any(|one| one.contains(&format!("{COMMIT}/train-{file}")) && one.contains("range:"))
+    };
+    assert!((0..4).all(is_rebuilt) && own.state().faults.is_empty());
+    assert_eq!(own.asked("Bearer"), 0);
+    leave(home, "b", member);
+
+    let check = || own.murmur(home, &["data", "check", "b"]);
+    let checked = check().output().unwrap();
+    assert!(checked.status.success(), "{}", stderr(&checked));
+    own.state().files = files("blackcap", 4);
+    fails(check(), 1, &["other tokens"]);
+}
+
+#[test]
+fn a_member_whose_source_differs_trains_on_the_runs_text_and_refuses_the_next_portion() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, hub, other) = (
+        home.path(),
+        Server::start(files("starling", 400)),
+        Server::start(files("blackcap", 400)),
+    );
+    tiny_run(home);
+    let more = [
+        "--wait-for",
+        "2",
+        "--set",
+        "timing.train_secs=30",
+        "--set",
+        "training.end_tokens=1M",
+        "--set",
+        "membership.round_batches=16",
+    ];
+    let _founder = peer(&hub, home, "a", &[&NEW[..], &more].concat());
+    let _member = join(&other, home, &["--max-traffic", "100G/day"]);
+    let is_refused = |one: &Value| one["refusal"].as_str().is_some_and(|why| why.contains("other tokens"));
+    until(home, "a refusal", 150, || {
+        amendments(home, "open").iter().any(is_refused)
+    });
+    let has_both = |round: &Value| round["contributors"].as_array().unwrap().len() == 2;
+    until(home, "work of both", 150, || {
+        common::decided(home, "b").iter().any(has_both)
+    });
+    let batch = |name| common::json(&murmur(home, &["data", "batches", name, "--tokens", "--json"]));
+    assert_eq!(batch("a"), batch("b"), "{}", said(home, "b"));
+}
+
+#[test]
+fn a_text_that_members_could_not_fetch_is_not_streamed() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, hub) = (home.path(), Server::start(files("starling", 4)));
+    tiny_run(home);
+    let private = format!("text={}/s3/bucket/train-0.jsonl", hub.url);
+    for (set, words) in [
+        ("protocol=17", "cannot read a streamed text"),
+        ("text=text.txt", "Without `stream`"),
+        (&private, "public https"),
+    ] {
+        fails(
+            hub.murmur(
+                home,
+                &[&NEW[..], &["--set", set, "--relay", "none", "--bind", "127.0.0.1:0"]].concat(),
+            ),
+            2,
+            &[words],
+        );
+    }
+}
