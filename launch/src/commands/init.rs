@@ -14,6 +14,7 @@ use super::plan::MachineArgs;
 use crate::captured::must_have_sandbox;
 use crate::forecast::advice::Adviser;
 use crate::forecast::needs::{MainMemory, relay_advice};
+use crate::forecast::text::cost_in_words;
 use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::model_source::must_read_alike;
 use crate::peer::resources::capacity;
@@ -109,6 +110,9 @@ pub fn run(args: &InitArgs) -> Result<()> {
     describe(recipe.text(), &plan.tokenizer)
         .iter()
         .for_each(|line| stderr.line(line));
+    if let Some(cost) = recipe.text().cost {
+        stderr.line(&cost_in_words(cost, plan.streams, machine.line));
+    }
     stderr.line(&format!(
         "{length}\nMembers train for {:.0}% of a round. Create the run with `murmur new FILE`.",
         100.0 * forecast.training_share

@@ -14,7 +14,7 @@ use crate::forecast::card::{Card, CardMemory, Cards};
 use crate::forecast::expected::{ping, speed, within};
 use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::rounds::Sizing;
-use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, is_remote};
+use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
 use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
 
@@ -145,6 +145,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
     expected.members = counts[0];
     let rates = format!("It trains with {}.", plan.rates_in_words(forecasts[0].rounds));
     let mut summary = vec![plan.size(), length_in_words(&plan, &expected)?, rates];
+    summary.extend(guessed_cost(&plan, machine.line));
     summary.extend(plan.batch_advice());
     let adviser = Adviser::new(&variants, &plan, &machine, largest)?;
     let (tokens, card_memory) = (plan.planned_tokens(), CardMemory::of(&plan));

@@ -122,7 +122,7 @@ impl<'a> Adviser<'a> {
             all.push("The run file names training.outer_lr, so neither k nor that rate follows the number of members, and they wait for large updates. Leave the setting out.".to_owned());
         }
         let text_mbit = (base.members - 1) as f64 * base.text_bytes as f64 / base.round_secs / 125_000.0;
-        if self.plan.mirrors.is_empty() && text_mbit > TEXT_SHARE * self.machine.line.up_mbit {
+        if self.plan.mirrors.is_empty() && !self.plan.streams && text_mbit > TEXT_SHARE * self.machine.line.up_mbit {
             all.push(format!(
                 "With {members}, the founder must send {text_mbit:.1} Mbit/s of text besides its updates, so members may wait for it. Put the prepared text on a web server, and name it in `mirrors`."
             ));

@@ -112,6 +112,7 @@ impl Subject {
         let misses_many = self
             .text
             .prepare(&plan.prepare_options(), (plan.training.seq_len, why))?;
+        self.text.choose_files(plan, &mut self.plan.choices)?;
         let chosen = self.plan.choices.chosen().find(|(key, ..)| *key == "text");
         if let Some((named, tokens)) = chosen.map(|(_, named, _)| named.clone()).zip(self.text.tokens) {
             let about = if self.text.is_exact { "It has" } else { "About" };
