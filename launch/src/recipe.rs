@@ -168,8 +168,6 @@ impl Recipe {
         }
         let machine = wish.expected.machine(&plan);
         let mut sizing = Sizing::new(&plan, &machine, wish.expected.members, tokens);
-        // Strangers would steer the slices that they sum, so an open run's founder must choose slices by hand.
-        sizing.may_slice = !wish.is_open;
         // The gain of larger steps was measured only with small models.
         let usual = sizing.usual_work();
         let least = if is_large { usual } else { sizing.quick_work() };
@@ -321,7 +319,8 @@ impl Recipe {
         let unread = self.subject.text.unread.as_ref().map(|why| {
             format!("The size of the text is unknown ({why}). Check its name, and that it has at least a quarter of the run's tokens.")
         });
-        let sliced = self.rounds.way.slices_from.map(|_| {
+        // In an open run, a second summer checks each sum of a stranger.
+        let sliced = self.rounds.way.slices_from.filter(|_| !self.wish.is_open).map(|_| {
             "This many members must sum by slice, which lets a lying member steer a part of the model. Invite only people that you trust, or plan for fewer members or faster lines.".to_owned()
         });
         [unread, short, sliced].into_iter().flatten().collect()

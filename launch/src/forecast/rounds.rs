@@ -136,8 +136,6 @@ pub struct Sizing<'a> {
     pub most_steps: u64,
     /// The batch is a multiple of this many sequences.
     pub micro_batch: u64,
-    /// Whether members may sum by slice if whole updates with [`LEAST_K`] would keep them waiting. If not, they wait.
-    pub may_slice: bool,
 }
 
 impl<'a> Sizing<'a> {
@@ -150,7 +148,6 @@ impl<'a> Sizing<'a> {
             tokens,
             most_steps: MOST_STEPS,
             micro_batch,
-            may_slice: true,
         }
     }
 
@@ -427,7 +424,7 @@ impl<'a> Sizing<'a> {
         (scale.line_mbit, scale.slices) = (self.machine.line.slower_mbit(), SLICES as u64);
         let slices = slices_for(&planned, &scale, size_for(self.members as u64), 1);
         Ok(slices
-            .filter(|slices| self.may_slice && self.members >= SLICES_FROM && slices.whole().k() >= LEAST_K)
+            .filter(|slices| self.members >= SLICES_FROM && slices.whole().k() >= LEAST_K)
             .map(|slices| {
                 let sums = (SLICES, slices.sums().iter().map(Codec::max_total_bytes).sum());
                 Way {

@@ -5,7 +5,7 @@ use coordinatorless::sim::{self, Conditions, Lines, Scenario};
 
 use super::advice::{Advice, Adviser};
 use super::card::{Card, Pace};
-use super::rounds::{LEAST_K, Sizing};
+use super::rounds::Sizing;
 use super::*;
 use crate::run_file::Variants;
 
@@ -195,18 +195,15 @@ fn k_is_advised_to_follow_the_line_but_never_to_fall_below_64() {
 }
 
 #[test]
-fn members_sum_by_slice_only_if_whole_updates_keep_them_waiting_and_the_run_allows_it() {
+fn members_sum_by_slice_only_if_whole_updates_keep_them_waiting() {
     let (_, plan) = load(LARGE, &[]);
-    let fitted = |tokens_per_sec, may_slice| {
+    let fitted = |tokens_per_sec| {
         let machine = machine("100/20", tokens_per_sec);
-        let mut sizing = Sizing::new(&plan, &machine, 128, 128_000_000_000);
-        sizing.may_slice = may_slice;
+        let sizing = Sizing::new(&plan, &machine, 128, 128_000_000_000);
         sizing.fit(sizing.usual_work()).unwrap()
     };
-    let (sliced, whole, slow) = (fitted(30_000.0, true), fitted(30_000.0, false), fitted(100.0, true));
+    let (sliced, slow) = (fitted(30_000.0), fitted(100.0));
     assert!(sliced.way.slices_from.is_some(), "{sliced:?}");
-    assert_eq!((whole.way.slices_from, whole.way.k), (None, Some(LEAST_K)));
-    assert!(sliced.training_share() > 2.0 * whole.training_share(), "{whole:?}");
     assert_eq!(slow.way.slices_from, None);
 }
 
