@@ -74,6 +74,10 @@ def last_round(computer: Computer, before: float) -> int:
     return next((one["round"] for one in reversed(computer.logged("round_decided")) if one["t"] < before), 0)
 
 
+def crashes_of(computers: list[Computer]) -> list[float]:
+    return [at for computer in computers for at, act in computer.departures if act in CRASHES]
+
+
 def missed_rounds(computer: Computer, rounds: list[Trained]) -> list[Trained]:
     counted = {event["round"]: computer.id() in event["contributors"] for event in computer.logged("round_decided")}
     latest = {one.round: one for one in rounds}
@@ -83,16 +87,18 @@ def missed_rounds(computer: Computer, rounds: list[Trained]) -> list[Trained]:
 def lost_in_crashes(computer: Computer, rounds: list[Trained], crashes: list[float]) -> int:
     """Returns the steps of the rounds that were in progress when any member crashed, and then did not count."""
     missed, latest, steps = missed_rounds(computer, rounds), {one.round: one for one in rounds}, 0
+    voided = {one["round"] for one in computer.logged("unpaid") if one["member"] == computer.id()} & latest.keys()
     for crash in crashes:
         # The crashed member may have voted already, so that the round after is the one that suffers.
         if lost := next((one for one in missed if 1 <= one.round - last_round(computer, crash) <= 2), None):
             missed.remove(lost)
             steps += lost.steps
-        elif any(at == crash for at, _ in computer.departures):
+        elif crash in crashes_of([computer]):
             # A round is in progress until its member has answered the auditors.
-            last = max((one.round for one in rounds if one.at < crash), default=0)
-            own = [one for one in computer.logged("unpaid") if (one["member"], one["round"]) == (computer.id(), last)]
-            steps += latest[last].steps if own else 0
+            for number in voided & {last_round(computer, crash) + later for later in (0, 1)}:
+                voided.remove(number)
+                steps += latest[number].steps
+                break
     return steps
 
 
@@ -108,21 +114,24 @@ def audits(computer: Computer, others: list[Computer]) -> tuple[float, float]:
     """Returns the worth of all audits of a computer, and of those that a break or a regroup has interrupted.
 
     An auditor must hold its verdict back for half of `verdict_rounds`, so an audit is in progress for that long.
-    It also needs the audited member until the replay has ended, because that member signs the proof of the replay.
+    A crash of the audited member interrupts it too, because that member signs the proof of the replay.
     """
     bounty = setting(computer, "audit_bounty_permille") / 1000
     held_rounds = setting(computer, "verdict_rounds") // 2 + 1
-    verdicts = [event for event in computer.logged("audit") if event["auditor"] == computer.id()]
+    everybodys = computer.logged("audit")
+    verdicts = [event for event in everybodys if event["auditor"] == computer.id()]
     breaks = sorted([at for at, _ in computer.departures] + [event["t"] for event in computer.logged("regrouped")])
     worth = in_progress = 0.0
     for stamp, member, steps, number in REPLAY.findall(computer.terminal()):
         worth += bounty * int(steps)
         broken_at = next((at for at in breaks if at > unix_time(stamp) - SIGN_OFF_SECS), None)
-        exits = [at for other in others if other.id().startswith(member) for at, _ in other.departures]
-        if any(at < unix_time(stamp) + 1 and last_round(computer, at) + 1 >= int(number) for at in exits):
-            in_progress += bounty * int(steps)
+        own = [one for one in verdicts if is_about(one, member, number)]
+        crashes = crashes_of([other for other in others if other.id().startswith(member)])
+        if any(at < unix_time(stamp) + 1 and last_round(computer, at) + 1 >= int(number) for at in crashes):
+            # A replay in a dispute over the crashed member's silence is counted, but not paid.
+            is_disputed = any(is_about(one, member, number) and one["verdict"] != "match" for one in everybodys)
+            in_progress += bounty * int(steps) * (is_disputed or not own)
         elif broken_at and last_round(computer, broken_at) <= int(number) + held_rounds:
-            own = [one for one in verdicts if is_about(one, member, number)]
             in_progress += bounty * int(steps) * all(one["t"] > broken_at for one in own)
     return worth, in_progress
 
@@ -140,7 +149,6 @@ def unpaid(computer: Computer) -> list[str]:
 
 
 def account(computer: Computer, paid: int, members: list[Computer]) -> Account:
-    crashes = [at for member in members for at, act in member.departures if act in CRASHES]
     rounds, (audited, in_progress) = finished_rounds(computer), audits(computer, members)
 
     def is_promised(at: float) -> bool:
@@ -150,7 +158,7 @@ def account(computer: Computer, paid: int, members: list[Computer]) -> Account:
         name=computer.name,
         work=sum(one.steps for one in rounds) + audited,
         promised=sum(one.steps for one in rounds if is_promised(one.at)),
-        excused=lost_in_crashes(computer, rounds, crashes) + in_progress,
+        excused=lost_in_crashes(computer, rounds, crashes_of(members)) + in_progress,
         round=max((one.steps for one in rounds), default=0),
         paid=paid,
     )

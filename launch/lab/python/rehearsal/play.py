@@ -99,7 +99,9 @@ class Play:
         if event.act == Act.JOIN:
             self.join(computer)
         elif event.act == Act.RETURN:
-            self.bring_back(computer)
+            # A member that has missed the end comes back in `finish`.
+            if not any(one.has_finished() or "The run has ended" in one.health() for one in self.computers):
+                self.bring_back(computer)
         elif event.act == Act.RETIRE:
             advice = computer.status.get("outlook", {}).get("standing", {}).get("founder") or ""
             self.note(f"{computer.name} {event.act.value}: {advice}")
