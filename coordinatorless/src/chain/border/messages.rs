@@ -100,6 +100,7 @@ impl<'a> Message<'a> {
                 })))
             }
             Some(kind @ Kind::Roster) => annex::open(join, kind).map(Self::Roster),
+            Some(Kind::Opinion | Kind::Countersignatures) if !rules.countersigns_sums() => Some(Self::Unknown),
             Some(kind @ Kind::Opinion) => {
                 let opinion = annex::open(join, kind).filter(|one: &Opinion| one.slot.run == run);
                 opinion.map(Self::Opinion)

@@ -7,10 +7,14 @@ use super::jobs::{Check, Job};
 use crate::chain::slices::SignedSum;
 use crate::chain::sums::countersignatures::{Countersignature, Opinion};
 use crate::protocol::context::{Context, Outbox};
+use crate::protocol::event::Effect;
 use crate::protocol::round::contributions::{Contributions, is_repeat_due};
 use crate::protocol::round::peers::Peers;
 use crate::types::*;
 use crate::wire::Signed;
+
+/// The share of `fetch_secs` for which a fellow waits for commits that it has not seen.
+const PATIENCE: f64 = 0.2;
 
 struct Heard {
     opinion: Opinion,
@@ -69,8 +73,15 @@ impl Opinions {
     }
 
     /// Orders the check of a sum, if this peer is one of its fellows and knows a commit of each listed member. If the sum names
-    /// other commits, this peer doubts it until it has got them, because a liar would never serve them.
-    pub fn check(&mut self, ctx: &Context, contributions: &Contributions, signed: &SignedSum, out: &mut Outbox) {
+    /// other commits, and they do not come soon after it has `arrived`, this peer doubts it, because a liar would never serve them.
+    pub fn check(
+        &mut self,
+        ctx: &Context,
+        contributions: &Contributions,
+        signed: &SignedSum,
+        arrived: Micros,
+        out: &mut Outbox,
+    ) {
         let is_fellow = ctx
             .seats
             .fellows(signed.slice(), signed.summer)
@@ -93,7 +104,8 @@ impl Opinions {
             providers: ctx.seats.of(signed.slice()).to_vec(),
             until: signed.sum.slot.round,
         };
-        if self.of(signed, ctx.me()).is_none() && check.known_inputs().is_none() {
+        let is_overdue = ctx.now >= arrived + micros(ctx.settings.timing.fetch_secs * PATIENCE);
+        if is_overdue && self.of(signed, ctx.me()).is_none() && check.known_inputs().is_none() {
             self.send(ctx, Opinion::on(signed, false), out);
         }
         out.order(Job::Check(Arc::new(check)));
@@ -110,11 +122,14 @@ impl Opinions {
         self.on_opinion(ctx, &ctx.keys.sign(&opinion.body()), opinion, out);
     }
 
-    /// Sends this peer's opinions again, at growing intervals.
+    /// Sends this peer's opinions again to the first proposers and to the slice's summers, at growing intervals.
     pub fn repeat(&self, ctx: &Context, out: &mut Outbox) {
         let own = self.heard.values().filter(|one| one.message.signer == ctx.me());
         for one in own.filter(|one| is_repeat_due(ctx, one.arrived)) {
-            ctx.send(one.message.clone(), out);
+            ctx.remind_proposers(one.message.clone(), out);
+            let to = ctx.seats.fellows(one.opinion.slice as usize, ctx.me()).collect();
+            let message = one.message.clone();
+            out.push(Effect::Multicast { to, message });
         }
     }
 

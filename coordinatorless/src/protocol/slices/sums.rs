@@ -140,7 +140,7 @@ impl Sums {
             .values()
             .filter(|one| one.needs_countersignature && !ctx.observing)
         {
-            self.opinions.check(ctx, contributions, &one.signed, out);
+            self.opinions.check(ctx, contributions, &one.signed, one.arrived, out);
         }
     }
 

@@ -46,7 +46,8 @@ fn the_wrong_sums_of_one_stranger_never_count_and_no_slice_is_lost() {
 
 #[test]
 fn a_wrong_sum_bans_its_countersigner_in_the_same_record() {
-    let played = Played::of("slices/open");
+    let (conditions, scenario) = read("slices/open");
+    let played = Played::new(&conditions, &Scenario { rounds: 60, ..scenario });
     let is_out = |state: &crate::chain::ChainState, peer| {
         state
             .ledger
