@@ -28,6 +28,7 @@
 //! - Idle rounds are short, so branches become final in minutes. Liars that serve both sides of a partition can then
 //!   give a run two ends. Contracts take the one with two thirds of the signers' weight at once.
 //! - A minority cannot end a run whose training was complete at the fork. It waits as long, and exits with code 1.
+//!   If the majority may only rest, it waits for them.
 
 use super::statements::{OpenStatement, Signer};
 use crate::chain::apply::contribution_of;

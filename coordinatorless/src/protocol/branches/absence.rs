@@ -150,6 +150,12 @@ impl Absence {
         missing
     }
 
+    /// Whether this peer waits for voters that have signed off, or that may have done so during its own break.
+    pub fn awaits_rest(&self, ctx: &Context, peers: &Peers, now: Micros) -> bool {
+        let may_rest = |id: &PeerId| self.signed_off.contains_key(id) || ctx.chain.has_left(&ctx.me());
+        self.awaited(ctx, peers, now).iter().any(may_rest)
+    }
+
     /// Whether this peer may sign a statement for a regroup. `is_invited`: another member has signed one, and so says that
     /// it has seen the crash, or was asked to go on.
     pub fn may_regroup(&self, ctx: &Context, peers: &Peers, is_invited: bool) -> bool {

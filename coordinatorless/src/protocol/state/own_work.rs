@@ -31,6 +31,7 @@ impl State {
         let commit = match self.ctx.is_idle() {
             true => {
                 let is_busy = self.audits.is_busy(&self.ctx)
+                    || self.absence.is_returning(&self.ctx)
                     || self.sum_checks.is_busy(&self.ctx, &self.sum_reports.audits)
                     || idle::awaits_delivery(&self.ctx, self.pool.own_verdicts(&self.ctx));
                 idle::commit(&self.ctx, is_busy)

@@ -34,12 +34,14 @@ impl State {
         }
     }
 
-    /// Whether this peer stands by, and the run can do without it. It should sign off.
+    /// Whether this peer stands by, and the run can do without it. It should sign off. After training no votes pass on, so it stays.
     pub(crate) fn is_relieved(&self) -> bool {
         let (ctx, chain) = (&self.ctx, &self.ctx.chain);
         let has_delivered = |id: PeerId| {
             !chain.is_on_probation(&id) && chain.member(&id).is_some_and(|one| one.worked_in(chain.agreed.round))
         };
-        ctx.stands_by && (!chain.holds_last_votes(&ctx.config, &ctx.me()) || self.workers().any(has_delivered))
+        ctx.stands_by
+            && !chain.is_trained(&ctx.config)
+            && (!chain.holds_last_votes(&ctx.config, &ctx.me()) || self.workers().any(has_delivered))
     }
 }

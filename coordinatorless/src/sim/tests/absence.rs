@@ -252,6 +252,41 @@ fn friends_whose_hours_never_overlap_take_turns() {
     assert_reunited(&mut bench);
 }
 
+/// Two members that have just completed their run's training, and cannot decide another record.
+fn after_training() -> Bench {
+    let (scenario, _) = weighted(0, &[1, 1]);
+    let config = world::World::under(&super::ending::ending_after(3), &scenario)
+        .saved()
+        .0;
+    let mut bench = Bench::of(scenario, (*config).clone(), SECOND / 2);
+    assert!(bench.until(600, |bench| (0..2).all(|peer| chain(bench, peer).is_trained(&config))));
+    bench.lost = |_, _, message| matches!(message.body, Body::Proposal(_));
+    bench
+}
+
+#[test]
+fn the_end_waits_for_a_voter_that_rests_but_not_for_one_that_has_crashed() {
+    for rests in [false, true] {
+        let mut bench = after_training();
+        if rests {
+            bench.event(0, Event::Leave);
+        }
+        bench.until(2, |_| false);
+        bench.crash(0);
+        assert_eq!(
+            bench.until(2000, |bench| state(bench, 1).is_stranded(bench.now)),
+            !rests
+        );
+    }
+}
+
+#[test]
+fn a_peer_that_stands_by_stays_for_the_end() {
+    let mut bench = after_training();
+    change(&mut bench, 0, |state| state.standing_by(true));
+    assert!(!state(&bench, 0).is_relieved());
+}
+
 /// Members take breaks at random. The checker tests that no counted work is discarded, and that all reach the last round.
 fn random_breaks(seeds: u64) {
     let conditions = Conditions {

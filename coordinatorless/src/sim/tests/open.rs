@@ -54,7 +54,7 @@ fn strangers_without_votes_wait_for_a_founder_that_has_crashed() {
         let run = play(&format!(
             "protocol = {protocol}\nopen = true\npeers = 3\nrounds = 40\nlimit_secs = 2000\nverification.verdict_rounds = 60\n\
              faults = [{{ at_secs = 0.5, peers = [1, 2], kind = \"join\" }}, \
-             {{ at_secs = 30.0, peers = [0], kind = \"crash\" }}, {{ at_secs = 400.0, peers = [0], kind = \"restart\" }}]",
+             {{ at_secs = 80.0, peers = [0], kind = \"crash\" }}, {{ at_secs = 400.0, peers = [0], kind = \"restart\" }}]",
         ));
         assert!(run.report.ok, "{:?}", run.report.violations);
         run.report.kinds_per_peer_round.contains_key("regroup")
