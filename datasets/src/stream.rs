@@ -130,19 +130,26 @@ impl Index {
         let bytes = read_checked(dir, manifest)?;
         Provenance::read(&bytes, manifest).map_err(malformed)?;
         let index: Self = serde_json::from_slice(&bytes).map_err(|error| malformed(error.to_string()))?;
-        match index.is_sound() {
+        match index.is_sound(manifest) {
             true => Ok(index),
             false => Err(malformed("its spans do not fit its files".to_owned())),
         }
     }
 
-    fn is_sound(&self) -> bool {
+    fn is_sound(&self, manifest: &Manifest) -> bool {
         let Stream { formats, spans, unread } = &self.stream;
         let is_inside = |span: &Span| {
             self.files.get(span.file).is_some_and(|file| span.end <= file.bytes)
                 && (1..=MAX_SPAN_BYTES).contains(&span.end.saturating_sub(span.start))
         };
+        // A member tokenizes the held-out text of a span only to drop it, so that text must fit its one block.
+        let held_out = spans
+            .iter()
+            .map(|span| span.held_out as u64)
+            .fold(0, u64::saturating_add);
         formats.len() == self.files.len()
+            && manifest.held_out_sequences <= manifest.block_sequences
+            && held_out == manifest.held_out_sequences * (manifest.seq_len as u64 + 1)
             && spans.first().is_some_and(|first| first.position == 0)
             && spans.iter().all(is_inside)
             && spans.is_sorted_by(|a, b| (a.file, a.end) <= (b.file, b.start) && a.position < b.position)

@@ -2,16 +2,20 @@
 //!
 //! A footer may take megabytes. [`Column`] keeps the little of it that the chunks of a text need.
 
+use std::io::{self, Read};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flate2::bufread::MultiGzDecoder;
 use parquet::basic::{CompressionCodec, Encoding, Type as Physical};
+use parquet::column::page::{Page, PageMetadata, PageReader};
 use parquet::column::reader::ColumnReaderImpl;
 use parquet::data_type::{ByteArray, ByteArrayType};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::properties::ReaderProperties;
 use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::schema::types::{ColumnDescriptor, Type};
 use serde::{Deserialize, Serialize};
@@ -129,29 +133,96 @@ impl Column {
             0,
             self.name.as_str().into(),
         ));
+        let codec = *CODECS.get(self.codec).ok_or_else(refused)?;
+        // The library would unpack these codecs, and frames of LZ4, without any limit.
+        let is_unbounded = matches!(codec, CompressionCodec::GZIP | CompressionCodec::BROTLI);
+        let properties = ReaderProperties::builder().set_backward_compatible_lz4(false).build();
         let described = ColumnChunkMetaData::builder(leaf.clone())
-            .set_compression_codec(*CODECS.get(self.codec).ok_or_else(refused)?)
+            .set_compression_codec(if is_unbounded {
+                CompressionCodec::UNCOMPRESSED
+            } else {
+                codec
+            })
             .set_total_compressed_size(chunk.len() as i64)
             .build()?;
-        let pages = || SerializedPageReader::new(Arc::new(chunk.clone()), &described, 0, None);
-        // The library reserves as much memory as a page claims, so a first pass checks the claims.
-        let (mut bytes, mut count) = (0, 0);
-        for page in pages()? {
-            let page = page?;
+        // The library reserves memory for as many values as a page claims, so the claims are checked first.
+        let (mut pages, mut bytes, mut count) = (Vec::new(), 0, 0);
+        for page in SerializedPageReader::new_with_properties(Arc::new(chunk), &described, 0, None, properties.into())?
+        {
+            let mut page = page?;
+            if is_unbounded {
+                unpack(&mut page, codec, MAX_UNPACKED - bytes + 1)?;
+            }
             (bytes, count) = (bytes + page.buffer().len(), count + page.num_values() as usize);
             if bytes > MAX_UNPACKED || count > MAX_VALUES || !ENCODINGS.contains(&page.encoding()) {
                 return Err(refused());
             }
+            pages.push(page);
         }
-        let (mut reader, mut values) = (
-            ColumnReaderImpl::<ByteArrayType>::new(leaf, Box::new(pages()?)),
-            Vec::new(),
-        );
+        let mut reader = ColumnReaderImpl::<ByteArrayType>::new(leaf, Box::new(Checked(pages.into_iter())));
+        let mut values = Vec::new();
         reader.read_records(count, Some(&mut Vec::new()), None, &mut values)?;
         // A dictionary can repeat one long text in every row.
         match values.iter().map(ByteArray::len).sum::<usize>() > MAX_UNPACKED {
             true => Err(refused()),
             false => Ok(values),
         }
+    }
+}
+
+/// Unpacks the values of a page in gzip or Brotli, and stops after `limit` bytes.
+fn unpack(page: &mut Page, codec: CompressionCodec, limit: usize) -> io::Result<()> {
+    let (buffer, levels) = match page {
+        Page::DataPageV2 {
+            is_compressed: false, ..
+        } => return Ok(()),
+        Page::DataPageV2 {
+            buf,
+            def_levels_byte_len,
+            rep_levels_byte_len,
+            ..
+        } => (buf, def_levels_byte_len.saturating_add(*rep_levels_byte_len)),
+        Page::DataPage { buf, .. } | Page::DictionaryPage { buf, .. } => (buf, 0),
+    };
+    let (levels, packed) = buffer
+        .split_at_checked(levels as usize)
+        .ok_or(io::ErrorKind::UnexpectedEof)?;
+    let decoder: Box<dyn Read> = match codec {
+        _ if packed.is_empty() => return Ok(()),
+        CompressionCodec::GZIP => Box::new(MultiGzDecoder::new(packed)),
+        _ => Box::new(brotli::Decompressor::new(packed, 1 << 16)),
+    };
+    let mut unpacked = levels.to_vec();
+    decoder.take(limit as u64).read_to_end(&mut unpacked)?;
+    *buffer = unpacked.into();
+    Ok(())
+}
+
+/// The unpacked pages of a chunk that is within the limits.
+struct Checked(std::vec::IntoIter<Page>);
+
+impl Iterator for Checked {
+    type Item = Result<Page, ParquetError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.next().map(Ok)
+    }
+}
+
+impl PageReader for Checked {
+    fn get_next_page(&mut self) -> Result<Option<Page>, ParquetError> {
+        Ok(self.0.next())
+    }
+
+    fn peek_next_page(&mut self) -> Result<Option<PageMetadata>, ParquetError> {
+        Ok(self.0.as_slice().first().map(|page| PageMetadata {
+            num_rows: None,
+            num_levels: Some(page.num_values() as usize),
+            is_dict: matches!(page, Page::DictionaryPage { .. }),
+        }))
+    }
+
+    fn skip_next_page(&mut self) -> Result<(), ParquetError> {
+        self.get_next_page().map(drop)
     }
 }

@@ -138,6 +138,7 @@ fn an_interrupted_reading_continues_after_its_last_file() {
         ("[[0,0,", "[[2,0,"),
         ("],[1,0,", "],[0,0,"),
         (",0],[", ",1],["),
+        (",0],[", "000,0],["),
         ("\"json_lines\",", ""),
     ] {
         let forged = good.replace(right, wrong);
