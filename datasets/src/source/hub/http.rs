@@ -130,6 +130,7 @@ pub(super) struct Http {
     /// Follows no redirects.
     direct: Client,
     token: Option<String>,
+    is_anonymous: bool,
     pub retries: u32,
 }
 
@@ -158,7 +159,10 @@ impl Http {
                     false => next.stop(),
                 },
             );
-        Self::build(PATIENCE, redirects, None)
+        Ok(Self {
+            is_anonymous: true,
+            ..Self::build(PATIENCE, redirects, None)?
+        })
     }
 
     fn build(patience: Duration, redirects: Policy, token: Option<String>) -> Result<Self, Refusal> {
@@ -171,6 +175,7 @@ impl Http {
         Ok(Self {
             client: client(redirects)?,
             token,
+            is_anonymous: false,
             direct: client(Policy::none())?,
             retries: ATTEMPTS,
         })
@@ -232,6 +237,16 @@ impl Http {
 
     /// Repeats `request` while the server is busy or cannot be reached.
     fn patiently<T>(&self, url: &str, request: impl Fn() -> Result<T, Refusal>) -> Result<T, Refusal> {
+        let request = || {
+            let mut answer = request();
+            // The advice for the Hub is to set a token, which an anonymous client would not send.
+            if self.is_anonymous
+                && let Err(Refusal::Status { server, .. }) = &mut answer
+            {
+                *server = Server::Other;
+            }
+            answer
+        };
         for attempt in 1..=self.retries {
             match request() {
                 Err(refusal) if refusal.is_passing() => {

@@ -19,7 +19,8 @@ pub(crate) fn url_of(name: &str, allows: fn(&str) -> bool) -> Result<String, Sou
     match Repository::parse(name).filter(|file| file.kind == "datasets" && is_commit(&file.revision)) {
         Some(_) if is_offline() => Err(remote(name, Refusal::Offline.explain(name))),
         Some(file) => Ok(file.url_of(&file.path)),
-        None if name.starts_with("http") && allows(name) => Ok(name.to_owned()),
+        // A backslash ends the host for the client, but `allows` may read on.
+        None if name.starts_with("http") && !name.contains('\\') && allows(name) => Ok(name.to_owned()),
         None => Err(remote(
             name,
             "members fetch only from a commit on the Hub, or from a public https server",
@@ -99,6 +100,7 @@ mod tests {
             "hf://datasets/a/b@#/../c",
             "hf://a/b@#/c",
             "s3://allowed/a",
+            "https://other.example\\.allowed.example/a",
             "https://other.example/a",
         ] {
             assert!(url(wrong).is_err(), "{wrong}");
