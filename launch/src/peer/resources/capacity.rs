@@ -277,6 +277,14 @@ pub fn must_fit_on_disk(config: &RunConfig, data: u64, dir: &PeerDir, limit: Opt
     must_hold(disk_for(config, data)?, dir, limit)
 }
 
+/// # Errors
+/// The disk or `--max-disk` has no room for so many `bytes` of downloads beside the run (exit code 2).
+pub(crate) fn must_fit_downloads(config: &RunConfig, bytes: u64, dir: &PeerDir) -> Result<()> {
+    must_have_room(bytes, dir)?;
+    let data = bytes_in(&dir.data()).saturating_add(bytes);
+    must_fit_on_disk(config, data, dir, dir.own_settings()?.max_disk)
+}
+
 /// Warns if the disk or `limit` has no room for the updates of so many members. Their number may still change.
 pub fn warn_of_disk(config: &RunConfig, members: usize, dir: &PeerDir, limit: Option<Bytes>) {
     if members > config.genesis.len()

@@ -27,8 +27,8 @@ pub struct Need {
     pub sequences: u64,
     /// The portion before it.
     pub last: DataSet,
-    /// The number of voters that may read it. Another one may for each half epoch of the last portion, so a reader that
-    /// fails delays the text, but cannot withhold it.
+    /// The number of voters that may read it. It grows with the epochs of the last portion, so a reader that fails cannot
+    /// withhold the text. It grows only with their square root, since each reader downloads the whole portion.
     readers: usize,
     stage: (String, String),
 }
@@ -69,8 +69,9 @@ impl Need {
         } else {
             start.to_string()
         };
+        let half_epochs = given(next).saturating_mul(2) / last.sequences;
         Some(Self {
-            readers: 1 + (given(next).saturating_mul(2) / last.sequences) as usize,
+            readers: 1 + half_epochs.saturating_mul(2).isqrt() as usize,
             stage: (format!("{STAGE}{start}"), Value::try_from(weights).ok()?.to_string()),
             name,
             sequences,
@@ -141,6 +142,7 @@ mod tests {
         let need = |next| Need::within(&run().to_typed().mix, next, None).map(|need| (need.readers, need.stage.0));
         assert_eq!(need(5), None);
         assert_eq!(need(7), Some((1, format!("{STAGE}25"))));
+        assert_eq!(need(1632), Some((17, format!("{STAGE}{NOW}"))), "after 64 epochs");
         assert_eq!(need(26), Some((3, format!("{STAGE}{NOW}"))));
     }
 

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
+use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::DataSet;
 use coordinatorless::internal::is_public_url;
 use coordinatorless::types::Hash;
@@ -19,7 +20,7 @@ use observer::peer_dir::{PeerDir, write_whole};
 
 use crate::peer::data::ranges::RECEIVED;
 use crate::peer::data::sets::folder;
-use crate::peer::resources::capacity::must_have_room;
+use crate::peer::resources::capacity::must_fit_downloads;
 use crate::peer_files::SETS;
 
 /// The pause after the first failure. It doubles with each further one, since an attempt may download a whole file.
@@ -33,7 +34,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub fn start(dir: PeerDir, portion: Arc<Portion>, options: PrepareOptions) -> Self {
+    pub fn start(config: RunConfig, dir: PeerDir, portion: Arc<Portion>, options: PrepareOptions) -> Self {
         let reader = Self {
             stop: Arc::default(),
             done: Arc::default(),
@@ -48,7 +49,7 @@ impl Reader {
                 stop: &stop,
             };
             while !stop.load(Ordering::Relaxed) && done.get().is_none() {
-                match read(&dir, &streaming) {
+                match read(&config, &dir, &streaming) {
                     Ok(set) => _ = done.set(set),
                     Err(_) if stop.load(Ordering::Relaxed) => {}
                     Err(error) => {
@@ -76,13 +77,13 @@ impl Drop for Reader {
     }
 }
 
-fn read(dir: &PeerDir, streaming: &Streaming<'_>) -> Result<DataSet> {
+fn read(config: &RunConfig, dir: &PeerDir, streaming: &Streaming<'_>) -> Result<DataSet> {
     // The last result stays here, so a restart before the vote costs no second reading.
     let out = dir.data().join(SETS).join("last-read");
     let manifest = match finished(&out, streaming.portion) {
         Some(manifest) => manifest,
         None => {
-            must_have_room(streaming.portion.scratch_bytes(), dir)?;
+            must_fit_downloads(config, streaming.portion.scratch_bytes(), dir)?;
             let _absent = fs::remove_dir_all(&out);
             let (manifest, _) = streaming.run(&out)?;
             RECEIVED.fetch_add(streaming.portion.bytes(), Ordering::Relaxed);

@@ -2,7 +2,7 @@
 //! votes for that of another reader once samples from the source have confirmed it. The chain knows nothing of this; a
 //! portion needs the ballots of any other amendment.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
@@ -10,7 +10,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::mix::DataSet;
 use coordinatorless::protocol::OpenAmendment as Open;
-use coordinatorless::types::Hash;
+use coordinatorless::types::{Hash, PeerId};
 use datasets::PrepareOptions;
 use datasets::order::Permutation;
 use datasets::stream::Portion;
@@ -28,13 +28,14 @@ use crate::peer::data::source::Source;
 const REASON: &str = "the next portion of the streamed text";
 /// Number of blocks that a voter rebuilds. If 2% of a portion are forged, each voter notices it with a chance of 48%.
 const SAMPLES: u64 = 32;
-/// A portion must give this share of the last one's tokens for each byte, so its reader cannot leave out most of the text.
+/// A portion must give this share of the first one's tokens for each byte, so its reader cannot leave out most of the text.
 const LEAST_YIELD: f64 = 0.5;
 
 /// What the next portion must be.
 pub struct Expected {
     last: Arc<Source>,
     portion: Arc<Portion>,
+    least_tokens_per_byte: f64,
     /// Draws the samples. It is secret, and stays the same, so that a refused set does not pass at a later attempt.
     seed: [u8; 32],
     /// The blocks that the source has confirmed, with the roots of their sets.
@@ -50,6 +51,7 @@ impl Expected {
         Some(Self {
             portion: last.index.next_portion(last.data.manifest(), need.sequences)?.into(),
             last,
+            least_tokens_per_byte: LEAST_YIELD * context.text.source()?.index.tokens_per_byte(),
             seed: rand::random(),
             confirmed: Mutex::default(),
         })
@@ -71,7 +73,7 @@ impl Expected {
             "it was read with other settings than the run's text"
         );
         ensure!(
-            index.tokens_per_byte() >= LEAST_YIELD * last.index.tokens_per_byte(),
+            index.tokens_per_byte() >= self.least_tokens_per_byte,
             "it has too few tokens for its files"
         );
         let (root, blocks) = (Hash(manifest.root()), u64::from(source.blocks()));
@@ -97,6 +99,9 @@ struct Task {
     expected: Arc<Expected>,
     reader: Option<Reader>,
     proposed: Option<Amendment>,
+    /// The first set of each reader. With further attempts, a forger could learn the samples from the ballots, and fill
+    /// this peer's memory and disk with sets.
+    offered: BTreeMap<PeerId, DataSet>,
 }
 
 #[derive(Default)]
@@ -116,28 +121,28 @@ impl Supply {
                 need,
                 reader: None,
                 proposed: None,
+                offered: BTreeMap::new(),
             }),
         });
         let Some(task) = &mut self.0 else { return Ok(Vec::new()) };
         let readers = task.need.readers(chain, &context.config);
+        let is_voter = chain.electorate(&context.config).iter().any(|(id, _)| *id == me);
+        let accepted = open
+            .iter()
+            .filter(|one| is_voter && readers.contains(&one.amendment.author));
+        let accepted = Vec::from_iter(accepted.filter(|one| task.accepts(chain, &one.amendment)));
+        // A second reading would give the set that this peer has confirmed already.
+        let is_supplied = accepted
+            .iter()
+            .any(|one| one.amendment.author != me && one.ballots.get(&me) == Some(&true));
         if !readers.contains(&me) {
             task.reader = None;
-        } else if let Some(set) = task.read(setup)? {
+        } else if (task.reader.is_some() || !is_supplied)
+            && let Some(set) = task.read(setup)?
+        {
             task.propose(setup, chain, open, set)?;
         }
-        let is_voter = chain.electorate(&context.config).iter().any(|(id, _)| *id == me);
-        let is_accepted = |one: &Amendment| {
-            is_voter
-                && readers.contains(&one.author)
-                && one.restore.is_none()
-                && one.reason == REASON
-                && self.expected_of(one).is_some()
-        };
-        Ok(open
-            .iter()
-            .filter(|one| is_accepted(&one.amendment))
-            .map(|one| one.id)
-            .collect())
+        Ok(accepted.iter().map(|one| one.id).collect())
     }
 
     /// Returns what an amendment's set must be, if the amendment adds the next portion.
@@ -148,6 +153,15 @@ impl Supply {
 }
 
 impl Task {
+    /// Returns whether a reader's amendment only adds this portion, can pass now, and has the reader's first set.
+    fn accepts(&mut self, chain: &ChainState, amendment: &Amendment) -> bool {
+        let is_first = |set| *self.offered.entry(amendment.author).or_insert(set) == set;
+        amendment.restore.is_none()
+            && amendment.reason == REASON
+            && amendment.earliest <= chain.agreed.round.next()
+            && self.need.added_by(&amendment.set).is_some_and(is_first)
+    }
+
     /// Starts to read, unless the user has limited this peer's traffic. Returns the set once it is read.
     fn read(&mut self, setup: &Setup) -> Result<Option<DataSet>> {
         if let Some(reader) = &self.reader {
@@ -161,7 +175,7 @@ impl Task {
             datasets::source::hub::limit_downloads(limit.0);
         }
         Progress::new(false).note(&format!(
-            "This peer reads the next {} of the run's text from its source, and keeps only their hashes.",
+            "This peer reads the next {} of the run's text from its source, and keeps only their hashes. With --max-traffic, it leaves that to other voters.",
             Bytes(portion.bytes())
         ));
         let manifest = last.data.manifest();
@@ -175,7 +189,12 @@ impl Task {
             skips_bad: true,
             ..PrepareOptions::default()
         };
-        self.reader = Some(Reader::start(setup.dir.clone(), portion.clone(), options));
+        self.reader = Some(Reader::start(
+            setup.context.config.clone(),
+            setup.dir.clone(),
+            portion.clone(),
+            options,
+        ));
         Ok(None)
     }
 
