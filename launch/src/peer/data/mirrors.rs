@@ -55,8 +55,9 @@ impl Mirrors {
             url: format!("{}/", url.trim_end_matches('/')),
             state: Mutex::default(),
         };
+        // A backslash ends the host for the client, but not for the released check that a run's mirrors are public.
         Ok(Self {
-            all: urls.iter().map(mirror).collect(),
+            all: urls.iter().filter(|url| !url.contains('\\')).map(mirror).collect(),
         })
     }
 
@@ -121,5 +122,11 @@ mod tests {
             [REST, LONG_REST].map(|later| mirrors.all[0].is_usable(now + later)),
             [false, true]
         );
+    }
+
+    #[test]
+    fn a_mirror_that_hides_its_host_before_a_backslash_is_left_out() {
+        let urls = ["https://127.0.0.1\\.example.org/", "https://example.org/"].map(String::from);
+        assert!(Mirrors::new(&urls).is_ok_and(|mirrors| mirrors.all.len() == 1));
     }
 }
