@@ -24,7 +24,7 @@ use crate::typed;
 /// The default of `--log`. iroh's relay transport often logs an error while it shuts down in good order; the peer itself
 /// reports a relay that cannot be reached.
 pub const DEFAULT_LOG: &str = concat!(
-    "murmur=info,coordinatorless=warn,gradient_verify=info,datasets=info,",
+    "murmur=info,observer=warn,coordinatorless=warn,gradient_verify=info,datasets=info,",
     "iroh_blobs=off,iroh::socket::transports::relay=off,error"
 );
 
