@@ -121,6 +121,8 @@ class Computer:
 
     def come_back(self) -> None:
         self.hosts.plug(self.number, True)
+        if self.absence == Act.REST:
+            self.ask("rest", "0", "--dir", self.name)
         if self.exit_code() is not None:
             self.start("join")
         elif self.absence == Act.SLEEP:
@@ -128,8 +130,6 @@ class Computer:
             with self.slept_file.open("r+b") as file:
                 file.write(struct.pack("l", self.slept_secs))
             self.send(signal.SIGCONT)
-        else:
-            self.ask("rest", "0", "--dir", self.name)
         self.absence = None
 
     def read_events(self) -> None:
