@@ -20,7 +20,8 @@ use crate::types::*;
 
 /// The longest time for which a peer that was away listens for other members.
 const LISTENING: Micros = 10 * SECOND;
-/// If it hears of another branch, it looks for the other voters for this time, and listens for [`LISTENING`] afterwards.
+/// If it hears of another branch, it looks for the other voters for this time. A peer with a quorum of its own
+/// listens that much longer.
 const SEARCHING: Micros = 20 * SECOND;
 /// Within this time, a member that has stopped no longer counts as alive.
 const FADING: Micros = 5 * SECOND;
@@ -91,7 +92,8 @@ impl Absence {
                 .heartbeat(&id)
                 .is_some_and(|one| one.slot.branch != ctx.slot().branch)
         };
-        let time = || LISTENING + SEARCHING * u64::from(ctx.chain.active().any(is_elsewhere));
+        let decides_alone = ctx.voters.quorum(ctx.voters.weight_of(&ctx.me()));
+        let time = || LISTENING + SEARCHING * u64::from(decides_alone && ctx.chain.active().any(is_elsewhere));
         let is_fresh = |one: &Return| one.round == ctx.chain.agreed.round && ctx.now < one.at + time();
         self.returned.as_ref().is_some_and(is_fresh) && self.is_cautious(ctx) && !ctx.chain.active().all(is_level)
     }
