@@ -144,6 +144,9 @@ def main(args: argparse.Namespace) -> int:
             for outcome, report in pool.imap_unordered(rehearse, jobs):
                 outcomes.append(outcome)
                 print(report, flush=True)
+            # Leaving the block sends SIGTERM. A worker that has just been forked can miss that, and never end.
+            pool.close()
+            pool.join()
     finally:
         if not args.keep and not any(outcomes):
             shutil.rmtree(home)
