@@ -23,7 +23,7 @@ pub const MARGIN: f64 = 1.1;
 /// A survey reads this many bytes, which takes a few seconds.
 pub const SURVEYED: u64 = 8 << 20;
 
-/// What a run asks of a text.
+/// The demands of a run on its text.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Demand {
     /// The tokens to train on; `None` if the run has no end.

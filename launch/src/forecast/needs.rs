@@ -1,4 +1,4 @@
-//! What a run needs besides cards and lines: main memory, and a relay.
+//! The needs of a run besides cards and lines: main memory, and a relay.
 
 use observer::output::Bytes;
 use serde::Serialize;

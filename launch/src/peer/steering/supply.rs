@@ -31,7 +31,7 @@ const SAMPLES: u64 = 32;
 /// A portion must give this share of the first one's tokens for each byte, so its reader cannot leave out most of the text.
 const LEAST_YIELD: f64 = 0.5;
 
-/// What the next portion must be.
+/// The requirements for the next portion.
 pub struct Expected {
     last: Arc<Source>,
     portion: Arc<Portion>,
