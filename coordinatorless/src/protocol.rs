@@ -504,6 +504,8 @@ impl State {
 
     fn send_heartbeat(&mut self) {
         let (held, speeds) = (self.contributions.held_members(), self.speed_tests.bits(&self.ctx));
-        self.peers.send_heartbeat(&self.ctx, held, speeds, &mut self.out);
+        let was_away = self.absence.was_away(&self.ctx);
+        self.peers
+            .send_heartbeat(&self.ctx, held, speeds, was_away, &mut self.out);
     }
 }

@@ -216,3 +216,15 @@ impl Heartbeat {
         self.alive.contains(sender).then(|| !self.heard.contains(sender))
     }
 }
+
+/// A sender that has just returned to the run lists itself as heard, but not as alive.
+impl Heartbeat {
+    pub(crate) fn mark_as_returning(&mut self, sender: usize, members: usize) {
+        self.alive = MemberSet::new(members, |index| index != sender && self.alive.contains(index));
+    }
+
+    /// Returns `None` if the heartbeat lists nobody.
+    pub(crate) fn is_of_returning(&self, sender: usize) -> Option<bool> {
+        (self.alive.contains(sender) || self.heard.contains(sender)).then(|| !self.alive.contains(sender))
+    }
+}

@@ -11,6 +11,7 @@
 //! A peer that was away also listens for some seconds before it proposes. If the others have gone on because they
 //! lacked its votes, it then continues their branch, instead of replacing it with a record of its own.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crate::chain::ChainState;
@@ -20,8 +21,8 @@ use crate::types::*;
 
 /// The longest time for which a peer that was away listens for other members.
 const LISTENING: Micros = 10 * SECOND;
-/// If it hears of another branch, it looks for the other voters for this time. A peer with a quorum of its own
-/// listens that much longer.
+/// If it hears of another branch, it looks for the other voters for this time. A peer listens that much longer
+/// if it has a quorum of its own, or finds no [witness](is_witness).
 const SEARCHING: Micros = 20 * SECOND;
 /// Within this time, a member that has stopped no longer counts as alive.
 const FADING: Micros = 5 * SECOND;
@@ -93,7 +94,13 @@ impl Absence {
                 .is_some_and(|one| one.slot.branch != ctx.slot().branch)
         };
         let decides_alone = ctx.voters.quorum(ctx.voters.weight_of(&ctx.me()));
-        let time = || LISTENING + SEARCHING * u64::from(decides_alone && ctx.chain.active().any(is_elsewhere));
+        let has_witness = || {
+            ctx.voters
+                .iter()
+                .any(|(id, _)| is_witness(ctx, peers, &id) == Some(true))
+        };
+        let searches = || ctx.chain.active().any(is_elsewhere) && (decides_alone || !has_witness());
+        let time = || LISTENING + SEARCHING * u64::from(searches());
         let is_fresh = |one: &Return| one.round == ctx.chain.agreed.round && ctx.now < one.at + time();
         self.returned.as_ref().is_some_and(is_fresh) && self.is_cautious(ctx) && !ctx.chain.active().all(is_level)
     }
@@ -103,17 +110,24 @@ impl Absence {
         self.returned.is_some() && ctx.rules().waits_for_absent()
     }
 
+    /// Whether this peer has missed a part of the round in progress, and would follow the others' branch.
+    pub fn was_away(&self, ctx: &Context) -> bool {
+        self.returned
+            .as_ref()
+            .is_some_and(|one| one.round == ctx.chain.agreed.round)
+            && self.is_cautious(ctx)
+    }
+
     fn stale_until(&self) -> Micros {
         self.returned.as_ref().map_or(0, |one| one.stale_until)
     }
 
-    /// Whether this peer follows the branch that begins with `start`, even if it could decide the round itself. Its own
-    /// absence must have cost the quorum, and the branch must not be a liar's alone. A liar can prepare a branch in secret, and
-    /// show it when a heavy voter restarts. So the branch needs more than a third of the weight, or all other voters that can be
-    /// found, and its first members must be [known](are_known).
+    /// Whether this peer follows the branch that begins with `start`, even if it could decide the round itself. A liar can
+    /// prepare a branch in secret, and show it when a heavy voter restarts. So the branch's first members must be
+    /// [known](are_known), and no [witness](is_witness) may be found. A branch with more than a third of the weight has an honest
+    /// member, and needs no search if this peer's absence alone has cost the quorum.
     pub fn has_caused(&self, ctx: &Context, peers: &Peers, start: &ChainState) -> bool {
-        let (fork, voters) = (&ctx.chain, &ctx.voters);
-        let was_away = self.returned.as_ref().is_some_and(|one| one.round == fork.agreed.round);
+        let voters = &ctx.voters;
         let own = voters.weight_of(&ctx.me());
         let has_searched = self.returned.as_ref().is_some_and(|one| ctx.now >= one.at + SEARCHING);
         let (mut theirs, mut undecided) = (0, 0);
@@ -123,14 +137,13 @@ impl Absence {
                 .is_some_and(|one| one.slot.branch == start.agreed.branch);
             if start.is_active(&id) || has_followed {
                 theirs += weight;
-            } else if !has_searched || peers.is_alive(ctx, ctx.now, &id) {
+            } else if is_witness(ctx, peers, &id).unwrap_or_else(|| !has_searched || peers.is_alive(ctx, ctx.now, &id))
+            {
                 undecided += weight;
             }
         }
-        was_away
-            && self.is_cautious(ctx)
-            && !voters.quorum(voters.total() - own)
-            && (voters.honest(theirs) || undecided == 0)
+        self.was_away(ctx)
+            && (undecided == 0 || (voters.honest(theirs) && !voters.quorum(voters.total() - own)))
             && are_known(ctx, &Vec::from_iter(start.active()))
     }
 
@@ -170,6 +183,19 @@ impl Absence {
     /// The size of the collection that grows with messages from other peers. The simulator checks that it stays bounded.
     pub fn load(&self) -> usize {
         self.signed_off.len()
+    }
+}
+
+/// Whether another member has stayed on this branch without a break, so that an honest regroup would have included it.
+/// Returns `None` if its heartbeats do not tell.
+fn is_witness(ctx: &Context, peers: &Peers, id: &PeerId) -> Option<bool> {
+    let heartbeat = peers
+        .heartbeat(id)
+        .filter(|_| *id != ctx.me() && peers.is_here(ctx, id))?;
+    match heartbeat.slot.round.cmp(&ctx.slot().round) {
+        Ordering::Less => None,
+        Ordering::Equal => Some(!heartbeat.is_of_returning(ctx.topology.index_of(id)?)?),
+        Ordering::Greater => Some(true),
     }
 }
 

@@ -227,8 +227,16 @@ impl Peers {
     }
 
     /// Sends a heartbeat. `held` are the members whose contributions this peer holds, by index. `speeds` are this
-    /// peer's findings about the speed tests in progress ([`Heartbeat::speeds`]).
-    pub fn send_heartbeat(&mut self, ctx: &Context, held: &BTreeSet<usize>, speeds: u32, out: &mut Outbox) {
+    /// peer's findings about the speed tests in progress ([`Heartbeat::speeds`]). `was_away`: this peer has
+    /// missed a part of the round in progress.
+    pub fn send_heartbeat(
+        &mut self,
+        ctx: &Context,
+        held: &BTreeSet<usize>,
+        speeds: u32,
+        was_away: bool,
+        out: &mut Outbox,
+    ) {
         self.is_scheduled = false;
         // A peer that lost its log (R19) sends no heartbeats while it hears others. If it hears nobody, it may have
         // been evicted, and then others answer only after it has sent something.
@@ -264,8 +272,10 @@ impl Peers {
             speeds,
             ..self.next_heartbeat(ctx)
         };
-        if let Some(own) = ctx.topology.index_of(&ctx.me()).filter(|_| ctx.is_server) {
-            heartbeat.mark_as_server(own, members);
+        match ctx.topology.index_of(&ctx.me()) {
+            Some(own) if ctx.is_server => heartbeat.mark_as_server(own, members),
+            Some(own) if was_away => heartbeat.mark_as_returning(own, members),
+            _ => {}
         }
         self.heartbeats.insert(ctx.me(), heartbeat.clone());
         self.last_sent = Some(ctx.sign_and_send(Body::Heartbeat(heartbeat), out));

@@ -155,16 +155,45 @@ fn a_heavy_voter_follows_a_small_branch_unless_another_voter_has_stayed_behind()
     for has_witness in [false, true] {
         let mut bench = bench(&[76, 15, 9]);
         bench.until(15, |_| false);
-        [0, 2].into_iter().for_each(|peer| bench.crash(peer));
+        bench.crash(0);
+        // The witness is put aside, so that it notices no break.
+        let witness = bench.peers[2].state.take();
         train(&mut bench, 1, 5);
         let branch = bench.branch(1);
         bench.start(0, true);
         if has_witness {
             bench.groups = vec![[0, 1].into(), [0, 2].into()];
-            bench.start(2, true);
+            bench.peers[2].state = witness;
+            bench.until(2, |_| false);
+            bench.event(2, Event::Timer(Timer::Tick));
         }
         train(&mut bench, 0, 2);
         assert_eq!(bench.branch(0) == branch, !has_witness, "{}", bench.tell());
+    }
+}
+
+#[test]
+fn voters_that_return_together_follow_the_branch_of_the_one_who_stayed() {
+    // The last voter of each run returns only after the others.
+    let runs: [&[u32]; 4] = [
+        &[30, 38, 31, 1],
+        &[24, 25, 25, 25, 1],
+        &[10, 30, 30, 30],
+        &[15, 76, 8, 1],
+    ];
+    for (weights, secs_apart) in runs.into_iter().flat_map(|run| [0, 7, 15].map(|secs| (run, secs))) {
+        let mut bench = bench(weights);
+        bench.until(15, |_| false);
+        (1..weights.len()).for_each(|peer| bench.crash(peer));
+        train(&mut bench, 0, 5);
+        let branch = bench.branch(0);
+        for peer in 1..weights.len() - 1 {
+            bench.start(peer, true);
+            bench.until(secs_apart, |_| false);
+        }
+        train(&mut bench, 1, 2);
+        assert_eq!(bench.branch(1), branch, "{weights:?}, {secs_apart}: {}", bench.tell());
+        assert_reunited(&mut bench);
     }
 }
 
