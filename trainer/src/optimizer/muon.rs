@@ -6,18 +6,19 @@
 //! decay.
 //!
 //! Large matrices are orthogonalised one at a time, so the temporary memory does not grow with the model's depth. Small
-//! matrices of equal shape, up to transposition, form batches, because one batched product is faster than many small
-//! ones. Tall matrices are transposed, because the iteration costs less on the shorter side.
+//! matrices of equal shape form batches, because one batched product is faster than many small ones.
 
 use std::collections::BTreeMap;
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use super::newton_schulz::{THIN, operations, orthogonalise, orthogonalise_in_tiles, room_in_tiles};
+use super::newton_schulz::{
+    GAIN, THIN, operations, orthogonalise, orthogonalise_from_host, orthogonalise_in_tiles, room_in_tiles,
+};
 use super::norm::norm_of;
 use crate::config::{OptimizerConfig, Precision};
 use crate::cpu::tiles::{Shape, Vectors};
-use crate::cpu::{Buffer, host_slice, host_slice_mut, run, vectorised};
+use crate::cpu::{Bf16, Buffer, Number, host_slice, host_slice_mut, run, vectorised};
 use crate::model::Layout;
 use crate::placement::Placement;
 
@@ -28,7 +29,7 @@ const BATCH_ON_GPU: i64 = 1 << 25;
 /// Elements in one job of a pass over a matrix.
 const PART: usize = 1 << 14;
 
-/// Matrices that are orthogonalised together, as `short` by `long`.
+/// Matrices of one shape that are orthogonalised together. `short` and `long` are their sides.
 struct Batch {
     short: i64,
     long: i64,
@@ -74,12 +75,14 @@ impl Stack {
         self.shape.iter().product::<i64>() as usize
     }
 
-    /// Turns `[blocks, rows, columns]` into `[blocks, short, long]`, or back.
-    fn wide(&self, stack: Tensor) -> Tensor {
-        match self.shape[1] > self.shape[2] {
-            true => stack.transpose(1, 2),
-            false => stack,
-        }
+    /// Sets the stack's part of the blocks' `params` to `keep * params + factor * update`.
+    fn apply<N: Number>(&self, params: &mut [f32], keep: f32, update: &[N], factor: f64) {
+        let blocks = params[self.offset as usize..].chunks_mut(self.block_len as usize);
+        let matrices = update.chunks((self.shape[1] * self.shape[2]) as usize).zip(blocks);
+        let parts = matrices.flat_map(|(update, params)| update.chunks(PART).zip(params.chunks_mut(PART)));
+        run(parts
+            .map(|(update, params)| move || decay_and_add(params, keep, update, factor as f32))
+            .collect());
     }
 }
 
@@ -129,20 +132,24 @@ impl Muon {
             let norm = norm_of(&gradient.f_narrow(0, self.start, self.mean.numel() as i64)?);
             let _ = self.mean.f_mul_scalar_(scale * norm)?;
         }
-        let has_tiles = self.step_in_tiles(params, gradient, scale, lr)?;
+        let is_on_host = match self.kind {
+            Kind::BFloat16 => self.step_on_host::<Bf16>(params, gradient, scale, lr)?,
+            _ => self.step_on_host::<f32>(params, gradient, scale, lr)?,
+        };
         let params = params.detach();
         let in_fp32 = (Kind::Float, params.device());
-        for batch in self.batches.iter().filter(|batch| !has_tiles || batch.short < THIN) {
+        for batch in self.batches.iter().filter(|batch| !is_on_host || batch.short < THIN) {
             let counts: Vec<i64> = batch.stacks.iter().map(|stack| stack.shape[0]).collect();
-            let directions = Tensor::f_empty([batch.matrices(), batch.short, batch.long], in_fp32)?;
+            let [_, rows, columns] = batch.stacks[0].shape;
+            let directions = Tensor::f_empty([batch.matrices(), rows, columns], in_fp32)?;
             for (stack, part) in batch.stacks.iter().zip(directions.split_with_sizes(&counts, 0)) {
-                self.write_direction(stack, gradient, scale, &stack.wide(part))?;
+                self.write_direction(stack, gradient, scale, &part)?;
             }
             let update = orthogonalise(moved(directions, self.device)?, self.kind)?;
             let update = moved(update, params.device())?;
-            let factor = Tensor::f_full([1], batch.factor(lr), in_fp32)?;
+            let factor = Tensor::f_full([1], batch.factor(lr) / GAIN, in_fp32)?;
             for (stack, part) in batch.stacks.iter().zip(update.split_with_sizes(&counts, 0)) {
-                let mut matrices = stack.wide(stack.view(&params, self.start));
+                let mut matrices = stack.view(&params, self.start);
                 let _ = matrices
                     .f_mul_scalar_(1.0 - lr * self.weight_decay)?
                     .f_addcmul_(&part, &factor)?;
@@ -165,26 +172,36 @@ impl Muon {
     }
 
     /// Updates all matrices whose sides are at least [`THIN`], and returns `true`. Does nothing and returns `false` unless
-    /// the tensors are dense fp32, on a CPU with [`Vectors`].
+    /// the tensors are dense fp32 in main memory. The iteration works with `N`.
     ///
-    /// All stacks of a step share one buffer, because fresh pages are slow.
-    fn step_in_tiles(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<bool, TchError> {
+    /// All stacks of a step share their buffers, because fresh pages are slow.
+    fn step_on_host<N: Number>(
+        &mut self,
+        params: &mut Tensor,
+        gradient: &Tensor,
+        scale: f64,
+        lr: f64,
+    ) -> Result<bool, TchError> {
         let slices = (
             host_slice_mut(params),
             host_slice(gradient),
             host_slice_mut(&mut self.mean),
         );
-        let (Some(vectors), (Some(params), Some(gradient), Some(mean))) = (self.vectors, slices) else {
+        let (Some(params), Some(gradient), Some(mean)) = slices else {
             return Ok(false);
         };
         let matrices = self.start as usize..self.start as usize + mean.len();
         let (params, gradient) = (&mut params[matrices.clone()], &gradient[matrices]);
         let batches = self.batches.iter().filter(|batch| batch.short >= THIN);
-        let stacks = batches.flat_map(|batch| batch.stacks.iter().map(|stack| (stack, batch.factor(lr) as f32)));
-        let needs = stacks
-            .clone()
-            .map(|(stack, _)| room_in_tiles(stack.shape()) + stack.len());
-        let mut buffer = Buffer::<f32>::new(needs.max().unwrap_or(0))?;
+        let stacks = batches.flat_map(|batch| batch.stacks.iter().map(|stack| (stack, batch.factor(lr))));
+        let tiled = |stack: &Stack| self.vectors.map_or(0, |_| room_in_tiles(stack.shape()));
+        let most = |need: &dyn Fn(&Stack) -> usize| stacks.clone().map(|(stack, _)| need(stack)).max().unwrap_or(0);
+        let mut buffer = Buffer::<f32>::new(most(&|stack| tiled(stack) + stack.len()))?;
+        let mut untiled = Buffer::<N>::new(if self.vectors.is_some() {
+            0
+        } else {
+            2 * most(&Stack::len)
+        })?;
         let (scale, momentum, keep) = (
             scale as f32,
             self.momentum as f32,
@@ -192,7 +209,7 @@ impl Muon {
         );
         for (stack, factor) in stacks {
             let (shape, first, apart) = (stack.shape(), stack.offset as usize, stack.block_len as usize);
-            let (room, rest) = buffer.slice_mut().split_at_mut(room_in_tiles(shape));
+            let (room, rest) = buffer.slice_mut().split_at_mut(tiled(stack));
             let (update, one) = (&mut rest[..stack.len()], shape.rows * shape.columns);
             let mut jobs = Vec::new();
             let blocks = gradient[first..].chunks(apart).zip(mean[first..].chunks_mut(apart));
@@ -205,12 +222,13 @@ impl Muon {
                 );
             }
             run(jobs);
-            orthogonalise_in_tiles(update, shape, room, vectors);
-            let matrices = update.chunks(one).zip(params[first..].chunks_mut(apart));
-            let parts = matrices.flat_map(|(update, params)| update.chunks(PART).zip(params.chunks_mut(PART)));
-            run(parts
-                .map(|(update, params)| move || decay_and_add(params, keep, update, factor))
-                .collect());
+            if let Some(vectors) = self.vectors {
+                orthogonalise_in_tiles(update, shape, room, vectors);
+                stack.apply(params, keep, update, factor);
+            } else {
+                let update = orthogonalise_from_host(update, shape, &mut untiled, self.device)?;
+                stack.apply(params, keep, update, factor / GAIN);
+            }
         }
         Ok(true)
     }
@@ -234,9 +252,9 @@ vectorised! {
 
 vectorised! {
     /// Sets `params` to `keep * params + factor * update`. The shorter slice sets the length.
-    fn decay_and_add(params: &mut [f32], keep: f32, update: &[f32], factor: f32) {
+    fn decay_and_add<N>(params: &mut [f32], keep: f32, update: &[N], factor: f32) {
         for (param, update) in params.iter_mut().zip(update) {
-            *param = keep * *param + factor * update;
+            *param = keep * *param + factor * update.wide();
         }
     }
 }
@@ -266,22 +284,21 @@ pub(crate) fn muon_bytes_on_gpu(layout: &Layout, precision: Precision, placement
 pub(crate) fn muon_bytes_of_graph(layout: &Layout, precision: Precision, placement: &Placement) -> u64 {
     let mut counts = BTreeMap::new();
     for Stack { shape, .. } in stacks(layout) {
-        *counts
-            .entry((shape[1].min(shape[2]), shape[1].max(shape[2])))
-            .or_insert(0) += shape[0];
+        *counts.entry((shape[1], shape[2])).or_insert(0) += shape[0];
     }
-    let bytes = |((short, long), count): ((i64, i64), i64)| {
+    let bytes = |((rows, columns), count): ((i64, i64), i64)| {
+        let (short, long) = (rows.min(columns), rows.max(columns));
         let room = (most_elements(placement) / (short * long)).max(1);
         bytes_on_gpu(count.min(room), short, long, precision)
     };
     counts.into_iter().map(bytes).max().unwrap_or(0)
 }
 
-/// Returns the bytes of two copies of a batch and three square matrices for each of its matrices in the working precision,
+/// Returns the bytes of two copies of a batch and two square matrices for each of its matrices in the working precision,
 /// or of the copies that exist while the batch is converted.
 fn bytes_on_gpu(matrices: i64, short: i64, long: i64, precision: Precision) -> u64 {
     let width = precision.kind().elt_size_in_bytes() as i64;
-    let iterating = width * (2 * long + 3 * short);
+    let iterating = width * 2 * (long + short);
     (matrices * short * iterating.max((4 + width) * long)) as u64
 }
 
@@ -333,7 +350,7 @@ fn batches(layout: &Layout, most: i64) -> Vec<Batch> {
                 block_len,
             };
             let fits =
-                |batch: &&mut Batch| (batch.short, batch.long) == (short, long) && batch.matrices() + count <= room;
+                |batch: &&mut Batch| batch.stacks[0].shape[1..] == [rows, columns] && batch.matrices() + count <= room;
             match batches.iter_mut().find(fits) {
                 Some(batch) => batch.stacks.push(stack),
                 None => batches.push(Batch {
@@ -496,9 +513,9 @@ mod tests {
     }
 
     #[test]
-    fn a_small_model_makes_two_batches_and_a_deeper_one_needs_no_more_memory() {
+    fn a_small_model_makes_three_batches_and_a_deeper_one_needs_no_more_memory() {
         let small = batches(&Layout::new(&ModelConfig::demo()), BATCH_ON_HOST);
-        assert_eq!(small.iter().map(Batch::matrices).collect::<Vec<_>>(), [16, 12]);
+        assert_eq!(small.iter().map(Batch::matrices).collect::<Vec<_>>(), [16, 8, 4]);
         let large = |layers| {
             Layout::new(&ModelConfig {
                 layers,

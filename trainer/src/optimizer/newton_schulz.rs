@@ -12,7 +12,7 @@
 use tch::{Device, Kind, TchError, Tensor};
 
 use crate::cpu::tiles::{Shape, Tiles, Vectors};
-use crate::cpu::{lane_sum, product, rows_per_job, run, vectorised};
+use crate::cpu::{Buffer, Number, has_fast_bf16, lane_sum, product, rows_per_job, run, vectorised};
 
 /// The coefficients a, b and c of `a x + b x^3 + c x^5`, which each iteration applies to every singular value. The
 /// steep slope at zero raises small singular values quickly.
@@ -33,12 +33,60 @@ pub(super) const THIN: i64 = 16;
 /// libtorch computes a symmetric product in this many bands of rows, which takes 5/8 of the operations.
 const BANDS: i64 = 4;
 
-/// Moves the singular values of each matrix in `x` `[n, short, long]` close to one and keeps the singular vectors. The
+/// The fourth root of c. [`iterate`] works on this multiple of `X`, for which `A A` has the coefficient 1. So a product can
+/// add `A A` to the polynomial, without a pass of its own.
+pub(super) const GAIN: f64 = 1.193_862_213_355;
+
+/// Moves the singular values of each matrix in `x` `[n, rows, columns]` close to [`GAIN`] and keeps the singular vectors. The
 /// products and the result use `kind`. The rounding of bfloat16 is small beside the error that five iterations leave.
-pub(super) fn orthogonalise(x: Tensor, kind: Kind) -> Result<Tensor, TchError> {
-    let (_, short, _) = x.size3()?;
-    let is_large_on_cpu = x.device() == Device::Cpu && short >= LARGE;
-    iterate(x, kind, if is_large_on_cpu { BANDS } else { 1 })
+pub(super) fn orthogonalise(mut x: Tensor, kind: Kind) -> Result<Tensor, TchError> {
+    x = x.f_div_out(&Tensor::f_empty(x.size(), (kind, x.device()))?, &(norms(&x) / GAIN))?;
+    let out = x.f_empty_like()?;
+    iterate(&x, &out, bands_for(&x)?)?;
+    Ok(out)
+}
+
+/// Does the same as [`orthogonalise`] for matrices in main memory, with the products on `device`. `room` holds them twice.
+pub(super) fn orthogonalise_from_host<'a, N: Number>(
+    values: &[f32],
+    shape: Shape,
+    room: &'a mut Buffer<N>,
+    device: Device,
+) -> Result<&'a [N], TchError> {
+    let (one, size) = (shape.rows * shape.columns, [shape.matrices, shape.rows, shape.columns]);
+    let (part, mut jobs) = (rows_per_job(values.len(), 1), Vec::new());
+    let matrices = values.chunks(one).zip(room.slice_mut().chunks_mut(one));
+    for ((from, to), inverse) in matrices.zip(inverse_norms(values, shape)) {
+        let parts = from.chunks(part).zip(to.chunks_mut(part));
+        jobs.extend(parts.map(|(from, to)| move || scale_into(to, from, GAIN as f32 * inverse)));
+    }
+    run(jobs);
+    let [x, mut out] = [0, values.len()].map(|first| room.view_at(first, &size.map(|side| side as i64)));
+    if device == Device::Cpu {
+        iterate(&x, &out, bands_for(&x)?)?;
+    } else {
+        let x = x.f_to_device(device)?;
+        let on_device = x.f_empty_like()?;
+        iterate(&x, &on_device, bands_for(&x)?)?;
+        out.f_copy_(&on_device)?;
+    }
+    drop((x, out));
+    Ok(&room.slice()[values.len()..2 * values.len()])
+}
+
+vectorised! {
+    fn scale_into<N>(to: &mut [N], from: &[f32], factor: f32) {
+        for (to, from) in to.iter_mut().zip(from) {
+            *to = N::narrow(factor * from);
+        }
+    }
+}
+
+/// Returns the number of bands for the symmetric products of `x`. Bands need copies, so they pay only where products are slow.
+fn bands_for(x: &Tensor) -> Result<i64, TchError> {
+    let (_, rows, columns) = x.size3()?;
+    let is_fast = x.device() != Device::Cpu || (x.kind() == Kind::BFloat16 && has_fast_bf16());
+    Ok(if is_fast || rows.min(columns) < LARGE { 1 } else { BANDS })
 }
 
 /// Returns the number of floats in the room that [`orthogonalise_in_tiles`] needs.
@@ -46,7 +94,7 @@ pub(super) fn room_in_tiles(shape: Shape) -> usize {
     shape.room(4)
 }
 
-/// Does the same as [`orthogonalise`] in fp32 and in place, for wide and tall matrices. It overwrites `room`.
+/// Does the same as [`orthogonalise`] in fp32 and in place, but without the [`GAIN`]. It overwrites `room`.
 pub(super) fn orthogonalise_in_tiles(values: &mut [f32], shape: Shape, room: &mut [f32], vectors: Vectors) {
     let Shape { rows, columns, .. } = shape;
     let (mut x, [mut gram, mut z, mut all, mut spare]) = Tiles::with_squares(shape, room, vectors);
@@ -120,26 +168,37 @@ fn norms(x: &Tensor) -> Tensor {
     of_rows.norm_scalaropt_dim(2, [1], true).clamp_min(LEAST_NORM)
 }
 
-fn iterate(mut x: Tensor, kind: Kind, bands: i64) -> Result<Tensor, TchError> {
-    let (a, b, c) = COEFFICIENTS;
-    x = x.f_div_out(&Tensor::f_empty(x.size(), (kind, x.device()))?, &norms(&x))?;
-    let mut next = x.empty_like();
-    for _ in 0..ITERATIONS {
-        let gram = symmetric(&x, &x.transpose(1, 2), bands)?;
-        let mut polynomial = symmetric(&gram, &gram, bands)?;
-        let _ = polynomial.g_mul_scalar_(c);
-        let _ = polynomial.g_add_(&(&gram * b));
-        let _ = polynomial.diagonal(0, 1, 2).g_add_scalar_(a);
-        product(&next, &polynomial, &x, false)?;
-        std::mem::swap(&mut x, &mut next);
+/// Runs all iterations on matrices `x` of the norm [`GAIN`], and writes the result to `out`. It overwrites `x`. A tall matrix
+/// gets its polynomial from the right, so no matrix is copied into its transpose.
+fn iterate(x: &Tensor, out: &Tensor, bands: i64) -> Result<(), TchError> {
+    const { assert!(ITERATIONS % 2 == 1, "the last iteration must write to `out`") };
+    let ((a, b, c), (n, rows, columns)) = (COEFFICIENTS, x.size3()?);
+    let gram = Tensor::f_empty([n, rows.min(columns), rows.min(columns)], (x.kind(), x.device()))?;
+    let (polynomial, linear) = (gram.f_empty_like()?, Tensor::from(b / c.sqrt()));
+    for (x, next) in [(x, out), (out, x)].into_iter().cycle().take(ITERATIONS) {
+        let transposed = x.transpose(1, 2);
+        let (left, right) = if rows > columns {
+            (&transposed, x)
+        } else {
+            (x, &transposed)
+        };
+        symmetric(&gram, left, right, false, bands)?;
+        let _ = gram.f_mul_out(&polynomial, &linear)?;
+        symmetric(&polynomial, &gram, &gram, true, bands)?;
+        let _ = polynomial.diagonal(0, 1, 2).f_add_scalar_(a)?;
+        let (left, right) = if rows > columns {
+            (x, &polynomial)
+        } else {
+            (&polynomial, x)
+        };
+        product(next, left, right, false)?;
     }
-    Ok(x)
+    Ok(())
 }
 
-/// Returns the products `a b`, which must be symmetric. Each band of rows is computed up to the diagonal, and mirrored.
-fn symmetric(a: &Tensor, b: &Tensor, bands: i64) -> Result<Tensor, TchError> {
-    let (n, size, _) = a.size3()?;
-    let out = Tensor::f_empty([n, size, size], (a.kind(), a.device()))?;
+/// Computes a [`product`] whose result is symmetric. Each band of rows is computed up to the diagonal, and mirrored.
+fn symmetric(out: &Tensor, a: &Tensor, b: &Tensor, add: bool, bands: i64) -> Result<(), TchError> {
+    let (_, size, _) = a.size3()?;
     for band in 0..bands {
         let (start, end) = (size * band / bands, size * (band + 1) / bands);
         let rows = out.narrow(1, start, end - start);
@@ -147,20 +206,21 @@ fn symmetric(a: &Tensor, b: &Tensor, bands: i64) -> Result<Tensor, TchError> {
             &rows.narrow(2, 0, end),
             &a.narrow(1, start, end - start),
             &b.narrow(2, 0, end),
-            false,
+            add,
         )?;
         if start > 0 {
             let mut above = out.narrow(1, 0, start).narrow(2, start, end - start);
             above.f_copy_(&rows.narrow(2, 0, start).transpose(1, 2))?;
         }
     }
-    Ok(out)
+    Ok(())
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::cpu::widened;
 
     /// Two matrices whose singular values fall as steeply as those of a gradient. All after the first `rank` are zero.
     fn gradients(short: i64, long: i64, rank: i64) -> Tensor {
@@ -173,9 +233,19 @@ mod tests {
         (noise(short, rank) * values).matmul(&noise(long, rank).flip([1]).transpose(1, 2))
     }
 
+    /// Runs the iteration as its source has it, on wide matrices.
+    fn plain(x: &Tensor, kind: Kind) -> Tensor {
+        let (a, b, c) = COEFFICIENTS;
+        let times = |a: &Tensor, b: &Tensor| widened(a).matmul(&widened(b)).to_kind(kind);
+        (0..ITERATIONS).fold((x / norms(x)).to_kind(kind), |x, _| {
+            let gram = times(&x, &x.transpose(1, 2));
+            &x * a + times(&(&gram * b + times(&gram, &gram) * c), &x)
+        })
+    }
+
     /// Returns the distance of `found` from the result of the plain iteration in fp64, relative to that result.
     fn error(x: &Tensor, found: &Tensor) -> f64 {
-        let exact = iterate(x.copy(), Kind::Double, 1).unwrap();
+        let exact = plain(x, Kind::Double);
         ((found - &exact).norm() / exact.norm()).double_value(&[])
     }
 
@@ -192,12 +262,17 @@ mod tests {
     }
 
     #[test]
-    fn bands_change_little_more_than_rounding_does() {
+    fn bands_and_tall_matrices_change_little_more_than_rounding_does() {
         let x = gradients(386, 772, 386);
-        for kind in [Kind::Float, Kind::BFloat16] {
-            let plain = error(&x, &iterate(x.to_kind(Kind::Float), kind, 1).unwrap());
-            let banded = error(&x, &orthogonalise(x.to_kind(Kind::Float), kind).unwrap());
-            assert!(banded < 4.0 * plain, "{kind:?}: {banded} and {plain}");
+        for (kind, most) in [(Kind::Float, 4.0), (Kind::BFloat16, 2.0)] {
+            let plain = error(&x, &plain(&x, kind));
+            for (axis, bands) in [(1, 1), (1, BANDS), (2, 1), (2, BANDS)] {
+                let start = (&x * GAIN / norms(&x)).to_kind(kind).transpose(1, axis).contiguous();
+                let out = start.empty_like();
+                iterate(&start, &out, bands).unwrap();
+                let found = error(&x, &(out.transpose(1, axis).to_kind(Kind::Double) / GAIN));
+                assert!(found < most * plain, "{kind:?}, {axis}, {bands}: {found} and {plain}");
+            }
         }
     }
 
@@ -213,7 +288,7 @@ mod tests {
         ];
         for (short, long, rank) in shapes {
             let x = gradients(short, long, rank);
-            let plain = error(&x, &iterate(x.to_kind(Kind::Float), Kind::Float, 1).unwrap());
+            let plain = error(&x, &plain(&x, Kind::Float));
             let mut first = None;
             for vectors in Vectors::available() {
                 let wide = in_tiles(&x, vectors);
