@@ -6,7 +6,9 @@
 //! trains on consecutive positions therefore needs few blocks. Preparation has shuffled all sequences, so a block is a
 //! random sample of the text. If the last block is shorter than the others, it always comes last.
 //!
-//! A streamed data set is not shuffled, so a block may have only one topic. Several blocks then give their sequences in turn.
+//! A streamed data set is not shuffled, so a block may have only one topic. Its blocks are divided into equal *strata*
+//! of neighbours, and one random block of each stratum gives its sequences in turn. So a batch has the topics of a sorted
+//! text in about their shares.
 //!
 //! A [`Permutation`] is a balanced Feistel network (Luby and Rackoff 1988). It splits the bits of a number into two
 //! halves, and in each of several rounds mixes one half into the other. Each round can be undone, so different numbers
@@ -115,20 +117,24 @@ impl Order {
             self.n
         );
         let full = self.n / self.block;
-        let (mut place, mut row) = (index / self.block, index % self.block);
-        if place < full {
-            let first = place - place % self.mixed;
-            let (blocks, turn) = (self.mixed.min(full - first), index - first * self.block);
-            (place, row) = (first + turn % blocks, turn / blocks);
-        }
-        let (block, rows) = match place < full {
-            true => (
-                Permutation::new(&self.seed, full, [epoch, u64::MAX]).at(place),
-                self.block,
-            ),
-            false => (full, self.n % self.block),
+        let ((block, row), rows) = match index / self.block < full {
+            true => (self.in_full_block(epoch, index), self.block),
+            false => ((full, index % self.block), self.n % self.block),
         };
         block * self.block + Permutation::new(&self.seed, rows, [epoch, block]).at(row)
+    }
+
+    /// Returns the block at `index` of `epoch`, and the number of sequences that it has given before.
+    fn in_full_block(&self, epoch: u64, index: u64) -> (u64, u64) {
+        let (full, group) = (self.n / self.block, index / self.block / self.mixed);
+        let first = group * self.mixed;
+        let (blocks, turn) = (self.mixed.min(full - first), index - first * self.block);
+        // A smaller last group draws on the strata that have one block more.
+        let stratum = ((turn % blocks + 1) * self.mixed - 1) / blocks;
+        let [start, end] =
+            [stratum, stratum + 1].map(|at| full / self.mixed * at + full % self.mixed * at / self.mixed);
+        let within = Permutation::new(&self.seed, end - start, [epoch, u64::MAX - stratum]);
+        (start + within.at(group), turn / blocks)
     }
 
     /// Returns the sequence at a position of the run: index `position % n` of epoch `position / n`.
@@ -185,6 +191,13 @@ mod tests {
         }
 
         #[test]
+        fn a_streamed_batch_has_each_quarter_of_the_text_equally(seed: [u8; 32], start in 0_u64..20_000) {
+            let (order, mut counts) = (Order { mixed: MIXED_BLOCKS, ..Order::of(seed, 6400, 10) }, [0; 4]);
+            (start..start + MIXED_BLOCKS).for_each(|position| counts[order.at(position) as usize / 1600] += 1);
+            prop_assert_eq!(counts, [MIXED_BLOCKS / 4; 4]);
+        }
+
+        #[test]
         fn huge_data_sets_stay_in_range(seed: [u8; 32], n in 1_u64.., block in 1_u64.., position: u64) {
             prop_assert!(Order::of(seed, n, block).at(position) < n);
         }
@@ -215,7 +228,7 @@ mod tests {
         assert_eq!(first, [819, 801, 880, 842, 836, 859, 829, 851]);
         let (plain, mixed) = (Order::of([42; 32], 2000, 100), MIXED_BLOCKS);
         let streamed = [0, 1, 16, 1601, 1604].map(|i| Order { mixed, ..plain }.at(i));
-        assert_eq!(streamed, [0, 100, 1, 1700, 1601].map(|i| plain.at(i)));
+        assert_eq!(streamed, [33, 134, 84, 819, 498]);
     }
 
     #[test]
