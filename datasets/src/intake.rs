@@ -1,5 +1,5 @@
-//! Chooses the files that a new run reads before its first round. Of a large remote text, it takes only as many as its
-//! tokens need. Their order follows from the hashes of their names, so they are a fair sample, and the same at each attempt.
+//! An [`Intake`] chooses the files that a new run reads before its first round. The run takes only as many files of a large
+//! remote text as its tokens need. They are spread evenly over the text, and are the same at each attempt.
 //!
 //! This module is internal: only Murmur's own crates may use it, and any release may change it.
 
@@ -126,20 +126,15 @@ impl Intake {
             .all(|file| hub::url(&file.name).is_some() && file.bytes.is_some());
         let mut stream = None;
         if demand.stream.is_some() || (is_remote && wanted < all as u64) {
-            found
-                .files
-                .sort_by_cached_key(|file| *blake3::hash(file.name.as_os_str().as_encoded_bytes()).as_bytes());
+            found.files = spread(found.files);
             stream = demand.stream.map(|stream| {
                 // Only the last portion could be repeated, so a run of several epochs has only one.
-                let first = if needed > Some(all * MARGIN) {
+                let early = if needed > Some(all * MARGIN) {
                     wanted
                 } else {
-                    wanted.min(stream.first_bytes)
+                    stream.first_bytes
                 };
-                (
-                    Portion::first(&Vec::from_iter(found.files.iter().map(listed)), first),
-                    stream,
-                )
+                (first_portion(&found.files, wanted, early), stream)
             });
             let count = count_for(sizes(&found.files), wanted);
             found
@@ -184,6 +179,29 @@ impl Intake {
         })?;
         report.skipped = self.found.skipped;
         Ok((manifest, report))
+    }
+}
+
+/// Orders the files so that those in any stretch lie evenly among all names. The multiples of the golden ratio, modulo one,
+/// have that property.
+fn spread(mut files: Vec<SourceFile>) -> Vec<SourceFile> {
+    const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+    files.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut numbered = Vec::from_iter((1..).zip(files));
+    numbered.sort_by_key(|(number, _)| GOLDEN.wrapping_mul(*number));
+    numbered.into_iter().map(|(_, file)| file).collect()
+}
+
+/// Takes the `early` bytes of those that are `wanted`. Only a commit fixes the content of an unread file, so a text with
+/// other files has no later portions.
+fn first_portion(files: &[SourceFile], wanted: u64, early: u64) -> Portion {
+    let all = Vec::from_iter(files.iter().map(listed));
+    match all.iter().all(|file| hub::public::is_pinned(&file.name)) {
+        true => Portion::first(&all, wanted.min(early)),
+        false => Portion {
+            unread: Vec::new(),
+            ..Portion::first(&all, wanted)
+        },
     }
 }
 
@@ -243,4 +261,39 @@ fn must_stream(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns 600 files of 10 bytes: a hundred for each of six topics.
+    fn files(folder: &str) -> Vec<SourceFile> {
+        let file = |number| SourceFile {
+            name: format!("{folder}/{}/{number}.jsonl", number / 100).into(),
+            bytes: Some(10),
+            place: Place::There(String::new()),
+        };
+        (0..600).map(file).collect()
+    }
+
+    #[test]
+    fn every_portion_has_the_topics_in_about_their_shares() {
+        for portion in spread(files("text")).windows(30) {
+            for topic in (0..6).map(|topic| format!("text/{topic}")) {
+                let count = portion.iter().filter(|file| file.name.starts_with(&topic)).count();
+                assert!((4..=6).contains(&count), "{count} files of {topic}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_files_at_a_commit_stay_unread() {
+        let counts = |folder: &str| {
+            let portion = first_portion(&files(folder), 995, 15);
+            (portion.files.len(), portion.unread.len())
+        };
+        assert_eq!(counts(&format!("hf://datasets/a/b@{}", "8".repeat(40))), (2, 598));
+        assert_eq!(counts("https://text.example"), (100, 0));
+    }
 }

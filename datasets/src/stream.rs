@@ -6,6 +6,7 @@
 //!
 //! This module is internal: only Murmur's own crates may use it, and any release may change it.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::path::Path;
 
@@ -32,7 +33,7 @@ pub struct Listed {
 }
 
 /// The files of a streamed data set that is yet to be read, and those that later data sets may take.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Portion {
     pub files: Vec<Listed>,
     pub unread: Vec<Listed>,
@@ -43,10 +44,34 @@ impl Portion {
     pub(crate) fn first(all: &[Listed], bytes: u64) -> Self {
         let count = count_for(all.iter().map(|file| file.bytes), bytes);
         let (files, unread) = all.split_at(count.min(PLANNED_ENTRIES.1));
+        let mut files = files.to_vec();
+        // Similar files stay neighbours, so the strata of the run's order follow the topics.
+        files.sort_by(|a, b| a.name.cmp(&b.name));
         Self {
-            files: files.to_vec(),
+            files,
             unread: unread.to_vec(),
         }
+    }
+
+    /// Drops the file at `index`, and appends the next unread one instead.
+    pub(crate) fn replace(&mut self, index: usize) -> Listed {
+        self.files.extend(self.unread.drain(..self.unread.len().min(1)));
+        self.files.remove(index)
+    }
+
+    /// Returns whether `read` is this portion, except that files which have vanished are replaced. Asks their source, and
+    /// blocks meanwhile.
+    pub fn admits(&self, read: &Self, allows: fn(&str) -> bool) -> bool {
+        let (mut expected, kept) = (
+            self.clone(),
+            read.files.iter().map(|file| &file.name).collect::<HashSet<_>>(),
+        );
+        while let Some(index) = expected.files.iter().position(|file| !kept.contains(&file.name)) {
+            if !hub::public::is_gone(&expected.replace(index).name, allows) {
+                return false;
+            }
+        }
+        expected == *read
     }
 
     pub fn bytes(&self) -> u64 {

@@ -24,6 +24,9 @@ use crate::source::{Place, SourceError, SourceFile, kind};
 use crate::stream::{Index, Listed, Portion, Span, to_block};
 use crate::vocabulary::vocabulary_path;
 
+/// The most vanished files in a row that are replaced. More mean that the whole source fails.
+const MAX_GONE: usize = 16;
+
 /// The task of making a streamed data set.
 pub struct Streaming<'a> {
     pub portion: &'a Portion,
@@ -41,6 +44,8 @@ pub struct Streaming<'a> {
 struct State {
     /// Identifies the files and the options.
     key: String,
+    /// The task's portion, in which vanished files are replaced.
+    portion: Portion,
     /// Counts the sequences of the finished blocks.
     manifest: Manifest,
     index: Index,
@@ -60,24 +65,47 @@ impl Streaming<'_> {
 
     pub(crate) fn write(&self, dir: &Path) -> Result<(Manifest, Report), PrepareError> {
         self.options.check()?;
-        let (mut state, mut saved) = (self.resume(dir)?, Instant::now());
+        let (mut state, mut gone) = (self.resume(dir)?, Vec::new());
+        while let Some(failure) = self.read_rest(&mut state, dir)? {
+            let next = state.index.files.len();
+            let may_skip = self.options.skips_bad && !gone.ends_with(&[next; MAX_GONE]);
+            if !(may_skip && public::is_gone(&state.portion.replace(next).name, self.allows)) {
+                return Err(failure.into());
+            }
+            tracing::warn!("a file has vanished, and the next one takes its place: {failure}");
+            gone.push(next);
+        }
+        // Voters would refuse a portion without a file that is back.
+        if !self.portion.admits(&state.portion, self.allows) {
+            progress::clear(dir, &[])?;
+            let (name, reason) = (
+                "the text".to_owned(),
+                "a file that had vanished may be back: start again".to_owned(),
+            );
+            return Err(SourceError::Remote { name, reason }.into());
+        }
+        self.finish(state, dir)
+    }
+
+    /// Reads the remaining files until a download fails, and returns that failure.
+    fn read_rest(&self, state: &mut State, dir: &Path) -> Result<Option<SourceError>, PrepareError> {
         let downloads = tempfile::tempdir_in(dir).map_err(|error| FileError::new(dir, error))?;
-        let (folder, allows) = (downloads.path().to_owned(), self.allows);
-        let files = &self.portion.files[state.index.files.len()..];
-        let arrivals = one_ahead(files.to_vec(), move |number, file| {
+        let (folder, allows, mut saved) = (downloads.path().to_owned(), self.allows, Instant::now());
+        let files = state.portion.files[state.index.files.len()..].to_vec();
+        let arrivals = one_ahead(files.clone(), move |number, file| {
             let (url, path) = (public::url_of(&file.name, allows)?, folder.join(number.to_string()));
             public::download(Path::new(&file.name), &url, file.bytes, &path).map(|()| path)
         });
         for (file, path) in files.iter().zip(arrivals) {
-            let path = path?;
-            self.read_file(&mut state, file, &path, dir)?;
+            let Ok(path) = path else { return Ok(path.err()) };
+            self.read_file(state, file, &path, dir)?;
             fs::remove_file(&path).map_err(|error| FileError::new(&path, error))?;
             if saved.elapsed() >= self.options.save_every {
-                write(progress::state_path(dir), &to_json(&state))?;
+                write(progress::state_path(dir), &to_json(state))?;
                 saved = Instant::now();
             }
         }
-        self.finish(state, dir)
+        Ok(None)
     }
 
     fn resume(&self, dir: &Path) -> Result<State, FileError> {
@@ -98,6 +126,7 @@ impl Streaming<'_> {
         let token_bytes = token_bytes(options.tokenizer.size(), false);
         Ok(State {
             key,
+            portion: self.portion.clone(),
             manifest: Manifest {
                 version: STREAMED,
                 tokenizer: options.tokenizer.name().to_owned(),
@@ -133,7 +162,7 @@ impl Streaming<'_> {
             .or_else(|fault| self.pass_over(fault).map(|()| (Format::JsonLines, Vec::new())))?;
         let (before, all) = (
             state.index.files.iter().map(|file| file.bytes).sum::<u64>(),
-            self.portion.bytes(),
+            state.portion.bytes(),
         );
         let source = SourceFile {
             name: name.to_owned(),
@@ -254,7 +283,7 @@ impl Streaming<'_> {
                 needed,
             });
         }
-        state.index.stream.unread.clone_from(&self.portion.unread);
+        state.index.stream.unread.clone_from(&state.portion.unread);
         let sources = to_json(&state.index);
         let manifest = Manifest {
             held_out_sequences: count,

@@ -23,6 +23,8 @@ mod transfer;
 
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use self::http::asked_pause;
 pub use self::http::prepare_tls;
 use self::http::{Http, MAX_PAGE_BYTES};
 pub use self::model::{Model, origin};

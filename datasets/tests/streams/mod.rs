@@ -32,7 +32,8 @@ fn serve(folder: &Path, names: &[&str]) -> Portion {
             let found = fs::read(folder.join(&head[0].split(' ').nth(1).unwrap()[1..]));
             let (status, body) = found.map_or((404, Vec::new()), |body| (200, body));
             write!(stream, "HTTP/1.1 {status} -\r\nConnection: close\r\n\r\n").unwrap();
-            stream.write_all(&body).unwrap();
+            // A client may want only the status.
+            let _ = stream.write_all(&body);
         }
     });
     Portion {
@@ -48,9 +49,13 @@ fn read(portion: &Portion, out: &Path, block_bytes: u64) -> Result<(Manifest, Re
         save_every: Duration::ZERO,
         ..PrepareOptions::default()
     };
+    read_with(portion, out, &options)
+}
+
+fn read_with(portion: &Portion, out: &Path, options: &PrepareOptions) -> Result<(Manifest, Report), PrepareError> {
     Streaming {
         portion,
-        options: &options,
+        options,
         allows: |_| true,
         kept_bytes: 0,
         stop: &AtomicBool::new(false),
@@ -152,6 +157,33 @@ fn an_interrupted_reading_continues_after_its_last_file() {
             "{wrong}"
         );
     }
+}
+
+#[test]
+fn a_file_may_be_replaced_only_while_it_is_gone() {
+    let (temp, names) = (
+        tempfile::tempdir().unwrap(),
+        ["a.jsonl", "b.jsonl", "c.jsonl", "d.jsonl"],
+    );
+    let (paths, out) = (names.map(|name| temp.path().join(name)), temp.path().join("out"));
+    paths.iter().for_each(|path| write_lines(path, 500));
+    let all = serve(temp.path(), &names).files;
+    let only = |at: usize| Portion {
+        files: vec![all[at].clone()],
+        unread: all[at + 1..].to_vec(),
+    };
+    paths[..2].iter().for_each(|path| fs::remove_file(path).unwrap());
+    let options = PrepareOptions {
+        seq_len: 16,
+        skips_bad: true,
+        ..PrepareOptions::default()
+    };
+    let (manifest, _) = read_with(&only(0), &out, &options).unwrap();
+    assert_eq!(Index::open(&out, &manifest).unwrap().portion(), only(2));
+    let admitted = || [2, 3].map(|at| only(0).admits(&only(at), |_| true));
+    assert_eq!(admitted(), [true, false]);
+    write_lines(&paths[1], 500);
+    assert_eq!(admitted(), [false, false]);
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub fn estimated_tokens(sources: &[PathBuf], options: &PrepareOptions) -> Option
 /// Says what a remote text costs the founder before round 1.
 pub fn cost_in_words(cost: Cost, streams: bool, line: Line) -> String {
     let later = if streams {
-        " Members fetch their text from its source, and one of them reads on during the run."
+        " Members fetch their text from its source, and read further files of the Hub during the run."
     } else {
         ""
     };
@@ -65,9 +65,11 @@ pub fn guessed_cost(plan: &RunPlan, line: Line) -> Option<String> {
     let (demand, ids) = (plan.demand(&OwnSettings::default()), plan.tokenizer.size());
     let per_token = if ids > 256 { FILE_BYTES.0 } else { FILE_BYTES.1 };
     let needed = demand.tokens.map(|tokens| (tokens as f64 * per_token * MARGIN) as u64);
+    // Only a text on the Hub has later portions.
+    let is_on_hub = matches!(&plan.text, Text::Paths(paths) if paths.iter().all(|path| path.starts_with("hf://")));
     let bytes = needed
         .into_iter()
-        .chain(demand.stream.map(|stream| stream.first_bytes))
+        .chain(demand.stream.filter(|_| is_on_hub).map(|stream| stream.first_bytes))
         .min()?;
     let download = bytes.checked_next_multiple_of(USUAL_FILE)?;
     let tokens = (download as f64 / per_token * token_bytes(ids, false) as f64) as u64;

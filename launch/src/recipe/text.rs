@@ -42,7 +42,7 @@ pub struct TextFacts {
     /// The share that is held out of the prepared text.
     held_out_permille: Option<u32>,
     pub survey: Survey,
-    /// What is left out of the whole text, if that was read, or else of the sample.
+    /// The tally counts what the reader has left out: in the whole text if it has read all, or else in the sample.
     pub skipped: Tally,
     pub is_exact: bool,
     /// Why the size is unknown.

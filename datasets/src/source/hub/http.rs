@@ -197,6 +197,20 @@ impl Http {
         })
     }
 
+    /// Returns up to `len` bytes from the byte `from` on, or `None` if the server sends only whole files. Asks again if the
+    /// answer breaks off.
+    pub fn part(&self, url: &str, from: u64, len: u64) -> Result<Option<Vec<u8>>, Refusal> {
+        self.patiently(url, || {
+            let (answer, mut bytes) = (self.get_once(url, from)?, Vec::new());
+            if from > 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
+                return Ok(None);
+            }
+            let read = answer.take(len).read_to_end(&mut bytes);
+            read.map_err(|error| Refusal::Network(error.to_string()))?;
+            Ok(Some(bytes))
+        })
+    }
+
     /// Returns the headers of the Hub's answers for a file, in order. Follows redirects within the Hub, as for a renamed
     /// repository, but not to the server that stores the file: only the Hub names the commit.
     pub fn heads(&self, url: &str) -> Result<Vec<(StatusCode, HeaderMap)>, Refusal> {
@@ -312,6 +326,11 @@ pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     headers.get(name)?.to_str().ok()
 }
 
+/// Returns the pause that an answer asks for, but at most about five minutes.
+pub fn asked_pause(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
+    wait(status, headers).map(|secs| Duration::from_secs(secs).min(MAX_PAUSE))
+}
+
 /// Returns how many seconds a server asks to wait. The Hub says `RateLimit: "api";r=0;t=SECONDS`, where `r` is the
 /// number of requests that are left, and `t` the time until the next window, rounded down.
 fn wait(status: StatusCode, headers: &HeaderMap) -> Option<u64> {
@@ -340,7 +359,23 @@ fn next_page(headers: &HeaderMap) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[test]
+    fn a_part_that_breaks_off_is_requested_again() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/text", listener.local_addr().unwrap());
+        thread::spawn(move || {
+            for (body, mut client) in ["bi", "bird"].into_iter().zip(listener.incoming().flatten()) {
+                assert!(client.read(&mut [0; 1024]).unwrap() > 0);
+                write!(client, "HTTP/1.1 206 -\r\nContent-Length: 4\r\n\r\n{body}").unwrap();
+            }
+        });
+        assert_eq!(Http::anonymous().unwrap().part(&url, 5, 4).unwrap().unwrap(), b"bird");
+    }
 
     #[test]
     fn only_the_hub_itself_gets_the_token() {

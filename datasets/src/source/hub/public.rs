@@ -2,11 +2,11 @@
 //! token, and follow only redirects to `https`.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
 use reqwest::StatusCode;
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 
 use super::http::{ATTEMPTS, Http, OUTAGE_ATTEMPTS, Refusal, header};
 use super::repository::{Repository, is_commit};
@@ -16,7 +16,7 @@ use crate::source::file::SourceError;
 
 /// Returns the URL of a file on the user's own Hub, or on a web server that `allows` accepts.
 pub(crate) fn url_of(name: &str, allows: fn(&str) -> bool) -> Result<String, SourceError> {
-    match Repository::parse(name).filter(|file| file.kind == "datasets" && is_commit(&file.revision)) {
+    match at_commit(name) {
         Some(_) if is_offline() => Err(remote(name, Refusal::Offline.explain(name))),
         Some(file) => Ok(file.url_of(&file.path)),
         // A backslash ends the host for the client, but `allows` may read on.
@@ -28,34 +28,42 @@ pub(crate) fn url_of(name: &str, allows: fn(&str) -> bool) -> Result<String, Sou
     }
 }
 
-/// Returns the last `len` bytes of a file that has `size` bytes.
-pub(crate) fn end_of(name: &Path, url: &str, size: u64, len: u64) -> Result<Vec<u8>, SourceError> {
-    let (from, mut bytes) = (size.saturating_sub(len), Vec::new());
-    let answer = Http::anonymous().and_then(|http| http.get(url, from));
-    let answer = answer.map_err(|refusal| refused(name, &refusal))?;
-    if from > 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
-        return Err(remote(
-            &name.to_string_lossy(),
-            "its server does not support range requests",
-        ));
-    }
-    let read = answer.take(len).read_to_end(&mut bytes);
-    read.map_err(|error| remote(&name.to_string_lossy(), error.to_string()))?;
-    Ok(bytes)
+fn at_commit(name: &str) -> Option<Repository> {
+    Repository::parse(name).filter(|file| file.kind == "datasets" && is_commit(&file.revision))
 }
 
-/// Downloads a file of exactly `size` bytes. Checks its SHA-256 if the Hub names one, as it does for all large files.
+/// Returns whether the name of a file fixes its content.
+pub(crate) fn is_pinned(name: &str) -> bool {
+    at_commit(name).is_some()
+}
+
+/// Returns whether a file's server answers that the file is deleted or blocked.
+pub(crate) fn is_gone(name: &str, allows: fn(&str) -> bool) -> bool {
+    let answer = url_of(name, allows).map(|url| Http::anonymous()?.get(&url, 0));
+    matches!(answer, Ok(Err(Refusal::Status { status, .. })) if [403, 404, 410, 451].contains(&status.as_u16()))
+}
+
+/// Returns the last `len` bytes of a file that has `size` bytes.
+pub(crate) fn end_of(name: &Path, url: &str, size: u64, len: u64) -> Result<Vec<u8>, SourceError> {
+    let part = Http::anonymous().and_then(|http| http.part(url, size.saturating_sub(len), len));
+    part.map_err(|refusal| refused(name, &refusal))?
+        .ok_or_else(|| remote(&name.to_string_lossy(), "its server does not support range requests"))
+}
+
+/// Downloads a file of exactly `size` bytes. Checks its hash if the Hub names one.
 pub(crate) fn download(name: &Path, url: &str, size: u64, to: &Path) -> Result<(), SourceError> {
     let mut http = Http::anonymous().map_err(|refusal| refused(name, &refusal))?;
     http.retries = OUTAGE_ATTEMPTS;
-    let heads = name.starts_with("hf://").then(|| http.heads(url)).transpose();
+    let heads = is_pinned(&name.to_string_lossy()).then(|| http.heads(url)).transpose();
     let heads = heads.map_err(|refusal| refused(name, &refusal))?.unwrap_or_default();
     let tag = heads.iter().find_map(|(_, headers)| header(headers, "x-linked-etag"));
-    let expected = tag.map(|tag| tag.trim_matches('"')).filter(|tag| tag.len() == 64);
+    let expected = tag
+        .map(|tag| tag.trim_matches('"'))
+        .filter(|tag| [40, 64].contains(&tag.len()));
     for _ in 0..ATTEMPTS {
         transfer(&mut http, name, url, 0, size..=size, to)?;
         let Some(expected) = expected else { return Ok(()) };
-        if sha256(to).map_err(|error| SourceError::io(to, error))? == expected {
+        if hash_like(expected, to).map_err(|error| SourceError::io(to, error))? == expected {
             return Ok(());
         }
     }
@@ -65,8 +73,13 @@ pub(crate) fn download(name: &Path, url: &str, size: u64, to: &Path) -> Result<(
     ))
 }
 
-fn sha256(path: &Path) -> io::Result<String> {
+/// Hashes a file in the way of the Hub's `tag`: a large file has its SHA-256, and a small one its id in Git.
+fn hash_like(tag: &str, path: &Path) -> io::Result<String> {
     let (mut file, mut hasher) = (BufReader::new(File::open(path)?), Context::new(&SHA256));
+    if tag.len() == 40 {
+        hasher = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+        hasher.update(format!("blob {}\0", path.metadata()?.len()).as_bytes());
+    }
     while !file.fill_buf()?.is_empty() {
         hasher.update(file.buffer());
         file.consume(file.buffer().len());
@@ -90,6 +103,18 @@ fn refused(name: &Path, refusal: &Refusal) -> SourceError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_has_the_hashes_of_git_and_of_sha256sum() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "hello\n").unwrap();
+        for tag in [
+            "ce013625030ba8dba906f756967f9e9ca394464a",
+            "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03",
+        ] {
+            assert_eq!(hash_like(tag, file.path()).unwrap(), tag);
+        }
+    }
 
     #[test]
     fn a_strangers_name_needs_a_commit_of_a_data_set_or_an_allowed_server() {

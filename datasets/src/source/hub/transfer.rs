@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use reqwest::StatusCode;
 
-use super::http::{ATTEMPTS, Http, OUTAGE_ATTEMPTS, header};
+use super::http::{ATTEMPTS, Http, OUTAGE_ATTEMPTS, Refusal, header};
 use crate::source::file::SourceError;
 
 const BUFFER: usize = 1 << 20;
@@ -74,30 +74,24 @@ pub fn fetch(name: &Path, url: &str, bytes: Option<u64>, to: &Path) -> Result<()
 
 /// Returns the size of the file at `url`, if the server tells it.
 pub(crate) fn size_of(name: &Path, url: &str) -> Result<Option<u64>, SourceError> {
-    Ok(answer_from(name, url, 0)?.content_length())
+    Ok(ask(name, |http| http.get(url, 0))?.content_length())
 }
 
 /// Returns up to `len` bytes from the byte `from` on. Returns none if the server sends only whole files.
 pub(crate) fn part_of(name: &Path, url: &str, from: u64, len: u64) -> Result<Vec<u8>, SourceError> {
-    let (answer, mut bytes) = (answer_from(name, url, from)?, Vec::new());
-    if from == 0 || answer.status() == StatusCode::PARTIAL_CONTENT {
-        let read = answer.take(len).read_to_end(&mut bytes);
-        read.map_err(|error| remote(&name.display().to_string(), error.to_string()))?;
-    }
-    Ok(bytes)
+    Ok(ask(name, |http| http.part(url, from, len))?.unwrap_or_default())
 }
 
 fn client(name: &Path) -> Result<Http, SourceError> {
-    let shown = name.to_string_lossy();
-    Http::new().map_err(|refusal| remote(&shown, refusal.explain(&shown)))
+    ask(name, Ok)
 }
 
-fn answer_from(name: &Path, url: &str, from: u64) -> Result<reqwest::blocking::Response, SourceError> {
-    let (shown, answer) = (
-        name.display().to_string(),
-        Http::new().and_then(|http| http.get(url, from)),
-    );
-    answer.map_err(|refusal| remote(&shown, refusal.explain(&shown)))
+/// Makes a request with a new client, and explains a refusal.
+fn ask<T>(name: &Path, request: impl FnOnce(Http) -> Result<T, Refusal>) -> Result<T, SourceError> {
+    let shown = name.to_string_lossy();
+    Http::new()
+        .and_then(request)
+        .map_err(|refusal| remote(&shown, refusal.explain(&shown)))
 }
 
 /// Downloads a file whose size must be `allowed`, from the byte `held` on. Returns whether the server calls it HTML.

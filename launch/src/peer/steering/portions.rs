@@ -2,6 +2,7 @@
 //!
 //! The run's first *portion* is the set `main`. Amendments add `main-2`, `main-3` and so on. Each has as many tokens as all
 //! earlier ones together, and takes the place of the one before once that is used up. Until then, the run repeats that one.
+//! The last portion may be twice as large, so that the run does not end on the topics of a few files.
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::sets::{SET, STAGE};
@@ -48,8 +49,9 @@ impl Need {
         let portions = Vec::from_iter((1..).map_while(|number| mix.set(&name_of(number))));
         let (last, read) = (*portions.last()?, portions.iter().map(|set| set.sequences).sum::<u64>());
         let sequences = match end {
+            Some(end) if read < end / 3 => read,
             // A little more spares another portion if the files are poorer than the last ones.
-            Some(end) if read < end => read.min(end - read + end / 20),
+            Some(end) if read < end => end - read + end / 20,
             None if read / AHEAD <= mix.start_of(next) => read,
             _ => return None,
         };
@@ -130,10 +132,10 @@ mod tests {
             config = config.with(&need.settings(set)).unwrap();
             sizes.push(need.sequences);
         }
-        assert_eq!(sizes, [102, 204, 222]);
+        assert_eq!(sizes, [102, 426]);
         assert_eq!(
             Vec::from_iter(config.to_typed().mix.given(150).into_values()),
-            [100, 100, 204, 196]
+            [100, 100, 400]
         );
     }
 

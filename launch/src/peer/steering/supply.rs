@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::mix::DataSet;
+use coordinatorless::internal::is_public_url;
 use coordinatorless::protocol::OpenAmendment as Open;
 use coordinatorless::types::{Hash, PeerId};
 use datasets::PrepareOptions;
@@ -17,6 +18,7 @@ use datasets::stream::Portion;
 use observer::outbox::Outbox;
 use observer::output::{Bytes, Progress};
 use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 
 use super::portions::Need;
 use super::reader::Reader;
@@ -62,8 +64,9 @@ impl Expected {
     pub async fn check(&self, source: Option<Arc<Source>>) -> Result<()> {
         let source = source.context("it is not streamed")?;
         let ((index, manifest), last) = ((&source.index, source.data.manifest()), &self.last);
+        let (expected, read) = (self.portion.clone(), index.portion());
         ensure!(
-            index.portion() == *self.portion,
+            spawn_blocking(move || expected.admits(&read, is_public_url)).await?,
             "it has other files than the next ones of the run's text"
         );
         ensure!(
@@ -185,7 +188,7 @@ impl Task {
             block_bytes: manifest.block_sequences * manifest.sequence_bytes(),
             reading: last.index.reading.clone(),
             held_out_permille: 0,
-            // Nobody could mend a bad row now.
+            // Nobody could mend a bad row or a vanished file now.
             skips_bad: true,
             ..PrepareOptions::default()
         };
