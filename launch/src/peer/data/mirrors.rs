@@ -46,18 +46,20 @@ impl Mirrors {
                 "--mirror {url}: expected the URL of a folder with the run's text, such as https://example.org/data/"
             )));
         }
-        if urls.is_empty() {
-            return Ok(Self { all: Vec::new() });
-        }
-        let ranges = Ranges::new()?;
-        let mirror = |url: &String| Mirror {
-            ranges: ranges.clone(),
-            url: format!("{}/", url.trim_end_matches('/')),
-            state: Mutex::default(),
+        let mirror = |url: &String| {
+            Ok(Mirror {
+                ranges: Ranges::new()?,
+                url: format!("{}/", url.trim_end_matches('/')),
+                state: Mutex::default(),
+            })
         };
         // A backslash ends the host for the client, but not for the released check that a run's mirrors are public.
         Ok(Self {
-            all: urls.iter().filter(|url| !url.contains('\\')).map(mirror).collect(),
+            all: urls
+                .iter()
+                .filter(|url| !url.contains('\\'))
+                .map(mirror)
+                .collect::<Result<_>>()?,
         })
     }
 

@@ -2,10 +2,12 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use coordinatorless::net::{Pace, authorities};
+use datasets::source::hub::asked_pause;
 use iroh_relay::tls::default_provider;
 use reqwest::header::RANGE;
 use reqwest::redirect::Policy;
@@ -25,9 +27,11 @@ pub(super) enum Failure {
     Lasting(String),
 }
 
-#[derive(Clone)]
+/// A client for one mirror or source.
 pub(super) struct Ranges {
     client: Client,
+    /// The end of the pause that the server has asked for.
+    busy_until: Mutex<Instant>,
 }
 
 impl Ranges {
@@ -50,10 +54,22 @@ impl Ranges {
             .connect_timeout(PATIENCE)
             .build();
         let client = client.context("cannot prepare downloads from servers")?;
-        Ok(Self { client })
+        Ok(Self {
+            client,
+            busy_until: Instant::now().into(),
+        })
+    }
+
+    /// Returns the rest of the pause that the server has asked for. Meanwhile, [`Self::get`] fails without a request.
+    pub fn pause(&self) -> Duration {
+        let until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        until.saturating_duration_since(Instant::now())
     }
 
     pub async fn get(&self, url: &str, range: &Range<u64>) -> Result<Vec<u8>, Failure> {
+        if !self.pause().is_zero() {
+            return Err(Failure::Passing("it is busy, and has asked for a pause".to_owned()));
+        }
         let passing = |error: reqwest::Error| Failure::Passing(error.without_url().to_string());
         let expected = range.end - range.start;
         let request = self.client.get(url);
@@ -68,6 +84,8 @@ impl Ranges {
             StatusCode::OK if range.start == 0 && answer.content_length() == Some(expected) => {}
             StatusCode::OK => return Err(Failure::Lasting("it does not support range requests".to_owned())),
             status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
+                let mut until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+                *until = (*until).max(Instant::now() + asked_pause(status, answer.headers()).unwrap_or_default());
                 return Err(Failure::Passing(format!("it answers {status}")));
             }
             status => return Err(Failure::Lasting(format!("it answers {status}"))),
@@ -89,10 +107,31 @@ impl Ranges {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_busy_server_is_left_alone_for_up_to_five_minutes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (ranges, url) = (
+            Ranges::new().unwrap(),
+            format!("http://{}/text", listener.local_addr().unwrap()),
+        );
+        tokio::spawn(async move {
+            let (mut client, _) = listener.accept().await.unwrap();
+            assert!(client.read(&mut [0; 1024]).await.unwrap() > 0);
+            client
+                .write_all(b"HTTP/1.1 429 -\r\nRetry-After: 99999\r\n\r\n")
+                .await
+                .unwrap();
+        });
+        for words in ["429", "asked for a pause"] {
+            assert!(matches!(ranges.get(&url, &(0..9)).await, Err(Failure::Passing(why)) if why.contains(words)));
+        }
+        assert!(ranges.pause().as_secs() <= 301);
+    }
 
     #[tokio::test]
     async fn a_server_that_drips_is_given_up() {

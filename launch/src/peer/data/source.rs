@@ -57,6 +57,11 @@ impl Source {
         self.data.manifest().blocks_of(Part::Train) as u32
     }
 
+    /// Returns the rest of the pause that the source has asked for.
+    pub fn pause(&self) -> Duration {
+        self.ranges.pause()
+    }
+
     /// Returns a training block with the right hash.
     ///
     /// # Errors
@@ -92,9 +97,12 @@ impl Source {
                     }
                 }
             };
-            match pauses.next() {
-                Some(pause) => tokio::time::sleep(pause).await,
-                None => break format!("{}: {why}", self.index.files[file].name),
+            let why = format!("{}: {why}", self.index.files[file].name);
+            match (pauses.next(), self.pause()) {
+                (Some(pause), asked) if asked <= PAUSES[2] => tokio::time::sleep(pause.max(asked)).await,
+                (_, Duration::ZERO) => break why,
+                // The file is not at fault, and other members may deliver sooner.
+                _ => bail!(why),
             }
         };
         self.failures().insert(file, (Instant::now(), why.clone()));

@@ -352,10 +352,12 @@ impl Peers {
 
     async fn try_all(&self, block: u32) -> Result<(), String> {
         let (mut asked, mut reason) = (0, "no other member is known".to_owned());
+        let source = self.source.as_ref().filter(|source| block < source.blocks());
         let mut of_source = String::new();
         for attempt in 0..ATTEMPTS {
             if attempt > 0 {
-                tokio::time::sleep(PAUSE).await;
+                let pause = source.map_or(PAUSE, |source| source.pause().max(PAUSE));
+                tokio::time::sleep(pause).await;
             }
             let (place, hash) = (self.data.manifest().place(block), self.data.hash(block));
             let mirrors = self.mirrors.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -364,7 +366,7 @@ impl Peers {
             {
                 return Ok(());
             }
-            if let Some(source) = self.source.as_ref().filter(|source| block < source.blocks()) {
+            if let Some(source) = source {
                 match source.fetch(block).await {
                     Ok(bytes) => {
                         self.store(None, block, bytes).await;

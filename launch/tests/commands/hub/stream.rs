@@ -79,7 +79,9 @@ fn a_member_rebuilds_the_text_and_reads_on_after_the_founder_has_left() {
     );
     let own = Server::start(files("starling", 4));
     own.state().faults = vec![("HEAD", "429 Too Many Requests", "Retry-After: 0\r\n", ""); 8];
-    own.state().faults.push(("GET", "429 Too Many Requests", "", ""));
+    own.state()
+        .faults
+        .push(("GET", "429 Too Many Requests", "Retry-After: 4\r\n", ""));
     let member = join(&own, home, &[]);
     wait(home, "b", &["round>=1", "val_loss<9"]);
     leave(home, "a", founder);
