@@ -23,6 +23,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -65,7 +66,7 @@ class Peer:
     # Variables that all peers get besides this process's own.
     variables: dict[str, str] = {}
 
-    def __init__(self, home, name, *args, core=None):
+    def __init__(self, home: Path, name: str, *args: str, core: int | None = None) -> None:
         self.home, self.name, self.dir = home, name, home / name
         log = open(home / f"{name}.log", "ab")
         here = ["--relay", "none", "--bind", "127.0.0.1:0"]
@@ -88,7 +89,7 @@ class Peer:
             return []
         return [json.loads(line) for line in lines if f'"ev":"{kind}"' in line and line.endswith("}")]
 
-    def rounds(self):
+    def rounds(self) -> list[dict[str, Any]]:
         return self.events("round_decided")
 
     def memory(self):
@@ -100,12 +101,12 @@ class Peer:
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
-    def kill(self):
+    def kill(self) -> None:
         self.process.send_signal(signal.SIGKILL)
         self.process.wait()
 
 
-def until(what, seconds, holds, pause=0.1):
+def until(what: str, seconds: float, holds: Callable[[], Any], pause: float = 0.1) -> Any:
     begun = time.monotonic()
     while not (value := holds()):
         if time.monotonic() - begun > seconds:

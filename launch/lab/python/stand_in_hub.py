@@ -37,8 +37,12 @@ class Handler(BaseHTTPRequestHandler):
         size, asked = path.stat().st_size, re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
         first, last = (int(asked[1]), min(int(asked[2] or size), size - 1)) if asked else (0, size - 1)
         if self.begin(206 if asked else 200, last + 1 - first, f"bytes {first}-{last}/{size}" if asked else None):
-            with path.open("rb") as file, contextlib.suppress(ConnectionError):
-                self.connection.sendfile(file, first, last + 1 - first)
+            with contextlib.suppress(ConnectionError):
+                self.send_body(path, first, last + 1 - first)
+
+    def send_body(self, path: Path, first: int, length: int) -> None:
+        with path.open("rb") as file:
+            self.connection.sendfile(file, first, length)
 
     def begin(self, status: int, length: int, content_range: str | None = None) -> bool:
         """Sends the headers, and returns whether a body follows."""

@@ -32,7 +32,7 @@ verification = {{ speed_test_secs = 0.0 }}
 """
 
 
-def murmur(*args):
+def murmur(*args: str | Path) -> str:
     return subprocess.run([MURMUR, *args], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
@@ -51,7 +51,7 @@ def corpus(megabytes):
     return file
 
 
-def rewrite(folder, hashes, **changes):
+def rewrite(folder: str | Path, hashes: bytes, **changes: int) -> None:
     """Gives a data folder other hashes of blocks, and other values in its manifest."""
     file = Path(folder, "manifest.json")
     Path(folder, "blocks").write_bytes(hashes)
@@ -59,7 +59,7 @@ def rewrite(folder, hashes, **changes):
     file.write_text(json.dumps(manifest, separators=(",", ":")))
 
 
-def hashes_of(content, block_bytes):
+def hashes_of(content: bytes, block_bytes: int) -> bytes:
     return b"".join(blake3(content[at : at + block_bytes]).digest() for at in range(0, len(content), block_bytes))
 
 
@@ -109,7 +109,7 @@ def usage(peer, begun):
     }
 
 
-def stop_all():
+def stop_all() -> None:
     for peer in Peer.all:
         peer.kill()
 
