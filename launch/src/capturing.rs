@@ -15,7 +15,7 @@ use observer::output::{describe, usage};
 use observer::plain::for_terminal;
 use serde::Serialize;
 use serde_json::{Value, json};
-use trainer::checkpoint::{HfConfigError, ImportError, adapters, is_captured, is_companion, model_config};
+use trainer::checkpoint::{HfConfigError, ImportError, is_captured, is_companion, model_config};
 use trainer::config::LoraConfig;
 use trainer::graph::is_operation;
 
@@ -177,12 +177,6 @@ fn remembered_trust(files: &blake3::Hash, trusts_code: bool) -> Result<bool> {
 }
 
 fn capture(source: &Path, request: &Value, folder: &Path) -> Result<()> {
-    if source.join(adapters::CONFIG).exists() {
-        tracing::warn!(
-            "{}: Murmur reads this model without the adapter beside it. To include it, merge it with peft's merge_and_unload()",
-            source.display()
-        );
-    }
     let vocabulary = source.join("tokenizer.json").exists().then(|| Vocabulary::open(source));
     let vocabulary = vocabulary.transpose().context("its tokenizer cannot be read")?;
     if python::ask(request)?["bf16_failure"].is_null() {

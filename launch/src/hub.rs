@@ -37,6 +37,14 @@ pub(crate) fn fetched(path: &Path, wanted: fn(&str) -> bool, option: &str, trust
     download(address, wanted, trusts_code).map_err(|error| usage(format!("{option}: {}", describe(&error))))
 }
 
+/// Does the same as [`on_disk`] for the folder of an adapter's `config`, and includes the adapter's weights.
+pub(crate) fn with_adapter(config: &Path) -> Result<PathBuf> {
+    let folder = config.parent().filter(|folder| *folder != Path::new(""));
+    let folder = folder.unwrap_or(Path::new("."));
+    on_disk(folder, |name| name == adapters::WEIGHTS, "--model")?;
+    on_disk(folder, is_model_file, "--model")
+}
+
 /// Does the same as [`on_disk`] for an address, but only with files that were downloaded earlier.
 ///
 /// # Errors

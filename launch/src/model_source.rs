@@ -32,6 +32,7 @@ mod adapters;
 mod any;
 mod install;
 
+pub(crate) use adapters::warn_of_unused_adapter;
 pub(crate) use any::AnyModel;
 pub use install::install_start_model;
 pub(crate) use install::{Installed, Originals, must_read_alike};
@@ -45,7 +46,7 @@ pub struct ModelArgs {
     #[command(flatten)]
     pub dir: DirArg,
     /// Use a model from elsewhere: a Hugging Face folder (config.json, *.safetensors, tokenizer.json), a folder with adapters, a GGUF file, or
-    /// hf://ORG/NAME.
+    /// hf://ORG/NAME. MODEL/adapter_config.json names a model with the adapter that lies beside it.
     #[arg(long, value_name = "PATH")]
     pub model: Option<PathBuf>,
 }
@@ -153,6 +154,10 @@ impl LoadedModel {
     /// # Errors
     /// `path` is neither a Hugging Face folder nor a GGUF file, or Murmur does not support the model (exit code 2).
     pub fn of_path(path: &Path, option: &str) -> Result<Self> {
+        Self::without_adapter(path, option).inspect(|_| warn_of_unused_adapter(path))
+    }
+
+    fn without_adapter(path: &Path, option: &str) -> Result<Self> {
         if is_captured(path) {
             return Err(usage(format!("{option}: {IS_CAPTURED}")));
         }
@@ -164,12 +169,6 @@ impl LoadedModel {
                 .map_err(|error| usage(format!("{option}: {error}; name a Hugging Face folder or a GGUF file")))?;
             import_gguf(&gguf).map_err(refused)?
         };
-        if path.join("adapter_config.json").exists() {
-            tracing::warn!(
-                "{}: Murmur reads this model without the adapter beside it, which transformers would apply. To include it, merge it with peft's merge_and_unload(), and save the result to a new folder",
-                path.display()
-            );
-        }
         if let Some(limit) = read.limit {
             tracing::info!(
                 "{}: Murmur reads at most {} tokens at once with this model. For longer texts the model uses {limit}, which Murmur does not support",

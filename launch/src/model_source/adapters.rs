@@ -6,8 +6,8 @@ use anyhow::Result;
 use observer::output::usage;
 use observer::peer_dir::{DirArg, PeerDir};
 use trainer::architecture::Architecture;
-use trainer::checkpoint::adapters::Peft;
-use trainer::checkpoint::{Dtype, ImportError};
+use trainer::checkpoint::adapters::{CONFIG, Peft, has_only_adapters};
+use trainer::checkpoint::{Dtype, ImportError, Origin};
 use trainer::model::Layout;
 
 use super::{AnyModel, LoadedModel};
@@ -18,8 +18,19 @@ use crate::trainer_config::trainer_of;
 use crate::vocabulary::Vocabulary;
 use crate::{capturing, learned};
 
-/// The model is the first of these: that of the peer which has kept the adapters, the one that they name, and that of the
-/// peer in `dir`.
+/// Warns that the model in `folder` is read without an adapter that lies there too. Stored runs and proofs name the model
+/// alone, so the adapter counts only on request.
+pub(crate) fn warn_of_unused_adapter(folder: &Path) {
+    if folder.join(CONFIG).exists() {
+        tracing::warn!(
+            "{}: Murmur reads this model without the adapter beside it, which transformers would apply. To merge the two: murmur export --model MODEL/{CONFIG} OUT",
+            folder.display()
+        );
+    }
+}
+
+/// The model is the first of these: the one in the same folder, that of the peer which has kept the adapters, the one that
+/// they name, and that of the peer in `dir`.
 ///
 /// # Errors
 /// The model is not found, or the adapters do not fit it (exit code 2).
@@ -33,6 +44,13 @@ pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
         named_model(&peft),
         &dir.dir,
     ) {
+        _ if !has_only_adapters(folder) => match capturing::is_needed(folder, true) {
+            true => AnyModel::captured(folder, Some(peft.lora))?,
+            false => AnyModel::decoder(
+                LoadedModel::without_adapter(folder, "--model")?,
+                Origin::of_path(folder),
+            ),
+        },
         (Some(keeper), ..) => start_of(&keeper)?,
         (None, Some(named), _) => match on_disk(&named, is_model_file, "the model of these adapters")? {
             path if capturing::is_needed(&path, true) => AnyModel::captured(&path, Some(peft.lora))?,

@@ -9,17 +9,17 @@ use observer::peer_dir::PeerDir;
 use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
-use trainer::checkpoint::adapters::has_only_adapters;
+use trainer::checkpoint::adapters::{self, has_only_adapters};
 use trainer::checkpoint::{Dtype, Origin, import_graph, import_parameters, is_captured};
 use trainer::config::LoraConfig;
 use trainer::graph::Graph;
 use trainer::model::{Layout, Model};
 
-use super::{IS_CAPTURED, LoadedModel, ModelArgs};
+use super::{IS_CAPTURED, LoadedModel, ModelArgs, warn_of_unused_adapter};
 use crate::captured::{for_inference, read_graph};
 use crate::capturing::{self, Shape};
 use crate::device::model_for_inference;
-use crate::hub::{is_model_file, on_disk};
+use crate::hub::{is_model_file, on_disk, with_adapter};
 use crate::learned::{self, with_end_tokens};
 use crate::model_folder::ModelFolder;
 use crate::peer_files::{load_model, vocabulary};
@@ -51,9 +51,13 @@ impl AnyModel {
     /// See [`LoadedModel::open`].
     pub fn open(args: &ModelArgs) -> Result<Self> {
         match &args.model {
+            Some(path) if path.ends_with(adapters::CONFIG) => super::adapters::open(&with_adapter(path)?, &args.dir),
             Some(path) => match on_disk(path, is_model_file, "--model")? {
                 path if has_only_adapters(&path) => super::adapters::open(&path, &args.dir),
-                path if !is_captured(&path) && capturing::is_needed(&path, false) => Self::captured(&path, None),
+                path if !is_captured(&path) && capturing::is_needed(&path, false) => {
+                    warn_of_unused_adapter(&path);
+                    Self::captured(&path, None)
+                }
                 path => Self::of_path(&path, "--model"),
             },
             None => Self::of_dir(&slots::find(&args.dir)?),

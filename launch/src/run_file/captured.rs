@@ -1,7 +1,7 @@
 //! A run file whose `model.from` is the folder of a captured model, or a model that must be captured.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use anyhow::Result;
 use coordinatorless::internal::Rules;
@@ -43,6 +43,9 @@ pub(super) fn capture(source: &Path, training: &mut TrainingConfig, protocol: u1
         micro_batch: training.micro_batch.unwrap_or(1),
         lora: training.lora.take(),
     };
+    // `init` and `plan` read many variants of one run file.
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| crate::model_source::warn_of_unused_adapter(source));
     capturing::captured(source, shape, false).map_err(|error| usage(format!("model.from: {error}")))
 }
 

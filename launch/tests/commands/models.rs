@@ -424,5 +424,14 @@ fn a_run_trains_adapters_and_exports_them_alone_or_merged() {
             .as_f64()
             .unwrap()
     };
-    assert!(loss("merged") < loss("base"));
+    let alone = loss("base");
+    assert!(loss("merged") < alone);
+
+    let merge = words("export --model base/adapter_config.json both");
+    refused(home, &merge, 2, &["adapter_config.json"]);
+    for name in ["adapter_config.json", "adapter_model.safetensors"] {
+        fs::copy(home.join("adapters").join(name), home.join("base").join(name)).unwrap();
+    }
+    assert_eq!(stderr(&murmur(home, &merge)), "");
+    assert_eq!([loss("base"), loss("both")], [alone, loss("merged")]);
 }

@@ -6,6 +6,7 @@ Each has random weights, and the class and the layout of the published model. MU
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -153,7 +154,10 @@ class Families(unittest.TestCase):
         if lora:
             call("export", "--dir", member, "--adapters", self.home / "adapters")
             adapted = PeftModel.from_pretrained(before, self.home / "adapters")
-            for logits in (logits_of(adapted), own_logits("--model", self.home / "adapters", "--dir", member)):
+            both = shutil.copytree(self.home / "adapters", self.home / "both")
+            shutil.copytree(source, both, dirs_exist_ok=True)
+            apart = own_logits("--model", self.home / "adapters", "--dir", member)
+            for logits in (logits_of(adapted), apart, own_logits("--model", both / "adapter_config.json")):
                 torch.testing.assert_close(logits, ours, rtol=0, atol=1e-4)
 
     def test_the_book_lists_these_models(self):

@@ -128,6 +128,18 @@ fn exports_keep_all_chat_templates_and_adapters_name_their_model_on_the_hub() {
         (&config["base_model_name_or_path"], &config["revision"]),
         (&json!("a/b"), &json!(COMMIT))
     );
+
+    let (other, both) = (tempfile::tempdir().unwrap(), server());
+    for name in ["adapter_config.json", "adapter_model.safetensors"] {
+        let bytes = fs::read(home.join("out").join(name)).unwrap();
+        both.state().files.push((name.to_owned(), bytes));
+    }
+    succeeds(both.murmur(
+        other.path(),
+        &["export", "--model", "hf://a/b/adapter_config.json", "whole"],
+    ));
+    let weights = [home, other.path()].map(|home| fs::read(home.join("whole/model.safetensors")).unwrap());
+    assert!(weights[0] == weights[1], "the adapter beside the model is merged");
 }
 
 #[test]
