@@ -87,7 +87,8 @@ pub enum Text {
 }
 
 const AMONG_STRANGERS: &str = "This is an open run, so anybody may have its ticket: a stranger is paid only after audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
-const AMONG_FRIENDS: &str = "This is a run among friends, so only they should get a ticket: all work is paid unless an audit fails. Audits catch cheats, but cheating under new keys can pay.";
+const AMONG_FRIENDS: &str =
+    "This is a run among friends: audits catch false work, but a cheat could profit by returning under new keys.";
 
 /// From this many parameters on, a model needs a real tokenizer, a long context and much text.
 pub(crate) const LARGE_MODEL: usize = 50_000_000;

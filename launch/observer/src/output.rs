@@ -40,6 +40,8 @@ pub const RUINED: u8 = 4;
 
 /// Erases the terminal's current line, which may show what the peer is doing ([`Progress::stage`]).
 const ERASE_LINE: &str = "\r\x1b[K";
+/// Erases the line from the cursor on.
+const ERASE_REST: &str = "\x1b[K";
 
 /// Ends the process at once, without waiting for threads that still compute. A training step may take minutes on a slow machine.
 pub fn exit(code: u8) -> ! {
@@ -103,6 +105,10 @@ impl FormatEvent<Registry, DefaultFields> for Unstamped {
             _ => "murmur: ",
         })?;
         context.format_fields(writer.by_ref(), event)?;
+        // The message may have overwritten only a part of a longer stage.
+        if is_screen(&std::io::stderr()) {
+            writer.write_str(ERASE_REST)?;
+        }
         writeln!(writer)
     }
 }

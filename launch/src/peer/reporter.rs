@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coordinatorless::chain::ChainState;
+use coordinatorless::names::Names;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Lobby, NodeStatus, Straggler};
 use coordinatorless::notice::Notice;
 use coordinatorless::ticket::PeerAddr;
-use coordinatorless::types::{Hash, PeerId, RunId, SignedVerdict};
+use coordinatorless::types::{Finding, Hash, PeerId, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
 use observer::events::{Diagnosed, Entry, Event, EventLog, OwnStatus, RoundTrained, Stage, Status, StatusFile, now};
 use observer::health::{Cause, Diagnosis};
@@ -38,7 +39,7 @@ mod votes;
 
 use self::checkup::{Checkup, Telling};
 pub(super) use self::ending::ASK_THE_OTHERS;
-use self::gathering::Gathering;
+use self::gathering::{Gathering, label};
 use self::sets::SetReport;
 use self::status::{Averages, IDLE_ROUNDS, gflops, members, points, share, ticket};
 use self::traffic::Traffic;
@@ -487,6 +488,17 @@ impl Reporter {
 
     fn audit(&mut self, signed: &SignedVerdict) {
         let verdict = &signed.verdict;
+        let parties = [signed.auditor, verdict.member];
+        if matches!(verdict.finding, Finding::Match) && parties.contains(&self.me) {
+            let (names, round) = (Names::read(self.dir.path()), verdict.slot.round);
+            let [auditor, member] = parties.map(|id| match id == self.me {
+                true => "this peer".to_owned(),
+                false => label(id, &names.get(&id).cloned().unwrap_or_default()),
+            });
+            self.progress.note(&format!(
+                "audit: {auditor} recomputed round {round} of {member}, and the results match"
+            ));
+        }
         let Ok(settings) = self.context.settings(verdict.slot.branch, verdict.slot.round) else {
             return;
         };

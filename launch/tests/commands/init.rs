@@ -329,6 +329,8 @@ fn a_run_on_conversations_has_the_planned_rounds_and_a_short_introduction() {
         .lines()
         .position(|line| line.starts_with("Others can join") || line.starts_with("round"));
     assert!(start.unwrap() <= 6, "{said}");
+    let advises = said.lines().take(start.unwrap()).any(|line| line.contains("ticket"));
+    assert!(!advises, "only the line after the ticket says who may get it: {said}");
 }
 
 /// Writes conversations whose answers have these numbers of words.

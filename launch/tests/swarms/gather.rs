@@ -47,7 +47,8 @@ fn two_friends_share_all_rounds_of_a_run_that_has_waited_for_them() {
             &[words],
         );
     }
-    let killed = start(home, "a", &port, &["new", "run.toml", "--dir", "a", "--wait-for", "2"]);
+    let new = "new run.toml --dir a --wait-for 2 --set verification.audit_permille=1000 --unsafe-economics";
+    let killed = start(home, "a", &port, &Vec::from_iter(new.split(' ')));
     let ticket = ticket(home);
     let before = said(home, "a");
     let mut lines = before.lines().filter(|line| !line.contains("WARN"));
@@ -77,7 +78,16 @@ fn two_friends_share_all_rounds_of_a_run_that_has_waited_for_them() {
         );
         assert!(status_says(home, name, &["round 14 end"]));
     }
-    assert!(said(home, "a").contains("bea ("));
+    let [of_a, of_b] = ["a", "b"].map(|name| said(home, name));
+    for words in [
+        "audit: this peer recomputed round",
+        "audit: bea (",
+        "round 1 begins",
+        "of this peer, and the results match",
+    ] {
+        assert!(of_a.contains(words), "{of_a}");
+    }
+    assert!(!of_b.contains("0 records"), "{of_b}");
     let ledger = json(&murmur(home, &["ledger", "show", "--dir", "b", "--json"]));
     let members = ledger["members"].as_array().unwrap().iter();
     assert_eq!(
@@ -91,6 +101,8 @@ fn two_friends_share_all_rounds_of_a_run_that_has_waited_for_them() {
     for (command, words) in [
         ("ledger verify", "correct"),
         ("payout", "at the end of the run (14 rounds)"),
+        ("payout", " bea "),
+        ("ledger show", "\nconfirmed "),
         ("export model", "of round 14 "),
     ] {
         let args: Vec<&str> = command.split(' ').chain(["--dir", "b"]).collect();

@@ -114,11 +114,13 @@ fn only_logs_give_a_warning_a_time_stamp() {
         let output = Command::new("script")
             .args(["-qec", &shell, "/dev/null"])
             .env_remove("MURMUR_LOG")
+            .env("TERM", "xterm")
             .output();
         String::from_utf8(output.expect("the program `script` of util-linux").stdout).unwrap()
     };
     let plain = in_terminal("");
     assert!(plain.starts_with("Warning: --show prints"), "{plain}");
+    assert!(plain.ends_with("\x1b[K\r\n"), "the rest of a stage stays: {plain:?}");
     for log in [
         in_terminal("--log debug"),
         stderr(&murmur(home.path(), &["new", "demo", "--show", "--open"])),

@@ -529,6 +529,7 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
     println!("unpaid       for rounds that nobody could check");
     println!("strikes      failures that do not prove cheating, such as data not shown to an auditor");
     println!("audited      rounds of other members that this one has recomputed");
+    println!("confirmed    matching audits of this member; at least 3 after one by a trusted or heavy voter");
     if let Some((predecessor, carried)) = Carried::of(dir) {
         carried.print(&predecessor);
     }

@@ -13,6 +13,7 @@ use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::evm::Address;
+use coordinatorless::names::Names;
 use coordinatorless::store::Store;
 use coordinatorless::types::{PeerId, Round};
 use serde_json::{Value, json};
@@ -20,6 +21,7 @@ use serde_json::{Value, json};
 use self::collect::ContractCommand;
 use super::ledger::{balances_after, points, vesting_terms_of};
 use crate::end::{RunEnded, after_round};
+use crate::names::NameColumn;
 use crate::outlook::Outlook;
 use crate::output::{print_json, thousands, usage};
 use crate::peer_dir::DirArg;
@@ -94,11 +96,13 @@ fn table(args: &TableArgs) -> Result<()> {
         return Ok(());
     }
     println!("Final points {when}: {} in total.", thousands(total));
-    println!("  member                 points    share  address");
+    let names = Names::read(dir.path());
+    let names = NameColumn::new(&names, shares.iter().map(|share| share.member));
+    println!("  member{}               points    share  address", names.blank());
     for share in &shares {
         let line = format!(
             "  {}  {:>15}  {:>6.2}%  {}",
-            share.member.short(),
+            share.member.short() + &names.cell(&share.member),
             thousands(share.points),
             100.0 * share.part,
             share.address

@@ -473,7 +473,9 @@ async fn fetch_all(
         _ => format!(", and the state before them, after round {base}"),
     };
     let records = count(round.0 - base.0, "record");
-    progress.line(&format!("Fetched and verified {records}{state}."));
+    if round > Round(0) {
+        progress.line(&format!("Fetched and verified {records}{state}."));
+    }
     Ok(agreed)
 }
 

@@ -18,6 +18,8 @@ pub struct Gathering {
     told: BTreeMap<PeerId, (String, String)>,
     /// The last numbers of wanted and of ready members.
     awaited: Option<(u32, u32)>,
+    /// Whether this peer held round 1 back at the last look.
+    was_waiting: bool,
 }
 
 impl Gathering {
@@ -26,13 +28,18 @@ impl Gathering {
             lobby,
             told: BTreeMap::new(),
             awaited: None,
+            was_waiting: false,
         }
     }
 
     /// Prints what is new. Returns the state of the wait in words; `None` unless the run waits.
     pub fn follow(&mut self, progress: &Progress) -> Option<String> {
         let before = std::mem::replace(&mut self.awaited, self.lobby.awaited());
-        let ((wanted, ready), is_founder) = (self.awaited?, self.lobby.is_waiting());
+        let is_founder = self.lobby.is_waiting();
+        if std::mem::replace(&mut self.was_waiting, is_founder) && !is_founder {
+            progress.note("The wait is over, and round 1 begins.");
+        }
+        let (wanted, ready) = self.awaited?;
         let mut text = format!("The run starts when {wanted} members are ready, and has {ready} so far.");
         if before.is_none() {
             progress.note(&match is_founder && has_keyboard() {
@@ -46,7 +53,7 @@ impl Gathering {
         let callers = self.lobby.callers();
         self.tell(&callers, progress);
         let named = callers.iter().take(NAMED);
-        text.extend(named.map(|one| format!(" {} {}.", label(one), in_words(one.arrival, 1))));
+        text.extend(named.map(|one| format!(" {} {}.", label(one.id, &one.name), in_words(one.arrival, 1))));
         Some(text)
     }
 
@@ -57,7 +64,7 @@ impl Gathering {
         }
         let lines = callers
             .iter()
-            .map(|one| (one.id, (label(one), in_words(one.arrival, 25))));
+            .map(|one| (one.id, (label(one.id, &one.name), in_words(one.arrival, 25))));
         let news: Vec<_> = lines.filter(|(id, line)| self.told.get(id) != Some(line)).collect();
         for (id, (label, words)) in news.into_iter().take(NAMED) {
             progress.note(&format!("{label} {words}"));
@@ -66,10 +73,11 @@ impl Gathering {
     }
 }
 
-fn label(caller: &Caller) -> String {
-    match caller.name == Name::default() {
-        true => caller.id.short(),
-        false => format!("{} ({})", caller.name, caller.id.short()),
+/// Returns a peer's short id, after its name if it has one.
+pub fn label(id: PeerId, name: &Name) -> String {
+    match *name == Name::default() {
+        true => id.short(),
+        false => format!("{name} ({})", id.short()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! One audit: fetches the text of a member's round, replays the round, and gives the verdict.
 
 use std::fmt;
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -87,6 +88,8 @@ pub fn audit(
     };
     let words = found.explain(order, settings.config.verification.max_distance);
     match found.weighed.outcome {
+        // A person has the reporter's line about a match, and a log file keeps the details.
+        Outcome::Match if std::io::stderr().is_terminal() => tracing::debug!("{words}"),
         Outcome::Match | Outcome::Mismatch => tracing::info!("{words}"),
         _ => tracing::warn!("{words}. If that happens often, the run needs a lower training.max_inner_steps"),
     }
