@@ -47,7 +47,8 @@ fn two_friends_share_all_rounds_of_a_run_that_has_waited_for_them() {
             &[words],
         );
     }
-    let new = "new run.toml --dir a --wait-for 2 --set verification.audit_permille=1000 --unsafe-economics";
+    // The wider model earns whole points.
+    let new = "new run.toml --dir a --wait-for 2 --set model.ffn=1024 --set verification.audit_permille=1000 --unsafe-economics";
     let killed = start(home, "a", &port, &Vec::from_iter(new.split(' ')));
     let ticket = ticket(home);
     let before = said(home, "a");
