@@ -8,6 +8,7 @@ pub(super) mod evaluation;
 pub mod lottery;
 pub(super) mod model;
 mod priority;
+mod recent;
 pub(crate) mod slices;
 pub mod speed_test;
 pub(super) mod threads;

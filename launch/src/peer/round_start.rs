@@ -11,6 +11,7 @@ use trainer::optimizer::FirstMomentum;
 
 use super::context::{ReadShards, RunContext};
 
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct RoundStart {
     pub agreed: Vec<f32>,

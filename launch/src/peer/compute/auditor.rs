@@ -4,9 +4,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -35,6 +35,7 @@ use crate::device::fault::{Fault, peer_stops};
 use crate::peer::context::RunContext;
 use crate::peer::resources::memory;
 use crate::peer::resources::placed::Placed;
+use crate::peer::round_start::RoundStart;
 use crate::peer::ruin::Subject;
 
 /// The first and the longest pause before the next attempt of an audit that had too little memory. Each pause is twice
@@ -53,6 +54,8 @@ pub enum Task {
         order: Box<AuditTask>,
         /// The model before the round.
         source: ModelSource,
+        /// What follows from `source`, while this peer still has it.
+        start: Weak<RoundStart>,
         /// The update that the member sent, in parts (shards).
         shards: Vec<Bytes>,
         /// The member's accumulators (what it had learned but not sent yet) before and after the round, or parts of
@@ -260,9 +263,10 @@ impl Setup {
             Task::Audit {
                 order,
                 source,
+                start,
                 shards,
                 accumulators,
-            } => self.audit(order, source, (shards, accumulators), noise),
+            } => self.audit(order, (source, start), (shards, accumulators), noise),
         }
     }
 
@@ -270,7 +274,7 @@ impl Setup {
     fn audit(
         &self,
         order: &AuditTask,
-        source: &ModelSource,
+        (source, start): (&ModelSource, &Weak<RoundStart>),
         (shards, opened): (&[Bytes], &AccumulatorOpening),
         noise: &mut NoiseMemory,
     ) -> Result<()> {
@@ -289,7 +293,10 @@ impl Setup {
         let earlier = |step: &_| self.contributions.read(step);
         // The CPU rebuilds the round's model, which may take a minute. The card can train meanwhile.
         let rebuild = || self.context.round_start(source.clone(), &earlier);
-        let mut rebuilt = self.can_spare_card().then(rebuild).transpose()?;
+        let mut rebuilt = match start.upgrade() {
+            Some(start) => Some(Arc::unwrap_or_clone(start)),
+            None => self.can_spare_card().then(rebuild).transpose()?,
+        };
         let mut model = self.model.take();
         let steps = order.contribution.commit.tokens / settings.training.tokens_per_step();
         let (began, clock, has_stopped) = (Instant::now(), RefCell::new(Clock::default()), Cell::new(false));

@@ -25,6 +25,7 @@ use super::auditor::{self, Backlog, Earlier};
 use super::checkpoints::Policy;
 use super::contributions::Contributions;
 use super::evaluation::Budget;
+use super::recent::RecentStarts;
 use super::speed_test;
 use super::training::{self, Job};
 use crate::peer::context::RunContext;
@@ -90,6 +91,7 @@ struct AgreedModel {
     agreed: Arc<Vec<f32>>,
     /// The state with which the optimizer begins the next round.
     optimizer: Arc<Vec<f32>>,
+    recent: RecentStarts,
     at: Option<ModelVersion>,
     /// The last round that changed the model, and its training loss.
     changed: (u64, Option<f64>),
@@ -115,6 +117,7 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
     let mut model = AgreedModel {
         agreed: Arc::default(),
         optimizer: Arc::default(),
+        recent: RecentStarts::default(),
         at: None,
         changed: (0, None),
         saved: None,
@@ -160,8 +163,10 @@ impl AgreedModel {
                 shards,
                 accumulators,
             } => {
+                let last = source.records.last().map(|step| step.decided.record.hash());
                 // Sending fails only while the process ends.
                 let _ = self.setup.auditor.send(auditor::Task::Audit {
+                    start: last.map(|record| self.recent.after(record)).unwrap_or_default(),
                     order: Box::new(task),
                     source,
                     shards,
@@ -237,6 +242,9 @@ impl AgreedModel {
             self.optimizer = Arc::new(self.setup.context.advance(agreed, step)?);
             at.model_root = self.setup.context.root(agreed);
             at.round = slot.round.0;
+            if self.setup.context.config.verification.audit_permille > 0 {
+                self.recent.add(record.hash(), agreed, &self.optimizer);
+            }
             self.changed = (at.round, training_loss(record, self.setup.me));
         }
         let is_last = is_idle || self.setup.last_round == Some(slot.round.0);
