@@ -496,8 +496,10 @@ async fn fetch_chain(net: &Net, store: &Store, config: &RunConfig, ticket: &Tick
 }
 
 pub(super) fn in_runtime(work: impl Future<Output = Result<()>>) -> Result<()> {
+    // On one core, two threads would only wake each other.
+    let threads = std::thread::available_parallelism().map_or(2, |cores| cores.get().min(2));
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+        .worker_threads(threads)
         .enable_all()
         .build()?;
     let outcome = runtime.block_on(work);
