@@ -1,173 +1,182 @@
 #!/usr/bin/env python3
-"""Races Murmur against other tools: four real processes on slow lines train the demo's model to one held-out loss.
+"""Races Murmur against hivemind, torchft's DiLoCo and one PyTorch worker, to one held-out loss. See ../results/race.md.
 
-    pip install torch==2.13.0 numpy==2.2.6 safetensors matplotlib hivemind==1.1.12 torchft==0.2.0 opentelemetry-sdk==1.39.1
-    sudo python3 launch/lab/python/race.py target/release/murmur DIR
+    pip install torch==2.13.0 numpy==2.2.6 safetensors matplotlib hivemind==1.1.12 torchft==0.2.0
+    pip install opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
+    sudo python3 launch/lab/python/race.py target/release/murmur /usr/share/doc/python3.11/html/_sources DIR
 
-One PyTorch process with all cores tries three learning rates. Its best loss is the goal, and the other tools scale its
-rate by the root of their batch. Each of them tries three settings, and enters each course with the most promising one.
-Murmur takes what `murmur init` writes, and has one try, which only sizes its heats. A heat stops at three times the
-winner's time, and does not begin if its bytes and half of its computing would need longer.
-
-Needs root, iproute2 and nftables, and the machine to itself. Prints a table, and writes DIR/race.svg. The race goes on
-after a stop, since DIR keeps each heat's result and logs.
+Needs root, two cores, cgroup v1, a C++ compiler, iproute2 and util-linux. Prints a table, and writes DIR/race.svg.
+The race goes on after a stop, since DIR keeps each heat's result and logs. Delete DIR/Murmur to race another build.
 """
 
 import argparse
 import json
+import multiprocessing
 import os
 import shutil
 import signal
 import sys
-from dataclasses import asdict, replace
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import median
 
-from race_heat import MARKS, PEERS, Heat, Point, Result, run_heat
-from race_murmur import MURMUR, output_of, peers
-from race_rivals import ALONE, rivals
+import torch
+from far_hosts import build_wire
+from race_heat import ALONE, DILOCO, HIVEMIND, MURMUR, SHARE, WORKERS, Heat, Point, Settings, at_loss, run_heat
+from race_model import CONTEXT
+from race_murmur import Peers, output_of, tokens_per_sec
+from race_rivals import Rivals
+from shares import CONTROLLER
 
-ALONE_BATCH = 4
-RATES = [0.003, 0.006, 0.012]
-ROUNDS: list[dict[str, float]] = [
-    {"batch": 2, "steps": 8, "outer_rate": 1.0, "momentum": 0.5},
-    {"batch": 4, "steps": 8, "outer_rate": 1.0, "momentum": 0.5},
-    {"batch": 2, "steps": 24, "outer_rate": 1.0, "momentum": 0.3},
+COURSES = (20, 2)
+TURNS = (1, 2, 3)
+# Each arm on each course, with the tokens that it is expected to need. The last loss of the first entry is the goal.
+ENTRIES = [
+    Heat(ALONE, 20, Settings(8, 0.012), 950_000),
+    Heat(DILOCO, 2, Settings(8, 0.01, 24, 0.5), 2_130_000),
+    Heat(HIVEMIND, 2, Settings(8, 0.01, 24, 0.5), 2_130_000),
+    Heat(MURMUR, 2, Settings(), 1_450_000),
+    Heat(DILOCO, 20, Settings(8, 0.01, 8, 0.5), 1_810_000),
+    Heat(HIVEMIND, 20, Settings(8, 0.01, 8, 0.5), 1_810_000),
+    Heat(MURMUR, 20, Settings(), 1_450_000),
 ]
-TRIES: dict[str, list[dict[str, float]]] = {
-    "DiLoCo": ROUNDS,
-    "hivemind": ROUNDS,
-    "PowerSGD": [{"batch": 4, "rank": 16}, {"batch": 2, "rank": 8}, {"batch": 4, "rank": 2}],
-    "DDP": [{"batch": batch} for batch in (4, 8, 16)],
-}
-# The speed of the lines, and whether a peer is killed.
-COURSES = [(100, False), (20, False), (2, False), (20, True)]
-DRAWN = COURSES[1]
+NAMES = {MURMUR: "Murmur with audits", HIVEMIND: "hivemind", DILOCO: "torchft's DiLoCo", ALONE: "one PyTorch worker"}
 # The loss falls about as the tokens to this power. That only sizes a heat: its result is measured.
-SLOPE = -0.14
+SLOPE = -0.1
 # A heat gets this many times the tokens that it is expected to need.
-MARGIN = 1.08
+MARGIN = 1.07
 ATTEMPTS = 3
+# So many heats run at once. Their shares add up to one and a half cores.
+LANES = 3
+
+
+def side_by_side(run: Callable[[Heat], object], heats: Iterable[Heat]) -> None:
+    processes = [multiprocessing.Process(target=run, args=(heat,)) for heat in heats]
+    try:
+        for process in processes:
+            while len(multiprocessing.active_children()) >= LANES:
+                time.sleep(0.2)
+            process.start()
+        for process in processes:
+            process.join()
+    finally:
+        for running in multiprocessing.active_children():
+            running.terminate()
+    if any(process.exitcode for process in processes):
+        sys.exit("some heats have failed, as told above; the same command runs only those again")
 
 
 class Race:
-    def __init__(self, murmur: Path, home: Path, tokens: int) -> None:
-        self.murmur, self.home, self.data = murmur, home, home / "text/data"
-        # The tokens of each arm's first heats.
-        self.tokens = tokens * 3 // 2
-        # For each arm with its settings, the heat that tells best what it needs.
-        self.nearest: dict[str, Result] = {}
+    def __init__(self, murmur: Path, text: Path, home: Path) -> None:
+        self.murmur, self.home, self.data, self.speed = murmur, home, home / "data", home / MURMUR / "speed"
+        self.speed.parent.mkdir(parents=True, exist_ok=True)
+        self.wire = home / "wire" if (home / "wire").exists() else build_wire(home)
         if not (self.data / "manifest.json").exists():
-            # A run of one step fetches and prepares the demo's text.
-            output_of(murmur, "train", "demo", "--dir", self.data.parent, "--rounds=1", "--set=membership.round_batches=1")
-        alone = [self.run(Heat(ALONE, {"batch": ALONE_BATCH, "rate": rate}, tokens, seed=1)) for rate in RATES]
-        self.alone = min(alone, key=lambda result: result.curve[-1].loss)
-        self.goal = self.alone.curve[-1].loss
+            output_of(murmur, "data", "prepare", text, "--out", self.data)
+        if (self.data / "train-00000.bin").stat().st_size < 4e6:
+            sys.exit(f"{text} is too short for the race; give 5 MB of text or more, and a new folder")
+        if not self.speed.exists():
+            self.speed.write_text(tokens_per_sec(murmur, self.data, ENTRIES[-1], self.speed.parent))
 
-    def run(self, heat: Heat, marks: tuple[float, ...] = MARKS) -> Result:
-        words = [heat.entry(), heat.tokens, f"{heat.mbit}mbit", *["killed"] * heat.kills]
-        folder = self.home / "-".join(map(str, words))
-        file = folder / "result.json"
-        if not file.exists():
-            shutil.rmtree(folder, ignore_errors=True)
-            team = partial(peers, murmur=self.murmur) if heat.arm == MURMUR else rivals
-            result = run_heat(heat, lambda: team(heat, folder, self.data), self.data, marks)
-            file.write_text(json.dumps(asdict(result)))
-        stored = json.loads(file.read_text())
-        print(folder.name, stored["end"], *stored["curve"][-1:], file=sys.stderr, flush=True)
-        return Result(heat, stored["end"], [Point(**point) for point in stored["curve"]])
+    def folder(self, heat: Heat) -> Path:
+        return self.home / heat.arm / "-".join(map(str, [f"{heat.mbit}mbit", *heat.settings])) / f"turn-{heat.turn}"
 
-    def expected(self, result: Result) -> Point:
-        """Scales a heat that has used all its tokens to the goal."""
-        last, nearest = result.curve[-1], self.nearest.get(result.heat.entry(), result).curve[-1]
-        factor = (self.goal / nearest.loss) ** (1 / SLOPE) * nearest.tokens / last.tokens
-        return Point(factor * last.secs, factor * last.tokens, factor * last.sent_mb, self.goal)
+    def curves(self, heat: Heat) -> list[list[Point]]:
+        """Returns the finished attempts at a heat."""
+        files = sorted(self.folder(heat).glob("*/curve.json"))
+        return [[Point(*point) for point in json.loads(file.read_text())] for file in files]
 
-    def to_goal(self, heat: Heat) -> Result:
-        """Runs a heat, and again with more tokens if it ends above the goal."""
-        for _ in range(ATTEMPTS):
-            result = self.run(heat)
-            if result.end == "done":
-                self.nearest[heat.entry()] = result
-            if result.end != "done" or result.at_loss(self.goal):
-                break
-            heat = replace(heat, tokens=int(MARGIN * self.expected(result).tokens))
-        return result
+    def run(self, heat: Heat) -> None:
+        # Ctrl-C then reaches only the race, which stops each heat once.
+        os.setpgrp()
+        folder = self.folder(heat) / str(len(self.curves(heat)))
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        peers, rivals = partial(Peers, heat, self.data, self.murmur, self.speed.read_text()), partial(Rivals, heat, self.data)
+        try:
+            curve = run_heat(heat, peers if heat.arm == MURMUR else rivals, folder, self.data, self.wire)
+        except KeyboardInterrupt:
+            sys.exit(1)
+        (folder / "curve.json").write_text(json.dumps(curve))
+        print(folder.relative_to(self.home), *(f"{k}={v:.5g}" for k, v in curve[-1]._asdict().items()), file=sys.stderr)
 
-    def enter(self, arm: str, course: Heat) -> Result:
-        """Runs another tool with the best of its tries for this course."""
-        rate = self.alone.heat.settings["rate"] * (len(PEERS) / ALONE_BATCH) ** 0.5
-        heats = [Heat(arm, one | {"rate": round(rate * one["batch"] ** 0.5, 4)}, self.tokens, seed=1) for one in TRIES[arm]]
-        tries = [result for heat in heats if (result := self.run(heat, marks=(1.0,))).end == "done"]
-        if not tries:
-            sys.exit(f"all tries of {arm} failed; their logs are in {self.home}")
+    def goal(self) -> float:
+        return self.curves(ENTRIES[0])[0][-1].loss
 
-        def line_secs(result: Result) -> float:
-            return 8 * self.expected(result).sent_mb / course.mbit
+    def finish(self, heat: Heat) -> Point | None:
+        curves = self.curves(heat)
+        return at_loss(curves[-1], self.goal()) if curves else None
 
-        best = min(tries, key=lambda result: self.expected(result).secs + line_secs(result))
-        heat = replace(course, arm=arm, settings=best.heat.settings, tokens=int(MARGIN * self.expected(best).tokens))
-        if line_secs(best) + self.expected(best).secs / 2 > heat.most_secs:
-            return Result(heat, f"not run: its bytes need about {line_secs(best):.0f} s", [])
-        return self.to_goal(heat)
+    def to_goal(self, heat: Heat) -> None:
+        """Runs a heat, sized by the entry's earlier runs, and again with more tokens if it ends above the goal."""
+        while not self.finish(heat):
+            if len(missed := self.curves(heat)) == ATTEMPTS:
+                sys.exit(f"{heat.arm} has missed the goal {ATTEMPTS} times; delete {self.folder(heat)} to try again")
+            earlier = [curve for turn in (0, *TURNS) for curve in self.curves(replace(heat, turn=turn))]
+            needed = [last.tokens * (self.goal() / last.loss) ** (1 / SLOPE) for *_, last in missed[-1:] or earlier]
+            # The other tools get whole rounds, so that none of their steps has a rate of zero.
+            unit = max(1, WORKERS * heat.settings.steps * heat.settings.batch * CONTEXT)
+            self.run(replace(heat, tokens=round(MARGIN * median(needed or [heat.tokens]) / unit) * unit))
 
-    def course(self, mbit: float, kills: bool, tools: list[str]) -> list[Result]:
-        """Runs Murmur's heat, and then the other tools on the same lines."""
-        tried = self.run(Heat(MURMUR, {}, self.tokens, seed=1), marks=(1.0,))
-        if tried.end != "done":
-            sys.exit(f"the try of {MURMUR} failed; its logs are in {self.home}")
-        heat = Heat(MURMUR, {"line": mbit}, int(MARGIN * self.expected(tried).tokens), seed=2, mbit=mbit, kills=kills)
-        results = [self.to_goal(heat)]
-        for arm in tools:
-            times = [3 * point.secs for result in results if (point := result.at_loss(self.goal))]
-            results.append(self.enter(arm, replace(heat, most_secs=min(times, default=heat.most_secs))))
-        return results
+    def finishes(self, arm: str, mbit: int) -> dict[Heat, Point]:
+        entry = next(one for one in ENTRIES if one.arm == arm and (one.mbit == mbit or arm == ALONE))
+        return {heat: point for turn in TURNS if (point := self.finish(heat := replace(entry, turn=turn)))}
 
-    def cell(self, result: Result) -> str:
-        if point := result.at_loss(self.goal):
-            return f"{point.secs:.0f} s, {point.tokens / 1e3:.0f}k tokens, {point.sent_mb:.0f} MB"
-        words = {"done": "missed the goal", "too slow": f"stopped after {result.heat.most_secs:.0f} s"}
-        return words.get(result.end, result.end)
+    def print_table(self) -> None:
+        print(f"The goal is a loss of {self.goal():.3f}.\n")
+        print("| Mbit/s | arm | seconds | thousand tokens | MB sent | share used | speed against one worker ", end="")
+        print("| against the best other tool | tokens against one worker |\n" + "|---" * 9 + "|")
+        for mbit, arm in [(COURSES[0], ALONE), *((mbit, arm) for mbit in COURSES for arm in NAMES if arm != ALONE)]:
+            columns = {name: list(zip(*self.finishes(name, mbit).values(), strict=True)) for name in NAMES}
+            middle = {name: Point(*map(median, values)) for name, values in columns.items()}
+            own, alone, (secs, tokens, *_) = middle[arm], middle[ALONE], columns[arm]
+            best = min(point.secs for name, point in middle.items() if name not in (arm, ALONE))
+            spans = (f"{median(x):.0f} ({min(x):.0f} to {max(x):.0f})" for x in (secs, [one / 1e3 for one in tokens]))
+            ratios = (f"{x:.2f}" for x in (alone.secs / own.secs, best / own.secs, own.tokens / alone.tokens))
+            cells = [NAMES[arm], *spans, f"{own.sent_mb:.0f}", f"{own.cpu_secs / own.secs / SHARE:.0%}", *ratios]
+            print("|", "none" if arm == ALONE else mbit, "|", " | ".join(cells), "|")
 
-    def draw(self, results: list[Result]) -> None:
+    def draw(self) -> None:
         from matplotlib import pyplot
 
         pyplot.rcParams["svg.fonttype"] = "none"
-        figure, axes = pyplot.subplots(figsize=(7, 3.6), layout="constrained")
-        names = {ALONE: "one PyTorch process, no network", "DiLoCo": "torchft's DiLoCo", "PowerSGD": "DDP with PowerSGD"}
-        for result in filter(lambda result: result.curve, [*results, self.alone]):
-            arm, (secs, losses) = result.heat.arm, zip(*((one.secs, one.loss) for one in result.curve), strict=True)
-            axes.plot(secs, losses, "k--" if arm == ALONE else ".-", label=names.get(arm, arm))
-        axes.axhline(self.goal, color="grey", linestyle=":", label="the goal")
-        title = f"Four workers on lines of {results[0].heat.mbit} Mbit/s"
-        axes.set(title=title, xlabel="seconds", ylabel="held-out loss", xlim=0)
-        axes.legend(frameon=False)
+        figure, panels = pyplot.subplots(1, len(COURSES), figsize=(8, 3.4), sharex=True, sharey=True, layout="constrained")
+        for axes, mbit in zip(panels, COURSES, strict=True):
+            for (arm, name), style in zip(NAMES.items(), ["C0.-", "C1.-", "C2.-", "k--"], strict=True):
+                heats = sorted(self.finishes(arm, mbit).items(), key=lambda one: one[1])
+                heat, finish = heats[len(heats) // 2]
+                curve = [*(one for one in self.curves(heat)[-1] if one.secs < finish.secs), finish]
+                axes.plot([one.secs for one in curve], [one.loss for one in curve], style, label=name)
+                axes.plot([heats[0][1].secs, heats[-1][1].secs], [self.goal()] * 2, "|-", color=style.rstrip(".-"))
+            axes.axhline(self.goal(), color="grey", linestyle=":", label="the goal, with each arm's range", zorder=0)
+            axes.set(title=f"Four workers at {mbit} Mbit/s", xlabel="seconds")
+        panels[0].set(ylabel="held-out loss", xlim=0)
+        panels[0].legend(frameon=False, fontsize="small")
         figure.savefig(self.home / "race.svg", metadata={"Date": None, "Creator": None})
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("murmur", type=Path, help="the program")
+    parser.add_argument("text", type=Path, help="a file or folder with 5 MB of text or more")
     parser.add_argument("dir", type=Path, help="a folder for the results")
-    parser.add_argument("--tokens", type=int, default=147_456, help="the tokens of the one process, which set the goal")
-    parser.add_argument("--tools", nargs="*", choices=TRIES, default=list(TRIES), help="the other tools [default: all]")
     args = parser.parse_args()
-    if not 20_000 <= args.tokens <= 2_000_000:
-        parser.error("--tokens must be from 20000 to 2000000, so that the text suffices for all arms")
     if not args.murmur.is_file():
         parser.error(f"{args.murmur} does not exist; `launch/murmur --version` builds target/release/murmur")
-    if os.geteuid() != 0 or not all(map(shutil.which, ["ip", "tc", "nft"])):
-        sys.exit("needs root, iproute2 and nftables")
+    if os.geteuid() != 0 or len(os.sched_getaffinity(0)) < 2 or not (CONTROLLER / "cpu.shares").exists():
+        sys.exit(f"needs root, two cores, and the cpu controller of cgroup v1 in {CONTROLLER}")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
-    args.dir.mkdir(parents=True, exist_ok=True)
-    race = Race(args.murmur.resolve(), args.dir.resolve(), args.tokens)
-    print(f"The goal is a loss of {race.goal:.3f}. One process needs {race.cell(race.alone)}.\n")
-    print("| lines |", " | ".join([MURMUR, *args.tools]), "|\n" + "|---" * (2 + len(args.tools)) + "|")
-    for mbit, kills in COURSES:
-        results = race.course(mbit, kills, args.tools)
-        print(f"| {mbit} Mbit/s{', one killed' * kills} |", " | ".join(map(race.cell, results)), "|", flush=True)
-        if (mbit, kills) == DRAWN:
-            race.draw(results)
+    # Heats and workers inherit the imported libraries, which saves seconds for each.
+    multiprocessing.set_start_method("fork", force=True)
+    torch.set_num_threads(1)
+    race = Race(args.murmur.resolve(), args.text, args.dir.resolve())
+    side_by_side(race.run, [] if race.curves(ENTRIES[0]) else ENTRIES[:1])
+    side_by_side(race.to_goal, [replace(entry, turn=turn) for turn in TURNS for entry in ENTRIES])
+    race.print_table()
+    race.draw()
 
 
 if __name__ == "__main__":

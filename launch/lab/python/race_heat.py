@@ -1,47 +1,50 @@
-"""One heat of the race: an arm trains once, while its time, tokens and traffic are recorded."""
+"""One heat of the race: an arm trains once, while its time, tokens, traffic and processor time are recorded."""
 
-import os
-import subprocess
+import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
-from lines import inside, network, slow_down
+from far_hosts import Hosts, Line, far_hosts
 from race_model import held_out_loss
+from shares import Share, share
 
-PEERS = ["a", "b", "c", "d"]
-# A heat's model is measured after these shares of its tokens.
-MARKS = (0.1, 0.25, 0.5, 0.7, 0.85, 0.93, 1.0)
+MURMUR, HIVEMIND, DILOCO, ALONE = "Murmur", "hivemind", "DiLoCo", "alone"
+WORKERS = 4
+# The round trip between two workers, and the packets that are lost on the way from one to another.
+PING_MS, LOSS_PERCENT = 40, 0.1
+# Each worker's share of a core.
+SHARE = 0.125
+# A heat's model is measured after these parts of its tokens.
+MARKS = (0.1, 0.25, 0.5, 0.7, 0.8, 0.87, 0.92, 0.96, 1.0)
 
 
-def threads_of(workers: int) -> int:
-    return max(1, len(os.sched_getaffinity(0)) // workers)
+class Settings(NamedTuple):
+    """How PyTorch trains: the sequences of a step, the peak rate, the steps between two exchanges, the outer momentum."""
+
+    batch: int = 0
+    rate: float = 0
+    steps: int = 1
+    momentum: float = 0
 
 
 @dataclass(frozen=True)
 class Heat:
     arm: str
-    settings: dict[str, float]
+    mbit: int
+    settings: Settings
     tokens: int
-    seed: int
-    # The speed of each line; 0 for no limit.
-    mbit: float = 0
-    # Whether the last peer is killed after a third of the tokens.
-    kills: bool = False
-    most_secs: float = 3600
-
-    def entry(self) -> str:
-        """Names the arm with its settings."""
-        return "-".join(map(str, [self.arm, *self.settings.values()]))
+    # The seed. Turn 0 sets the goal: only its last loss counts, so nothing limits its processor.
+    turn: int = 0
 
 
 @dataclass(frozen=True)
 class Saved:
-    """A model on disk, with the time and the tokens at which the first peer had it."""
+    """A model on disk, with the time and the tokens at which the first worker had it."""
 
     at: float
     tokens: int
@@ -49,74 +52,67 @@ class Saved:
 
 
 class Team(Protocol):
-    """The processes of an arm."""
+    """The processes of an arm, which have finished their start-up."""
 
-    began: float
+    def start(self) -> float:
+        """Lets the workers train, and returns the time of their first step."""
 
-    def tokens(self) -> int: ...
     def saved(self) -> list[Saved]: ...
     def has_failed(self) -> bool: ...
-    def kill_last(self) -> None: ...
 
 
-@dataclass(frozen=True)
-class Point:
+class Point(NamedTuple):
+    """The megabytes, which include all headers, and the processor time are means over the workers."""
+
     secs: float
     tokens: float
-    # The mean over the peers, with all headers.
     sent_mb: float
+    cpu_secs: float
     loss: float
 
 
-@dataclass(frozen=True)
-class Result:
-    heat: Heat
-    # `done`, `failed` or `too slow`.
-    end: str
-    curve: list[Point]
-
-    def at_loss(self, loss: float) -> Point | None:
-        """Returns the point at which the curve first reaches a loss, between two measured models."""
-        for before, after in zip(self.curve[:1] + self.curve, self.curve, strict=False):
-            if after.loss <= loss:
-                share = (before.loss - loss) / (before.loss - after.loss) if before.loss > loss else 0
-                pairs = zip(vars(before).values(), vars(after).values(), strict=True)
-                return Point(*(first + share * (last - first) for first, last in pairs))
-        return None
+def at_loss(curve: list[Point], loss: float) -> Point | None:
+    """Returns the point at which a curve first reaches a loss, between two measured models."""
+    for before, after in zip(curve[:1] + curve, curve, strict=False):
+        if after.loss <= loss:
+            part = (before.loss - loss) / (before.loss - after.loss) if before.loss > loss else 0
+            return Point(*(first + part * (last - first) for first, last in zip(before, after, strict=True)))
+    return None
 
 
-def run_heat(heat: Heat, start: Callable[[], AbstractContextManager[Team]], data: Path, marks: tuple[float, ...]) -> Result:
-    """Runs a heat, and then measures the first model after each of the `marks`, so that this takes none of its time."""
-    traffic: dict[float, float] = {}
+def wait_for(holds: Callable[[], object], team: Team, logs: Path, secs: float = 300, pause: float = 0.05) -> None:
+    deadline = time.monotonic() + secs
+    while not holds():
+        if team.has_failed() or time.monotonic() > deadline:
+            sys.exit(f"a heat has failed, or took more than {secs:.0f} s; its logs are in {logs}")
+        time.sleep(pause)
+
+
+def run_heat(heat: Heat, gather: Callable[[Hosts, list[Share]], Team], folder: Path, data: Path, wire: Path) -> list[Point]:
+    """Runs a heat, and measures its models afterwards, so that this takes none of its time."""
+    workers = 1 if heat.arm == ALONE else WORKERS
+    line = Line(heat.mbit, heat.mbit, 100, PING_MS / 4, LOSS_PERCENT / 2)
+    samples = []
+    saved: list[Saved] = []
     with ExitStack() as stack:
-        stack.enter_context(network(PEERS))
-        if heat.mbit:
-            slow_down(PEERS, heat.mbit, queue_ms=100)
-        # The router's counters can be read through any process in its namespace.
-        router = stack.enter_context(subprocess.Popen([*inside("router").split(), "cat"], stdin=subprocess.PIPE))
-        team = stack.enter_context(start())
-        end, must_kill = "", heat.kills
-        while not end:
-            time.sleep(0.25)
-            if must_kill and 3 * team.tokens() >= heat.tokens:
-                team.kill_last()
-                must_kill = False
-            end = end_of(heat, team)
-            lines = Path(f"/proc/{router.pid}/net/dev").read_text().splitlines()
-            received = [int(line.split(":")[1].split()[0]) for line in lines if "to-" in line]
-            traffic[time.time()] = sum(received) / len(PEERS) / 1e6
-        saved = team.saved()
-    chosen = (next((one for one in saved if one.tokens >= mark * heat.tokens), None) for mark in marks)
+        hosts = stack.enter_context(far_hosts([line] * workers, folder, wire))
+        shares = [stack.enter_context(share(number)) for number in range(workers)]
+        team = gather(hosts, shares)
+
+        def sample() -> bool:
+            saved[:] = team.saved()
+            samples.append((time.time(), sum(hosts.sent()) / 1e6, sum(one.cpu_secs() for one in shares)))
+            return any(one.tokens >= heat.tokens for one in saved)
+
+        for one in shares if heat.turn else []:
+            one.limit(SHARE)
+        sample()
+        began = team.start()
+        wait_for(sample, team, folder, secs=3600, pause=1)
+    times, *counters = np.maximum.accumulate(samples).T
+    chosen = (next(one for one in saved if one.tokens >= mark * heat.tokens) for mark in (MARKS if heat.turn else [1]))
     curve = []
-    for one in dict.fromkeys(filter(None, chosen)):
-        sent_mb = float(np.interp(one.at, list(traffic), list(traffic.values())))
-        curve.append(Point(one.at - team.began, one.tokens, sent_mb, held_out_loss(one.file, data)))
-    return Result(heat, end, curve)
-
-
-def end_of(heat: Heat, team: Team) -> str:
-    if any(one.tokens >= heat.tokens for one in team.saved()):
-        return "done"
-    if team.has_failed():
-        return "failed"
-    return "too slow" if time.time() - team.began > heat.most_secs else ""
+    for model in dict.fromkeys(chosen):
+        sent_mb, cpu_secs = (float(np.ptp(np.interp([began, model.at], times, one))) / workers for one in counters)
+        curve.append(Point(model.at - began, model.tokens, sent_mb, cpu_secs, held_out_loss(model.file, data)))
+    return curve

@@ -1,4 +1,4 @@
-"""The race's model, text and optimizer in plain PyTorch. The model is the one that `murmur init --model demo` describes."""
+"""The race's model, text and optimizer in plain PyTorch. The model is that of `murmur init --model demo`, with fewer layers."""
 
 from collections import defaultdict
 from pathlib import Path
@@ -9,9 +9,10 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-DIM, LAYERS, HEADS, FFN, VOCABULARY, CONTEXT = 128, 4, 4, 384, 256, 128
+LAYERS, DEMO_LAYERS = 1, 4
+DIM, HEADS, FFN, VOCABULARY, CONTEXT = 128, 4, 384, 256, 128
 HEAD = DIM // HEADS
-EVALUATED = 128
+EVALUATED = 256
 
 
 def sequences(data: Path, part: str) -> Tensor:
@@ -31,15 +32,15 @@ def block() -> nn.ModuleDict:
 class Decoder(nn.Module):  # type: ignore[misc]
     """Has the names of Murmur's exports, and first weights with the same spread as Murmur's."""
 
-    def __init__(self) -> None:
+    def __init__(self, layers: int = LAYERS) -> None:
         super().__init__()
         self.embed_tokens = nn.Embedding(VOCABULARY, DIM)
-        self.layers = nn.ModuleList(block() for _ in range(LAYERS))
+        self.layers = nn.ModuleList(block() for _ in range(layers))
         self.norm = nn.RMSNorm(DIM, 1e-5)
         for name, weight in self.named_parameters():
             if weight.dim() == 2:
                 is_residual = "o_proj" in name or "down_proj" in name
-                nn.init.normal_(weight, std=0.02 / (2 * LAYERS if is_residual else 1) ** 0.5)
+                nn.init.normal_(weight, std=0.02 / (2 * layers if is_residual else 1) ** 0.5)
         angles = torch.outer(torch.arange(CONTEXT), 1e4 ** (-torch.arange(0, HEAD, 2) / HEAD))
         self.cos, self.sin = angles.cos().repeat(1, 2), torch.cat([-angles.sin(), angles.sin()], 1)
 

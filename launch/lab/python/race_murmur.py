@@ -1,4 +1,4 @@
-"""Murmur's arm of the race: a founder and three joiners, with the run file of `murmur init` and with audits."""
+"""Murmur's arm of the race: four members with the run file of `murmur init`, and with audits."""
 
 import json
 import re
@@ -6,88 +6,92 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from itertools import accumulate
 from pathlib import Path
 
-from lines import inside
-from race_heat import PEERS, Heat, Saved, threads_of
-from swarm import Swarm
+from far_hosts import Hosts
+from race_heat import PING_MS, SHARE, WORKERS, Heat, Saved, wait_for
+from race_model import DEMO_LAYERS, LAYERS, Decoder
+from shares import Share, share
+from swarm import Event, Swarm
 
-MURMUR = "Murmur"
-FOUNDER = PEERS[0]
+FOUNDER = "0"
+OPTIONS = ["--relay=none", "--device=cpu", "--threads=1"]
 # The founder keeps about this many models of a run.
-KEPT = 12
+KEPT = 25
 
 
-def output_of(*command: object) -> str:
-    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False)
+def output_of(*command: object, within: Share | None = None) -> str:
+    words = [str(word) for word in command]
+    done = subprocess.run(words, capture_output=True, text=True, check=False, preexec_fn=within.enter if within else None)
     if done.returncode:
-        sys.exit(f"{' '.join(map(str, command))} ended with {done.returncode}:\n{done.stderr}")
+        sys.exit(f"{' '.join(words)} ended with {done.returncode}:\n{done.stderr or done.stdout}")
     return done.stdout
 
 
-class Peers:
-    def __init__(self, swarm: Swarm, heat: Heat) -> None:
-        self.swarm, self.heat = swarm, heat
-        first = swarm.rounds(FOUNDER)[1]
-        # The clock begins with the founder's first step, so the others join while it runs.
-        self.began: float = first["t"] - first["round_secs"]
+def run_file(murmur: Path, data: Path, heat: Heat, *more: str) -> str:
+    """`init` knows no model below the demo's. So it plans that model, for a line on which an update takes equally long."""
+    demo, raced = (sum(weight.numel() for weight in Decoder(layers).parameters()) for layers in (DEMO_LAYERS, LAYERS))
+    members = [f"--members={WORKERS}", "--card=cpu", "--cores=1", f"--line={heat.mbit * demo / raced:.1f}", f"--ping={PING_MS}"]
+    written = output_of(murmur, "init", "--model=demo", "--text", data, f"--tokens={heat.tokens}", *members, *more)
+    return re.sub(r"(?m)^layers = .*", f"layers = {LAYERS}", written)
 
-    def tokens(self) -> int:
-        return sum(event["tokens"] for event in self.swarm.rounds(FOUNDER).values())
+
+def tokens_per_sec(murmur: Path, data: Path, heat: Heat, folder: Path) -> str:
+    """Lets `murmur doctor` measure a member within its share."""
+    (folder / "run.toml").write_text(run_file(murmur, data, heat))
+    with share(0) as member:
+        member.limit(SHARE)
+        report = output_of(murmur, "doctor", folder / "run.toml", "--json", "--dir", folder, *OPTIONS, within=member)
+    return str(json.loads(report)["run"]["tokens_per_sec"])
+
+
+class Peers:
+    def __init__(self, heat: Heat, data: Path, murmur: Path, speed: str, hosts: Hosts, shares: list[Share]) -> None:
+        written = run_file(murmur, data, heat, f"--tokens-per-sec={speed}")
+        self.heat, self.swarm = heat, Swarm(hosts.folder / "peers", written)
+        home, rounds = self.swarm.home, int(re.findall(r"has ([\d,]+) round", written)[0].replace(",", ""))
+
+        def start(host: int, *command: str) -> None:
+            words = [*hosts.inside(host), str(murmur), *command, f"--dir={home / str(host)}", *OPTIONS]
+            self.swarm.start(str(host), words, shares[host].enter)
+
+        own = [f"--wait-for={WORKERS}", f"--set=training.init_seed={heat.turn}", f"--keep-every={max(1, rounds // KEPT)}"]
+        start(0, "new", str(home / "run.toml"), *own)
+        for host in range(1, WORKERS):
+            # Like the workers of the other arms, all members have the text.
+            shutil.copytree(data, home / str(host) / "data")
+            start(host, "join", self.swarm.ticket(FOUNDER, 120))
+        # A peer's start-up ends with the evaluation of the first model.
+        wait_for(lambda: all((home / name / "held-out.json").exists() for name in self.swarm.processes), self, home)
+
+    def rounds(self) -> list[Event]:
+        return [event for event in self.swarm.rounds(FOUNDER).values() if event["tokens"]]
+
+    def start(self) -> float:
+        wait_for(self.rounds, self, self.swarm.home)
+        first = self.rounds()[0]
+        return float(first["t"] - first["round_secs"])
 
     def saved(self) -> list[Saved]:
-        rounds, folder = list(self.swarm.rounds(FOUNDER).values()), self.swarm.home / FOUNDER
-        kept = {int(path.parent.name.split("-")[1]): path for path in folder.glob("kept/round-*[0-9]/model.safetensors")}
-        found = []
+        rounds, folder, found = self.rounds(), self.swarm.home / FOUNDER, []
         for event, tokens in zip(rounds, accumulate(event["tokens"] for event in rounds), strict=True):
-            if tokens >= self.heat.tokens:
-                last = folder / "snapshots/current.safetensors"
-                if json.loads(last.with_suffix(".json").read_text())["model_root"] == event["model_root"]:
-                    found.append(Saved(event["t"], tokens, last))
-                break
-            if event["round"] in kept:
-                found.append(Saved(event["t"], tokens, kept[event["round"]]))
+            kept, last = folder / f"kept/round-{event['round']}/model.safetensors", folder / "snapshots/current.safetensors"
+            if tokens < self.heat.tokens:
+                found += [Saved(event["t"], tokens, kept)] * kept.exists()
+            elif json.loads(last.with_suffix(".json").read_text())["model_root"] == event["model_root"]:
+                self.check()
+                found.append(Saved(event["t"], tokens, last))
         return found
 
     def has_failed(self) -> bool:
         return any(process.poll() for process in self.swarm.processes.values())
 
-    def kill_last(self) -> None:
-        _, process = self.swarm.processes.popitem()
-        process.kill()
-        process.wait()
-
     def check(self) -> None:
-        """Ends the race if two peers had different models after one record, or if an audit found a mismatch."""
-        roots = {(one["record"], one["model_root"]) for name in PEERS for one in self.swarm.rounds(name).values()}
+        """Fails the heat unless all members had the same model after each record, and no audit found a mismatch."""
+        roots = {(one["record"], one["model_root"]) for name in self.swarm.processes for one in self.swarm.rounds(name).values()}
         verdicts = Counter(event["verdict"] for event in self.swarm.events(FOUNDER, "audit"))
         if len(roots) != len(dict(roots)) or verdicts["mismatch"]:
-            sys.exit(f"Murmur's peers disagree; their logs are in {self.swarm.home}")
-        print(f"  equal models after {len(roots)} records; audits: {dict(verdicts)}", file=sys.stderr)
-
-
-@contextmanager
-def peers(heat: Heat, home: Path, data: Path, murmur: Path) -> Iterator[Peers]:
-    wish = [f"--{name}={value:g}" for name, value in heat.settings.items()]
-    run_file = output_of(murmur, "init", "--model=demo", "--text", data, f"--tokens={heat.tokens}", "--members=4", "--card=cpu", *wish)
-    rounds = int(re.findall(r"has ([\d,]+) round", run_file)[0].replace(",", ""))
-    with Swarm(home, run_file) as swarm:
-
-        def start(name: str, *command: str) -> None:
-            options = f"--dir {name} --relay none --device cpu --threads {threads_of(len(PEERS))}".split()
-            swarm.start(name, [*inside(name).split(), str(murmur), *command, *options])
-
-        # Like the workers of the other arms, all peers have the text.
-        for name in PEERS[1:]:
-            shutil.copytree(data, home / name / "data")
-        start(FOUNDER, "new", "run.toml", f"--set=training.init_seed={heat.seed}", f"--keep-every={max(1, rounds // KEPT)}")
-        ticket = swarm.ticket(FOUNDER, 120)
-        for name in PEERS[1:]:
-            start(name, "join", ticket)
-        swarm.until("the first round", 120, lambda: swarm.rounds(FOUNDER))
-        team = Peers(swarm, heat)
-        yield team
-        team.check()
+            sys.exit(f"Murmur's members disagree; their logs are in {self.swarm.home}")
+        replays = sum(self.swarm.said(name).count("replaying them") for name in self.swarm.processes)
+        print(f"equal models after {len(roots)} records; {replays} replays; recorded: {dict(verdicts)}", file=sys.stderr)

@@ -48,10 +48,11 @@ class Swarm:
         for process in self.processes.values():
             process.wait()
 
-    def start(self, name: str, command: Sequence[str]) -> None:
+    def start(self, name: str, command: Sequence[str], before: Callable[[], None] | None = None) -> None:
+        """Starts a process, which first calls `before`."""
         with open(self.home / f"{name}.log", "ab") as log:
             self.processes[name] = subprocess.Popen(
-                command, cwd=self.home, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                command, cwd=self.home, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=before
             )
 
     def said(self, name: str) -> str:
