@@ -130,6 +130,12 @@ impl Absence {
         let voters = &ctx.voters;
         let own = voters.weight_of(&ctx.me());
         let has_searched = self.returned.as_ref().is_some_and(|one| ctx.now >= one.at + SEARCHING);
+        // Members without weight could take a run from any group that restarts together, at no cost.
+        let has_weight = start.active().any(|id| voters.weight_of(&id) > 0);
+        let objects = |id: &PeerId| {
+            let told = is_witness(ctx, peers, id).filter(|_| has_weight);
+            told.unwrap_or_else(|| !has_searched || peers.is_alive(ctx, ctx.now, id))
+        };
         let (mut theirs, mut undecided) = (0, 0);
         for (id, weight) in voters.iter().filter(|(id, _)| *id != ctx.me()) {
             let has_followed = peers
@@ -137,13 +143,14 @@ impl Absence {
                 .is_some_and(|one| one.slot.branch == start.agreed.branch);
             if start.is_active(&id) || has_followed {
                 theirs += weight;
-            } else if is_witness(ctx, peers, &id).unwrap_or_else(|| !has_searched || peers.is_alive(ctx, ctx.now, &id))
-            {
+            } else if objects(&id) {
                 undecided += weight;
             }
         }
+        let was_needed = !voters.quorum(voters.total() - own);
         self.was_away(ctx)
-            && (undecided == 0 || (voters.honest(theirs) && !voters.quorum(voters.total() - own)))
+            && (was_needed || has_weight)
+            && (undecided == 0 || (was_needed && voters.honest(theirs)))
             && are_known(ctx, &Vec::from_iter(start.active()))
     }
 
