@@ -345,8 +345,14 @@ impl Economics {
                 1000.0 * self.assumed.cost_share
             );
         }
+        // Too many audits need the nearest lower rate, and not the lowest.
+        let lower = (1..(1000.0 * self.audit_rate) as u32)
+            .rev()
+            .map(|permille| f64::from(permille) / 1000.0);
+        let fewer = self.least(lower, |audit_rate| Self { audit_rate, ..*self });
+        let rate = if fewer.is_finite() { fewer } else { self.audits_needed() };
         let found = [
-            (self.audits_needed(), "verification.audit_permille", 1000.0),
+            (rate, "verification.audit_permille", 1000.0),
             (self.vesting_needed(), "rewards.vesting_rounds", 1.0),
         ];
         let ways: Vec<String> = found
@@ -543,6 +549,13 @@ mod tests {
             remedy(100, 32),
             "set verification.audit_permille = 180, or rewards.vesting_rounds = 43"
         );
+        let is_sound = |permille: &_| {
+            economics(*permille, 20_000, Assumptions::default())
+                .objection()
+                .is_none()
+        };
+        let most = (1..1000).rfind(is_sound).unwrap();
+        assert!(remedy(1000, 20_000).contains(&format!("audit_permille = {most},")));
         let hopeless = Assumptions {
             cost_share: 0.99,
             ..Assumptions::default()
