@@ -60,18 +60,18 @@ impl Portion {
     }
 
     /// Returns whether `read` is this portion, except that files which have vanished are replaced. Asks their source, and
-    /// blocks meanwhile.
-    pub fn admits(&self, read: &Self, allows: fn(&str) -> bool) -> bool {
+    /// blocks meanwhile. Returns `None` if the source gives no clear answer.
+    pub fn admits(&self, read: &Self, allows: fn(&str) -> bool) -> Option<bool> {
         let (mut expected, kept) = (
             self.clone(),
             read.files.iter().map(|file| &file.name).collect::<HashSet<_>>(),
         );
+        let mut dropped = Vec::new();
         while let Some(index) = expected.files.iter().position(|file| !kept.contains(&file.name)) {
-            if !hub::public::is_gone(&expected.replace(index).name, allows) {
-                return false;
-            }
+            dropped.push(expected.replace(index));
         }
-        expected == *read
+        let ask = |holds: bool, file: &Listed| Some(holds && hub::public::is_gone(&file.name, allows)?);
+        dropped.iter().try_fold(expected == *read, ask)
     }
 
     pub fn bytes(&self) -> u64 {

@@ -69,18 +69,18 @@ impl Streaming<'_> {
         while let Some(failure) = self.read_rest(&mut state, dir)? {
             let next = state.index.files.len();
             let may_skip = self.options.skips_bad && !gone.ends_with(&[next; MAX_GONE]);
-            if !(may_skip && public::is_gone(&state.portion.replace(next).name, self.allows)) {
+            if !(may_skip && public::is_gone(&state.portion.replace(next).name, self.allows) == Some(true)) {
                 return Err(failure.into());
             }
             tracing::warn!("a file has vanished, and the next one takes its place: {failure}");
             gone.push(next);
         }
         // Voters would refuse a portion without a file that is back.
-        if !self.portion.admits(&state.portion, self.allows) {
+        if self.portion.admits(&state.portion, self.allows) == Some(false) {
             progress::clear(dir, &[])?;
             let (name, reason) = (
                 "the text".to_owned(),
-                "a file that had vanished may be back: start again".to_owned(),
+                "a file that had vanished is back: start again".to_owned(),
             );
             return Err(SourceError::Remote { name, reason }.into());
         }

@@ -181,9 +181,10 @@ fn a_file_may_be_replaced_only_while_it_is_gone() {
     let (manifest, _) = read_with(&only(0), &out, &options).unwrap();
     assert_eq!(Index::open(&out, &manifest).unwrap().portion(), only(2));
     let admitted = || [2, 3].map(|at| only(0).admits(&only(at), |_| true));
-    assert_eq!(admitted(), [true, false]);
+    assert_eq!(admitted(), [Some(true), Some(false)]);
+    assert_eq!(only(0).admits(&only(2), |_| false), None, "no source may be asked");
     write_lines(&paths[1], 500);
-    assert_eq!(admitted(), [false, false]);
+    assert_eq!(admitted(), [Some(false); 2]);
 }
 
 #[test]

@@ -37,10 +37,13 @@ pub(crate) fn is_pinned(name: &str) -> bool {
     at_commit(name).is_some()
 }
 
-/// Returns whether a file's server answers that the file is deleted or blocked.
-pub(crate) fn is_gone(name: &str, allows: fn(&str) -> bool) -> bool {
-    let answer = url_of(name, allows).map(|url| Http::anonymous()?.get(&url, 0));
-    matches!(answer, Ok(Err(Refusal::Status { status, .. })) if [403, 404, 410, 451].contains(&status.as_u16()))
+/// Returns whether a file's server answers that the file is deleted or blocked, or `None` if it gives no clear answer.
+pub(crate) fn is_gone(name: &str, allows: fn(&str) -> bool) -> Option<bool> {
+    match Http::anonymous().ok()?.get(&url_of(name, allows).ok()?, 0) {
+        Ok(_) => Some(false),
+        Err(Refusal::Status { status, .. }) if [403, 404, 410, 451].contains(&status.as_u16()) => Some(true),
+        Err(_) => None,
+    }
 }
 
 /// Returns the last `len` bytes of a file that has `size` bytes.

@@ -103,5 +103,5 @@ fn read(config: &RunConfig, dir: &PeerDir, streaming: &Streaming<'_>) -> Result<
 fn finished(out: &Path, portion: &Portion) -> Option<Manifest> {
     let manifest = Manifest::from_bytes(&fs::read(manifest_path(out)).ok()?).ok()?;
     let read = Index::open(out, &manifest).ok()?.portion();
-    portion.admits(&read, is_public_url).then_some(manifest)
+    (portion.admits(&read, is_public_url) != Some(false)).then_some(manifest)
 }

@@ -66,7 +66,9 @@ impl Expected {
         let ((index, manifest), last) = ((&source.index, source.data.manifest()), &self.last);
         let (expected, read) = (self.portion.clone(), index.portion());
         ensure!(
-            spawn_blocking(move || expected.admits(&read, is_public_url)).await?,
+            spawn_blocking(move || expected.admits(&read, is_public_url))
+                .await?
+                .context("its source does not answer")?,
             "it has other files than the next ones of the run's text"
         );
         ensure!(
