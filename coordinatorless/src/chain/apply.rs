@@ -107,6 +107,7 @@ impl ChainState {
         let gathered = entries.roster.iter().flat_map(|roster| &roster.joins);
         notices.extend(gathered.map(|join| Notice::Joined(subject(join), round)));
         let seed = beacon::next_seed(&self.agreed.seed, &record.beacon.output);
+        next.renew_excuses(config);
         next.disarm_double_voters(record, &mut notices);
         audits::apply_verdicts(&mut next, config, record, &mut notices);
         next.audit_sums(
@@ -144,7 +145,6 @@ impl ChainState {
         if let Some(enactment) = entries.enactment {
             next.enact(config, enactment.amendment);
             next.follow_opening(config);
-            next.renew_excuses(config, self.rules(config));
             // The amendment may have ended a pause.
             next.grant_waivers(config);
         }

@@ -346,7 +346,7 @@ impl ChainState {
         let fresh = self.weights_of(config, &agreed.members, last.next());
         self.agreed.has_probation = fresh.has_probation;
         // After a pause, all votes would otherwise go to those who are first to deliver.
-        let window = match self.rules(config).thaws_soon() {
+        let window = match self.last_rules(config).thaws_soon() {
             true => config.membership.weight_window,
             false => self.weight_window(config),
         };

@@ -122,7 +122,7 @@ impl ChainState {
     pub(in crate::chain) fn settle_early(&mut self, config: &RunConfig) {
         let now = self.agreed.round;
         let is_near = |due: Round| now < due && due.0 - now.0 <= config.verification.verdict_rounds;
-        if !self.settles_in(config).is_some_and(is_near) || !self.rules(config).ends_promptly() {
+        if !self.settles_in(config).is_some_and(is_near) || !self.last_rules(config).ends_promptly() {
             return;
         }
         let sums = self.sum_audits();
@@ -139,7 +139,7 @@ impl ChainState {
             |one: &Member| one.status == MemberStatus::Active && one.missed_rounds == 0 && one.joined <= agreed.round;
         let signers = agreed.statements.voters.iter().map(|signer| &signer.member);
         let mut all = signers.chain(agreed.weights.iter().map(|(id, _)| id));
-        self.rules(config).ends_promptly()
+        self.last_rules(config).ends_promptly()
             && agreed.branch == 0
             && (agreed.statements.open.as_ref().zip(self.settles_in(config))).is_some_and(is_last)
             && all.all(|id| self.member(id).is_some_and(has_committed))
@@ -208,7 +208,7 @@ impl ChainState {
         let is_late = self.waits_after(config).is_some_and(waited);
         let is_last = |open: &OpenStatement| open.statement.round >= settled;
         let was_last = before.agreed.statements.open.as_ref().is_some_and(is_last);
-        let is_replaceable = self.rules(config).ends_promptly() && self.signable_statement(config).is_none();
+        let is_replaceable = self.last_rules(config).ends_promptly() && self.signable_statement(config).is_none();
         let (is_contested, statements) = (self.agreed.contested.is_some(), &mut self.agreed.statements);
         statements.open.take_if(|open| is_replaceable && !is_last(open));
         statements.accept(now, is_late);

@@ -103,7 +103,7 @@ impl ChainState {
     #[doc(hidden)]
     pub fn holds_last_votes(&self, config: &RunConfig, id: &PeerId) -> bool {
         let voters = self.voters();
-        let may_pass_on = self.rules(config).waits_for_absent() && !self.is_idle(config) && !self.has_open_rules();
+        let may_pass_on = self.last_rules(config).waits_for_absent() && !self.is_idle(config) && !self.has_open_rules();
         may_pass_on && voters.quorum(voters.weight_of(id))
     }
 

@@ -28,7 +28,7 @@ use crate::chain::checks::open_audits::Dispute;
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::open::budget::Scope;
 use crate::chain::state::ChainState;
-use crate::config::{Rules, RunConfig};
+use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
 
@@ -44,7 +44,7 @@ const PENALTY_TIMES: u64 = 4;
 pub(crate) struct Standing {
     id: PeerId,
     /// The number of breaks in which audits were excused.
-    excused: u64,
+    pub excused: u64,
     /// Identifies the stay before the last of these breaks: its last round with work, or in protocol 17 its first round.
     excused_stay: Option<Round>,
     /// The member's `confirmed_tokens` when the chain last forgot the member.
@@ -60,7 +60,7 @@ impl ChainState {
         // Old keys, each with an accomplice's match, must not return for the end. The chain remembers only recent work.
         let is_late = |one: &Member| one.status == MemberStatus::Active && one.work.len() as u64 >= account.rounds;
         let sees_end = || {
-            self.rules(config).has_reliable_voters()
+            self.last_rules(config).has_reliable_voters()
                 && self.is_trained(config)
                 && self.member(&account.id).is_some_and(is_late)
         };
@@ -84,9 +84,9 @@ impl ChainState {
         account.proofs = least.max(account.proofs.saturating_add(u32::from(scope == Scope::Whole)));
     }
 
-    /// Gives all accounts their first excuses again, if an amendment has just made matches earn them. `before` are the rules until then.
-    pub(in crate::chain) fn renew_excuses(&mut self, config: &RunConfig, before: Rules) {
-        if self.rules(config).excuses_by_matches() && !before.excuses_by_matches() {
+    /// Gives all accounts their first excuses again, if the next round is the first in which matches earn them.
+    pub(in crate::chain) fn renew_excuses(&mut self, config: &RunConfig) {
+        if self.rules(config).excuses_by_matches() && !self.last_rules(config).excuses_by_matches() {
             let renewed = |one: &Standing| Standing { excused: 0, ..*one };
             let all: Vec<Standing> = self.ledger.shared_standings().iter().map(renewed).collect();
             self.replace_standings(&all, &[]);

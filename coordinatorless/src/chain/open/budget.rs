@@ -10,7 +10,8 @@
 //! A member that stays for a few rounds would often get no audit from this draw, and so no pay. Therefore a *reliable* voter
 //! may audit any newcomer without being drawn: one that the run trusts, or one with a third of the weight. Such an *extra* audit
 //! can prove an unproven account, or find a mismatch, and nothing else. So a stolen pass cannot give votes to a crowd of keys, collect
-//! pay for an accomplice's every round, or accuse all that have gone home.
+//! pay for an accomplice's every round, or accuse all that have gone home. It is paid only for the rounds until the first
+//! proof is recorded, which are about `verdict_rounds`.
 //!
 //! An auditor can claim for free that a member opened nothing, and so make a jury replay the round. Nobody can tell which of the
 //! two lied, so nobody gets a strike. The replays come out of the accuser's budget, unless the run trusts the accuser.
@@ -44,13 +45,26 @@ pub(crate) struct Draw {
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 struct Audited {
-    is_newcomer: bool,
+    tenure: Tenure,
     is_confirmed: bool,
 }
 
+/// A member's state at the draw. The first two are stored like the `bool` of protocol 17, so their order is fixed.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+enum Tenure {
+    Seasoned,
+    Newcomer,
+    /// A newcomer whose account needs an extra audit.
+    Unproven,
+}
+
 impl Audited {
+    fn is_newcomer(self) -> bool {
+        self.tenure != Tenure::Seasoned
+    }
+
     fn permille(self, verification: &VerificationConfig) -> u128 {
-        let least = if self.is_newcomer { NEWCOMER_PERMILLE } else { 0 };
+        let least = if self.is_newcomer() { NEWCOMER_PERMILLE } else { 0 };
         verification.audit_permille.max(least).into()
     }
 }
@@ -93,7 +107,7 @@ impl Selection<'_> {
 
     /// Whether the auditor may audit `member` without being drawn.
     pub fn allows_extra(&self, auditor: &PeerId, member: &PeerId) -> bool {
-        auditor != member && self.audited(member).is_some_and(|one| one.is_newcomer) && self.is_reliable(auditor)
+        auditor != member && self.audited(member).is_some_and(|one| one.is_newcomer()) && self.is_reliable(auditor)
     }
 
     /// Whether the auditor with the VRF value `value` may audit `member`.
@@ -141,15 +155,21 @@ impl ChainState {
     pub(in crate::chain) fn scope(&self, config: &RunConfig, signed: &SignedVerdict) -> Scope {
         let verdict = &signed.verdict;
         let auditable = self.auditable(verdict.slot.round).filter(|_| verdict.draw == 0);
-        if !auditable.is_some_and(|one| self.selection(config, one).is_extra(signed)) {
+        let selection = auditable.map(|one| self.selection(config, one));
+        let Some(selection) = selection.filter(|one| one.is_extra(signed)) else {
             return Scope::Whole;
-        }
-        let is_proven = (self.ledger.get(&verdict.member)).is_some_and(|one| one.proofs >= REQUIRED_PROOFS);
+        };
+        // Matches are withheld for some rounds, so an auditor cannot know that another one is about to prove the account.
+        let was_unproven = (selection.audited(&verdict.member)).is_some_and(|one| one.tenure == Tenure::Unproven);
         match verdict.finding {
             Finding::Mismatch => Scope::Whole,
-            Finding::Match if !is_proven => Scope::Proof,
+            Finding::Match if was_unproven || !self.has_all_proofs(&verdict.member) => Scope::Proof,
             _ => Scope::Nothing,
         }
+    }
+
+    fn has_all_proofs(&self, id: &PeerId) -> bool {
+        self.ledger.get(id).is_some_and(|one| one.proofs >= REQUIRED_PROOFS)
     }
 
     /// Adjusts the draw for the round that has just become auditable, if the run is open.
@@ -157,12 +177,19 @@ impl ChainState {
         let Some((trusted, last)) = self.ledger.trusted().zip(self.agreed.auditable_rounds.last()) else {
             return;
         };
-        let season = self.season(config);
+        let (season, has_extras) = (self.season(config), self.last_rules(config).has_reliable_voters());
         let kind = |claim: &Claim| {
             let member = self.member(&claim.member);
             let is_seasoned = member.is_some_and(|member| self.seasoned_tokens(member, season).is_some());
+            let tenure = if is_seasoned || trusted.binary_search(&claim.member).is_ok() {
+                Tenure::Seasoned
+            } else if has_extras && !self.has_all_proofs(&claim.member) {
+                Tenure::Unproven
+            } else {
+                Tenure::Newcomer
+            };
             Audited {
-                is_newcomer: !is_seasoned && trusted.binary_search(&claim.member).is_err(),
+                tenure,
                 is_confirmed: !self.is_on_probation(&claim.member),
             }
         };

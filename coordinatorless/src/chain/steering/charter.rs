@@ -240,6 +240,12 @@ impl ChainState {
         Rules::of(self.protocol(first))
     }
 
+    /// The rules of the last decided round. An earlier release still applies and stores the record that votes for a new protocol,
+    /// so the new rules must not shape the state after that record.
+    pub(in crate::chain) fn last_rules(&self, first: &RunConfig) -> Rules {
+        self.charter().rules(first, self.agreed.round)
+    }
+
     /// What work earns in the next round.
     #[doc(hidden)]
     pub fn pay<'a>(&self, first: &'a RunConfig) -> Pay<'a> {

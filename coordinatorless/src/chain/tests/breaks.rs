@@ -118,6 +118,18 @@ fn a_member_that_flees_every_audit_runs_out_of_excuses_and_of_trust() {
 }
 
 #[test]
+fn the_record_that_votes_for_a_new_protocol_still_has_the_old_excuses() {
+    let mut run = Run::new();
+    run.config.protocol = 17;
+    run.flee(Finding::NotOpened, Finding::NotOpened);
+    let excused = |run: &Run| run.chain.ledger.shared_standings().iter().any(|one| one.excused > 0);
+    run.pass_data(run.data_amendment(&[("protocol".to_owned(), "18".to_owned())]));
+    assert!(excused(&run));
+    run.next_round(vec![], vec![]);
+    assert!(!excused(&run));
+}
+
+#[test]
 fn each_crash_takes_an_excuse_as_a_break_does() {
     for (protocol, excuses) in [(17, 0), (PROTOCOL, 4)] {
         let mut run = Run::new();

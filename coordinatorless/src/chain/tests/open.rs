@@ -284,23 +284,27 @@ fn only_work_since_the_first_match_votes_and_hiding_costs_it() {
 fn an_extra_audit_of_a_reliable_voter_proves_a_newcomer_and_does_nothing_else() {
     let mut run = open_run();
     run.test(&[1, 2, 3]);
-    let (founder, member, mut blanks) = (VrfKeys::derive(&run.keys[FOUNDER]), run.id(1), Vec::new());
-    while blanks.len() < 3 {
+    let (founder, member) = (VrfKeys::derive(&run.keys[FOUNDER]), run.id(1));
+    let next_blank = |run: &mut Run| loop {
         run.step(Vec::new(), Vec::new());
         let last = run.chain.agreed.auditable_rounds.last().unwrap();
         let drawn = run.chain.selection(&run.config, last);
         assert!(!drawn.allows_extra(&run.id(2), &member) && !drawn.allows_extra(&member, &run.id(FOUNDER)));
         let is_blank = |value| !drawn.selects(&run.id(FOUNDER), &member, value);
-        let blank = founder.prove_selection(&last.seed, last.round, &member, is_blank);
-        blanks.extend(blank.map(|blank| (last.round, blank)));
-    }
-    let (round, blank) = blanks.pop().unwrap();
+        if let Some(blank) = founder.prove_selection(&last.seed, last.round, &member, is_blank) {
+            return (last.round, blank);
+        }
+    };
+    let (round, blank) = next_blank(&mut run);
     run.step(
         Vec::new(),
         vec![run.verdict(Finding::NotOpened, round, member, Some(blank), FOUNDER)],
     );
     assert!(run.chain.agreed.disputes.is_empty());
-    for (round, blank) in blanks {
+    // Both audits that begin before the proof are paid, and a later one is not.
+    let mut early = [next_blank(&mut run), next_blank(&mut run)].into_iter();
+    for paid in [1, 2, 2] {
+        let (round, blank) = early.next().unwrap_or_else(|| next_blank(&mut run));
         while run.chain.agreed.round <= audits::trace_request_deadline(&run.config.verification, round) {
             run.step(Vec::new(), Vec::new());
         }
@@ -312,7 +316,7 @@ fn an_extra_audit_of_a_reliable_voter_proves_a_newcomer_and_does_nothing_else() 
         assert!(run.chain.check_verdict(&old, &verdict, SCHEME).is_err());
         run.step(Vec::new(), vec![verdict]);
         let account = |at: usize| run.chain.ledger.get(&run.id(at)).unwrap();
-        assert_eq!((account(1).proofs, account(FOUNDER).audits), (3, 1));
+        assert_eq!((account(1).proofs, account(FOUNDER).audits), (3, paid));
         assert!(run.chain.is_on_probation(&member));
     }
 }
