@@ -181,7 +181,11 @@ impl Recipe {
         } else {
             least.sequences as f64 / usual.sequences as f64
         };
-        let rounds = sizing.fit(least)?;
+        let mut rounds = sizing.fit(least)?;
+        // The gain of more bytes was measured only with small, new models.
+        if !is_large && plan.fine_tuning.is_none() {
+            rounds = sizing.soonest(rounds)?;
+        }
         let mut recipe = Self {
             wish: wish.clone(),
             subject: subject.clone(),

@@ -28,6 +28,10 @@ const CROWD_SHARE: f64 = 0.95;
 const SLOW_STEPS: u64 = 8;
 /// With k = 32, SparseLoCo's loss was 3% above that with 128 (arXiv 2508.15706).
 pub const LEAST_K: usize = 64;
+/// The values of k that a fast line may get. Beyond a quarter of a chunk, further signs add nothing.
+const LARGER_K: [usize; 2] = [512, 1024];
+/// The tokens to a loss fall as this power of the bytes for each token (`launch/lab/results/learning.md`).
+const GAIN_OF_BYTES: f64 = 0.15;
 /// Audits of longer rounds see too little.
 pub const MOST_STEPS: u64 = 60;
 /// The steps of a usual round, of one in a short run, and of one in a run that is too short for that.
@@ -75,6 +79,8 @@ pub struct Way {
     pub k: Option<usize>,
     /// `training.scale.slices_from`, if the members sum by slice.
     pub slices_from: Option<usize>,
+    /// The size of the longest update.
+    bytes: u64,
     /// The time of a round in which members do not train.
     idle_secs: f64,
     /// The part of that time until an update has reached the members that add it up.
@@ -107,6 +113,11 @@ impl Rounds {
     /// Returns a cautious time of the whole run, for comparing candidates. Auditors repeat a tenth of the work.
     pub fn run_secs(&self) -> f64 {
         self.count as f64 * (1.1 * self.busy_secs + self.way.idle_secs)
+    }
+
+    /// Returns the time to a loss, up to a factor that is equal for all rounds with the same batch.
+    fn time_to_loss(&self) -> f64 {
+        self.run_secs() * (self.way.bytes as f64 / self.work.steps as f64).powf(-GAIN_OF_BYTES)
     }
 
     /// Returns the warm-up of a new model in a run of this many tokens: 2%, or five rounds if that is more, up to a tenth.
@@ -224,6 +235,28 @@ impl<'a> Sizing<'a> {
             .context("the updates of this many members fit into no record")
     }
 
+    /// Spends a line's spare time on larger updates and shorter rounds, as far as that brings the model sooner.
+    ///
+    /// # Errors
+    /// See [`Self::fit`].
+    pub fn soonest(&self, rounds: Rounds) -> Result<Rounds> {
+        let ([_, short, _], mut best) = (STEPS, rounds);
+        if self.is_crowd() || rounds.way.slices_from.is_some() {
+            return Ok(best);
+        }
+        for way in [vec![rounds.way], self.whole_ways(LARGER_K)?].concat() {
+            for steps in [rounds.work.steps, rounds.work.steps.min(short)] {
+                let work = Work { steps, ..rounds.work };
+                let other = self.rounds_of(work, way);
+                let suits_all = self.for_slowest(work).steps == steps && other.training_share() >= GOOD_SHARE;
+                if suits_all && other.time_to_loss() < best.time_to_loss() {
+                    best = other;
+                }
+            }
+        }
+        Ok(best)
+    }
+
     /// Returns the plan with the settings that give it these rounds.
     pub fn plan_with(&self, rounds: &Rounds) -> RunPlan {
         let (mut plan, Work { sequences, steps }) = (self.plan.clone(), rounds.work);
@@ -290,7 +323,12 @@ impl<'a> Sizing<'a> {
 
     /// Lists rounds in the order of their cost: k falls first, then the batch doubles, then members sum by slice.
     fn candidates(&self, least: Work) -> Result<Vec<Rounds>> {
-        let (whole, suitable) = (self.whole_ways()?, self.suitable_sequences());
+        let planned = self.plan.training.compression.k.max(LEAST_K);
+        let smaller = [192, 128, 96, LEAST_K].into_iter().filter(|k| *k < planned);
+        let (whole, suitable) = (
+            self.whole_ways([planned].into_iter().chain(smaller))?,
+            self.suitable_sequences(),
+        );
         let first = whole.iter().map(|way| self.stretched(least, *way, suitable));
         let last = whole.last().copied().into_iter().chain(self.sliced_way()?);
         Ok(first
@@ -311,13 +349,17 @@ impl<'a> Sizing<'a> {
         let step_secs = pace.step_secs(sequences * seq_len);
         let most = self.most_steps.min(self.room() / sequences);
         let steps = ((wanted / step_secs).ceil() as u64).min(most).max(least.steps);
-        let work = Work { sequences, steps };
+        self.rounds_of(Work { sequences, steps }, way)
+    }
+
+    fn rounds_of(&self, work: Work, way: Way) -> Rounds {
+        let (steps, tokens) = (work.steps, work.sequences * self.plan.training.seq_len as u64);
         let batches = ((self.members as u64 * steps) as f64 * self.machine.mean_speed()).ceil() as u64;
         Rounds {
             work,
             way,
-            count: self.tokens.div_ceil(batches * sequences * seq_len),
-            busy_secs: steps as f64 * step_secs,
+            count: self.tokens.div_ceil(batches * tokens),
+            busy_secs: steps as f64 * self.machine.pace.step_secs(tokens),
             train_secs: self.train_secs(work, way),
         }
     }
@@ -391,17 +433,10 @@ impl<'a> Sizing<'a> {
         codec_of(&self.plan.architecture(), &training)
     }
 
-    /// Lists the ways in which every member gets every update, from the run's own k down.
-    fn whole_ways(&self) -> Result<Vec<Way>> {
-        let (planned, size) = (
-            self.plan.training.compression.k.max(LEAST_K),
-            size_for(self.members as u64),
-        );
-        let mut ways = Vec::new();
-        for k in [planned]
-            .into_iter()
-            .chain([192, 128, 96, LEAST_K].into_iter().filter(|k| *k < planned))
-        {
+    /// Lists the ways in which every member gets every update, with each k that fits a record.
+    fn whole_ways(&self, each_k: impl IntoIterator<Item = usize>) -> Result<Vec<Way>> {
+        let (size, mut ways) = (size_for(self.members as u64), Vec::new());
+        for k in each_k {
             let codec = self.codec(k)?;
             let fitted = if size > FIRST_SIZE && sparse_k(&codec).is_some() {
                 (size - 1) * codec.max_total_bytes()
@@ -442,6 +477,7 @@ impl<'a> Sizing<'a> {
         Way {
             k: sparse_k(codec),
             slices_from: sums.map(|_| SLICES_FROM),
+            bytes,
             idle_secs: exchange.secs(self.machine) + compute_secs,
             delivery_secs: exchange.delivery_secs(self.machine) + compute_secs,
             exchange_secs: 0.0,

@@ -101,6 +101,26 @@ fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
 }
 
 #[test]
+fn a_small_new_model_uses_the_spare_time_of_its_line() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    text(home);
+    for (line, k) in [(100.0, 1024), (0.2, 256)] {
+        let machines = format!("--card cpu --tokens-per-sec 200 --line {line}");
+        let file = init(
+            home,
+            &format!("--model demo --text text.txt --tokens 700000 {machines}"),
+        );
+        assert_eq!(file["training"]["compression"]["k"], k);
+        let forecast = &report(home, "plan init.toml --members 4")["forecasts"][0];
+        assert!(
+            forecast["k"] == k && forecast["training_share"].as_f64() >= Some(0.8),
+            "{forecast}"
+        );
+    }
+}
+
+#[test]
 fn a_run_that_cannot_work_is_refused_with_the_nearest_that_can() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
