@@ -555,7 +555,10 @@ mod tests {
                 .is_none()
         };
         let most = (1..1000).rfind(is_sound).unwrap();
-        assert!(remedy(1000, 20_000).contains(&format!("audit_permille = {most},")));
+        assert_eq!(
+            remedy(1000, 20_000),
+            format!("set verification.audit_permille = {most}")
+        );
         let hopeless = Assumptions {
             cost_share: 0.99,
             ..Assumptions::default()
