@@ -163,6 +163,7 @@ def main() -> None:
     parser.add_argument("murmur", type=Path, help="the program")
     parser.add_argument("text", type=Path, help="a file or folder with 5 MB of text or more")
     parser.add_argument("dir", type=Path, help="a folder for the results")
+    parser.add_argument("--turns", type=int, choices=TURNS, default=len(TURNS), help="the heats of each arm [default: 3]")
     args = parser.parse_args()
     if not args.murmur.is_file():
         parser.error(f"{args.murmur} does not exist; `launch/murmur --version` builds target/release/murmur")
@@ -174,7 +175,7 @@ def main() -> None:
     torch.set_num_threads(1)
     race = Race(args.murmur.resolve(), args.text, args.dir.resolve())
     side_by_side(race.run, [] if race.curves(ENTRIES[0]) else ENTRIES[:1])
-    side_by_side(race.to_goal, [replace(entry, turn=turn) for turn in TURNS for entry in ENTRIES])
+    side_by_side(race.to_goal, [replace(entry, turn=turn) for turn in TURNS[: args.turns] for entry in ENTRIES])
     race.print_table()
     race.draw()
 
