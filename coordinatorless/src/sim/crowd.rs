@@ -55,8 +55,8 @@ pub struct Outcome {
     pub false_tokens: u64,
     /// The batches that the liars' keys were assigned in the round after the first test.
     pub liars_batches: u64,
-    /// The most keys of liars that have had a waiver at once.
-    pub liars_waivers: usize,
+    /// The most batches that waivers have given the liars in one round.
+    pub liars_waived_batches: u64,
     /// The batches that the helpers' cards could have trained while they were on, and those that they were given.
     pub helpers_online: u64,
     pub helpers_trained: u64,

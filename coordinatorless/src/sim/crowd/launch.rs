@@ -502,13 +502,14 @@ impl Launch {
             .filter(is_proven)
             .count();
         let is_banned = |id: &&PeerId| chain.member(id).is_some_and(|one| one.status == MemberStatus::Banned);
-        let waivers = chain
+        let waived = chain
             .active()
-            .filter(|id| self.is_liar(id) && chain.waived_tokens(id) > 0)
-            .count();
+            .filter(|id| self.is_liar(id))
+            .map(|id| chain.waived_tokens(&id) / self.batch())
+            .sum();
         let (outcome, now) = (&mut self.outcome, chain.agreed.round.0);
         outcome.liars_votes = outcome.liars_votes.max(lying as f64 / voters.total() as f64);
-        outcome.liars_waivers = outcome.liars_waivers.max(waivers);
+        outcome.liars_waived_batches = outcome.liars_waived_batches.max(waived);
         outcome.idle_members = outcome
             .idle_members
             .max(chain.active().filter(|id| self.idle.contains(id)).count());

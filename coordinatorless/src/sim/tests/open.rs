@@ -162,8 +162,9 @@ fn hoarded_matches_and_endless_requests_gain_little() {
     };
     let outcome = crowd.launch(1);
     assert!(!outcome.is_takeover() && outcome.false_tokens > 0, "{outcome:?}");
-    // The room is that of twelve cards, and an unconfirmed key has had about half of a card's batches matched.
-    assert!((5..=28).contains(&outcome.liars_waivers), "{outcome:?}");
+    // The room is half of the settled members' batches: twelve cards of 60 for the honest, and some for what seasoned liars claim.
+    // Without rationing, the liars get more than 40 cards' batches.
+    assert!((150..=18 * 60).contains(&outcome.liars_waived_batches), "{outcome:?}");
     assert_eq!(outcome.tests, 128 / 8 + 2);
 }
 
