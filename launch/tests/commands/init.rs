@@ -114,7 +114,7 @@ fn a_small_new_model_uses_the_spare_time_of_its_line() {
         assert_eq!(file["training"]["compression"]["k"], k);
         let forecast = &report(home, "plan init.toml --members 4")["forecasts"][0];
         assert!(
-            forecast["k"] == k && forecast["training_share"].as_f64() >= Some(0.8),
+            forecast["k"] == k && (forecast["training_share"].as_f64() >= Some(0.8)) == (k > 256),
             "{forecast}"
         );
     }

@@ -73,7 +73,7 @@ fn ticket_round(home: &Path, slot: &str) -> u64 {
 
 /// Waits until the peers in these slots have the same model after a round later than `after`, on `branch`.
 fn agree(home: &Path, slots: &[&str], after: u64, branch: u32) {
-    until(home, "a common model", 150, || {
+    until(home, "a common model on the expected branch", 150, || {
         let later = |slot: &&str| {
             let lines = decided(home, slot).into_iter();
             let lines = lines.filter(|line| line["round"].as_u64().unwrap() > after);
@@ -81,11 +81,10 @@ fn agree(home: &Path, slots: &[&str], after: u64, branch: u32) {
         };
         let models: Vec<_> = slots.iter().map(later).collect();
         let is_common = |model| models.iter().all(|own| own.contains(model));
-        models[0].iter().any(is_common) && slots.iter().all(|slot| status(home, slot).round > after)
+        // A status is written later than the events, so it may still show a branch that the peer has left.
+        let mut statuses = slots.iter().map(|slot| status(home, slot));
+        models[0].iter().any(is_common) && statuses.all(|one| one.round > after && one.branch == branch)
     });
-    for slot in slots {
-        assert_eq!(status(home, slot).branch, branch, "{slot}");
-    }
 }
 
 /// Kills a founder while it creates the run. Tries again if the founder was quicker.
@@ -256,7 +255,6 @@ fn a_task_that_lacks_a_decided_contribution_trains_again_when_the_founder_return
     let _other = regrouping_task(home, 3, "b");
     says(home, 3, "the run continues with 1 member");
     let _founder = regrouping_task(home, 4, "a");
-    until(home, "the founder's branch", 150, || status(home, "b").branch == 0);
     agree(home, &["a", "b"], killed + 5, 0);
 }
 
