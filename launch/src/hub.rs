@@ -45,6 +45,18 @@ pub(crate) fn with_adapter(config: &Path) -> Result<PathBuf> {
     on_disk(folder, is_model_file, "--model")
 }
 
+/// Warns that the model in `folder` is read without an adapter that lies there too. Stored runs and proofs name the model
+/// alone, so the adapter counts only on request.
+pub(crate) fn warn_of_unused_adapter(folder: &Path) {
+    if folder.join(adapters::CONFIG).exists() {
+        tracing::warn!(
+            "{}: Murmur reads this model without the adapter beside it, which transformers would apply. To merge the two: murmur export --model MODEL/{} OUT",
+            folder.display(),
+            adapters::CONFIG
+        );
+    }
+}
+
 /// Does the same as [`on_disk`] for an address, but only with files that were downloaded earlier.
 ///
 /// # Errors

@@ -32,7 +32,6 @@ mod adapters;
 mod any;
 mod install;
 
-pub(crate) use adapters::warn_of_unused_adapter;
 pub(crate) use any::AnyModel;
 pub use install::install_start_model;
 pub(crate) use install::{Installed, Originals, must_read_alike};
@@ -154,7 +153,7 @@ impl LoadedModel {
     /// # Errors
     /// `path` is neither a Hugging Face folder nor a GGUF file, or Murmur does not support the model (exit code 2).
     pub fn of_path(path: &Path, option: &str) -> Result<Self> {
-        Self::without_adapter(path, option).inspect(|_| warn_of_unused_adapter(path))
+        Self::without_adapter(path, option).inspect(|_| crate::hub::warn_of_unused_adapter(path))
     }
 
     fn without_adapter(path: &Path, option: &str) -> Result<Self> {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use observer::output::usage;
 use observer::peer_dir::{DirArg, PeerDir};
 use trainer::architecture::Architecture;
-use trainer::checkpoint::adapters::{CONFIG, Peft, has_only_adapters};
+use trainer::checkpoint::adapters::{Peft, has_only_adapters};
 use trainer::checkpoint::{Dtype, ImportError, Origin};
 use trainer::model::Layout;
 
@@ -17,17 +17,6 @@ use crate::start_model::StartModel;
 use crate::trainer_config::trainer_of;
 use crate::vocabulary::Vocabulary;
 use crate::{capturing, learned};
-
-/// Warns that the model in `folder` is read without an adapter that lies there too. Stored runs and proofs name the model
-/// alone, so the adapter counts only on request.
-pub(crate) fn warn_of_unused_adapter(folder: &Path) {
-    if folder.join(CONFIG).exists() {
-        tracing::warn!(
-            "{}: Murmur reads this model without the adapter beside it, which transformers would apply. To merge the two: murmur export --model MODEL/{CONFIG} OUT",
-            folder.display()
-        );
-    }
-}
 
 /// The model is the first of these: the one in the same folder, that of the peer which has kept the adapters, the one that
 /// they name, and that of the peer in `dir`.

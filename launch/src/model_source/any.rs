@@ -15,11 +15,11 @@ use trainer::config::LoraConfig;
 use trainer::graph::Graph;
 use trainer::model::{Layout, Model};
 
-use super::{IS_CAPTURED, LoadedModel, ModelArgs, warn_of_unused_adapter};
+use super::{IS_CAPTURED, LoadedModel, ModelArgs};
 use crate::captured::{for_inference, read_graph};
 use crate::capturing::{self, Shape};
 use crate::device::model_for_inference;
-use crate::hub::{is_model_file, on_disk, with_adapter};
+use crate::hub::{is_model_file, on_disk, warn_of_unused_adapter, with_adapter};
 use crate::learned::{self, with_end_tokens};
 use crate::model_folder::ModelFolder;
 use crate::peer_files::{load_model, vocabulary};

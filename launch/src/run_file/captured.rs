@@ -45,7 +45,7 @@ pub(super) fn capture(source: &Path, training: &mut TrainingConfig, protocol: u1
     };
     // `init` and `plan` read many variants of one run file.
     static WARNED: Once = Once::new();
-    WARNED.call_once(|| crate::model_source::warn_of_unused_adapter(source));
+    WARNED.call_once(|| crate::hub::warn_of_unused_adapter(source));
     capturing::captured(source, shape, false).map_err(|error| usage(format!("model.from: {error}")))
 }
 
