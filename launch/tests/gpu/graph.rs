@@ -242,7 +242,12 @@ fn a_peer_with_a_small_card_recomputes_or_streams_its_graph() {
     for (at, words) in [(1, "the whole model and recompute"), (2, "the model streamed")] {
         let gpu = Gpu::simulated().with("MEMORY", needs[at] * 8 / 5);
         let (dir, batch) = (at.to_string(), "--set=training.batch_sequences=2");
-        let output = gpu.succeeds(home, &["train", "run.toml", batch, "--rounds", "1", "--dir", &dir]);
+        // The estimates are for Muon, which fine-tuning does not get by default.
+        let muon = "--set=training.optimizer.kind=muon";
+        let output = gpu.succeeds(
+            home,
+            &["train", "run.toml", batch, muon, "--rounds", "1", "--dir", &dir],
+        );
         let said = String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output);
         assert!(
             said.contains(words) && !said.contains("short of memory"),
