@@ -54,7 +54,7 @@ pub enum Task {
         order: Box<AuditTask>,
         /// The model before the round.
         source: ModelSource,
-        /// What follows from `source`, while this peer still has it.
+        /// The round start that follows from `source`, while this peer still has it.
         start: Weak<RoundStart>,
         /// The update that the member sent, in parts (shards).
         shards: Vec<Bytes>,
