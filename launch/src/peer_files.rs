@@ -14,7 +14,7 @@ use datasets::{Dataset, Rules, Vocabulary};
 use observer::events::Status;
 use observer::outlook::Outlook;
 use observer::output::usage;
-use observer::peer_dir::{PeerDir, is_in_use, write_whole};
+use observer::peer_dir::{PeerDir, is_in_use, read_whole, write_whole};
 use serde::{Deserialize, Serialize};
 use trainer::checkpoint;
 use trainer::model::Layout;
@@ -162,6 +162,9 @@ pub(crate) fn hash_of_file(path: &Path) -> std::io::Result<Hash> {
     Ok(Hash(*hasher.finalize().as_bytes()))
 }
 
+/// The pauses before a running peer's model is read again.
+const REREAD_MILLIS: [u64; 3] = [0, 100, 1000];
+
 /// Identifies the run's model after a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelVersion {
@@ -264,6 +267,17 @@ pub fn with_stored_outer_state(dir: &PeerDir, layout: Layout) -> Layout {
 /// The peer has no model yet (exit code 2), or the file is damaged.
 pub fn load_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVersion)> {
     ask_for_newest(dir);
+    // A running peer replaces the model first and its version second, so a reader may get one of each.
+    for pause in REREAD_MILLIS {
+        match read_model(dir, layout) {
+            Err(_) if is_in_use(dir.path()) => std::thread::sleep(Duration::from_millis(pause)),
+            read => return read,
+        }
+    }
+    read_model(dir, layout)
+}
+
+fn read_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVersion)> {
     let (model, note) = model_files(dir);
     let version = read_version(&note).ok_or_else(|| {
         usage(format!(
@@ -274,13 +288,6 @@ pub fn load_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVers
     let params = checkpoint::load(&model, layout)
         .context("the model file is damaged; the peer writes it again in its next round")?;
     let model_root = Hash(checkpoint::model_root_with(layout, &params, 1));
-    // A running peer replaces the model first, and then `current.json`. If it was between the two, the model is newer
-    // than the version read above. So this reads the version again.
-    let version = if model_root == version.model_root {
-        version
-    } else {
-        read_version(&note).unwrap_or(version)
-    };
     if model_root != version.model_root {
         anyhow::bail!(
             "{} is damaged: expected the root {}, found {model_root}; the peer writes the file again in its next round",
@@ -297,7 +304,7 @@ pub(crate) fn saved_version(dir: &PeerDir) -> Option<ModelVersion> {
 }
 
 fn read_version(path: &Path) -> Option<ModelVersion> {
-    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    serde_json::from_slice(&read_whole(path).ok()?).ok()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::time;
 use crate::output::{quoted, usage};
-use crate::peer_dir::write_whole;
+use crate::peer_dir::{read_whole, write_whole};
 
 const FILE: &str = "amendments.json";
 /// The tables whose names people may leave out of a setting's key.
@@ -97,7 +97,7 @@ pub struct PassedAmendment {
 impl Amendments {
     /// Reads the file of the peer in `dir`. Without one, the run has had no amendments.
     pub fn read(dir: &Path) -> Self {
-        let bytes = std::fs::read(dir.join(FILE)).unwrap_or_default();
+        let bytes = read_whole(&dir.join(FILE)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 

@@ -16,7 +16,7 @@ use coordinatorless::types::RunId;
 
 pub(crate) use self::disk::write_with_mode;
 pub(crate) use self::disk::{Absence, last_holder};
-pub use self::disk::{free_disk, is_in_use, write_in_parts, write_whole};
+pub use self::disk::{free_disk, is_in_use, read_whole, write_in_parts, write_whole};
 #[doc(hidden)]
 pub use self::options::{MachineOptions, NetworkOptions, OwnSettings};
 pub use self::values::KnownPeer;
@@ -32,7 +32,7 @@ macro_rules! json_file {
         impl $type {
             /// Reads the file in a peer's directory. Returns `None` if it is missing or damaged.
             pub fn read(dir: &std::path::Path) -> Option<Self> {
-                serde_json::from_slice(&std::fs::read(dir.join($name)).ok()?).ok()
+                serde_json::from_slice(&$crate::peer_dir::read_whole(&dir.join($name)).ok()?).ok()
             }
 
             /// # Errors

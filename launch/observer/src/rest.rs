@@ -1,7 +1,6 @@
 //! Decides when a peer rests: at its user's request, outside its hours, or when its traffic is used up.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::allowance::{LocalTime, Period, TrafficLimit, clock, clock_in_words};
 use crate::health::time;
 use crate::output::Bytes;
-use crate::peer_dir::{OwnSettings, write_whole};
+use crate::peer_dir::{OwnSettings, read_whole, write_whole};
 
 /// The end of the requested rest, in Unix seconds.
 const REQUEST: &str = "rest.json";
@@ -28,7 +27,7 @@ pub struct Traffic {
 
 impl Traffic {
     pub fn read(dir: &Path) -> Self {
-        serde_json::from_slice(&fs::read(dir.join(TRAFFIC)).unwrap_or_default()).unwrap_or_default()
+        serde_json::from_slice(&read_whole(&dir.join(TRAFFIC)).unwrap_or_default()).unwrap_or_default()
     }
 
     /// # Errors
@@ -66,9 +65,9 @@ pub fn due(dir: &Path, local: &OwnSettings, traffic: &Traffic, now: f64) -> Opti
             Bytes(limit)
         ));
     }
-    let requested = fs::read_to_string(dir.join(REQUEST))
+    let requested = read_whole(&dir.join(REQUEST))
         .ok()
-        .and_then(|text| text.trim().parse::<f64>().ok());
+        .and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse::<f64>().ok());
     if let Some(until) = requested.filter(|until| *until > now) {
         return Some(format!(
             "Resting for {}, as you asked. To go on sooner: murmur rest 0",

@@ -8,7 +8,7 @@ use coordinatorless::types::Hash;
 use serde::{Deserialize, Serialize};
 
 use crate::output::thousands;
-use crate::peer_dir::write_whole;
+use crate::peer_dir::{read_whole, write_whole};
 
 const FILE: &str = "sets.json";
 
@@ -43,7 +43,7 @@ impl SetStatus {
 
 /// Returns the sets in a peer's directory. The list is empty if the run has only one.
 pub fn read(dir: &Path) -> Vec<SetStatus> {
-    let bytes = std::fs::read(dir.join(FILE)).unwrap_or_default();
+    let bytes = read_whole(&dir.join(FILE)).unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 

@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
+use observer::amendments::Amendments;
 use rustix::process::Signal;
 
 use crate::common::{Running, ends_within, events, json, run_file, said, signal, start, stderr, until};
@@ -59,6 +61,28 @@ fn names_in(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let with_contents = |entry: fs::DirEntry| [vec![entry.file_name().into_string().unwrap()], names_in(&entry.path())];
     entries.flat_map(with_contents).flatten().collect()
+}
+
+#[test]
+#[ignore = "needs bindfs"]
+fn a_file_that_a_peer_replaces_never_seems_to_be_missing() {
+    let home = tempfile::tempdir().unwrap();
+    let disk = SharedDisk::mount(home.path());
+    assert!(!Amendments::read(&disk.0).paused);
+    let mut paused = Amendments::default();
+    paused.paused = true;
+    paused.write(&disk.0).unwrap();
+    std::thread::scope(|scope| {
+        let peer = scope.spawn(|| {
+            for _ in 0..100 {
+                paused.write(&disk.0).unwrap();
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        });
+        while !peer.is_finished() {
+            assert_eq!(Amendments::read(&disk.0), paused);
+        }
+    });
 }
 
 #[test]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::{Diagnosis, Health, State, disk_health, time};
 use crate::output::usage;
-use crate::peer_dir::{PeerDir, is_in_use, last_holder, write_whole};
+use crate::peer_dir::{PeerDir, is_in_use, last_holder, read_whole, write_whole};
 
 const STATUS: &str = "status.json";
 /// Minimum time in seconds between two written statuses that differ only in traffic and disk space.
@@ -89,7 +89,7 @@ impl Diagnosed {
         struct Stored {
             health: Diagnosis,
         }
-        let stored = std::fs::read(dir.join(STATUS)).ok();
+        let stored = read_whole(&dir.join(STATUS)).ok();
         let stored = stored.and_then(|bytes| serde_json::from_slice::<Stored>(&bytes).ok());
         let health = status.health.take().map(|Health { state, text }| match stored {
             Some(Stored { health }) if health.health().state == state => Diagnosis { text, ..health },
@@ -210,7 +210,7 @@ impl Status {
     /// Returns the status in a peer's directory, or `None` before the first one is written. Its texts may come from other peers, so their control
     /// characters are replaced here, for all readers.
     pub fn read(dir: &Path) -> Option<Self> {
-        let mut status: Self = serde_json::from_slice(&std::fs::read(dir.join(STATUS)).ok()?).ok()?;
+        let mut status: Self = serde_json::from_slice(&read_whole(&dir.join(STATUS)).ok()?).ok()?;
         status.name = printable(&status.name);
         if let Some(health) = &mut status.health {
             health.text = printable(&health.text);

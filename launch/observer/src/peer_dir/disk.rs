@@ -1,10 +1,10 @@
 //! Locks, free space, and files that appear whole.
 
 use std::fs::{self, File, TryLockError};
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result};
 
@@ -48,6 +48,31 @@ pub fn free_disk(folder: &Path) -> Result<u64> {
     let disk =
         rustix::fs::statvfs(there).with_context(|| format!("cannot read the free space of {}", there.display()))?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Reads a file that another process may be replacing with [`write_whole`]. On a shared disk, the old file can vanish under
+/// the reader: NFS then reports a stale handle, and FUSE a missing file.
+///
+/// # Errors
+/// There is no such file, or the disk fails.
+#[doc(hidden)]
+pub fn read_whole(path: &Path) -> std::io::Result<Vec<u8>> {
+    // Unlike a lookup, a listing waits for a rename in progress.
+    let is_listed = || {
+        let entries = path.parent().and_then(|folder| fs::read_dir(folder).ok());
+        entries.is_some_and(|all| all.flatten().any(|entry| entry.path() == path))
+    };
+    for pause in 0..10 {
+        match fs::read(path) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle) && is_listed() =>
+            {
+                std::thread::sleep(Duration::from_millis(pause));
+            }
+            read => return read,
+        }
+    }
+    fs::read(path)
 }
 
 /// Writes a file under a temporary name, then renames it, so that readers never see half a file.
