@@ -1,6 +1,7 @@
 //! The options `--device` and `--threads`.
 
 use std::io::Write;
+use std::path::Path;
 use std::sync::{LazyLock, Once};
 
 use anyhow::Result;
@@ -15,7 +16,7 @@ use trainer::placement::Placement;
 
 pub(crate) mod fault;
 
-use self::fault::{Fault, NO_CUBLAS};
+use self::fault::{Fault, NO_CUBLAS, catch};
 
 /// Bytes of a GPU's free memory that are left for the workspaces of its libraries, and for other programs.
 pub const GPU_RESERVE: u64 = 1 << 30;
@@ -51,6 +52,11 @@ fn warn_of_cpu(reason: &str) {
     let _ = writeln!(std::io::stderr(), "Warning: Murmur uses the CPU, because {reason}.");
 }
 
+/// Returns whether a file can be read only once, so that its command cannot begin again.
+pub(crate) fn is_pipe(file: &Path) -> bool {
+    file == Path::new("-") || file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+}
+
 /// The device and the number of threads of a command.
 #[derive(Debug, Args)]
 pub struct ComputeArgs {
@@ -71,6 +77,21 @@ impl ComputeArgs {
         let device = device(Some(&self.device))?;
         set_threads(threads(self.threads)?);
         Ok(device)
+    }
+
+    /// Runs a command on its device. With `--device auto`, the command begins again on the CPU if the GPU runs out of memory,
+    /// unless it has cleared its second argument.
+    pub(crate) fn run(&self, mut command: impl FnMut(Device, &mut bool) -> Result<()>) -> Result<()> {
+        let device = self.prepare()?;
+        let mut can_repeat = self.device == "auto" && device.is_cuda();
+        match catch(|| command(device, &mut can_repeat)) {
+            Err(error) if can_repeat && Fault::in_message(&format!("{error:#}")) == Some(Fault::Full) => {
+                release_gpu_cache();
+                warn_of_cpu("the GPU has run out of memory");
+                command(Device::Cpu, &mut can_repeat)
+            }
+            result => result,
+        }
     }
 }
 

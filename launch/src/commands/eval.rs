@@ -25,7 +25,7 @@ use self::answers::Answers;
 use super::audit::proof::{self, Written, without_marks};
 use super::generate::{Speaker, tokens_of};
 use super::questions::{self, Task};
-use crate::device::{ComputeArgs, model_for_inference};
+use crate::device::{ComputeArgs, is_pipe, model_for_inference};
 use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
 use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
@@ -97,11 +97,17 @@ pub fn run(args: &EvalArgs) -> Result<()> {
             "--sequences is only for the text that a run keeps for evaluation; `murmur eval` reads all that you gave it"
         );
     }
-    let device = args.compute.prepare()?;
+    args.compute.run(|device, can_repeat| {
+        *can_repeat &= !args.file.iter().chain(&args.tasks).any(|file| is_pipe(file));
+        evaluate(args, device, can_repeat)
+    })
+}
+
+fn evaluate(args: &EvalArgs, device: Device, can_repeat: &mut bool) -> Result<()> {
     if let Some(file) = &args.tasks {
         return match &args.prove {
             Some(proof) => prove_answers(args, device, &questions::one_file(file)?, proof),
-            None => answer_questions(args, device, file),
+            None => answer_questions(args, device, file, can_repeat),
         };
     }
     if let Some(file) = &args.prove {
@@ -334,7 +340,7 @@ fn likeliest(scores: &[f32], count: usize) -> Vec<(u32, f32, f64)> {
 }
 
 /// Answers the questions of all tasks. Reads all of them first, so that a bad file does not end hours of work.
-fn answer_questions(args: &EvalArgs, device: Device, given: &Path) -> Result<()> {
+fn answer_questions(args: &EvalArgs, device: Device, given: &Path, can_repeat: &mut bool) -> Result<()> {
     let files = questions::files(given)?;
     let any = AnyModel::open(&args.source)?;
     let read =
@@ -352,6 +358,7 @@ fn answer_questions(args: &EvalArgs, device: Device, given: &Path) -> Result<()>
             report["log_likelihoods"] = json!(likelihoods);
         }
         reports.push(report);
+        *can_repeat &= args.json;
         match (args.json, tasks.len()) {
             (true, _) => {}
             (false, 1) => println!("{result}"),

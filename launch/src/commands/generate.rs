@@ -26,6 +26,7 @@ use trainer::model::Model;
 
 use super::audit::proof;
 use crate::captured::read_graph;
+use crate::device::fault::catch;
 use crate::device::{ComputeArgs, device_for_generating};
 use crate::learned::with_end_tokens;
 use crate::model_folder::ModelFolder;
@@ -77,7 +78,13 @@ pub struct GenerateArgs {
 
 /// Prints the prompt and the model's continuation, token by token.
 pub fn generate(args: &GenerateArgs) -> Result<()> {
-    let device = args.compute.prepare()?;
+    let mut echo = args.prompt.as_deref().filter(|_| !args.json && !args.chat);
+    args.compute
+        .run(|device, can_repeat| generate_on(args, device, &mut echo, can_repeat))
+}
+
+/// `echo` is the prompt, until it is printed. Printed tokens clear `can_repeat`, since another device may choose others.
+fn generate_on(args: &GenerateArgs, device: Device, echo: &mut Option<&str>, can_repeat: &mut bool) -> Result<()> {
     let any = AnyModel::open_for(&args.source, args.prove.is_some())?;
     let loaded = &any.loaded;
     let identity = args.prove.is_some().then(|| loaded.identity());
@@ -103,20 +110,20 @@ pub fn generate(args: &GenerateArgs) -> Result<()> {
         seed: args.seed,
     };
     let prompt = args.prompt.as_deref().unwrap_or_default();
-    if !args.json && !args.chat {
-        print!("{prompt}");
-    }
+    print!("{}", echo.take().unwrap_or_default());
     let stream = !args.json && args.prompt.is_some();
-    let (ids, proof) = match (&args.prove, identity) {
+    let generated = catch(|| match (&args.prove, identity) {
         (Some(file), Some(identity)) => {
             let inference = speaker.prove(&tokens, &options, stream)?;
             let ids = inference.answer.clone();
             let bytes = inference.fingerprint_bytes();
             let written = proof::write(file, &identity, &Statement::Inference(inference), &args.source)?;
-            (ids, Some((written, bytes)))
+            Ok((ids, Some((written, bytes))))
         }
-        _ => (speaker.add(&tokens, &options, stream)?, None),
-    };
+        _ => Ok((speaker.add(&tokens, &options, stream)?, None)),
+    });
+    *can_repeat &= !speaker.has_printed;
+    let (ids, proof) = generated?;
     if args.json {
         let text = speaker.vocabulary.decode_continuation(speaker.continued(&tokens), &ids);
         let version = speaker.version;
@@ -318,6 +325,7 @@ pub struct Speaker {
     params: Vec<f32>,
     /// Whether its text stands by itself, as an answer does.
     answers: bool,
+    has_printed: bool,
     /// The round that the model belongs to, if it comes from a run.
     pub version: Option<ModelVersion>,
 }
@@ -344,6 +352,7 @@ impl Speaker {
             vocabulary: loaded.vocabulary,
             params: loaded.params,
             answers: false,
+            has_printed: false,
             version: loaded.version,
         })
     }
@@ -367,7 +376,7 @@ impl Speaker {
     /// # Errors
     /// No tokens, a token outside the vocabulary, or an option out of range (exit code 2).
     pub fn add(&mut self, tokens: &[u32], options: &GenerateOptions, stream: bool) -> Result<Vec<u32>> {
-        let mut show = show(&self.vocabulary, self.continued(tokens), stream);
+        let mut show = show(&self.vocabulary, self.continued(tokens), stream, &mut self.has_printed);
         trainer::generate::generate(&mut self.model, &self.params, tokens, options, &mut show)
             .map_err(usage)
             .context("cannot generate")
@@ -378,7 +387,7 @@ impl Speaker {
     /// # Errors
     /// See [`Self::add`]; also more tokens than the model reads at once (exit code 2).
     pub fn prove(&mut self, tokens: &[u32], options: &GenerateOptions, stream: bool) -> Result<Inference> {
-        let mut show = show(&self.vocabulary, self.continued(tokens), stream);
+        let mut show = show(&self.vocabulary, self.continued(tokens), stream, &mut self.has_printed);
         Inference::prove(&mut self.model, &self.params, tokens, options, &mut show)
             .map_err(usage)
             .context("cannot generate")
@@ -404,7 +413,7 @@ impl Speaker {
 
 /// Returns a function that is called with each new token, and returns whether to generate another one. The function prints the text if `stream` is
 /// set.
-fn show(vocabulary: &Vocabulary, prompt: &[u32], stream: bool) -> impl FnMut(u32) -> bool {
+fn show(vocabulary: &Vocabulary, prompt: &[u32], stream: bool, has_printed: &mut bool) -> impl FnMut(u32) -> bool {
     let (mut so_far, mut shown) = (Vec::new(), 0);
     move |token: u32| {
         if vocabulary.is_end(token) {
@@ -422,7 +431,7 @@ fn show(vocabulary: &Vocabulary, prompt: &[u32], stream: bool) -> impl FnMut(u32
         if let Some(news) = whole.get(shown..) {
             print!("{}", plain::for_stdout(news));
             let _ = std::io::stdout().flush();
-            shown = whole.len();
+            (shown, *has_printed) = (whole.len(), true);
         }
         true
     }

@@ -4,6 +4,6 @@ pub(crate) mod capacity;
 pub(crate) mod in_memory;
 pub(crate) mod ladder;
 pub(crate) mod place;
-pub(super) mod placed;
+pub(crate) mod placed;
 
 pub(crate) use trainer::memory::spare as memory;

@@ -293,6 +293,38 @@ fn an_old_card_or_driver_gets_one_sentence_with_the_remedy() {
 }
 
 #[test]
+fn commands_give_their_result_although_the_gpu_fills_up_after_their_start() {
+    let home = tiny_home();
+    let (home, gpu) = (home.path(), Gpu::simulated().with("REFUSE_FROM", 8));
+    assert_eq!(train(&Gpu::simulated(), home, "p", &["--rounds=1"]).0, 0);
+    for command in [
+        &["generate", "To be", "--max-tokens=20"][..],
+        &["generate", "To be", "--max-tokens=5", "--prove=proof"],
+        &["audit", "proof"],
+        &["eval", "--sequences=8"],
+        &["eval", "To be, or not to be"],
+    ] {
+        let on = |device| gpu.succeeds(home, &[command, &["--dir=p", device]].concat());
+        let (expected, output) = (on("--device=cpu"), on("--device=auto"));
+        assert!(
+            stderr(&output).contains("uses the CPU, because the GPU has run out"),
+            "{output:?}"
+        );
+        assert_eq!(output.stdout, expected.stdout, "{command:?}");
+    }
+    let member = events(home, "p", "round_decided")[0]["contributors"][0].clone();
+    let audit = [
+        "audit",
+        "--dir=p",
+        "--round=1",
+        "--member",
+        member.as_str().unwrap(),
+        "--device=cuda",
+    ];
+    assert!(stderr(&gpu.succeeds(home, &audit)).contains(SHORT));
+}
+
+#[test]
 fn commands_explain_a_gpu_that_is_full_or_lost_and_auto_generates_without_streaming() {
     let home = tiny_home();
     let (home, gpu) = (home.path(), shared_gpu().with("REPORT", "counters.json"));

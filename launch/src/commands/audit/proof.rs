@@ -19,7 +19,7 @@ use tch::Device;
 use trainer::eval::MultipleChoice;
 
 use crate::commands::questions::{self, Task, plain};
-use crate::device::{ComputeArgs, model_for_inference};
+use crate::device::{ComputeArgs, is_pipe, model_for_inference};
 use crate::model_source::{LoadedModel, ModelArgs};
 use crate::peer_files::{held_out_sample, text_root};
 use crate::vocabulary::Vocabulary;
@@ -59,8 +59,20 @@ struct Outcome {
 /// # Errors
 /// The proof does not hold (exit code 1); the file is not a proof, or it is about another model (exit code 2).
 pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeArgs, json: bool) -> Result<()> {
-    let device = compute.prepare()?;
     let proof = read(file)?;
+    compute.run(|device, can_repeat| {
+        *can_repeat &= !args.tasks.as_deref().is_some_and(is_pipe);
+        check((&proof, file), args, source, device, json)
+    })
+}
+
+fn check(
+    (proof, file): (&Proof, &Path),
+    args: &ProofArgs,
+    source: &ModelArgs,
+    device: Device,
+    json: bool,
+) -> Result<()> {
     let mut loaded = LoadedModel::open(source)?;
     let is_gguf = source.model.as_ref().is_some_and(|path| path.is_file());
     if is_gguf && !loaded.vocabulary.has_hash(proof.model.tokenizer) {
@@ -80,7 +92,7 @@ pub fn run(file: &Path, args: &ProofArgs, source: &ModelArgs, compute: &ComputeA
         Statement::Inference(inference) => of_inference(args, device, inference, loaded)?,
         Statement::Evaluation(evaluation) => of_evaluation(args, source, device, evaluation, loaded)?,
     };
-    print_outcome(&proof, &outcome, json)?;
+    print_outcome(proof, &outcome, json)?;
     if outcome.holds {
         return Ok(());
     }

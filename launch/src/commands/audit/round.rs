@@ -11,6 +11,7 @@
 
 mod data;
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow};
@@ -35,7 +36,7 @@ use self::data::RoundData;
 use crate::device::{ComputeArgs, threads};
 use crate::peer::compute::auditor::{Evidence, blames_member, examined};
 use crate::peer::context::RunContext;
-use crate::peer::resources::capacity::placements;
+use crate::peer::resources::placed::Placed;
 use crate::run_file::StepBounds;
 
 #[derive(Debug, Args)]
@@ -71,19 +72,13 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
             found.order.contribution.member.short()
         )
     })?;
-    let context = RunContext::open(agreed, dir, threads(compute.threads)?)?;
+    let context = Arc::new(RunContext::open(agreed, dir, threads(compute.threads)?)?);
     context.charters().note(&found.before);
     let settings = context.settings(found.order.work.branch, found.order.work.round)?;
     data.provide_text(&context)?;
     let opened = data.accumulators(&context, &mut found.order, found.leaf_seed)?;
-    let mut placements = placements(
-        context.architecture(),
-        context.graph(),
-        &context.training,
-        &[device],
-        None,
-    )?;
-    let mut model = context.model_on(placements.remove(0))?;
+    let mut model = Placed::new(&context, &[device], None, threads(compute.threads)?)?;
+    model.prepare()?;
     let began = Instant::now();
     let evidence = Evidence {
         order: &found.order,
@@ -92,7 +87,15 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         earlier: &|step| data.with_shards(step),
         goes_on: &|_| true,
     };
-    let replayed = examined(&context, &mut model, &source, evidence, &mut NoiseMemory::default());
+    let replayed = model.run(|replicas| {
+        examined(
+            &context,
+            replicas.lend(),
+            &source,
+            evidence,
+            &mut NoiseMemory::default(),
+        )
+    });
     let secs = began.elapsed().as_secs_f64();
     let bound = settings.config.verification.max_distance;
     let steps = StepBounds {

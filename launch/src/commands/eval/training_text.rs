@@ -16,6 +16,7 @@ use tempfile::TempPath;
 use trainer::eval::{bits_per_byte, validation_loss};
 
 use crate::commands::data::{manifest_of, prepared};
+use crate::device::is_pipe;
 use crate::forecast::text::SURVEYED;
 use crate::model_source::{AnyModel, ModelArgs};
 
@@ -30,7 +31,7 @@ pub(super) fn copy_of_pipe(file: &Path) -> Result<Option<TempPath>> {
     } else {
         file
     };
-    if path == file && !path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+    if !is_pipe(file) {
         return Ok(None);
     }
     let mut copy = tempfile::Builder::new()

@@ -34,9 +34,8 @@ use trainer::codec::Codec;
 use trainer::config::TrainingConfig;
 use trainer::graph::Graph;
 use trainer::optimizer::FirstMomentum;
-use trainer::placement::Placement;
 
-use super::ladder::{Ladder, Room};
+use super::ladder::Ladder;
 use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
 use crate::peer::settings::Settings;
@@ -128,23 +127,6 @@ pub(crate) fn writes_with(config: &RunConfig, round_bytes: u64) -> Result<[u64; 
     let models = agreed / config.storage.snapshot_rounds + if agreed <= ALWAYS_SAVED { agreed } else { 0 };
     let spared = round_bytes + models + 2 * sample_bytes(config)?;
     Ok([spared + accumulator_bytes(&model, &training), spared])
-}
-
-/// Returns the fastest placement for which there is free memory: a whole replica on each device, or one model that is
-/// streamed to all of them. `stream_blocks` is the user's choice, if there is one.
-///
-/// # Errors
-/// A GPU is too small even for one block at a time (exit code 2).
-pub fn placements(
-    model: &Architecture,
-    graph: Option<&Arc<Graph>>,
-    training: &TrainingConfig,
-    devices: &[Device],
-    stream_blocks: Option<bool>,
-) -> Result<Vec<Placement>> {
-    let mut ladder = Ladder::new(model, graph, training, devices, stream_blocks)?;
-    ladder.settle(Room::now(devices));
-    Ok(ladder.rung().placements.clone())
 }
 
 /// Returns the bytes of main memory that training on these devices needs, while no other program uses the GPUs.
