@@ -56,7 +56,7 @@ pub use self::bounds::StepBounds;
 pub(crate) use self::bounds::audit_bounds;
 pub(crate) use self::choices::{Choices, choose};
 use self::choices::{Source, differing};
-pub(crate) use self::chooser::{AMPLE_VESTING, LONG_VERDICT_ROUNDS};
+pub(crate) use self::chooser::{AMPLE_VESTING, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS, replay_rounds};
 pub(crate) use self::fine_tuning::{FineTuning, two_digits};
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;

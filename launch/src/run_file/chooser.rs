@@ -4,8 +4,8 @@
 //! their definition. `launch/lab/results/learning.md` and `recipes.md` have the measurements.
 
 use anyhow::Result;
-use coordinatorless::config::is_too_new;
 use coordinatorless::config::scale::MAX_SUM_BYTES;
+use coordinatorless::config::{RunConfig, is_too_new};
 use coordinatorless::economics::Economics;
 use coordinatorless::internal::SAMPLED_VERDICT_ROUNDS;
 use observer::output::usage;
@@ -24,6 +24,22 @@ const MAX_CHOSEN_VESTING: u64 = 20_000;
 /// The time for the audit of a noisy round, and the `vesting_rounds` that leave ample room for it.
 pub(crate) const LONG_VERDICT_ROUNDS: u64 = 16;
 pub(crate) const AMPLE_VESTING: u64 = 200;
+/// An auditor spreads a replay over at most so many rounds.
+pub(crate) const REPLAY_ROUNDS: u64 = 4;
+/// A round is noisy if honest traces may differ by more than this.
+const NOISY_BOUND: f64 = 0.1;
+
+/// Returns the rounds over which an auditor may spread a replay. A noisy round needs all its time for further
+/// replays, and strangers must be audited before they leave.
+pub(crate) fn replay_rounds(config: &RunConfig) -> u64 {
+    let audits = &config.verification;
+    let has_time = audits.verdict_rounds >= LONG_VERDICT_ROUNDS && audits.trace_bound <= NOISY_BOUND;
+    if has_time && !config.to_typed().steering.open {
+        REPLAY_ROUNDS
+    } else {
+        0
+    }
+}
 /// A model with so many blocks (8.4M parameters) gets the settings of slices, so that an amendment can turn them on.
 const FEWEST_BLOCKS: usize = 32;
 
@@ -257,7 +273,7 @@ impl RunPlan {
             verification.max_distance = max_distance, "Honest updates differ less than this in the run's precision.";
             verification.trace_bound = trace_bound, "Honest traces differ less than this in rounds of this length.";
         }
-        if trace_bound > 0.1 && steps > 15 && vesting >= AMPLE_VESTING {
+        if trace_bound > NOISY_BOUND && steps > 15 && vesting >= AMPLE_VESTING {
             choose! { self: verification.verdict_rounds = LONG_VERDICT_ROUNDS, "An audit of a noisy round may take several replays."; }
         } else if (samples || could_sample) && vesting >= SAMPLED_VERDICT_ROUNDS {
             choose! { self: verification.verdict_rounds = SAMPLED_VERDICT_ROUNDS, "Audits of a sample take longer."; }

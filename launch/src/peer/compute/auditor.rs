@@ -15,17 +15,20 @@ use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, NodeStatus, TrainerEvent};
 use coordinatorless::types::Hash;
 use gradient_verify::noise::NoiseMemory;
+use observer::events::Stage;
 use observer::output::describe;
 use tokio::sync::oneshot;
 use trainer::local_round::set_threads;
 
 mod audit;
 mod clock;
+mod pacing;
 mod waiting;
 
 use self::audit::audit;
 pub use self::audit::{Evidence, blames_member, examined};
 use self::clock::{Allowed, Clock};
+use self::pacing::Pacing;
 use self::waiting::{Urgency, Waiting};
 use super::checkpoints::CheckpointStore;
 use super::contributions::Contributions;
@@ -167,7 +170,12 @@ pub struct Setup {
     /// Sends evaluations to the reporter, which writes the event log.
     pub evals: tokio::sync::mpsc::Sender<Evaluation>,
     pub status: tokio::sync::watch::Receiver<Option<NodeStatus>>,
+    /// Tells whether this peer trains right now.
+    pub stage: tokio::sync::watch::Receiver<Option<Stage>>,
 }
+
+/// The tasks behind the present one: those that have not been received yet, and the others.
+type Queue<'a> = (&'a Receiver<Task>, RefCell<&'a mut Waiting<Task>>);
 
 /// Carries out tasks until all senders are gone.
 ///
@@ -179,7 +187,7 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     let mut noise = NoiseMemory::default();
     let mut pause = PAUSES[0];
     while let Some(task) = next(tasks, &mut waiting) {
-        let Err(error) = setup.carry_out(&task, &mut noise) else {
+        let Err(error) = setup.carry_out(&task, &(tasks, RefCell::new(&mut waiting)), &mut noise) else {
             pause = PAUSES[0];
             continue;
         };
@@ -237,7 +245,7 @@ pub fn only_keep(context: &RunContext, checkpoints: CheckpointStore, backlog: &B
 
 impl Setup {
     /// Carries out a task, and sends its result. Sending fails only while the process ends.
-    fn carry_out(&mut self, task: &Task, noise: &mut NoiseMemory) -> Result<()> {
+    fn carry_out(&mut self, task: &Task, queue: &Queue, noise: &mut NoiseMemory) -> Result<()> {
         let context = self.context.clone();
         match task {
             Task::EvaluateStart => {
@@ -255,18 +263,14 @@ impl Setup {
                 self.backlog.leave();
                 evaluated
             }
-            Task::Keep { round, agreed } => {
-                let kept = self.checkpoints.keep(*round, context.parameters(agreed));
-                self.backlog.leave();
-                kept
-            }
+            Task::Keep { round, agreed } => self.keep(*round, agreed),
             Task::Audit {
                 order,
                 source,
                 start,
                 shards,
                 accumulators,
-            } => self.audit(order, (source, start), (shards, accumulators), noise),
+            } => self.audit(order, (source, start), (shards, accumulators), queue, noise),
         }
     }
 
@@ -276,6 +280,7 @@ impl Setup {
         order: &AuditTask,
         (source, start): (&ModelSource, &Weak<RoundStart>),
         (shards, opened): (&[Bytes], &AccumulatorOpening),
+        queue: &Queue,
         noise: &mut NoiseMemory,
     ) -> Result<()> {
         let settings = self.context.settings(order.work.branch, order.work.round)?;
@@ -300,13 +305,17 @@ impl Setup {
         let mut model = self.model.take();
         let steps = order.contribution.commit.tokens / settings.training.tokens_per_step();
         let (began, clock, has_stopped) = (Instant::now(), RefCell::new(Clock::default()), Cell::new(false));
+        let pace = |node: &NodeStatus| Pacing::of(&node.chain, &settings.config, order, steps);
+        let pacing = self.status.borrow().as_ref().map(pace).unwrap_or_default();
+        let waited = Cell::new(Duration::ZERO);
         let evidence = Evidence {
             order,
             shards,
             opened,
             earlier: &earlier,
             goes_on: &|step| {
-                let spent = began.elapsed().as_secs_f64();
+                waited.set(waited.get() + pacing.wait(step, &self.stage, || self.has_other_work(queue)));
+                let spent = began.elapsed().saturating_sub(waited.get()).as_secs_f64();
                 let needed = clock.borrow_mut().needed(spent, step, steps);
                 has_stopped.set(allowed().is_some_and(|allowed| !allowed.has_time(spent, needed)));
                 !has_stopped.get()
@@ -331,6 +340,24 @@ impl Setup {
             Err(error) => return Err(error),
         }
         Ok(())
+    }
+
+    /// Returns whether a task waits for the auditor's model. Saving needs none, so it happens at once.
+    fn has_other_work(&self, (tasks, waiting): &Queue) -> bool {
+        let mut waiting = waiting.borrow_mut();
+        for task in tasks.try_iter() {
+            match task {
+                Task::Keep { round, agreed } if waiting.is_empty() => log_error(self.keep(round, &agreed)),
+                task => waiting.add(task.urgency(), task),
+            }
+        }
+        !waiting.is_empty()
+    }
+
+    fn keep(&self, round: u64, agreed: &[f32]) -> Result<()> {
+        let kept = self.checkpoints.keep(round, self.context.parameters(agreed));
+        self.backlog.leave();
+        kept
     }
 
     fn give_up(&self, order: &AuditTask) {

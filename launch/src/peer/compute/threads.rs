@@ -162,6 +162,7 @@ impl Threads {
             dropped: channels.dropped,
             evals: channels.evals,
             status: channels.status,
+            stage: channels.stage.subscribe(),
         };
         let training = training::Setup {
             context: context.clone(),

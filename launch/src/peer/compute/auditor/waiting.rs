@@ -60,6 +60,10 @@ impl<T> Waiting<T> {
         self.tasks.push((urgency, task));
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
     /// Takes the most urgent task.
     pub fn next(&mut self) -> Option<T> {
         let is_model = |urgency| matches!(urgency, Urgency::Model(_));
