@@ -40,7 +40,7 @@ pub use self::steps::Limit;
 use self::steps::Steps;
 use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
-use crate::run_file::RunPlan;
+use crate::run_file::{RunPlan, codec_of, replay_rounds};
 
 /// Seconds that one core needs to encode a parameter (`launch/lab/results/trainer-speed.md`).
 const ENCODE_SECS: f64 = 4.0 / 1.1e9;
@@ -172,7 +172,7 @@ impl Forecast {
         let overtime = -(-absent).exp_m1() * until_deadline.max(0.0);
         let round_secs = prompt_secs + overtime;
         let entry_test_secs = plan.is_open.then(|| (config.timing.collect_secs - round_secs).max(0.0));
-        let audit_secs = audit_secs(&config, members, machine, train_secs);
+        let audit_secs = audit_secs(&config, members, machine, train_secs, exchange_secs);
         // With slices, an auditor also fetches the contribution, and voters audit a sample of the sums.
         let audited = audit_bytes(plan, &codec)? + sums.map_or(0.0, |_| 2.0 * contribution_bytes as f64);
         let bytes = exchange.pieces + exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audited;
@@ -237,11 +237,15 @@ impl Forecast {
 }
 
 /// Returns the mean time that a round loses to audits. A replay on a CPU halves its member's speed, and the round waits for
-/// that member until the deadline.
-fn audit_secs(config: &RunConfig, members: usize, machine: &Machine, train_secs: f64) -> f64 {
+/// that member until the deadline. A replay that is spread over several rounds first uses their exchanges.
+fn audit_secs(config: &RunConfig, members: usize, machine: &Machine, train_secs: f64, exchange_secs: f64) -> f64 {
     let chance = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
-    let anybody = 1.0 - (1.0 - chance.min(1.0)).powi(members as i32);
-    let wait = train_secs.min(config.timing.train_secs - train_secs) * f64::from(machine.card.is_cpu());
+    let (rounds, delay) = match replay_rounds(config) {
+        0 => (1, train_secs),
+        rounds => (rounds, train_secs / rounds as f64 - exchange_secs),
+    };
+    let anybody = 1.0 - (1.0 - chance.min(1.0)).powi(members as i32 * rounds as i32);
+    let wait = delay.min(config.timing.train_secs - train_secs) * f64::from(machine.card.is_cpu());
     (chance * train_secs).max(anybody * wait)
 }
 
@@ -292,6 +296,14 @@ fn audit_bytes(plan: &RunPlan, codec: &AnyCodec) -> Result<f64> {
         AnyCodec::Sparse(_) => leaves.map_or(codec.params(), |leaves| leaves * ACCUMULATOR_LEAF),
     };
     Ok(2.0 * 4.0 * values as f64)
+}
+
+/// Returns the least `verdict_rounds` with which an audit's data arrive in time, if they get half of the line. Half of
+/// these rounds are for the download and the replay, which may take two.
+pub(crate) fn needed_verdict_rounds(plan: &RunPlan, line: Line, round_secs: f64) -> Result<u64> {
+    let bytes = audit_bytes(plan, &codec_of(&plan.architecture(), &plan.training)?)?;
+    let download = 2.0 * bytes / (line.slower_mbit() * 125_000.0) / round_secs;
+    Ok((2.0 * (download.ceil() + 2.0) + 2.0) as u64)
 }
 
 /// The traffic of a voter in each direction.

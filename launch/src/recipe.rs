@@ -20,13 +20,15 @@ use crate::device::threads;
 use crate::forecast::card::{Card, Cards};
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
-use crate::forecast::time;
+use crate::forecast::{Machine, needed_verdict_rounds, time};
 use crate::run_file::{
-    AMPLE_VESTING, LARGE_MODEL, LONG_VERDICT_ROUNDS, RunPlan, Variants, choose, memory_of, two_digits,
+    AMPLE_VESTING, LARGE_MODEL, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS, RunPlan, Variants, choose, memory_of, two_digits,
 };
 
 /// Without `--card`, a founder who has no GPU gets a run for CPUs if that ends within this many seconds.
 const WEEK: f64 = 7.0 * 86_400.0;
+/// Later verdicts take more disk, and use up the time before points become final.
+const MOST_VERDICT_ROUNDS: u64 = 32;
 /// The wanted time until points become final, and between two snapshots.
 const VESTING_SECS: f64 = 86_400.0;
 const SNAPSHOT_SECS: f64 = 7200.0;
@@ -197,6 +199,7 @@ impl Recipe {
         recipe.choose_length(tokens);
         recipe.choose_waits();
         recipe.choose_rest();
+        recipe.choose_audit_time(&machine);
         Ok(recipe)
     }
 
@@ -262,6 +265,31 @@ impl Recipe {
         let interval = in_rounds(SNAPSHOT_SECS).max(LONG_VERDICT_ROUNDS);
         if interval < plan.shared.storage.snapshot_rounds {
             choose! { plan: storage.snapshot_rounds = interval, "Long rounds allow frequent snapshots, which shorten joins and save disk."; }
+        }
+    }
+
+    /// Gives audits further rounds if the line needs them, or if several CPUs would often wait for a replay.
+    fn choose_audit_time(&mut self, machine: &Machine) {
+        let (plan, members) = (&mut self.plan, self.wish.expected.members);
+        // `must_work` explains settings that are not valid.
+        let needed = needed_verdict_rounds(plan, machine.line, self.rounds.round_secs()).unwrap_or(0);
+        let usual = plan
+            .draft()
+            .map_or(u64::MAX, |config| config.verification.verdict_rounds);
+        let can_spread = self.card.is_cpu() && !plan.is_open && plan.param_count() < LARGE_MODEL;
+        let (wanted, why) = match members {
+            3.. if can_spread => (
+                needed + 2 * REPLAY_ROUNDS,
+                "Auditors then replay mostly during exchanges, and delay rounds less.",
+            ),
+            2.. if needed > usual => (needed, "An audit's data need several rounds on the members' lines."),
+            _ => return,
+        };
+        // A noisy round needs the long time in any case.
+        let rounds = wanted.clamp(LONG_VERDICT_ROUNDS, MOST_VERDICT_ROUNDS);
+        choose! { plan: verification.verdict_rounds = rounds, why; }
+        if rounds > plan.shared.storage.snapshot_rounds {
+            choose! { plan: storage.snapshot_rounds = rounds, "Peers keep the updates that late audits need."; }
         }
     }
 

@@ -12,10 +12,10 @@ use toml::Value;
 
 use super::card::CardMemory;
 use super::rounds::{
-    FEW_ROUNDS, FEW_STRANGERS, FEWEST_LORA_STEPS, GOOD_SHARE, LEAST_K, MOST_STEPS, OPEN_ROUNDS, Sizing,
-    TOKENS_PER_PARAMETER, Work, fewest_rounds,
+    FEW_STRANGERS, FEWEST_LORA_STEPS, GOOD_SHARE, LEAST_K, MOST_STEPS, OPEN_ROUNDS, Sizing, TOKENS_PER_PARAMETER, Work,
+    few_rounds,
 };
-use super::{Forecast, Machine};
+use super::{Forecast, Machine, needed_verdict_rounds};
 use crate::run_file::{Choices, RunPlan, Variants};
 
 /// An open run gets a warning if a planned machine has time for the steps of so many members.
@@ -104,6 +104,13 @@ impl<'a> Adviser<'a> {
                 base.train_secs, timing.train_secs, timing.collect_secs
             ));
         }
+        let audits = &self.config.verification;
+        let needed = needed_verdict_rounds(self.plan, self.machine.line, base.round_secs).unwrap_or(0);
+        if base.members > 1 && audits.audit_permille > 0 && needed > audits.verdict_rounds * 3 / 2 {
+            all.push(format!(
+                "On this line, an audit's data take so many rounds that its verdict may come too late. Make the rounds longer, or set verification.verdict_rounds and storage.snapshot_rounds to {needed} or more."
+            ));
+        }
         let places = max_members(self.config.storage.max_contribution_bytes);
         if base.members > places && base.slices.is_none() {
             all.push(format!(
@@ -149,7 +156,7 @@ impl<'a> Adviser<'a> {
     }
 
     fn few_rounds(&self) -> u64 {
-        FEW_ROUNDS.min(fewest_rounds(self.plan))
+        few_rounds(self.plan, self.base.steps)
     }
 
     /// Returns the effect of some changes, unless `murmur new` would refuse them or warn of a further way to cheat.

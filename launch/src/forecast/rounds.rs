@@ -16,7 +16,7 @@ use trainer::scale::SLICES;
 
 use super::{Exchange, Machine, compute_secs, sparse_k, time};
 use crate::run_file::scale::{EXCHANGE_SHARE, slices_for};
-use crate::run_file::{RunPlan, choose, codec_of};
+use crate::run_file::{LARGE_MODEL, RunPlan, choose, codec_of};
 
 /// The usual length of a run (arXiv 2203.15556).
 pub const TOKENS_PER_PARAMETER: u64 = 20;
@@ -36,6 +36,8 @@ const GAIN_OF_BYTES: f64 = 0.15;
 pub const MOST_STEPS: u64 = 60;
 /// The steps of a usual round, of one in a short run, and of one in a run that is too short for that.
 const STEPS: [u64; 3] = [30, 15, 5];
+/// A small, new model learns no more in rounds of fewer steps, because the optimizer starts afresh in each.
+const USEFUL_STEPS: u64 = 10;
 /// The fewest steps of a round with adapters. Their updates are small, and a short run learns more in more rounds.
 pub const FEWEST_LORA_STEPS: u64 = 2;
 /// From this many members on, sums by slice need less traffic than whole updates with [`LEAST_K`].
@@ -51,7 +53,9 @@ const LEAST_GRACE: (f64, f64) = (15.0, 0.03);
 
 /// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
 /// of 1.64 where 60 reach 1.56.
-pub const FEW_ROUNDS: u64 = 100;
+const FEW_ROUNDS: u64 = 100;
+/// The same for short rounds, which would gain little from being shorter still.
+const FEW_SHORT_ROUNDS: u64 = 40;
 /// An open run needs so many rounds for nearly all of a crowd to be paid (`launch/lab/results/simulator.md`).
 pub const OPEN_ROUNDS: u64 = 100;
 /// A founder can audit so many members by itself when the run ends.
@@ -62,6 +66,13 @@ pub const TUNING_ROUNDS: u64 = 30;
 /// Returns the fewest rounds that a run should have. A trained model has less far to go.
 pub fn fewest_rounds(plan: &RunPlan) -> u64 {
     if plan.fine_tuning.is_some() { TUNING_ROUNDS } else { 200 }
+}
+
+/// Returns the number of rounds below which a run with so many steps in each learns clearly less.
+pub fn few_rounds(plan: &RunPlan, steps: u64) -> u64 {
+    let [_, short, _] = STEPS;
+    let is_short = steps <= short && plan.param_count() < LARGE_MODEL;
+    fewest_rounds(plan).min(if is_short { FEW_SHORT_ROUNDS } else { FEW_ROUNDS })
 }
 
 /// The fastest card's work in a round.
@@ -117,7 +128,8 @@ impl Rounds {
 
     /// Returns the time to a loss, up to a factor that is equal for all rounds with the same batch.
     fn time_to_loss(&self) -> f64 {
-        self.run_secs() * (self.way.bytes as f64 / self.work.steps as f64).powf(-GAIN_OF_BYTES)
+        let step_secs = self.run_secs() / (self.count * self.work.steps) as f64;
+        step_secs * (self.way.bytes as f64 / self.work.steps.max(USEFUL_STEPS) as f64).powf(-GAIN_OF_BYTES)
     }
 
     /// Returns the warm-up of a new model in a run of this many tokens: 2%, or five rounds if that is more, up to a tenth.
@@ -235,7 +247,7 @@ impl<'a> Sizing<'a> {
             .context("the updates of this many members fit into no record")
     }
 
-    /// Spends a line's spare time on larger updates and shorter rounds, as far as that brings the model sooner.
+    /// Takes larger updates, and rounds of 10 or 15 steps, as far as that brings the model sooner.
     ///
     /// # Errors
     /// See [`Self::fit`].
@@ -244,12 +256,18 @@ impl<'a> Sizing<'a> {
         if self.is_crowd() || rounds.way.slices_from.is_some() {
             return Ok(best);
         }
+        let least_share = GOOD_SHARE.min(rounds.training_share());
+        let least_count = rounds.count.min(if self.plan.is_open {
+            OPEN_ROUNDS
+        } else {
+            FEW_SHORT_ROUNDS
+        });
         for way in [vec![rounds.way], self.whole_ways(LARGER_K)?].concat() {
-            for steps in [rounds.work.steps, rounds.work.steps.min(short)] {
+            for steps in [rounds.work.steps, rounds.work.steps.max(USEFUL_STEPS), short] {
                 let work = Work { steps, ..rounds.work };
                 let other = self.rounds_of(work, way);
-                let suits_all = self.for_slowest(work).steps == steps && other.training_share() >= GOOD_SHARE;
-                if suits_all && other.time_to_loss() < best.time_to_loss() {
+                let suits_all = self.for_slowest(work).steps == steps && other.training_share() >= least_share;
+                if suits_all && other.count >= least_count && other.time_to_loss() < best.time_to_loss() {
                     best = other;
                 }
             }
@@ -267,7 +285,7 @@ impl<'a> Sizing<'a> {
             training.micro_batch = (self.micro_batch < sequences).then_some(self.micro_batch as usize),
                 "Sequences that are computed at once, to save memory.";
             training.max_inner_steps = steps as u32,
-                format!("More steps give fewer rounds; a run learns best with {} or more.", fewest_rounds(self.plan));
+                format!("More steps give fewer rounds; the run should keep {} or more.", few_rounds(self.plan, steps));
             training.scale.member_batches = steps, "Each member adds its steps to a round.";
             timing.train_secs = rounds.train_secs,
                 format!("The steps take about {}; slower members stop here.", time(rounds.busy_secs));

@@ -142,8 +142,9 @@ fn warnings_name_what_would_spoil_a_run() {
     assert!(warned("", &open, "20", 1e6).contains("with as many keys"));
     assert!(!warned("", &[], "20", 1e6).contains("with as many keys"));
     let (_, warning, advice) = advised("", &[], 8, machine("20", 3000.0));
-    assert!(warning.contains("fewer than 100 rounds"), "{warning}");
-    assert_eq!(advice[0].forecast.rounds, Some(100));
+    assert!(warning.contains("fewer than 40 rounds"), "{warning}");
+    assert_eq!(advice[0].forecast.rounds, Some(40));
+    assert!(warned(LARGE, &["training.schedule.total_tokens=5e7"], "100/20", 3000.0).contains("fewer than 100 rounds"));
 }
 
 #[test]

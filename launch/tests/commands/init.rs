@@ -101,6 +101,50 @@ fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
 }
 
 #[test]
+fn audits_get_the_rounds_that_their_download_and_a_spread_replay_need() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    text(home);
+    let verdict_rounds = |more: &str| {
+        let file = init(
+            home,
+            &format!("--model demo --text text.txt --tokens 700000 --card cpu --tokens-per-sec 3000 {more}"),
+        );
+        assert!(
+            !report(home, "plan init.toml")["warnings"]
+                .to_string()
+                .contains("its verdict"),
+            "{more}"
+        );
+        file["verification"]["verdict_rounds"].as_u64()
+    };
+    assert_eq!(verdict_rounds("--members 2 --line 100"), None);
+    assert_eq!(verdict_rounds("--members 4 --line 100 --open"), None);
+    assert_eq!(verdict_rounds("--members 4 --line 100"), Some(16));
+    assert!(verdict_rounds("--members 4 --line 1") > Some(16));
+    assert!(verdict_rounds("--members 2 --line 0.5") > Some(16));
+    let hasty = report(home, "plan init.toml --set verification.verdict_rounds=8");
+    assert!(
+        hasty["warnings"].to_string().contains("its verdict may come too late"),
+        "{hasty}"
+    );
+}
+
+#[test]
+fn a_short_run_takes_ten_steps_in_a_round_while_it_keeps_forty_rounds() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    text(home);
+    for (more, steps) in [("--members 3", 10), ("--members 4", 5), ("--members 3 --open", 5)] {
+        let file = init(
+            home,
+            &format!("--model demo --text text.txt --tokens 700000 --card cpu --tokens-per-sec 500 {more}"),
+        );
+        assert_eq!(file["training"]["max_inner_steps"], steps, "{more}");
+    }
+}
+
+#[test]
 fn a_small_new_model_uses_the_spare_time_of_its_line() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
@@ -462,7 +506,7 @@ fn init_avoids_the_warnings_that_it_can_and_gives_those_of_new() {
     };
     let short = said("--model demo --text text.txt --tokens 450k --members 2 --card cpu");
     assert!(
-        !short.contains("fewer than 100 rounds") && !short.contains("Muon takes"),
+        !short.contains("With fewer than") && !short.contains("Muon takes"),
         "{short}"
     );
     let mut large = crate::common::command(home, &["init", "--model=135m", "--text=huge", "--card=4090"]);
