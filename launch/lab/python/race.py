@@ -38,10 +38,10 @@ ENTRIES = [
     Heat(ALONE, 20, Settings(8, 0.012), 950_000),
     Heat(DILOCO, 2, Settings(8, 0.01, 24, 0.5), 2_130_000),
     Heat(HIVEMIND, 2, Settings(8, 0.01, 24, 0.5), 2_130_000),
-    Heat(MURMUR, 2, Settings(), 1_450_000),
+    Heat(MURMUR, 2, Settings(), 1_230_000),
     Heat(DILOCO, 20, Settings(8, 0.01, 8, 0.5), 1_810_000),
     Heat(HIVEMIND, 20, Settings(8, 0.01, 8, 0.5), 1_810_000),
-    Heat(MURMUR, 20, Settings(), 1_450_000),
+    Heat(MURMUR, 20, Settings(), 1_160_000),
 ]
 NAMES = {MURMUR: "Murmur with audits", HIVEMIND: "hivemind", DILOCO: "torchft's DiLoCo", ALONE: "one PyTorch worker"}
 # The loss falls about as the tokens to this power. That only sizes a heat: its result is measured.

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-LAYERS, DEMO_LAYERS = 1, 4
+LAYERS = 1
 DIM, HEADS, FFN, VOCABULARY, CONTEXT = 128, 4, 384, 256, 128
 HEAD = DIM // HEADS
 EVALUATED = 256
@@ -32,15 +32,15 @@ def block() -> nn.ModuleDict:
 class Decoder(nn.Module):  # type: ignore[misc]
     """Has the names of Murmur's exports, and first weights with the same spread as Murmur's."""
 
-    def __init__(self, layers: int = LAYERS) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.embed_tokens = nn.Embedding(VOCABULARY, DIM)
-        self.layers = nn.ModuleList(block() for _ in range(layers))
+        self.layers = nn.ModuleList(block() for _ in range(LAYERS))
         self.norm = nn.RMSNorm(DIM, 1e-5)
         for name, weight in self.named_parameters():
             if weight.dim() == 2:
                 is_residual = "o_proj" in name or "down_proj" in name
-                nn.init.normal_(weight, std=0.02 / (2 * layers if is_residual else 1) ** 0.5)
+                nn.init.normal_(weight, std=0.02 / (2 * LAYERS if is_residual else 1) ** 0.5)
         angles = torch.outer(torch.arange(CONTEXT), 1e4 ** (-torch.arange(0, HEAD, 2) / HEAD))
         self.cos, self.sin = angles.cos().repeat(1, 2), torch.cat([-angles.sin(), angles.sin()], 1)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from far_hosts import Hosts
 from race_heat import PING_MS, SHARE, WORKERS, Heat, Saved, wait_for
-from race_model import DEMO_LAYERS, LAYERS, Decoder
+from race_model import CONTEXT, LAYERS
 from shares import Share, share
 from swarm import Event, Swarm
 
@@ -29,17 +29,26 @@ def output_of(*command: object, within: Share | None = None) -> str:
     return done.stdout
 
 
-def run_file(murmur: Path, data: Path, heat: Heat, *more: str) -> str:
-    """`init` knows no model below the demo's. So it plans that model, for a line on which an update takes equally long."""
-    demo, raced = (sum(weight.numel() for weight in Decoder(layers).parameters()) for layers in (DEMO_LAYERS, LAYERS))
-    members = [f"--members={WORKERS}", "--card=cpu", "--cores=1", f"--line={heat.mbit * demo / raced:.1f}", f"--ping={PING_MS}"]
-    written = output_of(murmur, "init", "--model=demo", "--text", data, f"--tokens={heat.tokens}", *members, *more)
-    return re.sub(r"(?m)^layers = .*", f"layers = {LAYERS}", written)
+def random_model(murmur: Path, data: Path, seed: int, folder: Path) -> Path:
+    """No preset has the race's shape. So this exports the model of a run whose one step is too small to teach it anything."""
+    shape = [f"model.layers={LAYERS}", "model.family=qwen3", f"model.max_seq_len={CONTEXT}", f"text={json.dumps([str(data)])}"]
+    step = [f"training.init_seed={seed}", "training.optimizer.lr=1e-9", "training.max_inner_steps=1"]
+    shutil.rmtree(folder, ignore_errors=True)
+    settings = (f"--set={one}" for one in shape + step)
+    output_of(murmur, "train", "demo", *settings, "--rounds=1", "--threads=1", "--dir", folder / "run")
+    output_of(murmur, "export", "--dir", folder / "run", folder / "model")
+    return folder / "model"
+
+
+def run_file(murmur: Path, data: Path, heat: Heat, folder: Path, *more: str) -> str:
+    model = random_model(murmur, data, heat.turn, folder / "random")
+    members = [f"--members={WORKERS}", "--card=cpu", "--cores=1", f"--line={heat.mbit}", f"--ping={PING_MS}"]
+    return output_of(murmur, "init", "--model", model, "--text", data, f"--tokens={heat.tokens}", *members, *more)
 
 
 def tokens_per_sec(murmur: Path, data: Path, heat: Heat, folder: Path) -> str:
     """Lets `murmur doctor` measure a member within its share."""
-    (folder / "run.toml").write_text(run_file(murmur, data, heat))
+    (folder / "run.toml").write_text(run_file(murmur, data, heat, folder))
     with share(0) as member:
         member.limit(SHARE)
         report = output_of(murmur, "doctor", folder / "run.toml", "--json", "--dir", folder, *OPTIONS, within=member)
@@ -48,7 +57,7 @@ def tokens_per_sec(murmur: Path, data: Path, heat: Heat, folder: Path) -> str:
 
 class Peers:
     def __init__(self, heat: Heat, data: Path, murmur: Path, speed: str, hosts: Hosts, shares: list[Share]) -> None:
-        written = run_file(murmur, data, heat, f"--tokens-per-sec={speed}")
+        written = run_file(murmur, data, heat, hosts.folder, f"--tokens-per-sec={speed}")
         self.heat, self.swarm = heat, Swarm(hosts.folder / "peers", written)
         home, rounds = self.swarm.home, int(re.findall(r"has ([\d,]+) round", written)[0].replace(",", ""))
 
@@ -56,7 +65,7 @@ class Peers:
             words = [*hosts.inside(host), str(murmur), *command, f"--dir={home / str(host)}", *OPTIONS]
             self.swarm.start(str(host), words, shares[host].enter)
 
-        own = [f"--wait-for={WORKERS}", f"--set=training.init_seed={heat.turn}", f"--keep-every={max(1, rounds // KEPT)}"]
+        own = [f"--wait-for={WORKERS}", f"--keep-every={max(1, rounds // KEPT)}"]
         start(0, "new", str(home / "run.toml"), *own)
         for host in range(1, WORKERS):
             # Like the workers of the other arms, all members have the text.
