@@ -296,7 +296,7 @@ impl Recipe {
     /// Adds the settings on which no other choice depends.
     fn choose_rest(&mut self) {
         let (plan, steps) = (&mut self.plan, self.rounds.work.steps);
-        choose! { plan: membership.round_batches = 4 * steps, "A round has room for the steps of four members."; }
+        choose! { plan: membership.round_batches = 4 * steps, "Room for the steps of four members; it grows if more come."; }
         if self.rounds.run_secs() < SHORT_RUN && !self.wish.is_open {
             choose! { plan: verification.speed_test_secs = 0.0, "Speed tests would cost a short run more than they gain."; }
         }

@@ -13,6 +13,7 @@ mod end;
 mod fine_tuning;
 mod former;
 mod inherited;
+mod memory;
 mod model;
 #[cfg(test)]
 mod pinned;
@@ -60,6 +61,8 @@ pub(crate) use self::chooser::{AMPLE_VESTING, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS
 pub(crate) use self::fine_tuning::{FineTuning, two_digits};
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
+pub(crate) use self::memory::memory_for_audits;
+pub use self::memory::memory_of;
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 pub(crate) use self::sets::whole_weights;
@@ -88,7 +91,7 @@ pub enum Text {
 
 const AMONG_STRANGERS: &str = "This is an open run, so anybody may have its ticket: a stranger is paid only after audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
 const AMONG_FRIENDS: &str =
-    "This is a run among friends: audits catch false work, but a cheat could profit by returning under new keys.";
+    "This is a run among friends: audits catch false work, but a cheat could profit by returning as a new member.";
 
 /// From this many parameters on, a model needs a real tokenizer, a long context and much text.
 pub(crate) const LARGE_MODEL: usize = 50_000_000;
@@ -717,19 +720,6 @@ pub fn codec_of(model: &Architecture, training: &TrainingConfig) -> Result<AnyCo
             "[training.compression]: {error}; leave it out for the defaults"
         ))
     })
-}
-
-/// Returns the bytes of memory that a peer needs if it trains on a CPU: the agreed state and one local round.
-pub fn memory_of(model: &Architecture, training: &TrainingConfig) -> u64 {
-    let agreed = 4 * model.agreed_layout(training).total as u64;
-    // With LoRA, a peer that is short of memory recomputes activations.
-    let round = model.memory(&TrainingConfig {
-        recompute: training.recompute || training.lora.is_some(),
-        ..training.clone()
-    });
-    // With LoRA, the peer needs most at its start, while it copies the frozen parameters into the model.
-    let start = round.parameters + 4 * model.param_count() as u64;
-    round.total().saturating_add(agreed).max(start)
 }
 
 fn integer(value: u64) -> Value {

@@ -52,7 +52,7 @@ fn ticket(chain: &ChainState, config: &RunConfig) -> &'static str {
     } else if chain.agreed.has_probation {
         "Do not post the ticket, because the run is not open. New members get a tenth of the votes and their pay without an audit."
     } else {
-        "Give the ticket only to people that you trust, because the run is not open. New members vote without an audit."
+        "Give the ticket only to people that you trust, because the run is not open."
     }
 }
 

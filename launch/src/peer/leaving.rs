@@ -75,9 +75,7 @@ impl Leaving {
             let mut signals = Signals::listen();
             signals.first().await;
             self.has_signal.store(true, Ordering::Relaxed);
-            complain(
-                "leaving; what is being written is finished first (Ctrl-C again: at once, which counts as a crash and may cost points)",
-            );
+            complain("saving and leaving. A second Ctrl-C stops at once, which counts as a crash and may cost points");
             let _ = commands.send(Command::Leave).await;
             signals.next().await;
             exit(130)

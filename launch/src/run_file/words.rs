@@ -3,7 +3,7 @@
 use observer::output::{Bytes, count, thousands};
 use trainer::config::OptimizerKind;
 
-use super::{LARGE_MODEL, RunPlan, memory_of};
+use super::{LARGE_MODEL, RunPlan, memory_for_audits, memory_of};
 use crate::trainer_config::after_rounds;
 
 impl RunPlan {
@@ -17,8 +17,11 @@ impl RunPlan {
             (None, None) => "trains it from random weights",
         };
         let model = self.architecture();
+        let audits = memory_for_audits(&model, &self.training).map_or(String::new(), |bytes| {
+            format!(", and takes {} more for audits if that is free", Bytes(bytes))
+        });
         format!(
-            "The model has {} parameters, and the run {what}. That needs about {} of memory on a CPU.",
+            "The model has {} parameters, and the run {what}. That needs about {} of memory on a CPU{audits}.",
             thousands(self.param_count() as u64),
             Bytes(memory_of(&model, &self.training))
         )

@@ -100,6 +100,9 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     print_own(status, peer.outlook.as_ref(), &totals);
     let names = NameColumn::new(&peer.names, status.members.iter().map(|member| member.id));
     status.members.iter().for_each(|member| print_member(member, &names));
+    if status.round == 0 && peer.is_live {
+        println!("  Peers that have joined appear here after round 1.");
+    }
     peer.sets.iter().for_each(|set| println!("set      {}", set.in_words()));
     print_amendments(&peer.amendments, args.dir.dir.as_deref().unwrap_or(dir.path()));
     Ok(())
@@ -178,7 +181,7 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals) {
         println!("busy     {:.0}% of the last rounds spent training", 100.0 * share);
     }
     println!(
-        "traffic  {} sent, {} received; {} on disk",
+        "traffic  {} sent, {} received; {} of updates and snapshots on disk",
         Bytes(status.me.upload),
         Bytes(status.me.download),
         Bytes(status.me.disk)
@@ -233,7 +236,7 @@ fn print_member(member: &MemberStatus, names: &NameColumn<'_>) {
         100.0 * member.weight,
         thousands(member.tokens),
         thousands(member.points),
-        member.state
+        if member.state == "unknown" { "" } else { &member.state }
     );
 }
 

@@ -112,10 +112,10 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// Returns what the peer does at the time `now` (Unix seconds), such as `training, 5 s left`.
+    /// Returns what the peer does at the time `now` (Unix seconds), such as `training, 5 s at most`.
     pub fn in_words(&self, now: f64) -> String {
         match (self.doing, self.until) {
-            (Doing::Training, Some(until)) => format!("training, {:.0} s left", (until - now).max(0.0).ceil()),
+            (Doing::Training, Some(until)) => format!("training, {:.0} s at most", (until - now).max(0.0).ceil()),
             (Doing::Training, None) => "training".to_owned(),
             (Doing::Exchanging, _) => "exchanging".to_owned(),
             (Doing::Other, _) => "running".to_owned(),
@@ -406,8 +406,14 @@ mod tests {
             since: 10.0,
             until,
         };
-        assert_eq!(stage(Doing::Training, Some(20.0)).in_words(15.5), "training, 5 s left");
-        assert_eq!(stage(Doing::Training, Some(20.0)).in_words(21.0), "training, 0 s left");
+        assert_eq!(
+            stage(Doing::Training, Some(20.0)).in_words(15.5),
+            "training, 5 s at most"
+        );
+        assert_eq!(
+            stage(Doing::Training, Some(20.0)).in_words(21.0),
+            "training, 0 s at most"
+        );
         assert_eq!(stage(Doing::Exchanging, None).in_words(15.5), "exchanging");
     }
 

@@ -121,7 +121,7 @@ async fn run(start: Prepared, schedule: Schedule<'_>) -> Result<()> {
         None => progress.line(&format!("Stopped. To continue: {again}")),
     }
     let prompt = match crate::learned::has_answers(&PeerDir::new(&folder)) {
-        true => "--chat \"What can you do?\"",
+        true => "--chat \"YOUR QUESTION\"",
         false => "\"Once upon a time\"",
     };
     progress.line(&format!("To try the model: murmur generate --dir {dir} {prompt}"));

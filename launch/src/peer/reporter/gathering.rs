@@ -52,7 +52,10 @@ impl Gathering {
         }
         let callers = self.lobby.callers();
         self.tell(&callers, progress);
-        let named = callers.iter().take(NAMED);
+        let named = callers
+            .iter()
+            .filter(|one| !matches!(one.arrival, Arrival::Ready | Arrival::Done))
+            .take(NAMED);
         text.extend(named.map(|one| format!(" {} {}.", label(one.id, &one.name), in_words(one.arrival, 1))));
         Some(text)
     }

@@ -40,7 +40,7 @@ use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
 use crate::peer::settings::Settings;
 use crate::peer_files::ALWAYS_SAVED;
-use crate::run_file::{audited_leaves, codec_of, memory_of};
+use crate::run_file::{audited_leaves, codec_of, memory_for_audits, memory_of};
 use crate::start_model::{self, StartModel};
 use crate::trainer_config::trainer_of;
 
@@ -53,8 +53,6 @@ const SPARE_ACCUMULATORS: u64 = 6;
 const WHOLE_ACCUMULATORS: u64 = 3;
 /// Bytes of the samples for one round of a large model.
 const SAMPLE_BYTES: u64 = 4 << 20;
-/// Most bytes of memory that an audit may take while the peer trains.
-const AUDIT_BESIDE_TRAINING: u64 = 1 << 30;
 
 /// Returns how many bytes a run's text takes on the disk of a peer: those that are there already, or those that the
 /// peer will fetch and keep, whichever is more.
@@ -152,13 +150,8 @@ fn first_momentum_bytes(config: &RunConfig) -> Result<u64> {
 /// Returns whether audits and evaluations take turns with training. They then need no model of their own, but the peer
 /// trains less, or not at all, in the round of an audit.
 pub fn takes_turns(model: &Architecture, training: &TrainingConfig, free: Option<Free>) -> bool {
-    // An audit of adapters keeps its activations only if memory is to spare.
-    let least = TrainingConfig {
-        recompute: training.recompute || training.lora.is_some(),
-        ..training.clone()
-    };
-    let audit = model.memory(&least).total();
-    audit > AUDIT_BESIDE_TRAINING || free.is_some_and(|free| free.bytes < memory_of(model, training) + audit)
+    memory_for_audits(model, training)
+        .is_none_or(|audit| free.is_some_and(|free| free.bytes < memory_of(model, training) + audit))
 }
 
 /// Checks memory and disk for a run with `data` bytes of text.

@@ -494,7 +494,10 @@ mod tests {
     fn a_usual_screen_shows_the_whole_run() {
         for (width, height) in [(120, 40), (80, 24)] {
             let screen = screen(&peer(), width, height);
-            shows(&screen, &["tiny", "training, 5 s left", "2 of 2 other members answer"]);
+            shows(
+                &screen,
+                &["tiny", "training, 5 s at most", "2 of 2 other members answer"],
+            );
             shows(&screen, &["round 12  loss 2.1234  1.2k tokens/s  held-out loss 2.3456"]);
             shows(&screen, &["Loss by round", "2.60", "4.80"]);
             shows(
@@ -547,7 +550,7 @@ mod tests {
         let small = screen(&peer(), 40, 10);
         shows(
             &small,
-            &["tiny", "training, 5 s left", "round 12  loss 2.1234  1.2k tokens/s"],
+            &["tiny", "training, 5 s at most", "round 12  loss 2.1234  1.2k tokens/s"],
         );
         shows(
             &small,

@@ -143,7 +143,7 @@ function stage() {
   let text = "\u00a0", share = 0;
   if (stage?.doing === "training") {
     const left = Math.max(0, stage.until - now);
-    text = `${stage.round}: training, ${Math.ceil(left)} s left`;
+    text = `${stage.round}: training, ${Math.ceil(left)} s at most`;
     share = (now - stage.since) / Math.max(1, stage.until - stage.since);
   } else if (stage?.doing === "exchanging") {
     [text, share] = [`${stage.round}: exchanging`, 1];
