@@ -257,17 +257,18 @@ impl<'a> Sizing<'a> {
             return Ok(best);
         }
         let least_share = GOOD_SHARE.min(rounds.training_share());
-        let least_count = rounds.count.min(if self.plan.is_open {
+        let least_count = if self.plan.is_open {
             OPEN_ROUNDS
         } else {
             FEW_SHORT_ROUNDS
-        });
+        };
         for way in [vec![rounds.way], self.whole_ways(LARGER_K)?].concat() {
             for steps in [rounds.work.steps, rounds.work.steps.max(USEFUL_STEPS), short] {
                 let work = Work { steps, ..rounds.work };
                 let other = self.rounds_of(work, way);
                 let suits_all = self.for_slowest(work).steps == steps && other.training_share() >= least_share;
-                if suits_all && other.count >= least_count && other.time_to_loss() < best.time_to_loss() {
+                let keeps_rounds = steps <= rounds.work.steps || other.count >= least_count;
+                if suits_all && keeps_rounds && other.time_to_loss() < best.time_to_loss() {
                     best = other;
                 }
             }

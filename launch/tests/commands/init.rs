@@ -82,6 +82,7 @@ fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
     let home = home.path();
     text(home);
     for (tokens, batch, lr) in [
+        (2_000, 1, 0.0088),
         (100_000, 1, 0.0088),
         (180_000, 2, 0.013),
         (320_000, 3, 0.015),
