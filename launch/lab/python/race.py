@@ -49,15 +49,15 @@ SLOPE = -0.1
 # A heat gets this many times the tokens that it is expected to need.
 MARGIN = 1.07
 ATTEMPTS = 3
-# So many heats run at once. Their shares add up to one and a half cores.
-LANES = 3
+# So many workers run at once: three teams and a lone one. Their shares leave a part of two cores for the lines.
+MOST_WORKERS = 13
 
 
 def side_by_side(run: Callable[[Heat], object], heats: Iterable[Heat]) -> None:
-    processes = [multiprocessing.Process(target=run, args=(heat,)) for heat in heats]
+    processes = {multiprocessing.Process(target=run, args=(heat,)): heat.workers for heat in heats}
     try:
-        for process in processes:
-            while len(multiprocessing.active_children()) >= LANES:
+        for process, workers in processes.items():
+            while workers + sum(count for other, count in processes.items() if other.is_alive()) > MOST_WORKERS:
                 time.sleep(0.2)
             process.start()
         for process in processes:

@@ -41,6 +41,10 @@ class Heat:
     # The seed. Turn 0 sets the goal: only its last loss counts, so nothing limits its processor.
     turn: int = 0
 
+    @property
+    def workers(self) -> int:
+        return 1 if self.arm == ALONE else WORKERS
+
 
 @dataclass(frozen=True)
 class Saved:
@@ -90,7 +94,7 @@ def wait_for(holds: Callable[[], object], team: Team, logs: Path, secs: float = 
 
 def run_heat(heat: Heat, gather: Callable[[Hosts, list[Share]], Team], folder: Path, data: Path, wire: Path) -> list[Point]:
     """Runs a heat, and measures its models afterwards, so that this takes none of its time."""
-    workers = 1 if heat.arm == ALONE else WORKERS
+    workers = heat.workers
     line = Line(heat.mbit, heat.mbit, 100, PING_MS / 4, LOSS_PERCENT / 2)
     samples = []
     saved: list[Saved] = []
