@@ -79,8 +79,8 @@ impl ComputeArgs {
         Ok(device)
     }
 
-    /// Runs a command on its device. With `--device auto`, the command begins again on the CPU if the GPU runs out of memory,
-    /// unless it has cleared its second argument.
+    /// Runs a command on its device. With `--device auto`, the command begins again on the CPU if the GPU runs out of memory.
+    /// The command sets its second argument to false if it cannot begin again, for example because it has printed results.
     pub(crate) fn run(&self, mut command: impl FnMut(Device, &mut bool) -> Result<()>) -> Result<()> {
         let device = self.prepare()?;
         let mut can_repeat = self.device == "auto" && device.is_cuda();

@@ -54,7 +54,7 @@ const LEAST_GRACE: (f64, f64) = (15.0, 0.03);
 /// Runs with fewer rounds learn less from the same tokens: in `launch/lab/results/learning.md`, 15 rounds reach a loss
 /// of 1.64 where 60 reach 1.56.
 const FEW_ROUNDS: u64 = 100;
-/// The same for short rounds, which would gain little from being shorter still.
+/// A small model with at most 15 steps in a round needs only so many rounds, because fewer steps would gain little.
 const FEW_SHORT_ROUNDS: u64 = 40;
 /// An open run needs so many rounds for nearly all of a crowd to be paid (`launch/lab/results/simulator.md`).
 pub const OPEN_ROUNDS: u64 = 100;
