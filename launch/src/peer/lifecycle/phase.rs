@@ -86,8 +86,16 @@ pub enum Outcome {
     Unfinished,
     LastRound,
     RunEnded,
+    /// The run has ended, but the peer has `--no-training`, and still serves its files.
+    Serving,
     /// An error with this exit code.
     Failed(u8),
+}
+
+impl Outcome {
+    pub fn has_run_ended(self) -> bool {
+        matches!(self, Self::RunEnded | Self::Serving)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -163,8 +171,6 @@ fn end(phase: Phase, outcome: Outcome, mode: Mode) -> End {
         (Leaving(_, Reason::Signal(signal)), Outcome::Unfinished) if preempts(signal, mode) => End::Preempted,
         (_, Outcome::Failed(_)) if phase.role() == Role::Standby => End::Rest,
         (_, Outcome::Failed(code)) => End::Failed(code),
-        // A server also works after the run's end.
-        (Leaving(Role::Server, Reason::Schedule), _) => End::Restart,
         (_, Outcome::RunEnded) => End::Done,
         // A peer that stands by stops by itself when another member has taken its votes.
         (Leaving(_, Reason::Schedule) | Running(Role::Standby), _) => End::Restart,

@@ -48,14 +48,18 @@ impl Summary {
                 end.ruin = ruin.take();
                 end.write(shared.peer.dir.path())?;
                 log.log(Entry::RunEnded(end))?;
-                progress = Outcome::RunEnded;
+                progress = if shared.peer.local.is_server() {
+                    Outcome::Serving
+                } else {
+                    Outcome::RunEnded
+                };
             } else if reached.is_some_and(|((round, _), wanted)| round.0 >= wanted) {
                 progress = Outcome::LastRound;
             }
             result = result.and(must_know_protocol(&last.chain, config));
             // A user who stops the peer has not asked for a result.
             if !shared.is_stopping() {
-                if progress != Outcome::RunEnded {
+                if !progress.has_run_ended() {
                     result = result.and(must_not_be_stranded(shared, &last.chain));
                 }
                 result = result.and(must_have_usable_model(shared, &last.chain, ruin));
@@ -84,7 +88,7 @@ impl Summary {
     pub fn log_stop(self) -> Result<()> {
         let reason = match &self.result {
             Err(error) => describe(error),
-            Ok(()) if self.progress == Outcome::RunEnded => "the run has ended".to_owned(),
+            Ok(()) if self.progress.has_run_ended() => "the run has ended".to_owned(),
             Ok(()) => "left in good order".to_owned(),
         };
         if let Some(mut log) = self.log {

@@ -28,6 +28,7 @@ fn events() -> Vec<Event> {
             Outcome::Unfinished,
             Outcome::LastRound,
             Outcome::RunEnded,
+            Outcome::Serving,
             Outcome::Failed(4),
         ]
         .map(Stopped),
@@ -143,7 +144,9 @@ fn a_member_rests_stands_by_and_wakes() {
         (Loading(Standby), Stopped(Outcome::Failed(1)), Over(End::Rest)),
         (leaving(Trainer), Stopped(Outcome::Unfinished), Over(End::Restart)),
         (leaving(Trainer), Stopped(Outcome::RunEnded), Over(End::Done)),
-        (leaving(Server), Stopped(Outcome::RunEnded), Over(End::Restart)),
+        (leaving(Server), Stopped(Outcome::Serving), Over(End::Restart)),
+        (Running(Standby), Stopped(Outcome::Serving), Over(End::Restart)),
+        (Running(Standby), Stopped(Outcome::RunEnded), Over(End::Done)),
     ] {
         assert_eq!(
             next(before, event, &Invocation::default()),
