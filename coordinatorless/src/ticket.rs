@@ -334,35 +334,15 @@ impl Body {
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 pub(crate) fn base32(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(5) * 8);
-    let (mut bits, mut count) = (0u32, 0);
-    for &byte in bytes {
-        (bits, count) = ((bits & 0xff) << 8 | u32::from(byte), count + 8);
-        while count >= 5 {
-            count -= 5;
-            text.push(char::from(ALPHABET[(bits >> count & 31) as usize]));
-        }
-    }
-    if count > 0 {
-        text.push(char::from(ALPHABET[(bits << (5 - count) & 31) as usize]));
-    }
-    text
+    data_encoding::BASE32_NOPAD.encode(bytes).to_ascii_lowercase()
 }
 
 /// Decodes base32. Strict: accepts only text that [`base32`] returns.
 pub(crate) fn unbase32(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
-    let (mut bits, mut count) = (0u32, 0);
-    for character in text.bytes() {
-        let value = ALPHABET.iter().position(|&letter| letter == character)? as u32;
-        (bits, count) = ((bits & 0xff) << 5 | value, count + 5);
-        if count >= 8 {
-            count -= 8;
-            bytes.push((bits >> count & 0xff) as u8);
-        }
-    }
-    // The remaining bits are padding: less than one character, and zero.
-    (count < 5 && bits & ((1 << count) - 1) == 0).then_some(bytes)
+    let bytes = data_encoding::BASE32_NOPAD
+        .decode(text.to_ascii_uppercase().as_bytes())
+        .ok()?;
+    (base32(&bytes) == text).then_some(bytes)
 }
 
 #[cfg(test)]
