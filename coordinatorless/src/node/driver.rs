@@ -621,7 +621,11 @@ impl Driver {
             match next {
                 Next::Protocol(event) => self.handle(event)?,
                 Next::Trainer(command) => self.give(command)?,
-                Next::Spawn(task) => drop(self.tasks.spawn(task.map(outcome))),
+                Next::Spawn(task) => {
+                    let span = tracing::debug_span!(parent: None, "node_task", peer = %self.state.id().short(), round = self.tip().1.next().0);
+                    self.tasks
+                        .spawn(tracing::Instrument::instrument(task.map(outcome), span));
+                }
                 Next::Notify(notice) => self.notice(notice),
             }
         }
