@@ -509,6 +509,7 @@ impl State {
         self.absence.on_leavers(&self.ctx, self.pool.leavers());
         let was_returning = self.absence.is_returning(&self.ctx);
         self.absence.tick(&self.ctx, &self.peers);
+        self.absence.warn_if_forgotten(&self.ctx, &self.peers, &mut self.out);
         if was_returning && !self.absence.is_returning(&self.ctx) && !self.ctx.observing {
             self.order_audits();
         }

@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crate::chain::ChainState;
-use crate::protocol::context::Context;
+use crate::protocol::context::{Context, Outbox};
 use crate::protocol::round::peers::Peers;
 use crate::types::*;
 
@@ -40,6 +40,8 @@ struct Return {
 pub(in crate::protocol) struct Absence {
     /// Whether the user has asked this peer to go on without the others.
     pub goes_on_alone: bool,
+    /// Whether the user has heard that this peer cannot do that.
+    has_warned: bool,
     /// `None` once this peer is a member among a quorum again.
     returned: Option<Return>,
     /// The members that have asked to leave, each with the time of its last request.
@@ -75,6 +77,19 @@ impl Absence {
         let has_settled = |one: &Return| ctx.now >= one.stale_until && !self.listens(ctx, peers);
         if self.returned.as_ref().is_some_and(has_settled) && ctx.is_member(&ctx.me()) && peers.has_quorum(ctx) {
             self.returned = None;
+        }
+    }
+
+    /// Tells the user if this peer is to go on alone, but has no place in the records from which it could.
+    pub fn warn_if_forgotten(&mut self, ctx: &Context, peers: &Peers, out: &mut Outbox) {
+        let has_searched = self.returned.as_ref().is_some_and(|one| ctx.now >= one.at + SEARCHING);
+        let is_stuck = self.goes_on_alone
+            && has_searched
+            && !ctx.is_finished()
+            && ctx.chain.member(&ctx.me()).is_none()
+            && !ctx.chain.active().any(|id| peers.is_here(ctx, &id));
+        if is_stuck && !std::mem::replace(&mut self.has_warned, true) {
+            out.warn("this peer cannot go on alone, because the run's last records do not list it as a member. Ask a member that was online later to start its peer, or export the model and begin a new run from it".to_owned());
         }
     }
 
