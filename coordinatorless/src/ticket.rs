@@ -331,8 +331,6 @@ impl Body {
 }
 
 /// The RFC 4648 alphabet in lower case.
-const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
-
 pub(crate) fn base32(bytes: &[u8]) -> String {
     data_encoding::BASE32_NOPAD.encode(bytes).to_ascii_lowercase()
 }
@@ -352,6 +350,8 @@ mod tests {
 
     use super::*;
     use crate::config::PROTOCOL;
+
+    const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
     fn peer(seed: u8, direct: Vec<SocketAddr>, relay: Option<&str>) -> PeerAddr {
         let id = PeerId(*iroh_base::SecretKey::from_bytes(&[seed; 32]).public().as_bytes());
