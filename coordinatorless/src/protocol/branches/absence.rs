@@ -181,7 +181,13 @@ impl Absence {
         let absent: u64 = missing.iter().map(weight).sum();
         let left = missing.iter().filter(|id| self.signed_off.contains_key(id));
         let have_crashed = !was_away && 2 * left.map(weight).sum::<u64>() < absent;
-        if 2 * absent < ctx.voters.total() || (have_crashed && are_known(ctx, &peers.alive(ctx, now))) {
+        let survivors = || {
+            let mut alive = peers.alive(ctx, now);
+            // A voter that has just returned waits itself, and would leave a branch to the newcomers.
+            alive.retain(|id| !ctx.rules().has_electorate() || is_witness(ctx, peers, id) != Some(false));
+            alive
+        };
+        if 2 * absent < ctx.voters.total() || (have_crashed && are_known(ctx, &survivors())) {
             missing.clear();
         }
         missing

@@ -104,6 +104,23 @@ fn early_risers_wait_for_the_last_voter_after_a_rest_or_a_power_cut() {
 }
 
 #[test]
+fn newcomers_wait_beside_a_voter_that_has_returned_and_waits() {
+    let (scenario, mut config) = weighted(0, &[1; 4]);
+    config
+        .genesis
+        .retain(|one| (0..2).any(|at| scenario.keys(at).id() == one.id));
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    let have_joined = |bench: &Bench| (0..4).all(|peer| chain(bench, peer).active().count() == 4);
+    assert!(bench.until(60, have_joined), "{}", bench.tell());
+    bench.crash(0);
+    bench.crash(1);
+    assert_wait(&mut bench, &[2, 3]);
+    bench.start(1, true);
+    assert_wait(&mut bench, &[2, 3, 1]);
+    assert_reunited(&mut bench);
+}
+
+#[test]
 fn a_user_can_let_a_waiting_peer_go_on() {
     let mut bench = bench(&[1; 4]);
     (0..4).for_each(|peer| bench.crash(peer));
