@@ -157,6 +157,7 @@ nightly_simulations() {
   once crowds-fifth crowds --cards 32
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
   once absences-friends sim coordinatorless/scenarios/absences/friends.toml --seeds 1000
+  once absences-private sim coordinatorless/scenarios/absences/private.toml --seeds 1000
   once absences-open sim coordinatorless/scenarios/absences/open.toml --seeds 1000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
   for protocol in $(seq 16 "$newest"); do

@@ -26,7 +26,7 @@ pub use border::{annex, signatures};
 #[doc(hidden)]
 pub use checks::lottery;
 pub use checks::{audits, beacon, speed_tests, trace_proof};
-pub(crate) use checks::{late_audits, late_sample, leaves};
+pub(crate) use checks::{late_audits, late_sample, leaves, receipts};
 pub(crate) use history::backing;
 pub use history::cache::{NextState, StateCache};
 pub use history::{branches, forks, notes, verify};

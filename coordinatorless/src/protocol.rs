@@ -86,8 +86,8 @@
 //! | R44 | absent members keep their say in all that cannot be undone | `chain::electorate` |
 //! | R45 | an elector resigns, or lapses by each peer's own clock | `chain::electorate`, `logbook`, `attendance` |
 //! | R46 | a member backs one statement of each number, and one end | `chain::electorate`, `attendance` |
-//! | R47 | work without a witness vests only after a late audit | `chain::late_audits`, `late_audits` |
-//! | R48 | electors that are shut out refuse their lapse, and reclaim the run | `attendance`, `censorship`, `reclaiming` |
+//! | R47 | work without a witness vests only after a late audit | `chain::late_audits`, `late_audits`, `receipts` |
+//! | R48 | electors that are shut out protest, refuse their lapse, and reclaim the run | `attendance`, `censorship`, `protest`, `reclaiming` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -138,6 +138,8 @@ use checks::audits::Audits;
 use checks::censorship::Censorship;
 use checks::entry_test::EntryTest;
 use checks::late_audits::LateAudits;
+use checks::protest::Protest;
+use checks::receipts::Receipts;
 use checks::speed_tests::SpeedTests;
 use checks::test_requests::TestRequests;
 use context::{Context, Outbox, Topology};
@@ -210,6 +212,7 @@ pub struct State {
     leaving: Leaving,
     audits: Audits,
     late_audits: LateAudits,
+    receipts: Receipts,
     speed_tests: SpeedTests,
     entry_test: EntryTest,
     test_requests: TestRequests,
@@ -217,6 +220,7 @@ pub struct State {
     absence: Absence,
     attendance: Attendance,
     censorship: Censorship,
+    protest: Protest,
     reclaiming: Reclaiming,
     gathering: Gathering,
     sync: ChainSync,
@@ -299,6 +303,7 @@ impl State {
             leaving: Leaving::default(),
             audits: Audits::default(),
             late_audits: LateAudits::default(),
+            receipts: Receipts::default(),
             speed_tests: SpeedTests::default(),
             entry_test: EntryTest::default(),
             test_requests: TestRequests::default(),
@@ -306,6 +311,7 @@ impl State {
             absence: Absence::default(),
             attendance: Attendance::default(),
             censorship: Censorship::default(),
+            protest: Protest::new(&ctx),
             reclaiming: Reclaiming::default(),
             gathering: Gathering::new(gathered.and(roster)),
             sync: ChainSync::default(),
@@ -349,6 +355,10 @@ impl State {
             Input::Sampled(tasks) => {
                 self.late_audits.on_sampled(&self.ctx, tasks);
                 self.continue_late_audits();
+            }
+            Input::ReplayTrace(trace) => self.late_audits.on_trace(trace),
+            Input::OwnExcerpts(auditor, request, own) => {
+                self.receipts.answer(&self.ctx, auditor, &request, &own, &mut self.out)
             }
             Input::AuditDropped((.., LATE_DRAW)) => self.on_replayed_late(None),
             Input::AuditDropped((slot, ..)) if slot.branch != self.ctx.chain.agreed.branch => {}

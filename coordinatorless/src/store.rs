@@ -29,6 +29,7 @@ use crate::chain::trace_proof::Traces;
 use crate::types::{Branch, CertifiedRecord, Hash, Round};
 use crate::wire::Canonical;
 
+mod excerpts;
 mod past;
 mod wal;
 

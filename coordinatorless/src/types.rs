@@ -208,7 +208,8 @@ pub struct Commit {
     pub len: u64,
     /// Number of tokens that the member trained on: those of whole batches, from the start of its assignment.
     pub tokens: u64,
-    /// Mean training loss, in millionths of a nat per token. For information only.
+    /// Mean training loss, in millionths of a nat per token. For information only. From protocol 19 on, its highest bit
+    /// marks a protest, which [`Commit::stated_loss_micros`] leaves out.
     pub loss_micros: u64,
     /// Merkle root of the trace: loss and gradient norm of each training step ([`Trace::root`]).
     pub trace_root: Hash,

@@ -8,6 +8,7 @@ pub mod annex;
 mod entries;
 mod messages;
 mod parts;
+mod protests;
 pub mod signatures;
 
 pub(crate) use entries::{

@@ -9,5 +9,6 @@ pub(crate) mod leaves;
 pub mod lottery;
 pub(super) mod open_audits;
 pub(super) mod open_tests;
+pub(crate) mod receipts;
 pub mod speed_tests;
 pub mod trace_proof;

@@ -17,6 +17,9 @@
 //! **Weight is work that others could check.** A round adds weight only if it is *witnessed*: voters with a third of the electorate
 //! take part in it. So a night alone adds none. Weight fades over a day's worth of such rounds, and in no other rounds.
 //!
+//! Voters could outgrow the others by counting them seldom. An elector that notices this *protests* in its commits. It is then no witness
+//! for weight, and protests of a third of the electorate stop lapses.
+//!
 //! An elector leaves by a ban, by an amendment, or by one of the [`departures`]. Electors that the voters shut out can [`reclaim`] the run.
 
 pub(crate) mod departures;
@@ -63,6 +66,8 @@ struct Worker {
     weight: u64,
     /// Whether the member has resigned during its present stay. It earns no weight then.
     has_resigned: bool,
+    /// Whether its last counted commit has protested.
+    protests: bool,
 }
 
 /// A member whose work too few electors have found false ([`findings`]).
@@ -200,6 +205,13 @@ impl ChainState {
         electorate.worker(id).is_some_and(|worker| worker.weight > 0)
     }
 
+    pub(crate) fn is_protesting(&self, id: &PeerId) -> bool {
+        self.ledger
+            .shared_electorate()
+            .worker(id)
+            .is_some_and(|one| one.protests)
+    }
+
     /// The last round that a member with recent work has attended.
     #[doc(hidden)]
     pub fn last_attended_by(&self, id: &PeerId) -> Option<Round> {
@@ -286,6 +298,11 @@ impl ChainState {
         if before.fork.is_some() {
             electorate.regrouped_in = Some(now);
         }
+        for worker in &mut electorate.workers {
+            if let Some(one) = contribution_of(&record.contributions, &worker.id) {
+                worker.protests = one.commit.protests();
+            }
+        }
         if before.is_witnessed(record) && !record.work().any(|one| before.awaits_judges(&one.member)) {
             self.credit_work(config, before, record, &mut electorate);
         }
@@ -317,11 +334,11 @@ impl ChainState {
 
     /// Adds the work of a witnessed round, and lets older work fade.
     fn credit_work(&self, config: &RunConfig, before: &Self, record: &Record, electorate: &mut Electorate) {
-        let is_witness = |one: &Worker| before.is_witness(record, &one.id);
+        let is_witness = |one: &Worker| before.is_witness(record, &one.id) && !one.protests;
         let is_alone = electorate.electors().filter(|one| is_witness(one)).count() == 1;
         let all_tokens: u64 = record.work().map(|one| one.commit.tokens).sum();
         // One of two or three equal friends must not outgrow the others in a night.
-        if all_tokens == 0 || (is_alone && !electorate.is_quorum(is_witness)) {
+        if all_tokens == 0 || !electorate.is_third(is_witness) || (is_alone && !electorate.is_quorum(is_witness)) {
             return;
         }
         let memory = (MEMORY_SECS / config.rewards.nominal_round_secs).max(self.weight_window(config));

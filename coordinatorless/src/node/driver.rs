@@ -547,6 +547,7 @@ impl Driver {
             tests,
             sampling,
             recall,
+            receipt_request,
         } = self.state.step(self.now(), input);
         if effects
             .iter()
@@ -582,6 +583,13 @@ impl Driver {
         self.follow(sampled, TaskOutcome::Late)?;
         let recalled = recall.map(|round| recall_state(&self.context, run, round));
         self.follow(recalled, TaskOutcome::Recalled)?;
+        if let Some((auditor, request)) = receipt_request {
+            let own = self
+                .context
+                .store
+                .excerpts(request.excerpts.iter().map(|one| one.round))?;
+            self.step(Input::OwnExcerpts(auditor, request, own))?;
+        }
         // All effects come first, because they may add many records. `proceed` then loads a snapshot instead of
         // applying each record.
         let next = self.sync.proceed(&self.context, self.tip());

@@ -5,5 +5,7 @@ pub(super) mod censorship;
 pub(super) mod entry_test;
 pub(super) mod extra_audits;
 pub(super) mod late_audits;
+pub(super) mod protest;
+pub(super) mod receipts;
 pub(super) mod speed_tests;
 pub(super) mod test_requests;

@@ -27,6 +27,7 @@ use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::late_sample::Sampling;
 use crate::chain::members::MemberStatus;
+use crate::chain::receipts::ReceiptRequest;
 use crate::chain::sums::seats::{SUMMERS, Seats};
 use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
 use crate::config::{Rules, RunConfig, TypedSettings};
@@ -345,6 +346,10 @@ impl Outbox {
 
     pub fn order_sample(&mut self, sampling: Sampling) {
         self.0.sampling = Some(sampling);
+    }
+
+    pub fn order_excerpts(&mut self, auditor: PeerId, request: ReceiptRequest) {
+        self.0.receipt_request = Some((auditor, request));
     }
 
     pub fn order_state(&mut self, round: Round) {

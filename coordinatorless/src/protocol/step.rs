@@ -11,7 +11,8 @@ use crate::chain::audits::AuditTask;
 use crate::chain::late_sample::Sampling;
 use crate::chain::lottery::Proof;
 use crate::chain::open::places::SignedApplication;
-use crate::types::{Change, Hash, Join, Micros, PeerId, Round, Slot};
+use crate::chain::receipts::{Excerpt, ReceiptRequest};
+use crate::types::{Change, Hash, Join, Micros, PeerId, Round, Slot, Trace};
 use crate::wire::Signed;
 
 #[allow(clippy::large_enum_variant)] // made once, handled at once, never stored
@@ -29,6 +30,10 @@ pub(crate) enum Input<'a> {
     AuditDropped((Slot, PeerId, u8)),
     /// The audits of a [`Sampling`]; `None` if this peer lacks records.
     Sampled(Option<Vec<AuditTask>>),
+    /// The trace of a late audit's replay. It comes before the verdict.
+    ReplayTrace(&'a Trace),
+    /// The auditor and the request of [`Outputs::receipt_request`], and this peer's stored excerpts of its rounds.
+    OwnExcerpts(PeerId, ReceiptRequest, Vec<Excerpt>),
     /// The state that [`Outputs::recall`] has asked for; `None` if this peer lacks records.
     Recalled(Option<Arc<ChainState>>),
     /// A waiting founder begins round 1 with the peers that have made these requests to join.
@@ -47,6 +52,8 @@ pub(crate) struct Outputs {
     pub sampling: Option<Sampling>,
     /// Asks for the stored state after this round.
     pub recall: Option<Round>,
+    /// Asks for this peer's stored excerpts of the rounds in an auditor's request.
+    pub receipt_request: Option<(PeerId, ReceiptRequest)>,
 }
 
 /// A computation for an open run's entry test.

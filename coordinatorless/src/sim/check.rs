@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::finality::{Finality, NO_SMALL_RULER, NOBODY_BANNED, ONE_SEQUENCE, STILL_CHECKING};
 use crate::chain::ChainState;
+use crate::chain::border::Entries;
 use crate::chain::electorate::reclaim::Mandate;
 use crate::chain::ledger::REQUIRED_PROOFS;
 use crate::chain::statements::{final_points, points_tree};
@@ -427,7 +428,12 @@ impl Checker {
             (state.agreed.tokens, state.agreed.next_batch, rounds)
         };
         let is_paid = after.ledger.issued > before.ledger.issued;
-        let has_audits = !record.verdicts.is_empty() || !before.agreed.disputes.is_empty();
+        let attestations = Entries::of(record, before.rules(config))
+            .map(|entries| entries.attestations)
+            .unwrap_or_default();
+        let has_receipts = attestations.iter().any(|one| one.attestation.receipt.is_some())
+            || before.unwitnessed().spans.iter().any(|span| span.has_unpaid_receipts());
+        let has_audits = !record.verdicts.is_empty() || !before.agreed.disputes.is_empty() || has_receipts;
         let has_speed_tests = after.is_idle(config) && !after.agreed.speed_tests.is_empty();
         if trained(before) != trained(after) || (is_paid && !has_audits) || has_speed_tests {
             let trace = format!(

@@ -38,6 +38,9 @@ pub struct Conditions {
     /// Whether the run is open, so that peers that join must take its entry test.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub open: bool,
+    /// Whether the run is private, so that peers that join need a pass. They get it from peer 0.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
     /// Whether audits check a sample of the accumulators, as they do above 0.5M parameters. Auditors then wait for the record that selects it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sampled: bool,
@@ -92,6 +95,7 @@ impl Default for Conditions {
             slices: None,
             machines: None,
             open: false,
+            private: false,
             sampled: false,
             wait_secs: None,
             absence_secs: None,
@@ -129,6 +133,7 @@ impl Conditions {
             "slices",
             "machines",
             "open",
+            "private",
             "sampled",
             "wait_secs",
             "absence_secs",
@@ -148,6 +153,9 @@ impl Conditions {
         }
         if conditions.open && !rules.can_open() {
             return refuse("open", "true".to_owned(), "protocol = 17 or later");
+        }
+        if conditions.private && !rules.has_amendments() {
+            return refuse("private", "true".to_owned(), "protocol = 16 or later");
         }
         if let Some(secs) = conditions.wait_secs.filter(|_| !rules.gathers()) {
             return refuse("wait_secs", secs.to_string(), "protocol = 18 or later");

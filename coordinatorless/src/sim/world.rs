@@ -68,6 +68,7 @@ use super::slices::Vanishing;
 use crate::chain::TrainingTask;
 use crate::chain::amendments::Amendment;
 use crate::chain::audits::AuditTask;
+use crate::chain::receipts::Excerpt;
 use crate::chain::speed_tests::Key;
 use crate::chain::trace_proof::{OpeningWindow, Traces};
 use crate::chain::{ChainState, StateCache};
@@ -104,6 +105,7 @@ struct Disk {
     shards: BTreeSet<Hash>,
     /// The peer's own traces (loss and gradient norm of each training step), and the auditors that got them.
     traces: Traces,
+    excerpts: BTreeMap<Round, Excerpt>,
     /// The number of the first heartbeat after the last start. Later heartbeats have higher numbers.
     sequence: u64,
     logbook: Logbook,
@@ -372,6 +374,9 @@ impl World {
             // This setting limits the number of members.
             let lines = conditions.lines.as_ref();
             config.storage.max_contribution_bytes = lines.map_or(MAX_SHARD, Lines::max_contribution_bytes);
+        }
+        if conditions.private {
+            config.invite_by_founders();
         }
         let config = Arc::new(config);
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();

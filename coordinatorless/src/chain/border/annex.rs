@@ -54,6 +54,10 @@ pub enum Kind {
     Attestation = 20,
     /// An entry of a record: such attestations.
     Attestations = 21,
+    /// A message in which a late auditor shows a member what it has replayed.
+    ReceiptRequest = 22,
+    /// A message with the member's answer.
+    Receipt = 23,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -149,6 +153,8 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Lapse,
         Kind::Attestation,
         Kind::Attestations,
+        Kind::ReceiptRequest,
+        Kind::Receipt,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }

@@ -5,6 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::annex::{self, Kind};
 use super::signatures;
 use crate::chain::checks::late_audits::{Attestation, SignedAttestation};
+use crate::chain::checks::receipts::{Receipt, ReceiptRequest};
 use crate::chain::electorate::departures::Resignation;
 use crate::chain::electorate::reclaim::Mandate;
 use crate::chain::membership::roster::Roster;
@@ -45,6 +46,8 @@ pub(crate) enum Message<'a> {
     Sum(SignedSum),
     Opinion(Opinion),
     Attestation(SignedAttestation),
+    ReceiptRequest(ReceiptRequest),
+    Receipt(Receipt),
     Report(SignedReport),
     Application(Box<SignedApplication>),
     Roster(Roster),
@@ -106,7 +109,13 @@ impl<'a> Message<'a> {
                     signature,
                 })))
             }
-            Some(Kind::Attestation | Kind::Attestations) if !rules.has_electorate() => Some(Self::Unknown),
+            Some(Kind::Attestation | Kind::Attestations | Kind::ReceiptRequest | Kind::Receipt)
+                if !rules.has_electorate() =>
+            {
+                Some(Self::Unknown)
+            }
+            Some(kind @ Kind::ReceiptRequest) => annex::open(join, kind).map(Self::ReceiptRequest),
+            Some(kind @ Kind::Receipt) => annex::open(join, kind).map(Self::Receipt),
             Some(kind @ Kind::Attestation) => Some(Self::Attestation(SignedAttestation {
                 auditor: signer,
                 attestation: annex::open(join, kind)?,
@@ -197,6 +206,18 @@ impl Sum {
 impl Attestation {
     pub(crate) fn body(&self, run: RunId) -> Body {
         Body::Join(annex::wrap(run, Kind::Attestation, self))
+    }
+}
+
+impl ReceiptRequest {
+    pub(crate) fn body(&self, run: RunId) -> Body {
+        Body::Join(annex::wrap(run, Kind::ReceiptRequest, self))
+    }
+}
+
+impl Receipt {
+    pub(crate) fn body(&self, run: RunId) -> Body {
+        Body::Join(annex::wrap(run, Kind::Receipt, self))
     }
 }
 

@@ -13,12 +13,13 @@
 //! usual wait.
 //!
 //! **Limits.** A cheat can refuse to open its false rounds. It is then paid if enough auditors have drawn none of them.
-//! Late audits earn nothing, and do not cover sums by slice.
+//! Late audits do not cover sums by slice. `receipts.rs` pays for them.
 
 use std::ops::RangeInclusive;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::receipts::{Bounties, Receipt, reached_by_a_third};
 use crate::chain::money::ledger::{Account, Grant, REQUIRED_PROOFS};
 use crate::chain::state::ChainState;
 use crate::chain::violation::RuleViolation;
@@ -92,6 +93,7 @@ pub(crate) struct Span {
     matches: Vec<(PeerId, Round)>,
     /// Auditors, each with the round that it has found false.
     accusations: Vec<(PeerId, Round)>,
+    bounties: Bounties,
 }
 
 impl Span {
@@ -111,12 +113,18 @@ impl Span {
     fn cleared_until(&self, electors: &Voters) -> Option<Round> {
         let mut all = self.matches.clone();
         all.push((self.member, self.last));
-        all.sort_by_key(|(_, until)| *until);
-        let mut weight = 0;
-        all.into_iter().rev().find_map(|(id, until)| {
-            weight += electors.weight_of(&id);
-            (3 * weight >= electors.total()).then_some(until)
-        })
+        reached_by_a_third(all, electors)
+    }
+
+    pub fn has_unpaid_receipts(&self) -> bool {
+        self.bounties.has_claims()
+    }
+
+    fn settle_bounties(&mut self, electors: &Voters) -> Vec<(PeerId, u64)> {
+        let is_cleared = self.cleared_until(electors) == Some(self.last);
+        let matching = self.matches.iter().map(|(id, _)| electors.weight_of(id)).sum();
+        self.bounties
+            .settle(self.member, electors, is_cleared.then_some(matching))
     }
 
     /// Drops the rounds up to `round`. If none is left, `first` is after `last`.
@@ -188,24 +196,25 @@ impl Unwitnessed {
             && self.gaps.contains(round)
     }
 
-    fn add_round(&mut self, now: Round, workers: impl Iterator<Item = PeerId>) {
+    fn add_round<'a>(&mut self, config: &RunConfig, now: Round, work: impl Iterator<Item = &'a Contribution>) {
         match self.gaps.0.last_mut().filter(|gap| gap.last.next() == now) {
             Some(gap) => gap.last = now,
             None => self.gaps.0.push(Gap { first: now, last: now }),
         }
-        for member in workers {
-            match self.place(&member) {
-                Ok(at) => self.spans[at].last = now,
-                Err(at) => {
-                    let new = Span {
-                        member,
-                        first: now,
-                        last: now,
-                        ..Span::default()
-                    };
-                    self.spans.insert(at, new);
-                }
-            }
+        for Contribution { member, commit, .. } in work {
+            let at = self.place(member).unwrap_or_else(|at| {
+                let new = Span {
+                    member: *member,
+                    first: now,
+                    ..Span::default()
+                };
+                self.spans.insert(at, new);
+                at
+            });
+            self.spans[at].last = now;
+            self.spans[at]
+                .bounties
+                .add_work(commit.tokens, config.verification.audit_permille);
         }
     }
 
@@ -236,6 +245,8 @@ pub(crate) struct Attestation {
     /// The hash of the last record. A lone member can certify two histories, and must not use the audit of one in the other.
     pub parent: Hash,
     pub progress: Progress,
+    /// The audited member's receipt for a match, if it has given one.
+    pub receipt: Option<Receipt>,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -243,6 +254,19 @@ pub(crate) struct SignedAttestation {
     pub auditor: PeerId,
     pub attestation: Attestation,
     pub signature: Signature,
+}
+
+impl SignedAttestation {
+    /// Whether the attestation has no receipt, or the audited member's for this match.
+    pub fn has_valid_receipt(&self, run: RunId, scheme: Scheme) -> bool {
+        match (self.attestation.receipt, self.attestation.progress) {
+            (None, _) => true,
+            (Some(receipt), Progress::MatchedUntil(member, until)) => {
+                receipt.until == until && receipt.is_signed(run, self.auditor, member, scheme)
+            }
+            (Some(_), _) => false,
+        }
+    }
 }
 
 impl ChainState {
@@ -302,6 +326,11 @@ impl ChainState {
             {
                 return Err(refusal("invalid signature"));
             }
+            if !one.has_valid_receipt(self.agreed.run, scheme) {
+                return Err(refusal(
+                    "its receipt is for another audit, or not signed by the audited member",
+                ));
+            }
         }
         Ok(())
     }
@@ -316,6 +345,13 @@ impl ChainState {
             if let Progress::MatchedUntil(member, round) = one.attestation.progress
                 && let Some(span) = all.span_mut(&member)
             {
+                let is_new = |receipt: &Receipt| {
+                    span.unchecked_from(&one.auditor)
+                        .is_some_and(|from| from <= receipt.first)
+                };
+                if let Some(receipt) = one.attestation.receipt.filter(is_new) {
+                    span.bounties.claim(one.auditor, receipt.tokens);
+                }
                 span.matches.retain(|(id, _)| *id != one.auditor);
                 span.matches.push((one.auditor, round));
             }
@@ -338,21 +374,25 @@ impl ChainState {
         let now = self.agreed.round;
         let mut all = Unwitnessed::clone(&self.unwitnessed());
         let audited = record.work().filter(|_| config.verification.audit_permille > 0);
-        let workers = audited.map(|one| one.member);
         if before.is_witnessed(record) {
             all.since = None;
             all.grace = all.grace.saturating_sub(GRACE_DECAY);
-            let mut suspects = workers.filter(|id| before.awaits_judges(id)).peekable();
+            let mut suspects = audited.filter(|one| before.awaits_judges(&one.member)).peekable();
             if suspects.peek().is_some() {
-                all.add_round(now, suspects);
+                all.add_round(config, now, suspects);
             }
         } else {
             all.since.get_or_insert(now);
             all.grace += 1;
-            all.add_round(now, workers);
+            all.add_round(config, now, audited);
         }
         let expired = Round(now.0.saturating_sub(self.late_audit_rounds(config) + all.grace));
         if !before.is_settled(config) {
+            for span in &mut all.spans {
+                for (auditor, tokens) in span.settle_bounties(&electors) {
+                    self.ledger.bounty_by(self.pay(config), auditor, now, tokens);
+                }
+            }
             all.spans
                 .retain_mut(|span| self.shorten_span(span, &all.gaps, &electors, expired));
         }
@@ -387,6 +427,7 @@ impl ChainState {
             // A merged grant has the last round that it pays for.
             let round = account.provisional[first_waiting(account, span)].round;
             self.ledger.void(span.member, round);
+            span.bounties = Bounties::default();
             span.begin_after(round, gaps);
         }
         for findings in [&mut span.matches, &mut span.accusations] {
@@ -453,6 +494,12 @@ impl ChainState {
             .wait
             .as_ref()
             .is_some_and(|wait| self.has_run_out(config, wait))
+    }
+
+    /// Whether half of the end's wait for late audits has passed without news.
+    pub(crate) fn are_late_audits_urgent(&self, config: &RunConfig) -> bool {
+        let is_stale = |wait: &Wait| 2 * (self.agreed.round.0 - wait.renewed.0) >= self.waiting_rounds(config);
+        self.unwitnessed().wait.as_ref().is_some_and(is_stale)
     }
 
     /// Writes the part only if it has changed, so that a run without gaps has none.

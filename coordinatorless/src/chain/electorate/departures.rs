@@ -71,9 +71,13 @@ impl ChainState {
         Ok(())
     }
 
-    /// Returns the earliest round whose lapse removes all members that have not attended `round`; `None` if there are none.
+    /// Returns the earliest round whose lapse removes all members that have not attended `round`; `None` if there are none, or if
+    /// others with a third of the electorate protest.
     pub(crate) fn lapse_before(&self, round: Round) -> Option<Round> {
         let electorate = self.ledger.shared_electorate();
+        if electorate.is_third(|one| one.protests && one.attended >= round) {
+            return None;
+        }
         let first_missed = electorate
             .workers
             .iter()
@@ -89,7 +93,7 @@ impl ChainState {
     pub(in crate::chain) fn check_lapse(&self, round: Round) -> Result<(), RuleViolation> {
         require(
             round <= self.agreed.round && self.lapse_before(round).is_some(),
-            "its lapse names a future round, or removes nobody",
+            "its lapse names a future round, removes nobody, or meets protests",
         )
     }
 

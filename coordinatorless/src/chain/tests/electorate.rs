@@ -275,3 +275,29 @@ fn points_keep_becoming_final_among_volunteers_that_vanish() {
         assert!(points <= 72);
     }
 }
+
+#[test]
+fn a_protest_keeps_the_weights() {
+    for protests in [false, true] {
+        let mut swarm = friends(&[]);
+        swarm.protesters = if protests { vec![2] } else { Vec::new() };
+        swarm.keep(&[2, 3], Exit::SignOff);
+        swarm.play(100);
+        swarm.keep(&[0, 1, 2, 3], Exit::SignOff);
+        swarm.play(12);
+        let electors = swarm.chain.electors().unwrap();
+        assert_eq!(3 * electors.weight_of(&swarm.id(3)) < electors.total(), protests);
+    }
+}
+
+#[test]
+fn only_protests_of_a_third_prevent_a_lapse() {
+    for (protesters, lapses) in [(vec![3], true), (vec![2, 3], false)] {
+        let mut swarm = friends(&[]);
+        swarm.protesters = protesters;
+        swarm.keep(&[2, 3], Exit::SignOff);
+        swarm.play(20);
+        let lapse = lapse_entry(swarm.chain.agreed.run, Round(20));
+        assert_eq!(swarm.decide(vec![lapse]).is_ok(), lapses);
+    }
+}

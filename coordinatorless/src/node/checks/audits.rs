@@ -17,6 +17,7 @@ use super::opener::{Asked, Opened, Opener, Unopened, request_time};
 use super::retry::{FIRST_PAUSE, RetryDecision, RetryState};
 use crate::chain::ChainState;
 use crate::chain::audits::AuditTask;
+use crate::chain::receipts::{Excerpt, published_rounds};
 use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest, TraceResponse,
     Traces, request_deadline,
@@ -124,6 +125,26 @@ impl Audits {
     ) -> impl Future<Output = Result<(), NodeError>> + use<> {
         locked(&self.traces).insert(&context.config.run, branch, round, trace);
         self.store_traces(context)
+    }
+
+    /// Stores an excerpt of this peer's trace of a record's round, if a late audit may replay that round. Deletes those that the
+    /// record publishes.
+    pub fn keep_excerpt(&self, context: &Context, record: &Record) -> Result<(), NodeError> {
+        let me = context.keys.id();
+        for round in published_rounds(record, me).filter(|round| context.unwitnessed.may_audit(&me, *round)) {
+            context.store.delete_excerpt(round)?;
+        }
+        let round = record.slot.round;
+        if context.unwitnessed.may_audit(&me, round)
+            && let Some(span) = context.unwitnessed.span(&me)
+            && let Some(Contribution { commit, .. }) = record.work().find(|one| one.member == me)
+            && let Some(trace) = locked(&self.traces).find(commit.trace_root)
+        {
+            context
+                .store
+                .keep_excerpt(&Excerpt::new(round, commit.tokens, &trace), span.first)?;
+        }
+        Ok(())
     }
 
     fn store_traces(&self, context: &Context) -> impl Future<Output = Result<(), NodeError>> + use<> {

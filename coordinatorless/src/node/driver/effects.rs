@@ -33,6 +33,7 @@ impl Driver {
                 self.context.store.put_keeping([&*decided], &state.to_bytes(), window)?;
                 self.storage.stored(&decided);
                 self.keep_accumulators(&decided.record);
+                self.audits.keep_excerpt(&self.context, &decided.record)?;
                 self.context.pieces.forget(decided.record.slot.round);
                 self.context.steering.charters().note(&state);
                 self.context.spreading.call(|spread, now| {

@@ -65,7 +65,12 @@ impl Driver {
                 let event = self.speed_tests.keep(self.state.chain(), key, opening);
                 self.handle(event)
             }
-            TrainerEvent::Audited { verdict, .. } if verdict.draw == LATE_DRAW => self.handle(Event::Audited(verdict)),
+            TrainerEvent::Audited { verdict, trace } if verdict.draw == LATE_DRAW => {
+                if let Some(trace) = &trace {
+                    self.step(Input::ReplayTrace(trace))?;
+                }
+                self.handle(Event::Audited(verdict))
+            }
             TrainerEvent::Audited { verdict, trace } => {
                 let next = self.audits.replayed(&self.context, self.state.chain(), verdict, trace);
                 self.follow([next], TaskOutcome::Audit)

@@ -13,8 +13,6 @@ use crate::types::*;
 const OMISSIONS: u32 = 8;
 /// At least so many of these records must count this peer's commit, which shows that the voters heard the peer.
 const ATTENDED_OMISSIONS: u32 = 2;
-/// The user gets a warning when this peer has followed so many more rounds that leave out its work than rounds that count it.
-const UNCOUNTED_ROUNDS: u64 = 128;
 
 #[derive(Clone, Copy, Default)]
 struct Omissions {
@@ -27,8 +25,6 @@ struct Omissions {
 pub(in crate::protocol) struct Censorship {
     /// For each accused member and kind of verdict (`draw`), the omissions since a record last had such an accusation of this peer.
     omitted: BTreeMap<(PeerId, u8), Omissions>,
-    /// The surplus of rounds that this peer has followed without being counted.
-    uncounted: u64,
     /// The member that a censored accusation named, and the number of reclaims until then.
     shielded: Option<(PeerId, u32)>,
 }
@@ -43,7 +39,6 @@ impl Censorship {
             return;
         }
         let has_attended = record.contributions.iter().any(|one| one.member == ctx.me());
-        self.count_round(ctx, has_attended);
         for accusation in own.filter(|one| one.verdict.finding == Finding::Mismatch) {
             let urgent = record.verdicts.iter().filter(|one| !is_routine(one));
             let has_room = chain
@@ -64,21 +59,6 @@ impl Censorship {
             if has_expired && omissions.all >= OMISSIONS && omissions.attended >= ATTENDED_OMISSIONS {
                 self.on_censored(ctx, accusation.verdict.member);
             }
-        }
-    }
-
-    /// Warns of voters that count this peer just often enough to keep it attending, while its weight fades.
-    fn count_round(&mut self, ctx: &Context, has_attended: bool) {
-        if has_attended {
-            self.uncounted = self.uncounted.saturating_sub(1);
-        } else if ctx.model.is_some() && !ctx.is_server && !ctx.is_idle() {
-            self.uncounted += 1;
-        }
-        if self.uncounted >= UNCOUNTED_ROUNDS {
-            self.uncounted = 0;
-            tracing::warn!(
-                "most rounds leave out this peer's work, so its say in the run shrinks. See `murmur status`. If other members are left out too, see `murmur reclaim --help`"
-            );
         }
     }
 

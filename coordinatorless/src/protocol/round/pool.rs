@@ -177,6 +177,10 @@ impl Pool {
         leaves.map(subject).collect()
     }
 
+    pub fn is_joining(&self, id: &PeerId) -> bool {
+        matches!(self.requests.get(id), Some(Change::Join(..)))
+    }
+
     /// Keeps a verdict that the chain awaits. Refuses a verdict if its auditor was not selected.
     pub fn on_verdict(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
         let Body::Verdict(verdict) = message.body.clone() else {

@@ -133,6 +133,7 @@ impl State {
         self.note_attendance(record);
         self.censorship
             .on_record(&self.ctx, record, self.pool.own_verdicts(&self.ctx));
+        self.judge_fairness(&before, record);
         self.ctx.history.insert(round, (before, decided.clone()));
         while self.ctx.history.len() as u64 > history_window(&self.ctx.config) {
             self.ctx.history.pop_first();
@@ -217,7 +218,7 @@ impl State {
             });
         }
         let tip = self.ctx.chain.agreed.round;
-        self.reclaiming.on_applied(round.min(tip));
+        self.reclaiming.on_applied(round.min(tip), self.ctx.now);
         if round == tip {
             self.move_deadline();
             self.ctx.model = Some(model_root);
@@ -435,8 +436,8 @@ fn contributors(record: &Record) -> Vec<(PeerId, u64)> {
 /// The mean of the losses that members state in their commits, weighted by tokens, in millionths of a nat per token.
 /// A member that had no token to predict states 0, and does not count.
 fn mean_loss(record: &Record) -> u64 {
-    let tokens = |one: &Contribution| u128::from(one.commit.tokens) * u128::from(one.commit.loss_micros > 0);
-    let weighted = |one: &Contribution| u128::from(one.commit.loss_micros) * tokens(one);
+    let tokens = |one: &Contribution| u128::from(one.commit.tokens) * u128::from(one.commit.stated_loss_micros() > 0);
+    let weighted = |one: &Contribution| u128::from(one.commit.stated_loss_micros()) * tokens(one);
     let sum: u128 = record.contributions.iter().map(weighted).sum();
     let all: u128 = record.contributions.iter().map(tokens).sum();
     u64::try_from(sum / all.max(1)).unwrap_or(u64::MAX)

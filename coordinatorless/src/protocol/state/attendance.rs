@@ -1,5 +1,6 @@
 //! This peer's part in the electorate: it keeps its [`Logbook`], proposes lapses, and stops waiting for an overdue end (R45, R46).
 
+use crate::chain::ChainState;
 use crate::protocol::State;
 use crate::protocol::logbook::{Logbook, Mark};
 use crate::types::*;
@@ -24,6 +25,8 @@ pub(in crate::protocol) struct Attendance {
     /// The time since which this process has run without attending.
     uncounted_since: Option<Micros>,
     has_warned: bool,
+    /// Whether the last record came before this peer had the model of its round.
+    was_behind: bool,
     overdue_since: Option<Micros>,
     withholds_signature: bool,
     /// This peer's last proposal of a lapse, and its time.
@@ -102,6 +105,21 @@ impl State {
             logbook.add(mark, ctx.allowed_absence(), is_needed);
         }
         self.keep_logbook(logbook);
+    }
+
+    /// Counts the last record, which has followed the state `before`, towards a protest, unless this peer itself has missed its round.
+    pub(in crate::protocol) fn judge_fairness(&mut self, before: &ChainState, record: &Record) {
+        let ctx = &self.ctx;
+        let has_asked = |id: &PeerId| self.contributions.has_commit_of(id) || self.pool.is_joining(id);
+        // Records come in a burst after a lost connection, but also from a censor. So only the start of a burst counts.
+        let was_behind = std::mem::replace(&mut self.attendance.was_behind, ctx.model.is_none());
+        let catches_up = ctx.model.is_none() && was_behind;
+        let (began, _) = self.training.times(record.slot.round);
+        let had_time = began.is_some_and(|at| ctx.now >= at + micros(ctx.settings.timing.train_secs));
+        let was_slow = had_time && !has_asked(&ctx.me());
+        if !catches_up && !was_slow && record.work().next().is_some() {
+            self.protest.on_record(ctx, before, record, has_asked);
+        }
     }
 
     /// Notes that this elector is shut out, if no record has counted it for long (R48). Called once a second.

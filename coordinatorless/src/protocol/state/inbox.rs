@@ -59,6 +59,10 @@ impl State {
             Message::Ballot(one) => self.amendments.on_ballot(&self.ctx, signed, one, false, &mut self.out),
             Message::Signature(signature) => self.leaving.on_signature(&self.ctx, signer, signature),
             Message::Attestation(one) if from == signer => self.late_audits.on_attestation(&self.ctx, one),
+            Message::ReceiptRequest(request) if from == signer => {
+                self.receipts.on_request(&self.ctx, signer, request, &mut self.out)
+            }
+            Message::Receipt(receipt) => self.late_audits.on_receipt(&self.ctx, signer, receipt, &mut self.out),
             Message::Mandate(_) if from == signer => self.on_mandate(signed),
             Message::Report(report) => self.sum_reports.on_report(&self.ctx, report, &mut self.out),
             Message::Application(one) if one.application.is_request() => {
@@ -81,6 +85,7 @@ impl State {
             Message::Request(..)
             | Message::Sum(_)
             | Message::Attestation(_)
+            | Message::ReceiptRequest(_)
             | Message::Mandate(_)
             | Message::Roster(_)
             | Message::Unknown => {}

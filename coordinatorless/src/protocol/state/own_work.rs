@@ -40,7 +40,7 @@ impl State {
             false => self
                 .logged_commit()
                 .cloned()
-                .or_else(|| self.training.commit(&self.ctx)),
+                .or_else(|| Some(self.training.commit(&self.ctx)?.with_protest(self.protest.is_on()))),
         };
         let Some(commit) = commit.filter(|_| !self.contributions.has_commit_of(&member)) else {
             return;

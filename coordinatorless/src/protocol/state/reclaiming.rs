@@ -17,8 +17,10 @@ use crate::wire::{Body, Signed};
 
 /// Orders and mandates count for this long after their last repetition.
 const LIFETIME: Micros = 10 * SECOND;
-/// A leader that lacks the newest model tries for this long to get it.
+/// A leader that lacks the newest model tries to get it for this long, and for the time of a round, after its last progress.
 const PATIENCE: Micros = 30 * SECOND;
+/// A cheat can serve its updates slowly, so the leader waits at most this many times as long in all.
+const MAX_WAITS: u64 = 16;
 
 #[derive(Default)]
 pub(in crate::protocol) struct Reclaiming {
@@ -28,8 +30,10 @@ pub(in crate::protocol) struct Reclaiming {
     mandates: BTreeMap<PeerId, (wal::Statement, Micros)>,
     /// The last round of this chain whose model this process has had.
     derived: Round,
-    /// The time at which a leader with enough mandates begins, even if it lacks the newest model.
-    due: Option<Micros>,
+    /// The time at which this process got that model.
+    derived_at: Micros,
+    /// The time since which a leader with enough mandates has waited for the newest model.
+    waits_since: Option<Micros>,
     /// Whether the driver is reading the state at the fork.
     awaits_fork: bool,
     /// Whether this peer has left records since it asked for that state.
@@ -37,8 +41,11 @@ pub(in crate::protocol) struct Reclaiming {
 }
 
 impl Reclaiming {
-    pub fn on_applied(&mut self, round: Round) {
-        self.derived = self.derived.max(round);
+    pub fn on_applied(&mut self, round: Round, now: Micros) {
+        if round > self.derived {
+            self.derived = round;
+            self.derived_at = now;
+        }
     }
 
     pub fn on_rollback(&mut self, fork: Round) {
@@ -55,6 +62,7 @@ impl State {
         } else {
             let mut logbook = self.ctx.logbook.clone();
             logbook.waive_exclusion();
+            self.protest.waive();
             self.keep_logbook(logbook);
         }
     }
@@ -100,12 +108,15 @@ impl State {
         }
         self.on_mandate(&mandate);
         if self.reclaiming.awaits_fork || !chain.is_majority(&self.mandates_at(&chain)) {
-            self.reclaiming.due = None;
+            self.reclaiming.waits_since = None;
             return;
         }
-        let due = *self.reclaiming.due.get_or_insert(now + PATIENCE);
+        let timing = &self.ctx.settings.timing;
+        let patience = PATIENCE.max(micros(timing.collect_secs + timing.fetch_secs));
+        let since = *self.reclaiming.waits_since.get_or_insert(now);
+        let due = (since.max(self.reclaiming.derived_at) + patience).min(since + MAX_WAITS * patience);
         if self.ctx.model.is_some() || now >= due {
-            self.reclaiming.due = None;
+            self.reclaiming.waits_since = None;
             self.reclaiming.awaits_fork = true;
             self.reclaiming.is_fork_stale = false;
             let worked_on = chain.last_attended_by(&leader).unwrap_or_default().previous();

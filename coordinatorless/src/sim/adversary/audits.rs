@@ -8,6 +8,7 @@ use rand::RngExt;
 
 use super::{Adversary, LiarContext};
 use crate::chain::audits::{AuditTask, trace_request_deadline};
+use crate::chain::late_audits::LATE_DRAW;
 use crate::chain::trace_proof::{self, TraceRequest, TraceResponse};
 use crate::protocol::event::{Effect, Event};
 use crate::types::*;
@@ -226,7 +227,7 @@ impl Adversary for Guesser {
         match event {
             // Withholds the verdict from the liar's honest state machine. `on_effects` sends it once members no longer
             // answer requests for traces.
-            Event::Audited(verdict) => {
+            Event::Audited(verdict) if verdict.draw != LATE_DRAW => {
                 self.0.push(verdict);
                 Vec::new()
             }

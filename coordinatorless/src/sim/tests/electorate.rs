@@ -204,3 +204,28 @@ fn late_audits_pay_an_honest_night_and_convict_a_false_one() {
     let hider = night(r#"liars = [{ kind = "withheld_opening", peers = [3] }]"#);
     assert!(hider.provisional_points() > hider.final_points());
 }
+
+#[test]
+fn a_late_audit_is_paid_only_if_it_was_replayed() {
+    let paid_audits = |liars: &str| {
+        let text = r#"
+            end_tokens = 3000000
+            vesting_rounds = 1500
+            verification.audit_permille = 1
+            faults = [
+                { at_secs = 20.0, peers = [0, 1, 2], kind = "leave" },
+                { at_secs = 120.0, peers = [0], kind = "restart" },
+            ]"#;
+        let (run, chain) = play_under(PROTOCOL, &format!("{text}\n{liars}"));
+        let auditor = Scenario::default().keys(0).id();
+        assert_eq!(chain.unaudited_from(&Scenario::default().keys(3).id()), None);
+        let verdicts = run.records.iter().flat_map(|one| &one.record.verdicts);
+        let ordinary = verdicts.filter(|one| one.auditor == auditor).count() as u64;
+        chain.ledger.get(&auditor).unwrap().audits.saturating_sub(ordinary)
+    };
+    assert!(paid_audits("") > 0);
+    assert_eq!(
+        paid_audits(r#"liars = [{ kind = "guessing_auditor", peers = [0] }]"#),
+        0
+    );
+}

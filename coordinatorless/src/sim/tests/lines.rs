@@ -182,6 +182,7 @@ fn a_large_proposal_is_not_repeated_faster_than_a_line_sends_it() {
 fn faults_break_no_promise_when_the_deadline_moves() {
     let conditions = Conditions {
         open: false,
+        private: false,
         sampled: false,
         end_tokens: None,
         steering: None,

@@ -22,6 +22,8 @@ enum Censor {
     Commits,
     /// The censor serves none of its updates.
     Updates,
+    /// The censor hears commits only in every eighth round, and so keeps most of the votes.
+    MostCommits,
 }
 
 impl Adversary for Censor {
@@ -32,6 +34,12 @@ impl Adversary for Censor {
                     (*self, &message.body),
                     (Self::Joins, Body::Join(_)) | (Self::Commits, Body::Commit(_))
                 ) =>
+            {
+                Vec::new()
+            }
+            Event::Message { message, .. }
+                if *self == Self::MostCommits
+                    && matches!(&message.body, Body::Commit(commit) if !commit.slot.round.0.is_multiple_of(8)) =>
             {
                 Vec::new()
             }
@@ -201,4 +209,15 @@ fn an_elector_whose_accusations_are_left_out_stops_being_a_witness() {
         before.last_attended_by(&world.id(0))
     );
     assert!(after.unaudited_from(&world.id(CENSOR)).is_some());
+}
+
+#[test]
+fn an_elector_that_is_seldom_counted_protests_until_the_rounds_are_fair() {
+    let mut world = World::after_night(Censor::MostCommits);
+    world.wake(&[0]);
+    world.pass(400);
+    assert!(world.tip(CENSOR).is_protesting(&world.id(0)));
+    world.set_attack(CENSOR, Box::new(Censor::Nothing));
+    world.pass(300);
+    assert!(!world.tip(CENSOR).is_protesting(&world.id(0)));
 }

@@ -21,6 +21,7 @@ impl World {
             tests,
             sampling,
             recall,
+            receipt_request,
         }: Outputs,
     ) {
         if let Some(logbook) = logbook {
@@ -41,6 +42,9 @@ impl World {
         }
         if let Some(round) = recall {
             self.recall_state(peer, round);
+        }
+        if let Some((auditor, request)) = receipt_request {
+            self.read_excerpts(peer, auditor, request);
         }
     }
 

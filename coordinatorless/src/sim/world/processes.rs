@@ -6,6 +6,7 @@ use rand::RngExt;
 
 use super::World;
 use crate::chain::branches::branch_base;
+use crate::pass::{Invitation, Terms};
 use crate::protocol::clock::Clock;
 use crate::protocol::event::Event;
 use crate::protocol::step::Input;
@@ -47,6 +48,15 @@ impl World {
             history.extend(before.map(|before| (before, decided.clone())));
         }
         let join = Some(String::new());
+        let guest = self
+            .genesis
+            .guest_list(&config)
+            .filter(|_| self.genesis.member(&peer.keys.id()).is_none())
+            .map(|_| {
+                let run = chain.agreed.run;
+                let terms = Terms::new(1, u64::MAX, Round(u64::MAX));
+                Invitation::new(run, &self.scenario.keys(0), terms, peer.keys.id().0).accept(run, &peer.keys)
+            });
         let setup = Setup {
             config,
             keys: peer.keys.clone(),
@@ -59,6 +69,7 @@ impl World {
             cache: Some(self.cache.clone()),
         };
         let mut state = State::new(setup)
+            .with_pass(guest)
             .with_logbook(peer.disk.logbook.clone())
             .waiting(self.lobby.is_some())
             .sampling_audits(self.samples_audits);

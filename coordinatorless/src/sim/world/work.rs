@@ -6,6 +6,7 @@ use crate::chain::TrainingTask;
 use crate::chain::audits::AuditTask;
 use crate::chain::audits::Claim;
 use crate::chain::late_sample::Sampling;
+use crate::chain::receipts::{Excerpt, ReceiptRequest};
 use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceRequest, TraceResponse,
 };
@@ -80,16 +81,20 @@ impl World {
             .chain(at)
             .is_some_and(|chain| chain.slicing(&self.config).is_some());
         let (shards, blob) = self.cut(Hash::of(&seed), len, is_sliced);
+        let tokens = done * self.batch_tokens(at, task.round);
         let peer = &mut self.peers[at];
         peer.disk.blobs.insert(blob);
         let trace = trace(&task, &peer.keys.id(), done);
         let trace_root = trace.root();
+        peer.disk
+            .excerpts
+            .insert(task.round, Excerpt::new(task.round, tokens, &trace));
         peer.disk.traces.insert(&self.config, task.branch, task.round, trace);
         self.hold(at, task.round, &shards);
         let update = EncodedUpdate {
             shards,
             len,
-            tokens: done * self.batch_tokens(at, task.round),
+            tokens,
             loss_micros: 2_000_000,
             trace_root,
             accumulator_before: task.accumulator,
@@ -139,6 +144,17 @@ impl World {
         };
         let tasks = sampling.draw(&self.config, record, state);
         self.give(at, Input::Sampled(tasks));
+    }
+
+    pub(super) fn read_excerpts(&mut self, at: usize, auditor: PeerId, request: ReceiptRequest) {
+        let stored = &self.peers[at].disk.excerpts;
+        let own = request
+            .excerpts
+            .iter()
+            .filter_map(|one| stored.get(&one.round))
+            .cloned()
+            .collect();
+        self.give(at, Input::OwnExcerpts(auditor, request, own));
     }
 
     /// Asks the member once for its accumulators. The protocol repeats a late audit that fails.
@@ -219,6 +235,9 @@ impl World {
             true => invented_trace(steps),
             false => trace(&task.work, &member, steps),
         };
+        if task.is_late() {
+            self.give(at, Input::ReplayTrace(&trace));
+        }
         let first = task.draw == 0;
         let verdict = Verdict {
             slot,

@@ -462,10 +462,10 @@ impl AgreedModel {
 /// median of theirs, so that one of two members cannot make a model look ruined.
 fn training_loss(record: &Record, me: PeerId) -> Option<f64> {
     let mut work: Vec<_> = record.work().collect();
-    work.sort_unstable_by_key(|one| one.commit.loss_micros);
+    work.sort_unstable_by_key(|one| one.commit.stated_loss_micros());
     let median = work.get(work.len().saturating_sub(1) / 2);
     let chosen = work.iter().find(|one| one.member == me).or(median)?;
-    Some(chosen.commit.loss_micros as f64 / 1e6)
+    Some(chosen.commit.stated_loss_micros() as f64 / 1e6)
 }
 
 /// Returns the positions of the contributors that evaluate after `round`.

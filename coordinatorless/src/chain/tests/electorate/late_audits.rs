@@ -4,6 +4,7 @@ use super::*;
 use crate::chain::border::attestations_entry;
 use crate::chain::ending::Phase;
 use crate::chain::late_audits::{Attestation, Progress, SignedAttestation};
+use crate::chain::receipts::{Excerpt, Receipt};
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 
@@ -16,8 +17,16 @@ fn after_a_night(set: &[(&str, &str)]) -> Swarm {
 }
 
 fn sign(swarm: &Swarm, auditor: usize, progress: Progress) -> SignedAttestation {
+    sign_with(swarm, auditor, progress, None)
+}
+
+fn sign_with(swarm: &Swarm, auditor: usize, progress: Progress, receipt: Option<Receipt>) -> SignedAttestation {
     let parent = swarm.chain.agreed.record;
-    let attestation = Attestation { parent, progress };
+    let attestation = Attestation {
+        parent,
+        progress,
+        receipt,
+    };
     SignedAttestation {
         auditor: swarm.id(auditor),
         attestation,
@@ -205,4 +214,47 @@ fn an_accusation_against_a_heavy_founder_keeps_no_newcomer_out_of_the_electorate
     swarm.keep(&[0, 1, 2], Exit::SignOff);
     swarm.play(20);
     assert!(swarm.chain.is_elector(&swarm.id(2)));
+}
+
+#[test]
+fn late_auditors_share_the_bounty_of_one_honest_sample() {
+    let mut swarm = Swarm::new(&[4; 8], 8, |_| ());
+    swarm.play(12);
+    swarm.keep(&[3], Exit::SignOff);
+    swarm.play(40);
+    let points = |swarm: &Swarm, member: usize| {
+        final_points(swarm, member) + swarm.chain.ledger.get(&swarm.id(member)).unwrap().provisional_points()
+    };
+    let before = points(&swarm, 0);
+    let round_tokens = 4 * swarm.config.data.batch_tokens();
+    let claim = |swarm: &mut Swarm, auditor: usize, signer: usize, first: u64, until: u64, rounds: u64| {
+        let replayed = [Excerpt::new(Round(first), rounds * round_tokens, &Trace::default())];
+        let run = swarm.chain.agreed.run;
+        let receipt = Receipt::sign(&swarm.keys[signer], run, swarm.id(auditor), Round(until), &replayed);
+        let matched = Progress::MatchedUntil(swarm.id(3), Round(until));
+        let signed = sign_with(swarm, auditor, matched, Some(receipt));
+        decide(swarm, vec![signed])
+    };
+    assert!(
+        !claim(&mut swarm, 0, 0, 13, 30, 4),
+        "the auditor has signed its own receipt"
+    );
+    assert!(claim(&mut swarm, 0, 3, 13, 30, 1000));
+    assert_eq!(points(&swarm, 0), before, "an accomplice alone earns nothing");
+
+    let mut expected = swarm.clone();
+    let pay = swarm.chain.pay(&swarm.config);
+    expected
+        .chain
+        .ledger
+        .bounty_by(pay, swarm.id(0), Round(54), 2 * round_tokens);
+    assert!(points(&expected, 0) > before);
+    assert!(claim(&mut swarm, 1, 3, 13, 30, 4));
+    // These receipts name rounds that are paid.
+    assert!(claim(&mut swarm, 0, 3, 13, 40, 4) && claim(&mut swarm, 1, 3, 13, 40, 4));
+    assert_eq!([points(&swarm, 0), points(&swarm, 1)], [points(&expected, 0); 2]);
+
+    let last = swarm.chain.agreed.round.0;
+    assert!(claim(&mut swarm, 0, 3, 41, last, 1));
+    assert_eq!(points(&swarm, 0), points(&expected, 0));
 }

@@ -29,6 +29,7 @@ pub struct Swarm {
     pub present: Vec<usize>,
     /// Members that call all work of the others false.
     pub liars: Vec<usize>,
+    pub protesters: Vec<usize>,
 }
 
 impl Swarm {
@@ -60,6 +61,7 @@ impl Swarm {
             last_record: None,
             present: (0..founders).collect(),
             liars: Vec::new(),
+            protesters: Vec::new(),
         }
     }
 
@@ -158,6 +160,7 @@ impl Swarm {
             return None;
         }
         if !is_idle {
+            commit = commit.with_protest(self.protesters.contains(&at));
             commit.shards = vec![Hash::default()];
             commit.blob = Hash::of(&commit.shards[0].0);
             commit.tokens = quota.min(self.batches[at]) * self.config.data.batch_tokens();

@@ -154,8 +154,10 @@ impl Point {
     fn of_record(record: &Record) -> Self {
         let commits = || record.work().map(|one| &one.commit);
         // A member that had no token to predict states a loss of 0.
-        let stated = || commits().filter(|one| one.loss_micros > 0);
-        let micros: f64 = stated().map(|one| one.loss_micros as f64 * one.tokens as f64).sum();
+        let stated = || commits().filter(|one| one.stated_loss_micros() > 0);
+        let micros: f64 = stated()
+            .map(|one| one.stated_loss_micros() as f64 * one.tokens as f64)
+            .sum();
         Self {
             round: record.slot.round.0,
             rounds: 1,
