@@ -146,7 +146,9 @@ class Play:
             self.until(f"{computer.name} goes to rest", lambda: computer.is_resting() or computer.has_finished())
         elif act == Act.CTRL_C:
             self.until(f"{computer.name} stops at Ctrl-C", lambda: computer.exit_code() is not None)
-            if computer.exit_code() != 0:
+            # A peer that knows of the end but lacks the final model must fail, so that no script exports an earlier one.
+            expected = 1 if "could not get the final model" in computer.last_words() else 0
+            if computer.exit_code() != expected:
                 raise Failure(f"{computer.name} exits with {computer.exit_code()} at Ctrl-C: {computer.last_words()}")
 
     def bring_back(self, computer: Computer) -> None:
