@@ -49,7 +49,7 @@ pub(crate) fn awaited_electors(dir: &Path, chain: &ChainState, config: &RunConfi
 /// Prints whose signatures are missing, until when, and what the user can do.
 pub(crate) fn print_awaited(dir: &Path, awaited: &[AwaitedElector]) {
     println!(
-        "Points become final when members with more than 2/3 of the recent work have signed. These signatures are missing:"
+        "Points become final when members with more than 2/3 of the recent work have signed, and those with unaudited work have come. These signatures are missing:"
     );
     let names = Names::read(dir);
     let names = NameColumn::new(&names, awaited.iter().map(|elector| elector.id));

@@ -127,7 +127,7 @@ impl RunEnded {
             );
         }
         if self.awaits_members {
-            text += " Members with a third of the recent work are absent, so the last points are not final yet. `murmur payout` lists every share, and says whose signatures are missing and how to get them.";
+            text += " Members with a third of the recent work, or with unaudited work, are absent, so the last points are not final yet. `murmur payout` lists every share, and says whose signatures are missing and how to get them.";
         } else if self.contested {
             text += " Members with at most half of the votes went on alone, so their points since then are not final, and there is no last statement. If the others have ended the run, start this peer again while one of theirs runs.";
         }

@@ -9,8 +9,8 @@
 //!
 //! Silence has no penalty, but peers keep the data for a limited time. Work that is still not cleared then is not paid.
 //!
-//! At the run's end, points vest only when all spans are cleared, or when a quorum has attended and no audit has gone on for the
-//! usual wait.
+//! At the run's end, points vest only when all spans are cleared, or when a quorum and the authors of large spans have attended, and no
+//! audit has gone on for the usual wait.
 //!
 //! **Limits.** A cheat can refuse to open its false rounds. It is then paid if enough auditors have drawn none of them.
 //! Late audits do not cover sums by slice. `receipts.rs` pays for them.
@@ -37,6 +37,8 @@ const KEPT_ROUNDS: RangeInclusive<u64> = 1024..=65_536;
 const GRACE_DECAY: u64 = 7;
 /// The most rounds for which one elector's audits delay the run's end.
 const MAX_DELAY: u64 = 128;
+/// The run's end waits for an absent author who would lose one in this many parts of all points.
+const AWAITED_PARTS: u128 = 100;
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Gap {
@@ -139,7 +141,7 @@ impl Span {
 struct Wait {
     /// The round in which points would have vested.
     since: Round,
-    /// Whether more than 2/3 of the electorate have attended that round.
+    /// Whether more than 2/3 of the electorate have attended that round, and all awaited authors.
     has_quorum: bool,
     /// The last round in which the wait has begun, got its quorum, or was prolonged by an attestation.
     renewed: Round,
@@ -467,7 +469,7 @@ impl ChainState {
             renewed: now,
             ..Wait::default()
         });
-        if !wait.has_quorum && self.attended_round() >= wait.since {
+        if !wait.has_quorum && self.attended_round() >= wait.since && self.authors_absent_since(wait.since).is_empty() {
             wait.has_quorum = true;
             wait.renewed = now;
         }
@@ -477,6 +479,31 @@ impl ChainState {
             self.ledger.set_settled(&now.next());
         }
         self.keep_unwitnessed(&all);
+    }
+
+    /// Returns the members with a large span that have neither attended `round` nor lapsed. Only they can open that work to auditors.
+    fn authors_absent_since(&self, round: Round) -> Vec<PeerId> {
+        let all = self.unwitnessed();
+        let is_large = |span: &&Span| {
+            let Some(account) = self.ledger.get(&span.member) else {
+                return false;
+            };
+            let waiting = &account.provisional[first_waiting(account, span)..];
+            let points: u128 = waiting.iter().map(|grant| grant.points).sum();
+            points >= self.ledger.issued / AWAITED_PARTS
+        };
+        let authors = all.spans.iter().filter(is_large).map(|span| span.member);
+        authors
+            .filter(|id| self.last_attended_by(id).is_some_and(|last| last < round))
+            .collect()
+    }
+
+    /// Returns the absent authors for which the run's end waits.
+    pub(in crate::chain) fn awaited_authors(&self) -> Vec<PeerId> {
+        match &self.unwitnessed().wait {
+            Some(wait) if !wait.has_quorum => self.authors_absent_since(wait.since),
+            _ => Vec::new(),
+        }
     }
 
     fn has_run_out(&self, config: &RunConfig, wait: &Wait) -> bool {

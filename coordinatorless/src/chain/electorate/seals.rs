@@ -86,7 +86,7 @@ impl ChainState {
         elector.attended >= signable_from || self.agreed.statements.has_signed(&elector.id)
     }
 
-    /// Returns the electors for which points wait. There are none while the others are a quorum.
+    /// Returns the electors for which points wait. While the others are a quorum, these are only the authors of unaudited work.
     #[doc(hidden)]
     pub fn awaited_electors(&self, config: &RunConfig) -> Vec<PeerId> {
         let electorate = self.ledger.shared_electorate();
@@ -95,7 +95,7 @@ impl ChainState {
             None => !self.is_active(&one.id),
         };
         if self.has_ended(config) || electorate.is_quorum(|one| !is_awaited(one)) {
-            return Vec::new();
+            return self.awaited_authors();
         }
         let awaited = electorate.electors().filter(|one| is_awaited(one));
         awaited.map(|one| one.id).collect()

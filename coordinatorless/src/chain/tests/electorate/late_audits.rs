@@ -258,3 +258,29 @@ fn late_auditors_share_the_bounty_of_one_honest_sample() {
     assert!(claim(&mut swarm, 0, 3, 41, last, 1));
     assert_eq!(points(&swarm, 0), points(&expected, 0));
 }
+
+#[test]
+fn the_end_waits_for_the_author_of_a_night_until_it_returns_or_lapses() {
+    let round_tokens = 4 * friends(&[]).config.data.batch_tokens();
+    let mut swarm = after_a_night(&[("training.end_tokens", &(200 * round_tokens).to_string())]);
+    swarm.keep(&ALL, Exit::SignOff);
+    swarm.play(10);
+    swarm.keep(&[0, 1, 2], Exit::SignOff);
+    swarm.play(100);
+    assert!(swarm.chain.is_overdue(&swarm.config));
+    assert_eq!(swarm.chain.awaited_electors(&swarm.config), [swarm.id(3)]);
+
+    let mut lapsed = swarm.clone();
+    lapsed
+        .decide(vec![lapse_entry(swarm.chain.agreed.run, Round(100))])
+        .unwrap();
+    lapsed.play(60);
+    assert!(lapsed.chain.has_ended_for_good(&swarm.config));
+
+    swarm.keep(&ALL, Exit::SignOff);
+    let matched = whole_match(&swarm, 3);
+    assert!(attest(&mut swarm, 0, matched));
+    swarm.play(60);
+    assert!(swarm.chain.has_ended_for_good(&swarm.config));
+    assert!(final_points(&swarm, 3) > 2 * final_points(&lapsed, 3));
+}
