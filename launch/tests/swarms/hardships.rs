@@ -241,7 +241,13 @@ fn a_peer_that_hid_its_data_and_is_gone_is_reported_and_nobody_else_is() {
     let home = home.path();
     common::run_file(home, "audited", AUDITED);
     let long_steps = "--set=training.batch_sequences=16";
-    let a = up(home, "a", &["new", "run.toml", "--unsafe-economics", long_steps]);
+    // Later protocols excuse a member's first four crashes.
+    let no_excuses = "--set=protocol=17";
+    let a = up(
+        home,
+        "a",
+        &["new", "run.toml", "--unsafe-economics", long_steps, no_excuses],
+    );
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
     let others = ["b", "c"].map(|name| up(home, name, &["join", ticket.trim()]));
