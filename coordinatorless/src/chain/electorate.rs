@@ -27,6 +27,7 @@ mod findings;
 pub(crate) mod maintenance;
 pub(crate) mod reclaim;
 pub(crate) mod seals;
+mod witnesses;
 
 use std::cmp::Reverse;
 
@@ -226,22 +227,6 @@ impl ChainState {
         last.map_or(self.agreed.round, |elector| elector.attended)
     }
 
-    /// Whether voters with a third of the electorate take part in the next record, so that an honest member could audit its round.
-    pub(crate) fn is_witnessed(&self, record: &Record) -> bool {
-        let electorate = self.ledger.shared_electorate();
-        electorate.is_third(|one| self.is_witness(record, &one.id))
-    }
-
-    /// A voter that audits may deliver no commit. But no record is decided without a voter that has a third of the votes.
-    fn is_witness(&self, record: &Record, id: &PeerId) -> bool {
-        let weights = &self.agreed.weights;
-        let Ok(at) = weights.binary_search_by_key(id, |(id, _)| *id) else {
-            return false;
-        };
-        contribution_of(&record.contributions, id).is_some()
-            || 3 * weights[at].1 >= weights.iter().map(|(_, weight)| weight).sum::<u64>()
-    }
-
     fn is_voter(&self, id: &PeerId) -> bool {
         self.agreed.weights.binary_search_by_key(id, |(id, _)| *id).is_ok()
     }
@@ -334,11 +319,8 @@ impl ChainState {
 
     /// Adds the work of a witnessed round, and lets older work fade.
     fn credit_work(&self, config: &RunConfig, before: &Self, record: &Record, electorate: &mut Electorate) {
-        let is_witness = |one: &Worker| before.is_witness(record, &one.id) && !one.protests;
-        let is_alone = electorate.electors().filter(|one| is_witness(one)).count() == 1;
         let all_tokens: u64 = record.work().map(|one| one.commit.tokens).sum();
-        // One of two or three equal friends must not outgrow the others in a night.
-        if all_tokens == 0 || !electorate.is_third(is_witness) || (is_alone && !electorate.is_quorum(is_witness)) {
+        if all_tokens == 0 || !before.gives_weight(record, electorate) {
             return;
         }
         let memory = (MEMORY_SECS / config.rewards.nominal_round_secs).max(self.weight_window(config));

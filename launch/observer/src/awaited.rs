@@ -71,7 +71,7 @@ pub(crate) fn print_awaited(dir: &Path, awaited: &[AwaitedElector]) {
         );
     }
     println!(
-        "Ask them to start their peers while yours runs; they need not come together. Once their time is over, the running peers go on without them. To start yours: murmur join --dir {}",
+        "Ask them to start their peers while yours runs; they need not come together. A member with unaudited work must meet a peer that has no --no-training. Once their time is over, the running peers go on without them. To start yours: murmur join --dir {}",
         quoted(dir)
     );
 }

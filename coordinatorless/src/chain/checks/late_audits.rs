@@ -141,8 +141,10 @@ impl Span {
 struct Wait {
     /// The round in which points would have vested.
     since: Round,
-    /// Whether more than 2/3 of the electorate have attended that round, and all awaited authors.
-    has_quorum: bool,
+    /// The round by which more than 2/3 of the electorate had attended that round.
+    quorum_in: Option<Round>,
+    /// Whether the awaited authors have attended since then.
+    is_attended: bool,
     /// The last round in which the wait has begun, got its quorum, or was prolonged by an attestation.
     renewed: Round,
     /// The number of rounds by which each elector has prolonged the wait.
@@ -156,7 +158,7 @@ impl Wait {
         let mut delay = known.map_or(0, |(_, delay)| delay);
         if delay < MAX_DELAY {
             // Without a quorum, the run would have waited anyway.
-            delay += if self.has_quorum { now.0 - self.renewed.0 } else { 1 };
+            delay += if self.is_attended { now.0 - self.renewed.0 } else { 1 };
             self.renewed = now;
         }
         self.delays.push((auditor, delay));
@@ -469,11 +471,18 @@ impl ChainState {
             renewed: now,
             ..Wait::default()
         });
-        if !wait.has_quorum && self.attended_round() >= wait.since && self.authors_absent_since(wait.since).is_empty() {
-            wait.has_quorum = true;
+        if self.attended_round() >= wait.since {
+            wait.quorum_in.get_or_insert(now);
+        }
+        if !wait.is_attended
+            && wait
+                .quorum_in
+                .is_some_and(|round| self.authors_absent_since(round).is_empty())
+        {
+            wait.is_attended = true;
             wait.renewed = now;
         }
-        let is_given_up = wait.has_quorum && self.has_run_out(config, &wait);
+        let is_given_up = wait.is_attended && self.has_run_out(config, &wait);
         if !all.spans.is_empty() && !is_given_up {
             all.wait = Some(wait);
             self.ledger.set_settled(&now.next());
@@ -481,7 +490,7 @@ impl ChainState {
         self.keep_unwitnessed(&all);
     }
 
-    /// Returns the members with a large span that have neither attended `round` nor lapsed. Only they can open that work to auditors.
+    /// Returns the electors with a large span that have neither attended `round` nor lapsed. Only they can open that work to auditors.
     fn authors_absent_since(&self, round: Round) -> Vec<PeerId> {
         let all = self.unwitnessed();
         let is_large = |span: &&Span| {
@@ -489,19 +498,25 @@ impl ChainState {
                 return false;
             };
             let waiting = &account.provisional[first_waiting(account, span)..];
-            let points: u128 = waiting.iter().map(|grant| grant.points).sum();
+            // A merged grant has the last round that it pays for.
+            let within = waiting.partition_point(|grant| grant.round < span.last) + 1;
+            let points: u128 = waiting.iter().take(within).map(|grant| grant.points).sum();
             points >= self.ledger.issued / AWAITED_PARTS
         };
         let authors = all.spans.iter().filter(is_large).map(|span| span.member);
         authors
-            .filter(|id| self.last_attended_by(id).is_some_and(|last| last < round))
+            .filter(|id| self.is_elector(id) && self.last_attended_by(id) < Some(round))
             .collect()
     }
 
     /// Returns the absent authors for which the run's end waits.
     pub(in crate::chain) fn awaited_authors(&self) -> Vec<PeerId> {
-        match &self.unwitnessed().wait {
-            Some(wait) if !wait.has_quorum => self.authors_absent_since(wait.since),
+        match self.unwitnessed().wait {
+            Some(Wait {
+                quorum_in: Some(round),
+                is_attended: false,
+                ..
+            }) => self.authors_absent_since(round),
             _ => Vec::new(),
         }
     }

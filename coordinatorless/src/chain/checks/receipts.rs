@@ -10,6 +10,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::late_sample::LONG_SAMPLE;
 use crate::types::*;
 use crate::voters::Voters;
 use crate::wire::{Canonical, Keys, Scheme, verify_bytes};
@@ -93,16 +94,21 @@ impl Receipt {
 pub(super) struct Bounties {
     /// The span's tokens, less those for which bounties were paid. Even cheats with a third of the electorate get no more.
     budget: u64,
-    /// The same for the part of the tokens that the run audits.
+    /// The same for the part of the tokens that the run audits, up to the size of one sample.
     at_audit_rate: u64,
+    /// The number of rounds in that part, in thousandths.
+    sampled_permille: u64,
     /// Each auditor with the tokens of its receipts.
     claims: Vec<(PeerId, u64)>,
 }
 
 impl Bounties {
     pub fn add_work(&mut self, tokens: u64, audit_permille: u32) {
-        let audited = tokens.saturating_mul(audit_permille.into()) / 1000;
-        self.at_audit_rate = self.at_audit_rate.saturating_add(audited);
+        if self.sampled_permille < 1000 * LONG_SAMPLE as u64 {
+            self.sampled_permille += u64::from(audit_permille);
+            let audited = tokens.saturating_mul(audit_permille.into()) / 1000;
+            self.at_audit_rate = self.at_audit_rate.saturating_add(audited);
+        }
         self.budget = self.budget.saturating_add(tokens);
     }
 
@@ -175,5 +181,9 @@ mod tests {
             bounties.claim(id(2), liars_tokens);
             assert_eq!(bounties.settle(id(0), &electors, Some(30))[0], (id(1), 90));
         }
+        let mut long = Bounties::default();
+        (0..3000).for_each(|_| long.add_work(10, 100));
+        long.claim(id(1), u64::MAX);
+        assert_eq!(long.settle(id(0), &electors, Some(30)), [(id(1), 32 * 9)]);
     }
 }

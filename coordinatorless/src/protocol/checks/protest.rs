@@ -7,8 +7,9 @@ use crate::chain::ChainState;
 use crate::protocol::context::Context;
 use crate::types::*;
 
-/// An unfair round adds this much to the score, and a fair one takes 1 away. So a quarter of the rounds may be unfair.
-const UNFAIR_SCORE: u32 = 3;
+/// An unfair round adds this much to the score, and a fair one takes 1 away. A missed round halves a member's quota, which takes
+/// about so many rounds to grow back.
+const UNFAIR_SCORE: u32 = 7;
 /// A protest begins at this score, which is also the highest, and ends at 0.
 const PROTEST_SCORE: u32 = 16 * UNFAIR_SCORE;
 

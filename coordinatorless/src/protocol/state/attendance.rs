@@ -13,6 +13,8 @@ const FAREWELL: Micros = 3 * SECOND;
 const EXCLUDED_ROUNDS: f64 = 6.0;
 /// and for one in this many parts of the allowed absence.
 const EXCLUDED_PARTS: u64 = 256;
+/// So many records of a burst count towards a protest. One burst is too little for it.
+const JUDGED_BURST: u64 = 7;
 
 #[derive(Default)]
 pub(in crate::protocol) struct Attendance {
@@ -25,8 +27,8 @@ pub(in crate::protocol) struct Attendance {
     /// The time since which this process has run without attending.
     uncounted_since: Option<Micros>,
     has_warned: bool,
-    /// Whether the last record came before this peer had the model of its round.
-    was_behind: bool,
+    /// The number of records in a row that have come before this peer had the model of their round.
+    burst: u64,
     overdue_since: Option<Micros>,
     withholds_signature: bool,
     /// This peer's last proposal of a lapse, and its time.
@@ -112,8 +114,12 @@ impl State {
         let ctx = &self.ctx;
         let has_asked = |id: &PeerId| self.contributions.has_commit_of(id) || self.pool.is_joining(id);
         // Records come in a burst after a lost connection, but also from a censor. So only the start of a burst counts.
-        let was_behind = std::mem::replace(&mut self.attendance.was_behind, ctx.model.is_none());
-        let catches_up = ctx.model.is_none() && was_behind;
+        self.attendance.burst = if ctx.model.is_none() {
+            self.attendance.burst + 1
+        } else {
+            0
+        };
+        let catches_up = self.attendance.burst > JUDGED_BURST;
         let (began, _) = self.training.times(record.slot.round);
         let had_time = began.is_some_and(|at| ctx.now >= at + micros(ctx.settings.timing.train_secs));
         let was_slow = had_time && !has_asked(&ctx.me());

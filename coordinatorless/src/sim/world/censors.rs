@@ -218,6 +218,6 @@ fn an_elector_that_is_seldom_counted_protests_until_the_rounds_are_fair() {
     world.pass(400);
     assert!(world.tip(CENSOR).is_protesting(&world.id(0)));
     world.set_attack(CENSOR, Box::new(Censor::Nothing));
-    world.pass(300);
+    world.pass(700);
     assert!(!world.tip(CENSOR).is_protesting(&world.id(0)));
 }

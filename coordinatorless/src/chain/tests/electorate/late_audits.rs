@@ -284,3 +284,16 @@ fn the_end_waits_for_the_author_of_a_night_until_it_returns_or_lapses() {
     assert!(swarm.chain.has_ended_for_good(&swarm.config));
     assert!(final_points(&swarm, 3) > 2 * final_points(&lapsed, 3));
 }
+
+#[test]
+fn voters_that_decide_a_round_without_training_are_its_witnesses_for_a_while() {
+    let mut swarm = friends(&[]);
+    swarm.present = vec![3];
+    swarm.decide(Vec::new()).unwrap();
+    assert_eq!(swarm.last_record.as_ref().unwrap().work().count(), 1);
+    assert_eq!(swarm.chain.unaudited_from(&swarm.id(3)), None);
+    for _ in 0..17 {
+        swarm.decide(Vec::new()).unwrap();
+    }
+    assert!(swarm.chain.unaudited_from(&swarm.id(3)).is_some());
+}

@@ -1,0 +1,97 @@
+//! Finds the electors that take part in a round, and so could audit it (R44).
+//!
+//! A counted commit shows that a voter takes part. A voter that is busy with audits delivers none, and the state does not know who has
+//! signed a record. But less than a third of the votes can be missing, which bounds the weight of the missing electors.
+
+use super::{Electorate, Worker};
+use crate::chain::apply::contribution_of;
+use crate::chain::state::ChainState;
+use crate::types::*;
+
+/// A voter that has delivered nothing for this many rounds is no witness, because it may be unable to compute.
+const SILENT_ROUNDS: u64 = 16;
+
+/// A voter that may have missed a round.
+struct Silent {
+    votes: u128,
+    weight: u128,
+}
+
+impl ChainState {
+    /// Whether voters with a third of the electorate take part in the next record, so that an honest member could audit its round.
+    pub(crate) fn is_witnessed(&self, record: &Record) -> bool {
+        let electorate = self.ledger.shared_electorate();
+        let mut named = 0;
+        let mut silent = Vec::new();
+        for elector in electorate.electors() {
+            let votes = self.votes_of(&elector.id);
+            let departs =
+                |change: &Change| matches!(change, Change::Leave(_, id, _) | Change::Evict(id) if *id == elector.id);
+            let has_worked_lately = elector.attended.0 + SILENT_ROUNDS > self.agreed.round.0;
+            if self.is_named_witness(record, &elector.id) {
+                named += elector.weight;
+            } else if votes > 0 && has_worked_lately && !record.changes.iter().any(departs) {
+                silent.push(Silent {
+                    votes: votes.into(),
+                    weight: elector.weight.into(),
+                });
+            }
+        }
+        let unnamed = least_present_weight(silent, (self.all_votes() / 3).into());
+        3 * (named + unnamed) >= electorate.total()
+    }
+
+    /// Whether the work in the next record adds to the weights of this electorate. A silent voter cannot protest, and does not count.
+    pub(super) fn gives_weight(&self, record: &Record, electorate: &Electorate) -> bool {
+        let is_witness = |one: &Worker| self.is_named_witness(record, &one.id) && !one.protests;
+        if electorate.electors().filter(|one| is_witness(one)).count() == 1 {
+            // One of two or three equal friends must not outgrow the others in a night.
+            electorate.is_quorum(is_witness)
+        } else {
+            electorate.is_third(is_witness)
+        }
+    }
+
+    /// Whether a record counts this voter's commit, or cannot be decided without its votes.
+    fn is_named_witness(&self, record: &Record, id: &PeerId) -> bool {
+        self.is_voter(id)
+            && (contribution_of(&record.contributions, id).is_some() || 3 * self.votes_of(id) >= self.all_votes())
+    }
+
+    fn votes_of(&self, id: &PeerId) -> u64 {
+        let voters = &self.agreed.weights;
+        voters
+            .binary_search_by_key(id, |(id, _)| *id)
+            .map_or(0, |at| voters[at].1)
+    }
+
+    fn all_votes(&self) -> u64 {
+        self.agreed.weights.iter().map(|(_, votes)| votes).sum()
+    }
+}
+
+/// Returns the weight that is left if the `missing` votes are those with the most weight behind them.
+fn least_present_weight(mut silent: Vec<Silent>, mut missing: u128) -> u64 {
+    silent.sort_by(|one, other| (other.weight * one.votes).cmp(&(one.weight * other.votes)));
+    let mut present = 0;
+    for voter in silent {
+        let absent = missing.min(voter.votes);
+        missing -= absent;
+        present += voter.weight * (voter.votes - absent) / voter.votes;
+    }
+    present as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heavy_electors_with_few_votes_count_as_missing() {
+        let silent = || Vec::from([(20, 10), (10, 60), (20, 20)].map(|(votes, weight)| Silent { votes, weight }));
+        assert_eq!(
+            [0, 10, 34, 50].map(|missing| least_present_weight(silent(), missing)),
+            [90, 30, 8, 0]
+        );
+    }
+}
