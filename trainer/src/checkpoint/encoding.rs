@@ -155,18 +155,10 @@ fn word(bytes: &[u8]) -> u16 {
     u16::from_le_bytes([bytes[0], bytes[1]])
 }
 
-/// Reads the first two bytes as a half-precision float: sign, 5 bits of exponent, 10 bits of mantissa.
+/// Reads the first two bytes as a half-precision float.
 fn half(bytes: &[u8]) -> f32 {
-    let bits = word(bytes);
-    let sign = if bits >> 15 == 1 { -1.0 } else { 1.0 };
-    let (exponent, mantissa) = (u32::from(bits >> 10 & 31), bits & 1023);
-    sign * match exponent {
-        0 => f32::from(mantissa) / 16_777_216.0,
-        31 if mantissa == 0 => f32::INFINITY,
-        31 => f32::NAN,
-        // The exponent has a bias of 15, and that of single precision one of 127.
-        _ => f32::from_bits((exponent + 112) << 23 | u32::from(mantissa) << 13),
-    }
+    // Unlike `to_f32`, this does not ask for the processor's features at each value.
+    half::f16::from_bits(word(bytes)).to_f32_const()
 }
 
 #[cfg(test)]
