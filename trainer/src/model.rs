@@ -236,10 +236,12 @@ impl Model {
         &self.splits
     }
 
-    /// Returns cosines and sines of the rotation, `[max_seq_len, hd]` each, or `None` if positions are learned.
+    /// Returns cosines and sines of the rotation, `[max_seq_len, hd]` each, or `None` if positions are learned. Both halves
+    /// of a row have the same angles, and the first half of the sines is negated.
     pub(crate) fn rope_tables(&self) -> Option<[Vec<f32>; 2]> {
-        let rope = self.ropes.first()?;
-        Some([host_vec(&rope.cos), host_vec(&rope.sin)])
+        let turns = &self.ropes.first()?.turns;
+        let [cos, sin] = [0, 1].map(|part| turns.select(3, part));
+        Some([[&cos, &cos], [&sin.neg(), &sin]].map(|halves| host_vec(&Tensor::cat(&halves, 2))))
     }
 
     /// Returns the tensor of all parameters, which the optimizer changes in place.
@@ -449,18 +451,7 @@ impl Model {
     /// positions before.
     fn attention(&self, qkv: &Tensor, vectors: &Vectors, start: i64, cached: Option<&mut BlockCache>) -> Tensor {
         let (heads, kv_heads) = (self.config.heads as i64, self.config.kv_heads as i64);
-        let parts = qkv.split_with_sizes([heads + kv_heads, kv_heads], 2);
-        let mut qk = parts[0].shallow_clone(); // [batch, seq, heads + kv_heads, hd]
-        if let Some([q_norm, k_norm]) = &vectors.qk_norm {
-            let split = qk.to_kind(Kind::Float).split_with_sizes([heads, kv_heads], 2);
-            qk = Tensor::cat(&[self.rms_norm(&split[0], q_norm), self.rms_norm(&split[1], k_norm)], 2);
-        }
-        if let Some(rope) = self.ropes.iter().find(|rope| rope.cos.device() == qk.device()) {
-            qk = rope.rotate(&qk, start);
-        }
-        let qk = qk.to_kind(qkv.kind()).split_with_sizes([heads, kv_heads], 2);
-        let by_head = |t: &Tensor| t.transpose(1, 2); // [batch, heads, seq, hd]
-        let (mut q, mut k, mut v) = (by_head(&qk[0]), by_head(&qk[1]), by_head(&parts[1]));
+        let [mut q, mut k, mut v] = self.split_heads(qkv, vectors, start);
         if let Some(cached) = cached {
             (k, v) = cached.with(&k, &v);
         }
@@ -484,6 +475,27 @@ impl Model {
         let y = Tensor::scaled_dot_product_attention(&q, &k, &v, None::<&Tensor>, 0.0, causal, None, shared);
         let y = y.to_kind(qkv.kind());
         y.transpose(1, 2).reshape([-1, self.config.q_dim() as i64]) // [rows, heads * hd]
+    }
+
+    /// Returns queries, keys and values, `[batch, heads, seq, hd]` each. Queries and keys are normalised and rotated.
+    ///
+    /// Their conversion to fp32 also puts the two numbers of each rotated pair side by side, so that one complex product
+    /// rotates them. They stay in that order, because it does not change the product of a query and a key.
+    fn split_heads(&self, qkv: &Tensor, vectors: &Vectors, start: i64) -> [Tensor; 3] {
+        let heads = [self.config.heads, self.config.kv_heads, self.config.kv_heads].map(|count| count as i64);
+        let Some(rope) = self.ropes.iter().find(|rope| rope.turns.device() == qkv.device()) else {
+            let parts = qkv.split_with_sizes(heads, 2);
+            return [0, 1, 2].map(|i| parts[i].transpose(1, 2));
+        };
+        let halves = qkv.unflatten(3, [2, -1]).split_with_sizes(heads, 2); // [batch, seq, heads, 2, hd / 2]
+        let [q, k] = [0, 1].map(|i| {
+            let mut x = in_rotated_pairs(&halves[i]); // [batch, seq, heads, hd]
+            if let Some(norms) = &vectors.qk_norm {
+                x = self.rms_norm(&x, &in_rotated_pairs(&norms[i].view([2, -1])));
+            }
+            rope.rotate(&x, start).to_kind(qkv.kind())
+        });
+        [q, k, halves[2].flatten(3, 4)].map(|x| x.transpose(1, 2))
     }
 
     /// Normalises the last axis: LayerNorm if the norm has a bias, otherwise RMSNorm.
@@ -750,42 +762,40 @@ fn split_lengths(layout: &Layout) -> Vec<i64> {
     lengths
 }
 
-/// Rotary position embedding: tables of cosines and sines.
+/// Copies `halves` `[.., 2, hd / 2]` to `[.., hd]` in fp32, and takes numbers from the two halves in turn.
+fn in_rotated_pairs(halves: &Tensor) -> Tensor {
+    let pairs = halves.transpose(-1, -2);
+    let mut copy = Tensor::empty(pairs.size(), (Kind::Float, pairs.device()));
+    copy.copy_(&pairs);
+    copy.flatten(-2, -1)
+}
+
+/// Rotary position embedding.
 struct Rope {
-    /// Cosines, `[max_seq_len, 1, hd]`, both halves equal.
-    cos: Tensor,
-    /// Sines, `[max_seq_len, 1, hd]`, the first half negated.
-    sin: Tensor,
+    /// The cosine and the sine of each angle, `[max_seq_len, 1, hd / 2, 2]`.
+    turns: Tensor,
 }
 
 impl Rope {
-    /// Computes the tables up to `max_seq_len` in double precision.
+    /// Computes the table up to `max_seq_len` in double precision.
     fn new(config: &ModelConfig, device: Device) -> Self {
-        let (seq, hd) = (config.max_seq_len, config.head_dim());
         let frequencies = frequencies(config);
-        let mut cos = Vec::with_capacity(seq * hd);
-        let mut sin = Vec::with_capacity(seq * hd);
-        for position in 0..seq {
-            let angles = || frequencies.iter().map(|frequency| position as f64 * frequency);
-            cos.extend(angles().chain(angles()).map(|angle| angle.cos() as f32));
-            sin.extend(angles().map(|angle| -angle.sin() as f32));
-            sin.extend(angles().map(|angle| angle.sin() as f32));
+        let mut turns = Vec::with_capacity(config.max_seq_len * config.head_dim());
+        for position in 0..config.max_seq_len {
+            let angles = frequencies.iter().map(|frequency| position as f64 * frequency);
+            turns.extend(angles.flat_map(|angle| [angle.cos() as f32, angle.sin() as f32]));
         }
-        let shape = [seq as i64, 1, hd as i64];
-        let table = |values: &[f32]| Tensor::from_slice(values).view(shape).to_device(device);
+        let shape = [config.max_seq_len as i64, 1, -1, 2];
         Self {
-            cos: table(&cos),
-            sin: table(&sin),
+            turns: Tensor::from_slice(&turns).view(shape).to_device(device),
         }
     }
 
-    /// Rotates `x` `[batch, seq, heads, hd]`, which starts at position `start`. The signs are part of the table of
-    /// sines, so this needs neither a negation nor a concatenation.
+    /// Rotates `x` `[batch, seq, heads, hd]`, which starts at position `start` and comes from [`in_rotated_pairs`].
     fn rotate(&self, x: &Tensor, start: i64) -> Tensor {
-        let seq = x.size()[1];
-        let (cos, sin) = (self.cos.narrow(0, start, seq), self.sin.narrow(0, start, seq)); // [seq, 1, hd]
-        let swapped = x.roll([x.size()[3] / 2], [-1]);
-        (x * cos).addcmul(&swapped, &sin)
+        let turns = self.turns.narrow(0, start, x.size()[1]).view_as_complex(); // [seq, 1, hd / 2]
+        let rotated = x.unflatten(3, [-1, 2]).view_as_complex() * turns;
+        rotated.view_as_real().flatten(3, 4)
     }
 }
 

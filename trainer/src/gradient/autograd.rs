@@ -184,41 +184,49 @@ pub(super) fn cross_entropy(
         let (x, targets) = (part(hidden), part(targets).unsqueeze(1)); // [piece, dim], [piece, 1]
         let [wide_x, wide_head] = [&x, head].map(widened);
         let logits = wide_x.f_matmul(&wide_head.tr())?.f_to_kind(kind)?; // [piece, vocab]
-        let mut scores = logits.f_log_softmax(-1, Kind::Float)?;
-        drop(logits);
         let counts = targets.f_ge(0)?.f_to_kind(Kind::Float)?; // [piece, 1]
-        let targets = targets.f_clamp_min(0)?;
-        let _ = loss.f_sub_(
-            &scores
-                .f_gather(1, &targets, false)?
-                .f_mul(&counts)?
-                .f_sum(Kind::Float)?,
-        )?;
-        // Turns the log probabilities into the gradient with respect to the logits: softmax minus one-hot targets.
-        let _ = scores.f_exp_()?;
-        let _ = scores.f_scatter_add_(
-            1,
-            &targets,
-            &Tensor::f_full([targets.size()[0], 1], -1.0, (Kind::Float, scores.device()))?,
-        )?;
-        // On a GPU, the product rounds as it writes, which saves a pass over the logits. A CPU would make a further copy.
+        let (losses, dlogits) = softmax_loss(logits, &targets.f_clamp_min(0)?)?;
+        let _ = loss.f_add_(&losses.f_mul(&counts)?.f_sum(Kind::Float)?)?;
+        // Each row's factor goes into the narrow side of a product, which saves a pass over the logits.
         let factors = counts.f_mul_scalar(scale)?;
-        let dlogits = match (scores.device(), kind) {
-            (Device::Cpu, _) | (_, Kind::Float) => scores.f_mul_(&factors)?.f_to_kind(kind)?,
-            (device, _) => scores.f_mul_out(&Tensor::f_empty(scores.size(), (kind, device))?, &factors)?,
-        };
         let dlogits = widened(&dlogits);
-        part(&dhidden).f_copy_(&dlogits.f_matmul(&wide_head)?)?;
+        part(&dhidden).f_copy_(&dlogits.f_matmul(&wide_head)?.f_mul(&factors)?)?;
         if !is_trained {
             continue;
         }
-        let share = dlogits.tr().f_matmul(&wide_x)?.f_to_kind(kind)?;
+        let scaled = x.f_mul(&factors)?.f_to_kind(dlogits.kind())?;
+        let share = dlogits.tr().f_matmul(&scaled)?.f_to_kind(kind)?;
         dhead = Some(match dhead {
             Some(sum) => sum.f_to_kind(Kind::Float)?.f_add_(&share)?,
             None => share,
         });
     }
     Ok((loss, dhidden, dhead))
+}
+
+/// Returns the cross-entropy of each row in fp32, `[rows, 1]`, and its gradient in the type of `logits`: the softmax minus
+/// the one-hot `targets` `[rows, 1]`.
+fn softmax_loss(logits: Tensor, targets: &Tensor) -> Result<(Tensor, Tensor), TchError> {
+    let pick = |from: &Tensor, columns: &Tensor| from.f_gather(1, columns, false)?.f_to_kind(Kind::Float);
+    if logits.kind() == Kind::Float {
+        let mut logarithms = logits.f_log_softmax(-1, Kind::Float)?;
+        let of_target = pick(&logarithms, targets)?;
+        let gradient = logarithms.f_exp_()?.f_scatter_(1, targets, &of_target.f_expm1()?)?;
+        return Ok((of_target.f_neg()?, gradient));
+    }
+    // The target's probability may underflow, so the loss is measured from the likeliest token.
+    let top = logits.f_argmax(1, true)?;
+    let below_top = pick(&logits, &top)?.f_sub(&pick(&logits, targets)?)?;
+    let mut softmax = logits.f_softmax(-1, logits.kind())?;
+    let of_top = pick(&softmax, &top)?;
+    let of_target = pick(&softmax, targets)?;
+    // bf16 cannot tell 0.999 from 1, so the sum of the other probabilities stands for one minus that of the target.
+    let others = softmax
+        .f_scatter_value_(1, targets, 0.0)?
+        .f_sum_dim_intlist(1, true, Kind::Float)?;
+    let losses = of_target.f_add(&others)?.f_div(&of_top)?.f_log()?.f_add(&below_top)?;
+    let gradient = softmax.f_scatter_(1, targets, &others.f_neg()?.f_to_kind(logits.kind())?)?;
+    Ok((losses, gradient))
 }
 
 #[cfg(test)]
@@ -315,6 +323,24 @@ mod tests {
         for (found, expected) in [dhidden, dhead.unwrap()].iter().zip(&expected) {
             let distance = distance(&host_vec(found), &host_vec(expected));
             assert!(distance < 1e-5, "{distance:e}");
+        }
+    }
+
+    #[test]
+    fn the_softmax_in_bf16_is_exact_for_sure_hopeless_and_undecided_rows() {
+        let targets = Tensor::from_slice2(&[[0_i64]]);
+        for row in [
+            [9.0_f32, 0.0, 1.0],
+            [-200.0, 3.0, 2.0],
+            [0.0, 0.0, 0.0],
+            [1.0, 2.5, -1.0],
+        ] {
+            let [expected, found] = [Kind::Float, Kind::BFloat16].map(|kind| {
+                let (loss, gradient) = softmax_loss(Tensor::from_slice2(&[row]).to_kind(kind), &targets).unwrap();
+                [host_vec(&loss), host_vec(&gradient)]
+            });
+            assert!(distance(&found[0], &expected[0]) < 5e-3, "{found:?} {expected:?}");
+            assert!(distance(&found[1], &expected[1]) < 8e-3, "{found:?} {expected:?}");
         }
     }
 }

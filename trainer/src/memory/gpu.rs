@@ -43,7 +43,7 @@ pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placem
         (false, true) => (resident, step.blockwise()),
         (false, false) => (resident, step.whole_graph()),
     };
-    let rope = u128::from(model.family.has_rope()) * 8 * (model.max_seq_len * model.head_dim()) as u128;
+    let rope = u128::from(model.family.has_rope()) * 4 * (model.max_seq_len * model.head_dim()) as u128;
     u64::try_from(rope + lasting + pass.max(optimizer)).unwrap_or(u64::MAX)
 }
 
@@ -127,11 +127,11 @@ impl Step<'_> {
         let pieces = self.pieces_of_logits();
         let logits = self.rows.div_ceil(pieces) * self.model.vocab_size as u128;
         let sum = u128::from(pieces > 1) * 4 * self.head();
-        let softmax = (8 + self.if_converted(self.width)) * logits;
+        let softmax = 2 * self.width * logits;
         if !self.is_trained {
             return softmax;
         }
-        let gradients = (4 + self.if_converted(self.width)) * logits + self.width * self.head();
+        let gradients = self.width * logits + self.width * self.head();
         // In bf16, the sum is still as narrow as its first part while the second softmax is computed.
         let early_sum = if pieces == 2 { self.width * self.head() } else { sum };
         let widened = u128::from(pieces > 1) * self.if_converted(self.width * self.head());

@@ -99,6 +99,7 @@ inline Block& block_of(const Tensor& tensor) { return *static_cast<Block*>(tenso
 inline Tensor shaped_like(const Tensor& model, c10::Storage storage, DispatchKey key) {
   Tensor tensor = at::detail::make_tensor<c10::TensorImpl>(std::move(storage), c10::DispatchKeySet(key), model.dtype());
   tensor.unsafeGetTensorImpl()->set_sizes_and_strides(model.sizes(), model.strides(), model.storage_offset());
+  tensor._set_conj(model.is_conj());
   return tensor;
 }
 
