@@ -12,6 +12,7 @@ use observer::output::{describe, usage};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Map, Value, json};
 use trainer::checkpoint::{adapters, is_companion, model_config};
+use trainer::config::ModelConfig;
 
 use crate::capturing;
 
@@ -20,21 +21,30 @@ pub(crate) const ORIGIN: &str = "start.json";
 pub(crate) const WEIGHTS: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 
+/// Sees a built-in model's shape before its weights are downloaded, and may refuse it.
+type Admit<'a> = &'a dyn Fn(&ModelConfig) -> Result<()>;
+
 /// Returns the path of a model's files: `path` itself, or the folder or file to which `hf://ORG/NAME` is downloaded. `wanted` selects the files to
 /// download by their names. `option` is the option or setting that named `path`; error messages start with it.
 ///
 /// # Errors
 /// The download fails, or Murmur does not support the model (exit code 2).
 pub fn on_disk(path: &Path, wanted: fn(&str) -> bool, option: &str) -> Result<PathBuf> {
-    fetched(path, wanted, option, false)
+    fetched(path, wanted, option, false, &|_| Ok(()))
 }
 
 /// Does the same as [`on_disk`]. With `trusts_code`, a model may consist of Python files in its repository.
-pub(crate) fn fetched(path: &Path, wanted: fn(&str) -> bool, option: &str, trusts_code: bool) -> Result<PathBuf> {
+pub(crate) fn fetched(
+    path: &Path,
+    wanted: fn(&str) -> bool,
+    option: &str,
+    trusts_code: bool,
+    admit: Admit<'_>,
+) -> Result<PathBuf> {
     let Some(address) = hub::url(path) else {
         return Ok(path.to_owned());
     };
-    download(address, wanted, trusts_code).map_err(|error| usage(format!("{option}: {}", describe(&error))))
+    download(address, wanted, trusts_code, admit).map_err(|error| usage(format!("{option}: {}", describe(&error))))
 }
 
 /// Does the same as [`on_disk`] for the folder of an adapter's `config`, and includes the adapter's weights.
@@ -75,7 +85,7 @@ pub(crate) fn cache() -> PathBuf {
 }
 
 /// Downloads the small files first, and the weights only of a model that is built in or can be captured.
-fn download(address: &str, wanted: fn(&str) -> bool, trusts_code: bool) -> Result<PathBuf> {
+fn download(address: &str, wanted: fn(&str) -> bool, trusts_code: bool, admit: Admit<'_>) -> Result<PathBuf> {
     let model = Model::open(address, &cache())?;
     let has = |wanted: &str| model.names().any(|name| name == wanted);
     let ggufs: Vec<&str> = model.names().filter(|name| name.ends_with(".gguf")).collect();
@@ -101,7 +111,7 @@ fn download(address: &str, wanted: fn(&str) -> bool, trusts_code: bool) -> Resul
     }
     let is_foreign = capturing::why_foreign(&folder).is_some();
     if !is_foreign {
-        model_config(&folder)?;
+        admit(&model_config(&folder)?)?;
     }
     let weights = match (has(WEIGHTS), has(INDEX)) {
         (true, _) => BTreeSet::from([WEIGHTS.to_owned()]),

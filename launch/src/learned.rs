@@ -1,5 +1,7 @@
 //! The context and the end tokens that a run teaches its model.
 
+use std::ops::Range;
+
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Rules;
@@ -145,8 +147,14 @@ pub fn generation(vocabulary: &Vocabulary, ends: &[u32]) -> Value {
 }
 
 /// Warns of each end token whose row in the model's head is almost that of another token. Adapters do not change the
-/// head, so they can never prefer one of the two.
-pub fn warn_of_untrained_ends(dir: &PeerDir, vocabulary: &Vocabulary, model: &ModelConfig, params: &[f32]) {
+/// head, so they can never prefer one of the two. `read` returns whole rows of the parameters.
+pub fn warn_of_untrained_ends(
+    dir: &PeerDir,
+    vocabulary: &Vocabulary,
+    model: &ModelConfig,
+    read: impl Fn(Range<usize>) -> Result<Vec<f32>>,
+) -> Result<()> {
+    const ROWS_AT_ONCE: usize = 1024;
     let vocabulary = if has_answers(dir) {
         vocabulary.for_conversations()
     } else {
@@ -154,7 +162,8 @@ pub fn warn_of_untrained_ends(dir: &PeerDir, vocabulary: &Vocabulary, model: &Mo
     };
     let layout = Layout::new(model);
     let head = layout.get("lm_head.weight").unwrap_or(&layout.entries[0]);
-    let rows: Vec<&[f32]> = params[head.offset..][..head.len].chunks(model.dim).collect();
+    let start_of = |row: usize| head.offset + row.min(model.vocab_size) * model.dim;
+    let rows = |first: usize, count: usize| read(start_of(first)..start_of(first + count));
     let distance = |one: &[f32], other: &[f32]| {
         one.iter()
             .zip(other)
@@ -163,8 +172,18 @@ pub fn warn_of_untrained_ends(dir: &PeerDir, vocabulary: &Vocabulary, model: &Mo
             .sqrt()
     };
     for token in end_tokens(dir, vocabulary) {
-        let Some(own) = rows.get(token as usize) else { continue };
-        let mut distances: Vec<f32> = rows.iter().map(|row| distance(own, row)).collect();
+        let own = rows(token as usize, 1)?;
+        if own.is_empty() {
+            continue;
+        }
+        let mut distances = Vec::with_capacity(model.vocab_size);
+        for first in (0..model.vocab_size).step_by(ROWS_AT_ONCE) {
+            distances.extend(
+                rows(first, ROWS_AT_ONCE)?
+                    .chunks(model.dim)
+                    .map(|row| distance(&own, row)),
+            );
+        }
         distances.sort_by(f32::total_cmp);
         if distances
             .get(1)
@@ -176,4 +195,5 @@ pub fn warn_of_untrained_ends(dir: &PeerDir, vocabulary: &Vocabulary, model: &Mo
             );
         }
     }
+    Ok(())
 }

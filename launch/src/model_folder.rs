@@ -8,7 +8,7 @@ use datasets::Vocabulary;
 use datasets::vocabulary::{ADDED_TOKENS, FILES, is_named_template};
 use observer::peer_dir::{PeerDir, write_whole};
 use serde_json::{Value, json};
-use trainer::checkpoint::{Dtype, Origin, adapters, export_graph, export_hf_as, export_peft};
+use trainer::checkpoint::{Dtype, Origin, StoredModel, adapters, export_graph, export_hf_as, export_peft};
 use trainer::config::{LoraConfig, ModelConfig};
 use trainer::graph::Graph;
 use trainer::model::Layout;
@@ -24,6 +24,15 @@ pub struct ModelFolder<'a> {
 impl ModelFolder<'_> {
     pub fn write_decoder(&self, dtype: Dtype, model: &ModelConfig, origin: &Origin, params: &[f32]) -> Result<()> {
         export_hf_as(dtype, self.path, model, &Layout::new(model), params, &self.files())?;
+        self.add_origin(model, origin)
+    }
+
+    pub fn write_stored(&self, dtype: Dtype, model: &StoredModel, origin: &Origin) -> Result<()> {
+        model.export(dtype, self.path, &self.files())?;
+        self.add_origin(&model.config, origin)
+    }
+
+    fn add_origin(&self, model: &ModelConfig, origin: &Origin) -> Result<()> {
         let mut keys = origin.keys(model);
         keys["torch_dtype"] = self.read_config()?["torch_dtype"].take();
         self.write_config(keys)

@@ -14,18 +14,14 @@ use gradient_verify::proof::{Identity, shape_of};
 use observer::output::usage;
 use observer::peer_dir::{DirArg, PeerDir};
 use tch::Device;
-use trainer::architecture::Architecture;
-use trainer::checkpoint::gguf::Gguf;
-use trainer::checkpoint::{Dtype, ImportError, import_folder, import_gguf, is_captured, model_root_with};
+use trainer::checkpoint::{Dtype, model_root_with};
 use trainer::config::ModelConfig;
-use trainer::model::{Layout, Model, merge_adapters};
-use trainer::outer_step::agreed_layout;
+use trainer::model::{Layout, Model};
 
 use crate::device::model_for_inference;
-use crate::learned::with_end_tokens;
-use crate::peer_files::{ModelVersion, load_model, vocabulary, with_stored_outer_state};
+use crate::peer_files::{ModelVersion, load_model, with_stored_outer_state};
 use crate::start_model::{StartModel, load_snapshot};
-use crate::trainer_config::{model_of, trainer_of};
+use crate::trainer_config::model_of;
 use crate::vocabulary::Vocabulary;
 
 mod adapters;
@@ -108,28 +104,7 @@ impl LoadedModel {
     /// # Errors
     /// The peer has no model yet (exit code 2), or the file is damaged.
     pub fn of_dir(dir: &PeerDir) -> Result<Self> {
-        if let Some(settings) = dir.protocol_8() {
-            return Self::of_protocol_8(dir, &settings);
-        }
-        let run = dir.run_config()?;
-        let (Architecture::Decoder(config), training) = trainer_of(&run)? else {
-            return Err(usage(IS_CAPTURED));
-        };
-        let layout = agreed_layout(&config, &training);
-        let (mut params, version) = load_model(dir, &layout)?;
-        if let (Some(lora), Some(start)) = (training.lora, StartModel::of(&run)?) {
-            let mut base = start.load(dir)?;
-            merge_adapters(&config, lora, &params, &mut base);
-            params = base;
-        }
-        params.truncate(config.param_count());
-        Ok(Self {
-            config,
-            params,
-            dtype: Dtype::F32,
-            vocabulary: Vocabulary::Known(with_end_tokens(dir, &vocabulary(dir, &run)?)?),
-            version: Some(version),
-        })
+        Ok(AnyModel::decoder_in_dir(dir)?.read()?.loaded)
     }
 
     fn of_protocol_8(dir: &PeerDir, settings: &protocol_8::Settings) -> Result<Self> {
@@ -153,35 +128,9 @@ impl LoadedModel {
     /// # Errors
     /// `path` is neither a Hugging Face folder nor a GGUF file, or Murmur does not support the model (exit code 2).
     pub fn of_path(path: &Path, option: &str) -> Result<Self> {
-        Self::without_adapter(path, option).inspect(|_| crate::hub::warn_of_unused_adapter(path))
-    }
-
-    fn without_adapter(path: &Path, option: &str) -> Result<Self> {
-        if is_captured(path) {
-            return Err(usage(format!("{option}: {IS_CAPTURED}")));
-        }
-        let refused = |error: ImportError| usage(format!("{option}: {error}"));
-        let read = if path.is_dir() {
-            import_folder(path).map_err(refused)?
-        } else {
-            let gguf = Gguf::open(path)
-                .map_err(|error| usage(format!("{option}: {error}; name a Hugging Face folder or a GGUF file")))?;
-            import_gguf(&gguf).map_err(refused)?
-        };
-        if let Some(limit) = read.limit {
-            tracing::info!(
-                "{}: Murmur reads at most {} tokens at once with this model. For longer texts the model uses {limit}, which Murmur does not support",
-                path.display(),
-                read.config.max_seq_len
-            );
-        }
-        Ok(Self {
-            config: read.config,
-            params: read.params,
-            dtype: read.dtype,
-            vocabulary: Vocabulary::of_path(path),
-            version: None,
-        })
+        let model = AnyModel::decoder_at(path, option)?.read()?;
+        crate::hub::warn_of_unused_adapter(path);
+        Ok(model.loaded)
     }
 }
 

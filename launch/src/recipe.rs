@@ -2,6 +2,7 @@
 //! `launch/lab/results/recipes.md` says which of the rules were measured, and at which sizes.
 
 mod obstacles;
+mod size;
 mod speed;
 mod subject;
 mod text;

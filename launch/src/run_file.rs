@@ -64,6 +64,7 @@ pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
 pub(crate) use self::memory::memory_for_audits;
 pub use self::memory::memory_of;
+pub(crate) use self::memory::within_main_memory;
 pub use self::model::vocabulary;
 use self::model::{model_of, start_of, vocabulary_of_model};
 pub(crate) use self::sets::whole_weights;

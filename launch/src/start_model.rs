@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use coordinatorless::config::RunConfig;
@@ -19,10 +20,12 @@ use observer::output::usage;
 use observer::peer_dir::PeerDir;
 use serde::{Deserialize, Serialize};
 use trainer::architecture::Architecture;
-use trainer::checkpoint::{self, import_parameters, import_weights, model_root_with};
+use trainer::checkpoint::{self, StoredModel, import_parameters, import_weights, model_root_with};
+use trainer::graph::Graph;
 use trainer::model::Layout;
 
 use crate::captured::read_graph;
+use crate::run_file::Workload;
 use crate::trainer_config::{PUBLISHED_KEY, plain, start_root, trainer_of};
 
 /// The folder of the published files in a peer's directory.
@@ -133,6 +136,21 @@ impl StartModel {
         self.files.iter().map(|file| self.path(dir, file)).collect()
     }
 
+    /// Opens a decoder's files in a peer's directory, and checks them against the root. It holds only a few rows at a time.
+    ///
+    /// # Errors
+    /// A file is missing or damaged.
+    pub fn open(&self, dir: &PeerDir) -> Result<StoredModel> {
+        let shape = self.architecture.shape();
+        let (stored, place) = match self.is_published {
+            true => (StoredModel::of_files(&shape, &self.paths(dir)), folder(dir)),
+            false => (StoredModel::of_snapshot(&shape, &dir.start_model()), dir.start_model()),
+        };
+        let stored = stored.context(PROBLEM)?;
+        must_have_root(Hash(stored.root().context(PROBLEM)?), self.root, &place)?;
+        Ok(stored)
+    }
+
     /// Reads the parameters from a peer's directory, and checks them against the root.
     ///
     /// # Errors
@@ -148,6 +166,15 @@ impl StartModel {
         };
         with_root(params, &layout, self.root, &folder(dir))
     }
+}
+
+/// Returns the work of a run. A peer that has a captured model's `graph` passes it.
+pub(crate) fn workload_of(config: &RunConfig, graph: Option<&Arc<Graph>>) -> Result<Workload> {
+    let (model, training) = trainer_of(config)?;
+    Ok(Workload {
+        frozen_file_bytes: training.lora.and(StartModel::of(config)?).map(|start| start.bytes()),
+        ..Workload::new(model, graph, &training)
+    })
 }
 
 fn read_published(table: &toml::Value, layout: &Layout) -> Result<(Option<Pinned>, Vec<StartFile>)> {
@@ -169,13 +196,17 @@ pub fn load_snapshot(path: &Path, layout: &Layout, root: Hash) -> Result<Vec<f32
 }
 
 fn with_root(params: Vec<f32>, layout: &Layout, root: Hash, path: &Path) -> Result<Vec<f32>> {
-    let found = Hash(model_root_with(layout, &params, 1));
+    must_have_root(Hash(model_root_with(layout, &params, 1)), root, path)?;
+    Ok(params)
+}
+
+fn must_have_root(found: Hash, root: Hash, path: &Path) -> Result<()> {
     ensure!(
         found == root,
         "{PROBLEM}: {} has the root {found}, expected {root}",
         path.display()
     );
-    Ok(params)
+    Ok(())
 }
 
 /// Gives the file `from`, which never changes, the second name `to`. Across file systems, copies it.

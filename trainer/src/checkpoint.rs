@@ -30,7 +30,6 @@ use crate::model::{Entry, Layout};
 
 #[doc(hidden)]
 pub mod adapters;
-mod encoding;
 pub mod gguf;
 mod gguf_vocabulary;
 mod graph;
@@ -40,6 +39,7 @@ mod origin;
 mod safetensors;
 #[doc(hidden)]
 pub mod sample;
+mod stored;
 mod tensors;
 
 pub use gguf_vocabulary::gguf_vocabulary;
@@ -53,6 +53,8 @@ pub use import::{Imported, import, import_folder, import_gguf, model_config};
 #[doc(hidden)]
 pub use origin::Origin;
 pub use safetensors::{ExportError, export_hf, export_hf_as, export_peft};
+#[doc(hidden)]
+pub use stored::StoredModel;
 pub use tensors::ImportError;
 
 /// Why a snapshot could not be read or written.
@@ -208,12 +210,13 @@ fn read_snapshot(
     }
     let mut params = vec![0.0_f32; layout.total];
     fill(bytemuck::cast_slice_mut(&mut params))?;
-    check_finite(layout, &params)?;
+    check_finite(layout, 0, &params)?;
     Ok(params)
 }
 
 /// Checks that all parameters are finite. The error names the first one that is not.
-fn check_finite(layout: &Layout, params: &[f32]) -> Result<(), CheckpointError> {
+/// `params` begin at the position `first` of the layout.
+fn check_finite(layout: &Layout, first: usize, params: &[f32]) -> Result<(), CheckpointError> {
     // This loop has no early exit, so it runs at memory speed. The position of a bad value is searched for only if
     // there is one.
     if params.iter().fold(true, |finite, value| finite & value.is_finite()) {
@@ -222,11 +225,11 @@ fn check_finite(layout: &Layout, params: &[f32]) -> Result<(), CheckpointError> 
     let Some(place) = params.iter().position(|value| !value.is_finite()) else {
         return Ok(());
     };
-    let entry = layout.entries.iter().rfind(|entry| entry.offset <= place);
+    let entry = layout.entries.iter().rfind(|entry| entry.offset <= first + place);
     let (tensor, start) = entry.map_or((String::new(), 0), |entry| (entry.name.clone(), entry.offset));
     Err(CheckpointError::NonFinite {
         tensor,
-        index: place - start,
+        index: first + place - start,
         found: params[place],
     })
 }
@@ -253,10 +256,18 @@ pub fn load(path: &Path, layout: &Layout) -> Result<Vec<f32>, CheckpointError> {
 
 /// Writes `head` and the little-endian floats to a temporary file, then renames it to `path`.
 fn write_atomically(path: &Path, head: &[u8], floats: &[f32], dtype: Dtype) -> Result<(), CheckpointError> {
+    replace_file(path, |file| {
+        file.write_all(head)?;
+        for_each_piece(floats, dtype, |bytes| file.write_all(bytes))
+    })
+}
+
+/// Lets `write` fill a temporary file, then renames it to `path`.
+fn replace_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> std::io::Result<()>) -> Result<(), CheckpointError> {
     let mut aside = path.as_os_str().to_owned();
     aside.push(format!(".{}.part", std::process::id()));
     let aside = PathBuf::from(aside);
-    let written = write_whole(&aside, head, floats, dtype).and_then(|()| std::fs::rename(&aside, path));
+    let written = write_whole(&aside, write).and_then(|()| std::fs::rename(&aside, path));
     if let Err(error) = written {
         // The caller gets the write error, not one from removing the temporary file.
         let _ = std::fs::remove_file(&aside);
@@ -280,10 +291,9 @@ fn write_beside(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), Checkpoin
     write_atomically(&path, bytes, &[], Dtype::F32)
 }
 
-fn write_whole(path: &Path, head: &[u8], floats: &[f32], dtype: Dtype) -> std::io::Result<()> {
+fn write_whole(path: &Path, write: impl FnOnce(&mut dyn Write) -> std::io::Result<()>) -> std::io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
-    file.write_all(head)?;
-    for_each_piece(floats, dtype, |bytes| file.write_all(bytes))?;
+    write(&mut file)?;
     file.flush()?;
     file.get_ref().sync_all()
 }

@@ -18,7 +18,7 @@ use tch::Tensor;
 use crate::config::Precision;
 use crate::cpu::host_vec;
 use crate::eval::{EvalError, check_text};
-use crate::model::{KvCache, Model, ModelError, scores, token_tensor};
+use crate::model::{KvCache, Model, ModelError, OutputHead, scores, token_tensor};
 
 mod verify;
 
@@ -272,7 +272,7 @@ pub struct Prefill {
     /// Hidden states after the last norm, `[tokens, dim]`.
     hidden: Tensor,
     /// The output head, `[vocab, dim]`. A graph has none, and `hidden` holds its logits.
-    head: Option<Tensor>,
+    head: Option<OutputHead>,
     /// Tokens that the model never writes.
     excluded: Vec<u32>,
 }

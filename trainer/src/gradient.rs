@@ -90,7 +90,7 @@ impl Gradients {
         let share = training.batch_sequences.div_ceil(model.placement().devices().len());
         let micro = training.sequences_at_once().min(share);
         if !has_cpu_backward(model) {
-            let path = match training.recompute || model.placement().is_streamed() {
+            let path = match training.recompute || model.placement().recomputes() {
                 true => Path::Blockwise(Blockwise::new(model, training.precision)?),
                 false => Path::Autograd(Autograd::new(model, training.precision)?),
             };

@@ -12,6 +12,7 @@ use crate::cpu::{Bf16, WIDENED_AT_ONCE, has_fast_bf16};
 use crate::gradient::{CpuBackward, Head, LOGITS_ON_GPU, LOGITS_ON_HOST, streamed_together};
 use crate::model::Layout;
 use crate::optimizer::muon_temporary_bytes;
+use crate::placement::Frozen;
 
 mod gpu;
 #[doc(hidden)]
@@ -65,13 +66,8 @@ impl MemoryEstimate {
             OptimizerKind::Sgd => (all, 0),
             OptimizerKind::Muon => (2 * (all - matrices) + matrices, muon_temporary_bytes(&layout)),
         };
-        let frozen = match (training.lora, training.precision) {
-            (None, _) => 0,
-            (Some(_), Precision::Bf16) => 4 * model.param_count() - 2 * model.layers * model.layer_matrix_params(),
-            (Some(_), _) => 4 * model.param_count(),
-        } as u64;
         Self {
-            parameters: all + frozen,
+            parameters: all + frozen_bytes(model, training, Frozen::Expanded),
             gradient: all,
             state,
             activations: u64::try_from(activations).unwrap_or(u64::MAX),
@@ -83,11 +79,32 @@ impl MemoryEstimate {
     pub fn of_streaming(model: &ModelConfig, training: &TrainingConfig, devices: usize) -> Self {
         let tokens = (devices * streamed_rows(training, devices)[1]) as u64;
         let saved_inputs = tokens.saturating_mul(4 * (model.layers * model.dim) as u64);
-        let largest_download = 4 * (model.vocab_size * model.dim).max(model.layer_matrix_params()) as u64;
+        let largest_download = 4 * match training.lora {
+            Some(_) => Layout::trained(model, training).block_len,
+            None => (model.vocab_size * model.dim).max(model.layer_matrix_params()),
+        } as u64;
         Self {
             activations: saved_inputs.saturating_add(largest_download),
             ..Self::of_training(model, training)
         }
+    }
+
+    /// Changes an estimate for expanded frozen weights into one for weights that stay in their files. Main memory then has the
+    /// packed tensors of two stages. On a CPU, it also has the largest stage in fp32.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reading_files(
+        mut self,
+        model: &ModelConfig,
+        training: &TrainingConfig,
+        file_bytes: u64,
+        is_on_cpu: bool,
+    ) -> Self {
+        let largest = (model.vocab_size * model.dim).max(model.layer_matrix_params());
+        self.parameters -= frozen_bytes(model, training, Frozen::Expanded);
+        self.temporary += packed_bytes(model, file_bytes, largest + model.layer_matrix_params());
+        self.temporary += u64::from(is_on_cpu) * 4 * largest as u64;
+        self
     }
 
     pub fn total(&self) -> u64 {
@@ -104,6 +121,27 @@ impl MemoryEstimate {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns the bytes of frozen weights that a device holds between steps; 0 without adapters.
+#[doc(hidden)]
+pub fn frozen_bytes(model: &ModelConfig, training: &TrainingConfig, form: Frozen) -> u64 {
+    match (training.lora, form) {
+        (None, _) | (_, Frozen::InFiles { .. }) => 0,
+        (_, Frozen::Packed { file_bytes }) => {
+            let left_in_files = usize::from(!model.tied_embeddings) * model.vocab_size * model.dim;
+            packed_bytes(model, file_bytes, model.param_count() - left_in_files)
+        }
+        (_, Frozen::Expanded) => {
+            let saved = 4 - training.precision.kind().elt_size_in_bytes();
+            (4 * model.param_count() - saved * model.layers * model.layer_matrix_params()) as u64
+        }
+    }
+}
+
+/// Returns the share of `file_bytes` that so many of a model's `values` take.
+fn packed_bytes(model: &ModelConfig, file_bytes: u64, values: usize) -> u64 {
+    (file_bytes as f64 * values as f64 / model.param_count() as f64) as u64
 }
 
 /// Returns the bytes of temporary memory that bf16 matrix products take on processors without instructions for
@@ -164,7 +202,8 @@ fn kept_by_block(model: &ModelConfig) -> u128 {
 fn streamed_rows(training: &TrainingConfig, devices: usize) -> [usize; 2] {
     let sequences = training.batch_sequences.div_ceil(devices);
     let rows = sequences.min(training.sequences_at_once()) * training.seq_len;
-    [rows, (rows * streamed_together(rows)).min(sequences * training.seq_len)]
+    let together = streamed_together(rows, training.lora.is_some());
+    [rows, (rows * together).min(sequences * training.seq_len)]
 }
 
 /// Estimates the bytes that a streamed model ([`crate::placement`]) needs on each of `devices` devices. The depth of the

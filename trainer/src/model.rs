@@ -20,26 +20,34 @@
 use std::ops::Range;
 
 use datasets::NO_LOSS;
-use tch::{Device, Kind, Reduction, Tensor};
+use tch::{Device, Kind, Reduction, TchError, Tensor};
 
 use crate::config::{ConfigError, Family, LoraConfig, ModelConfig, Precision, RopeScaling};
 use crate::cpu::{host_slice, host_slice_mut, host_vec, in_pairs, upload, widened};
 use crate::device::attends_in_fp32;
-use crate::placement::Placement;
+use crate::placement::{Frozen, Placement};
 
+mod base;
 mod engine;
 mod graph;
 mod layout;
 mod lora;
 #[cfg(test)]
 mod reference;
+mod source;
 mod trimmed;
+mod weight;
 
+use base::Base;
 use engine::Engine;
 pub use layout::{Entry, Layout, init_flat};
-pub(crate) use lora::adapted_matrices;
+pub(crate) use lora::{adapted_matrices, merge_rows};
 pub use lora::{init_adapters, merge_adapters};
+#[doc(hidden)]
+pub use source::FrozenModel;
+pub(crate) use source::Source;
 pub(crate) use trimmed::{Targets, Trimmed, learned, needed_positions};
+pub(crate) use weight::{OutputHead, Weight};
 
 /// Why a model could not be created, or could not take parameters.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +70,7 @@ pub struct Model {
     placement: Placement,
     /// All parameters, `[total]`. Autograd computes the gradient with respect to this one tensor.
     flat: Tensor,
-    /// Lengths of the consecutive pieces of `flat` that the forward pass uses; see [`split_lengths`].
+    /// Lengths of the consecutive pieces of `flat` that the forward pass uses; see [`Layout::pieces`].
     splits: Vec<i64>,
     /// Rotation of queries and keys by position, on each device. Empty if positions are learned.
     ropes: Vec<Rope>,
@@ -72,26 +80,6 @@ pub struct Model {
     base: Option<Base>,
     /// Runs the graph. `None` for a decoder.
     engine: Option<Engine>,
-}
-
-struct Base {
-    /// The frozen embeddings, norms and biases, in fp32.
-    vectors: Tensor,
-    /// The frozen matrices of the blocks, which follow them in the layout.
-    matrices: Tensor,
-    /// Views of both; see [`split_lengths`].
-    pieces: Vec<Tensor>,
-    lora: LoraConfig,
-}
-
-impl Base {
-    /// Returns a range of the layout that lies within the vectors or within the matrices.
-    fn part(&self, range: Range<usize>) -> Tensor {
-        match range.start.checked_sub(self.vectors.numel()) {
-            Some(start) => self.matrices.narrow(0, start as i64, range.len() as i64),
-            None => self.vectors.narrow(0, range.start as i64, range.len() as i64),
-        }
-    }
 }
 
 impl Model {
@@ -116,27 +104,32 @@ impl Model {
         precision: Precision,
         placement: impl Into<Placement>,
     ) -> Result<Self, ModelError> {
-        config.validate()?;
-        lora.validate_with(config)?;
-        let layout = Layout::new(config);
-        let (expected, found) = (layout.total, base.len());
-        if expected != found {
-            return Err(ModelError::Length { expected, found });
-        }
-        let (mut start, placement) = (0, placement.into());
-        let mut frozen = Base {
-            vectors: placement.zeros(layout.matrices.start, Kind::Float)?,
-            matrices: placement.zeros(layout.matrices.len(), precision.kind())?,
-            pieces: Vec::new(),
+        must_adapt(config, lora, base.len())?;
+        let placement = placement.into().with_frozen(Frozen::Expanded);
+        let frozen = Base::zeros(config, lora, precision.kind(), &placement)?;
+        frozen.copy_from(base)?;
+        Self::with_layout(config, Layout::of_adapters(config, lora), Some(frozen), placement)
+    }
+
+    /// Creates adapters, all zero, for a model of which only the part that the placement names is held in memory.
+    ///
+    /// # Errors
+    /// As for [`Self::with_adapters`], or the model's files cannot be read.
+    #[doc(hidden)]
+    pub fn adapting(
+        config: &ModelConfig,
+        lora: LoraConfig,
+        source: &FrozenModel,
+        precision: Precision,
+        placement: Placement,
+    ) -> Result<Self, ModelError> {
+        must_adapt(
+            config,
             lora,
-        };
-        for len in split_lengths(&layout) {
-            let range = start..start + len as usize;
-            start = range.end;
-            let piece = frozen.part(range.clone());
-            upload(&base[range], &piece)?;
-            frozen.pieces.push(piece);
-        }
+            source.0.tensors().last().map_or(0, |(range, _)| range.end),
+        )?;
+        let mut frozen = Base::zeros(config, lora, precision.kind(), &placement)?;
+        frozen.read_from(source, config, &placement)?;
         Self::with_layout(config, Layout::of_adapters(config, lora), Some(frozen), placement)
     }
 
@@ -150,7 +143,7 @@ impl Model {
         let rotating = placement.devices().iter().filter(|_| config.family.has_rope());
         Ok(Self {
             config: config.clone(),
-            splits: split_lengths(&layout),
+            splits: layout.pieces().iter().map(|piece| piece.len() as i64).collect(),
             layout,
             flat,
             ropes: rotating.map(|device| Rope::new(config, *device)).collect(),
@@ -178,13 +171,26 @@ impl Model {
     }
 
     /// Returns one frozen tensor or several neighbours, by their range in [`Layout::new`]. `None` without adapters.
-    pub(crate) fn frozen(&self, range: Range<usize>) -> Option<Tensor> {
-        self.base.as_ref().map(|base| base.part(range))
+    pub(crate) fn frozen(&self, range: Range<usize>, kind: Kind) -> Result<Option<Tensor>, TchError> {
+        self.base
+            .as_ref()
+            .map(|base| base.weight(&range)?.values(kind))
+            .transpose()
     }
 
-    /// Returns a slice that starts with the embeddings, norms and biases, frozen or not. It is empty on a GPU.
-    pub(crate) fn host_vectors(&self) -> &[f32] {
-        host_slice(self.base.as_ref().map_or(&self.flat, |base| &base.vectors)).unwrap_or_default()
+    /// See [`FrozenModel::has_changed`].
+    #[doc(hidden)]
+    pub fn has_changed_files(&self) -> bool {
+        self.base.as_ref().is_some_and(Base::has_changed)
+    }
+
+    /// Returns norms, biases or a trained embedding, by their range in [`Layout::new`]. The slice is empty on a GPU.
+    pub(crate) fn host_vector(&self, range: Range<usize>) -> &[f32] {
+        let found = match &self.base {
+            Some(base) => base.host_vector(range),
+            None => host_slice(&self.flat).map(|flat| &flat[range]),
+        };
+        found.unwrap_or_default()
     }
 
     /// Returns the decoder's shape, or a graph's [stand-in](crate::graph::Outline::stand_in).
@@ -231,7 +237,7 @@ impl Model {
         self.flat.detach()
     }
 
-    /// Returns the lengths of the pieces that the forward pass uses; see [`split_lengths`].
+    /// Returns the lengths of the pieces that the forward pass uses; see [`Layout::pieces`].
     pub(crate) fn splits(&self) -> &[i64] {
         &self.splits
     }
@@ -284,8 +290,7 @@ impl Model {
     /// Returns the logits of the next token at every position, `[batch, seq, vocab]`. `tokens` is `[batch, seq]`, i64,
     /// below `vocab_size`; `seq` is at most `max_seq_len`.
     pub fn logits(&self, tokens: &Tensor) -> Tensor {
-        let read = self.final_hidden(tokens, Precision::Fp32);
-        let (x, head) = read.unwrap_or_else(|error| panic!("{error:?}")); // [rows, dim], [vocab, dim]
+        let (x, head) = or_panic(self.final_hidden(tokens, Precision::Fp32)); // [rows, dim], [vocab, dim]
         scores(&x, head.as_ref()).view([tokens.size()[0], tokens.size()[1], -1]) // [batch, seq, vocab]
     }
 
@@ -297,12 +302,9 @@ impl Model {
     /// the working precision.
     pub(crate) fn next_scores(&self, tokens: &Tensor, cache: &mut KvCache, kind: Kind) -> (Tensor, Tensor) {
         debug_assert!(cache.positions == 0 || tokens.size()[1] == 1);
-        let (x, head) = self.hidden(&self.pieces(), tokens, Some(&mut *cache), kind);
+        let (x, head) = or_panic(self.hidden(tokens, Some(&mut *cache), kind));
         cache.positions += tokens.size()[1];
-        let scores = widened(&head.to_kind(kind))
-            .mv(&widened(&x.select(0, -1)))
-            .to_kind(kind);
-        (scores, x)
+        (scores(&x.narrow(0, -1, 1), Some(&head)).view([-1]), x)
     }
 
     /// Returns the last hidden states, `[rows, dim]`, and the output head, `[vocab, dim]`, both in `precision`.
@@ -311,10 +313,10 @@ impl Model {
         &self,
         tokens: &Tensor,
         precision: Precision,
-    ) -> Result<(Tensor, Option<Tensor>), ModelError> {
+    ) -> Result<(Tensor, Option<OutputHead>), ModelError> {
         if self.engine.is_none() {
-            let (x, head) = self.hidden(&self.pieces(), tokens, None, precision.kind());
-            return Ok((x, Some(head.to_kind(precision.kind()))));
+            let (x, head) = self.hidden(tokens, None, precision.kind())?;
+            return Ok((x, Some(head)));
         }
         let mut logits = Vec::new();
         for sequence in Vec::<Vec<i64>>::try_from(tokens.f_to_device(Device::Cpu)?)? {
@@ -335,21 +337,26 @@ impl Model {
     /// dim]`.
     ///
     /// `tokens` is as in [`Self::logits`]. With a `cache`, they continue the cached text, and their keys and values are
-    /// added to the cache. `pieces` come from [`Self::pieces`]. Matrix products and attention use the working precision
+    /// added to the cache. Matrix products and attention use the working precision
     /// `kind`; residual stream, norms and rotation use single precision.
-    pub(crate) fn hidden(
+    fn hidden(
         &self,
-        pieces: &[Tensor],
         tokens: &Tensor,
         cache: Option<&mut KvCache>,
         kind: Kind,
-    ) -> (Tensor, Tensor) {
+    ) -> Result<(Tensor, OutputHead), TchError> {
+        let pieces = &self.pieces();
         let start = cache.as_ref().map_or(0, |cache| cache.positions);
-        let x = self.embed(&self.weights(pieces, Stage::Embedding).on(self.device()), tokens, start);
-        self.hidden_after(pieces, x, start..start + tokens.size()[1], cache, kind)
+        let x = self.embed(
+            &self.weights(pieces, Stage::Embedding)?.on(self.device())?,
+            tokens,
+            start,
+        )?;
+        let (x, head) = self.hidden_after(pieces, x, start..start + tokens.size()[1], cache, kind)?;
+        Ok((x, OutputHead::new(&head, self.config.dim, kind)?))
     }
 
-    /// Does the same as [`Self::hidden`], from the embedding's output `x` on.
+    /// Does the same as [`Self::hidden`], from the embedding's output `x` on. `pieces` come from [`Self::pieces`].
     pub(crate) fn hidden_after(
         &self,
         pieces: &[Tensor],
@@ -357,24 +364,28 @@ impl Model {
         positions: Range<i64>,
         mut cache: Option<&mut KvCache>,
         kind: Kind,
-    ) -> (Tensor, Tensor) {
-        let weights = |stage| self.weights(pieces, stage).on(self.device());
+    ) -> Result<(Tensor, Weight), TchError> {
+        let weights = |stage| self.weights(pieces, stage)?.on(self.device());
         for block in 0..self.config.layers {
             let cached = cache.as_mut().map(|cache| cache.block(block));
-            x = self.block(&weights(Stage::Block(block)), &x, positions.clone(), cached, kind);
+            x = self.block(&weights(Stage::Block(block))?, &x, positions.clone(), cached, kind);
         }
-        self.head(&weights(Stage::Head), &x, kind)
+        Ok(self.head(&weights(Stage::Head)?, &x, kind))
     }
 
     /// Returns the input of the first block, `[rows, dim]`. The first of `tokens` has the position `start`.
-    pub(crate) fn embed(&self, weights: &Weights, tokens: &Tensor, start: i64) -> Tensor {
+    pub(crate) fn embed(&self, weights: &Weights, tokens: &Tensor, start: i64) -> Result<Tensor, TchError> {
         let (seq, dim) = (tokens.size()[1], self.config.dim as i64);
         let mut parts = self.parts(weights);
-        let x = Tensor::embedding(&parts.matrix(dim), &tokens.reshape([-1]), -1, false, false);
-        match self.ropes.first() {
+        let mut table = || parts.matrix(dim, Kind::Float);
+        let x = match &self.base {
+            Some(base) => base.embed(&tokens.reshape([-1]), self.config.dim)?,
+            None => Tensor::embedding(&table(), &tokens.reshape([-1]), -1, false, false),
+        };
+        Ok(match self.ropes.first() {
             Some(_) => x,
-            None => (x.view([-1, seq, dim]) + parts.matrix(dim).narrow(0, start, seq)).view([-1, dim]),
-        }
+            None => (x.view([-1, seq, dim]) + table().narrow(0, start, seq)).view([-1, dim]),
+        })
     }
 
     /// Runs one block on `x` `[rows, dim]`, which has these `positions` of each sequence.
@@ -406,10 +417,10 @@ impl Model {
     }
 
     /// Returns the normalised output `x` of the last block, and the output head, `[vocab, dim]`.
-    pub(crate) fn head(&self, weights: &Weights, x: &Tensor, kind: Kind) -> (Tensor, Tensor) {
+    pub(crate) fn head(&self, weights: &Weights, x: &Tensor, kind: Kind) -> (Tensor, Weight) {
         let mut parts = self.parts(weights);
         let hidden = self.norm(x, &parts.norm(self.config.family)).to_kind(kind);
-        (hidden, parts.matrix(self.config.dim as i64))
+        (hidden, parts.weight())
     }
 
     /// Returns the indices of the pieces that a stage uses.
@@ -422,27 +433,37 @@ impl Model {
     }
 
     /// Selects the parameters of one stage. `pieces` come from [`Self::pieces`].
-    pub(crate) fn weights(&self, pieces: &[Tensor], stage: Stage) -> Weights {
-        let select =
-            |all: &[Tensor], indices: Vec<usize>| indices.into_iter().map(|i| all[i].shallow_clone()).collect();
-        let frozen = |base: &Base| select(&base.pieces, stage.pieces(&self.config, base.pieces.len()));
-        Weights {
+    pub(crate) fn weights(&self, pieces: &[Tensor], stage: Stage) -> Result<Weights, TchError> {
+        let frozen = self.base.iter().flat_map(|base| {
+            // `Base::embed` finds the rows of the token embedding by itself.
+            let skipped = usize::from(matches!(stage, Stage::Embedding));
+            let indices = stage.pieces(&self.config, base.pieces.len()).into_iter().skip(skipped);
+            indices.map(|i| base.weight(&base.pieces[i]))
+        });
+        Ok(Weights {
             stage,
-            trained: select(pieces, self.pieces_of(stage)),
-            frozen: self.base.as_ref().map(frozen).unwrap_or_default(),
-        }
+            trained: self
+                .pieces_of(stage)
+                .iter()
+                .map(|i| pieces[*i].shallow_clone())
+                .collect(),
+            frozen: frozen.collect::<Result<_, _>>()?,
+        })
     }
 
     fn parts<'a>(&self, weights: &'a Weights) -> Pieces<'a> {
-        match &self.base {
-            None => Pieces {
-                weights: weights.trained.iter(),
-                adapters: None,
-            },
-            Some(base) => Pieces {
-                weights: weights.frozen.iter(),
-                adapters: Some((weights.trained.iter(), base.lora)),
-            },
+        let own: Vec<Weight> = match &self.base {
+            None => weights
+                .trained
+                .iter()
+                .map(Tensor::shallow_clone)
+                .map(Weight::Plain)
+                .collect(),
+            Some(_) => weights.frozen.iter().map(Weight::shallow_clone).collect(),
+        };
+        Pieces {
+            weights: own.into_iter(),
+            adapters: self.lora().map(|lora| (weights.trained.iter(), lora)),
         }
     }
 
@@ -529,6 +550,22 @@ impl Model {
     }
 }
 
+/// Checks the settings of adapters, and that their frozen model has the right number of parameters.
+fn must_adapt(config: &ModelConfig, lora: LoraConfig, found: usize) -> Result<(), ModelError> {
+    config.validate()?;
+    lora.validate_with(config)?;
+    let expected = config.param_count();
+    if expected != found {
+        return Err(ModelError::Length { expected, found });
+    }
+    Ok(())
+}
+
+/// Panics as libtorch's operators do, so that callers catch all failures of a device in one way.
+fn or_panic<T>(result: Result<T, impl std::fmt::Debug>) -> T {
+    result.unwrap_or_else(|error| panic!("{error:?}"))
+}
+
 /// Keys and values of the text so far. With them, the model reads only the new tokens.
 #[derive(Default)]
 pub(crate) struct KvCache {
@@ -586,9 +623,9 @@ fn inputs_and_targets(tokens: &Tensor) -> (Tensor, Tensor) {
 
 /// Returns the logits `hidden head^T`, `[rows, vocab]`, in the precision of `hidden` `[rows, dim]` and `head`
 /// `[vocab, dim]`.
-pub(crate) fn scores(hidden: &Tensor, head: Option<&Tensor>) -> Tensor {
+pub(crate) fn scores(hidden: &Tensor, head: Option<&OutputHead>) -> Tensor {
     match head {
-        Some(head) => widened(hidden).matmul(&widened(head).tr()).to_kind(hidden.kind()),
+        Some(head) => or_panic(head.logits(hidden)),
         None => hidden.shallow_clone(),
     }
 }
@@ -635,16 +672,29 @@ pub(crate) struct Weights {
     pub stage: Stage,
     pub trained: Vec<Tensor>,
     /// Empty unless the trained pieces are adapters.
-    pub frozen: Vec<Tensor>,
+    pub frozen: Vec<Weight>,
 }
 
 impl Weights {
     /// Copies the pieces to `device`, unless they are there.
-    fn on(mut self, device: Device) -> Self {
-        for piece in self.trained.iter_mut().chain(&mut self.frozen) {
-            *piece = piece.to_device(device);
+    fn on(mut self, device: Device) -> Result<Self, TchError> {
+        for piece in &mut self.trained {
+            *piece = piece.f_to_device(device)?;
         }
-        self
+        for piece in &mut self.frozen {
+            *piece = piece.map(|tensor| tensor.f_to_device(device))?;
+        }
+        Ok(self)
+    }
+
+    /// Expands the packed matrices of a block, so that several micro-batches can share that work.
+    pub(crate) fn expand_block(&mut self, kind: Kind) -> Result<(), TchError> {
+        for piece in &mut self.frozen {
+            if matches!((self.stage, &piece), (Stage::Block(_), Weight::Packed(_))) {
+                *piece = Weight::Plain(piece.values(kind)?);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -658,7 +708,7 @@ impl Stage {
         }
     }
 
-    /// Returns the indices of this stage's pieces among `all` pieces of [`split_lengths`].
+    /// Returns the indices of this stage's pieces among `all` pieces of [`Layout::pieces`].
     fn pieces(self, config: &ModelConfig, all: usize) -> Vec<usize> {
         let (family, layers) = (config.family, config.layers);
         let head = usize::from(!config.tied_embeddings);
@@ -684,29 +734,32 @@ fn share_of(pieces: Range<usize>, block: usize, layers: usize) -> Range<usize> {
 
 /// The pieces of one stage, in order.
 struct Pieces<'a> {
-    weights: std::slice::Iter<'a, Tensor>,
+    weights: std::vec::IntoIter<Weight>,
     /// `A` and `B` of each adapter in turn.
     adapters: Option<(std::slice::Iter<'a, Tensor>, LoraConfig)>,
 }
 
 impl Pieces<'_> {
     /// Returns the next piece.
-    fn vector(&mut self) -> Tensor {
+    fn weight(&mut self) -> Weight {
         self.weights
             .next()
             .unwrap_or_else(|| unreachable!("pieces() names every part"))
-            .shallow_clone()
+    }
+
+    fn vector(&mut self) -> Tensor {
+        or_panic(self.weight().values(Kind::Float))
     }
 
     /// Returns the next piece as a matrix with `columns` columns.
-    fn matrix(&mut self, columns: i64) -> Tensor {
-        self.vector().view([-1, columns])
+    fn matrix(&mut self, columns: i64, kind: Kind) -> Tensor {
+        or_panic(self.weight().values(kind)).view([-1, columns])
     }
 
     /// Multiplies `x` by the next matrix and its adapters; see [`linear`].
     fn linear(&mut self, x: &Tensor, bias: &Option<Tensor>, kind: Kind) -> Tensor {
         let x = &x.to_kind(kind);
-        let y = linear(x, &self.matrix(x.size()[1]), bias, kind);
+        let y = linear(x, &self.matrix(x.size()[1], kind), bias, kind);
         let Some((adapters, lora)) = &mut self.adapters else {
             return y;
         };
@@ -745,21 +798,6 @@ impl Pieces<'_> {
             down_bias: everywhere.then(|| self.vector()),
         }
     }
-}
-
-/// Returns the lengths of the pieces of the flat vector that the forward pass uses. Each tensor is a piece, but q, k
-/// and v together form one piece, and so do their biases. Their adapters stay apart.
-fn split_lengths(layout: &Layout) -> Vec<i64> {
-    let mut lengths: Vec<i64> = Vec::with_capacity(layout.entries.len());
-    for entry in &layout.entries {
-        let module = entry.name.rsplit('.').nth(1);
-        let joins = matches!(module, Some("k_proj" | "v_proj"));
-        match lengths.last_mut().filter(|_| joins) {
-            Some(last) => *last += entry.len as i64,
-            None => lengths.push(entry.len as i64),
-        }
-    }
-    lengths
 }
 
 /// Copies `halves` `[.., 2, hd / 2]` to `[.., hd]` in fp32, and takes numbers from the two halves in turn.

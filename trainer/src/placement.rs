@@ -29,6 +29,20 @@ pub struct Placement {
     /// The most sequences that go through the model at once.
     micro_batch: Option<usize>,
     recompute: bool,
+    frozen: Frozen,
+}
+
+/// The form in which a model with adapters holds its frozen weights. They have the same values in every form.
+/// `file_bytes` is the length of the model's files, for estimates of memory.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Frozen {
+    /// As numbers, ready for products.
+    Expanded,
+    /// On the device, in the encoding of the files. A matrix is expanded whenever a product needs it.
+    Packed { file_bytes: u64 },
+    /// Only in the files. A matrix is read and expanded whenever a product needs it.
+    InFiles { file_bytes: u64 },
 }
 
 impl From<Device> for Placement {
@@ -38,6 +52,7 @@ impl From<Device> for Placement {
             is_streamed: false,
             micro_batch: None,
             recompute: false,
+            frozen: Frozen::Expanded,
         }
     }
 }
@@ -70,6 +85,17 @@ impl Placement {
         }
     }
 
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_frozen(self, frozen: Frozen) -> Self {
+        Self { frozen, ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn frozen(&self) -> Frozen {
+        self.frozen
+    }
+
     /// Applies the limits of [`Self::with_limits`] to a run's settings. The last micro-batch of a step may then be
     /// smaller than the others.
     pub(crate) fn limit(&self, training: &TrainingConfig) -> TrainingConfig {
@@ -86,9 +112,10 @@ impl Placement {
         self.micro_batch.filter(|_| self.device().is_cuda())
     }
 
-    /// Returns whether the placement itself makes the backward pass compute activations again, as streaming always does.
+    /// Returns whether the placement itself makes autograd compute activations again. Streaming always does, and so do
+    /// packed weights, whose expanded copies autograd would otherwise keep.
     pub(crate) fn recomputes(&self) -> bool {
-        self.recompute || self.is_streamed
+        self.recompute || self.is_streamed || self.frozen != Frozen::Expanded
     }
 
     pub fn is_streamed(&self) -> bool {

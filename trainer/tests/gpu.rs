@@ -15,8 +15,8 @@ use trainer::eval::validation_loss;
 use trainer::exact_matmul::RoundedProducts;
 use trainer::gradient::Gradients;
 use trainer::local_round::{LocalRound, RoundInputs, local_round};
-use trainer::model::{Layout, Model, init_adapters, init_flat};
-use trainer::placement::Placement;
+use trainer::model::{FrozenModel, Layout, Model, init_adapters, init_flat};
+use trainer::placement::{Frozen, Placement};
 use trainer::sketch::SUMS_PER_TOKEN;
 
 const FAMILIES: [Family; 4] = [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2];
@@ -175,6 +175,41 @@ fn the_loss_on_a_gpu_is_that_of_the_cpu() {
             let loss = |device| validation_loss(&mut Model::new(&config, device).unwrap(), &params, &batch).unwrap();
             let (here, there) = (loss(Device::Cpu), loss(Device::Cuda(0)));
             assert!((here - there).abs() < 1e-5 * here, "{family:?}: {here} {there}");
+        }
+    });
+}
+
+#[test]
+fn quantized_weights_give_the_gradient_of_the_cpu_in_every_form_on_a_gpu() {
+    with_gpus(1, || {
+        let config = model(Family::Llama, SHORT);
+        let lora = LoraConfig { rank: 4, alpha: 8 };
+        let file_bytes = config.param_count() as u64 * 2 / 3;
+        let frozen = FrozenModel::random(&config, file_bytes);
+        let all: Vec<Device> = (0..gpus()).map(Device::Cuda).collect();
+        for (precision, bound) in [(Precision::Fp32, 1e-4), (Precision::Bf16, 3e-2)] {
+            let training = TrainingConfig {
+                lora: Some(lora),
+                ..training(OptimizerKind::AdamW, precision, SHORT)
+            };
+            let gradient = |placement: Placement| {
+                let mut model = Model::adapting(&config, lora, &frozen, precision, placement).unwrap();
+                model.load_flat(&init_adapters(&config, lora, 2)).unwrap();
+                let mut gradients = Gradients::new(&model, &training).unwrap();
+                let (_, gradient) = gradients
+                    .compute(&model, &batch(0, SHORT.sequences, SHORT.dim))
+                    .unwrap();
+                Vec::<f32>::try_from(gradient.to_device(Device::Cpu)).unwrap()
+            };
+            let expected = gradient(Device::Cpu.into());
+            for placement in [
+                all[0].into(),
+                Placement::from(all[0]).with_frozen(Frozen::Packed { file_bytes }),
+                Placement::streamed(&all).with_frozen(Frozen::InFiles { file_bytes }),
+            ] {
+                let apart = distance(&gradient(placement.clone().with_limits(2, false)), &expected);
+                assert!(apart < bound, "{placement:?} in {precision:?}: {apart:e}");
+            }
         }
     });
 }

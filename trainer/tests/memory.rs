@@ -7,8 +7,8 @@ use trainer::config::{Family, LoraConfig, ModelConfig, OptimizerKind, Precision,
 use trainer::device::gpus;
 use trainer::local_round::{RoundInputs, local_round, set_threads};
 use trainer::memory::{MemoryEstimate, forget_peak, on_gpu, peak, resident};
-use trainer::model::{Model, init_adapters, init_flat};
-use trainer::placement::Placement;
+use trainer::model::{FrozenModel, Model, init_adapters, init_flat};
+use trainer::placement::{Frozen, Placement};
 
 mod simulated_gpu;
 
@@ -172,7 +172,7 @@ fn measured_apart(case: &str) -> u64 {
 
 /// The runs whose memory on a GPU is measured: a preset, then what differs from one micro-batch of 8 sequences of 1,024
 /// tokens with Muon in fp32. `blocks` shortens the model; a streamed one would otherwise fill the main memory.
-const ON_GPU: [&str; 30] = [
+const ON_GPU: [&str; 32] = [
     "135m adamw batch=16",
     "135m bf16",
     "135m bf16 turing",
@@ -198,6 +198,8 @@ const ON_GPU: [&str; 30] = [
     "qwen3-0.6b lora micro=4",
     "qwen3-0.6b bf16 lora micro=1 recompute",
     "gpt2 bf16 lora",
+    "1b bf16 lora blocks=3 micro=1 packed",
+    "1b bf16 lora blocks=3 micro=1 packed streamed",
     "qwen3-0.6b micro=2 adamw",
     "1b bf16 micro=1 recompute",
     "1b bf16 micro=4 adamw",
@@ -235,7 +237,18 @@ fn gpu_case(case: &str) -> (ModelConfig, TrainingConfig, Placement) {
         true => Placement::streamed(&[Device::Cuda(0)]),
         false => Device::Cuda(0).into(),
     };
+    let file_bytes = quantized_bytes(&model);
+    let placement = placement.with_frozen(match (has("packed"), has("streamed")) {
+        (false, _) => Frozen::Expanded,
+        (true, false) => Frozen::Packed { file_bytes },
+        (true, true) => Frozen::InFiles { file_bytes },
+    });
     (model, training, placement.with_limits(micro, has("recompute")))
+}
+
+/// Returns the bytes of a model in Q4_0.
+fn quantized_bytes(model: &ModelConfig) -> u64 {
+    model.param_count() as u64 * 18 / 32
 }
 
 /// Takes a step on the simulated GPU, and prints the estimate.
@@ -244,6 +257,10 @@ fn step_on_gpu(case: &str) {
     let (config, training, placement) = gpu_case(case);
     println!("\nestimated {}", on_gpu(&config, &training, &placement));
     let mut model = match training.lora {
+        Some(lora) if placement.frozen() != Frozen::Expanded => {
+            let frozen = FrozenModel::random(&config, quantized_bytes(&config));
+            Model::adapting(&config, lora, &frozen, training.precision, placement)
+        }
         Some(lora) => {
             let base = vec![0.0; config.param_count()];
             Model::with_adapters(&config, lora, &base, training.precision, placement)

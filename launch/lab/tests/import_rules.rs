@@ -62,6 +62,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "hashing",
             "placement",
             "cpu",
+            "encoding",
+            "packed",
             "device",
             "graph",
             "model",

@@ -170,7 +170,7 @@ pub fn export(args: &ExportArgs) -> Result<()> {
     if args.adapters {
         return export_adapters(&slots::find(&args.source.dir)?, &args.out);
     }
-    let any = AnyModel::open(&args.source)?;
+    let any = AnyModel::unread(&args.source)?;
     let loaded = &any.loaded;
     let dtype = match args.precision.as_deref() {
         None => loaded.dtype,
@@ -190,7 +190,7 @@ pub fn export(args: &ExportArgs) -> Result<()> {
         thousands(
             any.graph()
                 .filter(|graph| graph.is_published())
-                .map_or(loaded.params.len(), |graph| graph.weight_count()) as u64
+                .map_or(any.layout().total, |graph| graph.weight_count()) as u64
         ),
         args.out.display()
     );

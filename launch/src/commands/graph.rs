@@ -20,6 +20,7 @@ use crate::device::fault::catch;
 use crate::forecast::card::CardMemory;
 use crate::model_source::AnyModel;
 use crate::run_file::RunPlan;
+use crate::run_file::Workload;
 
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
@@ -122,7 +123,7 @@ fn cards(graph: &Arc<Graph>, mut training: TrainingConfig) -> Value {
     let model = Architecture::Graph(graph.outline().clone());
     let [new, trained] = [OptimizerKind::Muon, OptimizerKind::AdamW].map(|kind| {
         training.optimizer.kind = kind;
-        CardMemory::of_model(&model, Some(graph), &training)
+        CardMemory::of_work(&Workload::new(model.clone(), Some(graph), &training))
     });
     let shown = |memory: CardMemory| json!({"card_memory": memory, "smallest_card": memory.smallest_card()});
     let text = format!(

@@ -5,14 +5,11 @@
 //! constants, which fit the six speeds of an H100 in `launch/lab/results/trainer-speed.md`. No other card was measured.
 
 use std::str::FromStr;
-use std::sync::Arc;
 
 use observer::output::Bytes;
 use serde::Serialize;
 use tch::Device;
-use trainer::architecture::Architecture;
-use trainer::config::{Precision, TrainingConfig};
-use trainer::graph::Graph;
+use trainer::config::Precision;
 use trainer::placement::Placement;
 
 use crate::captured::on_gpu;
@@ -150,7 +147,7 @@ impl Card {
             Precision::Bf16 => (self.peaks[2], 2.0),
         };
         let secs = (1.0 / (PEAK_SHARE * peak) + TRAFFIC * bytes / (work.width() * self.bandwidth)) / 1e12;
-        let is_held = || self.holds(on_card(model, work.graph.as_ref(), training, GPU.into(), false));
+        let is_held = || self.holds(on_card(work, GPU.into(), false));
         // The forward pass is a third of the operations, and so are the gradients of the weights, which LoRA leaves out.
         let thirds = 3 - u8::from(training.lora.is_some()) + u8::from(training.recompute || !is_held());
         let passes = f64::from(thirds) / 3.0;
@@ -274,15 +271,15 @@ pub struct CardMemory {
 
 impl CardMemory {
     pub fn of(plan: &RunPlan) -> Self {
-        Self::of_model(&plan.architecture(), plan.graph(), &plan.training)
+        Self::of_work(&plan.workload())
     }
 
-    pub fn of_model(model: &Architecture, graph: Option<&Arc<Graph>>, training: &TrainingConfig) -> Self {
-        let bytes = |placement| on_card(model, graph, training, placement, true);
-        let whole_bytes = bytes(GPU.into());
+    pub fn of_work(work: &Workload) -> Self {
+        let bytes = |placement| on_card(work, placement, true);
+        let whole_bytes = bytes(GPU.into()).min(bytes(work.packed_on(GPU)));
         Self {
             whole_bytes,
-            least_bytes: whole_bytes.min(bytes(Placement::streamed(&[GPU]))),
+            least_bytes: whole_bytes.min(bytes(work.streamed_to(&[GPU]))),
         }
     }
 
@@ -320,14 +317,9 @@ impl CardMemory {
 const GPU: Device = Device::Cuda(0);
 
 /// Returns the bytes that a GPU needs for one sequence at a time, or for one micro-batch of a captured model.
-fn on_card(
-    model: &Architecture,
-    graph: Option<&Arc<Graph>>,
-    training: &TrainingConfig,
-    placement: Placement,
-    recompute: bool,
-) -> u64 {
-    on_gpu(model, graph, training, &placement.with_limits(1, recompute)).saturating_add(GPU_RESERVE)
+fn on_card(work: &Workload, placement: Placement, recompute: bool) -> u64 {
+    let placement = placement.with_limits(1, recompute);
+    on_gpu(&work.model, work.graph.as_ref(), &work.training, &placement).saturating_add(GPU_RESERVE)
 }
 
 #[cfg(test)]

@@ -23,16 +23,8 @@ pub struct MainMemory {
 
 impl MainMemory {
     pub fn of(plan: &RunPlan) -> Self {
-        let bytes = |device, streams| {
-            all_rungs(
-                &plan.architecture(),
-                plan.graph(),
-                &plan.training,
-                &[device],
-                Some(streams),
-            )[0]
-            .on_host
-        };
+        let work = plan.workload();
+        let bytes = |device, streams| all_rungs(&work, &[device], Some(streams))[0].on_host;
         Self {
             whole_bytes: bytes(Device::Cuda(0), false),
             streamed_bytes: bytes(Device::Cuda(0), true),

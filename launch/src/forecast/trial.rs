@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use trainer::codec::reference::heavy_tailed;
 use trainer::local_round::{RoundInputs, sketched_round};
-use trainer::model::{Model, init_adapters, init_flat};
+use trainer::model::{FrozenModel, Model, init_adapters, init_flat};
 use trainer::placement::Placement;
 
 use super::card::Pace;
 use crate::captured::sandboxed;
-use crate::run_file::Workload;
+use crate::run_file::{Workload, within_main_memory};
 
 /// The size of a captured model's random weights.
 const GRAPH_WEIGHTS: f32 = 0.02;
@@ -60,13 +60,11 @@ impl Trial {
         let (training, shape) = (&self.work.training, self.work.model.shape());
         let mut model = match (&self.work.graph, training.lora) {
             (Some(graph), _) => sandboxed(graph, training.batch_sequences, &placement, threads, PATIENCE)?,
-            (None, Some(lora)) => Model::with_adapters(
-                &shape,
-                lora,
-                &init_flat(&shape, training.init_seed),
-                training.precision,
-                placement,
-            )?,
+            (None, Some(lora)) => {
+                let frozen = FrozenModel::random(&shape, self.work.file_bytes());
+                let placement = within_main_memory(&self.work.model, training, placement);
+                Model::adapting(&shape, lora, &frozen, training.precision, placement)?
+            }
             (None, None) => Model::new(&shape, placement)?,
         };
         model.load_flat(&self.params)?;

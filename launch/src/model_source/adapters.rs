@@ -6,11 +6,11 @@ use anyhow::Result;
 use observer::output::usage;
 use observer::peer_dir::{DirArg, PeerDir};
 use trainer::architecture::Architecture;
+use trainer::checkpoint::ImportError;
 use trainer::checkpoint::adapters::{Peft, has_only_adapters};
-use trainer::checkpoint::{Dtype, ImportError, Origin};
 use trainer::model::Layout;
 
-use super::{AnyModel, LoadedModel};
+use super::AnyModel;
 use crate::captured::read_graph;
 use crate::hub::{is_model_file, on_disk};
 use crate::start_model::StartModel;
@@ -35,15 +35,12 @@ pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
     ) {
         _ if !has_only_adapters(folder) => match capturing::is_needed(folder, true) {
             true => AnyModel::captured(folder, Some(peft.lora))?,
-            false => AnyModel::decoder(
-                LoadedModel::without_adapter(folder, "--model")?,
-                Origin::of_path(folder),
-            ),
+            false => AnyModel::decoder_at(folder, "--model")?,
         },
         (Some(keeper), ..) => start_of(&keeper)?,
         (None, Some(named), _) => match on_disk(&named, is_model_file, "the model of these adapters")? {
             path if capturing::is_needed(&path, true) => AnyModel::captured(&path, Some(peft.lora))?,
-            path => AnyModel::of_path(&path, "the model of these adapters")?,
+            path => AnyModel::unread_at(&path, "the model of these adapters")?,
         },
         (None, None, Some(dir)) => start_of(&PeerDir::find(Some(dir))?)?,
         (None, None, None) => {
@@ -56,9 +53,7 @@ pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
         }
     };
     match any.graph().map(|graph| (graph.lora(), Layout::of_graph(graph))) {
-        None => peft
-            .merge_into(&any.loaded.config, &mut any.loaded.params)
-            .map_err(refused)?,
+        None => any.merge(peft.lora, peft.for_decoder(&any.loaded.config).map_err(refused)?),
         Some((lora, layout)) if lora == Some(peft.lora) => any.loaded.params = peft.values(&layout).map_err(refused)?,
         Some(_) => {
             return Err(usage(
@@ -66,7 +61,6 @@ pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
             ));
         }
     }
-    any.loaded.dtype = Dtype::F32;
     if folder.join("tokenizer.json").exists() {
         any.loaded.vocabulary = Vocabulary::of_path(folder);
     }
@@ -94,21 +88,23 @@ fn start_of(dir: &PeerDir) -> Result<AnyModel> {
             dir.path().display()
         ))
     };
-    let params = StartModel::of(&run)?.ok_or_else(no_start)?.load(dir)?;
+    let start = StartModel::of(&run)?.ok_or_else(no_start)?;
     let vocabulary = Vocabulary::Known(learned::with_end_tokens(
         dir,
         &crate::peer_files::vocabulary(dir, &run)?,
     )?);
     let (model, _) = trainer_of(&run)?;
     if let Architecture::Graph(outline) = &model {
-        return Ok(AnyModel::of_graph(read_graph(dir, outline)?, params, vocabulary));
+        return Ok(AnyModel::of_graph(
+            read_graph(dir, outline)?,
+            start.load(dir)?,
+            vocabulary,
+        ));
     }
-    let loaded = LoadedModel {
-        config: model.shape(),
-        params,
-        dtype: Dtype::F32,
+    Ok(AnyModel::of_stored(
+        start.open(dir)?,
+        "--model",
         vocabulary,
-        version: None,
-    };
-    Ok(AnyModel::decoder(loaded, learned::origin(dir)?))
+        learned::origin(dir)?,
+    ))
 }

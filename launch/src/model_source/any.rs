@@ -1,19 +1,27 @@
 //! A model of either kind, for the commands that generate, evaluate and export.
+//!
+//! The constructors named `unread` leave a decoder's parameters in its files if they can. Such a model can be hashed, saved and
+//! exported in little memory, and [`AnyModel::read`] prepares it for computing.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
+use coordinatorless::types::Hash;
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
 use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
 use trainer::checkpoint::adapters::{self, has_only_adapters};
-use trainer::checkpoint::{Dtype, Origin, import_graph, import_parameters, is_captured};
+use trainer::checkpoint::gguf::Gguf;
+use trainer::checkpoint::{
+    self, Dtype, ImportError, Origin, StoredModel, import_graph, import_parameters, is_captured, model_root_with,
+};
 use trainer::config::LoraConfig;
 use trainer::graph::Graph;
-use trainer::model::{Layout, Model};
+use trainer::model::{Layout, Model, merge_adapters};
 
 use super::{IS_CAPTURED, LoadedModel, ModelArgs};
 use crate::captured::{for_inference, read_graph};
@@ -23,6 +31,7 @@ use crate::hub::{is_model_file, on_disk, warn_of_unused_adapter, with_adapter};
 use crate::learned::{self, with_end_tokens};
 use crate::model_folder::ModelFolder;
 use crate::peer_files::{load_model, vocabulary};
+use crate::start_model::StartModel;
 use crate::trainer_config::trainer_of;
 use crate::vocabulary::Vocabulary;
 
@@ -31,6 +40,20 @@ pub(crate) struct AnyModel {
     pub loaded: LoadedModel,
     graph: Option<Arc<Graph>>,
     origin: Origin,
+    /// The files that hold the parameters, while `loaded.params` is still empty.
+    unread: Option<Unread>,
+}
+
+struct Unread {
+    model: StoredModel,
+    /// The option or setting that named the model. Error messages start with it.
+    option: String,
+}
+
+impl Unread {
+    fn refused(&self, error: ImportError) -> anyhow::Error {
+        usage(format!("{}: {error}", self.option))
+    }
 }
 
 impl From<LoadedModel> for AnyModel {
@@ -44,12 +67,17 @@ impl AnyModel {
         Self {
             loaded,
             graph: None,
+            unread: None,
             origin,
         }
     }
 
     /// See [`LoadedModel::open`].
     pub fn open(args: &ModelArgs) -> Result<Self> {
+        Self::unread(args)?.read()
+    }
+
+    pub fn unread(args: &ModelArgs) -> Result<Self> {
         match &args.model {
             Some(path) if path.ends_with(adapters::CONFIG) => super::adapters::open(&with_adapter(path)?, &args.dir),
             Some(path) => match on_disk(path, is_model_file, "--model")? {
@@ -58,9 +86,9 @@ impl AnyModel {
                     warn_of_unused_adapter(&path);
                     Self::captured(&path, None)
                 }
-                path => Self::of_path(&path, "--model"),
+                path => Self::unread_at(&path, "--model"),
             },
-            None => Self::of_dir(&slots::find(&args.dir)?),
+            None => Self::unread_in_dir(&slots::find(&args.dir)?),
         }
     }
 
@@ -81,13 +109,17 @@ impl AnyModel {
 
     /// See [`LoadedModel::of_dir`].
     pub fn of_dir(dir: &PeerDir) -> Result<Self> {
+        Self::unread_in_dir(dir)?.read()
+    }
+
+    pub fn unread_in_dir(dir: &PeerDir) -> Result<Self> {
         if dir.protocol_8().is_some() {
-            return Ok(Self::decoder(LoadedModel::of_dir(dir)?, learned::origin(dir)?));
+            return Self::decoder_in_dir(dir);
         }
         let run = dir.run_config()?;
         let (architecture, training) = trainer_of(&run)?;
         let Architecture::Graph(outline) = &architecture else {
-            return Ok(Self::decoder(LoadedModel::of_dir(dir)?, learned::origin(dir)?));
+            return Self::decoder_in_dir(dir);
         };
         let (mut params, version) = load_model(dir, &architecture.agreed_layout(&training))?;
         params.truncate(outline.param_count());
@@ -102,16 +134,141 @@ impl AnyModel {
 
     /// See [`LoadedModel::of_path`].
     pub fn of_path(path: &Path, option: &str) -> Result<Self> {
+        Self::unread_at(path, option)?.read()
+    }
+
+    pub fn unread_at(path: &Path, option: &str) -> Result<Self> {
         if !is_captured(path) {
-            return Ok(Self::decoder(
-                LoadedModel::of_path(path, option)?,
-                Origin::of_path(path),
-            ));
+            return Self::decoder_at(path, option).inspect(|_| warn_of_unused_adapter(path));
         }
         let refused = |error| usage(format!("{option}: {error}"));
         let graph = import_graph(path).map_err(refused)?;
         let params = import_parameters(path, &graph).map_err(refused)?;
         Ok(Self::of_graph(Arc::new(graph), params, Vocabulary::of_path(path)))
+    }
+
+    /// Opens a peer's current decoder. With adapters, it stays unread.
+    pub(super) fn decoder_in_dir(dir: &PeerDir) -> Result<Self> {
+        if let Some(settings) = dir.protocol_8() {
+            return Ok(Self::decoder(
+                LoadedModel::of_protocol_8(dir, &settings)?,
+                learned::origin(dir)?,
+            ));
+        }
+        let run = dir.run_config()?;
+        let (architecture, training) = trainer_of(&run)?;
+        if architecture.outline().is_some() {
+            return Err(usage(IS_CAPTURED));
+        }
+        let (mut params, version) = load_model(dir, &architecture.agreed_layout(&training))?;
+        params.truncate(architecture.trained_layout(&training).total);
+        let vocabulary = Vocabulary::Known(with_end_tokens(dir, &vocabulary(dir, &run)?)?);
+        let origin = learned::origin(dir)?;
+        let Some((lora, start)) = training.lora.zip(StartModel::of(&run)?) else {
+            let loaded = LoadedModel {
+                config: architecture.shape(),
+                params,
+                dtype: Dtype::F32,
+                vocabulary,
+                version: Some(version),
+            };
+            return Ok(Self::decoder(loaded, origin));
+        };
+        let mut model = Self::of_stored(start.open(dir)?, "--dir", vocabulary, origin);
+        model.merge(lora, params);
+        model.loaded.version = Some(version);
+        Ok(model)
+    }
+
+    /// Opens a Hugging Face folder or a GGUF file, unread and without an adapter that lies beside it.
+    pub(super) fn decoder_at(path: &Path, option: &str) -> Result<Self> {
+        if is_captured(path) {
+            return Err(usage(format!("{option}: {IS_CAPTURED}")));
+        }
+        let stored = if path.is_dir() {
+            StoredModel::of_folder(path)
+        } else {
+            let gguf = Gguf::open(path)
+                .map_err(|error| usage(format!("{option}: {error}; name a Hugging Face folder or a GGUF file")))?;
+            StoredModel::of_gguf(&gguf)
+        };
+        let stored = stored.map_err(|error| usage(format!("{option}: {error}")))?;
+        if let Some(limit) = stored.limit {
+            tracing::info!(
+                "{}: Murmur reads at most {} tokens at once with this model. For longer texts the model uses {limit}, which Murmur does not support",
+                path.display(),
+                stored.config.max_seq_len
+            );
+        }
+        Ok(Self::of_stored(
+            stored,
+            option,
+            Vocabulary::of_path(path),
+            Origin::of_path(path),
+        ))
+    }
+
+    pub(super) fn of_stored(model: StoredModel, option: &str, vocabulary: Vocabulary, origin: Origin) -> Self {
+        let loaded = LoadedModel {
+            config: model.config.clone(),
+            params: Vec::new(),
+            dtype: model.dtype(),
+            vocabulary,
+            version: None,
+        };
+        let option = option.to_owned();
+        Self {
+            unread: Some(Unread { model, option }),
+            ..Self::decoder(loaded, origin)
+        }
+    }
+
+    /// Reads the parameters into memory, unless they are there.
+    pub fn read(mut self) -> Result<Self> {
+        if let Some(unread) = self.unread.take() {
+            self.loaded.params = unread.model.params().map_err(|error| unread.refused(error))?;
+        }
+        Ok(self)
+    }
+
+    /// Adds adapters to a decoder.
+    pub(super) fn merge(&mut self, lora: LoraConfig, adapters: Vec<f32>) {
+        self.loaded.dtype = Dtype::F32;
+        match &mut self.unread {
+            Some(unread) => unread.model.merge(lora, adapters),
+            None => merge_adapters(&self.loaded.config, lora, &adapters, &mut self.loaded.params),
+        }
+    }
+
+    /// Returns the layout of the model's snapshot.
+    pub fn layout(&self) -> Layout {
+        match &self.graph {
+            Some(graph) => Layout::of_outline(graph.outline()),
+            None => Layout::new(&self.loaded.config),
+        }
+    }
+
+    /// Returns whole rows of the parameters.
+    pub fn values(&self, range: Range<usize>) -> Result<Vec<f32>> {
+        match &self.unread {
+            Some(unread) => unread.model.values(range).map_err(|error| unread.refused(error)),
+            None => Ok(self.loaded.params[range].to_vec()),
+        }
+    }
+
+    /// Returns the hash of the model's snapshot.
+    pub fn root(&self) -> Result<Hash> {
+        match &self.unread {
+            Some(unread) => unread.model.root().map(Hash).map_err(|error| unread.refused(error)),
+            None => Ok(Hash(model_root_with(&self.layout(), &self.loaded.params, 1))),
+        }
+    }
+
+    pub fn save_snapshot(&self, path: &Path) -> Result<()> {
+        match &self.unread {
+            Some(unread) => Ok(unread.model.save(path)?),
+            None => Ok(checkpoint::save(path, &self.layout(), &self.loaded.params)?),
+        }
     }
 
     pub(super) fn of_graph(graph: Arc<Graph>, params: Vec<f32>, vocabulary: Vocabulary) -> Self {
@@ -185,9 +342,16 @@ impl AnyModel {
     pub fn export(&self, dtype: Dtype, path: &Path) -> Result<()> {
         let (loaded, vocabulary) = (&self.loaded, self.loaded.vocabulary.known());
         let folder = ModelFolder { path, vocabulary };
-        match &self.graph {
-            Some(graph) => folder.write_graph(dtype, graph, &loaded.params),
-            None => folder.write_decoder(dtype, &loaded.config, &self.origin, &loaded.params),
+        match (&self.graph, &self.unread) {
+            (Some(graph), _) => folder.write_graph(dtype, graph, &loaded.params),
+            (None, None) => folder.write_decoder(dtype, &loaded.config, &self.origin, &loaded.params),
+            (None, Some(unread)) => {
+                // A model from elsewhere is checked before anything is written. A run's own has been checked.
+                if loaded.version.is_none() {
+                    self.root()?;
+                }
+                folder.write_stored(dtype, &unread.model, &self.origin)
+            }
         }
     }
 }

@@ -9,7 +9,6 @@ use coordinatorless::types::Hash;
 use datasets::source::hub::Pinned;
 use observer::output::usage;
 use observer::peer_dir::{PeerDir, write_whole};
-use trainer::checkpoint::{self, model_root_with};
 
 use super::any::AnyModel;
 use crate::hub;
@@ -25,7 +24,7 @@ const SAMPLE: &str = "Hello world, it's 1789 already!\n\n\tnaïve café (don't)"
 /// A start model in its founder's directory.
 pub(crate) struct Installed {
     pub root: Hash,
-    pub params: Vec<f32>,
+    pub model: AnyModel,
     published: Option<Published>,
 }
 
@@ -71,6 +70,24 @@ impl Originals {
         (hub.is_some() || is_shorter).then_some(Self { hub, files, bytes })
     }
 
+    /// Returns [`RunPlan::draft`] with the lengths of the start model's files, which decide the disk and the memory that it needs.
+    pub fn draft_of(plan: &RunPlan) -> Result<RunConfig> {
+        let mut config = plan.draft()?;
+        if let Some(Self { bytes, .. }) = Self::of(plan) {
+            let all = StartFile {
+                name: hub::WEIGHTS.to_owned(),
+                bytes,
+                hash: Hash::default(),
+            };
+            let table = toml::Value::try_from(Published {
+                hub: None,
+                files: vec![all],
+            })?;
+            config.model.insert(PUBLISHED_KEY.to_owned(), table);
+        }
+        Ok(config)
+    }
+
     fn install(&self, dir: &PeerDir) -> Result<Published> {
         let install = |(name, from): &(String, PathBuf)| {
             let to = start_model::folder(dir).join(name);
@@ -101,7 +118,8 @@ impl Installed {
         let Some(path) = &plan.from else {
             return Ok(None);
         };
-        let loaded = AnyModel::of_path(path, "model.from")?.loaded;
+        let model = AnyModel::unread_at(path, "model.from")?;
+        let loaded = &model.loaded;
         must_read_alike(plan, path, &loaded.vocabulary)?;
         let (rows, tokens) = (loaded.config.vocab_size, plan.tokenizer.size());
         if loaded.vocabulary.known().is_none() && rows > tokens + (tokens / 8).max(256) {
@@ -115,25 +133,22 @@ impl Installed {
             None if plan.adapters().is_some() && named.join("config.json").exists() => hub::note_folder(named, dir)?,
             None => {}
         }
-        Self::new(plan, loaded.params, originals, dir).map(Some)
+        Self::new(plan, model, originals, dir).map(Some)
     }
 
-    /// Installs these parameters, and the graph of a captured model.
-    pub fn new(plan: &RunPlan, params: Vec<f32>, originals: Option<&Originals>, dir: &PeerDir) -> Result<Self> {
+    /// Installs this model, and the graph of a captured model.
+    pub fn new(plan: &RunPlan, model: AnyModel, originals: Option<&Originals>, dir: &PeerDir) -> Result<Self> {
         let layout = plan.architecture().layout();
-        ensure!(params.len() == layout.total, "the model has just changed; try again");
+        ensure!(model.layout() == layout, "the model has just changed; try again");
+        let root = model.root()?;
         let published = originals.map(|originals| originals.install(dir)).transpose()?;
         if published.is_none() {
-            checkpoint::save(&dir.start_model(), &layout, &params)?;
+            model.save_snapshot(&dir.start_model())?;
         }
         if let Some(graph) = plan.graph() {
             write_whole(&dir.start_graph(), graph.bytes())?;
         }
-        Ok(Self {
-            root: Hash(model_root_with(&layout, &params, 1)),
-            params,
-            published,
-        })
+        Ok(Self { root, model, published })
     }
 
     /// Lists the published files in the settings of the new run.

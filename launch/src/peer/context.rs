@@ -2,7 +2,7 @@
 //! and the computations that all peers do alike.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -21,7 +21,7 @@ use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
-use trainer::model::{Layout, Model, init_adapters, init_flat};
+use trainer::model::{FrozenModel, Layout, Model, init_adapters, init_flat};
 use trainer::placement::Placement;
 use trainer::sketch::SKETCH_VALUES;
 
@@ -31,7 +31,7 @@ use super::data::text::{Sources, Text};
 use super::settings::Settings;
 use crate::captured::{read_graph, sandboxed};
 use crate::peer_files::{dataset, vocabulary};
-use crate::run_file::codec_of;
+use crate::run_file::{codec_of, within_main_memory};
 use crate::start_model::StartModel;
 use crate::trainer_config::{order_seed, trainer_of};
 
@@ -62,6 +62,8 @@ pub struct RunContext {
     /// model that the run starts from, unless that model is random.
     pub start: Option<(PathBuf, Hash)>,
     pub(super) start_model: Option<StartModel>,
+    /// The start model of a run with adapters, once it has been checked.
+    frozen: Mutex<Option<FrozenModel>>,
     dir: PeerDir,
     architecture: Architecture,
     graph: Option<Arc<Graph>>,
@@ -97,6 +99,7 @@ impl RunContext {
             charters: Charters::default(),
             start: start_model.as_ref().map(|start| (dir.start_model(), start.root)),
             start_model,
+            frozen: Mutex::default(),
             dir: dir.clone(),
             sets: Sets::new(
                 dir.data(),
@@ -229,16 +232,33 @@ impl RunContext {
                 patience,
             );
         }
-        Ok(match self.training.lora {
-            Some(lora) => Model::with_adapters(
-                &self.model,
-                lora,
-                &self.start_parameters()?,
-                self.training.precision,
-                placement,
-            )?,
-            None => Model::new(&self.model, placement)?,
-        })
+        let Some((lora, frozen)) = self.training.lora.zip(self.frozen()?) else {
+            return Ok(Model::new(&self.model, placement)?);
+        };
+        let placement = within_main_memory(&self.architecture, &self.training, placement.into());
+        Ok(Model::adapting(
+            &self.model,
+            lora,
+            &frozen,
+            self.training.precision,
+            placement,
+        )?)
+    }
+
+    /// Returns the model below the run's adapters, if it has any. Checks its files at first, and whenever they have changed.
+    ///
+    /// # Errors
+    /// A file is missing or damaged.
+    pub(crate) fn frozen(&self) -> Result<Option<FrozenModel>> {
+        let mut frozen = self.frozen.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.training.lora.is_some() && frozen.as_ref().is_none_or(FrozenModel::has_changed) {
+            let start = self
+                .start_model
+                .as_ref()
+                .context("the run has adapters, but no model for them")?;
+            *frozen = Some(start.open(&self.dir)?.into_frozen());
+        }
+        Ok(frozen.clone())
     }
 
     /// Applies the contributions or sums that a record names. A record is what the members agreed on in a round. All peers get

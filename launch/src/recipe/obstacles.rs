@@ -4,6 +4,7 @@ use anyhow::Result;
 use observer::output::{Bytes, count, thousands, usage};
 use trainer::config::ModelConfig;
 
+use super::size::MOST_MEMORY;
 use super::subject::Subject;
 use super::{Length, Recipe, Wish};
 use crate::forecast::card::{Card, CardMemory};
@@ -16,8 +17,6 @@ const DAY: f64 = 86_400.0;
 const LONGEST_JOIN: f64 = DAY / 2.0;
 const LONGEST_ROUND: f64 = DAY;
 const LONGEST_RUN: f64 = 750.0 * DAY;
-/// The main memory of a large home computer.
-const MOST_MEMORY: u64 = 64 << 30;
 /// In a run of more than a day, members must train for this share of the time.
 const LEAST_SHARE: f64 = 0.25;
 

@@ -11,6 +11,7 @@ use trainer::checkpoint::is_captured;
 use trainer::checkpoint::sample::WeightSample;
 use trainer::config::{Family, LoraConfig, ModelConfig};
 
+use super::size::must_fit_somewhere;
 use super::text::{SHORTEST_CONTEXT, TextFacts};
 use super::wish::{Length, Wish};
 use crate::capturing::{self, Shape};
@@ -69,8 +70,16 @@ impl Subject {
         if let (Some(why), Length::Usual, false) = (&text.unread, wish.length, is_preset) {
             return Err(usage(format!("--text: {why}")));
         }
-        let folder =
-            (!is_preset).then(|| hub::fetched(wish.model.as_ref(), hub::is_model_file, "--model", wish.trusts_code));
+        let admit = |model: &ModelConfig| must_fit_somewhere(model, wish.lora, wish.expected.cards.as_ref());
+        let folder = (!is_preset).then(|| {
+            hub::fetched(
+                wish.model.as_ref(),
+                hub::is_model_file,
+                "--model",
+                wish.trusts_code,
+                &admit,
+            )
+        });
         let mut sets = Vec::from_iter(wish.lora.then(|| "training.lora={}".to_owned()));
         let mut plan = match folder.transpose()? {
             Some(source) if capturing::is_needed(&source, wish.lora) => {

@@ -6,13 +6,17 @@
 use std::sync::Arc;
 
 use observer::output::thousands;
+use tch::Device;
 use trainer::architecture::Architecture;
-use trainer::config::{OptimizerKind, TrainingConfig};
+use trainer::config::{ModelConfig, OptimizerKind, TrainingConfig};
 use trainer::graph::Graph;
 use trainer::model::Layout;
 use trainer::optimizer::muon_operations;
+use trainer::placement::{Frozen, Placement};
 
 use super::RunPlan;
+use super::memory::usual_file_bytes;
+use crate::hub;
 
 /// Muon's share of a step's operations above which the founder is told.
 const WASTEFUL: f64 = 0.3;
@@ -25,11 +29,62 @@ pub(crate) struct Workload {
     pub model: Architecture,
     pub graph: Option<Arc<Graph>>,
     pub training: TrainingConfig,
+    /// The length of the frozen model's files, if there are any and it is known.
+    pub frozen_file_bytes: Option<u64>,
 }
 
 impl Workload {
+    pub fn new(model: Architecture, graph: Option<&Arc<Graph>>, training: &TrainingConfig) -> Self {
+        Self {
+            model,
+            graph: graph.cloned(),
+            training: training.clone(),
+            frozen_file_bytes: None,
+        }
+    }
+
+    /// Returns the length of the frozen model's files, or a guess.
+    pub fn file_bytes(&self) -> u64 {
+        self.frozen_file_bytes.unwrap_or_else(|| usual_file_bytes(&self.model))
+    }
+
+    /// Returns the placement that holds the frozen model on a device as its files have it. Without adapters, it is the plain one.
+    pub fn packed_on(&self, device: Device) -> Placement {
+        let file_bytes = self.file_bytes();
+        Placement::from(device).with_frozen(
+            self.training
+                .lora
+                .map_or(Frozen::Expanded, |_| Frozen::Packed { file_bytes }),
+        )
+    }
+
+    /// Returns the placement that streams the model: from its files if it is frozen, and otherwise from main memory.
+    pub fn streamed_to(&self, devices: &[Device]) -> Placement {
+        let file_bytes = self.file_bytes();
+        Placement::streamed(devices).with_frozen(
+            self.training
+                .lora
+                .map_or(Frozen::Expanded, |_| Frozen::InFiles { file_bytes }),
+        )
+    }
+
     pub fn param_count(&self) -> usize {
         crate::captured::param_count(&self.model, self.graph.as_ref())
+    }
+
+    /// Names the largest preset below this decoder that `fits` with the same settings, in files of the same kind.
+    pub fn smaller_model(&self, fits: impl Fn(&Self) -> bool) -> Option<String> {
+        let of_preset = |name| {
+            let preset = ModelConfig::preset(name)?;
+            let share = preset.param_count() as f64 / self.param_count() as f64;
+            let work = Self {
+                frozen_file_bytes: Some((share * self.file_bytes() as f64) as u64),
+                ..Self::new((&preset).into(), None, &self.training)
+            };
+            (share < 1.0 && self.model.outline().is_none() && fits(&work)).then_some(name)
+        };
+        let name = ModelConfig::presets().filter_map(|(name, _)| of_preset(name)).last()?;
+        Some(format!("The nearest model that fits has the size `{name}`"))
     }
 
     /// Returns the model's width. A captured model is taken to be as wide as a usual decoder of its size.
@@ -53,10 +108,11 @@ impl Workload {
 
 impl RunPlan {
     pub(crate) fn workload(&self) -> Workload {
+        let frozen = self.from.as_deref().filter(|_| self.training.lora.is_some());
+        let files = frozen.and_then(|from| hub::weights_in(from).ok());
         Workload {
-            model: self.architecture(),
-            graph: self.graph.clone(),
-            training: self.training.clone(),
+            frozen_file_bytes: files.and_then(|files| files.iter().map(|file| Some(file.metadata().ok()?.len())).sum()),
+            ..Workload::new(self.architecture(), self.graph(), &self.training)
         }
     }
 

@@ -82,13 +82,13 @@ impl Peft {
 
     /// Adds the adapters to the parameters of a model.
     pub fn merge_into(&self, config: &ModelConfig, params: &mut [f32]) -> Result<(), ImportError> {
-        merge_adapters(
-            config,
-            self.lora,
-            &self.values(&Layout::of_adapters(config, self.lora))?,
-            params,
-        );
+        merge_adapters(config, self.lora, &self.for_decoder(config)?, params);
         Ok(())
+    }
+
+    /// Returns the adapters in the order in which a run trains them.
+    pub fn for_decoder(&self, config: &ModelConfig) -> Result<Vec<f32>, ImportError> {
+        self.values(&Layout::of_adapters(config, self.lora))
     }
 
     /// Returns the adapters in the order of a layout. The matrices that they leave alone get zeros.
@@ -116,7 +116,7 @@ impl Peft {
             archive.check_tensor(&part)?;
             values[part.range].copy_from_slice(&archive.read(&entry.name)?);
         }
-        check_finite(layout, &values)?;
+        check_finite(layout, 0, &values)?;
         Ok(values)
     }
 }

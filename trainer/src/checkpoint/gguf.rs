@@ -24,10 +24,10 @@ use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use super::HfConfigError;
-use super::encoding::Encoding;
 use super::hf_config::SLIDING_WINDOW;
 use super::tensors::{Archive, ImportError, Stored, open_weights, read_error, unexpected};
 use crate::config::{Family, ModelConfig, RopeScaling};
+use crate::encoding::Encoding;
 use crate::model::frequencies;
 
 /// Length of the longest accepted name of a key or tensor, in bytes. The format allows 65535 bytes for keys and 64 for

@@ -122,7 +122,7 @@ pub fn import_parameters(folder: &Path, graph: &Graph) -> Result<Vec<f32>, Captu
         }
         Ok::<_, ImportError>(params)
     })?;
-    check_finite(&Layout::of_graph(graph), &params).map_err(ImportError::from)?;
+    check_finite(&Layout::of_graph(graph), 0, &params).map_err(ImportError::from)?;
     Ok(params)
 }
 

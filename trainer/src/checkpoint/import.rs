@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use super::gguf::{self, Gguf};
 use super::hf_config::read_with_limit;
-use super::tensors::{Archive, ImportError, Part, gguf_parts, hf_parts, read_error, unexpected};
+use super::stored::StoredModel;
+use super::tensors::{self, Archive, ImportError, Part, gguf_parts, hf_parts, read_error, unexpected};
 use super::{Dtype, safetensors};
 use crate::config::ModelConfig;
 use crate::model::Layout;
@@ -50,33 +51,70 @@ pub fn model_config(path: &Path) -> Result<ModelConfig, ImportError> {
 
 /// Imports a Hugging Face folder.
 pub fn import_folder(folder: &Path) -> Result<Imported, ImportError> {
-    let (config, limit) = folder_config(folder)?;
-    let (params, dtype) = hf_parameters(&config, &safetensors::open_folder(folder)?)?;
-    Ok(Imported {
-        config,
-        params,
-        dtype,
-        limit,
-    })
+    StoredModel::of_folder(folder)?.import()
+}
+
+/// Imports a GGUF file.
+pub fn import_gguf(gguf: &Gguf) -> Result<Imported, ImportError> {
+    StoredModel::of_gguf(gguf)?.import()
 }
 
 /// Reads the parameters of a model whose shape is known: from one GGUF file, or from safetensors files.
 pub fn import_weights(config: &ModelConfig, files: &[PathBuf]) -> Result<Vec<f32>, ImportError> {
-    match files {
-        [file] if file.extension().is_some_and(|ending| ending == "gguf") => {
-            let layout = Layout::new(config);
-            let is_ignored = |name: &str| name == gguf::ROPE_FACTORS;
-            let archive = Gguf::open(file)?.archive;
-            archive.assemble(&layout, &gguf_parts(config, &layout), is_ignored)
+    StoredModel::of_files(config, files)?.params()
+}
+
+impl StoredModel {
+    /// Opens a Hugging Face folder.
+    pub fn of_folder(folder: &Path) -> Result<Self, ImportError> {
+        let (config, limit) = folder_config(folder)?;
+        let mut model = in_safetensors(&config, safetensors::open_folder(folder)?)?;
+        model.limit = limit;
+        Ok(model)
+    }
+
+    pub fn of_gguf(gguf: &Gguf) -> Result<Self, ImportError> {
+        let (config, limit) = gguf::model_config(gguf)?;
+        let mut model = in_gguf(&config, gguf.archive.try_clone()?, config.rope_scaling.is_some())?;
+        model.limit = limit;
+        Ok(model)
+    }
+
+    /// Opens a model whose shape is known: one GGUF file, or safetensors files.
+    pub fn of_files(config: &ModelConfig, files: &[PathBuf]) -> Result<Self, ImportError> {
+        match files {
+            [file] if file.extension().is_some_and(|ending| ending == "gguf") => {
+                in_gguf(config, Gguf::open(file)?.archive, true)
+            }
+            _ => in_safetensors(config, safetensors::open_files(files)?),
         }
-        _ => Ok(hf_parameters(config, &safetensors::open_files(files)?)?.0),
+    }
+
+    pub fn of_snapshot(config: &ModelConfig, path: &Path) -> Result<Self, ImportError> {
+        let archive = safetensors::open_files(&[path.to_owned()])?;
+        let parts = tensors::parts(&Layout::new(config), str::to_owned);
+        archive.must_hold(&parts, |_| false)?;
+        Ok(Self::new(config, archive, parts))
+    }
+
+    fn import(self) -> Result<Imported, ImportError> {
+        Ok(Imported {
+            params: self.params()?,
+            dtype: self.dtype(),
+            limit: self.limit,
+            config: self.config,
+        })
     }
 }
 
-/// Returns the parameters in safetensors files, and the smallest type that holds them.
-fn hf_parameters(config: &ModelConfig, archive: &Archive) -> Result<(Vec<f32>, Dtype), ImportError> {
-    let layout = Layout::new(config);
-    let mut parts = hf_parts(config, &layout);
+fn in_gguf(config: &ModelConfig, archive: Archive, may_scale_rope: bool) -> Result<StoredModel, ImportError> {
+    let parts = gguf_parts(config, &Layout::new(config));
+    archive.must_hold(&parts, |name| may_scale_rope && name == gguf::ROPE_FACTORS)?;
+    Ok(StoredModel::new(config, archive, parts))
+}
+
+fn in_safetensors(config: &ModelConfig, archive: Archive) -> Result<StoredModel, ImportError> {
+    let mut parts = hf_parts(config, &Layout::new(config));
     // The names of tensors lack the prefix if the model was saved without its head, as by the class `LlamaModel` and in
     // OpenAI's files of GPT-2.
     let prefix = config.family.facts().prefix;
@@ -96,14 +134,11 @@ fn hf_parameters(config: &ModelConfig, archive: &Archive) -> Result<(Vec<f32>, D
     if copy && !archive.tensors.contains_key(&parts[0].name) {
         "lm_head.weight".clone_into(&mut parts[0].name);
     }
-    let params = archive.assemble(&layout, &parts, |name| {
-        is_ignored(name) || (copy && name == "lm_head.weight")
-    })?;
+    archive.must_hold(&parts, |name| is_ignored(name) || (copy && name == "lm_head.weight"))?;
     if copy {
-        must_be_the_embedding(archive, &parts, &params)?;
+        must_be_the_embedding(&archive, &parts)?;
     }
-    let dtype = archive.dtype(&parts, &params);
-    Ok((params, dtype))
+    Ok(StoredModel::new(config, archive, parts))
 }
 
 /// Reads the model's configuration from the `config.json` in `folder`. If the model handles long texts by a method that
@@ -155,12 +190,20 @@ fn is_ignored(name: &str) -> bool {
 }
 
 /// Checks that a head stored beside a tied embedding equals the embedding.
-fn must_be_the_embedding(archive: &Archive, parts: &[Part], params: &[f32]) -> Result<(), ImportError> {
+fn must_be_the_embedding(archive: &Archive, parts: &[Part]) -> Result<(), ImportError> {
     let Some(embedding) = parts.first() else { return Ok(()) };
     let mut head = embedding.clone();
     head.name = "lm_head.weight".to_owned();
     archive.check_tensor(&head)?;
-    if archive.read(&head.name)? == params[embedding.range.clone()] {
+    let mut is_same = true;
+    for slab in embedding.slabs() {
+        let [mut ours, mut copy] = [Vec::new(), Vec::new()];
+        archive.append(&embedding.name, slab.clone(), &mut ours)?;
+        archive.append(&head.name, slab, &mut copy)?;
+        // A value that is not a number gets its own error when the model is read.
+        is_same &= ours.iter().zip(&copy).all(|(ours, copy)| ours == copy || ours.is_nan());
+    }
+    if is_same {
         return Ok(());
     }
     let expected = format!(
@@ -168,20 +211,4 @@ fn must_be_the_embedding(archive: &Archive, parts: &[Part], params: &[f32]) -> R
         embedding.name
     );
     Err(unexpected(&archive.path, "tensor lm_head.weight", "another", expected))
-}
-
-/// Imports a GGUF file.
-pub fn import_gguf(gguf: &Gguf) -> Result<Imported, ImportError> {
-    let (config, limit) = gguf::model_config(gguf)?;
-    let layout = Layout::new(&config);
-    let parts = gguf_parts(&config, &layout);
-    let params = gguf.archive.assemble(&layout, &parts, |name| {
-        config.rope_scaling.is_some() && name == gguf::ROPE_FACTORS
-    })?;
-    Ok(Imported {
-        dtype: gguf.archive.dtype(&parts, &params),
-        config,
-        params,
-        limit,
-    })
 }

@@ -12,21 +12,23 @@
 //! ([`super::tensors`]). A tied head is not written. With a tokenizer, `AutoTokenizer.from_pretrained(folder)` works as
 //! well.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::encoding::Encoding;
 use super::tensors::{
-    Archive, Change, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
+    Archive, ImportError, Part, Stored, hf_parts, open_weights, read_error, to_file_order, unexpected,
 };
-use super::{CheckpointError, Dtype, file_error, header, hf_config, write_atomically, write_beside};
+use super::{
+    CheckpointError, Dtype, file_error, for_each_piece, header, hf_config, replace_file, write_atomically, write_beside,
+};
 use crate::config::{LoraConfig, ModelConfig};
+use crate::encoding::Encoding;
 use crate::model::{Entry, Layout, adapted_matrices};
 
 pub(super) const PEFT_CONFIG: &str = "adapter_config.json";
@@ -295,6 +297,25 @@ pub fn export_hf_as(
             found: params.len(),
         });
     }
+    write_folder(
+        dtype,
+        folder,
+        config,
+        layout,
+        &|range| Ok(params[range].to_vec()),
+        files,
+    )
+}
+
+/// Writes the folder of [`export_hf_as`]. `values` returns some whole rows of the parameters.
+pub(super) fn write_folder(
+    dtype: Dtype,
+    folder: &Path,
+    config: &ModelConfig,
+    layout: &Layout,
+    values: &dyn Fn(Range<usize>) -> Result<Vec<f32>, ImportError>,
+    files: &BTreeMap<String, String>,
+) -> Result<(), ExportError> {
     std::fs::create_dir_all(folder).map_err(file_error(folder))?;
     let mut about = hf_config(config);
     about["torch_dtype"] = json!(dtype.names().1);
@@ -307,9 +328,18 @@ pub fn export_hf_as(
     for (name, text) in files {
         write_beside(folder, name, text.as_bytes())?;
     }
-    let (entries, values) = file_order(config, layout, params);
-    let head = header(&entries, r#"{"format":"pt"}"#, dtype);
-    write_atomically(&folder.join("model.safetensors"), &head, &values, dtype)?;
+    let parts = hf_parts(config, layout);
+    let entries = Vec::from_iter(parts.iter().map(entry_of));
+    replace_file(&folder.join("model.safetensors"), |file| {
+        file.write_all(&header(&entries, r#"{"format":"pt"}"#, dtype))?;
+        for part in &parts {
+            for slab in part.slabs() {
+                let values = values(slab).map_err(std::io::Error::other)?;
+                for_each_piece(&to_file_order(part, &values), dtype, |bytes| file.write_all(bytes))?;
+            }
+        }
+        Ok(())
+    })?;
     Ok(())
 }
 
@@ -350,25 +380,13 @@ fn write_json(folder: &Path, name: &str, value: &Value) -> Result<(), Checkpoint
     write_atomically(&folder.join(name), format!("{value:#}\n").as_bytes(), &[], Dtype::F32)
 }
 
-/// Returns the file's tensors, one after the other, and their values in that order. The values are borrowed if the file
-/// has the layout's order.
-fn file_order<'a>(config: &ModelConfig, layout: &Layout, params: &'a [f32]) -> (Vec<Entry>, Cow<'a, [f32]>) {
-    let parts = hf_parts(config, layout);
-    let entry = |part: &Part| Entry {
+fn entry_of(part: &Part) -> Entry {
+    Entry {
         name: part.name.clone(),
         shape: part.shape.clone(),
         offset: part.range.start,
         len: part.range.len(),
-    };
-    let entries = parts.iter().map(entry).collect();
-    if parts.iter().all(|part| part.change == Change::AsIs) {
-        return (entries, Cow::Borrowed(params));
     }
-    let mut values = Vec::with_capacity(params.len());
-    for part in &parts {
-        values.extend(to_file_order(part, &params[part.range.clone()]));
-    }
-    (entries, Cow::Owned(values))
 }
 
 #[cfg(test)]

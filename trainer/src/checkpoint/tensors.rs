@@ -11,13 +11,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::io::{ErrorKind, Read, Seek};
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::encoding::Encoding;
-use super::{CheckpointError, Dtype, HfConfigError, check_finite};
+use super::{CheckpointError, Dtype, HfConfigError};
 use crate::config::ModelConfig;
+use crate::encoding::Encoding;
 use crate::model::Layout;
 
 /// How a tensor's order in the file differs from its order in the layout.
@@ -40,6 +41,22 @@ pub(crate) struct Part {
     pub(crate) shape: Vec<usize>,
     pub(crate) range: Range<usize>,
     pub(crate) change: Change,
+}
+
+impl Part {
+    /// Divides the range into groups of whole rows that are small enough to hold. A tensor whose order changes stays whole.
+    pub(crate) fn slabs(&self) -> impl Iterator<Item = Range<usize>> + use<> {
+        const ROWS: usize = 1024;
+        let most = match (self.change, &self.shape[..]) {
+            (Change::AsIs, [_, columns]) => ROWS * columns,
+            _ => self.range.len(),
+        };
+        let end = self.range.end;
+        self.range
+            .clone()
+            .step_by(most.max(1))
+            .map(move |start| start..end.min(start + most))
+    }
 }
 
 pub(crate) fn hf_parts(config: &ModelConfig, layout: &Layout) -> Vec<Part> {
@@ -74,7 +91,7 @@ pub(crate) fn gguf_parts(config: &ModelConfig, layout: &Layout) -> Vec<Part> {
 }
 
 /// Renames the tensors of the layout. Neighbours that get the same name become one part.
-fn parts(layout: &Layout, rename: impl Fn(&str) -> String) -> Vec<Part> {
+pub(crate) fn parts(layout: &Layout, rename: impl Fn(&str) -> String) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::with_capacity(layout.entries.len());
     for entry in &layout.entries {
         let name = rename(&entry.name);
@@ -142,11 +159,11 @@ fn gguf_name(name: &str, joined: bool) -> String {
     format!("blk.{layer}.{within}.{kind}")
 }
 
-/// Reorders the values of a file's tensor for the layout.
-pub(crate) fn to_layout_order(part: &Part, values: Vec<f32>) -> Vec<f32> {
+/// Reorders the values of a file's tensor for the layout. Unless the tensor is transposed, its bytes will do as well.
+pub(crate) fn to_layout_order<T: Copy>(part: &Part, values: Vec<T>) -> Vec<T> {
     match (part.change, part.shape.as_slice()) {
         (Change::Transposed, &[rows, columns]) => transposed(&values, rows, columns),
-        (Change::Paired { heads }, &[rows, columns]) => split_pairs(&values, rows / heads, columns),
+        (Change::Paired { heads }, &[rows, _]) => split_pairs(&values, rows / heads, values.len() / rows),
         _ => values,
     }
 }
@@ -160,7 +177,7 @@ pub(crate) fn to_file_order(part: &Part, values: &[f32]) -> Vec<f32> {
     }
 }
 
-fn transposed(values: &[f32], rows: usize, columns: usize) -> Vec<f32> {
+fn transposed<T: Copy>(values: &[T], rows: usize, columns: usize) -> Vec<T> {
     let mut out = Vec::with_capacity(values.len());
     for column in 0..columns {
         out.extend((0..rows).map(|row| values[row * columns + column]));
@@ -169,7 +186,7 @@ fn transposed(values: &[f32], rows: usize, columns: usize) -> Vec<f32> {
 }
 
 /// Reorders the `hd` rows of each head, with `columns` values each, from pairs to halves; see `Change::Paired`.
-fn split_pairs(values: &[f32], hd: usize, columns: usize) -> Vec<f32> {
+fn split_pairs<T: Copy>(values: &[T], hd: usize, columns: usize) -> Vec<T> {
     let mut out = Vec::with_capacity(values.len());
     for head in values.chunks(hd * columns) {
         let row = |i: usize| &head[i * columns..(i + 1) * columns];
@@ -287,14 +304,20 @@ pub(crate) struct Archive {
 }
 
 impl Archive {
-    /// Fills the flat vector of `layout` from `parts`. Fails if the archive holds a tensor that is neither in `parts`
-    /// nor ignored.
-    pub(crate) fn assemble(
-        &self,
-        layout: &Layout,
-        parts: &[Part],
-        is_ignored: impl Fn(&str) -> bool,
-    ) -> Result<Vec<f32>, ImportError> {
+    pub(crate) fn try_clone(&self) -> Result<Self, ImportError> {
+        let files = self
+            .files
+            .iter()
+            .map(|(path, file)| Ok((path.clone(), file.try_clone().map_err(read_error(path))?)));
+        Ok(Self {
+            path: self.path.clone(),
+            files: files.collect::<Result<_, ImportError>>()?,
+            tensors: self.tensors.clone(),
+        })
+    }
+
+    /// Checks that the archive holds all `parts`, and no other tensor unless it is ignored.
+    pub(crate) fn must_hold(&self, parts: &[Part], is_ignored: impl Fn(&str) -> bool) -> Result<(), ImportError> {
         for part in parts {
             self.check_tensor(part)?;
         }
@@ -307,27 +330,18 @@ impl Archive {
                 "no such tensor in this model",
             ));
         }
-        // The parts follow each other in the layout.
-        let mut flat = Vec::with_capacity(layout.total);
-        for part in parts {
-            debug_assert_eq!(flat.len(), part.range.start);
-            match part.change {
-                Change::AsIs => self.append(&part.name, usize::MAX, &mut flat)?,
-                _ => flat.extend(to_layout_order(part, self.read(&part.name)?)),
-            }
-        }
-        check_finite(layout, &flat)?;
-        Ok(flat)
+        Ok(())
     }
 
     /// Returns the smallest type in which the parameters can be exported without loss. That is F16 or BF16 if the
     /// matrices are stored in it, and if it also holds all norms and biases exactly (GGUF stores those in F32).
     /// Otherwise it is F32.
-    pub(crate) fn dtype(&self, parts: &[Part], params: &[f32]) -> Dtype {
+    pub(crate) fn dtype(&self, parts: &[Part]) -> Dtype {
         let is_lossless = |(dtype, encoding): &(Dtype, Encoding)| {
             parts.iter().all(|part| {
                 let stored = self.tensors.get(&part.name).and_then(|stored| stored.encoding);
-                stored == Some(*encoding) || (part.shape.len() == 1 && dtype.holds(&params[part.range.clone()]))
+                stored == Some(*encoding)
+                    || (part.shape.len() == 1 && self.read(&part.name).is_ok_and(|values| dtype.holds(&values)))
             })
         };
         let narrow = [(Dtype::F16, Encoding::F16), (Dtype::Bf16, Encoding::Bf16)];
@@ -376,37 +390,46 @@ impl Archive {
     /// Reads the first values of a tensor: as many whole blocks as `most` values fill.
     pub(crate) fn read_start(&self, name: &str, most: usize) -> Result<Vec<f32>, ImportError> {
         let mut values = Vec::new();
-        self.append(name, most, &mut values)?;
+        self.append(name, 0..most, &mut values)?;
         Ok(values)
     }
 
-    /// Appends to `out` the values that [`Self::read_start`] describes.
-    fn append(&self, name: &str, most: usize, out: &mut Vec<f32>) -> Result<(), ImportError> {
-        let absent = || {
+    /// Appends to `out` those `values` of a tensor that fill whole blocks. The range must begin with a block.
+    pub(crate) fn append(&self, name: &str, values: Range<usize>, out: &mut Vec<f32>) -> Result<(), ImportError> {
+        const AT_ONCE: usize = 1 << 15;
+        let (stored, encoding) = self.find(name)?;
+        let end = values.end.min(stored.shape.iter().product());
+        out.reserve(end.saturating_sub(values.start));
+        let mut buffer = vec![0; encoding.bytes_of(AT_ONCE)];
+        for first in (values.start..end).step_by(AT_ONCE) {
+            let bytes = &mut buffer[..encoding.bytes_of(AT_ONCE.min(end - first))];
+            self.read_bytes(name, first, bytes)?;
+            encoding.decode(bytes, out);
+        }
+        Ok(())
+    }
+
+    /// Fills `out` with the bytes of a tensor from its value number `first` on.
+    pub(crate) fn read_bytes(&self, name: &str, first: usize, out: &mut [u8]) -> Result<(), ImportError> {
+        let (stored, encoding) = self.find(name)?;
+        let (path, file) = &self.files[stored.file];
+        file.read_exact_at(out, stored.offset + encoding.bytes_of(first) as u64)
+            .map_err(read_error(path))
+    }
+
+    pub(crate) fn find(&self, name: &str) -> Result<(&Stored, Encoding), ImportError> {
+        let found = self
+            .tensors
+            .get(name)
+            .and_then(|stored| Some((stored, stored.encoding?)));
+        found.ok_or_else(|| {
             unexpected(
                 &self.path,
                 format!("tensor {name}"),
                 "absent",
                 "to be there, and readable",
             )
-        };
-        let stored = self.tensors.get(name).ok_or_else(absent)?;
-        let encoding = stored.encoding.ok_or_else(absent)?;
-        let (path, file) = &self.files[stored.file];
-        let count = most.min(stored.shape.iter().product());
-        let (values, bytes) = encoding.block();
-        let mut left = count / values * bytes;
-        let mut file = file;
-        file.seek(SeekFrom::Start(stored.offset)).map_err(read_error(path))?;
-        out.reserve(count);
-        let mut buffer = vec![0; bytes * (64 * 1024 / bytes)];
-        while left > 0 {
-            let piece = left.min(buffer.len());
-            file.read_exact(&mut buffer[..piece]).map_err(read_error(path))?;
-            encoding.decode(&buffer[..piece], out);
-            left -= piece;
-        }
-        Ok(())
+        })
     }
 }
 

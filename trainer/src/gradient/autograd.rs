@@ -15,7 +15,7 @@ use tch::{Device, Kind, TchError, Tensor};
 use crate::config::Precision;
 use crate::cpu::widened;
 use crate::device::allow_tf32;
-use crate::model::{Model, Stage, Trimmed, Weights};
+use crate::model::{Model, OutputHead, Stage, Trimmed, Weight, Weights};
 use crate::sketch::InputSums;
 
 /// Greatest memory for the fp32 logits that exist at the same time, in bytes.
@@ -38,14 +38,14 @@ struct Leaves {
     places: Vec<(i64, i64)>,
     /// The output head in the working precision, `[vocab, dim]`. It is not part of the graph, because [`cross_entropy`]
     /// computes its gradient.
-    head: Tensor,
+    head: OutputHead,
     /// Index of the output head in `pieces`. If the head is tied, this is the embedding. `None` if it is frozen.
     head_piece: Option<usize>,
 }
 
 impl Leaves {
     fn of(model: &Model, kind: Kind) -> Result<Self, TchError> {
-        let (layout, dim) = (model.layout(), model.config().dim as i64);
+        let layout = model.layout();
         let mut start = 0;
         let mut place = |&len: &i64| {
             let place = (start, len);
@@ -61,10 +61,12 @@ impl Leaves {
         };
         let pieces = places.iter().map(leaf).collect::<Result<Vec<_>, TchError>>()?;
         let head_piece = model.pieces_of(Stage::Head).pop();
-        let Weights { trained, frozen, .. } = model.weights(&pieces, Stage::Head);
-        let head = trained.last().or(frozen.last());
+        let Weights {
+            trained, mut frozen, ..
+        } = model.weights(&pieces, Stage::Head)?;
+        let head = trained.last().map(|head| Weight::Plain(head.detach())).or(frozen.pop());
         let head = head.ok_or_else(|| TchError::Shape("a model without a head".to_owned()))?;
-        let head = head.detach().f_to_kind(kind)?.f_view([-1, dim])?;
+        let head = OutputHead::new(&head, model.config().dim, kind)?;
         Ok(Self {
             pieces,
             places,
@@ -117,14 +119,15 @@ impl Autograd {
         first: bool,
     ) -> Result<Tensor, TchError> {
         let (inputs, targets) = tokens.on(model.device())?;
-        let x = model.embed(&model.weights(&leaves.pieces, Stage::Embedding), &inputs, 0);
+        let x = model.embed(&model.weights(&leaves.pieces, Stage::Embedding)?, &inputs, 0)?;
         // The sketch needs the gradient of `x`, even if the embedding is frozen.
         let x = if x.requires_grad() {
             x
         } else {
             x.set_requires_grad(true)
         };
-        let (hidden, _) = model.hidden_after(&leaves.pieces, x.shallow_clone(), 0..inputs.size()[1], None, self.kind);
+        let (hidden, _) =
+            model.hidden_after(&leaves.pieces, x.shallow_clone(), 0..inputs.size()[1], None, self.kind)?;
         let (hidden, is_trained) = (targets.select(hidden)?, leaves.head_piece.is_some());
         let (loss, dhidden, dhead) =
             tch::no_grad(|| cross_entropy(&hidden.detach(), &leaves.head, &targets.tokens, scale, is_trained))?;
@@ -162,12 +165,12 @@ impl Autograd {
 /// several pieces, the gradient of `head` is their sum in fp32, otherwise it has the type of `hidden`.
 pub(super) fn cross_entropy(
     hidden: &Tensor,
-    head: &Tensor,
+    head: &OutputHead,
     targets: &Tensor,
     scale: f64,
     is_trained: bool,
 ) -> Result<(Tensor, Tensor, Option<Tensor>), TchError> {
-    let (rows, vocab, kind) = (hidden.size()[0] as usize, head.size()[0] as usize, hidden.kind());
+    let (rows, vocab, kind) = (hidden.size()[0] as usize, head.vocab(), hidden.kind());
     let bytes = match hidden.device() {
         Device::Cpu => BYTES_ON_HOST,
         _ => BYTES_ON_GPU,
@@ -182,15 +185,14 @@ pub(super) fn cross_entropy(
     for start in (0..rows).step_by(piece.max(1)) {
         let part = |t: &Tensor| t.narrow(0, start as i64, piece.min(rows - start) as i64);
         let (x, targets) = (part(hidden), part(targets).unsqueeze(1)); // [piece, dim], [piece, 1]
-        let [wide_x, wide_head] = [&x, head].map(widened);
-        let logits = wide_x.f_matmul(&wide_head.tr())?.f_to_kind(kind)?; // [piece, vocab]
+        let logits = head.logits(&x)?; // [piece, vocab]
         let counts = targets.f_ge(0)?.f_to_kind(Kind::Float)?; // [piece, 1]
         let (losses, dlogits) = softmax_loss(logits, &targets.f_clamp_min(0)?)?;
         let _ = loss.f_add_(&losses.f_mul(&counts)?.f_sum(Kind::Float)?)?;
         // Each row's factor goes into the narrow side of a product, which saves a pass over the logits.
         let factors = counts.f_mul_scalar(scale)?;
         let dlogits = widened(&dlogits);
-        part(&dhidden).f_copy_(&dlogits.f_matmul(&wide_head)?.f_mul(&factors)?)?;
+        part(&dhidden).f_copy_(&head.input_gradient(&dlogits)?.f_mul(&factors)?)?;
         if !is_trained {
             continue;
         }
@@ -312,7 +314,8 @@ mod tests {
         let words = Tensor::arange(2000, (Kind::Float, Device::Cpu)).view([1000, 2]);
         head.narrow(0, 0, 1000).copy_(&words.sin());
         let targets = Tensor::arange(rows, (Kind::Int64, Device::Cpu));
-        let (loss, dhidden, dhead) = cross_entropy(&hidden, &head, &targets, 0.5, true).unwrap();
+        let output = OutputHead::new(&Weight::Plain(head.detach()), 2, Kind::Float).unwrap();
+        let (loss, dhidden, dhead) = cross_entropy(&hidden, &output, &targets, 0.5, true).unwrap();
         let (hidden, head) = (hidden.set_requires_grad(true), head.set_requires_grad(true));
         let whole =
             hidden

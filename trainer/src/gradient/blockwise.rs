@@ -14,15 +14,17 @@ use super::autograd::cross_entropy;
 use super::ring::Ring;
 use crate::config::Precision;
 use crate::device::allow_tf32;
-use crate::model::{Model, Stage, Targets, Trimmed, Weights};
+use crate::model::{Model, OutputHead, Stage, Targets, Trimmed, Weights};
 use crate::sketch::InputSums;
 
 type Result<T> = std::result::Result<T, TchError>;
 
 /// Returns how many micro-batches of `rows` tokens each pass through a streamed block on one device. 32,768 tokens keep
-/// a GPU busy for longer than the copies take, and more would only need memory.
-pub(crate) fn streamed_together(rows: usize) -> usize {
-    (32_768 / rows).max(1)
+/// a GPU busy for longer than the copies take, and more would only need memory. A frozen block has no gradient to send back
+/// and is not converted on its way, so it does with fewer.
+pub(crate) fn streamed_together(rows: usize, is_frozen: bool) -> usize {
+    let tokens = if is_frozen { 4096 } else { 32_768 };
+    (tokens / rows).max(1)
 }
 
 /// Computes gradients of one model.
@@ -56,7 +58,7 @@ impl Blockwise {
         };
         let together = match (model.placement(), batch.first().map(|first| first.whole)) {
             (placement, Some([sequences, positions])) if placement.is_streamed() => {
-                placement.devices().len() * streamed_together(sequences * positions)
+                placement.devices().len() * streamed_together(sequences * positions, model.lora().is_some())
             }
             _ => 1,
         };
@@ -144,7 +146,7 @@ impl Pass<'_> {
         self.weights = self.upload(Stage::Embedding)?;
         self.ring.flush()?;
         self.turn(Some(Stage::Block(0)), micros, |weights, micro| {
-            micro.x = no_grad(|| model.embed(weights, &micro.tokens, 0));
+            micro.x = no_grad(|| model.embed(weights, &micro.tokens, 0))?;
             Ok(Vec::new())
         })?;
         for block in 0..layers {
@@ -169,7 +171,8 @@ impl Pass<'_> {
         let (model, kind, mut losses) = (self.model, self.kind, Vec::new());
         self.turn_back(model.config().layers, micros, |weights, micro| {
             let (hidden, head) = model.head(weights, &micro.x.set_requires_grad(true), kind);
-            let (hidden, head) = (micro.targets.select(hidden)?, head.detach().f_to_kind(kind)?);
+            let hidden = micro.targets.select(hidden)?;
+            let head = OutputHead::new(&head.map(Tensor::f_detach)?, model.config().dim, kind)?;
             // With adapters, neither the head nor its norm is trained.
             let norm = weights.trained.split_last().map(|(_, norm)| norm);
             let (loss, dhidden, dhead) =
@@ -191,7 +194,7 @@ impl Pass<'_> {
         if model.lora().is_none() {
             self.turn(None, micros, |weights, micro| {
                 // Tokens have no gradient, so the embedding's output stands in for its input.
-                micro.x = model.embed(weights, &micro.tokens, 0);
+                micro.x = model.embed(weights, &micro.tokens, 0)?;
                 micro.differentiate(&micro.x.shallow_clone(), &weights.trained)
             })?;
         }
@@ -221,9 +224,12 @@ impl Pass<'_> {
     /// fp32, and sends the sums to the model's gradient.
     fn turn(&mut self, next: Option<Stage>, micros: &mut [MicroBatch], mut work: impl Work) -> Result<()> {
         let next = next.map_or(Ok(Vec::new()), |stage| self.upload(stage))?;
-        let weights = std::mem::replace(&mut self.weights, next);
+        let mut weights = std::mem::replace(&mut self.weights, next);
         let mut sums: Vec<Vec<Tensor>> = weights.iter().map(|_| Vec::new()).collect();
         self.ring.turn(|| {
+            weights
+                .iter_mut()
+                .try_for_each(|weights| weights.expand_block(self.kind))?;
             // Calls to a GPU return before it has computed, so one thread keeps several GPUs busy.
             micros
                 .iter_mut()
@@ -236,24 +242,31 @@ impl Pass<'_> {
 
     /// Starts to upload the weights of a stage to every device.
     fn upload(&mut self, stage: Stage) -> Result<Vec<Weights>> {
-        let (own, matrices) = (
-            self.model.weights(&self.pieces, stage),
-            stage.matrices(self.model.config()),
-        );
-        let mut send = |pieces: &[Tensor], device, is_trained| {
-            let each = pieces.iter().enumerate().map(|(i, piece)| {
-                let kind = if pieces.len() - i <= matrices {
-                    self.kind
-                } else {
-                    Kind::Float
-                };
-                Ok(self.ring.upload(piece, kind, device)?.set_requires_grad(is_trained))
-            });
-            each.collect::<Result<Vec<_>>>()
+        let own = self.model.weights(&self.pieces, stage)?;
+        let matrices = stage.matrices(self.model.config());
+        let mut send = |piece: &Tensor, from_end: usize, device| {
+            let kind = match piece.kind() {
+                Kind::Uint8 => Kind::Uint8,
+                _ if from_end <= matrices => self.kind,
+                _ => Kind::Float,
+            };
+            self.ring.upload(piece, kind, device)
         };
         let each = self.model.placement().devices().iter().map(|device| {
-            let (trained, frozen) = (send(&own.trained, *device, true)?, send(&own.frozen, *device, false)?);
-            Ok(Weights { stage, trained, frozen })
+            let mut sent = Weights {
+                stage,
+                trained: Vec::new(),
+                frozen: Vec::new(),
+            };
+            for (i, piece) in own.trained.iter().enumerate() {
+                sent.trained
+                    .push(send(piece, own.trained.len() - i, *device)?.set_requires_grad(true));
+            }
+            for (i, piece) in own.frozen.iter().enumerate() {
+                sent.frozen
+                    .push(piece.map(|tensor| send(tensor, own.frozen.len() - i, *device))?);
+            }
+            Ok(sent)
         });
         each.collect()
     }

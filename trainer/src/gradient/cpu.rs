@@ -30,7 +30,7 @@ use crate::config::{LoraConfig, ModelConfig};
 use crate::cpu::attention::{Attention, Qkv, heads_to_rows, rows_to_heads};
 use crate::cpu::passes::{self, Heads, join_heads, split_heads};
 use crate::cpu::{Buffer, Number, qk_norm};
-use crate::model::{Model, needed_positions};
+use crate::model::{Model, Stage, needed_positions};
 
 mod head;
 mod products;
@@ -337,8 +337,14 @@ impl<N: Number> CpuBackward<N> {
     /// Runs all blocks and leaves the last hidden states of the learned rows in `normed`.
     fn forward(&mut self, model: &Model, tokens: &Tokens) -> Result<(), TchError> {
         let (layers, dim) = (self.weights.blocks.len(), self.s.dim);
-        let table = &model.host_vectors()[self.weights.embedding.range()];
-        passes::gather(table, &tokens.inputs, self.inputs[0].slice_mut(), dim);
+        if model.lora().is_some() {
+            let ids = Tensor::f_from_slice(&tokens.inputs)?.f_view([1, -1])?;
+            let rows = model.embed(&model.weights(&[], Stage::Embedding)?, &ids, 0)?;
+            self.inputs[0].view(&self.s.shape(dim)).f_copy_(&rows)?;
+        } else {
+            let table = model.host_vector(self.weights.embedding.range());
+            passes::gather(table, &tokens.inputs, self.inputs[0].slice_mut(), dim);
+        }
         self.norm_again(model, 0, 0);
         for layer in 0..layers {
             self.attend(model, layer)?;
@@ -356,7 +362,7 @@ impl<N: Number> CpuBackward<N> {
 
     /// Runs a block's attention. Takes the first norm's output from `normed`, and leaves that of the second norm there.
     fn attend(&mut self, model: &Model, layer: usize) -> Result<(), TchError> {
-        let (s, block, vectors) = (self.s, &self.weights.blocks[layer], model.host_vectors());
+        let (s, block) = (self.s, &self.weights.blocks[layer]);
         let slot = layer % self.activations.len();
         let (dim, width) = (s.shape(s.dim), s.h.width());
         let (normed, wide) = (self.normed.view(&dim), self.wide.view(&s.shape(width)));
@@ -368,7 +374,7 @@ impl<N: Number> CpuBackward<N> {
         let rows = &mut self.wide.slice_mut()[..s.rows * width];
         if !block.qk_norm.is_empty() {
             let raw = activations.raw_qk.slice_mut();
-            qk_norm::forward(s.h, &vectors[block.qk_norm.clone()], s.eps, rows, raw);
+            qk_norm::forward(s.h, model.host_vector(block.qk_norm.clone()), s.eps, rows, raw);
         }
         split_heads(s.h, rows, cos, sin, [q.slice_mut(), k.slice_mut(), v.slice_mut()]);
         self.attention
@@ -377,7 +383,7 @@ impl<N: Number> CpuBackward<N> {
 
         let (mixed, delta) = (activations.mixed.view(&s.shape(s.q_dim())), self.delta.view(&dim));
         self.products.forward(model, &block.out, &mixed, &delta)?;
-        let (x, weight) = (self.inputs[layer].slice(), &vectors[block.norms[1].clone()]);
+        let (x, weight) = (self.inputs[layer].slice(), model.host_vector(block.norms[1].clone()));
         let (sum, out) = (activations.middle.slice_mut(), self.normed.slice_mut());
         passes::add_rms_norm(x, self.delta.slice(), weight, s.eps, sum, out);
         Ok(())
@@ -403,7 +409,7 @@ impl<N: Number> CpuBackward<N> {
         let next = blocks
             .get(layer + 1)
             .map_or(&self.weights.last_norm, |block| &block.norms[0]);
-        let (x, weight) = (activations.middle.slice(), &model.host_vectors()[next.clone()]);
+        let (x, weight) = (activations.middle.slice(), model.host_vector(next.clone()));
         let (sum, out) = (self.inputs[layer + 1].slice_mut(), self.normed.slice_mut());
         passes::add_rms_norm(x, self.delta.slice(), weight, s.eps, sum, out);
         Ok(())
@@ -532,7 +538,7 @@ impl<N: Number> CpuBackward<N> {
             0 => &self.inputs[layer],
             _ => &self.activations[layer % self.activations.len()].middle,
         };
-        let weight = &model.host_vectors()[self.weights.blocks[layer].norms[which].clone()];
+        let weight = model.host_vector(self.weights.blocks[layer].norms[which].clone());
         passes::rms_norm(x.slice(), weight, self.s.eps, self.normed.slice_mut());
     }
 
@@ -553,7 +559,7 @@ impl<N: Number> CpuBackward<N> {
 /// Calls `work` with the weight of a norm and the place of its gradient. That of a frozen norm is thrown away: it comes
 /// from the same pass as the gradient of the norm's input.
 fn with_norm(model: &Model, norm: Range<usize>, gradient: &mut Gradient<'_>, work: impl FnOnce(&[f32], &mut [f32])) {
-    let weight = &model.host_vectors()[norm.clone()];
+    let weight = model.host_vector(norm.clone());
     match model.lora() {
         Some(_) => work(weight, &mut vec![0.0; weight.len()]),
         None => work(weight, &mut gradient.flat.slice_mut()[norm]),

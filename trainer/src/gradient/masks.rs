@@ -61,10 +61,15 @@ fn reference(model: &Model, batch: &[Vec<u32>]) -> (f64, Tensor, Tensor) {
     let targets = targets.masked_fill(&targets.ge(i64::from(NO_LOSS)), -1);
     let flat = model.flat().set_requires_grad(true);
     let pieces = flat.split_with_sizes(model.splits(), 0);
-    let embedding = model.weights(&pieces, Stage::Embedding);
-    let x = model.embed(&embedding, &inputs.bitwise_and(i64::from(!NO_LOSS)), 0);
+    let embedding = model.weights(&pieces, Stage::Embedding).unwrap();
+    let x = model
+        .embed(&embedding, &inputs.bitwise_and(i64::from(!NO_LOSS)), 0)
+        .unwrap();
     let x = &x + x.zeros_like().set_requires_grad(true);
-    let (hidden, head) = model.hidden_after(&pieces, x.shallow_clone(), 0..seq, None, Kind::Float);
+    let (hidden, head) = model
+        .hidden_after(&pieces, x.shallow_clone(), 0..seq, None, Kind::Float)
+        .unwrap();
+    let head = head.values(Kind::Float).unwrap().view([-1, model.config().dim as i64]);
     let logits = hidden.matmul(&head.tr());
     let loss = logits.cross_entropy_loss(&targets, None::<&Tensor>, Reduction::Sum, -1, 0.0) / super::targets_of(batch);
     let mut gradients = Tensor::run_backward(&[&loss], &[&flat, &x], false, false);

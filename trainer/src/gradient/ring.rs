@@ -46,7 +46,7 @@ impl<'a> Ring<'a> {
     /// Returns a tensor on `device` that has the values of `from` after the next turn. They travel as `kind`.
     pub fn upload(&mut self, from: &Tensor, kind: Kind, device: Device) -> Result<Tensor, TchError> {
         if !self.placement.is_streamed() {
-            return from.f_detach();
+            return from.f_detach()?.f_to_device(device);
         }
         let to = Tensor::f_empty(from.size(), (kind, device))?;
         self.copy(from, &to)?;

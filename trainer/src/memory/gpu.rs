@@ -5,13 +5,14 @@
 //! that follow each other, so only the largest of these counts. On a busy machine, autograd's own thread may free its
 //! gradients a little late; the peak is then higher by up to their size.
 
-use super::{MemoryEstimate, streamed_rows};
+use super::{MemoryEstimate, frozen_bytes, packed_bytes, streamed_rows};
 use crate::config::{ModelConfig, OptimizerKind, TrainingConfig};
 use crate::device::attends_in_fp32;
 use crate::gradient::LOGITS_ON_GPU;
 use crate::model::{Layout, adapted_matrices};
 use crate::optimizer::{SGD_PIECE, muon_bytes_on_gpu};
-use crate::placement::Placement;
+use crate::packed::AT_ONCE_ON_GPU;
+use crate::placement::{Frozen, Placement};
 
 /// Estimates the bytes that training needs on each GPU of a placement. Both configurations must be valid.
 pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placement) -> u64 {
@@ -37,11 +38,16 @@ pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placem
         _ => 0,
     });
     let whole = MemoryEstimate::of_training(model, training);
-    let resident = u128::from(whole.parameters + whole.gradient + whole.state);
-    let (lasting, pass) = match (placement.is_streamed(), training.recompute) {
-        (true, _) => (0, step.streamed(all_rows)),
-        (false, true) => (resident, step.blockwise()),
-        (false, false) => (resident, step.whole_graph()),
+    let parameters = 4 * layout.total as u64 + frozen_bytes(model, training, placement.frozen());
+    let lasting = u128::from(!placement.is_streamed()) * u128::from(parameters + whole.gradient + whole.state);
+    let saved_inputs = (model.layers as u128 + 3) * step.stream();
+    let pass = match (placement.frozen(), placement.is_streamed()) {
+        (Frozen::Expanded, true) => step.streamed(all_rows),
+        (Frozen::Expanded, false) if training.recompute => saved_inputs + step.blockwise(),
+        (Frozen::Expanded, false) => step.whole_graph(),
+        (Frozen::Packed { .. }, _) => saved_inputs + step.expanding(0),
+        (Frozen::InFiles { file_bytes }, true) => step.streams(all_rows) + step.expanding(file_bytes),
+        (Frozen::InFiles { file_bytes }, false) => saved_inputs + step.expanding(file_bytes),
     };
     let rope = u128::from(model.family.has_rope()) * 4 * (model.max_seq_len * model.head_dim()) as u128;
     u64::try_from(rope + lasting + pass.max(optimizer)).unwrap_or(u64::MAX)
@@ -74,7 +80,7 @@ impl Step<'_> {
         converted + (activations + self.cross_entropy()).max(first_block).max(end)
     }
 
-    /// One block at a time, with all weights and the inputs of all blocks on the GPU.
+    /// One block at a time, with all weights on the GPU.
     fn blockwise(&self) -> u128 {
         let gradients = self.if_trained(4 * self.block());
         let converted = self.if_trained(self.if_converted(self.width * self.block()));
@@ -83,7 +89,18 @@ impl Step<'_> {
             .if_trained(self.if_converted(4 * self.head()))
             .max(self.cross_entropy());
         let in_head = self.if_converted(self.width * self.head()) + after_loss;
-        (self.model.layers as u128 + 3) * self.stream() + in_block.max(in_head)
+        in_block.max(in_head)
+    }
+
+    /// One frozen block at a time, which is expanded first. Files of `streamed_bytes` pass through the GPU meanwhile.
+    fn expanding(&self, streamed_bytes: u64) -> u128 {
+        let packed = |values: u128| u128::from(packed_bytes(self.model, streamed_bytes, values as usize));
+        let slab = (2 + self.width) * self.head().min(AT_ONCE_ON_GPU as u128);
+        let backward = self.kept_by_block() + self.block_temporaries() + packed(self.block());
+        let before_head = 2 * self.block_temporaries() + packed(self.head());
+        let in_block = self.width * self.block() + backward.max(before_head);
+        let in_head = self.cross_entropy().max(self.cross_entropy() / 2 + slab) + packed(self.head() + self.block());
+        in_block.max(in_head)
     }
 
     /// One block at a time, for micro-batches with `all_rows` tokens together. The weights of the next stage arrive
@@ -93,12 +110,17 @@ impl Step<'_> {
         let sums = |numbers: u128| self.if_trained(4 * numbers);
         let at_work = sums(block).max(self.kept_by_block() + self.block_temporaries() + sums(block) / 2);
         let in_block = self.width * block + at_work + has_sums * sums(block);
-        let beside_block = (self.width * block + sums(head.max(block))).max(4 * head + sums(block));
+        // A frozen embedding stays in main memory.
+        let table = sums(head).max(self.width * head);
+        let beside_block = (self.width * block + sums(head.max(block))).max(table + sums(block));
         let in_head = self.width * (head + block) + self.cross_entropy() + has_sums * sums(head);
-        let in_embedding = 4 * head + (1 + has_sums) * sums(head) + sums(block);
-        // Every token has its input to this block and to the next one, and its gradient.
-        let streams = 3 * self.stream() * all_rows / self.rows;
-        streams + (in_block + beside_block).max(in_head).max(in_embedding)
+        let in_embedding = (2 + has_sums) * sums(head) + sums(block);
+        self.streams(all_rows) + (in_block + beside_block).max(in_head).max(in_embedding)
+    }
+
+    /// Each of `all_rows` tokens has its input to this block and to the next one, and its gradient.
+    fn streams(&self, all_rows: u128) -> u128 {
+        3 * self.stream() * all_rows / self.rows
     }
 
     /// The activations that autograd keeps for one block.

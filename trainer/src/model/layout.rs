@@ -103,6 +103,20 @@ impl Layout {
         self.entries.iter().find(|entry| entry.name == name)
     }
 
+    /// Returns the pieces of the flat vector that the forward pass uses. Each tensor is a piece, but q, k and v together
+    /// form one piece, and so do their biases. Their adapters stay apart.
+    pub(super) fn pieces(&self) -> Vec<Range<usize>> {
+        let mut pieces: Vec<Range<usize>> = Vec::with_capacity(self.entries.len());
+        for entry in &self.entries {
+            let joins = matches!(entry.name.rsplit('.').nth(1), Some("k_proj" | "v_proj"));
+            match pieces.last_mut().filter(|_| joins) {
+                Some(last) => last.end += entry.len,
+                None => pieces.push(entry.offset..entry.offset + entry.len),
+            }
+        }
+        pieces
+    }
+
     pub(super) fn push(&mut self, name: String, shape: &[usize]) {
         let len = shape.iter().product();
         self.entries.push(Entry {

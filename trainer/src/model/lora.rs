@@ -62,17 +62,25 @@ pub fn init_adapters(config: &ModelConfig, lora: LoraConfig, seed: u64) -> Vec<f
 /// # Panics
 /// `adapters` or `base` is shorter than its layout.
 pub fn merge_adapters(config: &ModelConfig, lora: LoraConfig, adapters: &[f32], base: &mut [f32]) {
-    let mut rest = &mut base[Layout::new(config).matrices];
+    merge_rows(config, lora, adapters, 0, &mut base[Layout::new(config).matrices]);
+}
+
+/// Adds the adapters to whole `rows` of the blocks' matrices, which begin `first` values after the start of the first block.
+pub(crate) fn merge_rows(config: &ModelConfig, lora: LoraConfig, adapters: &[f32], first: usize, rows: &mut [f32]) {
+    let wanted = first..first + rows.len();
+    let mut start = 0;
     for pair in Layout::of_adapters(config, lora).entries.as_chunks::<2>().0 {
         let columns = pair[0].shape[1];
         let [a, b] = pair.each_ref().map(|entry| &adapters[entry.offset..][..entry.len]);
         for factors in b.chunks(lora.rank) {
-            let row;
-            (row, rest) = rest.split_at_mut(columns);
-            for (factor, a) in factors.iter().zip(a.chunks(columns)) {
-                let factor = lora.scale() as f32 * factor;
-                row.iter_mut().zip(a).for_each(|(weight, a)| *weight += factor * a);
+            if wanted.contains(&start) {
+                let row = &mut rows[start - first..][..columns];
+                for (factor, a) in factors.iter().zip(a.chunks(columns)) {
+                    let factor = lora.scale() as f32 * factor;
+                    row.iter_mut().zip(a).for_each(|(weight, a)| *weight += factor * a);
+                }
             }
+            start += columns;
         }
     }
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, deprecated)]
 
 mod common;
+mod frozen;
 mod import;
 mod optimizers;
 mod parity;

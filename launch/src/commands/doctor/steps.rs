@@ -70,7 +70,7 @@ impl<'a> Steps<'a> {
         };
         let tokens = STEP_SECS / card.unwrap_or(Card::USUAL).pace(work).token_secs;
         let trial = Trial::new(work.clone(), STEPS, tokens as usize / work.training.seq_len);
-        let mut ladder = Ladder::new(&work.model, work.graph.as_ref(), &trial.work.training, &[device], None)?;
+        let mut ladder = Ladder::new(&trial.work, &[device], None)?;
         ladder.settle(room);
         Ok(Self {
             subject,

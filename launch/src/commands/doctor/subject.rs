@@ -19,6 +19,7 @@ use crate::forecast::Expected;
 use crate::peer::joining::{admission, network};
 use crate::peer::resources::capacity;
 use crate::run_file::{RunPlan, Workload, must_describe_a_run};
+use crate::start_model::workload_of;
 use crate::trainer_config::trainer_of;
 
 pub struct Subject {
@@ -79,7 +80,7 @@ impl Subject {
         if !config.to_typed().steering.inviters.is_empty() {
             net.set_access(Access::Closed);
         }
-        let (model, training) = trainer_of(&config)?;
+        let (model, _) = trainer_of(&config)?;
         capacity::must_have_room(
             model.outline().map_or(0, |outline| outline.bytes.saturating_mul(2)),
             dir,
@@ -87,8 +88,8 @@ impl Subject {
         network::fetch_graph(net, dir, &config, &peers, &Progress::new(true)).await?;
         let graph = model.outline().map(|outline| read_graph(dir, outline)).transpose()?;
         Ok(Self {
+            work: workload_of(&config, graph.as_ref())?,
             config,
-            work: Workload { model, graph, training },
             members: None,
         })
     }

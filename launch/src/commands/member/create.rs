@@ -105,7 +105,7 @@ fn choose_text(
     (place, aside): (&PeerDir, &PeerDir),
     local: &OwnSettings,
 ) -> Result<Option<Intake>> {
-    let must_fit = |text| capacity::must_fit(&plan.draft()?, None, text, place, local);
+    let must_fit = |text| capacity::must_fit(&Originals::draft_of(plan)?, None, text, place, local);
     if let Some(folder) = data::prepared(sources) {
         must_fit(data::size_in_run(
             folder,
@@ -234,7 +234,7 @@ fn fill(
     if let Some(start) = start {
         start.list_in(&mut config)?;
         if plan.training.lora.is_some() {
-            learned::warn_of_untrained_ends(dir, &plan.tokenizer, &plan.model, &start.params);
+            learned::warn_of_untrained_ends(dir, &plan.tokenizer, &plan.model, |rows| start.model.values(rows))?;
         }
     }
     dir.write_own_settings(local)?;

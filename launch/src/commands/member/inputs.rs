@@ -9,13 +9,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
-use coordinatorless::types::Hash;
 use datasets::provenance::{Pieces, SourceEntry};
 use datasets::source::{self, Place, SourceFile};
 use datasets::{Provenance, Reading, Vocabulary};
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
-use trainer::checkpoint::model_root_with;
 
 use crate::commands::data::{manifest_of, prepared};
 use crate::model_source::AnyModel;
@@ -55,13 +53,9 @@ pub(super) fn compare(plan: &RunPlan, dir: &PeerDir, config: &RunConfig) -> Resu
         );
     }
     if let Some(from) = &plan.from {
-        let (root, layout) = (
-            start_root(config)?.ok_or_else(|| differs("model.from"))?,
-            plan.architecture().layout(),
-        );
-        let is_other =
-            |params: &[f32]| params.len() != layout.total || Hash(model_root_with(&layout, params, 1)) != root;
-        if AnyModel::of_path(from, "model.from").is_ok_and(|model| is_other(&model.loaded.params)) {
+        let root = start_root(config)?.ok_or_else(|| differs("model.from"))?;
+        let found = AnyModel::unread_at(from, "model.from").and_then(|model| model.root());
+        if found.is_ok_and(|found| found != root) {
             warnings.push("model.from has other weights than at the run's start, which has no effect: the run goes on with its own model. To start from them, choose another folder".to_owned());
         }
     }

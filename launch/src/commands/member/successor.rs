@@ -236,8 +236,8 @@ impl Source {
     /// # Errors
     /// The model is damaged or has changed, or the disk fails.
     pub fn install(&self, plan: &RunPlan, dir: &PeerDir) -> Result<Installed> {
-        let loaded = AnyModel::of_dir(&self.dir)?.loaded;
-        if loaded.version != Some(self.version) {
+        let model = AnyModel::unread_in_dir(&self.dir)?;
+        if model.loaded.version != Some(self.version) {
             return Err(usage(format!(
                 "--continue: the model in {} has just changed; stop its peer, and try again",
                 self.dir.path().display()
@@ -256,7 +256,7 @@ impl Source {
         if key.is_file() {
             fs::copy(&key, dir.path().join("key")).with_context(|| format!("cannot copy {}", key.display()))?;
         }
-        Installed::new(plan, loaded.params, None, dir)
+        Installed::new(plan, model, None, dir)
     }
 }
 

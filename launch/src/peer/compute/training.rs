@@ -190,6 +190,8 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         {
             break;
         }
+        // With a damaged start model, every further round would fail.
+        trainer.setup.context.frozen()?;
         if let Some(reason) = trainer.fault.as_deref().or(trainer.prover.fault()) {
             return Err(peer_stops(reason));
         }

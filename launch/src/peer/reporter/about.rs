@@ -16,6 +16,7 @@ use crate::captured::{on_gpu, param_count};
 use crate::device::GPU_RESERVE;
 use crate::peer::resources::capacity::disk_for;
 use crate::run_file::memory_of;
+use crate::start_model::workload_of;
 use crate::trainer_config::{start_root, trainer_of};
 
 /// Number of the text's files that the page names.
@@ -29,7 +30,9 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
     let shape = model.shape();
     let sources = Pieces::open(&dir.data(), text).ok();
     let files = || sources.iter().flat_map(Pieces::all).flat_map(|piece| &piece.list.files);
-    let whole_on_gpu = Placement::from(Device::Cuda(0)).with_limits(1, true);
+    let whole_on_gpu = |placement: Placement| on_gpu(&model, graph, &training, &placement.with_limits(1, true));
+    let packed = workload_of(config, graph)?.packed_on(Device::Cuda(0));
+    let gpu_bytes = whole_on_gpu(Device::Cuda(0).into()).min(whole_on_gpu(packed));
     let about = About {
         parameters: param_count(&model, graph) as u64,
         adapters: training
@@ -47,7 +50,7 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
         files: files().count(),
         file_names: files().take(NAMED_FILES).map(|file| shown(&file.name)).collect(),
         cpu_bytes: memory_of(&model, &training),
-        gpu_bytes: on_gpu(&model, graph, &training, &whole_on_gpu).saturating_add(GPU_RESERVE),
+        gpu_bytes: gpu_bytes.saturating_add(GPU_RESERVE),
         disk_bytes: disk_for(config, text.total_bytes().min(OwnSettings::default().data_cache()))?,
         upload_mbit: config
             .value("training.scale.line_mbit")

@@ -40,8 +40,8 @@ use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
 use crate::peer::settings::Settings;
 use crate::peer_files::ALWAYS_SAVED;
-use crate::run_file::{audited_leaves, codec_of, memory_for_audits, memory_of};
-use crate::start_model::{self, StartModel};
+use crate::run_file::{Workload, audited_leaves, codec_of, memory_for_audits, memory_of};
+use crate::start_model::{self, StartModel, workload_of};
 use crate::trainer_config::trainer_of;
 
 /// Number of models on disk: the last two snapshots, the next one while it is written, and the current model.
@@ -135,8 +135,7 @@ pub(super) fn memory_for(
     devices: &[Device],
     stream_blocks: Option<bool>,
 ) -> Result<u64> {
-    let (model, training) = trainer_of(config)?;
-    let ladder = Ladder::new(&model, graph, &training, devices, stream_blocks)?;
+    let ladder = Ladder::new(&workload_of(config, graph)?, devices, stream_blocks)?;
     Ok(ladder.rung().on_host.saturating_add(first_momentum_bytes(config)?))
 }
 
@@ -178,16 +177,23 @@ pub fn must_fit_in_memory(config: &RunConfig, graph: Option<&Arc<Graph>>, local:
     }
     let devices = devices(local.device.as_deref())?;
     must_compute(&devices)?;
-    let (needed, free) = (
-        memory_for(config, graph, &devices, local.stream_blocks)?,
-        memory::free(),
-    );
-    compare_memory(needed, free).map_err(
-        |error| match free.and_then(|free| smaller_settings(config, free.bytes)) {
+    let work = workload_of(config, graph)?;
+    let free = memory::free();
+    let fits = |smaller: &Workload| {
+        Ladder::new(smaller, &devices, local.stream_blocks)
+            .is_ok_and(|ladder| compare_memory(ladder.rung().on_host, free).is_ok())
+    };
+    let needed = memory_for(config, graph, &devices, local.stream_blocks);
+    let is_gpu_too_small = needed.is_err();
+    needed.and_then(|needed| compare_memory(needed, free)).map_err(|error| {
+        let settings = free
+            .filter(|_| !is_gpu_too_small)
+            .and_then(|free| smaller_settings(config, free.bytes));
+        match settings.or_else(|| work.smaller_model(fits)) {
             Some(advice) => usage(format!("{error}. {advice}")),
             None => error,
-        },
-    )
+        }
+    })
 }
 
 /// Does the same as [`must_fit_in_memory`] for a peer that serves or stands by.

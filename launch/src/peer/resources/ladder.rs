@@ -1,7 +1,8 @@
 //! The placements with which a peer can train on its GPUs, from the fastest to the smallest, and the choice among them.
 //!
 //! The first rung of this ladder has the run's own settings. Each further one needs less of the GPU's memory: the peer
-//! halves `micro_batch`, then switches on `recompute`, and at last streams the model from main memory. All of them give
+//! halves `micro_batch`, then switches on `recompute`, then keeps a frozen model packed as in its files, and at last
+//! streams the model from main memory or from those files. All of them give
 //! the same results within rounding, so each peer chooses for itself. A captured model has the same rungs, except that its
 //! `micro_batch` is fixed.
 
@@ -12,18 +13,18 @@ use anyhow::Result;
 use observer::output::{Bytes, count, usage};
 use tch::Device;
 use trainer::architecture::Architecture;
-use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::config::TrainingConfig;
 use trainer::device::{gpu_info, gpu_memory};
 use trainer::graph::{Graph, Outline};
-use trainer::memory::{MemoryEstimate, on_gpu, streamed_on_device};
+use trainer::memory::{MemoryEstimate, frozen_bytes, on_gpu, streamed_on_device};
 use trainer::model::Layout;
 use trainer::outer_step::agreed_layout;
-use trainer::placement::Placement;
+use trainer::placement::{Frozen, Placement};
 
 use super::memory;
 use crate::captured;
 use crate::device::GPU_RESERVE;
-use crate::run_file::memory_of;
+use crate::run_file::{Workload, memory_of};
 
 /// The most jobs for which a peer stays on a lower rung although a higher one seems to fit.
 const LONGEST_PAUSE: u32 = 64;
@@ -37,6 +38,8 @@ pub struct Rung {
     pub on_gpu: u64,
     /// Estimated bytes of main memory.
     pub on_host: u64,
+    /// The part of `on_gpu` that stays there between two jobs.
+    pub held: u64,
     micro_batch: usize,
     recompute: bool,
 }
@@ -54,10 +57,12 @@ impl Rung {
 
 impl fmt::Display for Rung {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let model = match (self.is_streamed(), self.recompute) {
-            (true, _) => "the model streamed from main memory",
-            (false, true) => "the whole model and recompute",
-            (false, false) => "the whole model",
+        let model = match (self.placements[0].frozen(), self.is_streamed(), self.recompute) {
+            (Frozen::InFiles { .. }, ..) => "the model streamed from its files",
+            (Frozen::Packed { .. }, ..) => "the packed model and recompute",
+            (_, true, _) => "the model streamed from main memory",
+            (_, false, true) => "the whole model and recompute",
+            (_, false, false) => "the whole model",
         };
         let sequences = count(self.micro_batch as u64, "sequence");
         write!(f, "{model}, {sequences} at a time, in about {}", Bytes(self.on_gpu))
@@ -99,19 +104,13 @@ pub struct Ladder {
 
 impl Ladder {
     /// Lists the rungs that these devices can hold if no other program uses them. The peer stands on the first.
-    /// `stream_blocks` is the user's choice, if there is one. A peer that has a captured model's `graph` passes it.
+    /// `stream_blocks` is the user's choice, if there is one.
     ///
     /// # Errors
     /// A GPU is too small for every rung (exit code 2).
-    pub fn new(
-        model: &Architecture,
-        graph: Option<&Arc<Graph>>,
-        training: &TrainingConfig,
-        devices: &[Device],
-        stream_blocks: Option<bool>,
-    ) -> Result<Self> {
+    pub fn new(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Result<Self> {
         let smallest = devices.iter().filter_map(|device| gpu_memory(*device)).min();
-        let rungs = all_rungs(model, graph, training, devices, stream_blocks);
+        let rungs = all_rungs(work, devices, stream_blocks);
         Self::within(rungs, smallest.unwrap_or(u64::MAX))
     }
 
@@ -194,16 +193,10 @@ impl Ladder {
 }
 
 /// Lists the rungs for devices of any size. It does not touch the devices.
-pub fn all_rungs(
-    model: &Architecture,
-    graph: Option<&Arc<Graph>>,
-    training: &TrainingConfig,
-    devices: &[Device],
-    stream_blocks: Option<bool>,
-) -> Vec<Rung> {
-    match model.outline() {
-        Some(outline) => rungs_of_graph(outline, graph, training, devices[0], stream_blocks),
-        None => rungs(&model.shape(), training, devices, stream_blocks),
+pub fn all_rungs(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Vec<Rung> {
+    match work.model.outline() {
+        Some(outline) => rungs_of_graph(outline, work.graph.as_ref(), &work.training, devices[0], stream_blocks),
+        None => rungs(work, devices, stream_blocks),
     }
 }
 
@@ -235,6 +228,7 @@ fn rungs_of_graph(
                 // The embeddings stand for the gradients that one segment returns.
                 (_, true) => always + arena.parameters + arena.gradient + arena.state + 4 * outline.embeddings as u64,
             },
+            held: u64::from(!is_streamed) * arena.parameters,
             placements: vec![placement],
             micro_batch,
             recompute,
@@ -249,17 +243,16 @@ fn rungs_of_graph(
 }
 
 /// Lists the rungs, each of which needs less on a GPU than those before it.
-fn rungs(model: &ModelConfig, training: &TrainingConfig, devices: &[Device], stream_blocks: Option<bool>) -> Vec<Rung> {
+fn rungs(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Vec<Rung> {
+    let (model, training) = (&work.model.shape(), &work.training);
+    let trained = 4 * Layout::trained(model, training).total as u64;
     let share = training.batch_sequences.div_ceil(devices.len());
     let most = training.micro_batch.map_or(share, |micro| micro.min(share));
     let has_gpu = devices.iter().any(|device| device.is_cuda());
-    let rung = |is_streamed: bool, recompute: bool, micro_batch: usize| {
-        let placements: Vec<Placement> = match is_streamed {
-            true => vec![Placement::streamed(devices)],
-            false => devices.iter().map(|device| (*device).into()).collect(),
-        };
-        let limited = |placement: Placement| placement.with_limits(micro_batch, recompute);
-        let placements: Vec<Placement> = placements.into_iter().map(limited).collect();
+    let rung = |placements: &[Placement], recompute: bool, micro_batch: usize| {
+        let limited = |placement: &Placement| placement.clone().with_limits(micro_batch, recompute);
+        let placements: Vec<Placement> = placements.iter().map(limited).collect();
+        let is_streamed = placements[0].is_streamed();
         let own = TrainingConfig {
             micro_batch: if has_gpu {
                 Some(micro_batch)
@@ -270,18 +263,27 @@ fn rungs(model: &ModelConfig, training: &TrainingConfig, devices: &[Device], str
         };
         Rung {
             on_gpu: u64::from(has_gpu) * on_gpu(model, training, &placements[0]),
-            on_host: on_host(model, &own, devices, is_streamed),
+            on_host: on_host(work, &own, devices, is_streamed),
+            held: u64::from(!is_streamed) * (trained + frozen_bytes(model, training, placements[0].frozen())),
             placements,
             micro_batch,
             recompute,
         }
     };
-    let ways = [(false, training.recompute), (false, true), (true, training.recompute)];
-    let wanted = |(is_streamed, _): &(bool, bool)| stream_blocks.is_none_or(|choice| choice == *is_streamed);
+    let whole = Vec::from_iter(devices.iter().map(|device| Placement::from(*device)));
+    let packed = Vec::from_iter(devices.iter().map(|device| work.packed_on(*device)));
+    let streamed = vec![work.streamed_to(devices)];
+    let mut ways = vec![
+        (&whole, training.recompute),
+        (&whole, true),
+        (&packed, true),
+        (&streamed, training.recompute),
+    ];
+    ways.retain(|(placements, _)| stream_blocks.is_none_or(|choice| choice == placements[0].is_streamed()));
     let mut rungs: Vec<Rung> = Vec::new();
-    for (is_streamed, recompute) in ways.into_iter().filter(wanted) {
+    for (placements, recompute) in ways {
         for micro_batch in std::iter::successors(Some(most), |micro| (*micro > 1).then(|| micro.div_ceil(2))) {
-            let next = rung(is_streamed, recompute, micro_batch);
+            let next = rung(placements, recompute, micro_batch);
             if rungs.last().is_none_or(|last| next.on_gpu < last.on_gpu) {
                 rungs.push(next);
             }
@@ -291,27 +293,33 @@ fn rungs(model: &ModelConfig, training: &TrainingConfig, devices: &[Device], str
 }
 
 /// Returns the bytes of main memory that training needs. It always holds the agreed state, from which every round starts.
-fn on_host(model: &ModelConfig, training: &TrainingConfig, devices: &[Device], is_streamed: bool) -> u64 {
+fn on_host(work: &Workload, training: &TrainingConfig, devices: &[Device], is_streamed: bool) -> u64 {
+    let model = &work.model.shape();
     let agreed = 4 * agreed_layout(model, training).total as u64;
-    // A run with LoRA reads its whole start model whenever it creates a model.
-    let start = training.lora.map_or(0, |_| 4 * model.param_count() as u64);
-    let arena = || MemoryEstimate::of_streaming(model, training, devices.len()).total();
+    let mut arena = MemoryEstimate::of_streaming(model, training, devices.len());
+    if training.lora.is_some() {
+        arena = arena.reading_files(model, training, work.file_bytes(), false);
+    }
     match (is_streamed, devices.contains(&Device::Cpu)) {
         (false, true) => memory_of(&model.into(), training),
         (false, false) => {
             // A round ends with a download of the parameters, and holds the old and the new carried state then.
             let downloaded = Layout::trained(model, training).total + 2 * training.carried(model);
-            agreed + start.max(4 * downloaded as u64)
+            // A frozen model passes through main memory tensor by tensor.
+            let passing = training.lora.map_or(0, |_| arena.temporary);
+            agreed + passing.max(4 * downloaded as u64)
         }
         (true, has_cpu) => {
             let block = u64::from(has_cpu) * streamed_on_device(model, training, 1);
-            arena().saturating_add(agreed.max(start)).saturating_add(block)
+            arena.total().saturating_add(agreed).saturating_add(block)
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use trainer::config::{LoraConfig, ModelConfig, OptimizerKind, Precision};
+
     use super::*;
 
     const GB: u64 = 1_000_000_000;
@@ -324,7 +332,8 @@ mod tests {
             ..TrainingConfig::default()
         };
         let model = ModelConfig::preset(preset).unwrap();
-        Ladder::within(rungs(&model, &training, &[Device::Cuda(0)], stream_blocks), memory)
+        let work = Workload::new((&model).into(), None, &training);
+        Ladder::within(rungs(&work, &[Device::Cuda(0)], stream_blocks), memory)
     }
 
     fn free(gpu: u64) -> Room {
@@ -369,7 +378,7 @@ mod tests {
             assert!(rungs.len() > 1 && rungs.iter().all(|rung| rung.is_streamed() == choice));
         }
         let (model, training) = (Architecture::Decoder(ModelConfig::demo()), TrainingConfig::default());
-        let on_cpu = Ladder::new(&model, None, &training, &[Device::Cpu], None).unwrap();
+        let on_cpu = Ladder::new(&Workload::new(model, None, &training), &[Device::Cpu], None).unwrap();
         assert_eq!(on_cpu.rungs.len(), 1);
         assert_eq!(way(&on_cpu), (training.batch_sequences, false, false));
     }
@@ -399,5 +408,30 @@ mod tests {
             ladder.succeed();
         }
         assert_eq!(trials, [0, 2, 5, 10, 19, 36, 69, 134, 199, 264]);
+    }
+
+    #[test]
+    fn adapters_for_8b_in_four_bits_fit_a_gaming_computer() {
+        let mut training = TrainingConfig {
+            seq_len: 1024,
+            precision: Precision::Bf16,
+            lora: Some(LoraConfig::default()),
+            ..TrainingConfig::default()
+        };
+        training.optimizer.kind = OptimizerKind::AdamW;
+        let mut work = Workload::new((&ModelConfig::preset("8b").unwrap()).into(), None, &training);
+        work.frozen_file_bytes = Some(work.param_count() as u64 * 144 / 256);
+        let mut ladder = Ladder::within(rungs(&work, &[Device::Cuda(0)], None), 24 * GB).unwrap();
+        for (gpu, words) in [
+            (24 * GB, "whole model"),
+            (15 * GB / 2, "packed model"),
+            (4 * GB, "from its files"),
+        ] {
+            let room = Room { gpu, host: 6 * GB };
+            ladder.settle(room);
+            let rung = ladder.rung();
+            assert!(rung.to_string().contains(words), "{rung}");
+            assert!(ladder.has_room(room) && rung.on_host <= room.host, "{rung:?}");
+        }
     }
 }

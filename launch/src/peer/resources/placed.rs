@@ -13,6 +13,7 @@ use trainer::device::{gpu_info, release_gpu_cache};
 use super::ladder::{Ladder, Room};
 use crate::device::fault::{Fault, catch};
 use crate::peer::context::RunContext;
+use crate::start_model::workload_of;
 
 /// The model on each device, and the choice of its placement.
 pub struct Placed {
@@ -35,13 +36,7 @@ impl Placed {
         stream_blocks: Option<bool>,
         threads: usize,
     ) -> Result<Self> {
-        let mut ladder = Ladder::new(
-            context.architecture(),
-            context.graph(),
-            &context.training,
-            devices,
-            stream_blocks,
-        )?;
+        let mut ladder = Ladder::new(&workload_of(&context.config, context.graph())?, devices, stream_blocks)?;
         ladder.settle(Room::now(devices));
         Ok(Self {
             context: context.clone(),
@@ -92,6 +87,7 @@ impl Placed {
     /// # Errors
     /// The job's own, or a [`Fault`]. [`Fault::Full`] means that even the smallest placement had too little memory.
     pub fn run<T>(&mut self, mut job: impl FnMut(&mut Replicas) -> Result<T>) -> Result<T> {
+        self.replicas.take_if(|replicas| replicas.first().has_changed_files());
         if self.ladder.begin_job() {
             self.climb();
         }
@@ -149,7 +145,7 @@ impl Placed {
         if let Some(replicas) = self.replicas.as_mut().filter(|_| !self.ladder.rung().is_streamed()) {
             // Without the buffers of the last round, only the parameters stay on the GPU.
             replicas.lend();
-            held = self.context.architecture().memory(&self.context.training).parameters;
+            held = self.ladder.rung().held;
         }
         let mut room = self.room();
         room.gpu = room.gpu.saturating_add(held);

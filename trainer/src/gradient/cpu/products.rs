@@ -74,8 +74,8 @@ impl<N: Number> Products<N> {
 
     /// Returns one of the model's own matrices in the working precision.
     pub fn weight(&self, model: &Model, matrix: Matrix) -> Result<Tensor, TchError> {
-        match model.frozen(matrix.range()) {
-            Some(frozen) => frozen.f_view(matrix.shape)?.f_to_kind(N::KIND),
+        match model.frozen(matrix.range(), N::KIND)? {
+            Some(frozen) => frozen.f_view(matrix.shape),
             None => Ok(self.trained(model, matrix)),
         }
     }
@@ -91,7 +91,9 @@ impl<N: Number> Products<N> {
     /// Computes `out` from `x`, and keeps `thin`.
     pub fn forward(&self, model: &Model, linear: &Linear, x: &Tensor, out: &Tensor) -> Result<(), TchError> {
         product(out, x, &self.weight(model, linear.matrix)?.tr(), false)?;
-        if let Some(bias) = model.frozen(linear.bias.clone()).filter(|_| !linear.bias.is_empty()) {
+        if !linear.bias.is_empty()
+            && let Some(bias) = model.frozen(linear.bias.clone(), Kind::Float)?
+        {
             let _ = out.shallow_clone().f_add_(&bias)?;
         }
         for adapter in &linear.adapters {

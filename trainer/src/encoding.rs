@@ -65,6 +65,12 @@ impl Encoding {
         }
     }
 
+    /// Returns the bytes of the whole blocks that so many values fill.
+    pub(crate) fn bytes_of(self, values: usize) -> usize {
+        let (in_block, bytes) = self.block();
+        values / in_block * bytes
+    }
+
     /// Appends the values of whole blocks to `out`.
     pub(crate) fn decode(self, bytes: &[u8], out: &mut Vec<f32>) {
         let (_, block) = self.block();
@@ -75,62 +81,80 @@ impl Encoding {
             Self::F32 => out.extend(bytes.as_chunks().0.iter().map(|b| f32::from_le_bytes(*b))),
             Self::F16 => out.extend(words.map(|b| half(b))),
             Self::Bf16 => out.extend(words.map(|b| f32::from_bits(u32::from(word(b)) << 16))),
-            Self::Q4_0 => blocks.for_each(|b| nibbles(&b[2..], out, |q| (q - 8.0) * half(b))),
-            Self::Q4_1 => blocks.for_each(|b| nibbles(&b[4..], out, |q| q * half(b) + half(&b[2..]))),
-            Self::Q5_0 => blocks.for_each(|b| out.extend(five_bits(&b[2..]).map(|q| (q - 16.0) * half(b)))),
-            Self::Q5_1 => blocks.for_each(|b| out.extend(five_bits(&b[4..]).map(|q| q * half(b) + half(&b[2..])))),
-            Self::Q8_0 => blocks.for_each(|b| out.extend(b[2..].iter().map(|&q| f32::from(q as i8) * half(b)))),
+            Self::Q4_0 => blocks.for_each(|b| centred(fields::<32>(&b[2..], 4, 16), 8.0, half(b), out)),
+            Self::Q4_1 => blocks.for_each(|b| above_minimum(fields(&b[4..], 4, 16), b, out)),
+            Self::Q5_0 => blocks.for_each(|b| centred(five_bits(&b[2..]), 16.0, half(b), out)),
+            Self::Q5_1 => blocks.for_each(|b| above_minimum(five_bits(&b[4..]), b, out)),
+            Self::Q8_0 => blocks.for_each(|b| centred(b[2..].iter().map(|&q| q as i8), 0.0, half(b), out)),
             Self::Q2K => blocks.for_each(|b| q2_k(b, out)),
             Self::Q3K => blocks.for_each(|b| q3_k(b, out)),
-            Self::Q4K => blocks.for_each(|b| with_minima(b, out, |at| field(&b[16..], 4, 32, at))),
-            Self::Q5K => blocks.for_each(|b| {
-                with_minima(b, out, |at| {
-                    field(&b[48..], 4, 32, at) | field(&b[16..], 1, 32, at) << 4
-                });
-            }),
+            Self::Q4K => blocks.for_each(|b| with_minima(b, fields(&b[16..], 4, 32), out)),
+            Self::Q5K => {
+                blocks.for_each(|b| with_minima(b, joined(fields(&b[48..], 4, 32), 4, fields(&b[16..], 1, 32)), out))
+            }
             Self::Q6K => blocks.for_each(|b| q6_k(b, out)),
         }
     }
 }
 
-/// Appends the low nibbles of `bytes`, then the high nibbles, each converted by `value`.
-fn nibbles(bytes: &[u8], out: &mut Vec<f32>, value: impl Fn(f32) -> f32) {
-    out.extend(bytes.iter().map(|&byte| value(f32::from(byte & 15))));
-    out.extend(bytes.iter().map(|&byte| value(f32::from(byte >> 4))));
+/// Appends `(q - centre) step` for each integer.
+#[inline(always)]
+fn centred(q: impl IntoIterator<Item: Into<f32>>, centre: f32, step: f32, out: &mut Vec<f32>) {
+    out.extend(q.into_iter().map(move |q| (q.into() - centre) * step));
 }
 
-/// Returns the field number `at` of `bits` bits. GGUF packs fields into rows of `row` bytes: it fills the lowest bits of
+/// Appends `q d + m` for each integer of a block that begins with `d` and `m`.
+fn above_minimum(q: [u8; 32], block: &[u8], out: &mut Vec<f32>) {
+    let (d, m) = (half(block), half(&block[2..]));
+    out.extend(q.map(|q| f32::from(q) * d + m));
+}
+
+/// Returns the first `N` fields of `bits` bits. GGUF packs fields into rows of `row` bytes: it fills the lowest bits of
 /// all bytes of a row, then their next bits, and so on.
-fn field(bytes: &[u8], bits: usize, row: usize, at: usize) -> u8 {
-    let (layer, layers) = (at / row, 8 / bits);
-    (bytes[layer / layers * row + at % row] >> (layer % layers * bits)) & ((1 << bits) - 1)
+#[inline(always)]
+fn fields<const N: usize>(bytes: &[u8], bits: usize, row: usize) -> [u8; N] {
+    let layers = 8 / bits;
+    let mut fields = [0; N];
+    for (layer, fields) in fields.chunks_exact_mut(row).enumerate() {
+        let shift = layer % layers * bits;
+        for (field, byte) in fields.iter_mut().zip(&bytes[layer / layers * row..][..row]) {
+            *field = (byte >> shift) & ((1 << bits) - 1);
+        }
+    }
+    fields
+}
+
+/// Puts `high` above the `bits` of `low`.
+#[inline(always)]
+fn joined<const N: usize>(low: [u8; N], bits: usize, high: [u8; N]) -> [u8; N] {
+    std::array::from_fn(|at| low[at] | high[at] << bits)
 }
 
 /// Returns the 32 integers of `q5_0` or `q5_1`. `bytes` begins with their top bits.
-fn five_bits(bytes: &[u8]) -> impl Iterator<Item = f32> {
-    (0..32).map(move |at| f32::from(field(&bytes[4..], 4, 16, at) | field(bytes, 1, 1, at) << 4))
+fn five_bits(bytes: &[u8]) -> [u8; 32] {
+    joined(fields(&bytes[4..], 4, 16), 4, fields(bytes, 1, 1))
 }
 
 fn q2_k(block: &[u8], out: &mut Vec<f32>) {
     let (d, m) = (half(&block[80..]), half(&block[82..]));
-    out.extend((0..256).map(|at| {
-        let (scale, min) = (block[at / 16] & 15, block[at / 16] >> 4);
-        d * f32::from(scale) * f32::from(field(&block[16..], 2, 32, at)) - m * f32::from(min)
-    }));
+    for (q, packed) in fields::<256>(&block[16..], 2, 32).chunks_exact(16).zip(block) {
+        let (step, least) = (d * f32::from(packed & 15), m * f32::from(packed >> 4));
+        out.extend(q.iter().map(move |q| step * f32::from(*q) - least));
+    }
 }
 
 fn q3_k(block: &[u8], out: &mut Vec<f32>) {
     let d = half(&block[108..]);
-    out.extend((0..256).map(|at| {
-        let scale = field(&block[96..], 4, 8, at / 16) | field(&block[104..], 2, 4, at / 16) << 4;
-        let q = field(&block[32..], 2, 32, at) | field(block, 1, 32, at) << 2;
-        d * (f32::from(scale) - 32.0) * (f32::from(q) - 4.0)
-    }));
+    let scales = joined::<16>(fields(&block[96..], 4, 8), 4, fields(&block[104..], 2, 4));
+    let q = joined::<256>(fields(&block[32..], 2, 32), 2, fields(block, 1, 32));
+    for (q, scale) in q.chunks_exact(16).zip(scales) {
+        centred(q.iter().copied(), 4.0, d * (f32::from(scale) - 32.0), out);
+    }
 }
 
-/// Decodes a block of `q4_k` or `q5_k`, whose integers `q` gives. Scales and minima have six bits. Those of the first
+/// Decodes a block of `q4_k` or `q5_k`, whose integers are `q`. Scales and minima have six bits. Those of the first
 /// four groups have a byte each, whose two spare bits are the top bits of the last four groups.
-fn with_minima(block: &[u8], out: &mut Vec<f32>, q: impl Fn(usize) -> u8) {
+fn with_minima(block: &[u8], q: [u8; 256], out: &mut Vec<f32>) {
     let (d, m, packed) = (half(block), half(&block[2..]), &block[4..16]);
     for group in 0..8 {
         let [scale, min] = [0, 4].map(|shift| match group {
@@ -138,16 +162,16 @@ fn with_minima(block: &[u8], out: &mut Vec<f32>, q: impl Fn(usize) -> u8) {
             _ => ((packed[group + 4] >> shift) & 15) | ((packed[group - 4 + shift] >> 6) << 4),
         });
         let (step, least) = (d * f32::from(scale), m * f32::from(min));
-        out.extend((32 * group..32 * (group + 1)).map(|at| step * f32::from(q(at)) - least));
+        out.extend(q[32 * group..][..32].iter().map(move |q| step * f32::from(*q) - least));
     }
 }
 
 fn q6_k(block: &[u8], out: &mut Vec<f32>) {
     let d = half(&block[208..]);
-    out.extend((0..256).map(|at| {
-        let q = field(block, 4, 64, at) | field(&block[128..], 2, 32, at) << 4;
-        d * f32::from(block[192 + at / 16] as i8) * (f32::from(q) - 32.0)
-    }));
+    let q = joined::<256>(fields(block, 4, 64), 4, fields(&block[128..], 2, 32));
+    for (q, scale) in q.chunks_exact(16).zip(&block[192..]) {
+        centred(q.iter().copied(), 32.0, d * f32::from(*scale as i8), out);
+    }
 }
 
 /// Reads the first two bytes, little-endian.
