@@ -28,6 +28,8 @@ use crate::run_file::{Workload, memory_of};
 
 /// The most jobs for which a peer stays on a lower rung although a higher one seems to fit.
 const LONGEST_PAUSE: u32 = 64;
+/// The most tokens of a micro-batch if a frozen model is streamed. The saved inputs of more would take most of main memory.
+const FROZEN_STREAMED_TOKENS: usize = 4096;
 
 /// One way to train.
 #[derive(Clone, Debug)]
@@ -147,6 +149,12 @@ impl Ladder {
     pub fn has_room(&self, room: Room) -> bool {
         self.best(0, room)
             .is_some_and(|best| self.rungs[best].with_reserve() <= room.gpu)
+    }
+
+    /// Returns whether the present rung has outgrown the room, and there is a lower one. The reserve does not count here,
+    /// because the peer's own workspaces have taken a part of it.
+    pub fn is_cramped(&self, room: Room) -> bool {
+        self.rung().on_gpu > room.gpu && self.best(self.at + 1, room).is_some()
     }
 
     /// Notes that a job begins. Returns whether the peer should see if it can [`Self::climb`].
@@ -282,6 +290,10 @@ fn rungs(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Ve
     ways.retain(|(placements, _)| stream_blocks.is_none_or(|choice| choice == placements[0].is_streamed()));
     let mut rungs: Vec<Rung> = Vec::new();
     for (placements, recompute) in ways {
+        let most = match placements[0].frozen() {
+            Frozen::InFiles { .. } => most.min((FROZEN_STREAMED_TOKENS / training.seq_len).max(1)),
+            _ => most,
+        };
         for micro_batch in std::iter::successors(Some(most), |micro| (*micro > 1).then(|| micro.div_ceil(2))) {
             let next = rung(placements, recompute, micro_batch);
             if rungs.last().is_none_or(|last| next.on_gpu < last.on_gpu) {
@@ -433,5 +445,13 @@ mod tests {
             assert!(rung.to_string().contains(words), "{rung}");
             assert!(ladder.has_room(room) && rung.on_host <= room.host, "{rung:?}");
         }
+    }
+
+    #[test]
+    fn a_rung_is_left_when_its_tensors_no_longer_fit_unless_it_is_the_last() {
+        let mut ladder = ladder("135m", 80 * GB, None).unwrap();
+        let needed = ladder.rung().on_gpu;
+        assert!(!ladder.is_cramped(free(needed)) && ladder.is_cramped(free(needed - 1)));
+        assert!(ladder.descend(free(0)) && !ladder.is_cramped(free(0)));
     }
 }

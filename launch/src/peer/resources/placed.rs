@@ -1,5 +1,5 @@
-//! A peer's model on its devices. If a GPU runs out of memory, the model moves to a smaller placement
-//! ([`super::ladder`]), and the job begins again. It moves back when the memory is free again.
+//! A peer's model on its devices. Before each job, it moves to the placement for which the GPUs have free memory
+//! ([`super::ladder`]). If a GPU runs out of memory all the same, the model moves further down, and the job begins again.
 
 use std::sync::Arc;
 
@@ -88,8 +88,8 @@ impl Placed {
     /// The job's own, or a [`Fault`]. [`Fault::Full`] means that even the smallest placement had too little memory.
     pub fn run<T>(&mut self, mut job: impl FnMut(&mut Replicas) -> Result<T>) -> Result<T> {
         self.replicas.take_if(|replicas| replicas.first().has_changed_files());
-        if self.ladder.begin_job() {
-            self.climb();
+        if self.devices.iter().any(|device| device.is_cuda()) {
+            self.follow_free_memory()?;
         }
         loop {
             let error = match catch(|| job(self.replicas()?)) {
@@ -140,7 +140,9 @@ impl Placed {
         Ok(())
     }
 
-    fn climb(&mut self) {
+    /// Under WSL2, a full GPU spills into main memory and no allocation fails, so only this look makes room for a game.
+    fn follow_free_memory(&mut self) -> Result<(), Fault> {
+        let may_climb = self.ladder.begin_job();
         let mut held = 0;
         if let Some(replicas) = self.replicas.as_mut().filter(|_| !self.ladder.rung().is_streamed()) {
             // Without the buffers of the last round, only the parameters stay on the GPU.
@@ -149,10 +151,17 @@ impl Placed {
         }
         let mut room = self.room();
         room.gpu = room.gpu.saturating_add(held);
-        if self.ladder.climb(room) {
+        if self.ladder.is_cramped(room) {
+            // A sandbox may hold more than its parameters, so the peer looks again without its model.
+            self.replicas = None;
+            if self.ladder.is_cramped(self.room()) {
+                self.descend()?;
+            }
+        } else if may_climb && self.ladder.climb(room) {
             self.replicas = None;
             tracing::info!("the GPU has room again; this peer goes on with {}", self.ladder.rung());
         }
+        Ok(())
     }
 
     fn room(&self) -> Room {
