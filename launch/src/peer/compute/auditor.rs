@@ -2,7 +2,7 @@
 //! on held-out text, and saves models for the user. It has its own copy of a small model, so that rounds never wait for
 //! this thread. With a large model it takes turns with training ([`super::turns`]).
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -26,9 +26,9 @@ mod clock;
 mod pacing;
 mod waiting;
 
-use self::audit::audit;
 pub use self::audit::{Evidence, blames_member, examined};
-use self::clock::{Allowed, Clock};
+use self::audit::{LONG_SECS, audit, glance};
+use self::clock::{Allowed, Clock, PACED_STEP};
 use self::pacing::Pacing;
 use self::waiting::{Urgency, Waiting};
 use super::checkpoints::CheckpointStore;
@@ -321,6 +321,9 @@ impl Setup {
         let pace = |node: &NodeStatus| Pacing::of(&node.chain, &settings.config, order, steps);
         let pacing = self.status.borrow().as_ref().map(pace).unwrap_or_default();
         let waited = Cell::new(Duration::ZERO);
+        let is_long = settings.config.timing.train_secs >= LONG_SECS;
+        // Only the first replay decides this.
+        let is_futile = OnceCell::new();
         let evidence = Evidence {
             order,
             shards,
@@ -331,12 +334,29 @@ impl Setup {
                 let spent = began.elapsed().saturating_sub(waited.get()).as_secs_f64();
                 let needed = clock.borrow_mut().needed(spent, step, steps);
                 has_stopped.set(allowed().is_some_and(|allowed| !allowed.has_time(spent, needed)));
-                !has_stopped.get()
+                if step == PACED_STEP && is_long {
+                    is_futile.get_or_init(|| allowed().is_some_and(|allowed| allowed.is_futile(spent, needed)));
+                }
+                !has_stopped.get() && is_futile.get() != Some(&true)
             },
         };
         match model.run(|replicas| audit(&self.context, replicas.lend(), source, rebuilt.take(), evidence, noise)) {
             Ok(Some((verdict, trace))) => drop(self.done.blocking_send(TrainerEvent::Audited { verdict, trace })),
             Ok(None) => self.give_up(order),
+            Err(_) if is_futile.get() == Some(&true) && !has_stopped.get() => {
+                let round = order.work.round;
+                tracing::info!(
+                    "the audit of {member} in round {round} checks only the first step: a replay would end too late on this computer"
+                );
+                let evidence = Evidence {
+                    goes_on: &|_| true,
+                    ..evidence
+                };
+                match model.run(|replicas| glance(&self.context, replicas.lend(), source, evidence))? {
+                    Some(verdict) => drop(self.done.blocking_send(TrainerEvent::Audited { verdict, trace: None })),
+                    None => self.give_up(order),
+                }
+            }
             Err(_) if has_stopped.get() => {
                 let why = if is_over() {
                     "its verdict is no longer awaited"

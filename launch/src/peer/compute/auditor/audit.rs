@@ -22,8 +22,9 @@ use crate::peer::round_start::RoundStart;
 /// How long an audit or an evaluation waits for text that has to be fetched.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// In rounds of at least so many seconds, a voter looks at the first step before it replays a disputed round.
-const LONG_SECS: f64 = 30.0;
+/// In rounds of at least so many seconds, a voter looks at the first step before it replays a disputed round. An auditor
+/// that is too slow for a replay looks only at that step.
+pub const LONG_SECS: f64 = 30.0;
 
 /// A member's round, as an auditor receives it.
 #[derive(Clone, Copy)]
@@ -73,13 +74,7 @@ pub fn audit(
     );
     let found = match found {
         Ok(Some(found)) => found,
-        Ok(None) => {
-            tracing::info!(
-                "audit of {}: the gradient of its first step is a guess",
-                order.contribution.member.short()
-            );
-            return Ok(Some((malformed(order), None)));
-        }
+        Ok(None) => return Ok(Some((guessed(order), None))),
         Err(error) if blames_member(&error) => {
             tracing::info!("audit of {}: {error}", order.contribution.member.short());
             return Ok(Some((malformed(order), None)));
@@ -94,6 +89,29 @@ pub fn audit(
         _ => tracing::warn!("{words}. If that happens often, the run needs a lower training.max_inner_steps"),
     }
     Ok(found.verdict(order).map(|verdict| (verdict, Some(found.replay.trace))))
+}
+
+/// Replays only the first step of a round. Returns an accusation if the member has guessed its gradient.
+///
+/// # Errors
+/// See [`audit`].
+pub fn glance(
+    context: &RunContext,
+    model: &mut Model,
+    source: &ModelSource,
+    evidence: Evidence<'_>,
+) -> Result<Option<Verdict>> {
+    let memory = &mut NoiseMemory::default();
+    let is_guess = with_audit(context, model, source, None, evidence, memory, |mut round, examiner| {
+        Ok(is_first_step_a_guess(&mut round, examiner.sketched_steps)?)
+    })?;
+    Ok(is_guess.then(|| guessed(evidence.order)))
+}
+
+fn guessed(order: &AuditTask) -> Verdict {
+    let member = order.contribution.member.short();
+    tracing::info!("audit of {member}: the gradient of its first step is a guess");
+    malformed(order)
 }
 
 /// Audits a round that began with the model of `source`.

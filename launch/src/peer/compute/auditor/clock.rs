@@ -1,6 +1,6 @@
 //! Stops a replay whose verdict would come too late, or is no longer awaited.
 
-use coordinatorless::chain::audits::AuditTask;
+use coordinatorless::chain::audits::{AuditTask, trace_request_deadline};
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::notice::Notice;
@@ -12,11 +12,16 @@ const SPARE_ROUNDS: u64 = 4;
 /// Every audit may take so many seconds, since a busy machine makes short times meaningless.
 const LEAST_SECS: f64 = 10.0;
 
+/// A replay knows its pace when it begins this step.
+pub const PACED_STEP: u32 = 2;
+
 /// The time that an audit has.
 #[derive(Clone, Copy)]
 pub struct Allowed {
     /// The records that may still contain the verdict.
     records: u64,
+    /// The records until which a match can still confirm the member, because the member still gives its trace.
+    confirming_records: u64,
     /// The rounds that the whole audit may take.
     rounds: u64,
     round_secs: f64,
@@ -30,8 +35,13 @@ impl Allowed {
             _ => 0.0,
         };
         let rounds = config.verification.verdict_rounds.saturating_sub(SPARE_ROUNDS);
+        let deadline = trace_request_deadline(&config.verification, task.work.round);
         Self {
             records: node.chain.records_left(config, task),
+            confirming_records: match task.draw {
+                0 => deadline.0.saturating_sub(node.chain.agreed.round.0),
+                _ => u64::MAX,
+            },
             rounds: if task.is_late() {
                 u64::MAX
             } else {
@@ -43,6 +53,12 @@ impl Allowed {
 
     pub fn is_over(&self) -> bool {
         self.records == 0
+    }
+
+    /// Whether a first replay would end too late to confirm the member, and leave no time for the probe that an accusation needs.
+    pub fn is_futile(&self, spent: f64, needed: f64) -> bool {
+        let probe = spent + needed;
+        needed > self.confirming_records as f64 * self.round_secs && !self.has_time(spent, needed + probe)
     }
 
     /// Whether an audit that has `spent` so many seconds can do work that is `needed` for so many more.
@@ -83,6 +99,7 @@ mod tests {
             let records = records.saturating_sub((now / 640.0) as u64);
             let allowed = Allowed {
                 records,
+                confirming_records: records,
                 rounds: MOST_ROUNDS,
                 round_secs: 640.0,
             };
@@ -104,5 +121,24 @@ mod tests {
         for slower in 1..=192 {
             assert!(blocked(slower.into(), 6, 10) <= 6.0, "{slower}");
         }
+    }
+
+    #[test]
+    fn a_replay_that_can_neither_confirm_nor_convict_is_futile() {
+        let is_futile = |confirming_records, rounds: f64| {
+            let allowed = Allowed {
+                records: 16,
+                confirming_records,
+                rounds: 12,
+                round_secs: 600.0,
+            };
+            allowed.is_futile(0.0, 600.0 * rounds)
+        };
+        assert_eq!(
+            [5.7, 8.0, 8.5, 12.0].map(|rounds| is_futile(8, rounds)),
+            [false, false, true, true]
+        );
+        // A fast auditor that begins late can still convict, and a dispute needs no trace.
+        assert!(!is_futile(0, 2.0) && !is_futile(u64::MAX, 10.0));
     }
 }
