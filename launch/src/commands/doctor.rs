@@ -3,6 +3,7 @@
 mod check;
 mod device;
 mod entry;
+mod report;
 mod rounds;
 mod run;
 mod steps;
@@ -36,8 +37,9 @@ use trainer::config::{ModelConfig, TrainingConfig};
 
 use self::check::{Check, State};
 use self::device::{check_device, check_gpu, check_sandbox, is_wsl};
+use self::report::Report;
 use self::rounds::{Rounds, precisions};
-use self::run::check_run;
+use self::run::{check_noise, check_run};
 use self::subject::Subject;
 use crate::device::{ComputeArgs, threads};
 use crate::peer::joining::network;
@@ -69,6 +71,13 @@ pub struct DoctorArgs {
     /// that you can share. Tries no public relay.
     #[arg(long)]
     full: bool,
+    /// Do the checks of --full, time RUN or else a standard run, and write the results to this new file for a GPU report.
+    /// The standard run takes at most five minutes.
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+    /// Also train one whole round of RUN twice, and warn if rounding moves it too far for sharp audits.
+    #[arg(long, requires = "run")]
+    noise: bool,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
@@ -80,7 +89,8 @@ pub struct DoctorArgs {
 /// The machine cannot take part, or an option is wrong (exit code 2).
 pub fn run(args: &DoctorArgs) -> Result<()> {
     let relay = network::relay(Some(&args.relay))?;
-    let checks_network = !(args.full && matches!(relay, Relay::Default));
+    let is_full = args.full || args.report.is_some();
+    let checks_network = !(is_full && matches!(relay, Relay::Default));
     let relays = relays(relay)?;
     let dir = match &args.dir {
         Some(dir) => dir.clone(),
@@ -93,13 +103,20 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         relay: Some(args.relay.clone()),
         ..OwnSettings::default()
     };
-    let subject = args.run.as_deref().map(|run| Subject::open(run, &local)).transpose()?;
+    let subject = match &args.run {
+        Some(run) => Some(Subject::open(run, &local)?),
+        None => args.report.is_some().then(Subject::standard).transpose()?,
+    };
+    let mut report = args.report.as_deref().map(Report::create).transpose()?;
     let is_shared = args.full || subject.is_some();
 
     let mut checks = Vec::new();
     let mut add = |check: Check| {
         if !args.json {
-            println!("{:<8} {:<8} {}", check.state, check.name, check.text);
+            println!("{check}");
+        }
+        if let Some(report) = &mut report {
+            report.add(&check);
         }
         checks.push(check);
     };
@@ -122,13 +139,19 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         add(check_network(&relays)?);
     }
     let mut trained = Vec::new();
-    for &precision in if args.full { precisions(device) } else { &[] } {
+    for &precision in if is_full { precisions(device) } else { &[] } {
         let rounds = Rounds::train(device, precision)?;
         add(rounds.check());
         trained.push(rounds);
     }
     let subject = subject.filter(|_| can_compute);
-    let figures = subject.and_then(|subject| check_run(&subject, &local, &dir, (device, threads), &mut add));
+    let figures = subject
+        .as_ref()
+        .and_then(|subject| check_run(subject, &local, &dir, (device, threads), &mut add));
+    if let Some(subject) = subject.filter(|_| args.noise && figures.is_some()) {
+        add(check_noise(&subject, device, threads));
+    }
+    report.map_or(Ok(()), Report::finish)?;
 
     let can_take_part = checks.iter().all(|check| check.state != State::Problem);
     if args.json {
@@ -147,6 +170,7 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
     if !args.json {
         let rest = match checks_network {
             true => "",
+            false if args.report.is_some() => " To check its network too, run `murmur doctor` alone.",
             false => " To check its network too, leave out --full.",
         };
         println!("This machine can take part.{rest}");

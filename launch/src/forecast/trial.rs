@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use trainer::codec::reference::heavy_tailed;
+use trainer::device::gpu_info;
 use trainer::local_round::{RoundInputs, sketched_round};
 use trainer::model::{FrozenModel, Model, init_adapters, init_flat};
 use trainer::placement::Placement;
+use trainer::sketch::Jitter;
 
 use super::card::Pace;
 use crate::captured::sandboxed;
@@ -24,6 +26,17 @@ pub struct Trial {
     pub params: Vec<f32>,
     /// The tokens of one of the run's own steps.
     whole_step: u64,
+    /// Disturbs the gradients, as an auditor's probe does.
+    pub jitter: Option<Jitter>,
+}
+
+/// The result of a trial.
+pub struct Trained {
+    pub model: Model,
+    /// The mean seconds of a step. The first of several does not count, because it loads libraries.
+    pub step_secs: f64,
+    /// The most memory that the round took on a GPU, as the driver counts it.
+    pub gpu_bytes: Option<u64>,
 }
 
 impl Trial {
@@ -48,15 +61,19 @@ impl Trial {
             work,
             params,
             whole_step,
+            jitter: None,
         }
     }
 
-    /// Takes the steps. Returns the trained model, and the mean seconds of a step. The first one does not count, because it
-    /// loads libraries.
+    /// Takes the steps.
     ///
     /// # Errors
     /// The device has failed, or has too little memory.
-    pub fn train(&self, placement: Placement, threads: usize) -> Result<(Model, f64)> {
+    pub fn train(&self, placement: Placement, threads: usize) -> Result<Trained> {
+        let device = placement.device();
+        let free = || gpu_info(device).map(|gpu| gpu.free);
+        let free_before = free();
+        let mut least_free = free_before;
         let (training, shape) = (&self.work.training, self.work.model.shape());
         let mut model = match (&self.work.graph, training.lora) {
             (Some(graph), _) => sandboxed(graph, training.batch_sequences, &placement, threads, PATIENCE)?,
@@ -72,20 +89,27 @@ impl Trial {
             let bytes = sequence((0, step, row), training.seq_len + 1).into_iter();
             Vec::from_iter(bytes.map(|byte| byte % shape.vocab_size as u32))
         };
-        let mut ends = Vec::new();
+        let mut times = vec![Instant::now()];
         let inputs = RoundInputs {
             params: None,
             state: &[],
             tokens_seen: training.schedule.warmup_tokens,
             batches: &mut |step| Some((0..training.batch_sequences).map(|row| tokens(step, row)).collect()),
             keep_going: &mut |_| true,
-            observe: &mut |_, _| ends.push(Instant::now()),
+            observe: &mut |_, _| {
+                times.push(Instant::now());
+                // libtorch keeps the memory of freed tensors, so the driver still counts the step's peak.
+                least_free = least_free.min(free());
+            },
         };
-        sketched_round(&mut model, training, inputs, None)?;
-        let [first, .., last] = ends[..] else {
-            anyhow::bail!("expected two steps or more, found {}", ends.len());
-        };
-        Ok((model, (last - first).as_secs_f64() / (ends.len() - 1) as f64))
+        sketched_round(&mut model, training, inputs, self.jitter)?;
+        let timed = &times[usize::from(times.len() > 2)..];
+        let steps = timed.len() - 1;
+        Ok(Trained {
+            model,
+            step_secs: (timed[steps] - timed[0]).as_secs_f64() / steps as f64,
+            gpu_bytes: free_before.zip(least_free).map(|(before, least)| before - least),
+        })
     }
 
     /// Returns the speed of the run's own steps, in which the optimizer takes a smaller share. `guess` tells that share.

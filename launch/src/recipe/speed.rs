@@ -17,7 +17,7 @@ use crate::run_file::{RunPlan, two_digits};
 pub(super) fn measure(plan: &RunPlan, threads: usize) -> Result<f64> {
     set_threads(threads);
     let trial = Trial::new(plan.workload(), 2, plan.training.micro_batch.unwrap_or(usize::MAX));
-    let (_, step_secs) = trial.train(Device::Cpu.into(), threads)?;
+    let step_secs = trial.train(Device::Cpu.into(), threads)?.step_secs;
     Ok(two_digits(
         trial.tokens_per_sec(step_secs, Card::CPU.pace(&plan.workload())),
     ))

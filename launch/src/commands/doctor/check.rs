@@ -33,6 +33,12 @@ impl fmt::Display for State {
     }
 }
 
+impl fmt::Display for Check {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:<8} {:<8} {}", self.state, self.name, self.text)
+    }
+}
+
 impl Check {
     pub fn new(name: &'static str, state: State, text: impl Into<String>) -> Self {
         let text = text.into();

@@ -24,15 +24,13 @@ pub fn check_run(
     add: &mut dyn FnMut(Check),
 ) -> Option<Figures> {
     let config = &subject.config;
-    let failed = |name, error: anyhow::Error| Check::new(name, State::Problem, explain(&describe(&error)));
     if let Err(error) = capacity::must_hold_members(config, subject.members.unwrap_or(1), &PeerDir::new(dir), None) {
         let text = describe(&error).replace(&format!(" {},", dir.display()), " a peer's files,");
         add(Check::new("room", State::Problem, text));
     }
     let measured = || -> Result<_> {
         capacity::must_fit_in_memory(config, subject.work.graph.as_ref(), local)?;
-        let mut steps = Steps::new(subject, device, threads)?;
-        Ok((steps.measure()?, steps))
+        Steps::timed(subject, device, threads)
     };
     let (figures, steps) = measured().map_err(|error| add(failed("steps", error))).ok()?;
     figures.checks(subject).into_iter().for_each(&mut *add);
@@ -42,4 +40,13 @@ pub fn check_run(
             .unwrap_or_else(|error| failed("entry", error)));
     }
     Some(figures)
+}
+
+/// See [`Steps::noise`].
+pub fn check_noise(subject: &Subject, device: Device, threads: usize) -> Check {
+    Steps::noise(subject, device, threads).unwrap_or_else(|error| failed("noise", error))
+}
+
+fn failed(name: &'static str, error: anyhow::Error) -> Check {
+    Check::new(name, State::Problem, explain(&describe(&error)))
 }

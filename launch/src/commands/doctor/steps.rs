@@ -10,21 +10,25 @@ use tch::Device;
 use trainer::codec::Codec;
 use trainer::device::{gpu_info, release_gpu_cache};
 use trainer::memory::{forget_peak, peak};
+use trainer::sketch::Jitter;
 
 use super::check::{Check, State};
 use super::subject::Subject;
 use crate::device::fault::{Fault, catch};
 use crate::forecast::card::Card;
 use crate::forecast::time;
-use crate::forecast::trial::Trial;
+use crate::forecast::trial::{Trained, Trial};
 use crate::peer::resources::ladder::{Ladder, Room};
 use crate::run_file::{codec_of, two_digits};
 
 const STEPS: u32 = 3;
-/// A step gets fewer sequences than the run's if the forecast gives it more seconds than this.
+/// A step gets fewer sequences than the run's if it would take more seconds than this.
 const STEP_SECS: f64 = 10.0;
 /// The replay compares about so many values, since a second whole update may not fit into memory.
 const COMPARED: usize = 1 << 20;
+
+/// Above this distance between a round and its probe, audits miss members that skip a tenth of their work.
+const MOST_NOISE: f64 = 0.5;
 
 /// The measured figures beside those of the forecast.
 #[derive(Debug, Serialize)]
@@ -57,9 +61,52 @@ pub struct Steps<'a> {
 }
 
 impl<'a> Steps<'a> {
+    /// Times steps that are as large as the device's speed allows. A GPU may be of any speed, so it first times the smallest.
+    ///
     /// # Errors
-    /// The GPU is too small for the run.
-    pub fn new(subject: &'a Subject, device: Device, threads: usize) -> Result<Self> {
+    /// The device has failed, or no placement fits.
+    pub fn timed(subject: &'a Subject, device: Device, threads: usize) -> Result<(Figures, Self)> {
+        let training = &subject.work.training;
+        let within_time = |tokens_per_sec: f64| (STEP_SECS * tokens_per_sec) as usize / training.seq_len;
+        let mut sequences = within_time(1.0 / Card::CPU.pace(&subject.work).token_secs);
+        if device.is_cuda() {
+            let mut smallest = Self::new(subject, device, threads, STEPS, 1)?;
+            let figures = smallest.measure()?;
+            sequences = within_time(figures.tokens_per_sec).min(training.batch_sequences);
+            if sequences <= figures.sequences {
+                return Ok((figures, smallest));
+            }
+        }
+        let mut steps = Self::new(subject, device, threads, STEPS, sequences)?;
+        Ok((steps.measure()?, steps))
+    }
+
+    /// Trains a whole round twice, the second time with the jitter of an auditor's probe, and compares the updates.
+    ///
+    /// # Errors
+    /// The device has failed, or no placement fits.
+    pub fn noise(subject: &'a Subject, device: Device, threads: usize) -> Result<Check> {
+        let length = subject.work.training.max_inner_steps;
+        let mut round = Self::new(subject, device, threads, length, usize::MAX)?;
+        round.measure()?;
+        let plain = std::mem::take(&mut round.update);
+        round.trial.jitter = Some(Jitter { seed: 0, number: 0 });
+        round.measure()?;
+        let apart = distance(&round.update, &plain, &sample(&round.trial.params));
+        let text = format!(
+            "rounding moves a round of {} by {apart:.1e} (at most {MOST_NOISE})",
+            count(length, "step")
+        );
+        if apart <= MOST_NOISE {
+            return Ok(Check::new("noise", State::Ok, text));
+        }
+        let text = format!(
+            "{text}. Audits of this run would be slow, and miss members that skip a part of their work. Lower training.max_inner_steps or training.optimizer.lr."
+        );
+        Ok(Check::new("noise", State::Warning, text))
+    }
+
+    fn new(subject: &'a Subject, device: Device, threads: usize, steps: u32, sequences: usize) -> Result<Self> {
         release_gpu_cache();
         let (work, room) = (&subject.work, Room::now(&[device]));
         let card = match device {
@@ -68,8 +115,7 @@ impl<'a> Steps<'a> {
                 gpu_info(device).and_then(|gpu| format!("{} {}GB", gpu.name, gpu.memory.div_ceil(1 << 30)).parse().ok())
             }
         };
-        let tokens = STEP_SECS / card.unwrap_or(Card::USUAL).pace(work).token_secs;
-        let trial = Trial::new(work.clone(), STEPS, tokens as usize / work.training.seq_len);
+        let trial = Trial::new(work.clone(), steps, sequences);
         let mut ladder = Ladder::new(&trial.work, &[device], None)?;
         ladder.settle(room);
         Ok(Self {
@@ -87,7 +133,7 @@ impl<'a> Steps<'a> {
     ///
     /// # Errors
     /// The device has failed, or no placement fits.
-    pub fn measure(&mut self) -> Result<Figures> {
+    fn measure(&mut self) -> Result<Figures> {
         loop {
             let result = catch(|| self.attempt());
             release_gpu_cache();
@@ -101,14 +147,14 @@ impl<'a> Steps<'a> {
     }
 
     fn attempt(&mut self) -> Result<Figures> {
-        let (work, rung, free) = (&self.subject.work, self.ladder.rung(), || {
-            gpu_info(self.device).map(|gpu| gpu.free)
-        });
-        let (codec, free_before) = (codec_of(&work.model, &work.training)?, free());
+        let (work, rung) = (&self.subject.work, self.ladder.rung());
+        let codec = codec_of(&work.model, &work.training)?;
         forget_peak();
-        let (mut model, step_secs) = self.trial.train(rung.placements[0].clone(), self.threads)?;
-        // libtorch keeps the memory of freed tensors, so the driver still counts the round's peak.
-        let gpu_bytes = free_before.zip(free()).map(|(before, now)| before.saturating_sub(now));
+        let Trained {
+            mut model,
+            step_secs,
+            gpu_bytes,
+        } = self.trial.train(rung.placements[0].clone(), self.threads)?;
         let began = Instant::now();
         model.with_pseudo_gradient(&self.trial.params, |update| {
             self.update = sample(update);
@@ -152,7 +198,9 @@ impl<'a> Steps<'a> {
         } else {
             "recomputed"
         };
-        let (mut model, step_secs) = self.trial.train(placement, self.threads)?;
+        let Trained {
+            mut model, step_secs, ..
+        } = self.trial.train(placement, self.threads)?;
         let replay = model.with_pseudo_gradient(&self.trial.params, |update| sample(update));
         ensure!(replay.iter().all(|value| value.is_finite()), "the update is not finite");
         let apart = distance(&self.update, &replay, &sample(&self.trial.params));
@@ -169,7 +217,7 @@ impl<'a> Steps<'a> {
             return Ok(Check::new("replay", State::Ok, text));
         }
         let text = format!(
-            "{text}. Either this run rounds much, or the device computes wrongly. Check it with --full, and please report this."
+            "{text}. Either this run rounds much, or the device computes wrongly. Check it with --report, and please send us the file."
         );
         Ok(Check::new("replay", State::Warning, text))
     }

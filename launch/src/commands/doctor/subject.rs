@@ -16,6 +16,7 @@ use observer::peer_dir::{OwnSettings, PeerDir};
 
 use crate::captured::read_graph;
 use crate::forecast::Expected;
+use crate::model_source::Originals;
 use crate::peer::joining::{admission, network};
 use crate::peer::resources::capacity;
 use crate::run_file::{RunPlan, Workload, must_describe_a_run};
@@ -45,11 +46,19 @@ impl Subject {
             return subject;
         }
         must_describe_a_run(run, &[])?;
-        let plan = RunPlan::load(run, &[])?;
+        Self::of_plan(&RunPlan::load(run, &[])?)
+    }
+
+    /// Returns the run of `--report`, which is the same on every computer.
+    pub fn standard() -> Result<Self> {
+        Self::of_plan(&RunPlan::parse(include_str!("standard.toml"), &[], Path::new(""))?)
+    }
+
+    fn of_plan(plan: &RunPlan) -> Result<Self> {
         Ok(Self {
-            config: plan.draft()?,
+            config: Originals::draft_of(plan)?,
             work: plan.workload(),
-            members: Some(Expected::of(&plan)?.members),
+            members: Some(Expected::of(plan)?.members),
         })
     }
 
