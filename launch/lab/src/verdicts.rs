@@ -27,16 +27,27 @@ use trainer::local_round::set_threads;
 use self::trial::{Case, Members, Trial};
 use crate::parallel::on_all_cores;
 
+/// The model `deep`. With 96 sequences, a lazy member weakens all the parts that an audit compares alike.
+const DEEP: [&str; 3] = [
+    r#"model={ family = "qwen3", dim = 32, layers = 32, heads = 2, kv_heads = 1, ffn = 64 }"#,
+    "training.batch_sequences=96",
+    "training.seq_len=8",
+];
+
 /// Arguments of `murmur-lab verdicts`.
 #[derive(Debug, Args)]
 pub struct VerdictsArgs {
     /// Runs with honest members, each as MODEL,PRECISION,STEPS,ROUNDS,MEMBERS. TF32 needs a GPU. Without any run named,
-    /// the runs of the published table. MODEL is a preset, or a folder that `murmur.capture` has written with seq_len=128.
+    /// the runs of the published table. MODEL is a preset, `deep` (a narrow model with the depth and the batch of a
+    /// public run), or a folder that `murmur.capture` has written with seq_len=128.
     #[arg(value_name = "RUN", value_parser = |text: &str| Run::parse(text, Members::Honest))]
     runs: Vec<Run>,
     /// A run with cheats, as MODEL,PRECISION,STEPS,ROUNDS,PERCENT. They save this percentage of the operations.
     #[arg(long, value_name = "RUN", value_parser = |text: &str| Run::parse(text, Members::Saving))]
     cheats: Vec<Run>,
+    /// A run whose only cheat skips this percentage of every batch, evenly spread, as MODEL,PRECISION,STEPS,ROUNDS,PERCENT.
+    #[arg(long, value_name = "RUN", value_parser = |text: &str| Run::parse(text, Members::Lazy))]
+    lazy: Vec<Run>,
     /// Selects the first parameters, the text and the jitter.
     #[arg(long, default_value_t = 1)]
     seed: u32,
@@ -71,7 +82,8 @@ impl Run {
         };
         let run = run().ok_or("expected a model, a precision and three numbers, such as demo,bf16,60,8,4")?;
         match run.members {
-            Members::Honest(1..=4) | Members::Saving(1..=12) => Ok(run),
+            Members::Honest(1..=4) | Members::Saving(1..=12) | Members::Lazy(1..=50) => Ok(run),
+            Members::Lazy(_) => Err("expected a member that skips 1 to 50 percent".to_owned()),
             _ => Err("expected 1 to 4 honest members, or cheats that save 1 to 12 percent".to_owned()),
         }
     }
@@ -90,7 +102,7 @@ impl Run {
         if self.rounds == 1 {
             text = text.replace("warmup_tokens =", "warmup_tokens = 0 #");
         }
-        let sets = [
+        let mut sets = vec![
             match is_captured(self.model.as_ref()) {
                 true => format!("model={{ from = {} }}", toml::Value::from(self.model.as_str())),
                 false => format!("model={}", self.model),
@@ -104,6 +116,9 @@ impl Run {
             ),
             format!("training.init_seed={seed}"),
         ];
+        if self.model == "deep" {
+            sets.splice(..1, DEEP.map(str::to_owned));
+        }
         RunPlan::parse(&text, &sets, ".".as_ref())
     }
 }
@@ -183,12 +198,13 @@ impl Tally {
 /// # Errors
 /// A run is not valid (exit code 2), or training fails.
 pub fn run(args: &VerdictsArgs) -> Result<()> {
-    let mut runs = [&args.runs[..], &args.cheats].concat();
+    let mut runs = [&args.runs[..], &args.cheats, &args.lazy].concat();
     if runs.is_empty() {
         runs = standard_runs();
     }
-    let first = runs[0].plan(args.seed)?;
-    runs.iter().try_for_each(|run| run.plan(args.seed).map(drop))?;
+    // All runs share the text of the one with the longest sequences.
+    let mut plans = runs.iter().map(|run| run.plan(args.seed)).collect::<Result<Vec<_>>>()?;
+    plans.sort_by_key(|plan| std::cmp::Reverse(plan.training.seq_len));
     if runs.iter().any(|run| run.precision == "tf32") && gpus() == 0 {
         return Err(usage(
             "a CPU computes TF32 as fp32, so such a run needs a GPU; name another precision",
@@ -196,7 +212,7 @@ pub fn run(args: &VerdictsArgs) -> Result<()> {
     }
     let (folder, progress) = (tempfile::tempdir()?, Progress::new(true));
     let (dir, _) = member::create_telling(
-        &first,
+        &plans[0],
         Some(&folder.path().join("peer")),
         &PeerFile::default(),
         progress,

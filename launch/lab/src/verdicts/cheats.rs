@@ -31,6 +31,7 @@ enum Kind {
     NoWeights,
     HalfWeights,
     ThinWeights,
+    SpreadSequences,
 }
 
 impl Kind {
@@ -43,6 +44,7 @@ impl Kind {
             Self::OneSequence => (7, 7),
             Self::NoWeights => (8, 0),
             Self::HalfWeights | Self::ThinWeights => (8, 4),
+            Self::SpreadSequences => (8, 8),
         }
     }
 }
@@ -57,6 +59,7 @@ impl fmt::Display for Saving {
             Kind::NoWeights => "skips the weights' gradient",
             Kind::HalfWeights => "halves the weights' gradient",
             Kind::ThinWeights => "takes the weights' gradient from every second token",
+            Kind::SpreadSequences => "skips sequences all over each batch",
         };
         write!(f, "saves {}%, {deed}", self.1)
     }
@@ -75,6 +78,16 @@ impl Saving {
             ThinWeights,
         ]
         .map(|kind| Self(kind, percent))
+    }
+
+    pub fn lazy(percent: u32) -> Self {
+        Self(Kind::SpreadSequences, percent)
+    }
+
+    /// Returns whether a lazy member skips this sequence, counted through the whole round.
+    fn skips(self, sequence: usize) -> bool {
+        let percent = self.1 as usize;
+        self.0 == Kind::SpreadSequences && sequence * percent % 100 < percent
     }
 
     /// Returns [`Kind::eighths`] for each step of a round.
@@ -120,10 +133,14 @@ impl Saving {
             }
             if weighed > 0 {
                 let is_thinned = self.0 == Kind::ThinWeights && weighed < passed;
-                let part = match is_thinned {
+                let mut part = match is_thinned {
                     true => every_second_token(batch),
                     false => first_eighths(batch, weighed),
                 };
+                let is_skipped = |row: usize| self.skips(step * batch.len() + row);
+                for row in (0..batch.len()).filter(|row| is_skipped(*row)) {
+                    part[row].iter_mut().for_each(|token| *token |= NO_LOSS);
+                }
                 let (_, gradient) = gradients.compute(&model, &part)?;
                 let clip = clip_scale(gradient.norm().double_value(&[]), training.grad_clip);
                 let ramp = training.optimizer.ramp;
@@ -136,7 +153,9 @@ impl Saving {
                 )?;
                 let (found, known) = (gradients.sums(&model)?, sums.inputs.len() * weighed / 8);
                 if !is_thinned {
-                    sums.inputs[..known].copy_from_slice(&found.inputs[..known]);
+                    for at in (0..known).filter(|at| !is_skipped(at / (training.seq_len * SUMS_PER_TOKEN))) {
+                        sums.inputs[at] = found.inputs[at];
+                    }
                 }
                 sums.weights = found.weights;
             }

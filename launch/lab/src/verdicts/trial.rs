@@ -33,6 +33,8 @@ pub enum Members {
     Honest(u32),
     /// All cheats. Some save this percentage of the operations.
     Saving(u32),
+    /// One cheat, which skips this percentage of each batch.
+    Lazy(u32),
 }
 
 /// The audit of one member's round.
@@ -121,6 +123,11 @@ impl<'a> Trial<'a> {
         let rounds = match members {
             Members::Honest(most) => self.honest(&replays, most)?,
             Members::Saving(percent) => self.cheats(&replays, percent)?,
+            Members::Lazy(percent) => {
+                let lazy = Saving::lazy(percent);
+                let trained = lazy.train(self.plan, &self.params, self.tokens_seen(), &replays.batches)?;
+                vec![(lazy.to_string(), trained)]
+            }
         };
         let (mut cases, is_honest) = (Vec::new(), matches!(members, Members::Honest(_)));
         for (name, member) in rounds {
@@ -149,9 +156,9 @@ impl<'a> Trial<'a> {
             Device::Cpu
         };
         let ways = (gpus() > 0)
-            .then_some((gpu, 8))
+            .then_some((gpu, training.batch_sequences))
             .into_iter()
-            .chain([4, 2, 1].map(|micro| (other, micro)));
+            .chain([2, 4, 8].map(|pieces| (other, training.batch_sequences / pieces)));
         let train = |(device, micro)| {
             let training = TrainingConfig {
                 micro_batch: Some(micro),
@@ -255,7 +262,9 @@ impl<'a> Trial<'a> {
             let mut bytes = [0; 8];
             random.fill(&mut bytes);
             let index = u64::from_le_bytes(bytes) % self.text.config.data.sequences;
-            self.text.text.train(index, Instant::now())
+            let mut tokens = self.text.text.train(index, Instant::now())?;
+            tokens.truncate(self.plan.training.seq_len + 1);
+            anyhow::Ok(tokens)
         };
         let training = &self.plan.training;
         let batch = |_| (0..training.batch_sequences).map(|_| sequence()).collect();
