@@ -38,6 +38,7 @@ pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
 pub use self::steps::Limit;
 use self::steps::Steps;
+use crate::model_source::Originals;
 use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
 use crate::run_file::{RunPlan, codec_of, replay_rounds};
@@ -197,7 +198,7 @@ impl Forecast {
         let alone = |steps: u64| own_ends + steps as f64 * step_secs;
         let all_bytes = kept_of_round(members as u64, contribution_bytes, sums.map(|(_, bytes)| bytes));
         let daily = |bytes: u64| (bytes as f64 * 86_400.0 / round_secs) as u64;
-        let [daily_writes, spared_daily_writes] = writes_with(&config, all_bytes)?.map(daily);
+        let [daily_writes, spared_daily_writes] = writes_with(&config, all_bytes, round_secs)?.map(daily);
         Ok(Self {
             members,
             steps,
@@ -229,7 +230,7 @@ impl Forecast {
             join_bytes,
             join_secs,
             vesting_secs: config.rewards.vesting_rounds as f64 * round_secs,
-            disk_bytes: disk_with(&config, 0, all_bytes)?,
+            disk_bytes: disk_with(&Originals::draft_of(plan)?, 0, all_bytes)?,
             daily_writes,
             spared_daily_writes,
         })

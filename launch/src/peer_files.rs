@@ -19,12 +19,18 @@ use serde::{Deserialize, Serialize};
 use trainer::checkpoint;
 use trainer::model::Layout;
 
+mod cached;
+
+use self::cached::CachedFile;
+
 /// The folder within `data` that holds the further sets.
 pub(crate) const SETS: &str = "sets";
 
 /// A peer saves a model of up to so many bytes after every round. It saves a larger one when a command asks for it, and when it
 /// stops, because that spares the disk.
 pub(crate) const ALWAYS_SAVED: u64 = 8 << 20;
+/// Such a small model reaches the disk once in this time. In between, it stays in the system's cache ([`cache_model`]).
+pub(crate) const FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a command waits for a running peer to save its model.
 const SAVE_PATIENCE: Duration = Duration::from_secs(120);
 
@@ -192,6 +198,39 @@ pub fn save_model(dir: &PeerDir, layout: &Layout, params: &[f32], version: Model
     save_version(dir, version)
 }
 
+/// The file with a model that is newer than the one on the disk: a line with the versions of both, and then its snapshot.
+fn cached_file(dir: &PeerDir) -> CachedFile {
+    CachedFile(dir.snapshots().join("current.cached"))
+}
+
+/// Makes this the current model without wearing the disk. After a power cut, commands get the model `on_disk` until the peer
+/// starts again and computes the newer one from its records.
+pub(crate) fn cache_model(
+    dir: &PeerDir,
+    layout: &Layout,
+    params: &[f32],
+    version: ModelVersion,
+    on_disk: ModelVersion,
+) -> Result<()> {
+    let bytes = [
+        serde_json::to_vec(&[on_disk, version])?,
+        checkpoint::to_safetensors(layout, params),
+    ]
+    .join(&b'\n');
+    let file = cached_file(dir);
+    file.write(&bytes)
+        .with_context(|| format!("cannot write {}", file.0.display()))
+}
+
+/// Returns the snapshot of [`cache_model`], unless it is damaged or another model has been saved since.
+fn cached_model(dir: &PeerDir) -> Option<(Vec<u8>, ModelVersion)> {
+    let mut line = cached_file(dir).read()?;
+    let snapshot = line.split_off(line.iter().position(|byte| *byte == b'\n')? + 1);
+    let [on_disk, version]: [ModelVersion; 2] = serde_json::from_slice(&line).ok()?;
+    let is_newest = read_version(&model_files(dir).1) == Some(on_disk);
+    (is_newest && Hash::of(&snapshot) == version.model_root).then_some((snapshot, version))
+}
+
 /// Makes a snapshot the current model, without writing it again.
 pub(crate) fn link_model(dir: &PeerDir, snapshot: &Path, version: ModelVersion) -> Result<()> {
     let (model, _) = model_files(dir);
@@ -233,7 +272,9 @@ fn ask_for_newest(dir: &PeerDir) {
 
 /// Notes that the saved model is also the model `version`.
 pub(crate) fn save_version(dir: &PeerDir, version: ModelVersion) -> Result<()> {
-    write_whole(&model_files(dir).1, &serde_json::to_vec(&version)?)
+    write_whole(&model_files(dir).1, &serde_json::to_vec(&version)?)?;
+    cached_file(dir).remove();
+    Ok(())
 }
 
 /// Returns `layout` with the tensors that the current model's file has after the parameters: the state of the outer
@@ -278,6 +319,9 @@ pub fn load_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVers
 }
 
 fn read_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVersion)> {
+    if let Some((snapshot, version)) = cached_model(dir) {
+        return Ok((checkpoint::from_safetensors(layout, &snapshot)?, version));
+    }
     let (model, note) = model_files(dir);
     let version = read_version(&note).ok_or_else(|| {
         usage(format!(
@@ -298,9 +342,10 @@ fn read_model(dir: &PeerDir, layout: &Layout) -> Result<(Vec<f32>, ModelVersion)
     Ok((params, version))
 }
 
-/// Returns the version of the current model without reading the model.
+/// Returns the version of the current model without reading a large one.
 pub(crate) fn saved_version(dir: &PeerDir) -> Option<ModelVersion> {
-    read_version(&model_files(dir).1)
+    let cached = cached_model(dir).map(|(_, version)| version);
+    cached.or_else(|| read_version(&model_files(dir).1))
 }
 
 fn read_version(path: &Path) -> Option<ModelVersion> {
@@ -410,5 +455,36 @@ mod tests {
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&file, bytes).unwrap();
         assert!(load_model(&dir, &layout).is_err());
+    }
+
+    #[test]
+    fn a_cached_model_counts_unless_it_is_damaged_or_outdated() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = PeerDir::new(home.path());
+        let layout = Layout::default().with_more(&[("weights", 1)]);
+        let version = |round: u64| ModelVersion {
+            branch: 0,
+            round,
+            model_root: Hash(checkpoint::model_root_with(&layout, &[round as f32], 1)),
+        };
+        let must_be = |round| {
+            assert_eq!(load_model(&dir, &layout).unwrap(), (vec![round as f32], version(round)));
+            assert_eq!(saved_version(&dir), Some(version(round)));
+        };
+        save_model(&dir, &layout, &[1.0], version(1)).unwrap();
+        for round in [2, 3] {
+            cache_model(&dir, &layout, &[round as f32], version(round), version(1)).unwrap();
+            must_be(round);
+        }
+        let file = cached_file(&dir);
+        let whole = file.read().unwrap();
+        for after_power_cut in [&[][..], &whole[..whole.len() - 1]] {
+            file.write(after_power_cut).unwrap();
+            must_be(1);
+        }
+        // An earlier release saves its model, and leaves the cached file alone.
+        save_model(&dir, &layout, &[4.0], version(4)).unwrap();
+        file.write(&whole).unwrap();
+        must_be(4);
     }
 }

@@ -297,7 +297,9 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
     let version = || serde_json::from_slice::<Value>(&fs::read(home.join("second/snapshots/current.json")).unwrap());
     let start = context(home, "second").config.model["start"].clone();
     until(home, "the first model", 150, || {
-        version().unwrap()["model_root"].as_str() == start.as_str()
+        // Before the rollback, the disk may still have the same model from round 0.
+        let saved = version().unwrap();
+        saved["round"].as_u64() > Some(2) && saved["model_root"].as_str() == start.as_str()
     });
     leave(home, "second", second);
     let line = format!("train empty.toml --continue second --dir third --set timing.train_secs=100 --rounds 1 {CPU}");

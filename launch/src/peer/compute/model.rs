@@ -31,7 +31,9 @@ use super::training::{self, Job};
 use super::update_norm::ParameterSample;
 use crate::peer::context::RunContext;
 use crate::peer::ruin::{Losses, Subject};
-use crate::peer_files::{ALWAYS_SAVED, ModelVersion, link_model, save_model, save_request, save_version};
+use crate::peer_files::{
+    ALWAYS_SAVED, FLUSH_INTERVAL, ModelVersion, cache_model, link_model, save_model, save_request, save_version,
+};
 use crate::trainer_config::seed_of;
 
 /// Fewest rounds between two evaluations. The members take turns.
@@ -103,7 +105,11 @@ struct AgreedModel {
     at: Option<ModelVersion>,
     /// The last round that changed the model, and its training loss.
     changed: (u64, Option<f64>),
+    /// The model on the disk, and the time at which it was written.
     saved: Option<ModelVersion>,
+    flushed_at: Instant,
+    /// A newer model in the system's cache.
+    cached: Option<ModelVersion>,
     saved_at: Instant,
     save_took: Duration,
     /// The root of the last snapshot. Rounds without work need no second file.
@@ -131,6 +137,8 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         at: None,
         changed: (0, None),
         saved: None,
+        flushed_at: Instant::now(),
+        cached: None,
         saved_at: Instant::now(),
         save_took: Duration::ZERO,
         snapshot: None,
@@ -433,8 +441,10 @@ impl AgreedModel {
         let request = save_request(&self.setup.dir);
         let is_wanted = self.at.is_some() && request.exists();
         let is_due = self.is_small() && self.saved_at.elapsed() >= self.save_took.saturating_mul(SAVE_SHARE);
-        if is_wanted || is_due || self.saved.is_none() {
+        if is_wanted || self.saved.is_none() || (is_due && self.flushed_at.elapsed() >= FLUSH_INTERVAL) {
             self.save()?;
+        } else if is_due {
+            self.cache()?;
         }
         if is_wanted {
             std::fs::remove_file(request)?;
@@ -442,9 +452,25 @@ impl AgreedModel {
         Ok(())
     }
 
+    /// See [`cache_model`].
+    fn cache(&mut self) -> Result<()> {
+        let Some((at, saved)) = self
+            .at
+            .zip(self.saved)
+            .filter(|_| self.cached.or(self.saved) != self.at)
+        else {
+            return Ok(());
+        };
+        let began = Instant::now();
+        cache_model(&self.setup.dir, &self.setup.context.agreed, &self.agreed, at, saved)?;
+        (self.cached, self.saved_at, self.save_took) = (Some(at), Instant::now(), began.elapsed());
+        Ok(())
+    }
+
     /// Saves the model for commands such as `generate` and `export`, unless the file has this model already.
     fn save(&mut self) -> Result<()> {
-        let Some(at) = self.at.filter(|at| self.saved != Some(*at)) else {
+        let has_cached = self.cached.take().is_some();
+        let Some(at) = self.at.filter(|at| has_cached || self.saved != Some(*at)) else {
             return Ok(());
         };
         if self.saved.is_some_and(|saved| saved.model_root == at.model_root) {
@@ -453,6 +479,7 @@ impl AgreedModel {
         }
         let began = Instant::now();
         save_model(&self.setup.dir, &self.setup.context.agreed, &self.agreed, at)?;
+        self.flushed_at = Instant::now();
         (self.saved, self.saved_at, self.save_took) = (Some(at), Instant::now(), began.elapsed());
         Ok(())
     }

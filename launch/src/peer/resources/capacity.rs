@@ -39,7 +39,7 @@ use super::ladder::Ladder;
 use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
 use crate::peer::settings::Settings;
-use crate::peer_files::ALWAYS_SAVED;
+use crate::peer_files::{ALWAYS_SAVED, FLUSH_INTERVAL};
 use crate::run_file::{Workload, audited_leaves, codec_of, memory_for_audits, memory_of};
 use crate::start_model::{self, StartModel, workload_of};
 use crate::trainer_config::trainer_of;
@@ -119,10 +119,11 @@ fn accumulator_bytes(model: &Architecture, training: &TrainingConfig) -> u64 {
 }
 
 /// Returns the bytes that a peer writes in a round whose contributions have `round_bytes`: by default, and with `--spare-disk`.
-pub(crate) fn writes_with(config: &RunConfig, round_bytes: u64) -> Result<[u64; 2]> {
+pub(crate) fn writes_with(config: &RunConfig, round_bytes: u64, round_secs: f64) -> Result<[u64; 2]> {
     let (model, training) = trainer_of(config)?;
     let agreed = 4 * model.agreed_layout(&training).total as u64;
-    let models = agreed / config.storage.snapshot_rounds + if agreed <= ALWAYS_SAVED { agreed } else { 0 };
+    let flushed = (agreed as f64 * (round_secs / FLUSH_INTERVAL.as_secs_f64()).min(1.0)) as u64;
+    let models = agreed / config.storage.snapshot_rounds + if agreed <= ALWAYS_SAVED { flushed } else { 0 };
     let spared = round_bytes + models + 2 * sample_bytes(config)?;
     Ok([spared + accumulator_bytes(&model, &training), spared])
 }
