@@ -683,7 +683,10 @@ impl RunPlan {
         let is_same_model = match (&self.graph, model.outline()) {
             (Some(own), Some(stored)) => {
                 // The release of protocol 16 gave some modules another graph, and so may another version of transformers.
-                let may_differ = own.is_published() || !Rules::of(config.protocol).has_present_capture();
+                // The releases before the electorate captured the models of transformers on slower branches.
+                let rules = Rules::of(config.protocol);
+                let had_detours = own.config().is_some() && !rules.has_electorate();
+                let may_differ = own.is_published() || had_detours || !rules.has_present_capture();
                 captured::is_same(own.outline(), stored, may_differ)
             }
             _ => self.architecture() == model,

@@ -107,7 +107,7 @@ class _Module:
         # Three tensors, because PyTorch takes a tensor that is given twice for one input.
         batch = tuple(torch.zeros(shape, dtype=dtype) for dtype in (torch.long, torch.long, torch.float))
         text = (torch.zeros(1, shape[1], dtype=torch.long),)
-        with warnings.catch_warnings(), _transformers.fixed_frequencies(model):
+        with warnings.catch_warnings(), _transformers.fixed_frequencies(model), _transformers.eager_branches(model):
             # llama2.c stores its loss in an attribute, which does no harm.
             warnings.filterwarnings("ignore", "The tensor attributes? .* assigned during export")
             self.programs = {

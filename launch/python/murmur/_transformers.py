@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 
@@ -37,6 +39,45 @@ def fixed_frequencies(model: torch.nn.Module) -> Iterator[None]:
     finally:
         for one, kind in kinds.items():
             one.rope_type = kind
+
+
+@contextlib.contextmanager
+def eager_branches(model: torch.nn.Module) -> Iterator[None]:
+    """Keeps transformers on the fast branches that it leaves while it is exported.
+
+    It would replace triangular solves by loops, and causal attention by a full mask, which rules out flash attention. It does so
+    for other targets, and for shapes that may change."""
+    parts = [one for one in model.modules() if _is_of_transformers(one)]
+    masks = "transformers.masking_utils"
+    find_packed: Any = getattr(sys.modules.get(masks), "find_packed_sequence_indices", None)
+    given_positions: list[bool] = []
+
+    def note_positions(_: torch.nn.Module, args: tuple[Any, ...], keywords: dict[str, Any]) -> None:
+        given_positions.append(len(args) > 1 or keywords.get("position_ids") is not None)
+
+    def packed_sequences(positions: torch.Tensor) -> Any:
+        # Only positions from the caller can begin again within a sequence.
+        return None if given_positions and not any(given_positions) else find_packed(positions)
+
+    def never(*_: Any, **__: Any) -> bool:
+        return False
+
+    files = {masks} | {type(one).__module__ for one in parts}
+    files = {file for file in files if hasattr(sys.modules.get(file), "is_torchdynamo_exporting")}
+    # Mamba has a further branch for a model that is compiled but not exported, which no graph can hold.
+    questions = ("is_torchdynamo_exporting", "is_torchdynamo_compiling")
+    patches: list[tuple[str, str, Any]] = [(file, question, never) for file in files for question in questions]
+    patches.append((masks, "find_packed_sequence_indices", packed_sequences))
+    # In fp32, a GPU has no fused attention for grouped heads, so they are repeated.
+    patches.append(("transformers.integrations.sdpa_attention", "use_gqa_in_sdpa", never))
+    with contextlib.ExitStack() as stack:
+        for file, name, replacement in patches:
+            if parts and hasattr(sys.modules.get(file), name):
+                stack.enter_context(mock.patch.object(sys.modules[file], name, replacement))
+        for one in parts:
+            if hasattr(one, "save_pretrained"):
+                stack.enter_context(one.register_forward_pre_hook(note_positions, with_kwargs=True))
+        yield
 
 
 def _is_of_transformers(module: torch.nn.Module) -> bool:

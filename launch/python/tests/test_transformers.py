@@ -41,6 +41,23 @@ class Transformers(InFolder):
         self.assertAlmostEqual(batch["loss"].item(), expected.item(), places=4)
         self.assertIn("aux_loss", self.warned(model, logits=lambda m, x: m(x, use_cache=False).logits))
 
+    def nodes(self, model, **options):
+        folder = self.home / str(len(list(self.home.iterdir())))
+        self.assertIsNone(murmur.capture(model, folder, seq_len=16, micro_batch=1, **options)["bf16_failure"])
+        return json.dumps(json.loads((folder / "graph.json").read_text())["loss"])
+
+    def test_exporting_causes_no_loop_in_place_of_a_triangular_solve(self):
+        sizes = {"linear_key_head_dim": 8, "linear_value_head_dim": 8, "linear_num_key_heads": 2, "linear_num_value_heads": 2}
+        model = build("qwen3_5_text", layer_types=["linear_attention"], **sizes)
+        self.assertEqual(self.nodes(model).count("linalg_solve_triangular"), 2)
+
+    def test_attention_has_a_mask_only_if_the_caller_gives_positions(self):
+        def with_positions(model, tokens):
+            return model(tokens, position_ids=torch.arange(16)[None] * (tokens != 256), use_cache=False).logits
+
+        self.assertIn('"is_causal": true', self.nodes(build("llama")))
+        self.assertNotIn('"is_causal": true', self.nodes(build("llama"), logits=with_positions))
+
     def test_labels_that_are_shifted_twice_get_a_remedy_that_works(self):
         model = build("llama")
         self.assertIn("shift_labels=targets", self.warned(model, loss=lambda m, x, y, _: m(x, labels=y).loss))
