@@ -4,6 +4,7 @@
 # .config/lint-exempt.txt. Each linter is installed into Murmur's cache when a file first needs it. Needs steps.sh and machine.sh.
 
 readonly RUFF=0.17.8 MYPY=2.5.0 SHELLCHECK=0.11.0 OXLINT=1.99.0 CLANG_TOOLS=22.1.0 # launch/contracts/package.json pins forge
+readonly CUDA_RUNTIME=13.0.96 CUDA_CRT=13.0.88
 
 # language_of FILE: prints python, shell, solidity, javascript, c++ or nothing, by the file's ending or else by its first line.
 language_of() {
@@ -132,11 +133,16 @@ lint_cpp() {
   local headers="${LIBTORCH:-$root/.libtorch}/include"
   select_files c++
   [[ -d "$headers" ]] || cannot_run "needs libtorch's headers; launch/murmur fetches them"
+  # The hollow GPU needs the types of CUDA's runtime.
+  use_tool from_pypi nvidia-cuda-runtime "$CUDA_RUNTIME"
+  local cuda=(-isystem "$tool/nvidia/cu13/include")
+  use_tool from_pypi nvidia-cuda-crt "$CUDA_CRT"
+  cuda+=(-isystem "$tool/nvidia/cu13/include")
   use_tool from_conda clang-tools "$CLANG_TOOLS"
   # The package has no standard headers, so clang-tidy gets those of the system's compiler.
   "$tool/bin/clang-tidy" --quiet --config-file .config/clang-tidy.yaml "${files[@]}" -- -std=c++20 -Wall -Wextra \
     --target="$("${CXX:-c++}" -dumpmachine)" --sysroot=/ --gcc-toolchain=/usr \
-    -idirafter "$("${CXX:-c++}" -print-file-name=include)" -isystem "$headers"
+    -idirafter "$("${CXX:-c++}" -print-file-name=include)" -isystem "$headers" "${cuda[@]}"
 }
 
 lint_steps() {

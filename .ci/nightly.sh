@@ -63,6 +63,11 @@ fetch_cuda() (
   [[ -e "$1/driver/cuda-compat/libcuda.so.1" ]] || micromamba create --quiet -y -p "$1/driver" -c conda-forge cuda-compat=13.2.0
 )
 
+try_hollow_gpu() {
+  [[ -e "$cache/cuda/torch/lib/libtorch_cuda.so" ]] || cannot_run "needs the step 'libraries of CUDA'"
+  MURMUR_BINARY="$binary" MURMUR_CUDA_PACKAGES="$cache/cuda" python3 "$root/launch/tests/test_hollow_gpu.py"
+}
+
 measure_without_udp() {
   { can_make_networks && can_filter_packets && has openssl; } || cannot_run "needs root, iproute2, nftables and openssl"
   "$root/launch/lab/python/without_udp.py" "$binary"
@@ -90,6 +95,7 @@ nightly_tests() {
   step "last release" build_releases
   export MURMUR_CUDA_LIBRARIES="$cache/cuda/torch/lib:$cache/cuda/driver/cuda-compat"
   step "libraries of CUDA" fetch_cuda "$cache/cuda"
+  step "hollow GPU" try_hollow_gpu
   # These are the tests that the gate names as too long. `rust_tests` prints them as one step, named "tests".
   if is_wanted tests; then rust_tests long; fi
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"

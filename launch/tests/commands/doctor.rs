@@ -38,6 +38,33 @@ fn a_machine_without_a_network_is_checked_in_one_line_each() {
 }
 
 #[test]
+fn a_report_has_the_printed_checks_and_replaces_no_file() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    fs::write(
+        home.join("run.toml"),
+        "training = { seq_len = 16, batch_sequences = 2, max_inner_steps = 4 }",
+    )
+    .unwrap();
+    let args = [
+        &OFFLINE[..],
+        &["run.toml", "--noise", "--report=gpu.txt", "--threads=1"],
+    ]
+    .concat();
+    let output = murmur(home, &args);
+    assert!(
+        output.status.success() && stderr(&output).contains("GPU report"),
+        "{output:?}"
+    );
+    refused(home, &args, 2, &["gpu.txt", "name a new file"]);
+    let report = fs::read_to_string(home.join("gpu.txt")).unwrap();
+    assert!(stdout(&output).starts_with(&report), "{report}");
+    for check in ["ok       bf16", "ok       replay", "ok       noise"] {
+        assert!(report.contains(check), "{report}");
+    }
+}
+
+#[test]
 fn a_folder_that_no_peer_can_use_is_a_problem() {
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("file"), "").unwrap();

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::common::gpu::{Gpu, TRAINING, gpu_run, set};
-use crate::common::{decided, json, murmur, stderr};
+use crate::common::{decided, ends_within, json, murmur, said, stderr, until};
 
 const BF16: &str = "--set=training.precision=bf16";
 const TF32: &str = "--set=training.precision=tf32";
@@ -78,6 +78,27 @@ fn a_round_of_lora_passes_its_audit() {
     let head = "name = \"lora\"\ntext = [\"text.txt\"]\nmodel.from = \"base\"\n";
     fs::write(run, [head, TRAINING, "lora.rank = 4\n"].concat()).unwrap();
     all_pass_their_audits(&gpu, home, "cuda", &[&[], &[BF16], &[STREAM], &[STREAM, BF16]]);
+    a_peer_outlasts_a_touched_start_model_and_stops_at_a_damaged_one(&gpu, home);
+}
+
+fn a_peer_outlasts_a_touched_start_model_and_stops_at_a_damaged_one(gpu: &Gpu, home: &Path) {
+    let mut peer = gpu.up(home, "p", &["train", "run.toml", STREAM, "--set=timing.train_secs=3"]);
+    let counted = || decided(home, "p").iter().filter(|round| round["tokens"] != 0).count();
+    until(home, "a round", 120, || counted() > 0);
+    let file = fs::File::options()
+        .write(true)
+        .open(home.join("p/start.safetensors"))
+        .unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    let goal = counted() + 2;
+    until(home, "further rounds", 120, || counted() >= goal);
+    file.set_len(100).unwrap();
+    assert_eq!(ends_within(&mut peer.0, 120), Some(1));
+    let said = said(home, "p");
+    assert!(
+        said.contains("the model that the run starts from cannot be used") && !said.contains("panicked"),
+        "{said}"
+    );
 }
 
 #[test]
