@@ -19,6 +19,8 @@ struct Counters {
   size_t multiplications = 0;
   // In bytes. `peak` is the most that tensors held on one GPU, and `traffic` is what kernels read and wrote.
   size_t peak = 0, traffic = 0, uploaded = 0, downloaded = 0;
+  // The bytes that kernels move outside products and attention, where they and not the operations set the time.
+  size_t passes = 0;
 };
 inline Counters counted;
 
@@ -37,7 +39,8 @@ inline void report() {
   const std::string line = "{" + field("allocations", counted.allocations) + "," + field("kernels", counted.kernels) + "," +
                            field("waits", counted.waits) + "," + field("peak", counted.peak) + "," +
                            field("traffic", counted.traffic) + "," + field("uploaded", counted.uploaded) + "," +
-                           field("downloaded", counted.downloaded) + "," + field("multiplications", counted.multiplications) + "}\n";
+                           field("downloaded", counted.downloaded) + "," + field("multiplications", counted.multiplications) + "," +
+                           field("passes", counted.passes) + "}\n";
   // Counters only grow, so each line covers the one before.
   if (pwrite(file, line.data(), line.size(), 0) < 0) perror(path);
 }

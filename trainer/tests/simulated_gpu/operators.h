@@ -31,6 +31,26 @@ inline const Tensor& resize(const Tensor& tensor, c10::IntArrayRef sizes, std::o
   return tensor;
 }
 
+// Adds the arguments and the results of an operator to `counted.passes`. A tensor that changes in place is among both.
+inline void count_pass(const c10::FunctionSchema& schema, const Stack& given, c10::ArrayRef<IValue> results) {
+  const std::string& name = schema.name();
+  if (is_among(name, {"mm", "bmm", "addmm", "baddbmm"}) || name.find("attention") != std::string::npos) return;
+  // These operators read little or nothing of their first argument, and a scatter also writes little.
+  const bool scatters = is_among(name, {"scatter_", "scatter_add_"});
+  const bool skips_first = scatters || is_among(name, {"gather", "index_select", "fill_", "zero_"});
+  const std::lock_guard lock(books);
+  const auto count = [](const Tensor& tensor) { return counted.passes += tensor.nbytes(), tensor; };
+  for (size_t i = skips_first ? 1 : 0; i < given.size(); i++) {
+    if (!schema.arguments()[i].is_out()) map_tensors(given[i], count);
+  }
+  for (size_t i = 0; i < results.size() && !scatters; i++) map_tensors(results[i], count);
+  // CUDA's norms copy an input with gaps first.
+  for (const IValue& value : given) {
+    const bool is_copied = name.starts_with("aten::_fused_rms_norm") && value.isTensor() && value.toTensor().defined();
+    if (is_copied && !value.toTensor().is_contiguous()) counted.passes += 2 * value.toTensor().nbytes();
+  }
+}
+
 // Runs any operator: checks that its tensors are on one device, and lets the CPU's kernel work on their memory.
 inline void run_operator(const c10::OperatorHandle& op, Stack* stack) {
   const c10::FunctionSchema& schema = op.schema();
@@ -82,6 +102,7 @@ inline void run_operator(const c10::OperatorHandle& op, Stack* stack) {
       stack->push_back(map_tensors(work[i], [&](const Tensor& result) { return to_device(result, gpu); }));
     }
   }
+  count_pass(schema, given, torch::jit::last(*stack, schema.returns().size()));
   if (is_among(name, {"_local_scalar_dense", "equal", "nonzero", "masked_select"})) wait_for(gpu, false);
 }
 
@@ -101,6 +122,9 @@ inline Tensor& copy(Tensor& to, const Tensor& from, bool non_blocking) {
     (to.is_cuda() ? counted.uploaded : counted.downloaded) += to.nbytes();
     lock.unlock();
     if (!non_blocking) wait_for((to.is_cuda() ? to : from).get_device(), false);
+  } else {
+    const std::lock_guard lock(books);
+    counted.passes += from.nbytes() + to.nbytes();
   }
   return to;
 }
