@@ -60,7 +60,12 @@ static DEFINED: LazyLock<Vec<Setting>> = LazyLock::new(|| BLANK.to_typed().descr
 fn later_keys() -> BTreeSet<(u16, &'static str)> {
     let tables = ["training.data", "training.scale", "training.steering"].map(|key| (16, key));
     let settings = DEFINED.iter().filter_map(|setting| Some((setting.since?, setting.key)));
-    settings.chain(tables).chain([(17, "training.batches")]).collect()
+    let later_tables = [
+        (17, "training.batches"),
+        (19, "training.data.portions"),
+        (19, "training.data.streamed"),
+    ];
+    settings.chain(tables).chain(later_tables).collect()
 }
 
 /// Returns whether a setting, named by its full key, came with a later protocol than this one.

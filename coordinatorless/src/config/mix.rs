@@ -5,6 +5,10 @@
 //! code = { manifest = "3fa9…", sequences = 81234 }
 //! [training.data.stages]
 //! 5000 = { main = 700, code = 300 } # weights from batch 5000 on
+//! [training.data.streamed]
+//! code = true
+//! [training.data.portions.code]
+//! 2 = { manifest = "77c1…", sequences = 90210, from = 6400 } # more text, from batch 6400 on
 //! ```
 //!
 //! The set of `[data]` is called [`MAIN`]. It fills all batches before the first stage.
@@ -12,11 +16,15 @@
 //! A *position* counts the sequences of all batches. A stage deals its positions to its sets in a fixed, even pattern,
 //! and each set continues at the point that it reached in earlier stages. So a new stage changes no batch before it.
 
+mod portions;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
+#[doc(hidden)]
+pub use self::portions::{MAX_PORTIONS, Portion, Portions};
 use crate::notice::printable;
 use crate::types::{BatchIndex, Hash};
 
@@ -58,13 +66,27 @@ impl DataSet {
 struct Stored {
     sets: BTreeMap<String, DataSet>,
     stages: BTreeMap<String, Weights>,
+    streamed: BTreeMap<String, bool>,
+    /// For each set, its portions by their numbers. The set itself is portion 1.
+    portions: BTreeMap<String, BTreeMap<String, StoredPortion>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredPortion {
+    manifest: Hash,
+    sequences: u64,
+    /// The first batch that may read the portion; `None` in an amendment that has not passed yet.
+    from: Option<BatchIndex>,
 }
 
 /// The checked sets and stages of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mix {
     /// All sets, with [`MAIN`].
-    sets: BTreeMap<String, DataSet>,
+    sets: BTreeMap<String, Portions>,
+    /// Whether a further set is streamed, so that the members that are present may add its next portion.
+    streamed: BTreeMap<String, bool>,
     /// Sorted by their start. The first one starts at batch 0.
     stages: Vec<Stage>,
     /// Sorted by their start. The first one starts at batch 0.
@@ -118,7 +140,8 @@ impl Mix {
     /// Returns the mix of a run with one set.
     pub(super) fn single(main: DataSet, batch_sequences: u32) -> Self {
         Self {
-            sets: BTreeMap::from([(MAIN.to_owned(), main)]),
+            sets: BTreeMap::from([(MAIN.to_owned(), Portions::new(main))]),
+            streamed: BTreeMap::new(),
             stages: vec![Stage {
                 from: 0,
                 weights: Weights::from([(MAIN.to_owned(), 1)]),
@@ -184,7 +207,32 @@ impl Mix {
             self.stages.retain(|stage| stage.from < from);
             self.stages.push(Stage { from, weights, before });
         }
+        let mut names = stored.streamed.keys().chain(stored.portions.keys());
+        if let Some(name) = names.find(|name| !self.sets.contains_key(*name)) {
+            return Err(format!("the run has no set {}", printable(name)));
+        }
+        if stored.portions.values().map(BTreeMap::len).sum::<usize>() > MAX_PORTIONS {
+            return Err(format!("a run adds at most {MAX_PORTIONS} portions"));
+        }
+        for (name, portions) in &stored.portions {
+            self.add_portions(name, portions)?;
+        }
+        self.streamed = stored.streamed;
         Ok(self)
+    }
+
+    fn add_portions(&mut self, name: &str, stored: &BTreeMap<String, StoredPortion>) -> Result<(), String> {
+        for number in 2..stored.len() + 2 {
+            let portion = stored.get(&number.to_string());
+            let portion = portion.ok_or_else(|| format!("the set {name} lacks portion {number}"))?;
+            let data = DataSet::new(portion.manifest, portion.sequences);
+            self.check_new_text(name, data)?;
+            let arrival = portion.from.map_or(u64::MAX, |from| self.given_by(name, from));
+            if let Some(portions) = self.sets.get_mut(name) {
+                portions.append(data, arrival);
+            }
+        }
+        Ok(())
     }
 
     fn add_set(&mut self, name: String, set: DataSet) -> Result<(), String> {
@@ -192,13 +240,18 @@ impl Mix {
         if self.sets.contains_key(&name) {
             return Err(format!("the run has a set {name} already"));
         }
-        if let Some((same, _)) = self.sets().find(|(_, other)| other.manifest == set.manifest) {
+        self.check_new_text(&name, set)?;
+        self.sets.insert(name, Portions::new(set));
+        Ok(())
+    }
+
+    fn check_new_text(&self, name: &str, set: DataSet) -> Result<(), String> {
+        if let Some((same, _)) = self.all_portions().find(|(_, other)| other.manifest == set.manifest) {
             return Err(format!("the sets {name} and {same} are the same text"));
         }
         if !(1..1 << 48).contains(&set.sequences) {
             return Err(format!("the set {name} has {} sequences", set.sequences));
         }
-        self.sets.insert(name, set);
         Ok(())
     }
 
@@ -214,9 +267,9 @@ impl Mix {
         }
     }
 
-    /// Returns all sets with their names, the first set among them.
+    /// Returns all sets with their names, the first set among them. A set with several portions is described by its first one.
     pub fn sets(&self) -> impl Iterator<Item = (&str, DataSet)> {
-        self.sets.iter().map(|(name, set)| (name.as_str(), *set))
+        self.sets.iter().map(|(name, set)| (name.as_str(), set.all()[0].data))
     }
 
     /// Returns the sets besides the first one.
@@ -225,7 +278,29 @@ impl Mix {
     }
 
     pub fn set(&self, name: &str) -> Option<DataSet> {
-        self.sets.get(name).copied()
+        Some(self.sets.get(name)?.all()[0].data)
+    }
+
+    #[doc(hidden)]
+    pub fn portions(&self, name: &str) -> Option<&Portions> {
+        self.sets.get(name)
+    }
+
+    /// Returns the portions of all sets, each with the name of its set.
+    #[doc(hidden)]
+    pub fn all_portions(&self) -> impl Iterator<Item = (&str, DataSet)> {
+        let sets = self.sets.iter();
+        sets.flat_map(|(name, set)| set.all().iter().map(|portion| (name.as_str(), portion.data)))
+    }
+
+    /// Does the same without the first portion of [`MAIN`].
+    #[doc(hidden)]
+    pub fn further_portions(&self) -> impl Iterator<Item = (&str, DataSet)> {
+        self.all_portions().filter(|(_, data)| Some(*data) != self.set(MAIN))
+    }
+
+    pub(crate) fn is_streamed(&self, name: &str) -> bool {
+        self.streamed.get(name) == Some(&true)
     }
 
     /// Returns the first batch and the weights of each stage.
@@ -257,6 +332,19 @@ impl Mix {
     pub fn given(&self, batch: BatchIndex) -> BTreeMap<String, u64> {
         let (stage, count) = self.stage_at(self.start_of(batch));
         stage.given(count)
+    }
+
+    /// Does the same as [`Self::given`] for one set.
+    #[doc(hidden)]
+    pub fn given_by(&self, name: &str, batch: BatchIndex) -> u64 {
+        self.given_among(name, self.start_of(batch))
+    }
+
+    /// Returns how many of the run's first `sequences` come from a set.
+    #[doc(hidden)]
+    pub fn given_among(&self, name: &str, sequences: u64) -> u64 {
+        let (stage, count) = self.stage_at(sequences);
+        stage.given(count).get(name).copied().unwrap_or(0)
     }
 
     /// Returns the number of sequences in all batches before this one.

@@ -96,6 +96,10 @@ switches! {
     ends_promptly since 18;
     /// In an open run, a stranger's sum needs the signature of a second summer (R43).
     countersigns_sums since 18;
+    /// A portion appends to its set, and any set may be streamed. Streamed files and held-out documents are known by their hashes.
+    appends_portions since 19;
+    /// `[model]` may list the files on the Hub that have a captured model's frozen weights.
+    has_frozen_files since 19;
     /// A run may have a `seed`, which decides the order of its text in place of its id.
     has_seed since 19;
     /// A lone run has self-repair only on request, and reports diverged training as ruin.

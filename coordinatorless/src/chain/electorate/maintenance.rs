@@ -1,14 +1,16 @@
 //! Maintenance: the two amendments that the voters pass without the electorate, because training would otherwise stop for the night.
 //!
-//! - **The next portion** of a streamed text takes the place of the last one, once that is used up. It can pass once the last one is in use.
+//! - **The next portion** of a streamed text can pass once the last one is in use. It appends to its set. In a run that has made
+//!   its portions sets of their own under protocol 18, it takes the place of the last one, once that is used up.
 //! - **A repair** discards only rounds that the electorate has not attended, and lowers the learning rates.
 
 use crate::chain::state::ChainState;
 use crate::chain::steering::amendments::Amendment;
 use crate::chain::steering::charter::Passed;
-use crate::chain::steering::sets::{SET, STAGE};
+use crate::chain::steering::sets::{PORTION, SET, STAGE, next_portion};
 use crate::config::RunConfig;
 use crate::config::mix::{DataSet, MAIN, Weights, batch_of};
+use crate::types::Round;
 
 /// The settings that a repair may lower.
 const RATES: [&str; 2] = ["training.optimizer.lr", "training.outer_lr"];
@@ -16,10 +18,12 @@ const RATES: [&str; 2] = ["training.optimizer.lr", "training.outer_lr"];
 const MAX_DIVISOR: f64 = 4.0;
 /// The most repairs during one absence of the electorate.
 const MAX_REPAIRS: usize = 2;
-/// The most portions in that time. Each usually doubles the text.
+/// The most portions of a set in that time. Each usually doubles the text.
 const MAX_PORTIONS: usize = 3;
+/// An appended portion has at most so many times the sequences of its set.
+const MAX_GROWTH: u64 = 4;
 
-/// Returns the name of the set that holds a streamed text's portion. The first one has the number 1.
+/// Returns the name of the set that holds a streamed text's portion under protocol 18. The first one has the number 1.
 pub fn portion_name(number: usize) -> String {
     match number {
         1 => MAIN.to_owned(),
@@ -33,7 +37,7 @@ fn parse<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
 
 impl ChainState {
     pub(crate) fn is_maintenance(&self, first: &RunConfig, amendment: &Amendment) -> bool {
-        self.is_next_portion(first, amendment) || self.is_repair(first, amendment)
+        self.is_next_portion(first, amendment) || self.is_next_set(first, amendment) || self.is_repair(first, amendment)
     }
 
     /// Counts the amendments of some kind that have passed since the electorate last attended.
@@ -48,6 +52,24 @@ impl ChainState {
     }
 
     fn is_next_portion(&self, first: &RunConfig, amendment: &Amendment) -> bool {
+        let settings = self.typed_settings(first);
+        let mix = &settings.mix;
+        let Some((name, added)) = next_portion(mix, &amendment.set) else {
+            return false;
+        };
+        let Some(portions) = mix.portions(name) else {
+            return false;
+        };
+        let is_streamed = mix.is_streamed(name) || (name == MAIN && settings.steering.streams_text);
+        let own_keys = format!("{PORTION}{name}.");
+        let is_own = |passed: &Passed| passed.set.iter().any(|(key, _)| key.starts_with(&own_keys));
+        (is_streamed || portions.all().len() > 1)
+            && added.sequences <= portions.sequences().saturating_mul(MAX_GROWTH)
+            && self.count_unattended(is_own) < MAX_PORTIONS
+            && portions.last().start <= mix.given_by(name, self.agreed.next_batch)
+    }
+
+    fn is_next_set(&self, first: &RunConfig, amendment: &Amendment) -> bool {
         let settings = self.typed_settings(first);
         let mix = &settings.mix;
         let ([(set, added), (stage, weights)], None) = (&amendment.set[..], amendment.restore) else {
@@ -66,7 +88,8 @@ impl ChainState {
         expected.insert(new.clone(), weight);
         let start = batch_of(start).unwrap_or(self.agreed.next_batch);
         let is_used_up = |batch| mix.given(batch).get(&old).is_some_and(|given| *given > last.sequences);
-        (settings.steering.streams_text || portions.len() > 1)
+        !self.charter().rules(first, Round(1)).appends_portions()
+            && portions.len() > 1
             && set.strip_prefix(SET) == Some(&new)
             && parse::<Weights>(weights) == Some(expected)
             && parse::<DataSet>(added).is_some_and(|added| added.sequences >= last.sequences / 2)

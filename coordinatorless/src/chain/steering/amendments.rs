@@ -5,7 +5,8 @@
 //! nobody can fill the state with proposals, and a ballot counts with its signer's present weight.
 //!
 //! An amendment names the last one that has passed. So it passes at most once, all other open ones lapse with it, and
-//! its ballots are worth nothing on a branch that has passed a different one.
+//! its ballots are worth nothing on a branch that has passed a different one. Portions of a text do not count here, so they
+//! leave other amendments open. Their numbers keep them from passing twice.
 //!
 //! **A rollback** makes an earlier snapshot the model after the passing record. The chain goes on and all points stay,
 //! because the work followed the rules. The model's tokens go back, and with them the schedule and the end. The stream
@@ -57,7 +58,7 @@ const OPTIONAL: &[&str] = &[
 #[non_exhaustive]
 pub struct Amendment {
     pub run: RunId,
-    /// The id of the last amendment that has passed; zeros if there is none.
+    /// The id of the last amendment that has passed, apart from appended portions; zeros if there is none.
     pub after: Hash,
     pub author: PeerId,
     /// Keys of settings in ascending order, with their values in TOML. An empty value removes a setting.
@@ -91,7 +92,7 @@ impl Amendment {
         let earliest = state.agreed.round.next();
         Self {
             run: state.agreed.run,
-            after: state.charter().last_id(),
+            after: state.charter().last_change_id(),
             author,
             set: Vec::new(),
             restore: None,
@@ -148,6 +149,9 @@ impl Amendment {
                 return Err(format!("{key} needs a value"));
             }
         }
+        if sets::is_portion(&self.set) && self.restore.is_some() {
+            return Err("an amendment that adds a portion cannot restore a model".to_owned());
+        }
         // Programs that do not know the new protocol must still understand the record that begins it.
         if self.sets(keys::PROTOCOL) && (self.set.len() > 1 || self.restore.is_some()) {
             return Err("an amendment that changes the protocol can change nothing else".to_owned());
@@ -203,7 +207,7 @@ impl ChainState {
         if amendment.run != self.agreed.run {
             return Err("it is for another run".to_owned());
         }
-        if amendment.after != charter.last_id() {
+        if amendment.after != charter.last_change_id() {
             return Err("another amendment has passed since it was written".to_owned());
         }
         if amendment.expires < next.max(amendment.earliest) {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::decoded::{self, Decoded};
+use super::sets::is_portion;
 use crate::chain::membership::scale::{FIRST_SIZE, size_for};
 use crate::chain::money::ledger::Pay;
 use crate::chain::state::ChainState;
@@ -90,6 +91,18 @@ impl Charter {
     /// The id of the last amendment; zeros if there is none.
     pub fn last_id(&self) -> Hash {
         self.passed.last().map_or(Hash::default(), |last| last.id)
+    }
+
+    /// The last amendment that has done more than append a portion.
+    #[doc(hidden)]
+    pub fn last_change(&self) -> Option<&Passed> {
+        self.passed.iter().rfind(|one| !is_portion(&one.set))
+    }
+
+    /// The id that open amendments must name: that of [`Self::last_change`], or zeros.
+    #[doc(hidden)]
+    pub fn last_change_id(&self) -> Hash {
+        self.last_change().map_or(Hash::default(), |last| last.id)
     }
 
     /// Returns the settings of `round`. `first` are those of `run.toml`.

@@ -5,23 +5,58 @@
 //! (`training.data.stages.BATCH`). It cannot change or remove a set. A stage from `now` begins with the first batch that
 //! is not assigned when the amendment passes.
 //!
+//! An amendment may instead append the next portion to a set (`training.data.portions.NAME.NUMBER`), and then does nothing
+//! else. Only batches that are not assigned when it passes can read the portion.
+//!
 //! Each set costs every member at least one block of 1 MiB in a round.
 
-use crate::config::mix::{MAX_STAGES, Mix, NOW, batch_of, check_name};
+use crate::config::mix::{DataSet, MAX_STAGES, Mix, NOW, batch_of, check_name};
 use crate::notice::printable;
 use crate::types::BatchIndex;
 
 /// The beginnings of the keys of a set and of a stage.
 pub const SET: &str = "training.data.sets.";
 pub const STAGE: &str = "training.data.stages.";
+/// The same for a portion, and for the mark of a streamed set.
+#[doc(hidden)]
+pub const PORTION: &str = "training.data.portions.";
+#[doc(hidden)]
+pub const STREAMED: &str = "training.data.streamed.";
 
-/// Whether a key of an amendment names a set or a stage.
+/// Whether a key of an amendment names a set, a stage or a portion.
 pub fn is_data_key(key: &str) -> bool {
-    key.starts_with(SET) || key.starts_with(STAGE)
+    [SET, STAGE, PORTION, STREAMED]
+        .iter()
+        .any(|start| key.starts_with(start))
+}
+
+/// Whether the settings of an amendment append a portion to a set.
+#[doc(hidden)]
+pub fn is_portion(set: &[(String, String)]) -> bool {
+    set.iter().any(|(key, _)| key.starts_with(PORTION))
+}
+
+/// Returns the name of a set and its next portion, if the settings of an amendment append that and do nothing else.
+#[doc(hidden)]
+pub fn next_portion<'a>(mix: &Mix, set: &'a [(String, String)]) -> Option<(&'a str, DataSet)> {
+    let [(key, value)] = set else { return None };
+    let (name, number) = key.strip_prefix(PORTION)?.split_once('.')?;
+    let next = mix.portions(name)?.all().len() + 1;
+    (number == next.to_string()).then_some((name, data_of(value)?))
+}
+
+fn data_of(value: &str) -> Option<DataSet> {
+    value.parse::<toml::Value>().ok()?.try_into().ok()
 }
 
 /// Checks the keys of an amendment against the present mix. `RunConfig::validate` checks their values.
 pub(in crate::chain) fn check(mix: &Mix, next_batch: BatchIndex, set: &[(String, String)]) -> Result<(), String> {
+    if is_portion(set) && next_portion(mix, set).is_none() {
+        return Err("a portion must be the next one of its set, and its amendment can change nothing else".to_owned());
+    }
+    for name in set.iter().filter_map(|(key, _)| key.strip_prefix(STREAMED)) {
+        check_name(name)?;
+    }
     for name in set.iter().filter_map(|(key, _)| key.strip_prefix(SET)) {
         check_name(name)?;
         if mix.set(name).is_some() {
@@ -44,12 +79,16 @@ pub(in crate::chain) fn check(mix: &Mix, next_batch: BatchIndex, set: &[(String,
     Ok(())
 }
 
-/// Returns the settings of a passing amendment, with the first batch of each stage. `next_batch` is the first batch that
+/// Returns the settings of a passing amendment, with the first batch of each stage and portion. `next_batch` is the first batch that
 /// its record has not assigned; no stage begins before it.
 pub(in crate::chain) fn dated(mut set: Vec<(String, String)>, next_batch: BatchIndex) -> Vec<(String, String)> {
-    for (key, _) in &mut set {
+    for (key, value) in &mut set {
         if let Some(start) = key.strip_prefix(STAGE) {
             *key = format!("{STAGE}{}", batch_of(start).unwrap_or(0).max(next_batch));
+        } else if key.starts_with(PORTION)
+            && let Some(DataSet { manifest, sequences }) = data_of(value)
+        {
+            *value = format!("{{ manifest = \"{manifest}\", sequences = {sequences}, from = {next_batch} }}");
         }
     }
     set

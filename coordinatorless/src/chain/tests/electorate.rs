@@ -107,25 +107,26 @@ fn a_lone_member_repairs_only_its_own_rounds() {
 
 #[test]
 fn a_lone_member_adds_only_the_next_portion_of_a_streamed_text() {
-    let adds = |streams: &str, name: &str, start: u64| {
+    let adds = |streams: &str, sizes: &[u64]| {
         let mut swarm = friends(&[
             ("training.steering.streams_text", streams),
             ("data.sequences", "100000"),
         ]);
         swarm.keep(&[3], Exit::SignOff);
-        let set = format!("{{ manifest = \"{}\", sequences = 100000 }}", Hash::of(b"more"));
-        let amendment = swarm.amendment(&[
-            (&format!("training.data.sets.{name}"), &set),
-            (&format!("training.data.stages.{start}"), &format!("{{ {name} = 1 }}")),
-        ]);
-        swarm.chain.check_amendment(&swarm.config, &amendment).unwrap();
-        swarm.pass(amendment, &[3])
+        (2..).zip(sizes).all(|(number, sequences)| {
+            let portion = format!("{{ manifest = '{}', sequences = {sequences} }}", Hash::of(&[number]));
+            let amendment = swarm.amendment(&[(&format!("training.data.portions.main.{number}"), &portion)]);
+            swarm.chain.check_amendment(&swarm.config, &amendment).unwrap();
+            swarm.pass(amendment, &[3])
+        })
     };
-    assert!(adds("true", "main-2", 50_000));
-    assert!(!adds("true", "main-2", 49_999));
-    assert!(!adds("true", "main-2", 50_001));
-    assert!(!adds("true", "other", 50_000));
-    assert!(!adds("false", "main-2", 50_000));
+    assert!(adds("true", &[400_000]));
+    assert!(!adds("true", &[400_001]));
+    assert!(
+        !adds("true", &[100_000, 100_000]),
+        "the second portion is not in use yet"
+    );
+    assert!(!adds("false", &[100_000]));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::chain::amendments::{Amendment, Ballot, Enactment};
-use crate::chain::sets::{SET, STAGE};
+use crate::chain::sets::{PORTION, SET, STAGE};
 use crate::config::mix::{MAIN, MAX_STAGES};
 
 fn new_set(name: &str, text: &str) -> (String, String) {
@@ -145,4 +145,44 @@ fn a_new_size_keeps_assigned_batches_and_planned_stages_and_skips_no_sequence() 
         run.chain.batch_tokens(&run.config),
         5 * u64::from(run.config.data.seq_len)
     );
+}
+
+fn portion(place: &str) -> (String, String) {
+    (format!("{PORTION}{place}"), new_set(MAIN, place).1)
+}
+
+#[test]
+fn a_portion_passes_once_after_the_assigned_batches_and_leaves_other_amendments_open() {
+    let mut run = Run::new();
+    let (key, value) = new_set("code", "a");
+    run.pass_data(run.data_amendment(&[(key, value.replace("= 50", "= 1")), stage("now", "code = 1")]));
+    let vote = run.data_amendment(&[stage("now", "main = 1, code = 1")]);
+    let more = run.data_amendment(&[portion("code.2")]);
+    run.pass_data(more.clone());
+    let mix = run.chain.settings(&run.config).mix();
+    let assigned = mix.given_by("code", run.chain.agreed.next_batch);
+    assert!(assigned > 1);
+    assert_eq!(mix.portions("code").unwrap().last().start, assigned);
+    assert!(run.chain.check_amendment(&run.config, &more).is_err());
+    run.pass_data(vote.clone());
+    assert!(run.chain.check_amendment(&run.config, &vote).is_err());
+    assert_eq!(
+        run.chain.settings(&run.config).mix().portions("code"),
+        mix.portions("code")
+    );
+}
+
+#[test]
+fn a_portion_is_the_next_of_its_set_and_needs_protocol_19() {
+    let mut run = Run::new();
+    let is_open = |run: &Run, set: &[_]| run.chain.check_amendment(&run.config, &run.data_amendment(set)).is_ok();
+    for place in ["main", "main.1", "main.3", "main.02", "main.2.from", "code.2"] {
+        assert!(!is_open(&run, &[portion(place)]), "{place}");
+    }
+    let (key, value) = portion("main.2");
+    assert!(!is_open(&run, &[(key, value.replace(" }", ", from = 0 }"))]));
+    assert!(!is_open(&run, &[portion("main.2"), stage("now", "main = 1")]));
+    assert!(is_open(&run, &[portion("main.2")]));
+    run.config.protocol = 18;
+    assert!(!is_open(&run, &[portion("main.2")]));
 }

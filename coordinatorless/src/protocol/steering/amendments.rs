@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 
 use crate::chain::amendments::{Amendment, Ballot, Enactment};
+use crate::chain::sets::is_portion;
 use crate::protocol::context::{Context, Outbox};
 use crate::types::*;
 use crate::wire::Signed;
 
-/// The most open amendments.
+/// The most open amendments. Portions of a text have as many places of their own.
 const MAX_OPEN: usize = 16;
 /// The longest time between two repetitions of a message.
 const LONGEST_PAUSE: Micros = 60 * SECOND;
@@ -119,12 +120,9 @@ impl Amendments {
             let is_steward = ctx.settings.steering.stewards.contains(&one.author);
             (is_steward, ctx.voters.weight_of(&one.author), one.expires, one.id())
         };
-        let all = || self.open.values().map(|open| &open.amendment);
-        let lightest = || {
-            all()
-                .min_by_key(|one| rank(one))
-                .filter(|_| self.open.len() >= MAX_OPEN)
-        };
+        let is_rival = |one: &&Amendment| is_portion(&one.set) == is_portion(&new.set);
+        let all = || self.open.values().map(|open| &open.amendment).filter(is_rival);
+        let lightest = || all().min_by_key(|one| rank(one)).filter(|_| all().count() >= MAX_OPEN);
         let Some(old) = all().find(|one| one.author == new.author).or_else(lightest) else {
             return true;
         };

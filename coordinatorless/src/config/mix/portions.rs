@@ -1,0 +1,110 @@
+//! The portions of a set, and the order in which a run reads them.
+//!
+//! A run reads each portion once, as soon as it has arrived and the one before is used up. Without a new portion, the run
+//! repeats all that the set has. So a portion changes no position before its arrival.
+
+use super::DataSet;
+
+/// The most portions that a run appends to all its sets together. Each about doubles its set.
+pub const MAX_PORTIONS: usize = 128;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Portion {
+    pub data: DataSet,
+    /// The number of sequences in the set's earlier portions.
+    pub offset: u64,
+    /// The position in the set at which the run first reads this portion.
+    pub start: u64,
+}
+
+impl Portion {
+    /// Returns the position in the set at which the run has read this portion once.
+    pub fn end(&self) -> u64 {
+        self.start.saturating_add(self.data.sequences)
+    }
+}
+
+/// The portions of one set. There is at least one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Portions(Vec<Portion>);
+
+impl Portions {
+    pub(super) fn new(data: DataSet) -> Self {
+        Self(vec![Portion {
+            data,
+            offset: 0,
+            start: 0,
+        }])
+    }
+
+    /// Adds a portion that arrives when the set has reached the position `arrival`.
+    pub(super) fn append(&mut self, data: DataSet, arrival: u64) {
+        self.0.push(Portion {
+            data,
+            offset: self.sequences(),
+            start: self.last().end().max(arrival),
+        });
+    }
+
+    pub fn all(&self) -> &[Portion] {
+        &self.0
+    }
+
+    pub fn last(&self) -> Portion {
+        self.0[self.0.len() - 1]
+    }
+
+    pub fn sequences(&self) -> u64 {
+        self.last().offset.saturating_add(self.last().data.sequences)
+    }
+
+    /// Returns the portion for a position in the set, and the position in that portion. Both count over all epochs.
+    pub fn locate(&self, position: u64) -> (Portion, u64) {
+        let newest = self.0[self.0.partition_point(|one| one.start <= position) - 1];
+        if position < newest.end() || newest.offset == 0 {
+            return (newest, position - newest.start);
+        }
+        let sequences = newest.offset.saturating_add(newest.data.sequences);
+        let index = position % sequences;
+        let repeated = self.0[self.0.partition_point(|one| one.offset <= index) - 1];
+        (
+            repeated,
+            position / sequences * repeated.data.sequences + (index - repeated.offset),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::ops::Range;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::Hash;
+
+    fn read(portions: &Portions, positions: Range<u64>) -> BTreeSet<u64> {
+        let located = positions.map(|position| portions.locate(position));
+        located
+            .map(|(one, position)| one.offset + position % one.data.sequences)
+            .collect()
+    }
+
+    proptest! {
+        #[test]
+        fn a_portion_changes_no_earlier_position_and_an_epoch_covers_all(more in vec((1..30_u64, 0..90_u64), 1..6)) {
+            let mut portions = Portions::new(DataSet::new(Hash::default(), 7));
+            for (sequences, arrival) in more {
+                let before = portions.clone();
+                portions.append(DataSet::new(Hash::default(), sequences), arrival);
+                let new = portions.last();
+                let all = portions.sequences();
+                prop_assert!((0..arrival).all(|position| before.locate(position) == portions.locate(position)));
+                prop_assert!(read(&portions, new.start..new.end()).into_iter().eq(new.offset..all));
+                prop_assert!(read(&portions, new.end()..new.end() + all).into_iter().eq(0..all));
+            }
+        }
+    }
+}
