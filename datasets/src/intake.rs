@@ -3,13 +3,17 @@
 //!
 //! This module is internal: only Murmur's own crates may use it, and any release may change it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use crate::manifest::{Manifest, token_bytes};
+use crate::order::MIXED_BLOCKS;
 use crate::prepare::{PrepareError, PrepareOptions, Streaming, found_in, make_aside, pins, prepare_found};
 use crate::progress::Report;
-use crate::source::spans::{has_spans, probe};
+use crate::source::hub::{Origin, Ranges};
+use crate::source::spans::{Access, must_have_spans, probe};
 use crate::source::{Found, Place, SourceError, SourceFile, hub};
 use crate::stream::{Listed, Portion, count_for};
 use crate::survey::{Survey, estimate};
@@ -38,6 +42,8 @@ pub struct StreamOptions {
     pub first_bytes: u64,
     /// See [`Streaming`].
     pub kept_bytes: u64,
+    pub is_legacy: bool,
+    /// Judges the URLs of other servers than the user's Hub.
     pub allows: fn(&str) -> bool,
 }
 
@@ -58,6 +64,16 @@ impl Cost {
         let peak = kept.saturating_add(stream.map_or(scratch.max(tokens), |_| scratch));
         Self { download, peak, kept }
     }
+
+    /// Adds the cost of a text that is read afterwards.
+    #[must_use]
+    pub fn then(self, next: Self) -> Self {
+        Self {
+            download: self.download.saturating_add(next.download),
+            peak: self.peak.max(self.kept.saturating_add(next.peak)),
+            kept: self.kept.saturating_add(next.kept),
+        }
+    }
 }
 
 /// The chosen files of a text.
@@ -67,6 +83,8 @@ pub struct Intake {
     /// The estimated tokens of the chosen files; `None` for a text that is taken whole without a survey.
     pub tokens: Option<u64>,
     pub cost: Cost,
+    /// The estimated bytes that a member fetches for one block; `None` unless the text is streamed.
+    pub block_download: Option<u64>,
 }
 
 impl Intake {
@@ -78,6 +96,7 @@ impl Intake {
                 file.bytes = hub::size_of(&file.name, url)?;
             }
         }
+        let options = &demand.stream.map_or_else(|| options.clone(), |_| tolerant(options));
         let survey = needs_survey(&found, demand).then(|| Survey::of(&found.files, options, SURVEYED));
         Ok(Self::choose(
             found,
@@ -97,9 +116,11 @@ impl Intake {
         options: &PrepareOptions,
         demand: Demand,
     ) -> Result<Self, SourceError> {
-        if let Some(stream) = demand.stream {
-            must_stream(&found.files, survey, options, stream.allows)?;
-        }
+        let access = demand
+            .stream
+            .map(|stream| must_stream(&found.files, survey, options, stream))
+            .transpose()?
+            .flatten();
         let Some(survey) = survey.filter(|_| needs_survey(&found, demand)) else {
             let cost = Cost::new(
                 downloads(&found.files),
@@ -111,6 +132,7 @@ impl Intake {
                 found,
                 stream: None,
                 tokens: None,
+                block_download: None,
                 cost,
             });
         };
@@ -128,8 +150,8 @@ impl Intake {
         if demand.stream.is_some() || (is_remote && wanted < all as u64) {
             found.files = spread(found.files);
             stream = demand.stream.map(|stream| {
-                // Only the last portion could be repeated, so a run of several epochs has only one.
-                let early = if needed > Some(all * MARGIN) {
+                // Protocol 18 repeats only the last portion, so a run of several epochs has only one.
+                let early = if stream.is_legacy && needed > Some(all * MARGIN) {
                     wanted
                 } else {
                     stream.first_bytes
@@ -147,11 +169,17 @@ impl Intake {
             Some((portion, _)) => (portion.bytes(), portion.scratch_bytes()),
             None => (downloads(&found.files), scratch(&found.files)),
         };
+        let block_download = access.map(|access| {
+            let own = (options.block_bytes / width) as f64 / per_byte * access.text_share;
+            let blocks_of_request = if access.is_packed { MIXED_BLOCKS } else { 1 };
+            own.min(all) as u64 + access.excess_bytes / blocks_of_request
+        });
         let cost = Cost::new(download, tokens.saturating_mul(width), scratch, demand.stream);
         Ok(Self {
             found,
             stream,
             tokens: Some(tokens),
+            block_download,
             cost,
         })
     }
@@ -163,13 +191,18 @@ impl Intake {
         out: &Path,
         options: &PrepareOptions,
     ) -> Result<(Manifest, Report), PrepareError> {
-        let Some((portion, stream)) = &self.stream else {
+        let Some((mut portion, stream)) = self.stream else {
             return prepare_found(sources, self.found, out, options);
         };
+        if !stream.is_legacy {
+            hub::public::add_hashes(portion.files.iter_mut().chain(&mut portion.unread).collect())?;
+        }
         let streaming = Streaming {
-            portion,
-            options,
-            allows: stream.allows,
+            portion: &portion,
+            options: &tolerant(options),
+            origin: &Arc::new(Origin::new(Ranges::default(), stream.allows)),
+            is_legacy: stream.is_legacy,
+            held_out: &BTreeSet::new(),
             kept_bytes: stream.kept_bytes,
             stop: &AtomicBool::new(false),
         };
@@ -177,8 +210,16 @@ impl Intake {
             pins::save(sources, &self.found.files, dir)?;
             streaming.write(dir)
         })?;
-        report.skipped = self.found.skipped;
+        report.skipped = self.found.skipped.and(report.skipped);
         Ok((manifest, report))
+    }
+}
+
+/// Returns options that leave out damaged rows and vanished files, which no member can mend.
+fn tolerant(options: &PrepareOptions) -> PrepareOptions {
+    PrepareOptions {
+        skips_bad: true,
+        ..options.clone()
     }
 }
 
@@ -237,30 +278,36 @@ fn listed(file: &SourceFile) -> Listed {
     Listed {
         name: file.name.to_string_lossy().into_owned(),
         bytes: file.bytes.unwrap_or(0),
+        hash: None,
     }
 }
 
-/// Checks the names of all files, and tries the first and the last one as a member would.
+/// Checks the names of all files, and tries the first and the last one as a member would. Returns the costlier access.
 fn must_stream(
     files: &[SourceFile],
     survey: Option<&Survey>,
     options: &PrepareOptions,
-    allows: fn(&str) -> bool,
-) -> Result<(), SourceError> {
+    stream: StreamOptions,
+) -> Result<Option<Access>, SourceError> {
     let is_plain = survey.is_some_and(|survey| survey.conversations().next().is_none());
+    let origin = Origin::new(Ranges::default(), stream.allows);
+    let mut accesses = Vec::new();
     for (number, file) in files.iter().enumerate() {
-        let Listed { name, bytes } = listed(file);
-        let url = hub::public::url_of(&name, allows)?;
-        if !is_plain || !has_spans(&file.name) || file.bytes.is_none() {
-            let reason =
-                "only plain text in Parquet or uncompressed JSON lines of a known size can be streamed".to_owned();
-            return Err(SourceError::Remote { name, reason });
+        let listed = listed(file);
+        origin.url(&listed)?;
+        let refused = |reason: &str| SourceError::Remote {
+            name: listed.name.clone(),
+            reason: reason.to_owned(),
+        };
+        if !is_plain || file.bytes.is_none() {
+            return Err(refused("only plain text in files of a known size can be streamed"));
         }
+        must_have_spans(&listed, stream.is_legacy).map_err(refused)?;
         if number == 0 || number + 1 == files.len() {
-            probe(&file.name, &url, bytes, &options.reading)?;
+            accesses.push(probe(&listed, &origin, &options.reading, stream.is_legacy)?);
         }
     }
-    Ok(())
+    Ok(accesses.into_iter().max_by_key(|access| access.excess_bytes))
 }
 
 #[cfg(test)]

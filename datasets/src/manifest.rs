@@ -29,7 +29,11 @@ use crate::vocabulary::{MAX_VOCABULARY, Vocabulary};
 /// The version of the manifest's format.
 pub const VERSION: u32 = 3;
 /// The version of a streamed data set. It has the same fields, but its sequences keep the order of the text.
-pub(crate) const STREAMED: u32 = 4;
+pub(crate) const STREAMED: u32 = 5;
+/// The same as protocol 18 has it: without compressed lines, and without the hashes of files and held-out documents.
+pub(crate) const LEGACY_STREAMED: u32 = 4;
+/// The version of a streamed data set with compressed lines, which has its own [order](crate::order).
+pub(crate) const PACKED_STREAMED: u32 = 6;
 /// The largest size of a manifest in bytes.
 pub const MAX_MANIFEST_BYTES: usize = 64 << 10;
 /// The largest size of a block in bytes. A peer holds several blocks in memory, and sends each in one piece.
@@ -45,7 +49,7 @@ pub const NO_LOSS: u32 = 1 << 31;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// The version of the format: [`VERSION`], or 4 for a streamed data set.
+    /// The version of the format: [`VERSION`], or 4 to 6 for a streamed data set.
     pub version: u32,
     /// The name of the vocabulary; see [`Vocabulary::name`].
     pub tokenizer: String,
@@ -150,7 +154,19 @@ impl Manifest {
     /// Returns whether the training blocks can be rebuilt from the source files.
     #[doc(hidden)]
     pub fn is_streamed(&self) -> bool {
-        self.version == STREAMED
+        [LEGACY_STREAMED, STREAMED, PACKED_STREAMED].contains(&self.version)
+    }
+
+    /// Returns whether the data set is streamed by the rules of protocol 18.
+    #[doc(hidden)]
+    pub fn is_legacy_stream(&self) -> bool {
+        self.version == LEGACY_STREAMED
+    }
+
+    /// Returns whether the data set is streamed from compressed lines.
+    #[doc(hidden)]
+    pub fn is_packed_stream(&self) -> bool {
+        self.version == PACKED_STREAMED
     }
 
     /// Returns the number of tokens in a part, without the last target of each sequence.
@@ -259,10 +275,11 @@ fn field_error(field: &'static str, found: u64, expected: String) -> ManifestErr
 /// Returns an error if the bytes are a manifest of another version, which has other fields.
 fn other_version(bytes: &[u8]) -> Option<ManifestError> {
     let value: serde_json::Value = serde_json::from_slice(bytes).ok()?;
-    let found = value
-        .get("version")?
-        .as_u64()
-        .filter(|found| ![VERSION, STREAMED].map(u64::from).contains(found))?;
+    let found = value.get("version")?.as_u64().filter(|found| {
+        ![VERSION, LEGACY_STREAMED, STREAMED, PACKED_STREAMED]
+            .map(u64::from)
+            .contains(found)
+    })?;
     Some(ManifestError::Version { found })
 }
 

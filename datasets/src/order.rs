@@ -10,6 +10,9 @@
 //! of neighbours, and one random block of each stratum gives its sequences in turn. So a batch has the topics of a sorted
 //! text in about their shares.
 //!
+//! A compressed file must be fetched from its start. So in a data set from such files, the blocks that take turns are
+//! neighbours, and these groups come in a random order. A batch then has the text of one place, and a round that of many.
+//!
 //! A [`Permutation`] is a balanced Feistel network (Luby and Rackoff 1988). It splits the bits of a number into two
 //! halves, and in each of several rounds mixes one half into the other. Each round can be undone, so different numbers
 //! give different results. The numbers have the smallest even number of bits that holds all numbers below `n`. A result
@@ -24,7 +27,8 @@ use crate::manifest::Manifest;
 const ROUNDS: usize = 6;
 
 /// Number of blocks of a streamed data set that take turns. A member fetches about so many more blocks in a round.
-const MIXED_BLOCKS: u64 = 16;
+#[doc(hidden)]
+pub const MIXED_BLOCKS: u64 = 16;
 
 /// A random permutation of the numbers below `n`, which is at least one.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +80,7 @@ pub struct Order {
     n: u64,
     block: u64,
     mixed: u64,
+    mixes_neighbours: bool,
 }
 
 impl Order {
@@ -86,6 +91,7 @@ impl Order {
     pub fn new(seed: [u8; 32], data: &Manifest) -> Self {
         Self {
             mixed: Self::mixed_blocks(data),
+            mixes_neighbours: data.is_packed_stream(),
             ..Self::of(seed, data.train_sequences, data.block_sequences)
         }
     }
@@ -103,6 +109,7 @@ impl Order {
             n,
             block,
             mixed: 1,
+            mixes_neighbours: false,
         }
     }
 
@@ -129,6 +136,12 @@ impl Order {
         let (full, group) = (self.n / self.block, index / self.block / self.mixed);
         let first = group * self.mixed;
         let (blocks, turn) = (self.mixed.min(full - first), index - first * self.block);
+        if self.mixes_neighbours {
+            let whole_groups = full / self.mixed;
+            let order = Permutation::new(&self.seed, whole_groups, [epoch, u64::MAX]);
+            let group = if group < whole_groups { order.at(group) } else { group };
+            return (group * self.mixed + turn % blocks, turn / blocks);
+        }
         // A smaller last group draws on the strata that have one block more.
         let stratum = ((turn % blocks + 1) * self.mixed - 1) / blocks;
         let [start, end] =
@@ -175,6 +188,7 @@ mod tests {
         #[test]
         fn every_epoch_visits_every_sequence_once(seed: [u8; 32], n in 1_u64..3000, block in 1_u64..400, epoch: u64) {
             let order = Order { mixed: [1, MIXED_BLOCKS][usize::from(seed[0] % 2)], ..Order::of(seed, n, block) };
+            let order = Order { mixes_neighbours: seed[1] < 128, ..order };
             let mut seen = vec![false; n as usize];
             for index in 0..n {
                 let sequence = order.sequence(epoch, index) as usize;
@@ -195,6 +209,12 @@ mod tests {
             let (order, mut counts) = (Order { mixed: MIXED_BLOCKS, ..Order::of(seed, 6400, 10) }, [0; 4]);
             (start..start + MIXED_BLOCKS).for_each(|position| counts[order.at(position) as usize / 1600] += 1);
             prop_assert_eq!(counts, [MIXED_BLOCKS / 4; 4]);
+        }
+
+        #[test]
+        fn compressed_lines_are_read_in_groups_of_neighbours(seed: [u8; 32], group in 0_u64..99) {
+            let order = Order { mixed: MIXED_BLOCKS, mixes_neighbours: true, ..Order::of(seed, 6400, 10) };
+            prop_assert!((0..160).all(|at| order.at(160 * group + at) / 160 == order.at(160 * group) / 160));
         }
 
         #[test]

@@ -12,6 +12,7 @@
 
 mod documents;
 mod error;
+mod held_out;
 mod options;
 mod pieces;
 pub(crate) mod pins;

@@ -27,6 +27,7 @@ mod first_rules;
 pub mod hub;
 mod item;
 mod objects;
+pub(crate) mod pages;
 mod records;
 mod row;
 mod s3;

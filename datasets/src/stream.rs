@@ -1,12 +1,15 @@
 //! A *streamed* data set keeps the order of its files, so that anybody can rebuild a block from a few ranges of them.
 //! Its folder needs only the hashes of the blocks, one block of held-out text, and the [`Index`].
 //!
-//! A file consists of spans, such as row groups. The first tokens of some spans are held out. All other tokens follow each
-//! other, and are cut into sequences and blocks. Copies of a document stay.
+//! A file consists of spans, such as some pages of a column. Some documents are held out, and the index lists their hashes.
+//! The tokens of all others follow each other, and are cut into sequences and blocks. Their copies stay.
 //!
 //! This module is internal: only Murmur's own crates may use it, and any release may change it.
 
-use std::collections::HashSet;
+mod coverage;
+
+use std::collections::{BTreeSet, HashSet};
+use std::io::{self, Read};
 use std::ops::Range;
 use std::path::Path;
 
@@ -14,23 +17,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::manifest::Manifest;
 use crate::provenance::{Provenance, ProvenanceError, SourceEntry, provenance_path, read_checked};
-use crate::source::spans::{Format, MAX_SPAN_BYTES};
-use crate::source::{self, Reading, SourceError, hub};
+pub use crate::source::hub::Listed;
+use crate::source::hub::Origin;
+use crate::source::pages::skip;
+use crate::source::spans::{Format, MAX_PACKED_BYTES, MAX_SPAN_BYTES, MAX_UNPACKED_BYTES, is_damage};
+pub use crate::source::spans::{Opened, open_local};
+use crate::source::{self, Reading, SourceError};
 use crate::tokenize::{Input, Outcome, Preprocessor, Slices, tokens};
 use crate::vocabulary::Vocabulary;
 
 /// The most bytes that a member fetches for one block.
 const MAX_FETCHED: u64 = 8 * MAX_SPAN_BYTES;
+/// The most bytes of the compressed files that are opened for one group of blocks.
+const MAX_OPENED: u64 = 4 * MAX_PACKED_BYTES;
+/// One request fetches two spans if at most so many bytes lie between them.
+const MAX_GAP: u64 = 256 << 10;
 /// A data set is planned with at most so many spans and files, so that its index stays below 64 MiB.
 const PLANNED_ENTRIES: (u64, usize) = (1 << 19, 1 << 15);
-
-/// A file that is known only by its name and size.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Listed {
-    pub name: String,
-    pub bytes: u64,
-}
 
 /// The files of a streamed data set that is yet to be read, and those that later data sets may take.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +64,7 @@ impl Portion {
 
     /// Returns whether `read` is this portion, except that files which have vanished are replaced. Asks their source, and
     /// blocks meanwhile. Returns `None` if the source gives no clear answer.
-    pub fn admits(&self, read: &Self, allows: fn(&str) -> bool) -> Option<bool> {
+    pub fn admits(&self, read: &Self, origin: &Origin) -> Option<bool> {
         let (mut expected, kept) = (
             self.clone(),
             read.files.iter().map(|file| &file.name).collect::<HashSet<_>>(),
@@ -70,7 +73,7 @@ impl Portion {
         while let Some(index) = expected.files.iter().position(|file| !kept.contains(&file.name)) {
             dropped.push(expected.replace(index));
         }
-        let ask = |holds: bool, file: &Listed| Some(holds && hub::public::is_gone(&file.name, allows)?);
+        let ask = |holds: bool, file: &Listed| Some(holds && origin.is_gone(file)?);
         dropped.iter().try_fold(expected == *read, ask)
     }
 
@@ -110,6 +113,15 @@ pub(crate) struct Stream {
     pub formats: Vec<Format>,
     pub spans: Vec<Span>,
     pub unread: Vec<Listed>,
+    /// The Hub's hash of each file. Protocol 18 lacks this field and the next ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hashes: Vec<Option<String>>,
+    /// The hashes of the documents that no portion of this text trains on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub held_out: BTreeSet<u64>,
+    /// Number of rows and larger parts that were left out because they are damaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -119,7 +131,7 @@ pub(crate) struct Span {
     /// Its bytes within the file.
     pub start: u64,
     pub end: u64,
-    /// Number of its first tokens that are held out.
+    /// Number of its first tokens that are held out, under protocol 18.
     pub held_out: usize,
     /// Number of training tokens in all earlier spans.
     pub position: u64,
@@ -162,82 +174,134 @@ impl Index {
     }
 
     fn is_sound(&self, manifest: &Manifest) -> bool {
-        let Stream { formats, spans, unread } = &self.stream;
+        let Stream {
+            formats, spans, unread, ..
+        } = &self.stream;
+        let size_of = |file: usize| match (formats.get(file)?, self.files.get(file)?.bytes) {
+            (&Format::PackedLines(size), bytes) => {
+                (size <= MAX_UNPACKED_BYTES && bytes <= MAX_PACKED_BYTES).then_some(size)
+            }
+            (_, bytes) => Some(bytes),
+        };
         let is_inside = |span: &Span| {
-            self.files.get(span.file).is_some_and(|file| span.end <= file.bytes)
-                && (1..=MAX_SPAN_BYTES).contains(&span.end.saturating_sub(span.start))
+            size_of(span.file) >= Some(span.end) && (1..=MAX_SPAN_BYTES).contains(&span.end.saturating_sub(span.start))
         };
         // A member tokenizes the held-out text of a span only to drop it, so that text must fit its one block.
         let held_out = spans
             .iter()
             .map(|span| span.held_out as u64)
             .fold(0, u64::saturating_add);
+        let held_by_position = manifest.held_out_sequences * u64::from(manifest.is_legacy_stream());
         formats.len() == self.files.len()
+            && (0..formats.len()).all(|file| size_of(file).is_some())
+            && formats.iter().any(Format::is_packed) == manifest.is_packed_stream()
             && manifest.held_out_sequences <= manifest.block_sequences
-            && held_out == manifest.held_out_sequences * (manifest.seq_len as u64 + 1)
+            && held_out == held_by_position * (manifest.seq_len as u64 + 1)
             && spans.first().is_some_and(|first| first.position == 0)
             && spans.iter().all(is_inside)
             && spans.is_sorted_by(|a, b| (a.file, a.end) <= (b.file, b.start) && a.position < b.position)
             && !unread.iter().any(|file| file.name.contains(char::is_control))
     }
 
-    /// Returns the path of a file in the cache of Hugging Face's tools, which also holds the user's private files.
-    #[doc(hidden)]
-    pub fn cached(&self, file: usize) -> Option<std::path::PathBuf> {
-        hub::public::cached(&self.files[file].name)
+    pub fn listed(&self, file: usize) -> Listed {
+        Listed {
+            name: self.files[file].name.clone(),
+            bytes: self.files[file].bytes,
+            hash: self.stream.hashes.get(file).cloned().flatten(),
+        }
     }
 
-    /// Returns the URL of a file. `allows` judges those of other servers than the user's Hub.
-    pub fn url(&self, file: usize, allows: fn(&str) -> bool) -> Result<String, SourceError> {
-        hub::public::url_of(&self.files[file].name, allows)
+    /// Returns the hashes of the documents that no portion of this text trains on.
+    pub fn held_out(&self) -> &BTreeSet<u64> {
+        &self.stream.held_out
     }
 
-    /// Returns the positions of a training block's tokens, and the spans that have them.
-    fn locate(&self, manifest: &Manifest, block: u32) -> (Range<u64>, &[Span]) {
-        let start =
-            |block: u64| (block * manifest.block_sequences).min(manifest.train_sequences) * manifest.seq_len as u64;
-        let (tokens, spans) = (start(block.into())..start(u64::from(block) + 1) + 1, &self.stream.spans);
+    /// Returns the positions of the tokens in some training blocks, and the spans that have them.
+    fn locate(&self, manifest: &Manifest, blocks: &Range<u32>) -> (Range<u64>, &[Span]) {
+        let start = |block: u32| {
+            (u64::from(block) * manifest.block_sequences).min(manifest.train_sequences) * manifest.seq_len as u64
+        };
+        let tokens = start(blocks.start)..start(blocks.end) + 1;
+        let spans = &self.stream.spans;
         let first = spans.partition_point(|span| span.position <= tokens.start) - 1;
         let end = spans.partition_point(|span| span.position < tokens.end);
         (tokens, &spans[first..end])
     }
 
-    /// Returns the files and the bytes in them that give a training block, or `None` if those are too many.
-    pub fn ranges(&self, manifest: &Manifest, block: u32) -> Option<Vec<(usize, Range<u64>)>> {
-        let by_file = self.locate(manifest, block).1.chunk_by(|a, b| a.file == b.file);
-        let ranges = Vec::from_iter(by_file.map(|spans| (spans[0].file, spans[0].start..spans[spans.len() - 1].end)));
-        let sizes = ranges.iter().map(|(_, range)| range.end - range.start);
-        (sizes.fold(0, u64::saturating_add) <= MAX_FETCHED).then_some(ranges)
+    /// Groups the spans that one request fetches.
+    fn requests<'a>(&'a self, spans: &'a [Span]) -> impl Iterator<Item = (Range<u64>, &'a [Span])> {
+        let is_near = |a: &Span, b: &Span| {
+            a.file == b.file && (b.start - a.end <= MAX_GAP || self.stream.formats[a.file].is_packed())
+        };
+        spans
+            .chunk_by(is_near)
+            .map(|spans| (spans[0].start..spans[spans.len() - 1].end, spans))
     }
 
-    /// Makes a training block from the bytes of its [`ranges`](Self::ranges). Returns `None` if they do not give the tokens that
-    /// the index counts. The caller must check the block's hash.
-    pub fn rebuild(
+    /// Returns the files that give some training blocks, or `None` if the blocks need too much of them.
+    pub fn files_of(&self, manifest: &Manifest, blocks: &Range<u32>) -> Option<BTreeSet<usize>> {
+        let spans = self.locate(manifest, blocks).1;
+        let files = BTreeSet::from_iter(spans.iter().map(|span| span.file));
+        let fetched: u64 = self.requests(spans).map(|(range, _)| range.end - range.start).sum();
+        let packed = files.iter().filter(|file| self.stream.formats[**file].is_packed());
+        let opened: u64 = packed.map(|file| self.files[*file].bytes).sum();
+        (fetched <= MAX_FETCHED * blocks.len() as u64 && opened <= MAX_OPENED).then_some(files)
+    }
+
+    /// Makes training blocks. `open` takes a file, a range of its bytes, and the byte at which reading will probably end.
+    /// Returns no blocks if the bytes do not give the tokens that the index counts. The caller must check the blocks' hashes.
+    ///
+    /// # Errors
+    /// The bytes do not arrive.
+    pub fn rebuild<'a>(
         &self,
         manifest: &Manifest,
-        block: u32,
-        fetched: &[Vec<u8>],
+        blocks: &Range<u32>,
         vocabulary: &Vocabulary,
-    ) -> Option<Vec<u8>> {
-        let ((wanted, spans), mut all) = (self.locate(manifest, block), Vec::new());
+        open: impl Fn(&Listed, Range<u64>, u64) -> Opened<'a>,
+    ) -> Result<Vec<Vec<u8>>, SourceError> {
+        let (wanted, spans) = self.locate(manifest, blocks);
         let first = spans[0].position;
-        for (spans, bytes) in spans.chunk_by(|a, b| a.file == b.file).zip(fetched) {
-            for span in spans {
-                if span.position != first + all.len() as u64 {
-                    return None;
+        let mut all = Vec::new();
+        for (range, spans) in self.requests(spans) {
+            let file = self.listed(spans[0].file);
+            let mut at = range.start;
+            let format = &self.stream.formats[spans[0].file];
+            let reader = format.open(file.bytes, range, |stored, likely_end| open(&file, stored, likely_end));
+            let read = reader.and_then(|mut reader| {
+                for span in spans {
+                    if span.position != first + all.len() as u64 {
+                        return Err(io::ErrorKind::InvalidData.into());
+                    }
+                    let bytes = read_span(&mut reader, span.start - at, span.end - span.start)?;
+                    all.extend(
+                        self.text_of(span.file, bytes, vocabulary)
+                            .tokens
+                            .into_iter()
+                            .skip(span.held_out),
+                    );
+                    at = span.end;
                 }
-                let own = bytes.get((span.start - spans[0].start) as usize..(span.end - spans[0].start) as usize)?;
-                let text = self.text_of(span.file, own.to_vec(), vocabulary);
-                all.extend_from_slice(text.tokens.get(span.held_out..)?);
+                Ok(())
+            });
+            match read {
+                Ok(()) => {}
+                Err(error) if is_damage(&error) => return Ok(Vec::new()),
+                Err(error) => {
+                    return Err(SourceError::Remote {
+                        name: file.name,
+                        reason: error.to_string(),
+                    });
+                }
             }
         }
-        Some(to_block(
-            manifest,
-            all.get((wanted.start - first) as usize..(wanted.end - first) as usize)?,
-        ))
+        let tokens = all.get((wanted.start - first) as usize..(wanted.end - first) as usize);
+        let bytes = to_block(manifest, tokens.unwrap_or_default());
+        let block_bytes = manifest.block_sequences * manifest.sequence_bytes();
+        Ok(bytes.chunks(block_bytes as usize).map(<[u8]>::to_vec).collect())
     }
 
-    /// Tokenizes a span of a file. Leaves out all that is not plain text.
+    /// Tokenizes a span of a file. Leaves out held-out documents, and all that is not plain text.
     pub(crate) fn text_of(&self, file: usize, bytes: Vec<u8>, vocabulary: &Vocabulary) -> SpanText {
         /// Bytes of text that are tokenized at once.
         const BATCH: usize = 4 << 20;
@@ -257,33 +321,31 @@ impl Index {
                     Input::Other(_) => Err(fault("only plain text can be streamed".to_owned())),
                 });
                 match outcome {
-                    Ok(Outcome::Ready(document)) => {
+                    Ok(Outcome::Ready(document)) if !self.stream.held_out.contains(&document.hash) => {
                         text.documents += u64::from(document.ends_document());
                         text.bytes += document.bytes;
                         batch.push(document);
                     }
                     Ok(_) => {}
-                    Err(error) => text.fault = Some(error),
+                    Err(error) => text.add_fault(error),
                 }
             }
             if batch.is_empty() {
                 return text;
             }
             match tokens(batch, vocabulary) {
-                Ok(all) => text.tokens.extend(all.into_iter().flat_map(|(_, tokens)| tokens)),
-                Err(error) => text.fault = Some(fault(error.to_string())),
+                Ok(all) => all
+                    .iter()
+                    .for_each(|(document, tokens)| text.add(document.hash, tokens)),
+                Err(error) => text.add_fault(fault(error.to_string())),
             }
         }
     }
 
     /// Returns the files from which this data set was read.
     pub fn portion(&self) -> Portion {
-        let listed = |file: &SourceEntry| Listed {
-            name: file.name.clone(),
-            bytes: file.bytes,
-        };
         Portion {
-            files: self.files.iter().map(listed).collect(),
+            files: (0..self.files.len()).map(|file| self.listed(file)).collect(),
             unread: self.stream.unread.clone(),
         }
     }
@@ -310,11 +372,34 @@ impl Index {
 #[derive(Default)]
 pub(crate) struct SpanText {
     pub tokens: Vec<u32>,
+    /// The hash of each document, and its place in `tokens`. Each megabyte of a long document counts as one.
+    pub pieces: Vec<(u64, Range<usize>)>,
     pub documents: u64,
     /// The size of the documents in UTF-8.
     pub bytes: usize,
-    /// Why a document was left out, if any was.
+    /// Number of damaged rows, and the fault of the first.
+    pub damaged: u64,
     pub fault: Option<SourceError>,
+}
+
+impl SpanText {
+    fn add(&mut self, hash: u64, tokens: &[u32]) {
+        self.pieces
+            .push((hash, self.tokens.len()..self.tokens.len() + tokens.len()));
+        self.tokens.extend_from_slice(tokens);
+    }
+
+    fn add_fault(&mut self, fault: SourceError) {
+        self.damaged += 1;
+        self.fault.get_or_insert(fault);
+    }
+}
+
+/// Passes over `gap` bytes, and returns the next `len`.
+pub(crate) fn read_span(reader: &mut impl Read, gap: u64, len: u64) -> io::Result<Vec<u8>> {
+    skip(reader, gap)?;
+    let mut bytes = vec![0; len as usize];
+    reader.read_exact(&mut bytes).map(|()| bytes)
 }
 
 /// Cuts tokens into whole sequences, each of which begins with the last token of the one before. Returns their bytes.

@@ -21,6 +21,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod text_traffic;
 pub mod trial;
 
 use anyhow::Result;
@@ -28,7 +29,6 @@ use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::chain::weights::MAX_VOTERS;
 use coordinatorless::config::RunConfig;
 use coordinatorless::protocol::longest_round_secs;
-use datasets::manifest::token_bytes;
 use observer::output::{count, thousands};
 use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
@@ -71,7 +71,7 @@ pub struct Forecast {
     /// Contributions, messages, and the accumulators for audits. Text is not included.
     pub down_bytes: u64,
     pub up_bytes: u64,
-    /// The text that a member trains on, and has to fetch once. Conversations take up to twice as much.
+    /// The text that a member fetches: tokens, or parts of a streamed source. Conversations take up to twice as much.
     pub text_bytes: u64,
     pub train_secs: f64,
     /// The mean wait for slower cards, and for auditors that deliver nothing before the deadline.
@@ -210,7 +210,7 @@ impl Forecast {
             slices: sums.map(|(slices, _)| slices),
             down_bytes: bytes as u64,
             up_bytes: bytes as u64,
-            text_bytes: round_tokens / members as u64 * token_bytes(plan.tokenizer.size(), false) as u64,
+            text_bytes: text_traffic::round_bytes(plan, round_tokens / members as u64, members, audits)?,
             train_secs,
             muon_secs: steps as f64 * machine.pace.muon_secs,
             audit_secs,

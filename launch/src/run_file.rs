@@ -70,6 +70,7 @@ use self::model::{model_of, start_of, vocabulary_of_model};
 pub(crate) use self::sets::whole_weights;
 pub use self::sets::{PlannedSet, PlannedSets};
 use self::stewards::Stewards;
+pub(crate) use self::stream::{PlannedText, can_read, default_first_bytes, is_on_hub, share_of};
 use self::table::{DEMO, lay_over, path_in, take_end, take_scale};
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_separator;
@@ -113,6 +114,7 @@ pub struct RunPlan {
     /// Whether members fetch the text from its source, and how much of it the founder reads before round 1.
     pub(crate) streams: bool,
     stream_first_bytes: u64,
+    stream_block_bytes: Option<Bytes>,
     /// Thousandths of the text kept for evaluation.
     pub held_out_permille: u32,
     /// How documents are taken from the files.
@@ -183,6 +185,7 @@ struct RunFile {
     stream: bool,
     #[serde(default = "stream::default_first_bytes")]
     stream_first_bytes: Bytes,
+    stream_block_bytes: Option<Bytes>,
     #[serde(default = "model::default_model")]
     model: Value,
     #[serde(default)]
@@ -433,6 +436,7 @@ impl RunPlan {
             mirrors: file.mirrors,
             streams: file.stream,
             stream_first_bytes: file.stream_first_bytes.0,
+            stream_block_bytes: file.stream_block_bytes,
             held_out_permille: file.held_out_permille,
             reading: Reading {
                 column: file.column,
@@ -456,7 +460,7 @@ impl RunPlan {
             assumed: file.economics,
         };
         if plan.streams {
-            plan.must_allow_streams()?;
+            plan.must_allow_streams(None)?;
         }
         plan.choose_settings()?;
         // Checks that every setting is within its bounds.

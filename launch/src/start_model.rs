@@ -7,6 +7,9 @@
 //! | the files in which it was published | `[model.published]` with their names, lengths and hashes, and their place on the Hub | `start/NAME` |
 //! | a snapshot, whose hash is the root | nothing more | `start.safetensors` |
 
+pub mod frozen;
+pub mod skeleton;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

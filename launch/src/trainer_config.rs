@@ -18,6 +18,8 @@ pub const START_KEY: &str = "start";
 pub const ORIGIN_KEY: &str = "origin";
 /// Key in the same table for the files in which that model was published.
 pub(crate) const PUBLISHED_KEY: &str = "published";
+/// The same for the files with the frozen weights of a captured model.
+pub(crate) const FROZEN_KEY: &str = "frozen";
 
 /// Key for the run's seed: at the top of a run file, and in the table `[training]` of a stored `run.toml`.
 pub(crate) const SEED_KEY: &str = "seed";
@@ -119,7 +121,7 @@ pub(crate) fn order_seed(config: &RunConfig, run: RunId) -> [u8; 32] {
 }
 
 fn architecture_of(stored: &Table) -> Result<Architecture> {
-    let is_of_start = |key: &&String| [ORIGIN_KEY, PUBLISHED_KEY].contains(&key.as_str());
+    let is_of_start = |key: &&String| [ORIGIN_KEY, PUBLISHED_KEY, FROZEN_KEY].contains(&key.as_str());
     // With other keys, the table is refused as a decoder's.
     match stored
         .get(GRAPH_KEY)

@@ -1,38 +1,45 @@
 //! Reads remote files once, and writes a [streamed](crate::stream) data set. Memory and disk hardly grow with the text.
 
-use std::fs::{self, File};
+use std::collections::BTreeSet;
+use std::fs;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
 use super::documents::one_ahead;
-use super::{PrepareError, PrepareOptions, make_aside};
+use super::held_out::{HeldOut, Quota};
+use super::{PrepareError, PrepareOptions, SHOWN, make_aside};
 use crate::dataset::{cache_path, list_path, manifest_path, write_whole};
-use crate::manifest::{MAX_BLOCKS, Manifest, Part, STREAMED, file_name, token_bytes};
+use crate::manifest::{LEGACY_STREAMED, MAX_BLOCKS, Manifest, PACKED_STREAMED, Part, STREAMED, file_name, token_bytes};
 use crate::progress::{self, Report};
 use crate::provenance::{MAX_PROVENANCE_BYTES, SourceEntry, provenance_path};
 use crate::rules::Rules;
 use crate::shuffle::{FileError, places};
-use crate::source::hub::public;
-use crate::source::spans::{Format, divide};
+use crate::source::hub::Origin;
+use crate::source::spans::{Format, divide, open_local};
 use crate::source::{Place, SourceError, SourceFile, kind};
-use crate::stream::{Index, Listed, Portion, Span, to_block};
+use crate::stream::{Index, Listed, Portion, Span, Stream, read_span, to_block};
 use crate::vocabulary::vocabulary_path;
 
 /// The most vanished files in a row that are replaced. More mean that the whole source fails.
 const MAX_GONE: usize = 16;
+/// The kind under which a report counts what cannot be read.
+const DAMAGED: &str = "damaged rows or parts";
 
 /// The task of making a streamed data set.
 pub struct Streaming<'a> {
     pub portion: &'a Portion,
     pub options: &'a PrepareOptions,
-    /// Judges the URLs of other servers than the user's Hub.
-    pub allows: fn(&str) -> bool,
+    pub origin: &'a Arc<Origin>,
+    /// Whether members of protocol 18 must be able to read the data set.
+    pub is_legacy: bool,
+    /// The hashes of the documents that an earlier portion has held out.
+    pub held_out: &'a BTreeSet<u64>,
     /// The first training blocks stay in the folder's cache, up to so many bytes.
     pub kept_bytes: u64,
     /// Interrupts the work once it is set.
@@ -52,8 +59,7 @@ struct State {
     hashes: Vec<u8>,
     /// The training tokens that fill no block yet.
     rest: Vec<u32>,
-    /// The bytes of each held-out sequence.
-    held_out: Vec<Vec<u8>>,
+    held_out: HeldOut,
     report: Report,
 }
 
@@ -69,14 +75,14 @@ impl Streaming<'_> {
         while let Some(failure) = self.read_rest(&mut state, dir)? {
             let next = state.index.files.len();
             let may_skip = self.options.skips_bad && !gone.ends_with(&[next; MAX_GONE]);
-            if !(may_skip && public::is_gone(&state.portion.replace(next).name, self.allows) == Some(true)) {
+            if !(may_skip && self.origin.is_gone(&state.portion.replace(next)) == Some(true)) {
                 return Err(failure.into());
             }
             tracing::warn!("a file has vanished, and the next one takes its place: {failure}");
             gone.push(next);
         }
         // Voters would refuse a portion without a file that is back.
-        if self.portion.admits(&state.portion, self.allows) == Some(false) {
+        if self.portion.admits(&state.portion, self.origin) == Some(false) {
             progress::clear(dir, &[])?;
             let (name, reason) = (
                 "the text".to_owned(),
@@ -90,11 +96,13 @@ impl Streaming<'_> {
     /// Reads the remaining files until a download fails, and returns that failure.
     fn read_rest(&self, state: &mut State, dir: &Path) -> Result<Option<SourceError>, PrepareError> {
         let downloads = tempfile::tempdir_in(dir).map_err(|error| FileError::new(dir, error))?;
-        let (folder, allows, mut saved) = (downloads.path().to_owned(), self.allows, Instant::now());
+        let folder = downloads.path().to_owned();
+        let origin = self.origin.clone();
+        let mut saved = Instant::now();
         let files = state.portion.files[state.index.files.len()..].to_vec();
         let arrivals = one_ahead(files.clone(), move |number, file| {
-            let (url, path) = (public::url_of(&file.name, allows)?, folder.join(number.to_string()));
-            public::download(Path::new(&file.name), &url, file.bytes, &path).map(|()| path)
+            let path = folder.join(number.to_string());
+            origin.download(&file, &path).map(|()| path)
         });
         for (file, path) in files.iter().zip(arrivals) {
             let Ok(path) = path else { return Ok(path.err()) };
@@ -110,7 +118,8 @@ impl Streaming<'_> {
 
     fn resume(&self, dir: &Path) -> Result<State, FileError> {
         let (options, path) = (self.options, progress::state_path(dir));
-        let key = blake3::hash(format!("{:?} {:?} {options:?}", Rules::CURRENT, self.portion).as_bytes()).to_string();
+        let task = (Rules::CURRENT, self.portion, options, self.is_legacy, self.held_out);
+        let key = blake3::hash(format!("{task:?}").as_bytes()).to_string();
         let saved = fs::read(&path)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<State>(&bytes).ok());
@@ -128,7 +137,7 @@ impl Streaming<'_> {
             key,
             portion: self.portion.clone(),
             manifest: Manifest {
-                version: STREAMED,
+                version: if self.is_legacy { LEGACY_STREAMED } else { STREAMED },
                 tokenizer: options.tokenizer.name().to_owned(),
                 vocab_size: options.tokenizer.size(),
                 seq_len: options.seq_len,
@@ -147,19 +156,30 @@ impl Streaming<'_> {
                 rules: Rules::CURRENT.number(),
                 reading: options.reading.clone(),
                 held_out_permille: options.held_out_permille,
-                ..Index::default()
+                files: Vec::new(),
+                stream: Stream {
+                    held_out: self.held_out.clone(),
+                    ..Stream::default()
+                },
             },
             hashes: Vec::new(),
             rest: Vec::new(),
-            held_out: Vec::new(),
+            held_out: HeldOut::default(),
             report: Report::default(),
         })
     }
 
     fn read_file(&self, state: &mut State, listed: &Listed, path: &Path, dir: &Path) -> Result<(), PrepareError> {
         let (name, failed) = (Path::new(&listed.name), |error| SourceError::io(path, error));
-        let (format, spans) = divide(name, path, &self.options.reading)
-            .or_else(|fault| self.pass_over(fault).map(|()| (Format::JsonLines, Vec::new())))?;
+        let mut faults = Vec::new();
+        let divided = divide(listed, path, &self.options.reading, self.is_legacy, &mut faults);
+        let (format, spans) = divided.unwrap_or_else(|fault| {
+            faults.push(fault);
+            (Format::JsonLines, Vec::new())
+        });
+        for fault in faults {
+            self.pass_over(&mut state.report, fault, 1)?;
+        }
         let (before, all) = (
             state.index.files.iter().map(|file| file.bytes).sum::<u64>(),
             state.portion.bytes(),
@@ -170,16 +190,25 @@ impl Streaming<'_> {
             place: Place::Here(path.to_owned()),
         };
         state.index.files.push(SourceEntry::new(&source, path).map_err(failed)?);
+        let whole = 0..spans.last().map_or(0, |last| last.end);
+        let mut reader = format
+            .open(listed.bytes, whole.clone(), |stored, _| open_local(path, stored))
+            .map_err(failed)?;
+        let mut stored_per_byte = 1.0;
+        if format.is_packed() {
+            state.manifest.version = PACKED_STREAMED;
+            stored_per_byte = listed.bytes as f64 / whole.end as f64;
+        }
         state.index.stream.formats.push(format);
         state.report.used.add(kind(name));
-        let file = File::open(path).map_err(failed)?;
+        let mut at = 0;
         for span in spans {
             if self.stop.load(Ordering::Relaxed) {
                 return Err(failed(io::ErrorKind::Interrupted.into()).into());
             }
-            let mut bytes = vec![0; (span.end - span.start) as usize];
-            file.read_exact_at(&mut bytes, span.start).map_err(failed)?;
-            let share = (before + span.end) as f64 / all as f64;
+            let bytes = read_span(&mut reader, span.start - at, span.end - span.start).map_err(failed)?;
+            at = span.end;
+            let share = ((before as f64 + at as f64 * stored_per_byte) / all as f64).min(1.0);
             self.add_span(state, span, bytes, share)?;
             while state.waiting_sequences() >= state.manifest.block_sequences {
                 self.end_block(state, dir)?;
@@ -191,8 +220,10 @@ impl Streaming<'_> {
     /// Adds a span of the last file. `share` of all bytes are read with it.
     fn add_span(&self, state: &mut State, span: Range<u64>, bytes: Vec<u8>, share: f64) -> Result<(), SourceError> {
         let (file, seq_len) = (state.index.files.len() - 1, self.options.seq_len);
-        let text = state.index.text_of(file, bytes, &self.options.tokenizer);
-        text.fault.map_or(Ok(()), |fault| self.pass_over(fault))?;
+        let mut text = state.index.text_of(file, bytes, &self.options.tokenizer);
+        if let Some(fault) = text.fault.take() {
+            self.pass_over(&mut state.report, fault, text.damaged)?;
+        }
         if text.tokens.is_empty() {
             return Ok(());
         }
@@ -202,23 +233,35 @@ impl Streaming<'_> {
         let due = allowed
             .div_ceil(1000 * seq_len as u64)
             .min((share * state.manifest.block_sequences as f64).ceil() as u64);
-        let count = (due as usize)
-            .saturating_sub(state.held_out.len())
-            .min(text.tokens.len() / 2 / (seq_len + 1));
-        let (held_out, train) = text.tokens.split_at(count * (seq_len + 1));
-        state.held_out.extend(
-            held_out
-                .chunks(seq_len + 1)
-                .map(|tokens| to_block(&state.manifest, tokens)),
-        );
-        state.rest.extend_from_slice(train);
-        state.index.stream.spans.push(Span {
-            file,
-            start: span.start,
-            end: span.end,
-            held_out: held_out.len(),
-            position,
-        });
+        let quota = Quota {
+            wanted: due as usize * (seq_len + 1),
+            // Twice the share leaves room for the unused ends of documents.
+            most_withheld: 2 * allowed / 1000,
+            sequence: seq_len + 1,
+        };
+        let before = state.held_out.tokens.len() / quota.sequence;
+        let (held_out, train) = if self.is_legacy {
+            let count = state.held_out.take_start(&text, &quota);
+            (count, text.tokens.split_off(count))
+        } else {
+            (
+                0,
+                state
+                    .held_out
+                    .take_documents(&text, &quota, &mut state.index.stream.held_out),
+            )
+        };
+        let count = state.held_out.tokens.len() / quota.sequence - before;
+        state.rest.extend_from_slice(&train);
+        if !train.is_empty() {
+            state.index.stream.spans.push(Span {
+                file,
+                start: span.start,
+                end: span.end,
+                held_out,
+                position,
+            });
+        }
         let entry = &mut state.index.files[file];
         entry.documents += text.documents;
         entry.train_tokens += train.len() as u64;
@@ -228,12 +271,16 @@ impl Streaming<'_> {
         Ok(())
     }
 
-    /// Logs a fault of the text if the options leave such text out, and returns it otherwise.
-    fn pass_over(&self, fault: SourceError) -> Result<(), SourceError> {
+    /// Reports the first of `count` faults of the text if the options leave such text out, and returns it otherwise.
+    fn pass_over(&self, report: &mut Report, fault: SourceError, count: u64) -> Result<(), SourceError> {
         if !self.options.skips_bad || matches!(fault, SourceError::Io { .. }) {
             return Err(fault);
         }
-        tracing::warn!("not used as text: {fault}");
+        *report.skipped.0.entry(DAMAGED.to_owned()).or_default() += count;
+        if report.refused.len() < SHOWN {
+            tracing::warn!("not used as text: {fault}");
+            report.refused.push(fault.to_string());
+        }
         Ok(())
     }
 
@@ -259,7 +306,9 @@ impl Streaming<'_> {
         if state.waiting_sequences() > 0 {
             self.end_block(&mut state, dir)?;
         }
-        let (needed, count) = (self.options.seq_len as u64 + 1, state.held_out.len() as u64);
+        let needed = self.options.seq_len as u64 + 1;
+        let held_out = Vec::from_iter(state.held_out.tokens.chunks_exact(needed as usize));
+        let count = held_out.len() as u64;
         if state.manifest.train_sequences == 0 {
             return Err(PrepareError::TooShort {
                 part: "training",
@@ -269,11 +318,8 @@ impl Streaming<'_> {
         }
         if count > 0 {
             let order = places(count);
-            let block = Vec::from_iter(
-                (0..count)
-                    .flat_map(|at| &state.held_out[order.at(at) as usize])
-                    .copied(),
-            );
+            let block =
+                Vec::from_iter((0..count).flat_map(|at| to_block(&state.manifest, held_out[order.at(at) as usize])));
             state.hashes.extend(blake3::hash(&block).as_bytes());
             write(dir.join(file_name(Part::HeldOut, 0)), &block)?;
         } else if self.options.held_out_permille > 0 {
@@ -284,6 +330,10 @@ impl Streaming<'_> {
             });
         }
         state.index.stream.unread.clone_from(&state.portion.unread);
+        if !self.is_legacy {
+            state.index.stream.hashes = state.portion.files.iter().map(|file| file.hash.clone()).collect();
+            state.index.stream.damaged = state.report.skipped.0.get(DAMAGED).copied();
+        }
         let sources = to_json(&state.index);
         let manifest = Manifest {
             held_out_sequences: count,

@@ -14,9 +14,12 @@
 
 mod dataset;
 mod http;
+mod limit;
 mod model;
+mod origin;
 mod pinned;
 pub(crate) mod public;
+mod ranges;
 mod repository;
 mod settings;
 mod transfer;
@@ -24,22 +27,22 @@ mod transfer;
 use std::path::{Path, PathBuf};
 
 #[doc(hidden)]
-pub use self::http::asked_pause;
+pub use self::http::Undelivered;
 pub use self::http::prepare_tls;
 use self::http::{ADDRESS_LIST, Http, MAX_PAGE_BYTES, Refusal};
+#[doc(hidden)]
+pub use self::limit::limit_downloads;
 pub use self::model::{Model, origin};
 #[doc(hidden)]
 pub use self::model::{cached_file, link_or_copy};
-#[doc(hidden)]
-pub use self::pinned::{Pinned, Undelivered};
 use self::repository::{Repository, is_commit};
 #[doc(hidden)]
 pub use self::settings::withhold_token;
-#[doc(hidden)]
-pub use self::transfer::limit_downloads;
 use self::transfer::remote;
 pub use self::transfer::{download, fetch};
 pub(crate) use self::transfer::{part_of, size_of};
+#[doc(hidden)]
+pub use self::{origin::Origin, pinned::Pinned, public::Listed, ranges::Ranges};
 use super::file::{Found, Place, SourceError, SourceFile};
 use super::s3;
 

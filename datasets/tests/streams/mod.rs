@@ -1,16 +1,21 @@
 //! A run takes a part of a large text, and the blocks of a streamed text can be rebuilt from ranges of its files.
 
+mod layouts;
+
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use datasets::intake::{Demand, Intake};
 use datasets::prepare::Streaming;
+use datasets::source::hub::{Origin, Ranges};
 use datasets::source::{self, Place};
-use datasets::stream::{Index, Listed, Portion};
+use datasets::stream::{Index, Listed, Portion, open_local};
 use datasets::{Dataset, Manifest, Part, PrepareError, PrepareOptions, Report, Survey, Vocabulary};
 
 /// Serves these files of a folder.
@@ -19,6 +24,7 @@ fn serve(folder: &Path, names: &[&str]) -> Portion {
     let listed = |name: &&str| Listed {
         name: format!("http://{}/{name}", listener.local_addr().unwrap()),
         bytes: folder.join(name).metadata().unwrap().len(),
+        hash: None,
     };
     let (files, folder) = (names.iter().map(listed).collect(), folder.to_owned());
     std::thread::spawn(move || {
@@ -30,7 +36,17 @@ fn serve(folder: &Path, names: &[&str]) -> Portion {
                     .take_while(|line| !line.is_empty()),
             );
             let found = fs::read(folder.join(&head[0].split(' ').nth(1).unwrap()[1..]));
-            let (status, body) = found.map_or((404, Vec::new()), |body| (200, body));
+            let range = head
+                .iter()
+                .find_map(|line| line.strip_prefix("range: bytes=")?.split_once('-'));
+            let (status, body) = match (found, range) {
+                (Ok(body), Some((first, last))) => (
+                    206,
+                    body[first.parse().unwrap()..=last.parse().unwrap_or(body.len() - 1)].to_vec(),
+                ),
+                (Ok(body), None) => (200, body),
+                (Err(_), _) => (404, Vec::new()),
+            };
             write!(stream, "HTTP/1.1 {status} -\r\nConnection: close\r\n\r\n").unwrap();
             // A client may want only the status.
             let _ = stream.write_all(&body);
@@ -42,6 +58,11 @@ fn serve(folder: &Path, names: &[&str]) -> Portion {
     }
 }
 
+fn origin() -> Arc<Origin> {
+    Origin::new(Ranges::default(), |_| true).into()
+}
+
+/// Reads by the rules of protocol 18.
 fn read(portion: &Portion, out: &Path, block_bytes: u64) -> Result<(Manifest, Report), PrepareError> {
     let options = PrepareOptions {
         seq_len: 16,
@@ -49,14 +70,22 @@ fn read(portion: &Portion, out: &Path, block_bytes: u64) -> Result<(Manifest, Re
         save_every: Duration::ZERO,
         ..PrepareOptions::default()
     };
-    read_with(portion, out, &options)
+    read_with(portion, out, &options, None)
 }
 
-fn read_with(portion: &Portion, out: &Path, options: &PrepareOptions) -> Result<(Manifest, Report), PrepareError> {
+/// Takes the hashes of the documents that are held out already, or `None` for the rules of protocol 18.
+fn read_with(
+    portion: &Portion,
+    out: &Path,
+    options: &PrepareOptions,
+    held_out: Option<&BTreeSet<u64>>,
+) -> Result<(Manifest, Report), PrepareError> {
     Streaming {
         portion,
         options,
-        allows: |_| true,
+        origin: &origin(),
+        is_legacy: held_out.is_none(),
+        held_out: held_out.unwrap_or(&BTreeSet::new()),
         kept_bytes: 0,
         stop: &AtomicBool::new(false),
     }
@@ -101,15 +130,20 @@ fn every_block_is_rebuilt_from_parquet_of_each_codec_and_from_json_lines() {
     );
     assert_eq!(data.verify().unwrap().intact, 1, "only the held-out block is stored");
     for block in 0..manifest.blocks_of(Part::Train) as u32 {
-        let ranges = index.ranges(&manifest, block).unwrap().into_iter();
-        let mut fetched =
-            Vec::from_iter(ranges.map(|(file, at)| {
-                fs::read(dir.join(names[file])).unwrap()[at.start as usize..at.end as usize].to_vec()
-            }));
-        let rebuilt = |fetched: &[Vec<u8>]| index.rebuild(&manifest, block, fetched, &Vocabulary::bytes());
-        data.insert(block, rebuilt(&fetched).unwrap()).unwrap();
-        fetched[0].reverse();
-        assert_eq!(rebuilt(&fetched), None);
+        let rebuilt = |shift: u64| {
+            let open = |file: &Listed, range: std::ops::Range<u64>, _| {
+                open_local(
+                    &dir.join(file.name.rsplit('/').next().unwrap()),
+                    range.start + shift..range.end + shift,
+                )
+            };
+            index
+                .rebuild(&manifest, &(block..block + 1), &Vocabulary::bytes(), open)
+                .unwrap()
+                .concat()
+        };
+        data.insert(block, rebuilt(0)).unwrap();
+        data.insert(block, rebuilt(7)).unwrap_err();
     }
     let whole = names
         .iter()
@@ -178,11 +212,15 @@ fn a_file_may_be_replaced_only_while_it_is_gone() {
         skips_bad: true,
         ..PrepareOptions::default()
     };
-    let (manifest, _) = read_with(&only(0), &out, &options).unwrap();
+    let (manifest, _) = read_with(&only(0), &out, &options, Some(&BTreeSet::new())).unwrap();
     assert_eq!(Index::open(&out, &manifest).unwrap().portion(), only(2));
-    let admitted = || [2, 3].map(|at| only(0).admits(&only(at), |_| true));
+    let admitted = || [2, 3].map(|at| only(0).admits(&only(at), &origin()));
     assert_eq!(admitted(), [Some(true), Some(false)]);
-    assert_eq!(only(0).admits(&only(2), |_| false), None, "no source may be asked");
+    assert_eq!(
+        only(0).admits(&only(2), &Origin::new(Ranges::default(), |_| false)),
+        None,
+        "no source may be asked"
+    );
     write_lines(&paths[1], 500);
     assert_eq!(admitted(), [Some(false); 2]);
 }

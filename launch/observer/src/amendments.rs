@@ -164,6 +164,14 @@ impl Motion {
         }
     }
 
+    /// Whether the amendment appends a portion to a streamed text.
+    #[doc(hidden)]
+    pub fn is_portion(&self) -> bool {
+        self.changes
+            .iter()
+            .any(|change| change.key.starts_with(coordinatorless::chain::sets::PORTION))
+    }
+
     /// One sentence without a full stop for each thing that the amendment does.
     pub fn effects(&self) -> Vec<String> {
         let value = |value: &Option<String>| value.as_deref().map_or("none".to_owned(), printable);

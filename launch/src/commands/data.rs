@@ -2,6 +2,7 @@
 
 mod check;
 mod format_1;
+mod further;
 mod sets;
 pub(super) mod show;
 
@@ -13,16 +14,17 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use coordinatorless::config::RunConfig;
-use coordinatorless::config::mix::{DataSet, Mix};
+use coordinatorless::config::mix::{DataSet, MAIN, Mix};
 use coordinatorless::released::protocol_8::text::Text;
 use coordinatorless::types::Hash;
 use datasets::intake::{Demand, Intake};
 use datasets::{Dataset, Manifest, NO_LOSS, Part, PrepareOptions, Reading, Report};
-use observer::output::{Bytes, complain, count, must_be_new, print_json, thousands, usage};
+use observer::output::{Bytes, count, must_be_new, print_json, thousands, usage};
 use observer::peer_dir::{OwnSettings, PeerDir};
 use serde_json::json;
 
 use self::format_1::Batch;
+pub(crate) use self::further::{ChosenSets, ChosenText};
 use crate::forecast::text::is_remote;
 use crate::peer::context::RunContext;
 use crate::prepared_ahead::Prepared;
@@ -249,13 +251,11 @@ fn print_batches(
 pub fn prepare(plan: &RunPlan, sources: &[PathBuf], out: &Path) -> Result<(Manifest, Report)> {
     let (manifest, report) = prepare_with(
         &plan.prepare_options(),
-        plan.demand(&OwnSettings::default()),
+        plan.demand(MAIN, &OwnSettings::default()),
         sources,
         out,
     )?;
-    if manifest.is_streamed() {
-        plan.must_allow_streams()?;
-    }
+    plan.must_allow_streams(Some(&manifest))?;
     Ok((manifest, report))
 }
 
@@ -282,18 +282,7 @@ fn prepare_with(
 /// # Errors
 /// See [`prepare`].
 pub fn prepare_set(options: &PrepareOptions, sources: &[PathBuf], data: &Path) -> Result<DataSet> {
-    install_set(options, None, sources, data)
-}
-
-/// Writes a further set, of which the run needs at most so many `tokens`.
-fn install_set(options: &PrepareOptions, tokens: Option<u64>, sources: &[PathBuf], data: &Path) -> Result<DataSet> {
-    sets::install(data, sources, |out| {
-        let (manifest, report) = prepare_with(options, Demand { tokens, stream: None }, sources, out)?;
-        if !report.skipped.is_empty() {
-            complain(&format!("not used as text: {}", report.skipped));
-        }
-        Ok(manifest)
-    })
+    ChosenText::of(options.clone(), sources, Demand::default(), false, data)?.install(data)
 }
 
 /// Writes the further sets of a run file into the folder `data`, and returns the new run's settings with them.
@@ -301,14 +290,7 @@ fn install_set(options: &PrepareOptions, tokens: Option<u64>, sources: &[PathBuf
 /// # Errors
 /// See [`prepare`].
 pub fn prepare_sets(plan: &RunPlan, data: &Path, config: RunConfig) -> Result<RunConfig> {
-    plan.further().add_to(config, |set| {
-        let options = PrepareOptions {
-            reading: set.reading(),
-            ..plan.prepare_options()
-        };
-        let tokens = plan.demand(&OwnSettings::default()).tokens;
-        install_set(&options, tokens, &set.text, data).with_context(|| format!("the set {}", set.name))
-    })
+    ChosenSets::of(plan, &OwnSettings::default(), data)?.install(plan, data, config)
 }
 
 /// Returns the folder if `sources` is a single folder that `murmur data prepare` has written.

@@ -74,7 +74,8 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
         )));
     }
     // Peers keep one amendment for each author: the one that expires last.
-    let open = Amendments::read(dir.path()).open;
+    let mut open = Amendments::read(dir.path()).open;
+    open.retain(|open| !open.motion.is_portion());
     let replaced = open.iter().find(|open| open.motion.author == author);
     // The list leaves out withdrawals, which the outbox has.
     let sent = signer.outbox.messages(&[], &[]);

@@ -304,7 +304,11 @@ pub fn run(args: &VoteArgs) -> Result<()> {
     let signer = Signer::open(&acting)?;
     let open = signer.before.find(&args.amendment)?;
     let id = open.motion.id;
-    if args.vote == Vote::Withdraw {
+    if args.vote == Vote::Withdraw && open.motion.is_portion() {
+        return Err(usage(
+            "a portion of the text cannot be withdrawn. It keeps no other amendment from passing, and members can vote no",
+        ));
+    } else if args.vote == Vote::Withdraw {
         return signer.withdraw(open, args.signer.json);
     }
     signer.must_have_vote()?;

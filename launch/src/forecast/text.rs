@@ -10,15 +10,14 @@ use observer::output::Bytes;
 use observer::peer_dir::OwnSettings;
 
 use super::line::Line;
+use super::text_traffic::file_bytes_per_token;
 use super::time;
 use crate::prepared_ahead::Prepared;
-use crate::run_file::{RunPlan, Text};
+use crate::run_file::{PlannedText, RunPlan, is_on_hub};
 
 /// Up to this many passes, repeated text is almost as good as new text (arXiv 2305.16264).
 pub const MOST_EPOCHS: u64 = 4;
-/// The bytes of a Parquet file for each token of English, and for each byte of it, as in fineweb-edu.
-const FILE_BYTES: (f64, f64) = (2.85, 0.6);
-/// The size of one of its files.
+/// The size of a file of fineweb-edu.
 const USUAL_FILE: u64 = 2_200_000_000;
 /// The bytes of a file that a line of one Mbit/s carries in a second, without headers.
 const BYTES_PER_MBIT: f64 = 116_000.0;
@@ -62,22 +61,34 @@ pub fn cost_in_words(cost: Cost, streams: bool, line: Line) -> String {
 
 /// Guesses that cost without the network. Returns `None` unless the run needs much of a remote text.
 pub fn guessed_cost(plan: &RunPlan, line: Line) -> Option<String> {
-    let (demand, ids) = (plan.demand(&OwnSettings::default()), plan.tokenizer.size());
-    let per_token = if ids > 256 { FILE_BYTES.0 } else { FILE_BYTES.1 };
+    let each = Vec::from_iter(plan.texts().filter_map(|text| guess(plan, &text)));
+    let cost = each.iter().map(|(cost, _)| *cost).reduce(Cost::then)?;
+    let later = match each.iter().map(|(_, later)| *later).fold(0, u64::saturating_add) {
+        0 => String::new(),
+        bytes => format!(
+            " For that, the founder or another voter downloads {} more.",
+            Bytes(bytes)
+        ),
+    };
+    let cost = cost_in_words(cost, plan.texts().any(|text| text.streams), line);
+    Some(format!(
+        "{cost}{later} These sizes assume enough English text in Parquet; `murmur new` measures them."
+    ))
+}
+
+/// Returns the cost of a large remote text before round 1, and the bytes of its later portions.
+fn guess(plan: &RunPlan, text: &PlannedText<'_>) -> Option<(Cost, u64)> {
+    let demand = plan.demand(text.name, &OwnSettings::default());
+    let per_token = file_bytes_per_token(plan);
     let needed = demand.tokens.map(|tokens| (tokens as f64 * per_token * MARGIN) as u64);
-    // Only a text on the Hub has later portions.
-    let is_on_hub = matches!(&plan.text, Text::Paths(paths) if paths.iter().all(|path| path.starts_with("hf://")));
-    let bytes = needed
-        .into_iter()
-        .chain(demand.stream.filter(|_| is_on_hub).map(|stream| stream.first_bytes))
-        .min()?;
-    let download = bytes.checked_next_multiple_of(USUAL_FILE)?;
-    let tokens = (download as f64 / per_token * token_bytes(ids, false) as f64) as u64;
-    let cost = cost_in_words(
-        Cost::new(download, tokens, download.min(2 * USUAL_FILE), demand.stream),
-        plan.streams,
-        line,
-    );
-    let is_large = bytes > SMALL_BYTES && matches!(&plan.text, Text::Paths(paths) if is_remote(paths));
-    is_large.then(|| format!("{cost} These sizes assume enough English text in Parquet; `murmur new` measures them."))
+    let first = demand
+        .stream
+        .filter(|_| is_on_hub(text.sources))
+        .map(|stream| stream.first_bytes);
+    let bytes = needed.into_iter().chain(first).min()?;
+    let download = bytes.max(1).checked_next_multiple_of(USUAL_FILE)?;
+    let tokens = (download as f64 / per_token * token_bytes(plan.tokenizer.size(), false) as f64) as u64;
+    let cost = Cost::new(download, tokens, download.min(2 * USUAL_FILE), demand.stream);
+    let all = needed.unwrap_or(bytes);
+    (all > SMALL_BYTES && is_remote(text.sources)).then_some((cost, all.saturating_sub(download)))
 }

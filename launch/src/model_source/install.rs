@@ -41,7 +41,7 @@ impl Originals {
     /// the files are neither on the Hub nor shorter.
     pub fn of(plan: &RunPlan) -> Option<Self> {
         let from = plan.from.as_ref().filter(|_| plan.rules().has_published_start())?;
-        // The weights of such a graph are its constants.
+        // The weights of such a graph are its constants; see `start_model::frozen`.
         if plan.graph().is_some_and(|graph| graph.lora().is_some()) {
             return None;
         }

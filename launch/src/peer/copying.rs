@@ -25,10 +25,10 @@ fn servers(lobby: &Lobby) -> Vec<PeerId> {
     serving.take(MAX_SERVERS).map(|one| one.id).collect()
 }
 
-/// Returns the further sets of the present mix, with their names. A set is `None` until its description is here.
+/// Returns the further sets and portions of the present mix, with their names. A set is `None` until its description is here.
 fn further_sets(context: &RunContext) -> Vec<(String, Option<Arc<Set>>)> {
     let (sets, mix) = (context.sets(), context.sets().mix());
-    mix.further_sets()
+    mix.further_portions()
         .map(|(name, set)| (name.to_owned(), sets.opened(set.manifest)))
         .collect()
 }

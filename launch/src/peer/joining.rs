@@ -4,6 +4,7 @@ pub(crate) mod admission;
 pub(crate) mod arrival;
 pub(super) mod download;
 pub(super) mod first_join;
+mod frozen;
 mod hub;
 pub(crate) mod limits;
 pub(crate) mod network;

@@ -70,7 +70,7 @@ fn lower_rates(good: &RunConfig, present: &RunConfig, divisor: f64) -> Vec<(Stri
 
 /// Returns the amendment with which self-repair has paused the run, if nobody has amended the run since.
 pub fn pause(charter: &Charter) -> Option<&Passed> {
-    charter.passed().last().filter(|last| last.reason == GIVEN_UP)
+    charter.last_change().filter(|last| last.reason == GIVEN_UP)
 }
 
 /// Explains that pause to the user. `dir` is the peer's directory, quoted for a shell.

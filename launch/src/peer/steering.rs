@@ -1,6 +1,7 @@
 //! This peer's part in amendments. It sends what its user has put into the outbox, votes by hand or by following
 //! stewards or for a repair or more text once it is ready, and writes `amendments.json`.
 
+mod expected;
 mod portions;
 mod reader;
 pub(crate) mod ready;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use coordinatorless::config::mix::MAIN;
 use datasets::intake::{Cost, Demand, Intake, SMALL_BYTES};
 use datasets::source::{Found, Tally, hub};
 use datasets::{Part, PrepareError, PrepareOptions, SourceError, Survey};
@@ -11,7 +12,7 @@ use observer::peer_dir::OwnSettings;
 
 use crate::forecast::text::{SURVEYED, is_remote, manifest_in};
 use crate::prepared_ahead::Prepared;
-use crate::run_file::{Choices, RunPlan};
+use crate::run_file::{Choices, RunPlan, is_on_hub};
 
 /// A text of up to so many bytes is prepared, and `murmur new` takes the result.
 pub const PREPARED: u64 = SMALL_BYTES;
@@ -114,6 +115,9 @@ impl TextFacts {
 
     /// Writes the commits of a large remote text into the run `file`, and streams the text if the plan needs much of it.
     pub fn choose_files(&mut self, plan: &RunPlan, file: &mut Choices) -> Result<()> {
+        if self.is_exact && is_on_hub(&self.sources) {
+            tracing::info!("the text is small enough to be shuffled as a whole, so it needs no streaming");
+        }
         let is_open = is_remote(&self.sources) && self.tokens.is_some() && !self.is_exact;
         let Some(found) = self.found.as_ref().filter(|_| is_open) else {
             return Ok(());
@@ -123,7 +127,7 @@ impl TextFacts {
             plan.streams = streams;
             let demand = Demand {
                 tokens: plan.planned_tokens(),
-                ..plan.demand(&OwnSettings::default())
+                ..plan.demand(MAIN, &OwnSettings::default())
             };
             Intake::choose(found.clone(), Some(&self.survey), &plan.prepare_options(), demand)
         };
@@ -137,6 +141,11 @@ impl TextFacts {
                         "stream",
                         &true,
                         "Members fetch the text from its source, and training begins early.",
+                    );
+                    file.add(
+                        "stream_block_bytes",
+                        &intake.block_download,
+                        "A member fetches about so much for each block. Only `plan` uses this.",
                     );
                 }
                 Err(error) => tracing::warn!("the text is not streamed, so the founder has to serve it: {error}"),

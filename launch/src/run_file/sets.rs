@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{DATA, DataSet, MAIN, MAX_WEIGHT, Weights};
+use coordinatorless::internal::Rules;
 use coordinatorless::types::Hash;
 use datasets::Reading;
-use observer::output::usage;
+use observer::output::{Bytes, usage};
 use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
 
@@ -31,6 +32,9 @@ pub struct PlannedSet {
     pub text: Vec<PathBuf>,
     pub column: Option<String>,
     pub separator: Option<String>,
+    /// By default, a text on the Hub is streamed if the run's first text is, and if its files allow it.
+    pub(crate) stream: Option<bool>,
+    pub(super) stream_block_bytes: Option<Bytes>,
 }
 
 impl PlannedSet {
@@ -148,6 +152,11 @@ impl PlannedSets {
             if !self.stages.iter().any(|stage| stage.mix.contains_key(name)) {
                 return Err(usage(format!(
                     "[[data.sets]]: no stage names the set {name:?}; add [[data.stages]] with mix = {{ {MAIN} = 70, {name:?} = 30 }}"
+                )));
+            }
+            if set.stream == Some(true) && !Rules::of(config.protocol).appends_portions() {
+                return Err(usage(format!(
+                    "[[data.sets]]: the set {name:?} can be streamed from protocol 19 on; leave out `protocol` or `stream`"
                 )));
             }
             sets.insert(name.clone(), Value::try_from(prepare(set)?)?);

@@ -1,8 +1,10 @@
 //! Sends requests to web servers, S3 and the Hub. Asks again while a server is busy, and explains refusals.
+//!
+//! [`Http::fetch`] makes every download: of lists, texts, start models, and blocks from sources and mirrors.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::PathBuf;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::Duration;
 
@@ -10,12 +12,16 @@ use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::header::{AUTHORIZATION, HeaderMap, LINK, LOCATION, RANGE, RETRY_AFTER};
 use reqwest::redirect::Policy;
 use reqwest::{StatusCode, Url};
+use rustls::ClientConfig;
 
+use super::limit::wait_for_limit;
 use super::settings::{endpoint, is_offline, is_token_withheld, token};
 use crate::source::s3;
 
 /// Timeout for a connection, and for each part of an answer.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// The same for a server that a stranger has named. Wi-Fi and mobile networks pause for up to ten seconds.
+pub(super) const STRANGER_PATIENCE: Duration = Duration::from_secs(15);
 /// Number of attempts in a row that may fail before a request is given up.
 pub(super) const ATTEMPTS: u32 = 5;
 /// The same for a server that has answered before. The pauses add up to about an hour.
@@ -36,6 +42,15 @@ pub fn prepare_tls() {
         // Fails only if the process has already chosen another library, which serves as well.
         let _ = rustls::crypto::ring::default_provider().install_default();
     });
+}
+
+/// Why a server does not deliver a file.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct Undelivered {
+    pub reason: String,
+    /// Whether the same request may succeed later.
+    pub is_passing: bool,
 }
 
 /// Why a request failed.
@@ -102,12 +117,19 @@ impl Refusal {
         }
     }
 
+    /// Returns the pause that a busy server asks for, but at most about five minutes.
+    pub fn asked_pause(&self) -> Option<Duration> {
+        match self {
+            Self::Status { wait: Some(secs), .. } if self.is_passing() => {
+                Some(Duration::from_secs(*secs).min(MAX_PAUSE))
+            }
+            _ => None,
+        }
+    }
+
     fn pause(&self, attempt: u32) -> Duration {
-        let asked = match self {
-            Self::Status { wait: Some(secs), .. } => Duration::from_secs(*secs),
-            _ => Duration::from_millis(500) * 2_u32.pow(attempt.min(7)),
-        };
-        asked.min(MAX_PAUSE)
+        self.asked_pause()
+            .unwrap_or(Duration::from_millis(500) * 2_u32.pow(attempt.min(7)))
     }
 
     /// Says what went wrong with `name`, and what to do.
@@ -149,7 +171,11 @@ impl Refusal {
     }
 }
 
+/// Takes the number of bytes that have arrived.
+pub(super) type Meter = Arc<dyn Fn(usize) -> io::Result<()> + Send + Sync>;
+
 /// A client with the number of times that it asks again.
+#[derive(Clone)]
 pub(super) struct Http {
     client: Client,
     /// Follows no redirects.
@@ -157,6 +183,8 @@ pub(super) struct Http {
     token: Option<String>,
     is_anonymous: bool,
     pub retries: u32,
+    /// Takes the place of the process's limit.
+    pub meter: Option<Meter>,
 }
 
 /// A text that a server has sent, and the URL of its next page.
@@ -172,28 +200,42 @@ impl Http {
 
     /// Takes the timeout for a connection, and for each part of an answer.
     pub fn with_patience(patience: Duration) -> Result<Self, Refusal> {
-        Self::build(patience, Policy::limited(MAX_REDIRECTS), token())
+        Self::build(patience, Policy::limited(MAX_REDIRECTS), token(), None)
     }
 
-    /// Returns a client for addresses from strangers. It sends no token, and follows only redirects to `https`.
-    pub fn anonymous() -> Result<Self, Refusal> {
-        let redirects =
-            Policy::custom(
-                |next| match next.url().scheme() == "https" && next.previous().len() < MAX_REDIRECTS {
-                    true => next.follow(),
-                    false => next.stop(),
-                },
-            );
+    /// Returns a client for addresses from strangers. It sends no token. It follows only redirects to `https` and within
+    /// the user's Hub, so that a server cannot direct requests to plain `http` services in the user's network.
+    pub fn anonymous(tls: Option<&ClientConfig>) -> Result<Self, Refusal> {
+        let redirects = Policy::custom(|next| {
+            let stays_on_hub = next
+                .previous()
+                .iter()
+                .chain([next.url()])
+                .all(|url| Server::of(url.as_str()) == Server::Hub);
+            if (stays_on_hub || next.url().scheme() == "https") && next.previous().len() < MAX_REDIRECTS {
+                next.follow()
+            } else {
+                next.stop()
+            }
+        });
         Ok(Self {
             is_anonymous: true,
-            ..Self::build(PATIENCE, redirects, None)?
+            ..Self::build(STRANGER_PATIENCE, redirects, None, tls)?
         })
     }
 
-    fn build(patience: Duration, redirects: Policy, token: Option<String>) -> Result<Self, Refusal> {
+    fn build(
+        patience: Duration,
+        redirects: Policy,
+        token: Option<String>,
+        tls: Option<&ClientConfig>,
+    ) -> Result<Self, Refusal> {
         prepare_tls();
         let client = |redirects| {
-            let builder = Client::builder().connect_timeout(patience).timeout(patience);
+            let mut builder = Client::builder().connect_timeout(patience).timeout(patience);
+            if let Some(tls) = tls {
+                builder = builder.tls_backend_preconfigured(tls.clone());
+            }
             let client = builder.user_agent(USER_AGENT).redirect(redirects).build();
             client.map_err(|error| Refusal::Invalid(format!("cannot prepare downloads: {error}")))
         };
@@ -203,19 +245,20 @@ impl Http {
             is_anonymous: false,
             direct: client(Policy::none())?,
             retries: ATTEMPTS,
+            meter: None,
         })
     }
 
     /// Requests a URL, beginning at the byte `from`.
     pub fn get(&self, url: &str, from: u64) -> Result<Response, Refusal> {
-        self.patiently(url, || self.get_once(url, from))
+        self.patiently(url, || self.fetch(url, from, None))
     }
 
     /// Returns up to `limit` bytes of a URL. Asks again if the answer breaks off.
     pub fn page(&self, url: &str, limit: u64) -> Result<Page, Refusal> {
         self.patiently(url, || {
-            let answer = self.get_once(url, 0)?;
-            let (next, mut bytes) = (next_page(answer.headers()), Vec::new());
+            let answer = self.fetch(url, 0, None)?;
+            let (next, mut bytes) = (next_page(url, answer.headers()), Vec::new());
             let read = answer.take(limit).read_to_end(&mut bytes);
             read.map_err(|error| Refusal::Network(error.to_string()))?;
             Ok(Page { bytes, next })
@@ -226,11 +269,14 @@ impl Http {
     /// answer breaks off.
     pub fn part(&self, url: &str, from: u64, len: u64) -> Result<Option<Vec<u8>>, Refusal> {
         self.patiently(url, || {
-            let (answer, mut bytes) = (self.get_once(url, from)?, Vec::new());
+            let (answer, mut bytes) = (self.fetch(url, from, None)?, Vec::new());
             if from > 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
                 return Ok(None);
             }
-            let read = answer.take(len).read_to_end(&mut bytes);
+            let read = answer
+                .take(len)
+                .read_to_end(&mut bytes)
+                .and_then(|count| self.count(count));
             read.map_err(|error| Refusal::Network(error.to_string()))?;
             Ok(Some(bytes))
         })
@@ -241,7 +287,9 @@ impl Http {
     pub fn heads(&self, url: &str) -> Result<Vec<(StatusCode, HeaderMap)>, Refusal> {
         let (mut url, mut all) = (url.to_owned(), Vec::new());
         while all.len() < MAX_REDIRECTS {
-            let answer = self.patiently(&url, || send(self.direct.head(&url), &url, self.token.as_deref(), true))?;
+            let answer = self.patiently(&url, || {
+                self.authorized(|token| send(self.direct.head(&url), &url, token, true))
+            })?;
             let target = header(answer.headers(), LOCATION.as_str()).and_then(|to| answer.url().join(to).ok());
             all.push((answer.status(), answer.headers().clone()));
             match target.filter(|target| answer.status().is_redirection() && is_below(target.as_str(), &endpoint())) {
@@ -252,22 +300,42 @@ impl Http {
         Err(Refusal::Invalid("the server redirects again and again".to_owned()))
     }
 
-    fn get_once(&self, url: &str, from: u64) -> Result<Response, Refusal> {
-        let attempt = || {
+    /// Notes that bytes have arrived, and waits until the limit on downloads allows them.
+    pub fn count(&self, bytes: usize) -> io::Result<()> {
+        match &self.meter {
+            Some(meter) => meter(bytes)?,
+            None => wait_for_limit(bytes),
+        }
+        Ok(())
+    }
+
+    /// Lets `send` make a request with the user's token. The Hub refuses an expired one even for public files, so such a
+    /// request is repeated without it.
+    fn authorized(&self, send: impl Fn(Option<&str>) -> Result<Response, Refusal>) -> Result<Response, Refusal> {
+        match send(self.token.as_deref()) {
+            Err(Refusal::Status {
+                status: StatusCode::UNAUTHORIZED,
+                server: Server::Hub,
+                ..
+            }) if self.token.is_some() => send(None),
+            answer => answer,
+        }
+    }
+
+    /// Requests the bytes of a URL between `from` and `end` once.
+    pub fn fetch(&self, url: &str, from: u64, end: Option<u64>) -> Result<Response, Refusal> {
+        let request = || {
             let request = match url.strip_prefix(s3::SCHEME) {
                 Some(rest) => s3::request(&self.client, rest),
                 None => self.client.get(url),
             };
-            match from {
-                0 => send(request, url, self.token.as_deref(), false),
-                _ => send(
-                    request.header(RANGE, format!("bytes={from}-")),
-                    url,
-                    self.token.as_deref(),
-                    false,
-                ),
+            match (from, end) {
+                (0, None) => request,
+                (_, None) => request.header(RANGE, format!("bytes={from}-")),
+                (_, Some(end)) => request.header(RANGE, format!("bytes={from}-{}", end.saturating_sub(1))),
             }
         };
+        let attempt = || self.authorized(|token| send(request(), url, token, false));
         let region = || url.strip_prefix(s3::SCHEME).map(s3::region);
         let before = region();
         // A refusal of S3 may have named the bucket's region.
@@ -341,7 +409,7 @@ fn send(
     let wait = wait(status, headers);
     let code = match server {
         Server::S3 => {
-            let body = std::io::read_to_string(answer.take(1 << 16)).unwrap_or_default();
+            let body = io::read_to_string(answer.take(1 << 16)).unwrap_or_default();
             s3::element(&body, "Code")
         }
         _ => header(headers, "x-error-code").map(str::to_owned),
@@ -357,11 +425,6 @@ fn send(
 
 pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
-}
-
-/// Returns the pause that an answer asks for, but at most about five minutes.
-pub fn asked_pause(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
-    wait(status, headers).map(|secs| Duration::from_secs(secs).min(MAX_PAUSE))
 }
 
 /// Returns how many seconds a server asks to wait. The Hub says `RateLimit: "api";r=0;t=SECONDS`, where `r` is the
@@ -382,10 +445,17 @@ fn is_below(url: &str, endpoint: &str) -> bool {
 }
 
 /// Returns the URL of the next page of a list, if there is one. The header `Link` has it as `<URL>; rel="next"`.
-fn next_page(headers: &HeaderMap) -> Option<String> {
+fn next_page(asked: &str, headers: &HeaderMap) -> Option<String> {
     let links = header(headers, LINK.as_str())?;
     let next = links.split('<').find(|link| link.contains("rel=\"next\""))?;
     let url = next.split_once('>')?.0;
+    // A mirror passes on the links of the Hub itself, which its user may be unable to reach.
+    if Server::of(asked) == Server::Hub
+        && Server::of(url) != Server::Hub
+        && let Some((_, rest)) = url.split_once("/api/")
+    {
+        return Some(format!("{}/api/{rest}", endpoint()));
+    }
     // An `s3://` URL would let the server direct a request that is signed with the user's keys.
     url.starts_with("http").then(|| url.to_owned())
 }
@@ -407,7 +477,10 @@ mod tests {
                 write!(client, "HTTP/1.1 206 -\r\nContent-Length: 4\r\n\r\n{body}").unwrap();
             }
         });
-        assert_eq!(Http::anonymous().unwrap().part(&url, 5, 4).unwrap().unwrap(), b"bird");
+        assert_eq!(
+            Http::anonymous(None).unwrap().part(&url, 5, 4).unwrap().unwrap(),
+            b"bird"
+        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use reqwest::StatusCode;
 
-use super::http::{Http, Refusal};
+use super::http::{Http, Refusal, Undelivered};
 use super::model::in_cache;
 use super::repository::{Repository, is_commit, is_plain};
 use super::settings;
@@ -23,14 +23,6 @@ const MAX_ADDRESS: usize = 512;
 /// The folder `hf://ORG/NAME@COMMIT/PATH` of a model on the Hub.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pinned(Repository);
-
-/// Why the Hub does not deliver a file.
-#[derive(Debug)]
-pub struct Undelivered {
-    pub reason: String,
-    /// Whether the same request may succeed later.
-    pub is_passing: bool,
-}
 
 impl Pinned {
     /// Reads an address. Returns `None` unless it names a commit, and all its parts are plain names.

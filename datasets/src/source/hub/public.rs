@@ -1,21 +1,40 @@
-//! Fetches files that a run names to its members. A stranger may have written the names, so these requests carry no access
-//! token, and follow only redirects to `https`.
+//! The names and hashes of the files that a run names to its members. A stranger may have written them.
 
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
-use reqwest::StatusCode;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use serde::{Deserialize, Serialize};
 
-use super::http::{ATTEMPTS, Http, OUTAGE_ATTEMPTS, Refusal, header};
-use super::repository::{Repository, is_commit};
+use super::http::{Http, Refusal};
+use super::repository::{Repository, below, is_commit, parent};
 use super::settings::is_offline;
-use super::transfer::{remote, transfer};
+use super::transfer::remote;
 use crate::source::file::SourceError;
 
+/// A remote file, as its server lists it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Listed {
+    pub name: String,
+    pub bytes: u64,
+    /// The Hub's hash of the content. Runs of protocol 18 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hash: Option<String>,
+}
+
+impl Listed {
+    /// Returns the path of the file if Hugging Face's tools have downloaded it. It may be private.
+    pub fn cached(&self) -> Option<PathBuf> {
+        let file = at_commit(&self.name)?;
+        file.downloaded(&file.path)
+    }
+}
+
 /// Returns the URL of a file on the user's own Hub, or on a web server that `allows` accepts.
-pub(crate) fn url_of(name: &str, allows: fn(&str) -> bool) -> Result<String, SourceError> {
+pub(super) fn url_of(name: &str, allows: fn(&str) -> bool) -> Result<String, SourceError> {
     match at_commit(name) {
         Some(_) if is_offline() => Err(remote(name, Refusal::Offline.explain(name))),
         Some(file) => Ok(file.url_of(&file.path)),
@@ -28,14 +47,8 @@ pub(crate) fn url_of(name: &str, allows: fn(&str) -> bool) -> Result<String, Sou
     }
 }
 
-fn at_commit(name: &str) -> Option<Repository> {
+pub(super) fn at_commit(name: &str) -> Option<Repository> {
     Repository::parse(name).filter(|file| file.kind == "datasets" && is_commit(&file.revision))
-}
-
-/// Returns the path of a file if Hugging Face's tools have downloaded it. It may be private.
-pub(crate) fn cached(name: &str) -> Option<PathBuf> {
-    let file = at_commit(name)?;
-    file.downloaded(&file.path)
 }
 
 /// Returns whether the name of a file fixes its content.
@@ -43,47 +56,36 @@ pub(crate) fn is_pinned(name: &str) -> bool {
     at_commit(name).is_some()
 }
 
-/// Returns whether a file's server answers that the file is deleted or blocked, or `None` if it gives no clear answer.
-pub(crate) fn is_gone(name: &str, allows: fn(&str) -> bool) -> Option<bool> {
-    match Http::anonymous().ok()?.get(&url_of(name, allows).ok()?, 0) {
-        Ok(_) => Some(false),
-        Err(Refusal::Status { status, .. }) if [403, 404, 410, 451].contains(&status.as_u16()) => Some(true),
-        Err(_) => None,
-    }
-}
-
-/// Returns the last `len` bytes of a file that has `size` bytes.
-pub(crate) fn end_of(name: &Path, url: &str, size: u64, len: u64) -> Result<Vec<u8>, SourceError> {
-    let part = Http::anonymous().and_then(|http| http.part(url, size.saturating_sub(len), len));
-    part.map_err(|refusal| refused(name, &refusal))?
-        .ok_or_else(|| remote(&name.to_string_lossy(), "its server does not support range requests"))
-}
-
-/// Downloads a file of exactly `size` bytes. Checks its hash if the Hub names one.
-pub(crate) fn download(name: &Path, url: &str, size: u64, to: &Path) -> Result<(), SourceError> {
-    let mut http = Http::anonymous().map_err(|refusal| refused(name, &refusal))?;
-    http.retries = OUTAGE_ATTEMPTS;
-    let heads = is_pinned(&name.to_string_lossy()).then(|| http.heads(url)).transpose();
-    let heads = heads.map_err(|refusal| refused(name, &refusal))?.unwrap_or_default();
-    let tag = heads.iter().find_map(|(_, headers)| header(headers, "x-linked-etag"));
-    let expected = tag
-        .map(|tag| tag.trim_matches('"'))
-        .filter(|tag| [40, 64].contains(&tag.len()));
-    for _ in 0..ATTEMPTS {
-        transfer(&mut http, name, url, 0, size..=size, to)?;
-        let Some(expected) = expected else { return Ok(()) };
-        if hash_like(expected, to).map_err(|error| SourceError::io(to, error))? == expected {
-            return Ok(());
+/// Gives files at a commit the hashes that the Hub lists.
+pub(crate) fn add_hashes(mut files: Vec<&mut Listed>) -> Result<(), SourceError> {
+    // For each commit, the deepest folder that has all its files.
+    let mut folders = BTreeMap::new();
+    for file in files.iter().filter_map(|file| at_commit(&file.name)) {
+        let folder = folders.entry(file.name_of("")).or_insert_with(|| file.clone());
+        while below(&folder.path, &file.path).is_none() {
+            folder.path = parent(&folder.path).to_owned();
         }
     }
-    Err(remote(
-        &name.to_string_lossy(),
-        "it arrives with another hash than the Hub names: try again later",
-    ))
+    let mut hashes = HashMap::new();
+    for folder in folders.values() {
+        match Http::new().and_then(|http| folder.files(&http, &folder.path)) {
+            Ok(entries) => hashes.extend(entries.iter().map(|one| (folder.name_of(&one.path), one.hash()))),
+            Err(refusal) if refusal.is_passing() => return Err(remote(&folder.name, refusal.explain(&folder.name))),
+            Err(refusal) => tracing::warn!(
+                "the Hub lists no hashes for {}, so the run can read further files only while their commit exists: {}",
+                folder.name,
+                refusal.explain(&folder.name)
+            ),
+        }
+    }
+    for file in &mut files {
+        file.hash = hashes.get(Path::new(&file.name)).cloned().flatten();
+    }
+    Ok(())
 }
 
 /// Hashes a file in the way of the Hub's `tag`: a large file has its SHA-256, and a small one its id in Git.
-fn hash_like(tag: &str, path: &Path) -> io::Result<String> {
+pub(super) fn hash_like(tag: &str, path: &Path) -> io::Result<String> {
     let (mut file, mut hasher) = (BufReader::new(File::open(path)?), Context::new(&SHA256));
     if tag.len() == 40 {
         hasher = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
@@ -99,14 +101,6 @@ fn hash_like(tag: &str, path: &Path) -> io::Result<String> {
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect())
-}
-
-fn refused(name: &Path, refusal: &Refusal) -> SourceError {
-    let name = name.to_string_lossy();
-    match refusal.has_status(StatusCode::UNAUTHORIZED) || refusal.has_status(StatusCode::FORBIDDEN) {
-        true => remote(&name, "it is not open to everybody"),
-        false => remote(&name, refusal.explain(&name)),
-    }
 }
 
 #[cfg(test)]

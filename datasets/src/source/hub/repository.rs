@@ -35,12 +35,31 @@ pub(super) struct Entry {
     pub path: String,
     #[serde(default)]
     pub size: u64,
+    oid: Option<String>,
+    lfs: Option<LargeFile>,
+}
+
+#[derive(Clone, Deserialize)]
+struct LargeFile {
+    oid: Option<String>,
 }
 
 impl Entry {
     pub fn file(path: String, size: u64) -> Self {
         let kind = "file".to_owned();
-        Self { kind, path, size }
+        Self {
+            kind,
+            path,
+            size,
+            oid: None,
+            lfs: None,
+        }
+    }
+
+    /// Returns the SHA-256 of a large file, or the id in Git of a small one.
+    pub fn hash(&self) -> Option<String> {
+        let oid = self.lfs.as_ref().map_or(&self.oid, |large| &large.oid);
+        oid.clone().filter(|oid| is_hash(oid))
     }
 }
 
@@ -59,6 +78,10 @@ pub(super) fn parent(path: &str) -> &str {
 
 pub(super) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+pub(super) fn is_hash(text: &str) -> bool {
+    [40, 64].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns whether a name means the same in a URL and in a path, and leads to no other folder.

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use reqwest::StatusCode;
@@ -15,23 +14,6 @@ use crate::source::file::SourceError;
 const BUFFER: usize = 1 << 20;
 /// The time between two lines about the progress of a download.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-
-/// The bytes a second that all downloads of this process may take, and the time at which those so far were due.
-static LIMIT: Mutex<Option<(u64, Instant)>> = Mutex::new(None);
-
-/// Limits all further downloads of this process together.
-pub fn limit_downloads(bytes_per_sec: u64) {
-    *LIMIT.lock().unwrap_or_else(PoisonError::into_inner) = Some((bytes_per_sec.max(1), Instant::now()));
-}
-
-/// Waits until the limit allows these bytes. A pause earns up to a second in advance.
-fn wait_for_limit(bytes: usize) {
-    if let Some((rate, due)) = &mut *LIMIT.lock().unwrap_or_else(PoisonError::into_inner) {
-        let earliest = Instant::now().checked_sub(Duration::from_secs(1));
-        *due = earliest.unwrap_or(*due).max(*due) + Duration::from_secs_f64(bytes as f64 / *rate as f64);
-        std::thread::sleep(due.saturating_duration_since(Instant::now()));
-    }
-}
 
 /// Downloads `url` to the file `to`. Messages call the file `name`. More than `limit` bytes are an error. If a
 /// connection breaks off, the next connection continues at the first missing byte.
@@ -145,7 +127,7 @@ pub(super) fn transfer(
             let written = file.write_all(&buffer[..count]);
             written.map_err(|error| SourceError::io(to, error))?;
             received += count as u64;
-            wait_for_limit(count);
+            http.count(count).map_err(|error| failed(error.to_string()))?;
             if received > furthest {
                 (furthest, attempts) = (received, 0);
             }

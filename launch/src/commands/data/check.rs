@@ -57,6 +57,9 @@ pub fn run(args: &CheckArgs, dir: &Path, manifest: &Manifest) -> Result<()> {
     let vocabulary = Vocabulary::of_dataset(dir, &manifest.tokenizer)?.by_rules(first.list.rules(&first.manifest))?;
     let data = Arc::new(Dataset::open(dir, &manifest.root())?);
     let source = Source::of(&data, dir, &vocabulary, args.hub_login)?;
+    if let Some(source) = &source {
+        source.origin.use_mirrors(&args.mirrors);
+    }
     let each = pieces.all().iter().enumerate();
     let each = each.flat_map(|(number, piece)| (0..piece.list.files.len()).map(move |index| (number, index)));
     let mut drawn: Vec<(usize, usize)> = each.collect();
@@ -121,8 +124,8 @@ async fn rebuild(source: &Arc<Source>, file: usize, wanted: u64) -> Result<u64> 
     let is_own = |block: &u32| {
         source
             .index
-            .ranges(manifest, *block)
-            .is_none_or(|all| all.iter().any(|(of, _)| *of == file))
+            .files_of(manifest, &(*block..*block + 1))
+            .is_none_or(|all| all.contains(&file))
     };
     let mut blocks = Vec::from_iter((0..source.blocks()).filter(is_own));
     blocks.shuffle(&mut rand::rng());

@@ -34,27 +34,26 @@ pub(super) fn present_mix(dir: &PeerDir, first: &RunConfig) -> Result<Mix> {
     Ok(chain.typed_settings(first).mix.clone())
 }
 
+/// Returns the folder in which a set is prepared. The same sources get the same one, so an interrupted preparation continues.
+pub(super) fn aside(data: &Path, sources: &[PathBuf]) -> PathBuf {
+    let name = Hash::of(format!("{sources:?}").as_bytes()).short();
+    data.join(SETS).join(format!("new-{name}"))
+}
+
 /// Lets `prepare` write the tokens of `sources` to a folder, and makes that folder a set within `data`.
 pub(super) fn install(
     data: &Path,
     sources: &[PathBuf],
     prepare: impl FnOnce(&Path) -> Result<Manifest>,
 ) -> Result<DataSet> {
-    // The same sources get the same folder, so an interrupted preparation continues.
-    let name = Hash::of(format!("{sources:?}").as_bytes()).short();
-    let aside = data.join(SETS).join(format!("new-{name}"));
+    let aside = aside(data, sources);
     fs::create_dir_all(data.join(SETS)).with_context(|| format!("cannot write to {}", data.display()))?;
     // The folder exists only after a kill. If it cannot be removed, `prepare` says so.
     let _ = fs::remove_dir_all(&aside);
     let installed = prepare(&aside).and_then(|manifest| {
-        if manifest.is_streamed() {
-            return Err(usage(
-                "only a run's first text can be streamed; name the original files",
-            ));
-        }
         let root = Hash(manifest.root());
         let missing = Dataset::open(&aside, &root.0)?.verify()?.missing;
-        if missing > 0 {
+        if missing > 0 && !manifest.is_streamed() {
             return Err(usage(format!(
                 "this prepared text lacks {missing} of its blocks; name a folder that has all of them"
             )));

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::members::founder;
+use coordinatorless::config::mix::MAIN;
 use coordinatorless::config::{GenesisMember, RunConfig};
 use coordinatorless::types::Hash;
-use datasets::intake::Intake;
+use datasets::intake::{Cost, Intake};
 use observer::carried;
 use observer::folders::{cache_home, data_home};
 use observer::output::{Progress, thousands, usage};
@@ -23,6 +24,7 @@ use crate::model_source::{Installed, Originals};
 use crate::peer::lifecycle::directory::{must_be_free, remove};
 use crate::peer::resources::{capacity, place};
 use crate::run_file::{PlannedSets, RunPlan, Text};
+use crate::start_model::frozen::Frozen;
 
 /// Files and folders of a new peer, besides `run.toml`.
 const PARTS: [&str; 8] = [
@@ -68,12 +70,21 @@ pub(crate) fn create_from(
     };
     let aside = PeerDir::new(place.path().join(UNFINISHED));
     let intake = choose_text(plan, &sources, (&place, &aside), local)?;
-    if let Some(intake) = &intake {
-        progress.line(&cost_in_words(intake.cost, plan.streams, Expected::of(plan)?.line));
+    let sets = data::ChosenSets::of(plan, local, &aside.data())?;
+    if let Some(cost) = intake
+        .iter()
+        .map(|intake| intake.cost)
+        .chain(sets.costs())
+        .reduce(Cost::then)
+    {
+        if sets.costs().next().is_some() {
+            must_have_room_for(cost, plan, (&place, &aside), local)?;
+        }
+        progress.line(&cost_in_words(cost, plan.streams, Expected::of(plan)?.line));
     }
     let was_there = place.path().exists();
     let lock = clear(&aside)?;
-    let made = fill(plan, source, &aside, (&sources, intake), local, progress).and_then(|config| {
+    let made = fill(plan, source, &aside, (&sources, intake, sets), local, progress).and_then(|config| {
         let dir = match dir {
             Some(_) => place.clone(),
             None => PeerDir::default_for(config.id())?,
@@ -118,12 +129,26 @@ fn choose_text(
     } else {
         ""
     };
-    let intake = Intake::of(sources, &aside.data(), &plan.prepare_options(), plan.demand(local));
+    let intake = Intake::of(
+        sources,
+        &aside.data(),
+        &plan.prepare_options(),
+        plan.demand(MAIN, local),
+    );
     let intake = intake.map_err(|error| usage(format!("{error}{advice}")))?;
-    must_fit(intake.cost.kept)?;
-    let begun = capacity::bytes_in(&datasets::unfinished_path(&aside.data()));
-    capacity::must_have_room(intake.cost.peak.saturating_sub(begun), place).context("the text cannot be prepared")?;
+    must_have_room_for(intake.cost, plan, (place, aside), local)?;
     Ok(intake.tokens.map(|_| intake))
+}
+
+fn must_have_room_for(
+    cost: Cost,
+    plan: &RunPlan,
+    (place, aside): (&PeerDir, &PeerDir),
+    local: &OwnSettings,
+) -> Result<()> {
+    capacity::must_fit(&plan.draft()?, None, cost.kept, place, local)?;
+    let begun = capacity::bytes_in(&datasets::unfinished_path(&aside.data()));
+    capacity::must_have_room(cost.peak.saturating_sub(begun), place).context("the text cannot be prepared")
 }
 
 /// Returns whether `dir`, which need not exist yet, can have a hard link to `file`. Such a link takes no room.
@@ -195,7 +220,7 @@ fn fill(
     plan: &RunPlan,
     source: Option<&Source>,
     dir: &PeerDir,
-    (sources, intake): (&[PathBuf], Option<Intake>),
+    (sources, intake, sets): (&[PathBuf], Option<Intake>, data::ChosenSets),
     local: &OwnSettings,
     progress: Progress,
 ) -> Result<RunConfig> {
@@ -225,10 +250,13 @@ fn fill(
     };
     let root = start.as_ref().map(|start| start.root);
     let config = plan.agree(Hash(manifest.root()), manifest.train_sequences, root, vec![founder])?;
-    let mut config = data::prepare_sets(plan, &dir.data(), config)?;
+    let mut config = sets.install(plan, &dir.data(), config)?;
     if manifest.is_streamed() && plan.rules().has_electorate() {
         let streams = ("training.steering.streams_text".to_owned(), true.to_string());
         config = config.with(&[streams]).map_err(usage)?;
+    }
+    if source.is_none() {
+        Frozen::install(plan, dir, &mut config)?;
     }
     learned::store_origin(plan, source.map(|source| &source.dir), &mut config)?;
     if let Some(start) = start {

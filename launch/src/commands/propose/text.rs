@@ -1,24 +1,26 @@
 //! The options of `murmur propose` that add a text and change the weights of a run's data sets.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::chain::sets::{SET, STAGE};
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{MAX_SETS, Mix, NOW, Weights, check_name};
+use coordinatorless::internal::{Rules, is_public_url};
 use coordinatorless::notice::printable;
 use coordinatorless::types::BatchIndex;
 use datasets::PrepareOptions;
+use datasets::intake::{Demand, StreamOptions};
 use observer::output::{thousands, usage};
 use toml::Value;
 
-use crate::commands::data::prepare_set;
+use crate::commands::data::{ChosenText, manifest_of};
 use crate::commands::vote::{Signer, SignerArgs};
 use crate::peer::data::sets::folder;
 use crate::peer_files::vocabulary;
-use crate::run_file::whole_weights;
+use crate::run_file::{default_first_bytes, is_on_hub, share_of, whole_weights};
 
 #[derive(Debug, Args)]
 pub struct TextArgs {
@@ -80,7 +82,26 @@ impl TextArgs {
                 seq_len: first.data.seq_len as usize,
                 ..PrepareOptions::default()
             };
-            let set = prepare_set(&options, &self.add_text, &dir.data()).context("--add-text")?;
+            let before = mix.start_of(from).saturating_mul(first.data.seq_len.into());
+            let later = before.saturating_sub(mix.start_of(next).saturating_mul(first.data.seq_len.into()));
+            let rest = chain
+                .end_tokens(&first)
+                .map(|end| end.saturating_sub(chain.model_tokens()).saturating_sub(later));
+            let demand = Demand {
+                // A run that has all its tokens takes the whole text, since it will get a later end.
+                tokens: rest
+                    .filter(|rest| *rest > 0)
+                    .map(|rest| (rest as f64 * share_of(&weights, name)) as u64),
+                stream: self.stream(&dir.data(), Rules::of(chain.protocol(&first))),
+            };
+            let text = ChosenText::of(options, &self.add_text, demand, false, &dir.data()).context("--add-text")?;
+            if let Some(mark) = text.mark(name) {
+                change.set.push(mark);
+                change.lines.push(format!(
+                    "the set {name} is streamed, and the run adds further portions as it needs them"
+                ));
+            }
+            let set = text.install(&dir.data()).context("--add-text")?;
             let value = Value::try_from(set)?.to_string();
             change.set.push((format!("{SET}{name}"), value));
             change.lines.push(format!(
@@ -96,6 +117,17 @@ impl TextArgs {
         change.lines.push(format!("so the mix goes from {old} to {new}"));
         change.lines.extend(next_stage(&first, &mix, from));
         Ok(change)
+    }
+
+    /// Streams a text on the Hub if the run's first text in `data` is streamed, with a smaller first portion than that had.
+    fn stream(&self, data: &Path, rules: Rules) -> Option<StreamOptions> {
+        let main = manifest_of(data).ok()?;
+        (main.is_streamed() && rules.appends_portions() && is_on_hub(&self.add_text)).then_some(StreamOptions {
+            first_bytes: main.text_bytes.min(default_first_bytes().0) / 4,
+            kept_bytes: 0,
+            is_legacy: false,
+            allows: is_public_url,
+        })
     }
 }
 

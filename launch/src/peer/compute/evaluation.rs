@@ -241,7 +241,7 @@ impl Evaluator {
         }
         self.last = (round > 0).then_some((round, of.root)).or(self.last);
         let found = sets[0].1;
-        if context.sets().mix().further_sets().next().is_none() {
+        if context.sets().mix().further_portions().next().is_none() {
             sets.clear();
         }
         let log = |error: &anyhow::Error| tracing::debug!(round, "no sample: {}", describe(error));

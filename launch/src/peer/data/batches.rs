@@ -1,12 +1,14 @@
 //! Finds the sequences of a batch in the run's data sets.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow};
-use coordinatorless::config::mix::{MAIN, Mix};
-use coordinatorless::types::BatchIndex;
+use coordinatorless::config::mix::{MAIN, Mix, Portion};
+use coordinatorless::types::{BatchIndex, Hash};
 use datasets::Order;
+use datasets::order::MIXED_BLOCKS;
 
 use super::sets::Sets;
 use super::text::Text;
@@ -20,16 +22,37 @@ pub struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Calls `read` with the text and the order of a set of the mix.
-    fn in_set<T>(&self, name: &str, deadline: Instant, read: impl FnOnce(&Text, &Order) -> Result<T>) -> Result<T> {
-        match self.mix.set(name).filter(|_| name != MAIN) {
-            None => read(self.first.0, self.first.1),
-            Some(set) => {
-                let set = self.sets.get(set.manifest, deadline);
-                let found = set.and_then(|set| read(&set.text, &set.order));
-                found.with_context(|| format!("the data set {name}"))
-            }
+    /// Calls `read` with the text and the order of the portion `root` of a set.
+    fn in_portion<T>(
+        &self,
+        name: &str,
+        root: Hash,
+        deadline: Instant,
+        read: impl FnOnce(&Text, &Order) -> Result<T>,
+    ) -> Result<T> {
+        if self.mix.set(MAIN).is_some_and(|first| first.manifest == root) {
+            return read(self.first.0, self.first.1);
         }
+        let found = self
+            .sets
+            .get(root, deadline)
+            .and_then(|set| read(&set.text, &set.order));
+        found.with_context(|| format!("the data set {name}"))
+    }
+
+    fn locate(&self, name: &str, position: u64) -> Result<(Portion, u64)> {
+        let portions = self
+            .mix
+            .portions(name)
+            .with_context(|| format!("the run has no set {name}"))?;
+        Ok(portions.locate(position))
+    }
+
+    fn read(&self, name: &str, position: u64, deadline: Instant) -> Result<Vec<u32>> {
+        let (portion, position) = self.locate(name, position)?;
+        self.in_portion(name, portion.data.manifest, deadline, |text, order| {
+            text.train(order.at(position), deadline)
+        })
     }
 
     /// Returns the sequences of one batch. Waits until `deadline` for text that has to be fetched.
@@ -38,7 +61,7 @@ impl Batches<'_> {
     /// A part of the text is not on this machine, and no peer delivers it in time.
     pub fn tokens(&self, batch: BatchIndex, deadline: Instant) -> Result<Vec<Vec<u32>>> {
         let read = |(name, position)| {
-            let found = self.in_set(name, deadline, |text, order| text.train(order.at(position), deadline));
+            let found = self.read(name, position, deadline);
             found.map_err(|error| anyhow!("{error:#}. {}", remedy(name)))
         };
         self.mix.batch(batch).map(read).collect()
@@ -49,11 +72,7 @@ impl Batches<'_> {
     /// # Errors
     /// See [`Self::tokens`].
     pub fn first_sequences(&self, name: &str, count: u64, deadline: Instant) -> Result<Vec<Vec<u32>>> {
-        self.in_set(name, deadline, |text, order| {
-            (0..count)
-                .map(|position| text.train(order.at(position), deadline))
-                .collect()
-        })
+        (0..count).map(|position| self.read(name, position, deadline)).collect()
     }
 
     /// Returns the index of each of a batch's sequences within its set.
@@ -61,14 +80,21 @@ impl Batches<'_> {
     /// # Errors
     /// The description of a set is not on this machine.
     pub fn sequences(&self, batch: BatchIndex) -> Result<Vec<u64>> {
-        let find = |(name, position)| self.in_set(name, Instant::now(), |_, order| Ok(order.at(position)));
+        let find = |(name, position)| {
+            let (portion, position) = self.locate(name, position)?;
+            self.in_portion(name, portion.data.manifest, Instant::now(), |_, order| {
+                Ok(portion.offset + order.at(position))
+            })
+        };
         self.mix.batch(batch).map(find).collect()
     }
 
     /// Returns whether a set on this machine has tokens that the model does not learn to predict.
     pub fn are_masked(&self) -> bool {
-        let is_masked = |name| self.in_set(name, Instant::now(), |text, _| Ok(text.manifest().masked));
-        self.mix.sets().any(|(name, _)| is_masked(name).unwrap_or(false))
+        let is_masked = |name, root| self.in_portion(name, root, Instant::now(), |text, _| Ok(text.manifest().masked));
+        self.mix
+            .all_portions()
+            .any(|(name, data)| is_masked(name, data.manifest).unwrap_or(false))
     }
 
     /// Starts to fetch the text of these batches in the background, before training needs it.
@@ -81,14 +107,19 @@ impl Batches<'_> {
             let spans = spans
                 .iter()
                 .map(|span| span.each_ref().map(|given| *given.get(name).unwrap_or(&0)));
-            // A set whose description is missing is being fetched now. Training fetches its blocks.
-            let _ = self.in_set(name, Instant::now(), |text, order| {
-                let mixed = Order::mixed_blocks(text.manifest()) as usize;
-                let ends =
-                    spans.flat_map(|[start, end]| (start..end).take(mixed).chain((start..end).rev().take(mixed)));
-                text.fetch_ahead(ends.map(|position| order.at(position)));
-                Ok(())
-            });
+            let mixed = MIXED_BLOCKS as usize;
+            let ends = spans.flat_map(|[start, end]| (start..end).take(mixed).chain((start..end).rev().take(mixed)));
+            let mut wanted = BTreeMap::<Hash, Vec<u64>>::new();
+            for (portion, position) in ends.flat_map(|position| self.locate(name, position)) {
+                wanted.entry(portion.data.manifest).or_default().push(position);
+            }
+            for (root, positions) in wanted {
+                // A portion whose description is missing is being fetched now. Training fetches its blocks.
+                let _ = self.in_portion(name, root, Instant::now(), |text, order| {
+                    text.fetch_ahead(positions.into_iter().map(|position| order.at(position)));
+                    Ok(())
+                });
+            }
         }
     }
 }

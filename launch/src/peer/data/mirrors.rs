@@ -1,15 +1,17 @@
 //! Mirrors: copies of a run's text on web servers, from which peers fetch blocks. To create one, upload a peer's folder
 //! `data` to any server that answers range requests.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use coordinatorless::net::Net;
 use datasets::manifest::BlockPlace;
+use datasets::source::hub::{Ranges, Undelivered};
 use observer::output::{complain, usage};
+use tokio::runtime::Handle;
 
-use super::ranges::{Failure, Ranges};
+use super::ranges::{client, detached, limit_by};
 
 /// How long a mirror is left alone after it failed.
 const REST: Duration = Duration::from_secs(30);
@@ -22,7 +24,7 @@ pub struct Mirrors {
 }
 
 struct Mirror {
-    ranges: Ranges,
+    ranges: Arc<Ranges>,
     /// URL of the folder with the text, with a slash at its end.
     url: String,
     state: Mutex<State>,
@@ -49,7 +51,7 @@ impl Mirrors {
         }
         let mirror = |url: &String| {
             Ok(Mirror {
-                ranges: Ranges::new()?,
+                ranges: client()?.into(),
                 url: format!("{}/", url.trim_end_matches('/')),
                 state: Mutex::default(),
             })
@@ -64,9 +66,11 @@ impl Mirrors {
         })
     }
 
-    /// See [`Ranges::limit_by`].
-    pub(super) fn limited_by(self, net: &Net) -> Self {
-        self.all.iter().for_each(|mirror| mirror.ranges.limit_by(net));
+    /// See [`limit_by`].
+    pub(super) fn limited_by(self, net: &Net, runtime: &Handle) -> Self {
+        self.all
+            .iter()
+            .for_each(|mirror| limit_by(&mirror.ranges, net, runtime));
         self
     }
 
@@ -76,13 +80,12 @@ impl Mirrors {
             if !mirror.is_usable(Instant::now()) {
                 continue;
             }
-            let failure = match mirror
-                .ranges
-                .get(&format!("{}{}", mirror.url, place.file), &place.bytes)
-                .await
-            {
+            let ranges = mirror.ranges.clone();
+            let url = format!("{}{}", mirror.url, place.file);
+            let range = place.bytes.clone();
+            let failure = match detached(move || ranges.get(&url, range)).await.ok()? {
                 Ok(bytes) if *blake3::hash(&bytes).as_bytes() == hash => return Some(bytes),
-                Ok(_) => Failure::Lasting("it sent a wrong block".to_owned()),
+                Ok(_) => lasting("it sent a wrong block"),
                 Err(failure) => failure,
             };
             mirror.rest(failure, &place.file, Instant::now());
@@ -91,21 +94,24 @@ impl Mirrors {
     }
 }
 
+fn lasting(reason: &str) -> Undelivered {
+    Undelivered {
+        reason: reason.to_owned(),
+        is_passing: false,
+    }
+}
+
 impl Mirror {
-    fn rest(&self, failure: Failure, file: &str, now: Instant) {
+    fn rest(&self, failure: Undelivered, file: &str, now: Instant) {
         let mut state = self.state();
-        let (why, rest) = match failure {
-            Failure::Passing(why) => (why, REST),
-            Failure::Lasting(why) => {
-                if !std::mem::replace(&mut state.is_reported, true) {
-                    complain(&format!(
-                        "the mirror {} rests for five minutes at a time: {why} ({file})",
-                        self.url
-                    ));
-                }
-                (why, LONG_REST)
-            }
-        };
+        let why = failure.reason;
+        let rest = if failure.is_passing { REST } else { LONG_REST };
+        if !failure.is_passing && !std::mem::replace(&mut state.is_reported, true) {
+            complain(&format!(
+                "the mirror {} rests for five minutes at a time: {why} ({file})",
+                self.url
+            ));
+        }
         tracing::info!(self.url, why, "a mirror failed");
         state.rests_until = Some(now + rest);
     }
@@ -126,7 +132,7 @@ mod tests {
     #[test]
     fn a_mirror_that_lacks_a_file_is_asked_again_later() {
         let (mirrors, now) = (Mirrors::new(&["http://127.0.0.1".to_owned()]).unwrap(), Instant::now());
-        mirrors.all[0].rest(Failure::Lasting("it answers 404".to_owned()), "text", now);
+        mirrors.all[0].rest(lasting("it answers 404"), "text", now);
         assert_eq!(
             [REST, LONG_REST].map(|later| mirrors.all[0].is_usable(now + later)),
             [false, true]

@@ -1,4 +1,4 @@
-//! The data sets of a run besides the first one. Each lies in the folder `data/sets/ROOT`, where `ROOT` is the hash of
+//! The data sets of a run besides the first one, and all later portions. Each lies in the folder `data/sets/ROOT`, where `ROOT` is the hash of
 //! its manifest. Peers and mirrors are asked by this hash too, because two branches may give one name to different sets.
 //!
 //! A peer fetches a set's description when it first needs the set, and then the blocks as it does for the first set
@@ -239,7 +239,7 @@ impl Sets {
         let Some(link) = self.link.get() else { return mix };
         self.delete_unused(&mix);
         let mut open = Vec::new();
-        for (_, set) in mix.further_sets() {
+        for (_, set) in mix.further_portions() {
             match self.opened(set.manifest) {
                 Some(set) => open.push(set),
                 None => drop(self.fetch(link, set.manifest)),
@@ -279,7 +279,7 @@ impl Sets {
     fn delete_unused(&self, mix: &Mix) {
         for entry in std::fs::read_dir(self.data.join(SETS)).into_iter().flatten().flatten() {
             let root = entry.file_name().to_str().and_then(Hash::from_hex);
-            let is_used = |root| self.opened(root).is_some() || mix.sets().any(|(_, set)| set.manifest == root);
+            let is_used = |root| self.opened(root).is_some() || mix.all_portions().any(|(_, set)| set.manifest == root);
             let is_unused = root.is_some_and(|root| !is_used(root));
             let age = entry
                 .metadata()

@@ -4,21 +4,20 @@
 //! private data set. A block counts only with the hash that the run names.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail, ensure};
 use coordinatorless::internal::is_public_url;
-use datasets::source::hub::Pinned;
-use datasets::stream::Index;
+use datasets::order::MIXED_BLOCKS;
+use datasets::source::hub::{Origin, Pinned};
+use datasets::stream::{Index, Listed, open_local};
 use datasets::{Dataset, Part, Vocabulary};
 use tokio::task::spawn_blocking;
 
-use super::ranges::{Failure, Ranges};
+use super::ranges::{client, detached};
 
 /// The pauses between the attempts at one block. Members seldom have the block, so the source is worth a short wait.
 const PAUSES: [Duration; 3] = [
@@ -28,14 +27,18 @@ const PAUSES: [Duration; 3] = [
 ];
 /// How long a file is left alone after all attempts have failed.
 const REST: Duration = Duration::from_secs(15);
+/// The most groups of blocks that are rebuilt from compressed lines at the same time.
+const LANES: usize = 4;
 
 pub(crate) struct Source {
     pub index: Index,
     pub data: Arc<Dataset>,
     vocabulary: Vocabulary,
-    /// Whether the user shares the files in Hugging Face's cache with this run (`--hub-login`).
+    /// Whether the user shares even the private files in Hugging Face's cache with this run (`--hub-login`).
     uses_cache: bool,
-    pub(super) ranges: Ranges,
+    pub origin: Arc<Origin>,
+    /// A group takes the lane of its number, so that it is fetched only once.
+    lanes: [tokio::sync::Mutex<()>; LANES],
     /// For each file that has failed, when and why.
     failures: Mutex<HashMap<usize, (Instant, String)>>,
 }
@@ -59,7 +62,8 @@ impl Source {
             data: data.clone(),
             vocabulary: vocabulary.clone(),
             uses_cache,
-            ranges: Ranges::new()?,
+            origin: Origin::new(client()?, is_public_url).into(),
+            lanes: Default::default(),
             failures: Mutex::default(),
         })))
     }
@@ -71,7 +75,7 @@ impl Source {
 
     /// Returns the rest of the pause that the source has asked for.
     pub fn pause(&self) -> Duration {
-        self.ranges.pause()
+        self.origin.ranges.pause()
     }
 
     /// Returns a training block with the right hash.
@@ -79,76 +83,101 @@ impl Source {
     /// # Errors
     /// The source may not be asked, does not deliver, or gives other tokens.
     pub async fn fetch(self: &Arc<Self>, block: u32) -> Result<Vec<u8>> {
-        if self.uses_cache {
-            let source = self.clone();
-            if let Some(bytes) = spawn_blocking(move || source.rebuild_from_cache(block)).await? {
-                return Ok(bytes);
-            }
+        Ok(self.fetch_all(block..block + 1).await?.concat())
+    }
+
+    /// Does the same as [`Self::fetch`]. Of compressed lines, it also stores the blocks that take turns with this one,
+    /// because the same download gives them.
+    pub async fn fetch_with_neighbours(self: &Arc<Self>, block: u32) -> Result<Vec<u8>> {
+        if !self.data.manifest().is_packed_stream() {
+            return self.fetch(block).await;
         }
-        let ranges = self
-            .index
-            .ranges(self.data.manifest(), block)
-            .context("the block needs too much of its source")?;
-        if Pinned::is_offline() && !self.uses_cache && self.index.cached(ranges[0].0).is_some() {
-            bail!(
+        let size = MIXED_BLOCKS as u32;
+        let _lane = self.lanes[(block / size) as usize % LANES].lock().await;
+        let data = self.data.clone();
+        if let Ok(bytes) = spawn_blocking(move || data.block(block)).await? {
+            return Ok(Arc::unwrap_or_clone(bytes));
+        }
+        let first = block / size * size;
+        let group = self.fetch_all(first..self.blocks().min(first + size)).await?;
+        let own = group[(block - first) as usize].clone();
+        let data = self.data.clone();
+        // The caller stores its own block, and reports a failing disk. The others stay in memory then.
+        spawn_blocking(move || {
+            (first..)
+                .zip(group)
+                .for_each(|(block, bytes)| drop(data.insert(block, bytes)))
+        })
+        .await?;
+        Ok(own)
+    }
+
+    /// Checks that the text around one byte of the source is in the blocks; see [`Index::covers`].
+    pub async fn must_cover(self: &Arc<Self>, draws: [u64; 2]) -> Result<()> {
+        let source = self.clone();
+        let covers = detached(move || source.index.covers(draws, &source.origin, &source.vocabulary)).await??;
+        ensure!(covers, "its files have text that it leaves out");
+        Ok(())
+    }
+
+    async fn fetch_all(self: &Arc<Self>, blocks: Range<u32>) -> Result<Vec<Vec<u8>>> {
+        let source = self.clone();
+        detached(move || source.rebuild_patiently(&blocks)).await?
+    }
+
+    fn rebuild_patiently(&self, blocks: &Range<u32>) -> Result<Vec<Vec<u8>>> {
+        let files = self.index.files_of(self.data.manifest(), blocks).unwrap_or_default();
+        let first = *files.first().context("the block needs too much of its source")?;
+        let files = Vec::from_iter(files.into_iter().map(|file| self.index.listed(file)));
+        if files.iter().any(|file| file.cached().is_some()) {
+            if let Ok(rebuilt) = self.rebuild(blocks, &files[0], true) {
+                return Ok(rebuilt);
+            }
+            ensure!(
+                self.uses_cache || !Pinned::is_offline(),
                 "HF_HUB_OFFLINE is set, and the copy in this machine's cache may be private; to use it and share it with this run, add --hub-login"
             );
         }
-        let urls = ranges.iter().map(|(file, _)| self.index.url(*file, is_public_url));
-        let (urls, file) = (urls.collect::<Result<Vec<_>, _>>()?, ranges[0].0);
-        if let Some((_, why)) = self.failures().get(&file).filter(|(at, _)| at.elapsed() < REST) {
+        for file in &files {
+            self.origin.url(file)?;
+        }
+        if let Some((_, why)) = self.failures().get(&first).filter(|(at, _)| at.elapsed() < REST) {
             bail!("{why}");
         }
-        let (mut pauses, mut fetched) = (PAUSES.into_iter(), Vec::new());
-        let why = loop {
-            let (file, why) = match ranges.get(fetched.len()) {
-                Some((file, range)) => match self.ranges.get(&urls[fetched.len()], range).await {
-                    Ok(bytes) => {
-                        fetched.push(bytes);
-                        continue;
-                    }
-                    Err(Failure::Passing(why) | Failure::Lasting(why)) => (*file, why),
-                },
-                None => {
-                    let (source, all) = (self.clone(), std::mem::take(&mut fetched));
-                    match spawn_blocking(move || source.rebuild(block, &all)).await? {
-                        Some(bytes) => return Ok(bytes),
-                        None => (
-                            file,
-                            format!("it gives other tokens than the run names for block {block}"),
-                        ),
-                    }
-                }
+        let mut pauses = PAUSES.into_iter();
+        let error = loop {
+            let error = match self.rebuild(blocks, &files[0], false) {
+                Ok(rebuilt) => return Ok(rebuilt),
+                Err(error) => error,
             };
-            let why = format!("{}: {why}", self.index.files[file].name);
             match (pauses.next(), self.pause()) {
-                (Some(pause), asked) if asked <= PAUSES[2] => tokio::time::sleep(pause.max(asked)).await,
-                (_, Duration::ZERO) => break why,
+                (Some(pause), asked) if asked <= PAUSES[2] => std::thread::sleep(pause.max(asked)),
+                (_, Duration::ZERO) => break error,
                 // The file is not at fault, and other members may deliver sooner.
-                _ => bail!(why),
+                _ => return Err(error),
             }
         };
-        self.failures().insert(file, (Instant::now(), why.clone()));
-        Err(anyhow!(why))
+        self.failures().insert(first, (Instant::now(), error.to_string()));
+        Err(error)
     }
 
-    fn rebuild_from_cache(&self, block: u32) -> Option<Vec<u8>> {
-        let read = |(file, range): (usize, Range<u64>)| {
-            let file = File::open(self.index.cached(file)?).ok()?;
-            let mut bytes = vec![0; (range.end - range.start) as usize];
-            file.read_exact_at(&mut bytes, range.start).ok()?;
-            Some(bytes)
+    /// Makes one attempt at blocks that begin in the file `first`.
+    fn rebuild(&self, blocks: &Range<u32>, first: &Listed, tries_cache: bool) -> Result<Vec<Vec<u8>>> {
+        let open = |file: &Listed, range, likely_end| match file.cached() {
+            Some(copy) if tries_cache && (self.uses_cache || self.origin.is_public(file)) => open_local(&copy, range),
+            _ => self.origin.open(file, range, likely_end),
         };
-        let ranges = self.index.ranges(self.data.manifest(), block)?;
-        let parts: Option<Vec<_>> = ranges.into_iter().map(read).collect();
-        self.rebuild(block, &parts?)
-    }
-
-    fn rebuild(&self, block: u32, fetched: &[Vec<u8>]) -> Option<Vec<u8>> {
-        let bytes = self
+        let rebuilt = self
             .index
-            .rebuild(self.data.manifest(), block, fetched, &self.vocabulary)?;
-        (*blake3::hash(&bytes).as_bytes() == self.data.hash(block)?).then_some(bytes)
+            .rebuild(self.data.manifest(), blocks, &self.vocabulary, open)?;
+        let found = rebuilt.iter().map(|bytes| Some(*blake3::hash(bytes).as_bytes()));
+        ensure!(
+            found.eq(blocks.clone().map(|block| self.data.hash(block))),
+            "{}: it gives other tokens than the run names for block {}",
+            first.name,
+            blocks.start
+        );
+        Ok(rebuilt)
     }
 
     fn failures(&self) -> MutexGuard<'_, HashMap<usize, (Instant, String)>> {

@@ -21,6 +21,7 @@ use coordinatorless::node::transfer_timeout;
 use coordinatorless::types::{Hash, PeerId};
 use datasets::cache::distance;
 use datasets::manifest::MAX_BLOCK_BYTES;
+use datasets::source::hub::Origin;
 use datasets::{BlockError, Dataset, InstallError, Manifest, Part, Vocabulary};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt, stream};
@@ -32,6 +33,7 @@ use tokio::time::timeout;
 pub(in crate::peer) use self::copying::CENSUS_TIME;
 use super::copies::{HOLDINGS, Holdings};
 use super::mirrors::Mirrors;
+use super::ranges::limit_by;
 use super::source::Source;
 use crate::peer_files::SETS;
 
@@ -111,9 +113,10 @@ impl Text {
 
     /// Fetches missing blocks from now on. `set` is the root of a further set, and `None` for the run's first one.
     pub(in crate::peer) fn fetch_from(&self, net: &Net, sources: Sources, set: Option<Hash>) -> Result<()> {
-        let mirrors = Mirrors::new(&folders(&sources.mirrors, set))?.limited_by(net);
+        let mirrors = Mirrors::new(&folders(&sources.mirrors, set))?.limited_by(net, &Handle::current());
         if let Some(source) = &self.source {
-            source.ranges.limit_by(net);
+            limit_by(&source.origin.ranges, net, &Handle::current());
+            source.origin.use_mirrors(&sources.mirrors);
         }
         self.data.limit_cache(sources.cache, net.id().0);
         let peers = Peers {
@@ -141,9 +144,12 @@ impl Text {
 
     /// Replaces the mirrors.
     pub(in crate::peer) fn use_mirrors(&self, urls: &[String]) -> Result<()> {
+        if let Some(source) = &self.source {
+            source.origin.use_mirrors(urls);
+        }
         if let Some(peers) = self.peers.get() {
             *peers.mirrors.lock().unwrap_or_else(PoisonError::into_inner) =
-                Arc::new(Mirrors::new(&folders(urls, peers.set))?.limited_by(&peers.net));
+                Arc::new(Mirrors::new(&folders(urls, peers.set))?.limited_by(&peers.net, &peers.runtime));
         }
         Ok(())
     }
@@ -258,13 +264,17 @@ impl Text {
     }
 }
 
-/// Returns the URLs of a set's folder on these mirrors.
+/// Returns the URLs of a set's folder on those mirrors that have blocks.
 fn folders(mirrors: &[String], set: Option<Hash>) -> Vec<String> {
     let folder = |url: &String| match set {
         None => url.clone(),
         Some(root) => format!("{}/{SETS}/{root}", url.trim_end_matches('/')),
     };
-    mirrors.iter().map(folder).collect()
+    mirrors
+        .iter()
+        .filter(|url| !Origin::is_repository(url))
+        .map(folder)
+        .collect()
 }
 
 fn held_block(data: &Dataset, block: u32) -> Option<Bytes> {
@@ -372,7 +382,7 @@ impl Peers {
                 return Ok(());
             }
             if let Some(source) = source {
-                match source.fetch(block).await {
+                match source.fetch_with_neighbours(block).await {
                     Ok(bytes) => {
                         self.store(None, block, bytes).await;
                         return Ok(());

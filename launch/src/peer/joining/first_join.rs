@@ -132,6 +132,9 @@ async fn fetch_all(
     dir.write_own_settings(local)?;
     machine.handle(Event::Accepted(peer.allowance()));
     network::fetch_data(net, dir, config, local, &peers).await?;
+    if let Some((fetch, outline)) = fetch.as_ref().zip(trainer_of(config)?.0.outline()) {
+        super::frozen::fetch(fetch, config, outline).await;
+    }
     network::fetch_graph(net, dir, config, &peers, progress).await?;
     network::fetch_carried(net, dir, config, &peers).await?;
     if let Some(fetch) = &fetch {

@@ -74,16 +74,34 @@ impl<'a> Fetch<'a> {
         mut missing: Vec<&StartFile>,
         admit_others: impl Future<Output = Result<()>>,
     ) -> Result<()> {
-        let uses_hub = !missing.is_empty() && !Pinned::is_offline();
-        if let Some(pinned) = self.start.hub.as_ref().filter(|_| uses_hub) {
-            self.download_from_hub(pinned, &mut missing).await?;
-        }
+        self.try_hub(&mut missing).await?;
         if missing.iter().any(|file| file.bytes > SHARED) {
             admit_others.await?;
         }
         self.download_from_peers(&missing).await?;
         self.percent.send_replace(None);
         Ok(())
+    }
+
+    /// Downloads those of the `missing` files that the Hub delivers.
+    pub(super) async fn try_hub(&self, missing: &mut Vec<&StartFile>) -> Result<()> {
+        let uses_hub = !missing.is_empty() && !Pinned::is_offline();
+        if let Some(pinned) = self.start.hub.as_ref().filter(|_| uses_hub) {
+            self.download_from_hub(pinned, missing).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the files and their unfinished downloads from the peer's directory.
+    pub(super) fn discard(&self) {
+        for path in self
+            .start
+            .files
+            .iter()
+            .flat_map(|file| [self.path(file), self.part(file)])
+        {
+            let _absent = fs::remove_file(path);
+        }
     }
 
     async fn take_from_caches(&self, pinned: &Pinned, missing: &mut Vec<&StartFile>) -> Result<()> {

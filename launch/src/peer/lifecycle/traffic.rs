@@ -1,6 +1,5 @@
 //! Counts a peer's traffic, and tells its life cycle how much work the user's limits allow.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,6 @@ use observer::rest::{Traffic, due};
 
 use super::machine::Machine;
 use super::phase::{Allowance, Event, Phase};
-use crate::peer::data::ranges;
 
 /// The time whose traffic a crash may leave uncounted.
 const STORE_EVERY: Duration = Duration::from_secs(5);
@@ -94,10 +92,7 @@ impl TrafficMeter {
     /// Adds the bytes that this peer has sent and received since the last call, and returns the totals.
     fn count(&self) -> MutexGuard<'_, Traffic> {
         let mut traffic = self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
-        traffic.add(
-            now(),
-            self.net.take_traffic() + ranges::RECEIVED.swap(0, Ordering::Relaxed),
-        );
+        traffic.add(now(), self.net.take_traffic());
         traffic
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coordinatorless::chain::{Agreed, ChainState};
-use coordinatorless::config::mix::Mix;
+use coordinatorless::config::mix::{Mix, Portions};
 use coordinatorless::types::Hash;
 use observer::peer_dir::PeerDir;
 use observer::sets::{self, SetStatus};
@@ -53,7 +53,7 @@ impl SetReport {
 
     fn write(&mut self, dir: &PeerDir, mix: &Mix, agreed: &Agreed, seq_len: u32) {
         let (_, weights) = mix.stage(agreed.next_batch);
-        let has_several = mix.further_sets().next().is_some();
+        let has_several = mix.further_portions().next().is_some();
         let total: u32 = weights.values().sum();
         let mut read = mix.given(agreed.next_batch);
         // Batches that wait for another attempt were assigned, but not read.
@@ -71,7 +71,7 @@ impl SetReport {
             (status.name, status.root) = (name.to_owned(), set.manifest);
             status.share = f64::from(*weights.get(name).unwrap_or(&0)) / f64::from(total);
             status.tokens = read.saturating_mul(seq_len.into());
-            status.epochs = read as f64 / set.sequences as f64;
+            status.epochs = read as f64 / mix.portions(name).map_or(set.sequences, Portions::sequences) as f64;
             status.val_loss = self.losses.get(name).copied().filter(|loss| loss.is_finite());
             all.push(status);
         }

@@ -1,13 +1,15 @@
 //! The rules by which a streamed text grows. Every peer derives the same from the chain.
 //!
-//! The run's first *portion* is the set `main`. Amendments add `main-2`, `main-3` and so on. Each has as many tokens as all
-//! earlier ones together, and takes the place of the one before once that is used up. Until then, the run repeats that one.
-//! The last portion may be twice as large, so that the run does not end on the topics of a few files.
+//! Amendments append *portions* to a set until it has the sequences that its weights ask for. Each has as many tokens as all
+//! earlier ones together. The last one may be twice as large, so that the run does not end on the topics of a few files.
+//!
+//! Under protocol 18, only `main` grows. Its portions are the sets `main-2`, `main-3` and so on, each with a stage in which it
+//! takes the place of the one before. A run that has such a set keeps that way.
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::sets::{SET, STAGE};
+use coordinatorless::chain::sets::{PORTION, SET, STAGE};
 use coordinatorless::config::RunConfig;
-use coordinatorless::config::mix::{DataSet, MAX_SETS, Mix, NOW};
+use coordinatorless::config::mix::{DataSet, MAIN, MAX_PORTIONS, MAX_SETS, Mix, NOW};
 use coordinatorless::internal::{Rules, portion_name};
 use coordinatorless::types::{BatchIndex, PeerId};
 use toml::Value;
@@ -15,62 +17,118 @@ use toml::Value;
 /// A run without an end keeps so many times the text that it has trained on.
 const AHEAD: u64 = 4;
 
-/// The portion that a run needs next.
+/// The portion that a set needs next.
 pub struct Need {
+    /// The name of the set.
     pub name: String,
     pub sequences: u64,
-    /// The portion before it.
+    /// The set's first portion, and its last one so far.
+    pub first: DataSet,
     pub last: DataSet,
-    /// The number of voters that may read it. It grows with the epochs of the last portion, so a reader that fails cannot
-    /// withhold the text. It grows only with their square root, since each reader downloads the whole portion.
+    /// The first batch that would repeat text without this portion.
+    due: BatchIndex,
     readers: usize,
-    stage: (String, String),
+    /// The key under which an amendment adds the portion.
+    key: String,
+    stage: Option<(String, String)>,
+}
+
+/// Returns the sequences of the next portion of a text, of which `read` are in the run and `given` are assigned. `end` is the
+/// number that the whole run takes.
+fn next_size(read: u64, given: u64, end: Option<u64>) -> Option<u64> {
+    match end {
+        Some(end) if read < end / 3 => Some(read),
+        // A little more spares another portion if the files are poorer than the last ones.
+        Some(end) if read < end => Some(end - read + end / 20),
+        None if read / AHEAD <= given => Some(read),
+        _ => None,
+    }
+}
+
+/// Returns the number of voters that may read the next portion, `given` sequences after the start of the `last` one. It grows,
+/// so a reader that fails cannot withhold the text. It grows only with the square root, since each downloads the whole portion.
+fn reader_count(given: u64, last: DataSet) -> usize {
+    let half_epochs = given.saturating_mul(2) / last.sequences;
+    1 + half_epochs.saturating_mul(2).isqrt() as usize
+}
+
+/// Finds the last batch from `least` on before which a set has given at most so many `sequences`.
+fn last_batch_within(mix: &Mix, name: &str, sequences: u64, least: BatchIndex) -> BatchIndex {
+    (0..40).rev().fold(least, |batch, bit| {
+        let later = batch.saturating_add(1 << bit);
+        if mix.given_by(name, later) <= sequences {
+            later
+        } else {
+            batch
+        }
+    })
 }
 
 impl Need {
-    pub fn of(chain: &ChainState, first: &RunConfig) -> Option<Self> {
-        let tokens = chain
-            .end_tokens(first)
+    /// Returns the needs of all streamed sets, the most urgent first.
+    pub fn all(chain: &ChainState, first: &RunConfig, is_streamed: impl Fn(DataSet) -> bool) -> Vec<Self> {
+        let settings = chain.typed_settings(first);
+        let mix = &settings.mix;
+        let rules = Rules::of(settings.protocol);
+        if !rules.streams_text() || chain.is_trained(first) {
+            return Vec::new();
+        }
+        let tokens = settings
+            .end_tokens
             .map(|end| end.saturating_sub(first.inherited_tokens()));
         let end = tokens.map(|tokens| tokens / u64::from(first.data.seq_len));
-        let is_possible = Rules::of(chain.typed_settings(first).protocol).streams_text() && !chain.is_trained(first);
-        Self::within(&chain.typed_settings(first).mix, chain.agreed.next_batch, end).filter(|_| is_possible)
+        let next = chain.agreed.next_batch;
+        let has_own_sets = !Rules::of(first.protocol).appends_portions() && mix.set(&portion_name(2)).is_some();
+        let need = |(name, _)| match name {
+            MAIN if has_own_sets || !rules.appends_portions() => Self::as_set(mix, next, end),
+            _ => Self::appended(mix, name, next, end).filter(|_| rules.appends_portions()),
+        };
+        let is_portion = |name: &str| has_own_sets && (2..=MAX_SETS).any(|number| portion_name(number) == name);
+        let streamed = mix.sets().filter(|(name, set)| is_streamed(*set) && !is_portion(name));
+        let mut all = Vec::from_iter(streamed.filter_map(need));
+        all.sort_by_key(|need| need.due);
+        all
     }
 
     /// `next` is the first batch that is not assigned, and `end` the number of sequences in the whole run.
-    fn within(mix: &Mix, next: BatchIndex, end: Option<u64>) -> Option<Self> {
+    fn appended(mix: &Mix, name: &str, next: BatchIndex, end: Option<u64>) -> Option<Self> {
+        let has_room = mix.all_portions().count() - mix.sets().count() < MAX_PORTIONS;
+        let portions = mix.portions(name).filter(|_| has_room)?;
+        let last = portions.last();
+        let given = mix.given_by(name, next);
+        Some(Self {
+            name: name.to_owned(),
+            sequences: next_size(portions.sequences(), given, end.map(|end| mix.given_among(name, end)))?,
+            first: mix.set(name)?,
+            last: last.data,
+            due: last_batch_within(mix, name, last.end(), 0),
+            readers: reader_count(given.saturating_sub(last.start), last.data),
+            key: format!("{PORTION}{name}.{}", portions.all().len() + 1),
+            stage: None,
+        })
+    }
+
+    /// Does the same for `main` in the way of protocol 18.
+    fn as_set(mix: &Mix, next: BatchIndex, end: Option<u64>) -> Option<Self> {
         let portions = Vec::from_iter((1..).map_while(|number| mix.set(&portion_name(number))));
-        let (last, read) = (*portions.last()?, portions.iter().map(|set| set.sequences).sum::<u64>());
-        let sequences = match end {
-            Some(end) if read < end / 3 => read,
-            // A little more spares another portion if the files are poorer than the last ones.
-            Some(end) if read < end => end - read + end / 20,
-            None if read / AHEAD <= mix.start_of(next) => read,
-            _ => return None,
-        };
+        let last = *portions.last()?;
+        let sequences = next_size(portions.iter().map(|set| set.sequences).sum(), mix.start_of(next), end)?;
         let [old, name] = [0, 1].map(|later| portion_name(portions.len() + later));
         let (from, weights) = mix.stages().last().filter(|_| mix.sets().count() < MAX_SETS)?;
         let mut weights = weights.clone();
         let weight = weights.remove(&old).filter(|weight| *weight > 0)?;
         weights.insert(name.clone(), weight);
-        let given = |batch| mix.given(batch).get(&old).copied().unwrap_or(0);
-        // A binary search finds the last batch before which nothing is repeated.
-        let start = (0..40).rev().fold(from.saturating_add(1), |start, bit| {
-            let later = start.saturating_add(1 << bit);
-            if given(later) <= last.sequences { later } else { start }
-        });
-        let start = if start < next {
-            NOW.to_owned()
-        } else {
-            start.to_string()
-        };
-        let half_epochs = given(next).saturating_mul(2) / last.sequences;
+        let due = last_batch_within(mix, &old, last.sequences, from.saturating_add(1));
+        let start = if due < next { NOW.to_owned() } else { due.to_string() };
         Some(Self {
-            readers: 1 + half_epochs.saturating_mul(2).isqrt() as usize,
-            stage: (format!("{STAGE}{start}"), Value::try_from(weights).ok()?.to_string()),
-            name,
+            name: MAIN.to_owned(),
             sequences,
+            first: portions[0],
             last,
+            due,
+            readers: reader_count(mix.given_by(&old, next), last),
+            key: format!("{SET}{name}"),
+            stage: Some((format!("{STAGE}{start}"), Value::try_from(weights).ok()?.to_string())),
         })
     }
 
@@ -91,7 +149,10 @@ impl Need {
     /// Returns the settings of the amendment that adds `set` as this portion.
     pub fn settings(&self, set: DataSet) -> Vec<(String, String)> {
         let value = format!("{{ manifest = \"{}\", sequences = {} }}", set.manifest, set.sequences);
-        vec![(format!("{SET}{}", self.name), value), self.stage.clone()]
+        [(self.key.clone(), value)]
+            .into_iter()
+            .chain(self.stage.clone())
+            .collect()
     }
 
     /// Returns the set that an amendment's settings add, if they add this portion and do nothing else.
@@ -120,8 +181,8 @@ mod tests {
     #[test]
     fn portions_double_until_the_end_and_no_sequence_is_repeated() {
         let (mut config, mut sizes) = (run(), Vec::new());
-        while let Some(need) = Need::within(&config.to_typed().mix, 0, Some(600)) {
-            let set = DataSet::new(Hash::of(need.name.as_bytes()), need.sequences);
+        while let Some(need) = Need::as_set(&config.to_typed().mix, 0, Some(600)) {
+            let set = DataSet::new(Hash::of(need.key.as_bytes()), need.sequences);
             config = config.with(&need.settings(set)).unwrap();
             sizes.push(need.sequences);
         }
@@ -133,8 +194,30 @@ mod tests {
     }
 
     #[test]
+    fn each_set_reads_ahead_by_its_own_weight() {
+        let math = format!("{{ manifest = '{}', sequences = 20 }}", Hash::of(b"math"));
+        let decay = (format!("{STAGE}100"), "{ main = 1, math = 1 }".to_owned());
+        let config = run().with(&[(format!("{SET}math"), math), decay]).unwrap();
+        for (name, due, expected) in [(MAIN, 25, [102, 321]), ("math", 110, [20, 65])] {
+            let need = |config: &RunConfig| Need::appended(&config.to_typed().mix, name, 0, Some(600));
+            let mut grown = config.clone();
+            assert_eq!(need(&grown).unwrap().due, due);
+            for sequences in expected {
+                let next = need(&grown).unwrap();
+                assert_eq!(next.sequences, sequences);
+                grown = grown
+                    .with(&next.settings(DataSet::new(Hash::of(next.key.as_bytes()), sequences)))
+                    .unwrap();
+            }
+            assert!(need(&grown).is_none());
+            assert!(grown.to_typed().mix.stages().eq(config.to_typed().mix.stages()));
+        }
+    }
+
+    #[test]
     fn a_late_portion_gets_more_readers_and_begins_at_once() {
-        let need = |next| Need::within(&run().to_typed().mix, next, None).map(|need| (need.readers, need.stage.0));
+        let need =
+            |next| Need::as_set(&run().to_typed().mix, next, None).map(|need| (need.readers, need.stage.unwrap().0));
         assert_eq!(need(5), None);
         assert_eq!(need(7), Some((1, format!("{STAGE}25"))));
         assert_eq!(need(1632), Some((17, format!("{STAGE}{NOW}"))), "after 64 epochs");
@@ -143,7 +226,7 @@ mod tests {
 
     #[test]
     fn an_amendment_that_does_more_or_begins_earlier_is_no_portion() {
-        let need = Need::within(&run().to_typed().mix, 0, Some(600)).unwrap();
+        let need = Need::as_set(&run().to_typed().mix, 0, Some(600)).unwrap();
         let set = DataSet::new(Hash::of(b"text"), 9);
         let (mut more, mut earlier) = (need.settings(set), need.settings(set));
         assert_eq!(need.added_by(&more), Some(set));

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
-use coordinatorless::config::mix::DataSet;
-use coordinatorless::internal::is_public_url;
+use coordinatorless::config::mix::{DataSet, MAIN};
 use coordinatorless::types::Hash;
 use datasets::prepare::Streaming;
-use datasets::stream::{Index, Portion};
+use datasets::stream::Index;
 use datasets::{Manifest, PrepareOptions, list_path, manifest_path, provenance_path};
 use observer::output::Bytes;
 use observer::peer_dir::{PeerDir, write_whole};
 
-use crate::peer::data::ranges::RECEIVED;
+use super::expected::Expected;
+use super::setup::Setup;
 use crate::peer::data::sets::folder;
 use crate::peer::resources::capacity::must_fit_downloads;
 use crate::peer_files::SETS;
@@ -28,31 +28,58 @@ const RETRY: Duration = Duration::from_secs(5);
 const LONGEST_RETRY: Duration = Duration::from_secs(3600);
 
 /// The reading stops when this is dropped. A later one continues after the last whole file.
+#[derive(Default)]
 pub struct Reader {
+    has_failed: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
     done: Arc<OnceLock<DataSet>>,
 }
 
 impl Reader {
-    pub fn start(config: RunConfig, dir: PeerDir, portion: Arc<Portion>, options: PrepareOptions) -> Self {
-        let reader = Self {
-            stop: Arc::default(),
-            done: Arc::default(),
+    /// Starts to read the next portion of the set `name`.
+    pub fn start(setup: &Setup, name: &str, expected: Arc<Expected>) -> Self {
+        let reader = Self::default();
+        let stop = reader.stop.clone();
+        let has_failed = reader.has_failed.clone();
+        let done = reader.done.clone();
+        let config = setup.context.config.clone();
+        let dir = setup.dir.clone();
+        // The last result stays here, so a restart before the vote costs no second reading.
+        let suffix = if name == MAIN {
+            String::new()
+        } else {
+            format!("-{name}")
         };
-        let (stop, done, mut pause) = (reader.stop.clone(), reader.done.clone(), RETRY);
+        let out = dir.data().join(SETS).join(format!("last-read{suffix}"));
+        let manifest = expected.last.data.manifest();
+        let options = PrepareOptions {
+            tokenizer: setup.context.vocabulary.clone(),
+            seq_len: manifest.seq_len,
+            block_bytes: manifest.block_sequences * manifest.sequence_bytes(),
+            reading: expected.last.index.reading.clone(),
+            held_out_permille: 0,
+            // Nobody could mend a bad row or a vanished file now.
+            skips_bad: true,
+            ..PrepareOptions::default()
+        };
         std::thread::spawn(move || {
+            let Expected { last, portion, .. } = &*expected;
+            let mut pause = RETRY;
             let streaming = Streaming {
-                portion: &portion,
+                portion,
                 options: &options,
-                allows: is_public_url,
+                origin: &last.origin,
+                is_legacy: last.data.manifest().is_legacy_stream(),
+                held_out: last.index.held_out(),
                 kept_bytes: 0,
                 stop: &stop,
             };
             while !stop.load(Ordering::Relaxed) && done.get().is_none() {
-                match read(&config, &dir, &streaming) {
+                match read(&config, &dir, &streaming, &out) {
                     Ok(set) => _ = done.set(set),
                     Err(_) if stop.load(Ordering::Relaxed) => {}
                     Err(error) => {
+                        has_failed.store(true, Ordering::Relaxed);
                         tracing::warn!(
                             "the next {} of the text were not read: {error:#}. This peer tries again in {pause:?}",
                             Bytes(portion.bytes())
@@ -66,6 +93,10 @@ impl Reader {
         reader
     }
 
+    pub fn is_at_first_attempt(&self) -> bool {
+        self.result().is_none() && !self.has_failed.load(Ordering::Relaxed)
+    }
+
     pub fn result(&self) -> Option<DataSet> {
         self.done.get().copied()
     }
@@ -77,16 +108,16 @@ impl Drop for Reader {
     }
 }
 
-fn read(config: &RunConfig, dir: &PeerDir, streaming: &Streaming<'_>) -> Result<DataSet> {
-    // The last result stays here, so a restart before the vote costs no second reading.
-    let out = dir.data().join(SETS).join("last-read");
-    let manifest = match finished(&out, streaming.portion) {
+fn read(config: &RunConfig, dir: &PeerDir, streaming: &Streaming<'_>, out: &Path) -> Result<DataSet> {
+    let manifest = match finished(out, streaming) {
         Some(manifest) => manifest,
         None => {
             must_fit_downloads(config, streaming.portion.scratch_bytes(), dir)?;
-            let _absent = fs::remove_dir_all(&out);
-            let (manifest, _) = streaming.run(&out)?;
-            RECEIVED.fetch_add(streaming.portion.bytes(), Ordering::Relaxed);
+            let _absent = fs::remove_dir_all(out);
+            let (manifest, report) = streaming.run(out)?;
+            if !report.skipped.is_empty() {
+                tracing::warn!("the next portion of the text leaves out {}", report.skipped);
+            }
             manifest
         }
     };
@@ -95,13 +126,13 @@ fn read(config: &RunConfig, dir: &PeerDir, streaming: &Streaming<'_>) -> Result<
     fs::create_dir_all(&target)?;
     // A folder with a manifest is complete.
     for path in [list_path, provenance_path, manifest_path] {
-        write_whole(&path(&target), &fs::read(path(&out))?)?;
+        write_whole(&path(&target), &fs::read(path(out))?)?;
     }
     Ok(set)
 }
 
-fn finished(out: &Path, portion: &Portion) -> Option<Manifest> {
+fn finished(out: &Path, streaming: &Streaming<'_>) -> Option<Manifest> {
     let manifest = Manifest::from_bytes(&fs::read(manifest_path(out)).ok()?).ok()?;
     let read = Index::open(out, &manifest).ok()?.portion();
-    (portion.admits(&read, is_public_url) != Some(false)).then_some(manifest)
+    (streaming.portion.admits(&read, streaming.origin) != Some(false)).then_some(manifest)
 }

@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::chain::charter::Restore;
+use coordinatorless::chain::sets::is_portion;
 use coordinatorless::node::{NodeStatus, old_snapshots, snapshots};
 use coordinatorless::notice::Notice;
 use coordinatorless::protocol::OpenAmendment as Open;
@@ -319,7 +320,9 @@ impl Repair {
         let is_accepted = |model: Restore| measured(model).is_some_and(|one| lineage.accepts(one, &models));
         let accepted = named.iter().filter(|(_, model)| is_accepted(*model));
         let accepted: Vec<Hash> = accepted.map(|(id, _)| *id).collect();
-        let own = open.iter().find(|one| one.amendment.author == me);
+        let own = open
+            .iter()
+            .find(|one| one.amendment.author == me && !is_portion(&one.amendment.set));
         let has_proposed = own.is_some_and(|own| accepted.contains(&own.id));
         // The node takes a proposal a moment later, or never if 16 heavier members have one open.
         let sent = self.proposed.as_ref().and_then(|own| restored_by(own, chain, first));
@@ -344,7 +347,7 @@ impl Repair {
         let proposed = self.proposed.take().map(|own| own.id());
         let Some(own) = open
             .iter()
-            .find(|one| Some(one.id) == proposed && one.amendment.after == chain.charter().last_id())
+            .find(|one| Some(one.id) == proposed && one.amendment.after == chain.charter().last_change_id())
         else {
             return Ok(());
         };

@@ -2,14 +2,15 @@
 
 use anyhow::{Context, Result, ensure};
 use coordinatorless::chain::amendments::Amendment;
-use coordinatorless::chain::sets::SET;
+use coordinatorless::chain::sets::{PORTION, SET};
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Rules;
 use observer::peer_dir::PeerDir;
 
-use super::supply::Expected;
+use super::expected::Expected;
 use crate::peer::context::RunContext;
 use crate::peer::resources::capacity::{must_fit_on_disk, text_on_disk};
+use crate::run_file::can_read;
 
 /// Fetches the description and this peer's share of each new set. `amended` are the settings that the amendment gives.
 /// `portion` says what the set must be if it continues a streamed text.
@@ -25,13 +26,17 @@ pub async fn fetch(
 ) -> Result<()> {
     let mix = amended.to_typed().mix;
     let is_new = |name: &str| amendment.sets(&format!("{SET}{name}"));
-    let new: Vec<_> = mix.further_sets().filter(|(name, _)| is_new(name)).collect();
+    let mut new: Vec<_> = mix.further_sets().filter(|(name, _)| is_new(name)).collect();
+    new.extend(amendment.set.iter().filter_map(|(key, _)| {
+        let (name, _) = key.strip_prefix(PORTION)?.split_once('.')?;
+        Some((name, mix.portions(name)?.last().data))
+    }));
     for (name, proposed) in new {
         let set = context.sets().try_out(proposed).await;
         let (set, local) = (set.with_context(|| format!("the set {name}"))?, dir.own_settings()?);
         ensure!(
-            Rules::of(amended.protocol).streams_text() || set.text.source().is_none(),
-            "the set {name} is streamed, which needs protocol 18"
+            can_read(Rules::of(amended.protocol), set.text.manifest()),
+            "the set {name} is streamed, which needs a later protocol"
         );
         if let Some(portion) = portion {
             portion
@@ -46,7 +51,8 @@ pub async fn fetch(
             local.max_disk,
         )?;
         // The set must outlast its author's computer. It gets its part of the cache when the amendment passes.
-        set.text.limit_cache(local.data_cache() / mix.sets().count() as u64);
+        set.text
+            .limit_cache(local.data_cache() / mix.all_portions().count() as u64);
         while !set
             .text
             .copy_share(false)

@@ -18,6 +18,8 @@ pub type Fault = (&'static str, &'static str, &'static str, &'static str);
 pub struct State {
     /// The files of every repository and revision.
     pub files: Vec<(String, Vec<u8>)>,
+    /// Whether lists have the SHA-256 of each file.
+    pub names_hashes: bool,
     pub faults: Vec<Fault>,
     /// The next answer breaks off after this many bytes of its body.
     pub cut: Option<usize>,
@@ -85,11 +87,7 @@ fn answer(mut stream: TcpStream, state: &Mutex<State>) {
             let (_, status, headers, body) = state.faults.remove(index);
             (status, headers.to_owned(), body.into())
         }
-        None => route(first.split(' ').nth(1).unwrap(), &state.files).unwrap_or((
-            "404 Not Found",
-            String::new(),
-            Vec::new(),
-        )),
+        None => route(first.split(' ').nth(1).unwrap(), &state).unwrap_or(("404 Not Found", String::new(), Vec::new())),
     };
     let from = head
         .iter()
@@ -114,7 +112,8 @@ fn answer(mut stream: TcpStream, state: &Mutex<State>) {
     let _ = stream.write_all(&[head.as_bytes(), body].concat());
 }
 
-fn route(target: &str, files: &[(String, Vec<u8>)]) -> Option<(&'static str, String, Vec<u8>)> {
+fn route(target: &str, state: &State) -> Option<(&'static str, String, Vec<u8>)> {
+    let files = &state.files;
     let path = target.split('?').next()?;
     let after_revision = |word| Some(path.split_once(word)?.1.split_once('/').map_or("", |(_, rest)| rest));
     let file = |path: &str| Some(files.iter().find(|(name, _)| name == path)?.1.clone());
@@ -146,10 +145,20 @@ fn route(target: &str, files: &[(String, Vec<u8>)]) -> Option<(&'static str, Str
             .iter()
             .filter(|(name, _)| folder.is_empty() || name.starts_with(&format!("{folder}/")));
         let list: Vec<_> = inside
-            .map(|(name, bytes)| json!({"type": "file", "path": name, "size": bytes.len()}))
+            .map(|(name, bytes)| {
+                let hash = state.names_hashes.then(|| sha256(bytes));
+                json!({"type": "file", "path": name, "size": bytes.len(), "lfs": {"oid": hash}})
+            })
             .collect();
         return (!list.is_empty()).then(|| ("200 OK", String::new(), json!(list).to_string().into()));
     }
     let name = after_revision("/resolve/").or(path.strip_prefix("/s3/bucket/"))?;
     Some(("200 OK", format!("X-Repo-Commit: {COMMIT}\r\n"), file(name)?))
+}
+
+fn sha256(bytes: &[u8]) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, bytes).unwrap();
+    let printed = Command::new("sha256sum").arg(file.path()).output().unwrap().stdout;
+    String::from_utf8_lossy(&printed[..64]).into_owned()
 }

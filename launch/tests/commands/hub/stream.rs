@@ -1,5 +1,6 @@
 //! A run takes only the text that it needs, and the members of a streamed text fetch it from the Hub and read on.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
@@ -216,4 +217,62 @@ fn an_offline_member_reads_the_text_in_its_cache_only_if_it_shares_it() {
     drop(wary);
     let _sharing = member("--hub-login");
     until(home, "training", 150, has_trained);
+}
+
+#[test]
+fn two_streamed_sets_grow_by_their_weights_after_their_files_have_moved() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let folder = |word: &'static str| {
+        files(word, 4)
+            .into_iter()
+            .map(move |(name, bytes)| (format!("{word}/{name}"), bytes))
+    };
+    let hub = Server::start(folder("starling").chain(folder("blackcap")).collect());
+    hub.state().names_hashes = true;
+    let more = [
+        "--set=text=hf://datasets/a/b/starling",
+        "--set=data.sets=[{ name = 'math', text = 'hf://datasets/a/b/blackcap' }]",
+        "--set=data.stages=[{ mix = { main = 1, math = 1 } }]",
+        "--set=training.end_tokens=100M",
+        "--data-cache=1K",
+        "--max-traffic=100G/day",
+        "--wait-for=2",
+    ];
+    let _founder = peer(&hub, home, "a", &[&NEW[..], &more].concat());
+    until(home, "a ticket", 150, || {
+        murmur(home, &["ticket", "--dir", "a"]).status.success()
+    });
+    hub.state()
+        .files
+        .iter_mut()
+        .for_each(|(name, _)| name.insert_str(0, "moved/"));
+    let _member = join(&hub, home, &[]);
+    let has_all = |name: &str| {
+        let key = format!("training.data.portions.{name}.3");
+        amendments(home, "passed")
+            .iter()
+            .any(|one| one.to_string().contains(&key))
+    };
+    until(home, "all portions", 150, || has_all("main") && has_all("math"));
+
+    let batches = murmur(
+        home,
+        &["data", "batches", "b", "--from=900000", "--count=2000", "--json"],
+    );
+    let mut read = BTreeMap::<String, Vec<u64>>::new();
+    for line in String::from_utf8(batches.stdout).unwrap().lines() {
+        let batch: Value = serde_json::from_str(line).unwrap();
+        for (at, name) in batch["sets"].as_array().unwrap().iter().enumerate() {
+            read.entry(name.as_str().unwrap().to_owned())
+                .or_default()
+                .extend(batch["sequences"][at].as_u64());
+        }
+    }
+    assert_eq!(read["main"].len(), read["math"].len());
+    let first = common::json(&murmur(home, &["data", "inspect", "a", "--json"]));
+    for sequences in read.values() {
+        assert!(BTreeSet::from_iter(sequences).len() as u64 >= 4 * first["train_sequences"].as_u64().unwrap());
+    }
 }
