@@ -133,7 +133,7 @@ impl TextFacts {
         };
         let mut intake = choose(false)?;
         // A short run would see too few blocks of a text without a shuffle.
-        if intake.cost.download > SMALL_BYTES && plan.planned_tokens() >= Some(STREAMED_TOKENS) {
+        if intake.cost.download.max(intake.cost.kept) > SMALL_BYTES && plan.planned_tokens() >= Some(STREAMED_TOKENS) {
             match choose(true) {
                 Ok(streamed) => {
                     intake = streamed;
